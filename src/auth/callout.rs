@@ -100,6 +100,8 @@ pub struct CalloutClient {
     pub nonce: Option<Box<str>>,
     /// `name` of CONNECT.
     pub name: Box<str>,
+    /// The MQTT client id; empty for other protocols.
+    pub mqtt_id: Box<str>,
     /// `lang` of CONNECT.
     pub lang: Box<str>,
     /// `version` of CONNECT.
@@ -499,6 +501,7 @@ impl CalloutClient {
         let (kind, protocol) = match self.connection {
             ConnectionTypes::LEAFNODE | ConnectionTypes::LEAFNODE_WS => ("Leafnode", ""),
             ConnectionTypes::WEBSOCKET => ("Client", "websocket"),
+            ConnectionTypes::MQTT | ConnectionTypes::MQTT_WS => ("Client", "mqtt"),
             _ => ("Client", "nats"),
         };
         let mut info = Map::new();
@@ -513,6 +516,7 @@ impl CalloutClient {
             ("name_tag", jwt.as_ref().map_or("", |jwt| &jwt.name)),
             ("name", &self.name),
             ("type", protocol),
+            ("mqtt_id", &self.mqtt_id),
             ("nonce", nonce.unwrap_or_default()),
         ] {
             insert_if_set(&mut info, key, text);
@@ -596,6 +600,7 @@ mod tests {
         let login =
             Login { user: Some("ann".into()), pass: Some("secret".into()), ..Login::default() };
         let callout_client = CalloutClient {
+            mqtt_id: Box::default(),
             cid: 7,
             address: IpAddr::from([127, 0, 0, 1]),
             connection: ConnectionTypes::STANDARD,

@@ -16,7 +16,7 @@ use std::fmt;
 use ring::{Time, Token};
 
 use crate::base::close::ErrorText;
-use crate::base::ids::{ConnSlot, SubscriptionId};
+use crate::base::ids::{ConnId, ConnSlot, ShardId, ShardSet, SubscriptionId};
 use crate::base::stats::Counters;
 use crate::proto::client::PublishLimits;
 use crate::proto::connect::Connect;
@@ -169,6 +169,23 @@ pub(crate) trait Context {
 
     /// Processes the buffered input of a paused connection.
     fn resume(&mut self, slot: ConnSlot);
+
+    // Other shards.
+
+    /// The id of this shard.
+    fn shard(&self) -> ShardId;
+
+    /// All shards but this one.
+    fn other_shards(&self) -> ShardSet;
+
+    /// The server-wide id of a connection of this shard.
+    fn conn_id(&self, slot: ConnSlot) -> ConnId;
+
+    /// Sends a connection's barrier to other shards.
+    fn post_barrier(&mut self, shards: ShardSet, token: Token);
+
+    /// Closes a connection of any shard that a newer one has replaced.
+    fn evict(&mut self, conn: ConnId);
 
     // Logging.
 

@@ -110,7 +110,7 @@ impl EngineOptions {
         self.gateways.is_some()
     }
 
-    /// Whether interest propagates beyond the cluster. If so, shard 0 serves all routes.
+    /// Whether interest propagates beyond the cluster.
     #[must_use]
     pub const fn has_leafs_or_gateways(&self) -> bool {
         self.has_leafs() || self.has_gateways()

@@ -26,7 +26,8 @@ pub(super) fn authenticator(
     let (auth, tls) = if let Some(mqtt) = mqtt {
         (for_clients(options, accounts, Some(&mqtt.auth)), mqtt.tls.as_ref())
     } else if let Some(leafnodes) = leafnodes {
-        (for_leafnodes(options, accounts, leafnodes), leafnodes.tls.as_ref())
+        let tunnel = websocket.filter(|_| connection == C::LEAFNODE_WS);
+        (for_leafnodes(options, accounts, leafnodes, tunnel), leafnodes.tls.as_ref())
     } else {
         (for_clients(options, accounts, websocket.filter(|_| connection == C::WEBSOCKET)), None)
     };
@@ -49,13 +50,15 @@ fn for_leafnodes(
     options: &Options,
     accounts: &Accounts,
     leafnodes: &LeafnodeOptions,
+    tunnel: Option<&ListenerAuth>,
 ) -> Authenticator {
     let timeout = leafnodes.auth_timeout;
     if leafnodes.users.is_empty() {
+        let no_auth_user = tunnel.and_then(|it| it.no_auth_user.clone());
         return for_clients(
             options,
             accounts,
-            Some(&ListenerAuth { timeout, ..ListenerAuth::default() }),
+            Some(&ListenerAuth { timeout, no_auth_user, ..ListenerAuth::default() }),
         );
     }
     let users = leafnodes.users.iter().map(|user| User {

@@ -57,6 +57,8 @@ pub(super) struct Control {
     files: Files,
     details: Shared<ServerDetails>,
     lame_duck: Cell<bool>,
+    /// The shard of the latest outbound leaf node or gateway.
+    last_assigned: Cell<ShardId>,
     random: RefCell<fastrand::Rng>,
 }
 
@@ -137,6 +139,7 @@ impl Control {
             files,
             details: RefCell::new(Arc::new(details)),
             lame_duck: Cell::new(false),
+            last_assigned: Cell::default(),
             random: RefCell::new(random),
         };
         (control, queries)
@@ -154,6 +157,14 @@ impl Control {
     /// Sends a command to the first shard, which publishes the server's own messages.
     pub(super) fn send_to_first(&self, command: ShardCommand) {
         self.send_to(ShardId::FIRST, command);
+    }
+
+    /// Assigns an outbound leaf node or gateway connection to a shard, round-robin. It keeps that
+    /// shard across reconnects. The first shard, which runs JetStream, comes last.
+    pub(super) fn assign_shard(&self) -> ShardId {
+        let shard = (self.last_assigned.get().0 + 1) % self.shards.borrow().count();
+        self.last_assigned.set(ShardId(shard));
+        ShardId(shard)
     }
 
     /// Sends a command to one shard.

@@ -1,6 +1,6 @@
 //! Gateway discovery and outbound connections.
 //!
-//! One task per remote cluster resolves an address, has the first shard connect to it, and
+//! One task per remote cluster resolves an address, has a shard connect to it, and
 //! reconnects when the connection closes. Explicit gateways are configured; implicit ones are
 //! discovered by gossip.
 
@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::auth::{AuthConfig, AuthMethod, Authenticator, User};
+use crate::base::ids::ShardId;
 use crate::base::report::GatewaySettings;
 use crate::config::{GatewayOptions, Options, RouteUrl};
 use crate::conn::gateway::{GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster};
@@ -143,8 +144,8 @@ impl Control {
         let mut known = Remote { configured, discovered: Vec::new(), reports };
         known.learn(discovered, true);
         self.gateways.known.borrow_mut().insert(name.clone(), known);
-        let (control, random) = (Rc::clone(self), self.random());
-        let dialler = Dialler { control, name, is_configured, random, events };
+        let (control, shard, random) = (Rc::clone(self), self.assign_shard(), self.random());
+        let dialler = Dialler { control, shard, name, is_configured, random, events };
         tokio::task::spawn_local(dialler.run());
     }
 
@@ -162,7 +163,8 @@ impl Control {
                         GatewayInfo::gossip(id, &other, urls).encode(&mut bytes);
                     }
                 }
-                self.send_to_first(ShardCommand::Route(RouteCommand::Send { token: conn, bytes }));
+                let send = RouteCommand::Send { token: conn.token, bytes };
+                self.send_to(conn.shard, ShardCommand::Route(send));
                 *self.gateways.inbound.borrow_mut().entry(name).or_default() += 1;
             }
             GatewayEvent::InboundClosed { name } => {
@@ -255,6 +257,7 @@ impl Control {
 /// Dials one cluster.
 struct Dialler {
     control: Rc<Control>,
+    shard: ShardId,
     name: String,
     is_configured: bool,
     random: fastrand::Rng,
@@ -315,7 +318,7 @@ impl Dialler {
             }
             let cluster = self.control.outbound_gateway(&self.name, &url, self.is_configured);
             let (dial, cluster) = (self.control.gateways.next_dial(), Arc::new(cluster));
-            self.control.send_to_first(ShardCommand::DialGateway { dial, address, cluster });
+            self.control.send_to(self.shard, ShardCommand::DialGateway { dial, address, cluster });
             match self.events.recv().await {
                 Some(GatewayEvent::Failed { error, .. }) if is_reported => {
                     tracing::error!("Error connecting to {what}: {error}");

@@ -1,6 +1,6 @@
 //! Outbound leaf node connections.
 //!
-//! One task per remote resolves an address and has the first shard connect to it. After a failure
+//! One task per remote resolves an address and has a shard connect to it. After a failure
 //! or a close, it waits and tries the next URL.
 
 use std::cell::OnceCell;
@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::auth::UserKey;
+use crate::base::ids::ShardId;
 use crate::config::{LeafRemote, Options, RemoteCredentials, RouteUrl};
 use crate::conn::leaf::{Hub, HubEvent};
 use crate::conn::peer::OutboundTls;
@@ -41,8 +42,8 @@ impl LeafRemotes {
             if !remote.no_randomize {
                 random.shuffle(&mut urls);
             }
-            let control = Rc::clone(control);
-            let dialler = Dialler { control, index, remote, urls, random, events };
+            let (control, shard) = (Rc::clone(control), control.assign_shard());
+            let dialler = Dialler { control, shard, index, remote, urls, random, events };
             tokio::task::spawn_local(dialler.run());
             reports
         };
@@ -62,6 +63,7 @@ impl LeafRemotes {
 /// Dials one hub.
 struct Dialler {
     control: Rc<Control>,
+    shard: ShardId,
     index: usize,
     remote: LeafRemote,
     /// Rotated after each attempt.
@@ -107,7 +109,7 @@ impl Dialler {
         let at = url.address();
         tracing::debug!("Trying to connect as leafnode to remote server on {at:?}{shown}");
         let hub = Arc::new(self.hub(url)?);
-        self.control.send_to_first(ShardCommand::DialHub { dial, address, hub });
+        self.control.send_to(self.shard, ShardCommand::DialHub { dial, address, hub });
         match self.events.recv().await {
             Some(HubEvent::Ended { reconnect_delay, urls }) => {
                 self.learn(url, &urls);

@@ -143,12 +143,6 @@ fn start_mesh(
     match cluster {
         Some(cluster) => {
             let shards = shards::shard_count(options.shards);
-            let shards = shards::route_shards(
-                shards,
-                options.leafnodes.is_some()
-                    || !options.leaf_remotes.is_empty()
-                    || options.gateway.is_some(),
-            );
             let now = control::wall_clock();
             let (mesh, mesh_results) = Cluster::new(options, cluster, identity, shards, now);
             (Some(Rc::new(mesh)), mesh_results)

@@ -250,27 +250,18 @@ fn run_shard<R: Ring>(
     }
     let mut loop_ = Shard::new(ring, engine);
     if let Some(listeners) = listeners {
-        loop_.listen(listeners.clients, ListenerKind::Clients, shards);
-        if let Some(routes) = listeners.routes {
-            let shards = route_shards(shards, start.options.has_leafs_or_gateways());
-            loop_.listen(routes, ListenerKind::Routes, shards);
-        }
-        if let Some(websockets) = listeners.websockets {
-            // Leaf nodes may be among them.
-            let shards = if start.options.leafnodes.is_some() { 1 } else { shards };
-            loop_.listen(websockets, ListenerKind::WebSockets, shards);
-        }
-        if let Some(mqtt) = listeners.mqtt {
-            // MQTT sessions are shard-local and use the first shard's streams.
-            loop_.listen(mqtt, ListenerKind::Mqtt, 1);
-        }
-        if let Some(leafnodes) = listeners.leafnodes {
-            // All of them are served by the first shard.
-            loop_.listen(leafnodes, ListenerKind::Leafnodes, 1);
-        }
-        if let Some(gateways) = listeners.gateways {
-            // Gateways also run on the first shard.
-            loop_.listen(gateways, ListenerKind::Gateways, 1);
+        let Listeners { clients, routes, mqtt, websockets, leafnodes, gateways } = listeners;
+        for (socket, kind) in [
+            (Some(clients), ListenerKind::Clients),
+            (routes, ListenerKind::Routes),
+            (websockets, ListenerKind::WebSockets),
+            (mqtt, ListenerKind::Mqtt),
+            (leafnodes, ListenerKind::Leafnodes),
+            (gateways, ListenerKind::Gateways),
+        ] {
+            if let Some(socket) = socket {
+                loop_.listen(socket, kind, shards);
+            }
         }
     }
     if let Err(error) = loop_.run() {
@@ -283,12 +274,6 @@ fn run_shard<R: Ring>(
 /// Locks a mutex, ignoring poisoning.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The number of shards that serve routes. With leaf nodes or gateways it is one, so that a single
-/// shard prevents duplicate delivery.
-pub(super) const fn route_shards(shards: u16, has_leafs_or_gateways: bool) -> u16 {
-    if has_leafs_or_gateways { 1 } else { shards }
 }
 
 /// The shard count. ARCHITECTURE.md explains the choice for `auto`.

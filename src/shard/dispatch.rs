@@ -16,7 +16,7 @@ use crate::auth::Identity;
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::report::{ConnectionKind as ReportedKind, Peer};
-use crate::conn::peer::{Dialect, read_assembled};
+use crate::conn::peer::{Dialect, PeerContext, read_assembled};
 use crate::conn::route::RoutePhase;
 use crate::conn::{
     self, ConnectionKind, Disconnect, INLINE_MESSAGE_MAX, Phase, Protocol, ProtocolState, Session,
@@ -32,7 +32,7 @@ use crate::routing::sublist::{Owner, Subscription};
 
 use super::Engine;
 
-/// The limit on gateway connections, which do not count towards `max_connections`.
+/// The limit on a shard's gateway connections, which do not count towards `max_connections`.
 const GATEWAYS_MAX: usize = 1024;
 
 impl Engine {
@@ -233,7 +233,10 @@ impl Engine {
     /// Completes the handshake of an authenticated connection.
     pub(super) fn on_authenticated(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         match self.protocol(slot) {
-            Some(Protocol::Leaf) => conn::leaf::on_authenticated(self, slot),
+            Some(Protocol::Leaf) => {
+                conn::leaf::on_authenticated(self, slot);
+                self.note_leaf_connected(slot);
+            }
             Some(Protocol::Gateway) => conn::gateway::on_authenticated(self, slot)?,
             Some(Protocol::Client | Protocol::Mqtt) | None => {
                 if !self.note_connected(slot) {
@@ -351,11 +354,22 @@ impl Engine {
         tracing::info!("{label} - {kind} connection closed: {reason}{remote}{name}");
     }
 
+    /// Closes a connection that a newer one of the same leaf node or MQTT client has replaced.
+    pub(super) fn on_evicted(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        match self.protocol(slot).filter(|_| self.links.is_live(token)) {
+            Some(Protocol::Leaf) => conn::leaf::close_duplicate(self, slot),
+            Some(Protocol::Mqtt) => conn::mqtt::replace_session(self, slot),
+            Some(Protocol::Client | Protocol::Gateway) | None => {}
+        }
+    }
+
     /// Reports a closing connection while its session still exists.
     pub(super) fn on_closing(&mut self, slot: ConnSlot, end: Disconnect) {
         conn::route::on_closing(self, slot, end.reason);
         conn::leaf::on_closing(self, slot);
         conn::gateway::on_closing(self, slot);
+        self.set_peer(slot, None);
         if end.reason == CloseReason::AuthenticationFailure {
             self.counters.auth_errors += 1;
         }
@@ -391,7 +405,7 @@ impl Engine {
                 self.propagate_leaf_interest(leaf.cluster, key, -subscription.weight.cast_signed());
                 self.unsubscribe_shadows(id);
             }
-            ProtocolState::Gateway(_) => conn::gateway::propagate_interest(self, key, -1),
+            ProtocolState::Gateway(_) => self.propagate_gateway_interest(slot, key, -1),
             ProtocolState::None | ProtocolState::Mqtt(_) => {
                 debug_assert!(subscription.owner == Owner::Client(slot));
                 self.trace_ended(session, &subscription.sid);
@@ -407,7 +421,7 @@ impl Engine {
     pub(super) fn on_torn_down(&mut self, session: &Session) {
         match &session.state {
             ProtocolState::Leaf(leaf) if leaf.has_joined => {
-                self.interest.origins.release(leaf.cluster);
+                self.router.origins.release(leaf.cluster);
             }
             ProtocolState::Leaf(_)
             | ProtocolState::Gateway(_)

@@ -97,6 +97,14 @@ impl Engine {
                 self.budget.spend_change();
                 self.on_shard_interest(from, side, &interest);
             }
+            ShardMessage::PeerInterest { side, interest, is_added } => {
+                self.budget.spend_change();
+                self.on_peer_interest(from, &side, &interest, is_added);
+            }
+            ShardMessage::Peer(slot, peer) => {
+                self.router.directory.set(self.mail.shard, (from, slot), peer);
+            }
+            ShardMessage::Evict(token) => self.on_evicted(token),
             ShardMessage::LostRoute(lost) => {
                 conn::route::on_lost_route(self, lost);
             }
@@ -197,13 +205,18 @@ impl Engine {
     /// Delivers one message of a batch. Returns the length of its body.
     fn deliver_batched(&mut self, from: ShardId, batched: &BatchedMessage<'_>) -> usize {
         let message = &batched.message;
-        let traced = message.traced;
-        let traced = traced.map(|it| self.trace_for_shard(from, it, message.account));
+        if conn::gateway::forward_reply(self, message) {
+            return message.body.len();
+        }
+        let traced = message.traced.map(|it| self.trace_for_shard(from, it, message));
         let message = Message { traced, ..*message };
         let delivery = self.deliver(batched.source.publisher, false, &message);
         self.close_trace(traced);
         let redirected = self.redirect_unserved(from, batched);
         let is_unanswered = delivery.has_no_recipient() && !redirected;
+        if is_unanswered {
+            conn::mqtt::on_undelivered(self, &message);
+        }
         if let Some(id) = batched.source.request_id.filter(|_| is_unanswered) {
             self.report_no_responders(batched, id);
         }

@@ -162,6 +162,7 @@ impl Engine {
         options.apply_to(&mut router);
         router.set_cached(options.sublist_cache);
         let replicas = if options.routes.enabled { 3 } else { 1 };
+        let mqtt = MqttState::new(replicas, &options.server_name);
         Self {
             options,
             shared,
@@ -193,7 +194,7 @@ impl Engine {
             requests: pipeline::no_responders::Requests::default(),
             jetstream_host: jetstream::host::JetStreamHost::default(),
             traces: pipeline::message_trace::MessageTraces::default(),
-            mqtt: MqttState::new(replicas, seed),
+            mqtt,
             internal_subscriptions: 0,
             events: control::events::PendingEvents::default(),
             closed: VecDeque::new(),

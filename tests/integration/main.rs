@@ -15,5 +15,6 @@ mod message_tracing;
 mod mqtt;
 mod process;
 mod protocol;
+mod shards;
 mod tls;
 mod websocket;

@@ -318,11 +318,15 @@ fn check_multi_hop_traces(inner: Kind, outer: Kind) {
             .map(|event| summarize(&serde_json::from_str(&event.text()).unwrap()))
             .collect();
         summaries.sort();
-        let (to_member, to_far) =
-            if summaries[1].contains("eg far 1.1") { ("1.2", "1.1") } else { ("1.1", "1.2") };
+        // Hop ids depend on the order and the shards of the connections.
+        let all = summaries.join(",") + ",";
+        let hop = |egress: &str| all.split(egress).nth(1).unwrap().split(',').next().unwrap();
+        let (to_hub, to_member, to_far) = (hop("eg hub "), hop("eg member "), hop("eg far "));
+        let extends = |hop: &str| hop.starts_with(&format!("{to_hub}."));
+        assert!(to_member != to_far && extends(to_member) && extends(to_far), "{all}");
         let mut expected = [
-            "in pub U foo, eg hub 1".to_owned(),
-            format!("#1 in leaf U foo, eg far {to_far}, eg h foo, eg member {to_member}"),
+            format!("in pub U foo, eg hub {to_hub}"),
+            format!("#{to_hub} in leaf U foo, eg far {to_far}, eg h foo, eg member {to_member}"),
             format!("#{to_member} in hub U foo, eg m foo"),
             format!("#{to_far} in hub U foo, eg f foo"),
         ];

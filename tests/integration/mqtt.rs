@@ -31,6 +31,8 @@ on_each_kind! {
     options_reach_the_consumers
     clients_get_no_responses_while_jetstream_is_unavailable
     listener_has_its_own_no_auth_user
+    leading_wildcards_do_not_match_reserved_topics
+    messages_of_qos_1_cross_accounts
 }
 
 /// A broker and its store directory.
@@ -571,4 +573,44 @@ fn unsupported_options_are_rejected_with_their_location() {
         !output.status.success() && shown.contains(":3:") && shown.contains("remove it"),
         "{shown}"
     );
+}
+
+fn leading_wildcards_do_not_match_reserved_topics(kind: Kind) {
+    let server = Server::start(kind, "", "");
+    let (mut publisher, mut subscriber) = (server.connect("p"), server.connect("s"));
+    if kind != Kind::NatsServer {
+        publisher.publish_with(3, "$a/b", "retained", 1);
+        publisher.expect("PUBACK 1");
+    }
+    publisher.publish_with(3, "a/b", "retained", 2);
+    publisher.expect("PUBACK 2");
+    // Live copies must not reach the subscription that follows.
+    publisher.expect_nothing();
+    subscriber.subscribe("+/+", 1);
+    subscriber.expect("PUBLISH a/b retained qos 1 id 1 retained");
+    publisher.publish("$a/b", "x", (1, 3));
+    publisher.publish("a/b", "x", (1, 4));
+    subscriber.expect("PUBLISH a/b x qos 1 id 2");
+}
+
+fn messages_of_qos_1_cross_accounts(kind: Kind) {
+    let accounts = "accounts {
+      A { jetstream: enabled, users: [{user: a, password: p}], mappings { t: u }
+          exports: [{service: t}, {stream: news}] }
+      B { jetstream: enabled, users: [{user: b, password: p}]
+          imports: [{service: {account: A, subject: t}}, {stream: {account: A, subject: news}}] }
+    }";
+    let server = Server::start(kind, "", accounts);
+    let [mut a, mut b] = ["a", "b"].map(|user| {
+        Client::connect(&server.broker, &Options { login: Some((user, "p")), ..Options::new(user) })
+    });
+    a.subscribe("u", 1);
+    b.publish("t", "request", (1, 1));
+    b.expect("PUBACK 1");
+    a.expect("PUBLISH u request qos 1 id 1");
+    if kind != Kind::NatsServer {
+        b.subscribe("news", 1);
+        a.publish("news", "event", (1, 1));
+        b.expect("PUBLISH news event qos 0 id 0");
+    }
 }

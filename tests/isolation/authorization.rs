@@ -174,12 +174,16 @@ fn stream_headers_do_not_reach_denied_subjects() {
 #[test]
 fn a_gateway_prefix_does_not_bypass_a_deny_rule() {
     let broker = Broker::new(&config("", &deny(&["private"])));
-    let mut observer = subscriber(&broker, "a", "_GR_.>");
+    // Only servers receive prefixed subjects.
+    let mut observer = broker.leaf(&(credentials("a", "p") + r#","name":"O","cluster":"O""#));
+    observer.send("LS+ _GR_.>\r\n");
+    observer.drain();
     let mut leaf = broker.leaf(&credentials("limited", "p"));
     for subject in ["private", &format!("{GATEWAY_PREFIX}private"), PURGE, "inbox"] {
         leaf.publish(&format!("{GATEWAY_PREFIX}{subject}"), "");
     }
-    assert_eq!(observer.message().subject, format!("{GATEWAY_PREFIX}inbox"));
+    observer.await_text("LMSG ");
+    assert_eq!(observer.await_text(" "), format!("{GATEWAY_PREFIX}inbox "));
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use crate::auth::UserKey;
 use crate::auth::jwt::is_public_key;
-use crate::base::subject;
 use crate::transport::{Compression, Mode};
 
 use crate::config::accounts::GLOBAL_ACCOUNT;
@@ -21,8 +20,6 @@ use crate::config::unsupported;
 
 /// The default port of a remote URL.
 const HUB_PORT_DEFAULT: u16 = 7422;
-/// A sample service reply subject. These cannot be denied.
-const SERVICE_REPLY: &[u8] = b"_R_.x.y";
 /// The default timeout for the hub's first INFO.
 const FIRST_INFO_DEFAULT: Duration = Duration::from_secs(1);
 /// The default connect timeout.
@@ -200,17 +197,7 @@ impl ConfigReader {
     }
 
     fn hub_denials(&mut self, node: &Node) -> Vec<String> {
-        let subjects = plain_subjects(node).and_then(|subjects| {
-            let covers = |filter: &&String| subject::covers(filter.as_bytes(), SERVICE_REPLY);
-            match subjects.iter().find(covers) {
-                Some(all) => Err(node.error(format!(
-                    "to deny {} is not supported yet, because it covers service replies: name the subjects",
-                    quote(all)
-                ))),
-                None => Ok(subjects),
-            }
-        });
-        self.take(subjects).unwrap_or_default()
+        self.take(plain_subjects(node)).unwrap_or_default()
     }
 
     fn hub_urls(&mut self, node: &Node) -> Vec<RouteUrl> {

@@ -79,7 +79,6 @@ fn remote_errors_have_positions() {
             format!("[{{ {url}, deny_imports: \"a b\" }}]"),
             "subject \"a b\" is not a valid subject".into(),
         ),
-        (format!("[{{ {url}, deny_exports: \">\" }}]"), "name the subjects".into()),
         ("[{ account: \"$G\" }]".into(), "a remote needs a url".into()),
         (
             format!("[{{ {url}, account: X }}]"),

@@ -1,19 +1,18 @@
 //! Shutdown of gateway connections.
 
-use crate::base::ids::{ConnSlot, ShardId, SubscriptionId};
+use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::conn::ConnectionKind;
 use crate::routing::sublist::Owner;
 
 use super::context::GatewayContext;
 use super::event::GatewayEvent;
 
-/// Removes a closing gateway from the router and notifies the control plane.
+/// Notifies the control plane of a closing gateway.
 pub(crate) fn on_closing(ctx: &mut impl GatewayContext, slot: ConnSlot) {
     let Some(session) = ctx.sessions().get(slot) else { return };
     let (Some(gateway), kind) = (session.state.gateway(), session.kind) else { return };
     let (name, has_joined) = (gateway.name.to_string(), gateway.has_joined);
     ctx.gateways_mut().handshaking.retain(|(handshaking, _)| *handshaking != slot);
-    ctx.router_mut().gateways.retain(|other| *other != slot);
     if kind == ConnectionKind::OutboundGateway {
         ctx.emit_gateway(GatewayEvent::OutboundClosed { name });
     } else if has_joined {
@@ -27,9 +26,9 @@ pub(crate) fn unregister(ctx: &mut impl GatewayContext, slot: ConnSlot) -> Vec<S
     ctx.router_mut().detach_interest(|owner| owner == Owner::Gateway(slot))
 }
 
-/// The slots of all inbound and outbound gateways.
+/// The slots of this shard's inbound and outbound gateways.
 pub(crate) fn slots(ctx: &impl GatewayContext) -> Vec<ConnSlot> {
-    if ctx.shard() != ShardId::FIRST || !ctx.options().has_gateways() {
+    if !ctx.options().has_gateways() {
         return Vec::new();
     }
     let gateways = ctx.sessions().iter().filter(|(_, session)| session.kind.is_gateway());

@@ -6,7 +6,6 @@ use ring::Token;
 
 use crate::base::ids::{ConnSlot, ShardSet};
 use crate::conn::peer::PeerContext;
-use crate::routing::mailbox::Side;
 use crate::routing::router::{InterestKey, Message};
 
 use super::event::{GatewayEvent, GatewayUrls};
@@ -20,9 +19,6 @@ pub(crate) trait GatewayContext: PeerContext {
     /// The per-shard state.
     fn gateways_mut(&mut self) -> &mut Gateways;
 
-    /// The routes to the other members of this cluster.
-    fn registered_routes(&self) -> &[ConnSlot];
-
     /// Sends an event to the control plane.
     fn emit_gateway(&self, event: GatewayEvent);
 
@@ -32,8 +28,11 @@ pub(crate) trait GatewayContext: PeerContext {
     /// Delivers a reply whose gateway prefix was removed. Returns the shards that it was sent to.
     fn deliver_reply(&mut self, slot: ConnSlot, reply: &Message<'_>) -> ShardSet;
 
-    /// Sends an interest weight to the other shards.
-    fn post_interest(&mut self, side: Side, key: InterestKey<'_>, weight: u32);
+    /// Posts a connection's reply to other shards, regardless of their interest.
+    fn post_reply(&mut self, slot: ConnSlot, shards: ShardSet, reply: &Message<'_>);
+
+    /// Propagates an interest change of an outbound gateway to other shards and to leaf nodes.
+    fn propagate_gateway_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, change: i32);
 
     /// Schedules the next keepalive PING.
     fn schedule_ping(&mut self, token: Token, after: Duration);

@@ -1,7 +1,6 @@
 //! Gateway events for the control plane, including discovered URLs.
 
-use ring::Token;
-
+use crate::base::ids::ConnId;
 use crate::proto::gateway_handshake::{GOSSIP, GatewayInfo};
 use crate::routing::mailbox::Inbound;
 
@@ -33,7 +32,7 @@ pub enum GatewayEvent {
         /// The name of the remote cluster.
         name: String,
         /// The connection.
-        conn: Token,
+        conn: ConnId,
     },
     /// An inbound gateway closed.
     InboundClosed {

@@ -9,18 +9,18 @@ use ring::OwnedSocket;
 use crate::auth::Identity;
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::peer::{new_outbound, reject, start_tls};
+use crate::conn::peer::{name_hash, new_outbound, reject, start_tls};
 use crate::conn::{ConnectionKind, Disconnect, HandshakeProgress, ProtocolState, Timer};
 use crate::proto::encode;
 use crate::proto::gateway_handshake::GatewayInfo;
 use crate::proto::route_info::{MESSAGE_TRACES, RouteConnect};
 use crate::routing::mailbox::ListenerKind;
+use crate::routing::router::Peer;
 
 use super::context::GatewayContext;
 use super::event::{GatewayEvent, report_urls};
 use super::interest::start_sync;
 use super::options::RemoteCluster;
-use super::reply::name_hash;
 use super::session::Gateway;
 
 /// The timeout for the first INFO on an outbound gateway.
@@ -96,9 +96,7 @@ pub(super) fn on_info(
 
 /// Rejects a peer that has the name of a member of this cluster.
 fn check_name(ctx: &impl GatewayContext, slot: ConnSlot, name: &str) -> Result<(), Disconnect> {
-    let routes = ctx.registered_routes().iter().filter_map(|slot| ctx.sessions().route(*slot));
-    let mut names = routes.filter_map(|route| Some(&*route.registration.as_ref()?.remote_name));
-    if *ctx.options().server_name != *name && names.all(|other| other != name) {
+    if *ctx.options().server_name != *name && !ctx.router().directory.has_member(name) {
         return Ok(());
     }
     ctx.log_error(slot, format_args!("Remote server has a duplicate name: {name:?}"));
@@ -117,7 +115,7 @@ fn register_inbound(
     let id = &info.server_id;
     let text = format!("Inbound gateway connection from {name:?} ({id}) registered");
     ctx.log_notice(slot, &text);
-    let conn = ctx.links().token(slot);
+    let conn = ctx.conn_id(slot);
     ctx.emit_gateway(GatewayEvent::InboundRegistered { name, conn });
     report_urls(ctx, info);
     start_sync(ctx, slot);
@@ -196,7 +194,16 @@ fn open_outbound(ctx: &mut impl GatewayContext, slot: ConnSlot, info: &GatewayIn
     session.join_gateway(&info.server_id, &info.server_name);
     let interval = parts.options.ping_interval_of(session);
     ctx.schedule_ping(ctx.links().token(slot), interval);
-    ctx.router_mut().gateways.push(slot);
+    set_rtt(ctx, slot, Duration::MAX);
+}
+
+/// Lists an outbound gateway in the directory. The nearest cluster serves queue groups without a
+/// local member.
+pub(super) fn set_rtt(ctx: &mut impl GatewayContext, slot: ConnSlot, rtt: Duration) {
+    let session = ctx.sessions().get(slot).filter(|it| it.kind == ConnectionKind::OutboundGateway);
+    if let Some(gateway) = session.and_then(|it| it.state.gateway()).filter(|it| it.has_joined) {
+        ctx.set_peer(slot, Some(Peer::Gateway { hash: gateway.hash.clone(), rtt }));
+    }
 }
 
 /// Closes a gateway that has not completed its handshake in time.

@@ -6,12 +6,11 @@
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::ConnSlot;
 use crate::base::subject::{FilterBuf, NameBuf, SubjectError};
-use crate::conn::peer::{InterestSource, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor, touch_shards};
+use crate::conn::peer::{LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor, touch_shards};
 use crate::conn::{ConnectionKind, Disconnect};
 use crate::proto::gateway_handshake::encode_account;
 use crate::proto::route::{Interest, encode_interest, interest_len_max};
-use crate::routing::mailbox::Side;
-use crate::routing::router::{InterestKey, Part, Sum, stays_in_cluster};
+use crate::routing::router::{InterestKey, Sum, stays_in_cluster};
 use crate::routing::sublist::Owner;
 
 use super::context::GatewayContext;
@@ -21,7 +20,7 @@ const INTEREST_MAX: u32 = 1 << 22;
 /// The maximum number of PONGs deferred during an interest sync.
 const PONGS_MAX: u32 = 64;
 /// The prefix of gateway replies, which are routed without advertised interest.
-pub(super) const REPLY_PREFIX: &[u8] = b"_GR_.";
+const REPLY_PREFIX: &[u8] = b"_GR_.";
 
 /// Whether interest in a subject crosses gateways.
 fn is_advertised(key: &InterestKey<'_>) -> bool {
@@ -64,7 +63,7 @@ pub(super) fn on_interest(
     Ok(())
 }
 
-pub(super) fn set_interest(
+fn set_interest(
     ctx: &mut impl GatewayContext,
     slot: ConnSlot,
     key: InterestKey<'_>,
@@ -82,19 +81,7 @@ pub(super) fn set_interest(
         return;
     }
     gateway.note_interest(key.account, key.queue.is_some(), change);
-    propagate_interest(ctx, key, change);
-}
-
-/// Propagates a change in gateway interest to other shards and to leaf nodes.
-pub(crate) fn propagate_interest(ctx: &mut impl GatewayContext, key: InterestKey<'_>, change: i32) {
-    let (before, after) = ctx.gateways_mut().hidden.change(Part::Others, key, change);
-    if (before.others == 0) != (after.others == 0) {
-        ctx.post_interest(Side::Gateways, key, after.others.min(1));
-    }
-    // Leaf nodes already have a wildcard subscription for all gateway replies.
-    if !key.subject.starts_with(REPLY_PREFIX) {
-        ctx.update_total_interest(key, change, InterestSource::Gateways);
-    }
+    ctx.propagate_gateway_interest(slot, key, change);
 }
 
 /// Starts sending this cluster's interest to an inbound gateway at the end of the turn.

@@ -5,8 +5,8 @@
 //!  inbound    CONNECT ─▶ INFO ─────────────▶ registered: sends interest, receives messages
 //! ```
 //!
-//! Each server has one outbound gateway to every other cluster. All gateways run on the first
-//! shard, which then also has all routes.
+//! Each server has one outbound gateway to every other cluster. The router's directory lists those
+//! of all shards.
 
 mod auth;
 mod close;
@@ -30,10 +30,10 @@ pub(crate) use auth::on_authenticated;
 pub(crate) use close::{on_closing, slots, unregister};
 pub(crate) use context::GatewayContext;
 pub(crate) use handshake::{on_connected, on_handshake_timeout, resend_info, send_info};
-pub(crate) use interest::{continue_sync, propagate_interest, send_interest};
+pub(crate) use interest::{continue_sync, send_interest};
 pub(crate) use options::ping_interval;
 pub(crate) use publish::on_message;
 pub(crate) use read::read_operation;
-pub(crate) use reply::{name_hash, route_reply};
+pub(crate) use reply::{forward_reply, route_reply};
 pub(crate) use report::reports;
 pub(crate) use state::Gateways;

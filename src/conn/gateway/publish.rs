@@ -16,7 +16,7 @@ pub(crate) fn on_message(ctx: &mut impl GatewayContext, slot: ConnSlot, frame: &
     let Some(account) = account else { return };
     let origin = Origin::Gateway { groups: routed.queues.raw() };
     let Some(message) = frame.message(account, origin, Policy::GATEWAY) else { return };
-    if !message.subject.is_literal() || stays_in_cluster(account, message.subject) {
+    if stays_in_cluster(account, message.subject) {
         return;
     }
     ctx.ingest(slot, Policy::GATEWAY, &message);

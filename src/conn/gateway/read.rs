@@ -4,12 +4,12 @@ use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::work;
 use crate::conn::peer::{Dialect, read_message};
-use crate::conn::{ConnectionKind, Disconnect, Parts, Phase};
+use crate::conn::{ConnectionKind, Disconnect, Phase};
 use crate::proto::route::{RouteOp, Step};
 
 use super::auth::on_connect;
 use super::context::GatewayContext;
-use super::handshake::on_info;
+use super::handshake::{on_info, set_rtt};
 use super::interest::{on_interest, on_ping};
 use super::publish::on_message;
 
@@ -63,10 +63,7 @@ fn on_operation(
         }
         RouteOp::Info(json) => return on_info(ctx, slot, json),
         RouteOp::Ping => return on_ping(ctx, slot),
-        RouteOp::Pong => {
-            ctx.on_pong(slot);
-            sort_by_rtt(ctx);
-        }
+        RouteOp::Pong => on_pong(ctx, slot),
         RouteOp::Err(text) => {
             let text = String::from_utf8_lossy(text);
             ctx.log_error(slot, format_args!("Gateway Error {text}"));
@@ -82,9 +79,10 @@ fn on_operation(
     Ok(())
 }
 
-/// Sorts gateways by RTT. The nearest cluster serves queue groups without a local member.
-fn sort_by_rtt(ctx: &mut impl GatewayContext) {
-    let Parts { router, sessions, .. } = ctx.parts();
-    let rtt = |slot: &ConnSlot| sessions.get(*slot).map(|session| session.pings.rtt);
-    router.gateways.sort_by_key(rtt);
+fn on_pong(ctx: &mut impl GatewayContext, slot: ConnSlot) {
+    let is_solicited = ctx.sessions().get(slot).is_some_and(|it| it.pings.outstanding > 0);
+    ctx.on_pong(slot);
+    if let Some(session) = ctx.sessions().get(slot).filter(|_| is_solicited) {
+        set_rtt(ctx, slot, session.pings.rtt);
+    }
 }

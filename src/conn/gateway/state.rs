@@ -9,7 +9,7 @@ use crate::routing::router::{InterestKey, LocalInterest, Part, Sum};
 
 use super::options::RemoteCluster;
 
-/// The gateway state of a shard. Only the first shard has gateways.
+/// The gateway state of a shard.
 pub(crate) struct Gateways {
     /// Outbound gateways that await the peer's first INFO.
     pub(super) handshaking: Vec<(ConnSlot, Arc<RemoteCluster>)>,

@@ -8,16 +8,18 @@ use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::ConnSlot;
 use crate::base::subject::Name;
 use crate::conn::Disconnect;
-use crate::conn::peer::{UNNAMED, lift_decompression_limit, reject};
+use crate::conn::peer::{lift_decompression_limit, reject};
 use crate::proto::client::ParseError;
 use crate::proto::connect::Connect;
 use crate::proto::leaf_handshake::{LeafConnect, Version};
 use crate::proto::route_info::MESSAGE_TRACES;
+use crate::routing::router::UNNAMED;
 
 use super::context::LeafContext;
 use super::info::{login_info, write_info};
 use super::interest::register;
 use super::permissions::link_rules;
+use super::registry::LimitExceeded;
 use super::session::Leaf;
 
 /// Why an authenticated peer is not admitted.
@@ -69,25 +71,19 @@ pub(crate) fn on_authenticated(ctx: &mut impl LeafContext, slot: ConnSlot) {
         ctx.log_error(slot, text);
         return close_with_error(ctx, slot, reason, text);
     }
-    close_duplicate(ctx, slot);
     let Some(session) = ctx.sessions().get(slot) else { return };
     let (account, permissions) = (session.account, session.permissions.clone());
-    let max = ctx.options().accounts.get(account).leafs_max;
-    if max.is_some_and(|max| *ctx.leaf_count_mut(account) >= u64::from(max)) {
+    if admit(ctx, slot).is_err() {
         return ctx.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
     }
-    let (_, tables, parts) = ctx.split_leafs();
+    let parts = ctx.parts();
     let session = parts.sessions.get_mut(slot);
     let Some(leaf) = session.and_then(|session| session.state.leaf_mut()) else { return };
-    let cluster = &*leaf.connect.cluster;
-    leaf.cluster = if leaf.connect.is_hub {
-        tables.origins.acquire_hub()
-    } else {
-        tables.origins.acquire(Name::parse(cluster.as_bytes()).unwrap_or(UNNAMED))
-    };
+    let cluster = Name::parse(leaf.connect.cluster.as_bytes()).unwrap_or(UNNAMED);
+    leaf.cluster = parts.router.origins.acquire((!leaf.connect.is_hub).then_some(cluster));
     leaf.has_joined = true;
     leaf.has_local_mqtt_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
-    let name = tables.origins.cluster_name(leaf.cluster);
+    let name = parts.router.origins.cluster_name(leaf.cluster);
     let rules = Some(Box::new(link_rules(leaf, account, name)));
     let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;
     if let Some(link) = parts.links.at_mut(slot) {
@@ -145,22 +141,23 @@ fn unmet_min_version(ctx: &impl LeafContext, slot: ConnSlot) -> Option<Version> 
     (Version::parse(&leaf.connect.version) < Some(min)).then_some(min)
 }
 
-/// Closes the previous connection of a leaf node that has reconnected.
-fn close_duplicate(ctx: &mut impl LeafContext, slot: ConnSlot) {
-    let identity = |slot: ConnSlot| {
-        let session = ctx.sessions().get(slot)?;
-        let connect = &session.state.leaf()?.connect;
-        let names = (&connect.name, &connect.cluster, &connect.remote_account);
-        Some((session.account, names))
-    };
-    let now = identity(slot);
-    let earlier = ctx.leafs().joined().find(|other| identity(*other) == now);
-    let Some(earlier) = earlier else { return };
-    if let Some(session) = ctx.sessions().get(slot) {
+/// Enters a leaf node in the registry, and evicts its previous connection if it has reconnected.
+fn admit(ctx: &mut impl LeafContext, slot: ConnSlot) -> Result<(), LimitExceeded> {
+    let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
+    let Some(Leaf { connect, .. }) = session.state.leaf() else { return Ok(()) };
+    let (conn, max) = (ctx.conn_id(slot), ctx.options().accounts.get(session.account).leafs_max);
+    let earlier = ctx.leaf_registry().of(session.account).add_inbound(conn, connect, max)?;
+    if let Some(earlier) = earlier {
         tracing::warn!("{} - Replacing connection from same server", ctx.label(session));
+        ctx.evict(earlier);
     }
+    Ok(())
+}
+
+/// Closes the previous connection of a leaf node that has reconnected.
+pub(crate) fn close_duplicate(ctx: &mut impl LeafContext, slot: ConnSlot) {
     let reason = CloseReason::DuplicateRemoteLeafNodeConnection;
-    close_with_error(ctx, earlier, reason, reason.as_str());
+    close_with_error(ctx, slot, reason, reason.as_str());
 }
 
 /// Sends `-ERR` and closes the connection.

@@ -1,5 +1,6 @@
 //! What leaf node connections need from their shard.
 
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use ring::Token;
@@ -13,6 +14,7 @@ use crate::transport::tls::Tls;
 use crate::transport::websocket::upgrade::{ClientHandshake, Key};
 
 use super::outbound::HubEvent;
+use super::registry::Registry;
 use super::state::Leafs;
 
 /// What leaf node connections need from their shard.
@@ -26,10 +28,13 @@ pub(crate) trait LeafContext: PeerContext {
     /// Borrows the per-shard state together with the rest of the context.
     fn split_leafs(&mut self) -> (&mut Leafs, &mut InterestTables, Parts<'_>);
 
+    /// Locks the registry that all shards share.
+    fn leaf_registry(&self) -> MutexGuard<'_, Registry>;
+
     /// Sends an event of the remote with this index to the control plane.
     fn emit_hub(&self, index: usize, event: HubEvent);
 
-    /// The number of leaf node connections of an account.
+    /// The number of leaf node connections of an account on this shard.
     fn leaf_count_mut(&mut self, account: AccountId) -> &mut u64;
 
     /// Counts a new outbound connection, as the listener does for inbound ones.

@@ -13,12 +13,12 @@ use crate::conn::peer::{
 use crate::conn::{Disconnect, note_interest};
 use crate::proto::route::{Interest, encode_leaf_interest, interest_len_max};
 use crate::routing::outbound::{Link, Pool};
-use crate::routing::router::{InterestKey, Sum, must_announce};
+use crate::routing::router::{InterestKey, OriginClusters, Sum, must_announce};
 use crate::routing::sublist::Owner;
 
 use super::context::LeafContext;
 use super::loop_detection::loop_subject;
-use super::permissions::{authorize_interest, may_publish_to};
+use super::permissions::{GATEWAY_REPLIES, authorize_interest, may_publish_to};
 use super::session::Leaf;
 
 /// Caps the queue weight from a leaf node, so that sums cannot overflow.
@@ -57,7 +57,7 @@ pub(crate) fn refresh_imports(ctx: &mut impl LeafContext) {
         .flat_map(|(id, account)| {
             let services = account.services.iter().map(|service| service.local());
             let mapped = account.mappings.iter().map(|mapping| mapping.source());
-            let replies = ctx.options().has_gateways().then_some("_GR_.>");
+            let replies = ctx.options().has_gateways().then_some(GATEWAY_REPLIES);
             let subjects = services.chain(mapped).chain(replies);
             subjects.filter_map(move |subject| Some((id, FilterBuf::new(subject).ok()?)))
         })
@@ -90,8 +90,8 @@ pub(super) fn on_interest(
         ctx.refuse(slot, ErrorText::InvalidSubject);
         return Ok(());
     };
-    if add {
-        authorize_interest(ctx, slot, account, subject, queue)?;
+    if add && !authorize_interest(ctx, slot, account, subject, queue)? {
+        return Ok(());
     }
     if add && enforce_subscription_limit(ctx, slot, count) {
         return Ok(());
@@ -104,6 +104,12 @@ pub(super) fn on_interest(
     let session = ctx.sessions_mut().get_mut(slot);
     if let Some(leaf) = session.and_then(|session| session.state.leaf_mut()) {
         note_interest(&mut leaf.subscriptions, before, weight);
+        if add
+            && !std::mem::replace(&mut leaf.has_subscribed, true)
+            && let Some(leaf) = ctx.sessions().get(slot).and_then(|it| it.state.leaf())
+        {
+            ctx.leaf_registry().of(account).note_subscribed(&leaf.connect);
+        }
     }
     Ok(())
 }
@@ -139,8 +145,8 @@ pub(crate) fn send_interest(
         if from.is_some_and(is_excluded) || !may_publish_to(leaf, permissions, &key) {
             continue;
         }
-        let before = advertised_weight(tables, leaf, key, before);
-        let after = advertised_weight(tables, leaf, key, after);
+        let before = advertised_weight(tables, &parts.router.origins, leaf, key, before);
+        let after = advertised_weight(tables, &parts.router.origins, leaf, key, after);
         if must_announce(&key, before, after)
             && let Some((link, pool)) = parts.links.writer(*slot)
         {
@@ -161,7 +167,7 @@ pub(crate) fn continue_sync(ctx: &mut impl LeafContext) {
     let Some(leaf) = session.state.leaf() else { return };
     let batch = sync.advance(&tables.total, SYNC_BATCH_SIZE);
     for (key, sum) in tables.total.range(batch.entries) {
-        let weight = advertised_weight(tables, leaf, key, sum);
+        let weight = advertised_weight(tables, &parts.router.origins, leaf, key, sum);
         if key.account == session.account
             && weight > 0
             && may_publish_to(leaf, session.permissions.as_deref(), &key)
@@ -186,11 +192,12 @@ fn write_interest(link: &mut Link, pool: &mut Pool, key: InterestKey<'_>, weight
 /// The subscriber count to advertise to a leaf node. A hub sees only this server's interest.
 fn advertised_weight(
     tables: &InterestTables,
+    origins: &OriginClusters,
     leaf: &Leaf,
     key: InterestKey<'_>,
     interest: Sum,
 ) -> u32 {
-    let cluster = tables.origins.get(leaf.cluster);
+    let cluster = origins.get(leaf.cluster);
     let excluded =
         if leaf.connect.isolate { tables.leafs.sum(key) } else { cluster.interest.sum(key) };
     if cluster.is_hub() {

@@ -13,7 +13,6 @@ use crate::conn::peer::LOOP_PREFIX;
 use crate::proto::encode;
 
 use super::context::LeafContext;
-use super::session::Leaf;
 
 /// The reconnect delay after a loop, a duplicate name or a permission violation.
 pub(super) const LOOP_RECONNECT_DELAY: Duration = Duration::from_secs(30);
@@ -24,14 +23,14 @@ const LOOP_DELAY: &str = "Delaying attempt to reconnect for 30s";
 /// The account's loop detection subject, which returns to this server only through a loop.
 pub(super) fn loop_subject(ctx: &mut impl LeafContext, account: AccountId) -> FilterBuf {
     const ID_LEN: usize = 22;
-    if let Some((_, subject)) = ctx.leafs().loops.iter().find(|(of, _)| *of == account) {
+    if let Some(subject) = &ctx.leaf_registry().of(account).loop_subject {
         return subject.clone();
     }
     let id = std::iter::repeat_with(|| ctx.random().alphanumeric()).take(ID_LEN);
     let subject = [LOOP_PREFIX, id.collect::<String>().as_bytes()].concat();
     let subject = FilterBuf::new(subject).expect("the id is alphanumeric");
-    ctx.leafs_mut().loops.push((account, subject.clone()));
-    subject
+    // Another shard may have generated one meanwhile.
+    ctx.leaf_registry().of(account).loop_subject.get_or_insert(subject).clone()
 }
 
 /// Reports a loop to the peer and fails the connection.
@@ -46,14 +45,4 @@ pub(super) fn reject_loop(
     ctx.send(slot, |out| encode::error_text(out, &text));
     ctx.leafs_mut().delay_reconnect(slot, LOOP_RECONNECT_DELAY);
     Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None })
-}
-
-/// Whether the hub is also connected as a leaf node of this server, and that connection wins. After
-/// a simultaneous connect neither has interest yet, and the cluster names break the tie.
-pub(super) fn is_dialled_by(ctx: &impl LeafContext, account: AccountId, hub: &str) -> bool {
-    let is_first = *ctx.options().cluster_name < *hub;
-    let stays = |leaf: &Leaf| leaf.connect.cluster == hub && (leaf.subscriptions > 0 || !is_first);
-    let leafs = ctx.leafs().joined().filter_map(|slot| ctx.sessions().get(slot));
-    let mut leafs = leafs.filter(|session| session.account == account);
-    !hub.is_empty() && leafs.any(|session| session.state.leaf().is_some_and(stays))
 }

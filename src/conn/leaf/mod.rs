@@ -4,8 +4,8 @@
 //! `outbound` connection makes this server a leaf node of a hub. After the handshake the two are
 //! symmetric: `LS+` and `LS-` go to `interest`, and `LMSG` to `publish`.
 //!
-//! All of them run on the first shard, so that isolation between leaf nodes is decided in one
-//! place.
+//! They run on any shard. Each shard has all interest, by origin cluster, and the `registry` makes
+//! the decisions that concern several connections.
 
 mod auth;
 mod compression;
@@ -18,6 +18,7 @@ mod outbound;
 mod permissions;
 mod publish;
 mod read;
+mod registry;
 mod report;
 mod session;
 mod state;
@@ -26,7 +27,7 @@ pub use options::{Hub, LeafnodeRules};
 pub use outbound::HubEvent;
 pub use session::Leaf;
 
-pub(crate) use auth::{bind_account, on_authenticated};
+pub(crate) use auth::{bind_account, close_duplicate, on_authenticated};
 pub(crate) use compression::start_compression;
 pub(crate) use context::LeafContext;
 pub(crate) use info::{resend_info, send_info};
@@ -35,5 +36,6 @@ pub(crate) use outbound::{on_closing, on_connected, on_handshake_timeout};
 pub(crate) use permissions::is_local_only;
 pub(crate) use publish::on_message;
 pub(crate) use read::read_operation;
+pub(crate) use registry::Registry;
 pub(crate) use report::compression_mode;
 pub(crate) use state::Leafs;

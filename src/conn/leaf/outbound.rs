@@ -15,9 +15,9 @@ use ring::OwnedSocket;
 
 use crate::auth::Identity;
 use crate::base::close::CloseReason;
-use crate::base::ids::ConnSlot;
+use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Name;
-use crate::conn::peer::{Dialect, UNNAMED, lift_decompression_limit, new_outbound, start_tls};
+use crate::conn::peer::{Dialect, lift_decompression_limit, new_outbound, start_tls};
 use crate::conn::{ConnectionKind, Disconnect, HandshakeProgress, Phase, Timer};
 use crate::proto::encode;
 use crate::proto::hub_handshake::{HubConnect, HubInfo};
@@ -26,14 +26,15 @@ use crate::proto::route::{RouteOp, Step};
 use crate::proto::route_info::MESSAGE_TRACES;
 use crate::routing::mailbox::ListenerKind;
 use crate::routing::outbound::LeafLink;
+use crate::routing::router::UNNAMED;
 use crate::transport::Transport;
 
 use super::compression::negotiate_outbound;
 use super::context::LeafContext;
 use super::interest::register;
-use super::loop_detection::{LOOP_RECONNECT_DELAY, is_dialled_by, reject_loop};
+use super::loop_detection::{LOOP_RECONNECT_DELAY, reject_loop};
 use super::options::Hub;
-use super::permissions::{are_valid, hub_permissions, link_rules};
+use super::permissions::{are_valid, granted_subscriptions, hub_permissions, link_rules};
 use super::state::HubLink;
 
 /// An event of an outbound leaf node connection, for the control plane.
@@ -82,19 +83,10 @@ pub(crate) fn on_connected(
     let tls = hub.tls.handshake_first.then(|| hub.tls.clone());
     let timeout = tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
     let deadline = ctx.now() + hub.first_info_timeout + timeout;
-    let (reconnect_delay, urls, joined, rules) = (None, Vec::new(), None, Default::default());
+    let (reconnect_delay, urls, rules) = (None, Vec::new(), Default::default());
     let key = std::array::from_fn(|_| ctx.random().u8(..));
     let websocket = hub.websocket.clone();
-    ctx.leafs_mut().hubs.push(HubLink {
-        slot,
-        hub,
-        deadline,
-        reconnect_delay,
-        urls,
-        joined,
-        key,
-        rules,
-    });
+    ctx.leafs_mut().hubs.push(HubLink { slot, hub, deadline, reconnect_delay, urls, key, rules });
     ctx.schedule(deadline, token, Timer::Login);
     ctx.arm(slot);
     if let Some(Err(end)) = tls.map(|tls| start_tls(ctx, slot, &tls)) {
@@ -261,38 +253,28 @@ fn complete_handshake(
 ) -> Result<(), Disconnect> {
     let Some(link) = ctx.leafs_mut().hub_mut(slot) else { return Ok(()) };
     let (account, acts_as_hub) = (link.hub.account, link.hub.connect.is_hub);
-    if is_dialled_by(ctx, account, &info.cluster) {
-        return reject_loop(ctx, slot, account);
-    }
-    let remote = if info.cluster.is_empty() { &info.server_id } else { &info.cluster };
-    let joined = Some((remote.clone(), info.remote_account.clone()));
-    let is_same = |link: &HubLink| link.hub.account == account && link.joined == joined;
-    if !acts_as_hub && ctx.leafs().hubs.iter().any(is_same) {
-        return close_redundant(ctx, slot);
-    }
+    admit(ctx, slot, account, acts_as_hub, &info)?;
     let Some(link) = ctx.leafs_mut().hub_mut(slot) else { return Ok(()) };
-    (link.joined, link.rules) = (joined, (info.import.clone(), info.export.clone()));
+    link.rules = (info.import.clone(), info.export.clone());
     let domain = link.hub.connect.domain.clone();
     let permissions = hub_permissions(&info, &link.hub);
     ctx.open_session(slot, Identity { account, permissions, ..Identity::default() });
-    let (_, tables, parts) = ctx.split_leafs();
-    let cluster = if acts_as_hub {
-        let name = if info.cluster.is_empty() { &info.server_name } else { &info.cluster };
-        tables.origins.acquire(Name::parse(name.as_bytes()).unwrap_or(UNNAMED))
-    } else {
-        tables.origins.acquire_hub()
-    };
+    let parts = ctx.parts();
+    let name = if info.cluster.is_empty() { &info.server_name } else { &info.cluster };
+    let name = Name::parse(name.as_bytes()).unwrap_or(UNNAMED);
+    let cluster = parts.router.origins.acquire(acts_as_hub.then_some(name));
     let Some(session) = parts.sessions.get_mut(slot) else { return Ok(()) };
     session.handshake = HandshakeProgress::Connected;
     session.pings.first_scheduled = true;
     let Some(leaf) = session.state.leaf_mut() else { return Ok(()) };
     (leaf.cluster, leaf.has_joined) = (cluster, true);
+    leaf.granted = granted_subscriptions(&info);
     leaf.has_local_mqtt_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
     let max_payload = Some(info.max_payload).filter(|max| *max > 0);
     let rules = Some(Box::new(LeafLink {
         is_hub: !acts_as_hub,
         max_payload,
-        ..link_rules(leaf, account, tables.origins.cluster_name(cluster))
+        ..link_rules(leaf, account, parts.router.origins.cluster_name(cluster))
     }));
     if let Some(link) = parts.links.at_mut(slot) {
         (link.leaf, link.headers) = (rules, info.headers && parts.options.headers);
@@ -310,6 +292,27 @@ fn complete_handshake(
     Ok(())
 }
 
+/// Enters an outbound connection in the registry, unless it forms a loop or is redundant.
+fn admit(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    account: AccountId,
+    acts_as_hub: bool,
+    info: &HubInfo,
+) -> Result<(), Disconnect> {
+    let remote = if info.cluster.is_empty() { &info.server_id } else { &info.cluster };
+    let hub = (remote.clone(), info.remote_account.clone());
+    let mut registry = ctx.leaf_registry();
+    let connections = registry.of(account);
+    let is_loop = connections.is_dialled_by(&info.cluster, &ctx.options().cluster_name);
+    if !is_loop && (acts_as_hub || !connections.has_outbound(&hub)) {
+        connections.add_outbound(ctx.conn_id(slot), hub);
+        return Ok(());
+    }
+    drop(registry);
+    if is_loop { reject_loop(ctx, slot, account) } else { close_redundant(ctx, slot) }
+}
+
 /// Closes a redundant connection between the same two accounts, which would duplicate messages.
 fn close_redundant(ctx: &mut impl LeafContext, slot: ConnSlot) -> Result<(), Disconnect> {
     if let Some(session) = ctx.sessions().get(slot) {
@@ -320,8 +323,14 @@ fn close_redundant(ctx: &mut impl LeafContext, slot: ConnSlot) -> Result<(), Dis
     Err(CloseReason::ClientClosed.into())
 }
 
-/// Notifies the control plane that an outbound connection is closing.
+/// Removes a closing connection from the registry, and notifies the control plane if it is
+/// outbound.
 pub(crate) fn on_closing(ctx: &mut impl LeafContext, slot: ConnSlot) {
+    if let Some(session) = ctx.sessions().get(slot)
+        && let Some(leaf) = session.state.leaf().filter(|leaf| leaf.has_joined)
+    {
+        ctx.leaf_registry().of(session.account).remove(ctx.conn_id(slot), &leaf.connect);
+    }
     let Some(at) = ctx.leafs().hubs.iter().position(|link| link.slot == slot) else { return };
     let HubLink { hub, reconnect_delay, urls, .. } = ctx.leafs_mut().hubs.swap_remove(at);
     let event = HubEvent::Ended { reconnect_delay, urls };

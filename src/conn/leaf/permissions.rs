@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::auth::permissions::{Lists, Permissions, Rules};
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::base::subject::{self, SharedName};
+use crate::base::subject::{self, Name, SharedName};
 use crate::conn::Disconnect;
 use crate::conn::peer::LOOP_PREFIX;
 use crate::proto::encode::Violation;
@@ -20,6 +20,9 @@ use super::context::LeafContext;
 use super::loop_detection::{loop_subject, reject_loop};
 use super::options::Hub;
 use super::session::Leaf;
+
+/// The interest that lets leaf nodes respond to requests from other clusters.
+pub(super) const GATEWAY_REPLIES: &str = "_GR_.>";
 
 /// Whether a subject or filter is barred from crossing a leaf node connection.
 pub(crate) fn is_local_only(leaf: &Leaf, account: AccountId, subject: &[u8]) -> bool {
@@ -44,27 +47,45 @@ pub(super) fn link_rules(
     }
 }
 
-/// Authorizes a subscription and detects loops. Wildcards are filtered on delivery instead.
+/// Authorizes a subscription and detects loops. Returns false if it is to be ignored. Wildcards are
+/// filtered on delivery instead.
 pub(super) fn authorize_interest(
     ctx: &mut impl LeafContext,
     slot: ConnSlot,
     account: AccountId,
     subject: &[u8],
     queue: Option<&[u8]>,
-) -> Result<(), Disconnect> {
+) -> Result<bool, Disconnect> {
     if subject.starts_with(LOOP_PREFIX) {
         if *loop_subject(ctx, account) != *subject {
-            return Ok(());
+            return Ok(true);
         }
-        return reject_loop(ctx, slot, account);
+        return reject_loop(ctx, slot, account).map(|()| false);
     }
     let permissions = ctx.sessions().get(slot).and_then(|it| it.permissions.as_ref());
     let is_allowed = subject::has_wildcard(subject)
         || permissions.is_none_or(|permissions| permissions.may_subscribe(subject, queue));
     if is_allowed || ctx.leafs().is_outbound(slot) {
-        return Ok(());
+        return Ok(true);
     }
-    reject_violation(ctx, slot, Violation::Subscription { subject, queue: None })
+    // Not every leaf node applies rules for queue groups, and one client's subscription must not
+    // disconnect all others.
+    if permissions.is_some_and(|it| has_queue_rule(&it.rules().subscribe, subject)) {
+        return Ok(false);
+    }
+    reject_violation(ctx, slot, Violation::Subscription { subject, queue: None }).map(|()| false)
+}
+
+/// Whether an entry with a queue group matches a subject.
+fn has_queue_rule(lists: &Lists, subject: &[u8]) -> bool {
+    let mut entries = lists.allow.iter().chain(&lists.deny).map(|entry| split_queue(entry));
+    entries.any(|(filter, has_queue)| has_queue && subject::matches(filter.as_bytes(), subject))
+}
+
+/// The filter of a permission entry, and whether a queue group follows it.
+fn split_queue(entry: &str) -> (&str, bool) {
+    let mut words = entry.split_ascii_whitespace();
+    (words.next().unwrap_or_default(), words.next().is_some())
 }
 
 /// Whether the leaf node may publish to any subject that the interest matches.
@@ -73,8 +94,19 @@ pub(super) fn may_publish_to(
     permissions: Option<&Permissions>,
     key: &InterestKey<'_>,
 ) -> bool {
+    // A loop must be found whatever the permissions. Gateway replies are authorized one by one,
+    // without their prefix.
+    if key.subject.starts_with(LOOP_PREFIX) || key.subject.as_bytes() == GATEWAY_REPLIES.as_bytes()
+    {
+        return true;
+    }
+    let is_granted = |granted: &Permissions| {
+        subject::has_wildcard(key.subject)
+            || granted.may_subscribe(key.subject, key.queue.map(Name::as_bytes))
+    };
     !is_local_only(leaf, key.account, key.subject)
         && permissions.is_none_or(|it| it.may_publish_to_some(key.subject))
+        && leaf.granted.as_deref().is_none_or(is_granted)
 }
 
 /// Rejects a permission violation. It is fatal, because the leaf node was sent its permissions.
@@ -95,11 +127,26 @@ pub(super) fn hub_permissions(info: &HubInfo, hub: &Hub) -> Option<Arc<Permissio
         deny: [&rules.deny, denied].concat(),
     };
     let rules = Rules {
-        publish: lists(&info.import, &hub.connect.deny_pub),
+        publish: without_queues(&lists(&info.import, &hub.connect.deny_pub)),
         subscribe: lists(&info.export, &hub.denied),
         responses: None,
     };
     (rules != Rules::default()).then(|| Arc::new(Permissions::new(rules)))
+}
+
+/// The subjects that a subscription in at least one queue group may receive.
+fn without_queues(lists: &Lists) -> Lists {
+    Lists {
+        allow: lists.allow.iter().map(|entry| split_queue(entry).0.to_owned()).collect(),
+        deny: lists.deny.iter().filter(|entry| !split_queue(entry).1).cloned().collect(),
+    }
+}
+
+/// This server's subscribe permissions at a hub, if they depend on queue groups.
+pub(super) fn granted_subscriptions(info: &HubInfo) -> Option<Box<Permissions>> {
+    let subscribe = Lists { allow: info.import.allow.clone(), deny: info.import.deny.clone() };
+    let has_queues = subscribe.allow.iter().chain(&subscribe.deny).any(|it| split_queue(it).1);
+    has_queues.then(|| Box::new(Permissions::new(Rules { subscribe, ..Rules::default() })))
 }
 
 /// Whether the subjects and queue groups of a hub's permissions are valid.

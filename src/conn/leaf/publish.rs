@@ -35,14 +35,15 @@ pub(crate) fn on_message(
     ctx.count_in(slot, 1, routed.size.into());
     let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
     let policy = if ctx.leafs().is_outbound(slot) { Policy::HUB } else { Policy::LEAF };
-    let origin = Origin::Leaf { slot, groups: routed.queues.raw() };
+    let Some(leaf) = ctx.links().at(slot).and_then(|link| link.leaf.as_ref()) else {
+        return Ok(());
+    };
+    let cluster = leaf.cluster_name.clone();
+    let origin = Origin::Leaf { slot, cluster: cluster.as_deref(), groups: routed.queues.raw() };
     let Some(message) = frame.message(session.account, origin, policy) else {
         ctx.refuse(slot, ErrorText::InvalidPublishSubject);
         return Ok(());
     };
-    if !message.subject.is_literal() {
-        return Ok(());
-    }
     match ctx.ingest(slot, policy, &message) {
         Ingested::Published { .. } | Ingested::Dropped => Ok(()),
         Ingested::Fatal => Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None }),

@@ -1,5 +1,6 @@
 //! Per-connection state of a leaf node.
 
+use crate::auth::permissions::Permissions;
 use crate::proto::leaf_handshake::LeafConnect;
 use crate::transport::Compression;
 
@@ -14,6 +15,10 @@ pub struct Leaf {
     pub has_joined: bool,
     /// The number of subscriptions.
     pub subscriptions: u32,
+    /// What a hub lets this server subscribe to, if that depends on queue groups.
+    pub granted: Option<Box<Permissions>>,
+    /// It has sent `LS+` at least once.
+    pub has_subscribed: bool,
     /// The connection uses WebSocket.
     pub is_websocket: bool,
     /// Both sides run JetStream, so each stores its own MQTT sessions.

@@ -14,7 +14,7 @@ use crate::transport::websocket::upgrade::{ClientHandshake, Key};
 
 use super::options::Hub;
 
-/// The leaf node state of a shard. Only the first shard has leaf nodes.
+/// The leaf node state of a shard.
 #[derive(Default)]
 pub(crate) struct Leafs {
     /// Registered leaf node connections, inbound and outbound.
@@ -23,8 +23,6 @@ pub(crate) struct Leafs {
     pub(super) hubs: Vec<HubLink>,
     /// Mapping sources and imported service subjects, which are advertised without subscribers.
     pub(super) imports: Vec<(AccountId, FilterBuf)>,
-    /// The loop detection subject of each account.
-    pub(super) loops: Vec<(AccountId, FilterBuf)>,
     pub(super) syncs: VecDeque<SyncCursor>,
 }
 
@@ -51,11 +49,6 @@ impl Leafs {
         }
     }
 
-    /// The slots of the registered connections.
-    pub(super) fn joined(&self) -> impl Iterator<Item = ConnSlot> {
-        self.joined.iter().copied()
-    }
-
     /// The number of registered connections.
     pub(crate) const fn len(&self) -> usize {
         self.joined.len()
@@ -74,8 +67,6 @@ pub(super) struct HubLink {
     pub(super) deadline: Time,
     pub(super) reconnect_delay: Option<Duration>,
     pub(super) urls: Vec<String>,
-    /// The hub's cluster name (or server id) and the remote account, once registered.
-    pub(super) joined: Option<(String, String)>,
     /// The `Sec-WebSocket-Key` of the upgrade request.
     pub(super) key: Key,
     /// The import and export permissions from the hub's INFO.

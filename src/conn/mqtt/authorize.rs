@@ -96,7 +96,7 @@ pub(super) fn is_revoked(
     let header = |name: &str| headers::value(block, name.as_bytes());
     let Some(user) = header(SOURCE_HEADER).map(String::from_utf8_lossy) else { return false };
     // Another server may have users that this one does not know.
-    let is_local = header(ORIGIN_HEADER) == Some(ctx.state().name.as_bytes());
+    let is_local = header(ORIGIN_HEADER) == Some(ctx.state().origin.as_bytes());
     let may = ctx.options().auth.user_may_publish(&user, account, subject.as_bytes());
     may.map_or(is_local, |may| !may)
 }

@@ -8,28 +8,31 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::base::close::CloseReason;
-use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::ids::{AccountId, ConnSlot, ShardSet};
 use crate::conn::{Disconnect, PauseReason, ProtocolState, Timer};
 use crate::proto::connect::Connect;
 use crate::proto::mqtt::record::Record;
 use crate::proto::mqtt::{self, Connack, Qos, topic};
 use crate::proto::route::node_hash;
 
+use super::barrier::{await_shards, send_after_barrier};
 use super::context::{MqttContext, account_at, mqtt_mut, session_at};
 use super::disconnect::remove_consumers;
 use super::jetstream::{
-    Failure, Purpose, Reply, begin_request, fail, node_name, publish_with_headers, request_api,
+    Failure, Purpose, Reply, begin_request, fail, publish_with_headers, request_api,
     subscribe_responses,
 };
 use super::read::{check_keep_alive, protocol_violation};
-use super::retained::read_retained;
+use super::registry::{Claim, SessionKey, TAKEOVER_COOLDOWN};
 use super::session::{Continuation, Mqtt, PendingStep, Will};
-use super::state::{SessionKey, TAKEOVER_COOLDOWN};
 use super::subscribe::restore_subscriptions;
 
 /// JetStream error codes that are expected during setup.
 const NO_MESSAGE: u32 = 10037;
 const NAME_IN_USE: u32 = 10058;
+const WRONG_LAST_SEQUENCE: u32 = 10071;
+/// How often a connecting client reloads a session record that has changed meanwhile.
+const CONFLICTS_MAX: u8 = 3;
 /// Error codes for a replica count that the cluster cannot satisfy.
 const TOO_MANY_REPLICAS: [u32; 3] = [10005, 10023, 10074];
 
@@ -67,7 +70,7 @@ pub(super) fn on_connect(
         id => id.into(),
     };
     let now = ctx.now();
-    let (origin, mut connect) = (node_name(ctx).to_string(), credentials_of(packet));
+    let (origin, mut connect) = (ctx.state().origin.to_string(), credentials_of(packet));
     let Some(client) = ctx.sessions_mut().get_mut(slot) else { return Ok(()) };
     client.state = ProtocolState::Mqtt(Box::new(Mqtt {
         hash: node_hash(&id).into(),
@@ -98,18 +101,28 @@ pub(crate) fn establish_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
         ctx.log_error(slot, "maximum payload exceeded by the will");
         return ctx.close(slot, CloseReason::MaxPayloadExceeded.into());
     }
-    let (account, token) = (key.0, ctx.links().token(slot));
-    if let Some(earlier) = live_session(ctx, &key) {
-        let now = ctx.now();
-        if ctx.state_mut().is_flapping(&key, now) {
+    let (conn, now) = (ctx.conn_id(slot), ctx.now());
+    let claim = ctx.registry().claim(key, conn, now);
+    match claim {
+        Claim::Vacant => {}
+        Claim::TakenOver(earlier) => {
+            ctx.evict(earlier);
+            if earlier.shard != conn.shard {
+                return await_shards(ctx, slot, ShardSet::of(earlier.shard), Continuation::Prepare);
+            }
+        }
+        Claim::Flapping => {
             // Two devices with the same client id would otherwise evict each other in a tight loop.
             await_responses(ctx, slot, 1, Continuation::Restore);
-            return ctx.schedule(now + TAKEOVER_COOLDOWN, token, Timer::MqttFlapping);
+            return ctx.schedule(now + TAKEOVER_COOLDOWN, conn.token, Timer::MqttFlapping);
         }
-        ctx.state_mut().takeovers.push((now, key.clone()));
-        replace_session(ctx, earlier);
     }
-    ctx.state_mut().sessions.insert(key, token);
+    prepare_session(ctx, slot);
+}
+
+/// Loads the session, after creating the account's streams if necessary.
+fn prepare_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
+    let Some(account) = account_at(ctx, slot) else { return };
     subscribe_responses(ctx, account);
     if ctx.state().ready.contains(&account) {
         load_session(ctx, slot);
@@ -127,8 +140,8 @@ fn session_key(ctx: &impl MqttContext, slot: ConnSlot) -> Option<SessionKey> {
 
 /// The connection on this shard that holds a session.
 fn live_session(ctx: &impl MqttContext, key: &SessionKey) -> Option<ConnSlot> {
-    let token = *ctx.state().sessions.get(key)?;
-    ctx.links().is_live(token).then(|| ConnSlot::of(token))
+    let holder = ctx.registry().holder(key)?;
+    (holder.shard == ctx.shard()).then(|| ConnSlot::of(holder.token))
 }
 
 /// Closes a connection because another one holds its client id.
@@ -138,7 +151,7 @@ pub(crate) fn close_duplicate(ctx: &mut impl MqttContext, slot: ConnSlot) {
 }
 
 /// Closes the previous holder of a session after a takeover.
-fn replace_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
+pub(crate) fn replace_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
     if let Some((client, mqtt)) = session_at(ctx, slot) {
         let (label, id) = (ctx.label(client), &mqtt.record.id);
         let why = "since both have the same client ID";
@@ -156,7 +169,9 @@ pub(super) fn on_session_persisted(
     reply: &Reply,
 ) {
     let Some(slot) = live_session(ctx, &(account, hash.into())) else { return };
-    let is_later = |it: &mut Mqtt| it.record_seq > 0 && reply.seq > it.record_seq;
+    // A client that is still connecting meets the conflict when it persists its own record.
+    let is_accepted = ctx.links().at(slot).is_some_and(|link| link.mqtt.is_some());
+    let is_later = |it: &mut Mqtt| is_accepted && reply.seq > it.record_seq;
     if reply.error.is_none() && mqtt_mut(ctx, slot).is_some_and(is_later) {
         replace_session(ctx, slot);
     }
@@ -220,16 +235,14 @@ pub(super) fn on_step(ctx: &mut impl MqttContext, slot: ConnSlot, attempt: u16, 
         return;
     }
     match mqtt.step.take().map(|step| step.then) {
+        Some(Continuation::Prepare) => prepare_session(ctx, slot),
         Some(Continuation::Load { .. }) => {
             ctx.state_mut().ready.push(account);
             load_session(ctx, slot);
         }
         Some(Continuation::Restore) => restore_session(ctx, slot, account, reply),
         Some(Continuation::Accept { session_present }) => accept(ctx, slot, session_present),
-        Some(Continuation::Send(packet)) => {
-            ctx.send(slot, |out| out.extend_from_slice(&packet));
-            read_retained(ctx, slot);
-        }
+        Some(Continuation::Send(packet)) => send_after_barrier(ctx, slot, packet),
         None => {}
     }
 }
@@ -239,7 +252,10 @@ fn is_for_step(ctx: &mut impl MqttContext, slot: ConnSlot, attempt: u16) -> bool
     let step = mqtt_mut(ctx, slot).and_then(|mqtt| mqtt.step.as_ref());
     step.is_some_and(|step| match step.then {
         Continuation::Load { replicas } => attempt == u16::from(replicas),
-        Continuation::Restore | Continuation::Accept { .. } | Continuation::Send(_) => attempt == 0,
+        Continuation::Prepare
+        | Continuation::Restore
+        | Continuation::Accept { .. }
+        | Continuation::Send(_) => attempt == 0,
     })
 }
 
@@ -249,7 +265,8 @@ fn is_expected_error(ctx: &mut impl MqttContext, slot: ConnSlot, error: &Failure
     match step.map(|step| &step.then) {
         Some(Continuation::Load { .. }) => error.err_code == NAME_IN_USE,
         Some(Continuation::Restore) => error.err_code == NO_MESSAGE,
-        Some(Continuation::Accept { .. } | Continuation::Send(_)) | None => false,
+        Some(Continuation::Prepare | Continuation::Accept { .. } | Continuation::Send(_))
+        | None => false,
     }
 }
 
@@ -266,8 +283,26 @@ fn fail_step(ctx: &mut impl MqttContext, slot: ConnSlot, error: &Failure) {
         let fewer = replicas - 1;
         return create_streams(ctx, slot, account, fewer);
     }
+    if error.err_code == WRONG_LAST_SEQUENCE && discard_loaded(ctx, slot) {
+        return load_session(ctx, slot);
+    }
     ctx.state_mut().ready.retain(|ready| *ready != account);
     fail(ctx, slot, &format!("{} ({})", error.description, error.err_code));
+}
+
+/// Discards the record that a connecting client has loaded. The last writes of its previous
+/// connection can arrive later if that was on another shard or server. Returns whether to retry.
+fn discard_loaded(ctx: &mut impl MqttContext, slot: ConnSlot) -> bool {
+    let Some(mqtt) = mqtt_mut(ctx, slot) else { return false };
+    let step = mqtt.step.as_ref();
+    let is_connecting = step.is_some_and(|it| matches!(it.then, Continuation::Accept { .. }));
+    if !is_connecting || mqtt.conflicts == CONFLICTS_MAX {
+        return false;
+    }
+    let Record { origin, id, is_clean, .. } = std::mem::take(&mut mqtt.record);
+    mqtt.record = Record { origin, id, is_clean, ..Record::default() };
+    (mqtt.record_seq, mqtt.conflicts) = (0, mqtt.conflicts + 1);
+    true
 }
 
 /// Resumes or discards the stored session, if any, and persists the result.
@@ -310,7 +345,7 @@ pub(super) fn save_session(ctx: &mut impl MqttContext, slot: ConnSlot, account: 
 /// Sends CONNACK and restores the session's subscriptions.
 fn accept(ctx: &mut impl MqttContext, slot: ConnSlot, session_present: bool) {
     let Some(key) = session_key(ctx, slot) else { return };
-    let offline = ctx.state_mut().offline.get_mut(&key.0).and_then(|it| it.remove(&key.1));
+    let offline = ctx.registry().take_ids(&key);
     let offline = offline.filter(|_| session_present);
     if let Some(link) = ctx.links_mut().at_mut(slot) {
         link.mqtt = Some(offline.unwrap_or_default());

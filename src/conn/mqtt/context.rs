@@ -1,11 +1,14 @@
 //! The context of the MQTT handlers.
 
-use crate::base::ids::{AccountId, ConnSlot, ShardId};
+use std::sync::MutexGuard;
+
+use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{Subject, SubjectBuf};
 use crate::conn::{Context, Sender, Session};
 use crate::proto::encode::Violation;
 use crate::routing::router::{InterestKey, Message};
 
+use super::registry::Registry;
 use super::session::Mqtt;
 use super::state::MqttState;
 
@@ -17,8 +20,12 @@ pub(crate) trait MqttContext: Context {
     /// The MQTT state of this shard.
     fn state_mut(&mut self) -> &mut MqttState;
 
-    /// The id of this shard.
-    fn shard(&self) -> ShardId;
+    /// Locks the registry that all shards share.
+    fn registry(&self) -> MutexGuard<'_, Registry>;
+
+    /// Publishes an internal message on behalf of a connection, which is subject to backpressure
+    /// from it.
+    fn publish_for(&mut self, slot: ConnSlot, message: &Message<'_>);
 
     /// Adds an internal subscription and propagates its interest.
     fn subscribe_inbox(&mut self, id: u32, key: InterestKey<'_>);

@@ -2,6 +2,7 @@
 
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::proto::mqtt::record::{Consumer, Record};
+use crate::routing::router::Message;
 
 use super::authorize::authorize_will;
 use super::context::MqttContext;
@@ -14,18 +15,19 @@ use super::state::Disconnected;
 pub(crate) fn detach_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
     let Some(client) = ctx.sessions_mut().get_mut(slot) else { return };
     let (account, Some(mut mqtt)) = (client.account, client.state.take_mqtt()) else { return };
-    let (key, token) = ((account, mqtt.hash.clone()), ctx.links().token(slot));
-    let held_session = ctx.state().sessions.get(&key) == Some(&token);
-    if held_session {
-        ctx.state_mut().sessions.remove(&key);
+    let link = ctx.links_mut().at_mut(slot).and_then(|link| link.mqtt.take());
+    let acks = link.as_ref().map(|link| link.acks().map(Into::into).collect());
+    let key = (account, mqtt.hash.clone());
+    // One lock, so that a successor on another shard finds either this holder or its packet ids.
+    let mut registry = ctx.registry();
+    let held_session = registry.release(&key, ctx.conn_id(slot));
+    if let Some(link) = link.filter(|_| !mqtt.record.is_clean) {
+        registry.keep_ids(&key, link);
     }
+    drop(registry);
     // A connection that was never accepted needs no cleanup.
-    let Some(link) = ctx.links_mut().at_mut(slot).and_then(|link| link.mqtt.take()) else { return };
+    let Some(acks) = acks else { return };
     mqtt.will = mqtt.will.take().and_then(|will| authorize_will(ctx, slot, will));
-    let acks = link.acks().map(Into::into).collect();
-    if !mqtt.record.is_clean {
-        ctx.state_mut().keep_ids(key, link);
-    }
     ctx.state_mut().disconnected.push(Disconnected { account, mqtt, acks, held_session });
 }
 
@@ -46,6 +48,18 @@ pub(crate) fn finish_disconnects(ctx: &mut impl MqttContext) {
             let body = format!("{{\"seq\":{},\"no_erase\":true}}", mqtt.record_seq);
             request_api(ctx, account, "STREAM.MSG.DELETE.$MQTT_sess", None, &body);
         }
+    }
+}
+
+/// Returns a stored message to its consumer if the client disconnected while the message was
+/// crossing shards. It would otherwise be redelivered only after `ack_wait`.
+pub(crate) fn on_undelivered(ctx: &mut impl MqttContext, message: &Message<'_>) {
+    // With interest left, the consumer would redeliver it at once, in a loop.
+    if message.subject.starts_with(b"$MQTT.")
+        && let (_, Some(ack)) = message.subject.delivered_as(message.reply)
+        && !ctx.router().has_subscription_to(message.account, message.subject, None)
+    {
+        ack_delivery(ctx, message.account, ack, b"-NAK");
     }
 }
 

@@ -129,8 +129,8 @@ impl Stored {
     }
 }
 
-/// The hash that identifies this server and shard in subjects and records.
-pub(super) fn node_name(ctx: &mut impl MqttContext) -> Rc<str> {
+/// The hash that identifies this server and shard in reply subjects.
+fn node_name(ctx: &mut impl MqttContext) -> Rc<str> {
     if ctx.state().name.is_empty() {
         let (server, shard) = (&ctx.options().server_name, ctx.shard().0);
         let name = if shard == 0 { server.to_string() } else { format!("{server}/{shard}") };
@@ -182,7 +182,7 @@ pub(super) fn request_api(
     let (subject, reply) = (format!("$JS.API.{call}"), reply.map(str::as_bytes));
     let body = [body.as_bytes(), b"\r\n"].concat();
     let Some(message) = internal_message(account, subject.as_bytes(), reply, &body) else { return };
-    ctx.publish_internal(&message);
+    publish(ctx, &message);
     if ctx.options().has_standalone_jetstream() {
         return;
     }
@@ -194,13 +194,16 @@ pub(super) fn request_api(
     let info = json!({ "acc": name, "server": server, "cluster": cluster });
     let headers = format!("NATS/1.0\r\nNats-Request-Info: {info}\r\n\r\n");
     let body = [headers.as_bytes(), &body].concat();
-    ctx.publish_internal(&Message {
-        account: AccountId::SYSTEM,
-        reply: reply.as_deref(),
-        header_len: u32::try_from(headers.len()).ok(),
-        body: &body,
-        ..message
-    });
+    publish(
+        ctx,
+        &Message {
+            account: AccountId::SYSTEM,
+            reply: reply.as_deref(),
+            header_len: u32::try_from(headers.len()).ok(),
+            body: &body,
+            ..message
+        },
+    );
 }
 
 /// Publishes an internal message with headers.
@@ -216,9 +219,17 @@ pub(super) fn publish_with_headers(
     let header_len = write_message(&mut body, headers, payload);
     let message = internal_message(account, subject.as_bytes(), reply.map(str::as_bytes), &body);
     if let Some(message) = message {
-        ctx.publish_internal(&Message { header_len, ..message });
+        publish(ctx, &Message { header_len, ..message });
     }
     ctx.state_mut().body = body;
+}
+
+fn publish(ctx: &mut impl MqttContext, message: &Message<'_>) {
+    if let Some(slot) = ctx.state().publisher {
+        ctx.publish_for(slot, message);
+    } else {
+        ctx.publish_internal(message);
+    }
 }
 
 /// Whether a delivery belongs to one of MQTT's internal subscriptions.
@@ -288,7 +299,7 @@ pub(super) fn ack_delivery(
     }
     let body = [payload, b"\r\n"].concat();
     if let Some(message) = internal_message(account, ack, None, &body) {
-        ctx.publish_internal(&message);
+        publish(ctx, &message);
     }
 }
 

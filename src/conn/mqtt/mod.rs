@@ -9,13 +9,15 @@
 //! | `subscribe`, `retained` | subscriptions, their consumers, and retained messages |
 //! | `disconnect` | wills and session cleanup |
 //! | `jetstream` | requests to the backing streams |
-//! | `session`, `state` | per-connection and per-shard state |
+//! | `barrier` | responses that wait for other shards |
+//! | `session`, `state`, `registry` | per-connection, per-shard and server-wide state |
 //!
 //! Sessions, retained messages and QoS 1 and 2 messages are stored in streams with the names and
 //! formats of nats-server. The streams are reached by request and response, so they can live on
 //! any shard or server. Outbound PUBLISH packets are encoded by the router.
 
 mod authorize;
+mod barrier;
 mod connect;
 mod context;
 mod disconnect;
@@ -23,6 +25,7 @@ mod jetstream;
 mod options;
 mod publish;
 mod read;
+mod registry;
 mod retained;
 mod scans;
 mod session;
@@ -32,10 +35,13 @@ mod subscribe;
 pub use options::MqttRules;
 pub use session::{Continuation, Mqtt, PendingAck, PendingStep, Will};
 
-pub(crate) use connect::{close_duplicate, establish_session};
+pub(crate) use barrier::on_barrier_done;
+pub(crate) use connect::{close_duplicate, establish_session, replace_session};
 pub(crate) use context::MqttContext;
-pub(crate) use disconnect::{detach_session, finish_disconnects};
+pub(crate) use disconnect::{detach_session, finish_disconnects, on_undelivered};
 pub(crate) use jetstream::{is_response, on_request_timeout, process_responses};
+pub(crate) use publish::store_imported;
 pub(crate) use read::{check_keep_alive, max_packet_len, read_packet, reject_connect};
+pub(crate) use registry::Registry;
 pub(crate) use retained::read_retained;
 pub(crate) use state::MqttState;

@@ -11,17 +11,20 @@ use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Subject;
 use crate::conn::{Disconnect, Ingested, Policy};
+use crate::proto::encode::CRLF;
 use crate::proto::headers;
 use crate::proto::mqtt::{self, AckKind, PacketError, Publish, Qos, topic};
-use crate::routing::router::mqtt::{FLAGS_HEADER, QOS_HEADER, RELEASE_HEADER, RETAINED, STORED};
+use crate::routing::router::mqtt::{
+    FLAGS_HEADER, QOS_HEADER, RELEASE_HEADER, RETAINED, STORED, published_qos,
+};
 use crate::routing::router::{Message, Origin};
 
 use super::authorize::{authorize_and_publish, authorize_qos2, retaining_user};
 use super::connect::pause_if_blocked;
 use super::context::{MqttContext, account_at, mqtt_mut};
 use super::jetstream::{
-    Purpose, Reply, ack_delivery, begin_request, fail, internal_message, node_name,
-    publish_with_headers, request_api, write_message,
+    Purpose, Reply, ack_delivery, begin_request, fail, internal_message, publish_with_headers,
+    request_api, write_message,
 };
 use super::read::{protocol_violation, refuse_packet};
 use super::retained::{ORIGIN_HEADER, SOURCE_HEADER};
@@ -127,6 +130,19 @@ pub(super) fn publish_will(ctx: &mut impl MqttContext, account: AccountId, will:
     );
 }
 
+/// Stores a QoS 1 or 2 message that a service import has republished, because subscriptions of
+/// that QoS receive it only from their own account's stream. Its other headers are dropped.
+pub(crate) fn store_imported(ctx: &mut impl MqttContext, message: &Message<'_>) {
+    let qos = published_qos(message);
+    if qos == Qos::AtMostOnce || message.traced.is_some_and(|it| it.is_trace_only) {
+        return;
+    }
+    let Ok(subject) = std::str::from_utf8(message.subject) else { return };
+    let payload = &message.body[message.headers().len()..message.body.len() - CRLF.len()];
+    let packet = &Publish { qos, payload, ..Publish::default() };
+    store_message(ctx, message.account, None, &Outgoing { subject, packet, id: None }, None);
+}
+
 /// Updates the retained message and, for QoS 1 and 2, stores the message. Only the latter is
 /// acknowledged on `reply`.
 fn store_message(
@@ -144,7 +160,7 @@ fn store_message(
     } else if *is_retained {
         let mut topic = Vec::new();
         let _ = topic::write(subject.as_bytes(), &mut topic);
-        let (topic, name) = (String::from_utf8_lossy(&topic), node_name(ctx));
+        let (topic, name) = (String::from_utf8_lossy(&topic), ctx.state().origin.clone());
         let flags = (qos.bits() << 1 | 1).to_string();
         let mut headers =
             vec![("Nmqtt-RTopic", &*topic), (FLAGS_HEADER, &flags), (ORIGIN_HEADER, &name)];

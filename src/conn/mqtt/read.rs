@@ -10,6 +10,7 @@ use crate::base::work;
 use crate::conn::{Disconnect, Phase, Session, Timer};
 use crate::proto::mqtt::{self, Connack, Packet, PacketError, Step};
 
+use super::barrier::send_after_barrier;
 use super::connect::{on_connect, pause_if_blocked};
 use super::context::{MqttContext, mqtt_mut};
 use super::publish::{on_ack_packet, on_publish_packet};
@@ -36,9 +37,11 @@ pub(crate) fn read_packet(
         Step::Incomplete => Ok(0),
         Step::Failed(refusal) => Err(refuse_packet(ctx, slot, refusal)),
         Step::Packet(packet, len) => {
-            on_packet(ctx, slot, &packet)?;
-            // The server publishes to the session's streams on the client's behalf.
-            if ctx.router().load.congested.is_some() && !ctx.sessions().is_paused(slot) {
+            ctx.state_mut().publisher = Some(slot);
+            let outcome = on_packet(ctx, slot, &packet);
+            ctx.state_mut().publisher = None;
+            outcome?;
+            if !ctx.sessions().is_paused(slot) {
                 ctx.pause_if_slow(slot);
             }
             Ok(len)
@@ -112,7 +115,11 @@ fn on_packet(
         }
         Packet::Subscribe { id, filters } => on_subscribe_packet(ctx, slot, *id, *filters),
         Packet::Unsubscribe { id, filters } => on_unsubscribe_packet(ctx, slot, *id, *filters),
-        Packet::Ping => ctx.send(slot, mqtt::pong),
+        Packet::Ping => {
+            let mut packet = Vec::new();
+            mqtt::pong(&mut packet);
+            send_after_barrier(ctx, slot, packet);
+        }
         Packet::Disconnect => {
             discard_will(ctx, slot);
             return Err(CloseReason::ClientClosed.into());

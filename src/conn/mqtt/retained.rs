@@ -8,7 +8,7 @@ use crate::base::ids::ConnSlot;
 use crate::conn::Timer;
 use crate::proto::headers;
 use crate::proto::mqtt::{PublishHead, Qos, topic};
-use crate::routing::router::mqtt::{FLAGS_HEADER, RETAINED};
+use crate::routing::router::mqtt::{FLAGS_HEADER, RETAINED, is_wide};
 
 use super::authorize::is_revoked;
 use super::context::{MqttContext, account_at, mqtt_mut};
@@ -20,7 +20,7 @@ use super::subscribe::subjects;
 const BACKOFF: Duration = Duration::from_millis(5);
 /// The configured user that published a retained message.
 pub(super) const SOURCE_HEADER: &str = "Nmqtt-RSource";
-/// The server and shard that accepted it.
+/// The server that accepted it.
 pub(super) const ORIGIN_HEADER: &str = "Nmqtt-ROrigin";
 
 /// Queues a scan of the retained messages that match a new subscription.
@@ -61,8 +61,12 @@ pub(super) fn on_retained(ctx: &mut impl MqttContext, slot: ConnSlot, reply: &Re
     match &reply.message {
         Some(message) if message.nanos() <= scan.until.nanos() => {
             scan.next = message.seq + 1;
-            let qos = scan.qos;
-            write_retained(ctx, slot, message, qos);
+            let is_reserved =
+                message.subject.strip_prefix(RETAINED).is_some_and(|it| it.starts_with('$'));
+            if !(is_reserved && is_wide(scan.subject.as_bytes())) {
+                let qos = scan.qos;
+                write_retained(ctx, slot, message, qos);
+            }
         }
         _ => mqtt.retained.finish(),
     }

@@ -17,6 +17,8 @@ pub struct Mqtt {
     /// The stream sequence of the record; 0, as in JetStream's expected-sequence header, if there
     /// is none.
     pub record_seq: u64,
+    /// How often the record has changed between being loaded and being persisted.
+    pub conflicts: u8,
     /// The hash of the client id, used in subjects.
     pub hash: Box<str>,
     /// The keep-alive period; zero disables it.
@@ -52,7 +54,7 @@ impl Mqtt {
     }
 }
 
-/// A group of JetStream requests that blocks the session.
+/// A group of JetStream requests, or a barrier, that blocks the session.
 #[derive(Debug)]
 pub struct PendingStep {
     /// Outstanding responses.
@@ -64,6 +66,8 @@ pub struct PendingStep {
 /// The action that follows a [`PendingStep`].
 #[derive(Debug)]
 pub enum Continuation {
+    /// The previous holder of the session is closed: set up the streams.
+    Prepare,
     /// The streams exist: load the session.
     Load {
         /// The replica count of this attempt.
@@ -76,7 +80,7 @@ pub enum Continuation {
         /// The Session Present flag.
         session_present: bool,
     },
-    /// Send this encoded SUBACK or UNSUBACK.
+    /// Send this encoded SUBACK, UNSUBACK or PINGRESP, once the other shards have caught up.
     Send(Vec<u8>),
 }
 

@@ -1,26 +1,12 @@
 //! Per-shard MQTT state.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::Duration;
 
-use foldhash::quality::FixedState;
-use hashbrown::HashMap;
-use ring::{Time, Token};
-
-use crate::base::ids::AccountId;
-use crate::routing::outbound::MqttLink;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::proto::route::node_hash;
 use crate::routing::router::Delivered;
 
 use super::session::Mqtt;
-
-/// After a takeover, further takeovers of the session are rejected for this long.
-pub(super) const TAKEOVER_COOLDOWN: Duration = Duration::from_secs(1);
-/// Offline sessions per account whose packets keep their ids.
-const OFFLINE_MAX: usize = 4096;
-
-/// An account and the hash of a client id.
-pub(super) type SessionKey = (AccountId, Box<str>);
 
 /// The state shared by the MQTT connections of a shard.
 #[derive(Default)]
@@ -29,10 +15,11 @@ pub(crate) struct MqttState {
     pub(super) name: Rc<str>,
     /// A scratch buffer for message bodies.
     pub(super) body: Vec<u8>,
-    /// The connection that holds each session.
-    pub(super) sessions: HashMap<SessionKey, Token, FixedState>,
-    /// Recent takeovers and their times.
-    pub(super) takeovers: Vec<(Time, SessionKey)>,
+    /// The hash of the server's name, which all shards store as the origin of what they persist.
+    pub(super) origin: Rc<str>,
+    /// The connection whose packet is being handled. Backpressure from the messages that the
+    /// server publishes on its behalf applies to it.
+    pub(super) publisher: Option<ConnSlot>,
     /// Accounts in which this shard has subscribed to responses.
     pub(super) subscribed: Vec<AccountId>,
     /// Accounts whose streams are known to exist.
@@ -41,17 +28,13 @@ pub(crate) struct MqttState {
     pub(super) replicas: u8,
     /// Responses received in this turn.
     pub(super) responses: Vec<Delivered>,
-    /// The unacknowledged packet ids of offline sessions.
-    pub(super) offline: HashMap<AccountId, BTreeMap<Box<str>, Box<MqttLink>>, FixedState>,
     /// Clients that disconnected in this turn.
     pub(super) disconnected: Vec<Disconnected>,
 }
 
 impl MqttState {
-    pub(crate) fn new(replicas: u8, seed: u64) -> Self {
-        let hasher = FixedState::with_seed(seed);
-        let sessions = HashMap::with_hasher(hasher.clone());
-        Self { replicas, sessions, offline: HashMap::with_hasher(hasher), ..Self::default() }
+    pub(crate) fn new(replicas: u8, server_name: &str) -> Self {
+        Self { replicas, origin: node_hash(server_name).into(), ..Self::default() }
     }
 
     /// Queues a JetStream response for the end of the turn.
@@ -62,24 +45,6 @@ impl MqttState {
     /// Whether no work is queued.
     pub(crate) const fn is_idle(&self) -> bool {
         self.responses.is_empty() && self.disconnected.is_empty()
-    }
-
-    /// Whether a session was taken over within [`TAKEOVER_COOLDOWN`].
-    pub(super) fn is_flapping(&mut self, key: &SessionKey, now: Time) -> bool {
-        self.takeovers.retain(|(at, _)| now - *at < TAKEOVER_COOLDOWN);
-        self.takeovers.iter().any(|(_, other)| other == key)
-    }
-
-    /// Keeps packet ids so that redeliveries after a reconnect reuse them.
-    pub(super) fn keep_ids(&mut self, key: SessionKey, link: Box<MqttLink>) {
-        if link.is_idle() {
-            return;
-        }
-        let offline = self.offline.entry(key.0).or_default();
-        if offline.len() >= OFFLINE_MAX {
-            offline.pop_first();
-        }
-        offline.insert(key.1, link);
     }
 }
 

@@ -11,14 +11,15 @@ use crate::base::ids::{AccountId, ConnSlot};
 use crate::proto::mqtt::record::Consumer;
 use crate::proto::mqtt::{self, Filters, Qos, topic};
 use crate::routing::router::InterestKey;
-use crate::routing::router::mqtt::{STORED, Source};
+use crate::routing::router::mqtt::{STORED, Source, is_wide};
 
 use super::authorize::authorize_filter;
+use super::barrier::send_after_barrier;
 use super::connect::{await_responses, random_id, save_session};
 use super::context::{MqttContext, account_at, mqtt_mut};
 use super::disconnect::remove_consumer;
 use super::jetstream::{Purpose, begin_request, request_api};
-use super::retained::{read_retained, scan_retained};
+use super::retained::scan_retained;
 use super::session::{Continuation, Mqtt};
 
 pub(super) fn on_subscribe_packet(
@@ -43,8 +44,7 @@ fn finish_change(ctx: &mut impl MqttContext, slot: ConnSlot, requests: u32, pack
     let account = client.account;
     let is_transient = client.state.mqtt().is_some_and(|mqtt| mqtt.record.is_clean);
     if is_transient && requests == 0 {
-        ctx.send(slot, |out| out.extend_from_slice(&packet));
-        return read_retained(ctx, slot);
+        return send_after_barrier(ctx, slot, packet);
     }
     await_responses(ctx, slot, requests + 1, Continuation::Send(packet));
     save_session(ctx, slot, account);
@@ -114,7 +114,8 @@ fn subscriptions_of(
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return Vec::new() };
     let own = subjects(filter).map(|subject| (Source::Publishers, subject.to_owned()));
     let consumers = keys(filter).filter_map(|key| mqtt.record.consumers.get(&key));
-    let sent = consumers.map(|consumer| (Source::Stream, consumer.deliver_subject.clone()));
+    let stream = if is_wide(filter.as_bytes()) { Source::WideStream } else { Source::Stream };
+    let sent = consumers.map(|consumer| (stream, consumer.deliver_subject.clone()));
     own.chain(sent).collect()
 }
 

@@ -2,10 +2,10 @@
 
 use ring::OwnedSocket;
 
-use crate::base::ids::{ConnSlot, ShardId, ShardSet};
+use crate::base::ids::ConnSlot;
 use crate::conn::Context;
 use crate::routing::mailbox::ListenerKind;
-use crate::routing::router::InterestKey;
+use crate::routing::router::{InterestKey, Peer};
 
 use super::interest::{InterestSource, InterestTables};
 
@@ -14,11 +14,8 @@ pub(crate) trait PeerContext: Context {
     /// The interest that this shard advertises.
     fn interest(&self) -> &InterestTables;
 
-    /// The id of this shard.
-    fn shard(&self) -> ShardId;
-
-    /// All shards but this one.
-    fn other_shards(&self) -> ShardSet;
+    /// Sets or removes a connection's entry in the directory of every shard.
+    fn set_peer(&mut self, slot: ConnSlot, peer: Option<Peer>);
 
     /// Applies a change to the total interest, and sends it to gateways and leaf nodes.
     fn update_total_interest(&mut self, key: InterestKey<'_>, change: i32, source: InterestSource);

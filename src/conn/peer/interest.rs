@@ -14,8 +14,6 @@ use crate::conn::Context;
 use crate::proto::route::Interest;
 use crate::routing::router::LocalInterest;
 
-use super::origin::OriginClusters;
-
 /// The number of table entries that an interest sync visits per turn.
 pub(crate) const SYNC_BATCH_SIZE: usize = 4096;
 
@@ -23,15 +21,13 @@ pub(crate) const SYNC_BATCH_SIZE: usize = 4096;
 pub(crate) struct InterestTables {
     /// The interest of the clients of all shards, which is advertised over routes.
     pub(crate) local: LocalInterest,
-    /// The interest received over this shard's routes, which is advertised to other shards.
+    /// The interest of the clients behind this shard's routes, which is advertised to other shards.
     pub(crate) routed: LocalInterest,
     /// All local and remote interest, from which that for leaf nodes and gateways is derived.
-    /// Only the first shard maintains it, and only if either is configured.
+    /// It is maintained only if either is configured.
     pub(crate) total: LocalInterest,
     /// The part of `total` that comes from leaf nodes.
     pub(crate) leafs: LocalInterest,
-    /// The interest of leaf nodes by origin cluster.
-    pub(crate) origins: OriginClusters,
 }
 
 impl InterestTables {
@@ -41,7 +37,6 @@ impl InterestTables {
             routed: LocalInterest::new(seed),
             total: LocalInterest::new(seed),
             leafs: LocalInterest::new(seed),
-            origins: OriginClusters::new(seed),
         }
     }
 }

@@ -4,7 +4,6 @@
 //! |---|---|
 //! | `framing` | the dialects of the wire protocol, and message framing |
 //! | `interest` | the interest tables, and the incremental sync to a new peer |
-//! | `origin` | the origin clusters of leaf node interest |
 //! | `transport` | outbound sessions, TLS, compression and rejection |
 //!
 //! The protocols never call each other. They report interest changes through their contexts, and
@@ -13,8 +12,10 @@
 mod context;
 mod framing;
 mod interest;
-mod origin;
 mod transport;
+
+use crate::base::subject::GATEWAY_HASH_LEN;
+use crate::proto::route::node_hash;
 
 pub use transport::OutboundTls;
 
@@ -24,5 +25,9 @@ pub(crate) use interest::{
     InterestSource, InterestTables, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor, touch_shards,
     weight_of,
 };
-pub(crate) use origin::UNNAMED;
 pub(crate) use transport::{compress, lift_decompression_limit, new_outbound, reject, start_tls};
+
+/// The hash of a cluster name or server id in a gateway reply prefix.
+pub(crate) fn name_hash(name: &str) -> String {
+    node_hash(name)[..GATEWAY_HASH_LEN].to_owned()
+}

@@ -7,7 +7,7 @@ use crate::base::ids::ConnSlot;
 use crate::conn::{PauseReason, ReadState};
 
 use super::context::RouteContext;
-use super::event::{RouteEvent, conn_id};
+use super::event::RouteEvent;
 use super::session::RoutePhase;
 
 /// Hands the CONNECT of an inbound route to the control plane, which authenticates it.
@@ -15,7 +15,7 @@ pub(super) fn on_connect(ctx: &mut impl RouteContext, slot: ConnSlot, json: &[u8
     let Some(route) = ctx.sessions_mut().route_mut(slot) else { return };
     if route.phase == RoutePhase::Greeted {
         route.phase = RoutePhase::Introduced;
-        let (conn, json) = (conn_id(ctx, slot), json.to_vec());
+        let (conn, json) = (ctx.conn_id(slot), json.to_vec());
         await_control_plane(ctx, slot, RouteEvent::Connect { conn, json });
     }
 }

@@ -4,7 +4,7 @@ use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 
 use super::context::RouteContext;
-use super::event::{RouteEvent, conn_id};
+use super::event::RouteEvent;
 
 /// Closes all routes of this shard.
 pub(crate) fn close_all(ctx: &mut impl RouteContext, reason: CloseReason) {
@@ -16,7 +16,7 @@ pub(crate) fn close_all(ctx: &mut impl RouteContext, reason: CloseReason) {
 /// Notifies the control plane that a route is closing.
 pub(crate) fn on_closing(ctx: &impl RouteContext, slot: ConnSlot, reason: CloseReason) {
     if ctx.sessions().is_route(slot) {
-        let event = RouteEvent::Closed { conn: conn_id(ctx, slot), reason };
+        let event = RouteEvent::Closed { conn: ctx.conn_id(slot), reason };
         ctx.emit_route(event);
     }
 }

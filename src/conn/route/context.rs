@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ring::Token;
 
-use crate::base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
+use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
 use crate::base::report::SubscriptionReport;
 use crate::conn::peer::{InterestTables, PeerContext};
 use crate::conn::{Disconnect, EngineOptions, Input, Parts};
@@ -67,7 +67,7 @@ pub(crate) trait RouteContext: PeerContext {
     // Interest and barriers.
 
     /// Propagates an interest change of route peers.
-    fn propagate_route_interest(&mut self, key: InterestKey<'_>, change: i32, leafs: Option<u32>);
+    fn propagate_route_interest(&mut self, key: InterestKey<'_>, change: i32);
 
     /// Sets the interest of leaf nodes behind a route. Returns the previous weight.
     fn set_routed_leaf_interest(
@@ -83,9 +83,6 @@ pub(crate) trait RouteContext: PeerContext {
 
     /// Shares the interest of a lost route with the other shards.
     fn post_lost_route(&mut self, lost: &Arc<LostRoute>);
-
-    /// Sends a route's barrier to other shards.
-    fn post_barrier(&mut self, shards: ShardSet, token: Token);
 
     /// Records that a barrier round no longer waits for one of its routes.
     fn leave_barrier_round(&mut self, round: Token);

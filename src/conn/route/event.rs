@@ -4,9 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::base::close::CloseReason;
-use crate::base::ids::{ConnId, ConnSlot};
-
-use super::context::RouteContext;
+use crate::base::ids::ConnId;
 
 /// A route event for the control plane.
 #[derive(Debug)]
@@ -73,8 +71,4 @@ pub enum RouteEvent {
         /// The cause.
         reason: CloseReason,
     },
-}
-
-pub(super) fn conn_id(ctx: &impl RouteContext, slot: ConnSlot) -> ConnId {
-    ConnId { shard: ctx.shard(), token: ctx.links().token(slot) }
 }

@@ -7,16 +7,18 @@ use ring::{OwnedSocket, Token};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::conn::Timer;
+use crate::conn::peer::name_hash;
 use crate::conn::peer::{compress, lift_decompression_limit};
 use crate::routing::mailbox::ListenerKind;
 use crate::routing::outbound::{AccountQueues, Link, Wire};
+use crate::routing::router::Peer;
 use crate::transport::tls::{Tls, TlsError};
 use crate::transport::{Compression, Transport};
 
 use super::auth::resume_parsing;
 use super::context::RouteContext;
 use super::digest::{may_be_retained, send_digests};
-use super::event::{RouteEvent, conn_id};
+use super::event::RouteEvent;
 use super::ping::schedule_first_ping;
 use super::session::{Registration, Route, RoutePhase};
 use super::sync::{continue_sync, start_leaf_sync, start_sync};
@@ -74,7 +76,7 @@ pub(crate) fn on_connected(
         ctx.schedule(ctx.now() + timeout, token, Timer::Login);
     }
     schedule_first_ping(ctx, token);
-    let conn = conn_id(ctx, slot);
+    let conn = ctx.conn_id(slot);
     ctx.emit_route(match dial {
         Some(dial) => RouteEvent::Dialed { dial: dial.id, conn, rid, peer },
         None => RouteEvent::Accepted { conn, rid, peer },
@@ -139,6 +141,10 @@ pub(super) fn register(ctx: &mut impl RouteContext, token: Token, registration: 
     route.phase = RoutePhase::Registered;
     let (headers, supports_queues_only) = (registration.headers, registration.supports_queues_only);
     let supports_trace_only = registration.supports_trace_only;
+    let peer = parts.options.has_gateways().then(|| Peer::Route {
+        hash: name_hash(&registration.remote_id).into(),
+        name: (*registration.remote_name).into(),
+    });
     route.registration = Some(Box::new(registration));
     route.assign_accounts(&parts.options.accounts, parts.options.routes.pool_size);
     if let Some(link) = parts.links.at_mut(slot) {
@@ -155,6 +161,7 @@ pub(super) fn register(ctx: &mut impl RouteContext, token: Token, registration: 
         start_sync(ctx, slot, None);
     }
     ctx.routes_mut().registered.push(slot);
+    ctx.set_peer(slot, peer);
     continue_sync(ctx);
     resume_parsing(ctx, slot);
 }

@@ -68,11 +68,7 @@ fn set_route_interest(
 ) {
     let before = ctx.router_mut().set_interest(Owner::Route(slot), key, weight);
     count_subscription(ctx, slot, before, weight);
-    ctx.propagate_route_interest(
-        key,
-        weight.cast_signed().wrapping_sub(before.cast_signed()),
-        None,
-    );
+    ctx.propagate_route_interest(key, weight.cast_signed().wrapping_sub(before.cast_signed()));
 }
 
 pub(super) fn count_subscription(

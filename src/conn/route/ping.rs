@@ -10,7 +10,7 @@ use crate::conn::{Disconnect, Timer};
 use crate::proto::encode;
 
 use super::context::RouteContext;
-use super::event::{RouteEvent, conn_id};
+use super::event::RouteEvent;
 use super::session::{PingSent, RoutePhase};
 
 /// The maximum number of outstanding PINGs of a route, in each direction.
@@ -84,7 +84,7 @@ pub(super) fn on_pong(ctx: &mut impl RouteContext, slot: ConnSlot) {
         return ctx.leave_barrier_round(round);
     }
     let rtt = route.rtt;
-    let conn = conn_id(ctx, slot);
+    let conn = ctx.conn_id(slot);
     ctx.emit_route(RouteEvent::Pong { conn, rtt });
 }
 

@@ -2,7 +2,7 @@
 
 use crate::auth::permissions::namespace::Namespace;
 use crate::base::ids::ConnSlot;
-use crate::base::subject;
+use crate::base::subject::{self, Name};
 use crate::conn::Policy;
 use crate::conn::peer::Frame;
 use crate::proto::route::Routed;
@@ -24,8 +24,7 @@ pub(crate) fn on_message(ctx: &mut impl RouteContext, slot: ConnSlot, frame: &Fr
     }
     let Some(account) = account_of(ctx, slot, routed.account) else { return };
     let groups = routed.queues.raw();
-    let leafs = routed.origin.filter(|_| ctx.options().has_leafs());
-    let leaf_cluster = leafs.and_then(|name| ctx.interest().origins.id_of(name));
+    let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
     let origin = Origin::Route { groups, is_redirected: routed.queues_only, leaf_cluster };
     let Some(message) = frame.message(account, origin, Policy::ROUTE) else { return };
     ctx.ingest(slot, Policy::ROUTE, &message);

@@ -13,7 +13,7 @@ use crate::transport::{Progress, Transport, TransportError};
 use super::auth::{await_control_plane, on_connect};
 use super::context::RouteContext;
 use super::digest::{on_digest, on_digest_mismatch};
-use super::event::{RouteEvent, conn_id};
+use super::event::RouteEvent;
 use super::interest::on_interest;
 use super::ping::{on_ping, on_pong};
 use super::publish::{cache_control_line, on_message};
@@ -132,14 +132,14 @@ fn on_operation(
         RouteOp::Connect(json) => on_connect(ctx, slot, json),
         RouteOp::Info(json) => {
             // Pausing after registration too applies backpressure to an INFO flood.
-            let (conn, json) = (conn_id(ctx, slot), json.to_vec());
+            let (conn, json) = (ctx.conn_id(slot), json.to_vec());
             await_control_plane(ctx, slot, RouteEvent::Info { conn, json });
         }
         RouteOp::Ping => return on_ping(ctx, slot),
         RouteOp::Pong => on_pong(ctx, slot),
         RouteOp::Err(text) => {
             let text = String::from_utf8_lossy(text).into_owned();
-            let conn = conn_id(ctx, slot);
+            let conn = ctx.conn_id(slot);
             ctx.emit_route(RouteEvent::Refused { conn, text });
             return Err(Disconnect { reason: CloseReason::ParseError, error: None });
         }

@@ -74,7 +74,8 @@ fn reassign(ctx: &mut impl RouteContext, slot: ConnSlot, rule: &SubjectRule) {
     let Some((link, pool)) = parts.links.writer(slot) else { return };
     let rule_now = &parts.options.routes.import;
     let clients = tables.local.iter().map(|(key, sum)| (None, key, sum.all()));
-    let leafs = tables.origins.clusters().filter_map(|cluster| tables.origins.interest_of(cluster));
+    let origins = &parts.router.origins;
+    let leafs = origins.clusters().filter_map(|cluster| origins.interest_of(cluster));
     let leafs = leafs.flat_map(|(name, interest)| {
         interest.iter().map(move |(key, sum)| (Some(name), key, sum.own))
     });

@@ -29,9 +29,9 @@ pub(super) fn start_leaf_sync(
     slot: ConnSlot,
     accounts: Option<BTreeSet<AccountId>>,
 ) {
-    let (routes, tables, parts) = ctx.split_routes();
+    let (routes, _, parts) = ctx.split_routes();
     let route = parts.links.token(slot);
-    routes.syncs.extend(tables.origins.clusters().map(|cluster| RouteSync {
+    routes.syncs.extend(parts.router.origins.clusters().map(|cluster| RouteSync {
         cursor: SyncCursor::new(route),
         accounts: accounts.clone(),
         leafs: Some(cluster),
@@ -64,7 +64,7 @@ fn send_batch(ctx: &mut impl RouteContext, sync: &mut RouteSync, max: usize) -> 
     let (_, tables, parts) = ctx.split_routes();
     let (name, interest) = match leafs {
         None => (None, &tables.local),
-        Some(cluster) => match tables.origins.interest_of(*cluster) {
+        Some(cluster) => match parts.router.origins.interest_of(*cluster) {
             Some((name, interest)) => (Some(name), interest),
             None => return (0, true),
         },

@@ -22,9 +22,9 @@ use ring::{Doorbell, OwnedSocket, Time, Token};
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
 use crate::base::report::Step;
-use crate::base::subject::{Subject, SubjectBuf};
+use crate::base::subject::{NameBuf, Subject, SubjectBuf};
 use crate::routing::router::{
-    Delivered, LostRoute, Message, Origin, RemoteTarget, Traced, WeightedInterest,
+    Delivered, LostRoute, Message, Origin, Peer, Provenance, RemoteTarget, Traced, WeightedInterest,
 };
 
 pub use inbound::Inbound;
@@ -49,6 +49,19 @@ pub enum ShardMessage {
     },
     /// An interest update.
     Interest(Side, WeightedInterest),
+    /// An interest change of one leaf node, route or gateway.
+    PeerInterest {
+        /// Where the subscribers are.
+        side: PeerSide,
+        /// The interest, and the number of subscribers that it gains or loses.
+        interest: WeightedInterest,
+        /// Whether it gains them.
+        is_added: bool,
+    },
+    /// The directory entry of one of the sender's connections; `None` once it closes.
+    Peer(ConnSlot, Option<Peer>),
+    /// Closes a leaf node or MQTT connection that a newer one has replaced.
+    Evict(Token),
     /// The retained interest of a disconnected route.
     LostRoute(Arc<LostRoute>),
     /// Messages for the receiver's clients.
@@ -159,16 +172,23 @@ pub enum Side {
     Clients,
     /// Routes.
     Routes,
-    /// Leaf nodes, which serve a queue group only if the cluster has no member.
-    Leafnodes,
-    /// Gateways, which serve a queue group only if no leaf node does.
-    Gateways,
+}
+
+/// The source of interest that shards do not aggregate, because forwarding rules depend on it.
+#[derive(Clone, Debug)]
+pub enum PeerSide {
+    /// Leaf nodes of this origin cluster, or hubs.
+    Leafs(Option<NameBuf>),
+    /// Leaf nodes of this origin cluster, behind routes.
+    RouteLeafs(NameBuf),
+    /// The outbound gateway in this slot.
+    Gateway(ConnSlot),
 }
 
 /// The queue groups that another shard must serve, separated by spaces.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GroupLists<'a> {
-    /// By one of its clients.
+    /// By one of its clients, leaf nodes or gateways.
     pub clients: &'a [u8],
     /// By one of the servers behind its routes.
     pub routes: &'a [u8],
@@ -233,8 +253,6 @@ pub struct MessageSource {
     pub home: ShardId,
     /// It has disabled echo.
     pub no_echo: bool,
-    /// It is a route or gateway.
-    pub routed: bool,
     /// The request id, if a lack of responders must be reported.
     pub request_id: Option<RequestId>,
     /// The message was redirected, and is only for the named queue groups.
@@ -244,7 +262,7 @@ pub struct MessageSource {
 }
 
 /// The size of a serialized message's fixed header.
-const HEAD: usize = 4 * 13;
+const HEAD: usize = 4 * 14;
 /// Where the fields after the message count and the publisher begin in that header.
 const KEY_OFFSET: usize = 4 * 3;
 /// Encodes `None` in that header.
@@ -253,13 +271,13 @@ const NONE: u32 = u32::MAX;
 impl MessageBatch {
     fn add(&mut self, source: MessageSource, message: &Message<'_>, groups: GroupLists<'_>) {
         self.last = self.bytes.len();
-        let MessageSource { publisher, home, no_echo, routed, request_id, is_redirected, hops } =
-            source;
+        let MessageSource { publisher, home, no_echo, request_id, is_redirected, hops } = source;
         let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
-        let flags = [no_echo, routed, is_redirected, is_trace_only];
+        let flags = [no_echo, is_redirected, is_trace_only];
         let flags = flags.iter().rev().fold(0, |flags, flag| flags << 1 | u32::from(*flag));
         let reply = message.reply.map(Subject::as_bytes).unwrap_or_default();
         let flags = flags | (message.principal as u32) << 4;
+        let (provenance, cluster) = message.origin.provenance().encode();
         #[expect(clippy::cast_possible_truncation, reason = "a message's parts fit 32 bits")]
         let head = [
             1,
@@ -267,6 +285,7 @@ impl MessageBatch {
             publisher.generation,
             u32::from(home.0) << 16 | flags << 8 | u32::from(hops),
             u32::from(message.account.0),
+            (cluster.len() as u32) << 8 | u32::from(provenance),
             groups.routes.len() as u32,
             message.subject.len() as u32,
             message.reply.map_or(NONE, |reply| reply.len() as u32),
@@ -277,8 +296,8 @@ impl MessageBatch {
             message.traced.map_or(NONE, |it| it.number),
         ];
         self.bytes.extend_from_slice(head.map(u32::to_le_bytes).as_flattened());
-        for part in [groups.routes, message.subject.as_bytes(), reply, groups.clients, message.body]
-        {
+        let subject = message.subject.as_bytes();
+        for part in [cluster, groups.routes, subject, reply, groups.clients, message.body] {
             self.bytes.extend_from_slice(part);
         }
         self.messages += 1;
@@ -311,22 +330,21 @@ impl MessageBatch {
         let publisher = Token::new(word(), word());
         let [hops, flags, low, high] = word().to_le_bytes();
         let home = ShardId(u16::from_le_bytes([low, high]));
-        let [no_echo, routed, is_redirected, is_trace_only] =
-            [1, 2, 4, 8].map(|flag| flags & flag != 0);
+        let [no_echo, is_redirected, is_trace_only] = [1, 2, 4].map(|flag| flags & flag != 0);
         #[expect(clippy::cast_possible_truncation, reason = "it was written from 16 bits")]
         let account = AccountId(word() as u16);
-        let route_groups = word();
+        let (provenance, route_groups) = (word(), word());
         let except = (no_echo && home == here).then_some(ConnSlot::of(publisher));
         let [subject, reply, groups, header_len, body, request_id, traced] =
             std::array::from_fn(|_| word());
         let request_id = (request_id != NONE).then(|| RequestId::decode(request_id));
-        let source =
-            MessageSource { publisher, home, no_echo, routed, request_id, is_redirected, hops };
+        let source = MessageSource { publisher, home, no_echo, request_id, is_redirected, hops };
         let mut part = |len: u32| {
             let (part, rest) = parts.split_at(len as usize);
             parts = rest;
             part
         };
+        let provenance = Provenance::decode(provenance.to_le_bytes()[0], part(provenance >> 8));
         let route_groups = part(route_groups);
         let subject = part(subject);
         let reply = (reply != NONE).then(|| part(reply));
@@ -341,7 +359,7 @@ impl MessageBatch {
             account,
             subject,
             reply,
-            origin: Origin::Shard { groups, route_groups, is_redirected, routed, except },
+            origin: Origin::Shard { groups, route_groups, is_redirected, provenance, except },
             principal: Principal::ALL[usize::from(flags >> 4)],
             header_len: (header_len != NONE).then_some(header_len),
             body: &bodies[..body as usize],
@@ -464,11 +482,8 @@ impl<C> Mailboxes<C> {
     ) {
         let no_echo =
             matches!(message.origin, Origin::Client { echo: false, .. } | Origin::Leaf { .. });
-        // With gateways, all routes are on the first shard too.
-        let routed = matches!(message.origin, Origin::Route { .. } | Origin::Gateway { .. });
         let (home, is_redirected) = (self.shard, message.origin.is_redirected());
-        let source =
-            MessageSource { publisher, home, no_echo, routed, request_id, is_redirected, hops: 0 };
+        let source = MessageSource { publisher, home, no_echo, request_id, is_redirected, hops: 0 };
         self.post_from(shard, source, message, groups);
     }
 
@@ -510,16 +525,9 @@ impl<C> Mailboxes<C> {
         groups: GroupLists<'_>,
     ) {
         let (home, request_id) = (self.shard, None);
-        let (no_echo, routed, is_redirected) = (false, true, true);
-        let source = MessageSource {
-            publisher: route,
-            home,
-            no_echo,
-            routed,
-            request_id,
-            is_redirected,
-            hops: 0,
-        };
+        let (no_echo, is_redirected) = (false, true);
+        let source =
+            MessageSource { publisher: route, home, no_echo, request_id, is_redirected, hops: 0 };
         self.post_from(shard, source, message, groups);
     }
 

@@ -86,8 +86,9 @@ impl Subscription {
             | Owner::Gateway(_)
             | Owner::Shard(_)
             | Owner::ShardRoutes(_)
-            | Owner::ShardLeafs(_)
-            | Owner::ShardGateways(_) => None,
+            | Owner::ShardRouteLeafs(..)
+            | Owner::ShardLeafs(..)
+            | Owner::ShardGateway(..) => None,
         };
         self.queue.as_deref().map(|group| QueueMembership { group, client })
     }
@@ -129,19 +130,34 @@ impl Router {
     /// Sets the weight of remote interest; 0 removes it. Returns the previous weight. Plain
     /// interest is capped at 1.
     pub fn set_interest(&mut self, owner: Owner, key: InterestKey<'_>, weight: u32) -> u32 {
+        let weight = if key.queue.is_some() { weight } else { weight.min(1) };
+        self.update_interest(owner, key, |_| weight).0
+    }
+
+    /// Updates the weight of remote interest, given the current one; 0 means none. Returns the
+    /// weights before and after.
+    pub fn update_interest(
+        &mut self,
+        owner: Owner,
+        key: InterestKey<'_>,
+        update: impl FnOnce(u32) -> u32,
+    ) -> (u32, u32) {
         let hash = hash_of(&self.hasher, (owner, key));
-        match (self.find_hashed(hash, owner, key), weight) {
+        let found = self.find_hashed(hash, owner, key);
+        let before = found.map_or(0, |id| self.subscriptions[id.index()].weight);
+        let weight = update(before);
+        match (found, weight) {
+            _ if weight == before => {}
             (Some(id), 0) => {
                 self.remote_index.remove(hash, id);
-                self.unsubscribe(id).map_or(0, |subscription| subscription.weight)
+                self.unsubscribe(id);
             }
-            (Some(id), weight) => self.set_weight(id, weight),
-            (None, 0) => 0,
-            (None, weight) => {
+            (Some(id), _) => self.set_weight(id, weight),
+            (None, _) => {
                 let id = self.subscribe(Subscription {
                     owner,
                     account: key.account,
-                    weight: if key.queue.is_some() { weight } else { 1 },
+                    weight,
                     sid: Box::default(),
                     subject: key.subject.into(),
                     queue: key.queue.map(Into::into),
@@ -149,9 +165,9 @@ impl Router {
                     delivered: 0,
                 });
                 self.remote_index.insert(hash, id);
-                0
             }
         }
+        (before, weight)
     }
 
     /// The subscription that represents remote interest.
@@ -167,16 +183,13 @@ impl Router {
         })
     }
 
-    /// Sets the weight of a queue subscription. Returns the previous weight.
-    fn set_weight(&mut self, id: SubscriptionId, weight: u32) -> u32 {
+    fn set_weight(&mut self, id: SubscriptionId, weight: u32) {
         let subscription = &mut self.subscriptions[id.index()];
-        let Some(queue) = &subscription.queue else { return 1 };
-        let before = std::mem::replace(&mut subscription.weight, weight);
-        if before != weight {
+        subscription.weight = weight;
+        if let Some(queue) = &subscription.queue {
             let sublist = &mut self.sublists[subscription.account.index()];
             sublist.set_weight(&subscription.subject, queue, id, weight);
         }
-        before
     }
 
     /// Removes remote interest from the lookup index. Returns its subscriptions, which the caller

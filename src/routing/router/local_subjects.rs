@@ -1,6 +1,6 @@
 //! JetStream and MQTT subjects that do not cross leaf node connections or gateways.
 
-use crate::base::ids::AccountId;
+use crate::base::ids::{AccountId, ShardId};
 use crate::base::subject;
 use crate::routing::sublist::{Owner, Subscription};
 
@@ -37,7 +37,23 @@ pub(super) fn is_stored_here<'a>(
     mut subscribers: impl Iterator<Item = &'a Subscription>,
 ) -> bool {
     let is_stream = |it: &Subscription| {
-        matches!(it.owner, Owner::Internal(_) | Owner::Route(_)) && it.subject.starts_with(OBJECTS)
+        let may_be_stream = match it.owner {
+            Owner::Internal(_) => true,
+            // Remote interest does not distinguish a stream from a client, except by its subjects.
+            Owner::Route(_) | Owner::ShardRoutes(_) | Owner::Shard(ShardId::FIRST) => {
+                it.subject.ends_with(b".C.>") || it.subject.ends_with(b".M.>")
+            }
+            Owner::Client(_)
+            | Owner::Import(_)
+            | Owner::RouteLeafs(..)
+            | Owner::Leaf(_)
+            | Owner::Gateway(_)
+            | Owner::Shard(_)
+            | Owner::ShardRouteLeafs(..)
+            | Owner::ShardLeafs(..)
+            | Owner::ShardGateway(..) => false,
+        };
+        may_be_stream && it.subject.starts_with(OBJECTS)
     };
     subject.starts_with(OBJECTS) && subscribers.any(is_stream)
 }

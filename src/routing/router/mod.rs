@@ -9,10 +9,12 @@
 //! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`.
 
 mod cached_publish;
+mod directory;
 mod interest;
 mod local;
 mod local_subjects;
 pub mod mqtt;
+mod origin;
 mod permission_cache;
 mod publish;
 mod queue_group;
@@ -41,11 +43,13 @@ use crate::routing::outbound::{Link, PendingWatermarks};
 use crate::routing::sublist::{Chosen, Sublist, SublistStats, Subscription};
 
 pub use cached_publish::CachedPublish;
+pub use directory::{Directory, Peer};
 pub use interest::{InterestKey, WeightedInterest};
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use local_subjects::{
     SESSIONS, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects, stays_in_cluster,
 };
+pub use origin::{Cluster, OriginClusters, Provenance, UNNAMED};
 pub use publish::Delivery;
 pub use replies::Replies;
 pub use retained::{LostRoute, RETAINED_FOR, RetainedInterest, RouteLane};
@@ -119,15 +123,22 @@ pub enum Origin<'a> {
         groups: &'a [u8],
         /// It was redirected, so only these groups receive it.
         is_redirected: bool,
-        /// The id of the origin cluster, if it came from a leaf node.
-        leaf_cluster: Option<u32>,
+        /// The origin cluster, if it came from a leaf node.
+        leaf_cluster: Option<&'a Name>,
     },
     /// A leaf node of this shard.
     Leaf {
         /// Its link's slot.
         slot: ConnSlot,
+        /// Its origin cluster; `None` for a hub.
+        cluster: Option<&'a Name>,
         /// The queue groups to serve, separated by spaces.
         groups: &'a [u8],
+    },
+    /// A hub of this shard, whose request a service import has republished in another account.
+    HubRequest {
+        /// Its link's slot.
+        slot: ConnSlot,
     },
     /// A gateway. The message is not forwarded to other gateways.
     Gateway {
@@ -136,14 +147,14 @@ pub enum Origin<'a> {
     },
     /// Another shard. The message is not forwarded to further shards.
     Shard {
-        /// The queue groups for this shard's clients, separated by spaces.
+        /// The queue groups for this shard's clients, leaf nodes or gateways, separated by spaces.
         groups: &'a [u8],
         /// The queue groups for this shard's routes, separated by spaces.
         route_groups: &'a [u8],
         /// It was redirected, so only these groups receive it.
         is_redirected: bool,
-        /// It came from a route or gateway, and is not forwarded to routes.
-        routed: bool,
+        /// How it entered the server.
+        provenance: Provenance<'a>,
         /// The publisher, if it is on this shard and has disabled echo.
         except: Option<ConnSlot>,
     },
@@ -165,7 +176,22 @@ fn words(groups: &[u8]) -> impl Iterator<Item = &[u8]> {
     groups.split(|byte| matches!(byte, b' ' | b'\t')).filter(|name| !name.is_empty())
 }
 
-impl Origin<'_> {
+impl<'a> Origin<'a> {
+    /// How the message entered the server.
+    #[must_use]
+    #[inline]
+    pub const fn provenance(&self) -> Provenance<'a> {
+        match *self {
+            Self::Client { .. } | Self::Internal => Provenance::Local,
+            Self::Route { leaf_cluster, .. } => Provenance::Route(leaf_cluster),
+            Self::Leaf { cluster: Some(cluster), .. } => Provenance::Leaf(cluster),
+            Self::Leaf { cluster: None, .. } => Provenance::Hub,
+            Self::HubRequest { .. } => Provenance::HubRequest,
+            Self::Gateway { .. } => Provenance::Gateway,
+            Self::Shard { provenance, .. } => provenance,
+        }
+    }
+
     /// Whether plain subscriptions get the message, too.
     const fn is_for_plain(&self) -> bool {
         !self.is_redirected()
@@ -176,35 +202,33 @@ impl Origin<'_> {
     pub const fn is_redirected(&self) -> bool {
         match self {
             Self::Route { is_redirected, .. } | Self::Shard { is_redirected, .. } => *is_redirected,
-            Self::Client { .. } | Self::Leaf { .. } | Self::Gateway { .. } | Self::Internal => {
-                false
-            }
+            Self::Client { .. }
+            | Self::Leaf { .. }
+            | Self::HubRequest { .. }
+            | Self::Gateway { .. }
+            | Self::Internal => false,
         }
     }
 
     /// Whether the message came from another server and has already been redirected.
     const fn was_redirected_remotely(&self) -> bool {
-        match self {
-            Self::Route { is_redirected, .. } => *is_redirected,
-            Self::Shard { is_redirected, routed, .. } => *is_redirected && *routed,
-            Self::Client { .. } | Self::Leaf { .. } | Self::Gateway { .. } | Self::Internal => {
-                false
-            }
-        }
+        self.is_redirected() && self.provenance().is_multiplexed()
     }
 
-    /// Whether the message may go to other servers of the cluster.
+    /// Whether the message may go to other servers of the cluster. A redirected queue message may
+    /// do so regardless.
     const fn may_leave(&self) -> bool {
-        match self {
-            Self::Client { .. } | Self::Leaf { .. } | Self::Gateway { .. } | Self::Internal => true,
-            Self::Shard { routed, .. } => !*routed,
-            Self::Route { .. } => false,
-        }
+        !matches!(
+            self.provenance(),
+            Provenance::Route(_) | Provenance::Hub | Provenance::HubRequest
+        )
     }
 
-    /// Whether the message may go to other clusters.
+    /// Whether the message may go to other clusters. A gateway cannot restrict a message to queue
+    /// groups, so a redirected one would reach plain subscribers twice.
     const fn may_leave_cluster(&self) -> bool {
-        self.may_leave() && !matches!(self, Self::Gateway { .. })
+        matches!(self.provenance(), Provenance::Local | Provenance::Leaf(_))
+            && !self.is_redirected()
     }
 
     /// Whether the message may go to other shards.
@@ -216,7 +240,9 @@ impl Origin<'_> {
     #[must_use]
     pub const fn client(&self) -> Option<ConnSlot> {
         match self {
-            Self::Client { slot, .. } | Self::Leaf { slot, .. } => Some(*slot),
+            Self::Client { slot, .. } | Self::Leaf { slot, .. } | Self::HubRequest { slot } => {
+                Some(*slot)
+            }
             Self::Route { .. } | Self::Gateway { .. } | Self::Shard { .. } | Self::Internal => None,
         }
     }
@@ -227,7 +253,10 @@ impl Origin<'_> {
             Self::Client { slot, echo } => (!echo).then_some(slot),
             Self::Leaf { slot, .. } => Some(slot),
             Self::Shard { except, .. } => except,
-            Self::Route { .. } | Self::Gateway { .. } | Self::Internal => None,
+            Self::Route { .. }
+            | Self::HubRequest { .. }
+            | Self::Gateway { .. }
+            | Self::Internal => None,
         }
     }
 }
@@ -319,7 +348,7 @@ pub struct RemoteTargets {
 /// A remote destination for a queue group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemoteTarget {
-    /// A client of another shard.
+    /// A client, leaf node or gateway of another shard.
     Shard(ShardId),
     /// A server behind a route of another shard.
     ShardRoutes(ShardId),
@@ -449,9 +478,11 @@ pub struct Router {
     pub drop_for_slow: bool,
     /// Deliveries dropped by [`drop_for_slow`](Self::drop_for_slow).
     pub dropped: u64,
-    /// Gateways to other clusters, the nearest first.
-    pub gateways: Vec<ConnSlot>,
-    /// Gateways are configured, possibly on another shard.
+    /// The origin clusters of leaf nodes.
+    pub origins: OriginClusters,
+    /// The routes and outbound gateways of all shards.
+    pub directory: Directory,
+    /// Gateways are configured.
     pub has_gateways: bool,
     /// Gateway reply mappings.
     pub replies: Replies,
@@ -495,7 +526,8 @@ impl Router {
             hops: Hops::default(),
             drop_for_slow: false,
             dropped: 0,
-            gateways: Vec::new(),
+            origins: OriginClusters::new(seed),
+            directory: Directory::default(),
             has_gateways: false,
             replies: Replies::new(seed),
             new_interest: None,

@@ -32,6 +32,8 @@ pub enum Source {
     Publishers,
     /// From the stream of QoS 1 and 2 messages.
     Stream,
+    /// From that stream, for a filter that starts with a wildcard.
+    WideStream,
     /// From the stream of PUBREL packets.
     Releases,
 }
@@ -41,6 +43,7 @@ impl Source {
         match self {
             Self::Publishers => b'p',
             Self::Stream => b's',
+            Self::WideStream => b'w',
             Self::Releases => b'x',
         }
     }
@@ -52,10 +55,22 @@ impl Source {
     }
 
     fn of(sid: &[u8]) -> Option<(Self, Qos)> {
-        let all = [Self::Publishers, Self::Stream, Self::Releases];
+        let all = [Self::Publishers, Self::Stream, Self::WideStream, Self::Releases];
         let source = all.into_iter().find(|source| Some(&source.tag()) == sid.first())?;
         Some((source, Qos::from_bits(sid.get(1)?.checked_sub(b'0')?)?))
     }
+}
+
+/// Whether a filter starts with a wildcard. It then matches no topic that starts with `$`.
+#[must_use]
+pub const fn is_wide(filter: &[u8]) -> bool {
+    matches!(filter, [b'*' | b'>'] | [b'*', b'.', ..])
+}
+
+/// The QoS with which a message was published; 0 unless it came from an MQTT client.
+#[must_use]
+pub fn published_qos(message: &Message<'_>) -> Qos {
+    level(number(message.headers(), QOS_HEADER))
 }
 
 /// Parses a numeric header.
@@ -82,27 +97,33 @@ impl FanOut<'_> {
         let ack = ack.map(Subject::as_bytes);
         let subscription = &self.subscriptions[id.index()];
         let Some((source, wanted)) = Source::of(&subscription.sid) else { return false };
-        let is_wide = matches!(subscription.subject.first(), Some(b'*' | b'>'));
+        let is_wide = source == Source::WideStream || is_wide(&subscription.subject);
+        // A message from a stream import is stored in the exporting account only.
+        let is_imported = subscription.account != message.account;
         let block = &message.body[..message.header_len.unwrap_or(0) as usize];
-        let published = || level(number(block, QOS_HEADER));
+        let published = || published_qos(message);
         let (prefix, qos) = match source {
             Source::Releases => return self.release(slot, number(block, RELEASE_HEADER), ack),
             Source::Publishers if is_wide && subject.first() == Some(&b'$') => return false,
             // It will be delivered from the stream.
-            Source::Publishers if wanted > Qos::AtMostOnce && published() > Qos::AtMostOnce => {
+            Source::Publishers
+                if !is_imported && wanted > Qos::AtMostOnce && published() > Qos::AtMostOnce =>
+            {
                 return false;
             }
             Source::Publishers => ("", Qos::AtMostOnce),
-            Source::Stream => (STORED, published().min(wanted)),
+            Source::Stream | Source::WideStream => (STORED, published().min(wanted)),
         };
         let subject = subject.strip_prefix(prefix.as_bytes()).unwrap_or(subject);
         // Only stored messages are acknowledged.
-        let ack = ack.filter(|_| source == Source::Stream);
+        let ack = ack.filter(|_| source != Source::Publishers);
         // A consumer's filter is tenant-controlled state, so each delivery is authorized.
         let guard = self.links.at(slot).and_then(|link| link.guard.as_ref());
         let is_allowed = source == Source::Publishers
             || guard.is_none_or(|guard| guard.permissions().may_subscribe(subject, None));
-        let is_taken = is_allowed && self.write_mqtt(id, slot, message, subject, qos, ack);
+        let is_match = !(is_wide && subject.first() == Some(&b'$'));
+        let is_taken =
+            is_match && is_allowed && self.write_mqtt(id, slot, message, subject, qos, ack);
         if let (Some(ack), false) = (ack, is_taken) {
             self.settled.push((message.account, ack.into()));
         }

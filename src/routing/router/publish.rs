@@ -3,21 +3,22 @@
 use crate::auth::account::Accounts;
 use crate::auth::permissions::namespace::{self, Namespace};
 use crate::base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
-use crate::base::subject::{self, Name, SharedName, Subject};
+use crate::base::subject::{self, Name, Subject};
 use crate::base::work;
 use crate::proto::encode::{CRLF, MsgHead};
 use crate::proto::headers;
 use crate::proto::route::RoutedHead;
 use crate::routing::outbound::{
-    Closing, LeafLink, Link, LinkTable, PendingWatermarks, Pool, Queue, SHARE_BYTES_MIN,
+    Closing, Link, LinkTable, PendingWatermarks, Pool, Queue, SHARE_BYTES_MIN,
 };
 use crate::routing::sublist::{Chosen, Eligible, Importer, Member, Owner, Subscription};
 
 use super::local_subjects::{is_stored_here, stays_in_cluster};
+use super::origin::Excluded;
 use super::shadows::Shadows;
 use super::{
-    Delivered, Message, Offer, Origin, RecipientLoad, Refusal, RemoteTarget, RemoteTargets, Router,
-    WITH_CRLF,
+    Delivered, Directory, Message, Offer, RecipientLoad, Refusal, RemoteTarget, RemoteTargets,
+    Router, WITH_CRLF,
 };
 
 /// The outcome of a message's delivery.
@@ -70,10 +71,10 @@ pub(super) struct FanOut<'a> {
     pub(super) drop_for_slow: bool,
     /// The message must not be forwarded to routes.
     pub(super) skips_routes: bool,
-    /// Gateways to other clusters, the nearest first; `None` where the message goes to none.
-    pub(super) gateways: Option<&'a [ConnSlot]>,
-    /// The cluster of the leaf node that it came from.
-    pub(super) leaf_cluster: Option<u32>,
+    /// The gateways to other clusters; `None` if none are configured.
+    pub(super) gateways: Option<&'a Directory>,
+    /// The leaf node clusters that must not receive the message.
+    pub(super) excluded: Excluded,
     /// The subject and the reply that clients get instead of the message's own.
     pub(super) renamed: Option<(&'a Subject, Option<&'a Subject>)>,
     /// A permission check ran, so there is a result to cache.
@@ -106,13 +107,10 @@ impl Router {
         if is_renamed && let Some(reply) = message.reply {
             self.replies.expect(message.account, reply, self.now);
         }
-        // A hub sends its messages to each member of this server's cluster.
-        let is_from_hub = leaf_of(links, &message.origin).is_some_and(|leaf| leaf.is_hub);
-        let skips_routes = self.skips_routes(message.subject) || is_from_hub;
+        let skips_routes = self.skips_routes(message.subject);
         let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
         let plain = if message.origin.is_for_plain() { &matches.plain[..] } else { &[] };
         let matching = work::MESSAGE + matches.work + plain.len() as u64 * work::MEMBER;
-        let leaf_cluster = leaf_cluster(links, &message.origin);
         let subscribers = plain.iter().filter_map(|it| self.subscriptions.get(it.id.index()));
         let is_stored_here = is_stored_here(message.subject, subscribers);
         let mut fan_out = FanOut {
@@ -130,8 +128,8 @@ impl Router {
             refused: &mut self.refused,
             drop_for_slow: self.drop_for_slow,
             skips_routes,
-            gateways: (self.has_gateways && !is_from_hub).then_some(&self.gateways),
-            leaf_cluster,
+            gateways: self.has_gateways.then_some(&self.directory),
+            excluded: self.origins.excluded(message.origin.provenance()),
             renamed: is_renamed.then_some((subject, reply)),
             is_checked: false,
             dropped: &mut self.dropped,
@@ -139,24 +137,8 @@ impl Router {
             offers: (self.trace || message.traced.is_some()).then_some(&mut self.offers),
             is_trace_only: message.traced.is_some_and(|it| it.is_trace_only),
         };
-        let servers_only = is_replication(message);
-        let mut local = 0;
-        for (index, member) in plain.iter().enumerate() {
-            local += u32::from(match fan_out.owner(*member) {
-                Some(Owner::Client(_) | Owner::Import(_)) if servers_only => false,
-                Some(Owner::Client(slot)) => {
-                    fan_out.publish_to_client(member.id, slot, message, index < matches.free())
-                }
-                Some(Owner::Import(importer)) => {
-                    fan_out.publish_to_importer(member.id, importer, message)
-                        && matches!(importer, Importer::Client(_))
-                }
-                Some(Owner::Leaf(_) | Owner::RouteLeafs(..)) if is_stored_here => false,
-                Some(owner) => fan_out.publish_to_other(owner, message),
-                None => false,
-            });
-        }
-        for queue in matches.queues.iter().filter(|_| !servers_only) {
+        let mut local = fan_out.publish_to_plain(plain, matches.free(), is_stored_here, message);
+        for queue in matches.queues.iter().filter(|_| !is_for_servers(message)) {
             let random = self.random.u64(..);
             local += u32::from(fan_out.publish_to_one(groups, queue, message, random));
         }
@@ -225,8 +207,7 @@ impl Router {
                 routes.push(*slot);
             }
         }
-        let leafs = leaf_cluster_name(links, &message.origin);
-        let leafs = leafs.as_deref();
+        let leafs = message.origin.provenance().leaf_cluster();
         let mut written = 0;
         for (index, slot) in routes.iter().enumerate() {
             let names = groups
@@ -292,8 +273,7 @@ impl Router {
         let target = self.other_target(links, message, group)?;
         if let RemoteTarget::Route(slot) = target {
             let groups = std::iter::once(group);
-            let leafs = leaf_cluster_name(links, &message.origin);
-            let (accounts, leafs) = (&*self.accounts, leafs.as_deref());
+            let (accounts, leafs) = (&*self.accounts, message.origin.provenance().leaf_cluster());
             let names = Names { accounts, leafs, groups, only: true, has_plain: false };
             if links.at(slot).is_some_and(|link| link.leaf.is_some()) {
                 let limits = QueueLimits {
@@ -318,6 +298,7 @@ impl Router {
         group: &Name,
     ) -> Option<RemoteTarget> {
         let skips_routes = self.skips_routes(message.subject);
+        let excluded = self.origins.excluded(message.origin.provenance());
         let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
         let subscriptions = &self.subscriptions;
@@ -326,13 +307,16 @@ impl Router {
             return None;
         }
         let target = |member: Member| match subscriptions.get(member.id.index())?.owner {
-            Owner::Shard(shard) | Owner::ShardLeafs(shard) => Some(RemoteTarget::Shard(shard)),
+            owner if owner.leaf_cluster().is_some_and(|it| excluded.contains(it)) => None,
+            owner if skips_routes && owner.is_routed() => None,
+            Owner::Shard(shard) | Owner::ShardLeafs(shard, _) => Some(RemoteTarget::Shard(shard)),
             // Messages are never redirected across gateways.
-            Owner::Gateway(_) | Owner::ShardGateways(_) => None,
-            Owner::Leaf(slot) => may_go_to_leaf(links, slot, message, Some(group))
+            Owner::Gateway(_) | Owner::ShardGateway(..) => None,
+            Owner::Leaf(slot) => may_go_to_leaf(links, slot, message, excluded, Some(group))
                 .then_some(RemoteTarget::Route(slot)),
-            Owner::ShardRoutes(_) | Owner::Route(_) | Owner::RouteLeafs(..) if skips_routes => None,
-            Owner::ShardRoutes(shard) => Some(RemoteTarget::ShardRoutes(shard)),
+            Owner::ShardRoutes(shard) | Owner::ShardRouteLeafs(shard, _) => {
+                Some(RemoteTarget::ShardRoutes(shard))
+            }
             Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
                 links.is_open(slot).then_some(RemoteTarget::Route(slot))
             }
@@ -358,6 +342,38 @@ impl Router {
 impl FanOut<'_> {
     pub(super) fn owner(&self, member: Member) -> Option<Owner> {
         self.subscriptions.get(member.id.index()).map(|subscription| subscription.owner)
+    }
+
+    /// Handles the plain subscriptions, of which the first `permitted` need no permission check.
+    /// Returns the number of deliveries to clients and internal subscriptions.
+    #[inline]
+    fn publish_to_plain(
+        &mut self,
+        plain: &[Member],
+        permitted: usize,
+        is_stored_here: bool,
+        message: &Message<'_>,
+    ) -> u32 {
+        let servers_only = is_for_servers(message);
+        let mut local = 0;
+        for (index, member) in plain.iter().enumerate() {
+            local += u32::from(match self.owner(*member) {
+                Some(Owner::Client(_) | Owner::Import(_)) if servers_only => false,
+                Some(Owner::Internal(_)) if is_gateway_reply(message) => false,
+                Some(Owner::Client(slot)) => {
+                    self.publish_to_client(member.id, slot, message, index < permitted)
+                }
+                Some(Owner::Import(importer)) => {
+                    self.publish_to_importer(member.id, importer, message)
+                        && matches!(importer, Importer::Client(_))
+                }
+                Some(owner) if is_stored_here && owner.is_leaf() => false,
+                Some(owner) => self.publish_to_other(owner, message),
+                None => false,
+            });
+        }
+        self.publish_to_requesting_cluster(message);
+        local
     }
 
     /// Delivers to a client, subject to limits and permissions. Returns whether it did.
@@ -436,60 +452,48 @@ impl FanOut<'_> {
     fn publish_to_other(&mut self, owner: Owner, message: &Message<'_>) -> bool {
         match owner {
             Owner::Internal(id) => return self.publish_to_server(id, message),
-            Owner::Shard(shard) | Owner::ShardLeafs(shard) if message.origin.may_cross_shards() => {
-                self.targets.shards.insert(shard);
-            }
-            Owner::Leaf(slot) => {
-                if !self.targets.routes.contains(&slot)
-                    && may_go_to_leaf(self.links, slot, message, None)
-                {
-                    self.targets.routes.push(slot);
-                }
-            }
-            Owner::Gateway(slot) => {
-                if !self.targets.routes.contains(&slot) && self.may_go_to_gateway(slot, message) {
-                    self.targets.routes.push(slot);
-                }
-            }
-            Owner::ShardGateways(shard) => {
-                if message.origin.may_cross_shards() && self.may_leave_cluster(message) {
-                    self.targets.shards.insert(shard);
-                }
-            }
-            Owner::Route(_) | Owner::RouteLeafs(..) | Owner::ShardRoutes(_)
-                if self.skips_routes => {}
-            Owner::RouteLeafs(_, cluster) if self.leaf_cluster == Some(cluster) => {}
-            Owner::ShardRoutes(shard)
-                if message.origin.may_cross_shards() && message.origin.may_leave() =>
-            {
-                self.targets.shards.insert(shard);
-            }
-            Owner::Route(slot) | Owner::RouteLeafs(slot, _) if message.origin.may_leave() => {
+            _ if owner.leaf_cluster().is_some_and(|it| self.excluded.contains(it)) => {}
+            _ if owner.is_routed() && (self.skips_routes || !message.origin.may_leave()) => {}
+            Owner::Gateway(_) | Owner::ShardGateway(..) if !self.may_leave_cluster(message) => {}
+            Owner::Gateway(slot) if !self.links.is_open(slot) => {}
+            Owner::Leaf(slot)
+                if !may_go_to_leaf(self.links, slot, message, self.excluded, None) => {}
+            Owner::Route(slot)
+            | Owner::RouteLeafs(slot, _)
+            | Owner::Leaf(slot)
+            | Owner::Gateway(slot) => {
                 if !self.targets.routes.contains(&slot) {
                     self.targets.routes.push(slot);
                 }
             }
-            Owner::Client(_)
-            | Owner::Import(_)
-            | Owner::Shard(_)
-            | Owner::ShardRoutes(_)
-            | Owner::ShardLeafs(_)
-            | Owner::Route(_)
-            | Owner::RouteLeafs(..) => {}
+            Owner::Shard(shard)
+            | Owner::ShardRoutes(shard)
+            | Owner::ShardRouteLeafs(shard, _)
+            | Owner::ShardLeafs(shard, _)
+            | Owner::ShardGateway(shard, _) => {
+                if message.origin.may_cross_shards() {
+                    self.targets.shards.insert(shard);
+                }
+            }
+            Owner::Client(_) | Owner::Import(_) => {}
         }
         false
     }
 
-    /// Whether the message may go to other clusters.
-    pub(super) fn may_leave_cluster(&self, message: &Message<'_>) -> bool {
-        self.gateways.is_some()
-            && message.origin.may_leave_cluster()
-            && !stays_in_cluster(message.account, message.subject)
+    /// Sends a gateway reply to the cluster that its prefix names, regardless of interest.
+    #[inline]
+    fn publish_to_requesting_cluster(&mut self, message: &Message<'_>) {
+        if let Some(directory) = self.gateways
+            && let Some((cluster, _)) = subject::gateway_hashes(message.subject)
+            && let Some(gateway) = directory.gateway_to(cluster)
+        {
+            self.publish_to_other(gateway, message);
+        }
     }
 
-    /// Whether a gateway may get the message.
-    pub(super) fn may_go_to_gateway(&self, slot: ConnSlot, message: &Message<'_>) -> bool {
-        self.links.is_open(slot) && self.may_leave_cluster(message)
+    /// Whether the message may go to other clusters.
+    pub(super) fn may_leave_cluster(&self, message: &Message<'_>) -> bool {
+        message.origin.may_leave_cluster() && !stays_in_cluster(message.account, message.subject)
     }
 
     /// Whether the inbox has capacity.
@@ -525,6 +529,18 @@ impl FanOut<'_> {
         });
         true
     }
+}
+
+/// Whether no client receives a message.
+#[inline]
+fn is_for_servers(message: &Message<'_>) -> bool {
+    is_gateway_reply(message) || is_replication(message)
+}
+
+/// Subscribers see a gateway reply once the requester's server has removed its prefix.
+#[inline]
+fn is_gateway_reply(message: &Message<'_>) -> bool {
+    subject::without_gateway_prefix(message.subject).is_some()
 }
 
 /// Replication messages hold the data of all accounts, so no client receives them.
@@ -579,45 +595,20 @@ fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     }
 }
 
-/// The local leaf node connection that published a message, if any.
-fn leaf_of<'a>(links: &'a LinkTable, origin: &Origin<'_>) -> Option<&'a LeafLink> {
-    let Origin::Leaf { slot, .. } = origin else { return None };
-    links.at(*slot)?.leaf.as_deref()
-}
-
-/// The id of the origin cluster of a message from a leaf node.
-fn leaf_cluster(links: &LinkTable, origin: &Origin<'_>) -> Option<u32> {
-    match origin {
-        Origin::Leaf { .. } => Some(leaf_of(links, origin)?.cluster),
-        Origin::Route { leaf_cluster, .. } => *leaf_cluster,
-        Origin::Client { .. }
-        | Origin::Gateway { .. }
-        | Origin::Shard { .. }
-        | Origin::Internal => None,
-    }
-}
-
-/// The name of that cluster, where the leaf node is connected to this shard.
-fn leaf_cluster_name(links: &LinkTable, origin: &Origin<'_>) -> Option<SharedName> {
-    leaf_of(links, origin)?.cluster_name.clone()
-}
-
 /// Whether a leaf node may receive a message. It must not return to its origin cluster, and
 /// permissions and deny lists apply.
 pub(super) fn may_go_to_leaf(
     links: &LinkTable,
     slot: ConnSlot,
     message: &Message<'_>,
+    excluded: Excluded,
     queue: Option<&[u8]>,
 ) -> bool {
     let Some(link) = links.at(slot).filter(|link| link.closing == Closing::No) else {
         return false;
     };
     let Some(leaf) = &link.leaf else { return false };
-    if message.origin.excluded() == Some(slot)
-        || leaf_cluster(links, &message.origin) == Some(leaf.cluster)
-        || (leaf.is_hub && !message.origin.may_leave())
-    {
+    if message.origin.excluded() == Some(slot) || excluded.contains(leaf.cluster) {
         return false;
     }
     // The limit excludes the CRLF.
@@ -628,7 +619,7 @@ pub(super) fn may_go_to_leaf(
     let subject = message.subject;
     let is_allowed = link.guard.as_ref().is_none_or(|guard| {
         let permissions = guard.permissions();
-        permissions.may_subscribe(subject, queue)
+        permissions.may_subscribe(namespace::strip_gateway_prefix(subject), queue)
             && !permissions.withholds_alias(subject, queue)
             && !permissions.withholds_mqtt_state(subject, message.reply.map(Subject::as_bytes))
     });

@@ -3,7 +3,6 @@
 //! Selection is weighted random among eligible members. Skipping ineligible ones after the draw
 //! would bias it towards their neighbours.
 
-use crate::base::ids::ConnSlot;
 use crate::routing::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
 
 use super::publish::{FanOut, may_go_to_leaf};
@@ -24,8 +23,6 @@ struct Allowed {
     routes: bool,
     /// Servers behind routes of other shards.
     shard_routes: bool,
-    /// Other clusters.
-    gateways: bool,
     /// The tier that is being tried.
     rank: Rank,
 }
@@ -37,17 +34,17 @@ enum Rank {
     Clients,
     /// Its leaf nodes.
     Leafs,
-    /// The cluster behind this gateway.
-    Gateway(ConnSlot),
-    /// The clusters behind gateways of another shard.
-    ShardGateways,
+    /// The cluster behind this gateway, which may be on another shard.
+    Gateway(Owner),
 }
 
 impl Allowed {
     fn of(origin: &Origin<'_>, name: &[u8], skips_routes: bool) -> Self {
-        let leaves = !skips_routes;
+        let leaves = !skips_routes && (origin.may_leave() || origin.is_redirected());
         let (here, shards, routes, shard_routes) = match *origin {
-            Origin::Client { .. } | Origin::Internal => (true, true, leaves, leaves),
+            Origin::Client { .. } | Origin::HubRequest { .. } | Origin::Internal => {
+                (true, true, leaves, leaves)
+            }
             Origin::Leaf { groups, .. } | Origin::Gateway { groups } => {
                 let named = is_named(groups, name);
                 (named, named, named && leaves, named && leaves)
@@ -60,8 +57,7 @@ impl Allowed {
                 (is_named(groups, name), false, leaves && is_named(route_groups, name), false)
             }
         };
-        let gateways = here && origin.may_leave_cluster();
-        Self { here, shards, routes, shard_routes, gateways, rank: Rank::Clients }
+        Self { here, shards, routes, shard_routes, rank: Rank::Clients }
     }
 
     /// Whether no member is eligible, because the message names other groups.
@@ -106,11 +102,12 @@ impl FanOut<'_> {
         allowed: Allowed,
         random: u64,
     ) -> Option<Selected> {
-        let gateways = self.gateways.filter(|_| allowed.gateways)?;
-        let ranks = gateways.iter().map(|slot| Rank::Gateway(*slot)).chain([Rank::ShardGateways]);
-        ranks
-            .map(|rank| self.draw(groups, queue, message, Allowed { rank, ..allowed }, random))
-            .find_map(|taken| taken)
+        let directory =
+            self.gateways.filter(|_| allowed.here && self.may_leave_cluster(message))?;
+        directory.gateways().find_map(|gateway| {
+            let allowed = Allowed { rank: Rank::Gateway(gateway), ..allowed };
+            self.draw(groups, queue, message, allowed, random)
+        })
     }
 
     /// Draws members until one takes the message.
@@ -155,40 +152,35 @@ impl FanOut<'_> {
         queue: &QueueMatch,
         message: &Message<'_>,
     ) -> bool {
-        match self.owner(member) {
-            Some(Owner::Gateway(slot)) => {
-                allowed.rank == Rank::Gateway(slot) && self.may_go_to_gateway(slot, message)
+        let Some(owner) = self.owner(member) else { return false };
+        let rank = match owner {
+            Owner::Gateway(_) | Owner::ShardGateway(..) => Rank::Gateway(owner),
+            Owner::Import(Importer::Leaf(..)) => Rank::Leafs,
+            _ if owner.is_leaf() => Rank::Leafs,
+            _ => Rank::Clients,
+        };
+        if rank != allowed.rank || owner.leaf_cluster().is_some_and(|it| self.excluded.contains(it))
+        {
+            return false;
+        }
+        match owner {
+            Owner::Internal(_) => allowed.here && self.has_capacity(),
+            Owner::Leaf(slot) => {
+                allowed.here
+                    && may_go_to_leaf(self.links, slot, message, self.excluded, Some(&queue.name))
             }
-            Some(Owner::ShardGateways(_)) => {
-                allowed.rank == Rank::ShardGateways
-                    && message.origin.may_cross_shards()
-                    && self.may_leave_cluster(message)
+            // The teardown of a closed connection may be incomplete.
+            Owner::Gateway(slot) => self.links.is_open(slot),
+            Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
+                allowed.routes && self.links.is_open(slot)
             }
-            Some(Owner::Leaf(slot)) => {
-                allowed.rank == Rank::Leafs
-                    && allowed.here
-                    && may_go_to_leaf(self.links, slot, message, Some(&queue.name))
-            }
-            Some(Owner::Import(Importer::Leaf(slot, _))) => {
+            Owner::Import(Importer::Leaf(slot, _)) => {
                 let (shadow, group) = ((member.id, slot), Some(&*queue.name));
-                allowed.rank == Rank::Leafs
-                    && allowed.here
-                    && self.shadows.rename_for_leaf(self.links, shadow, message, group).is_some()
+                allowed.here && self.rename_for_leaf(shadow, message, group).is_some()
             }
-            Some(Owner::RouteLeafs(slot, cluster)) => {
-                allowed.rank == Rank::Leafs
-                    && allowed.routes
-                    && self.links.is_open(slot)
-                    && self.leaf_cluster != Some(cluster)
-            }
-            Some(Owner::ShardLeafs(_)) => allowed.rank == Rank::Leafs && allowed.shards,
-            _ if allowed.rank != Rank::Clients => false,
-            Some(Owner::Internal(_)) => allowed.here && self.has_capacity(),
-            Some(Owner::Shard(_)) => allowed.shards,
-            Some(Owner::ShardRoutes(_)) => allowed.shard_routes,
-            // A closed route's teardown may be incomplete.
-            Some(Owner::Route(slot)) => allowed.routes && self.links.is_open(slot),
-            Some(Owner::Client(_) | Owner::Import(_)) | None => false,
+            Owner::Shard(_) | Owner::ShardLeafs(..) | Owner::ShardGateway(..) => allowed.shards,
+            Owner::ShardRoutes(_) | Owner::ShardRouteLeafs(..) => allowed.shard_routes,
+            Owner::Client(_) | Owner::Import(_) => false,
         }
     }
 
@@ -210,10 +202,10 @@ impl FanOut<'_> {
                 return is_selected.then_some(Selected::Importer);
             }
             Owner::Internal(number) => self.publish_to_server(number, message),
-            Owner::Shard(shard) | Owner::ShardLeafs(shard) | Owner::ShardGateways(shard) => {
+            Owner::Shard(shard) | Owner::ShardLeafs(shard, _) | Owner::ShardGateway(shard, _) => {
                 return Some(Selected::Remote(RemoteTarget::Shard(shard)));
             }
-            Owner::ShardRoutes(shard) => {
+            Owner::ShardRoutes(shard) | Owner::ShardRouteLeafs(shard, _) => {
                 return Some(Selected::Remote(RemoteTarget::ShardRoutes(shard)));
             }
             Owner::Route(slot)

@@ -114,7 +114,8 @@ impl Router {
         let (subject, reply) = template.subject.delivered_as(template.reply);
         let origin = template.origin;
         let skips_routes = !origin.may_leave() || self.skips_routes(template.subject);
-        let is_kept = !origin.may_leave() || stays_in_cluster(template.account, template.subject);
+        let is_kept =
+            !origin.may_leave_cluster() || stays_in_cluster(template.account, template.subject);
         let matches = self.sublists[template.account.index()].matches(template.subject);
         if !matches.queues.is_empty() && origin.client().is_some() {
             return false;
@@ -126,31 +127,24 @@ impl Router {
             let (slot, is_route) = match subscription.owner {
                 Owner::Client(slot) if origin.excluded() == Some(slot) => continue,
                 Owner::Client(slot) => (slot, false),
-                Owner::Route(_) | Owner::RouteLeafs(..) | Owner::ShardRoutes(_) if skips_routes => {
-                    continue;
-                }
-                Owner::Gateway(_) | Owner::ShardGateways(_) if is_kept => continue,
+                owner if skips_routes && owner.is_routed() => continue,
+                Owner::Gateway(_) | Owner::ShardGateway(..) if is_kept => continue,
                 // A reply subject may need a gateway prefix.
                 Owner::Gateway(slot) if template.reply.is_none() => (slot, true),
                 Owner::Route(slot) | Owner::RouteLeafs(slot, _) => (slot, true),
-                Owner::Shard(_)
-                | Owner::ShardRoutes(_)
-                | Owner::ShardLeafs(_)
-                | Owner::ShardGateways(_)
-                    if !origin.may_cross_shards() =>
-                {
+                Owner::Shard(shard)
+                | Owner::ShardRoutes(shard)
+                | Owner::ShardRouteLeafs(shard, _)
+                | Owner::ShardLeafs(shard, _)
+                | Owner::ShardGateway(shard, _) => {
+                    if origin.may_cross_shards() {
+                        last.shards.insert(shard);
+                    }
                     continue;
                 }
-                Owner::Shard(shard) | Owner::ShardRoutes(shard) => {
-                    last.shards.insert(shard);
-                    continue;
+                Owner::Import(_) | Owner::Internal(_) | Owner::Leaf(_) | Owner::Gateway(_) => {
+                    return false;
                 }
-                Owner::Import(_)
-                | Owner::Internal(_)
-                | Owner::Leaf(_)
-                | Owner::ShardLeafs(_)
-                | Owner::Gateway(_)
-                | Owner::ShardGateways(_) => return false,
             };
             if subscription.max > 0 {
                 return false;

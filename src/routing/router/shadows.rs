@@ -16,7 +16,6 @@ use crate::auth::account::imports::StreamImport;
 use crate::auth::permissions::namespace::Namespace;
 use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
 use crate::base::subject::{Name, NameBuf, SubjectBuf};
-use crate::routing::outbound::LinkTable;
 use crate::routing::sublist::{Importer, Owner, Subscription};
 
 use super::publish::{FanOut, may_go_to_leaf};
@@ -88,20 +87,6 @@ impl Shadows {
         self.rename(id, message).filter(|(shadow, subject)| {
             !is_trace_only && Namespace::of(shadow.account, subject) == Namespace::Application
         })
-    }
-
-    /// The account and subject under which a leaf node gets a message through a shadow, if it may.
-    pub(super) fn rename_for_leaf(
-        &self,
-        links: &LinkTable,
-        (id, slot): (SubscriptionId, ConnSlot),
-        message: &Message<'_>,
-        queue: Option<&Name>,
-    ) -> Option<(AccountId, SubjectBuf)> {
-        let (shadow, subject) = self.rename_for_server(id, message)?;
-        let imported = Message { account: shadow.account, subject: &subject, ..*message };
-        may_go_to_leaf(links, slot, &imported, queue.map(Name::as_bytes))
-            .then_some((shadow.account, subject))
     }
 }
 
@@ -198,6 +183,19 @@ impl FanOut<'_> {
         is_delivered
     }
 
+    /// The account and subject under which a leaf node gets a message through a shadow, if it may.
+    pub(super) fn rename_for_leaf(
+        &self,
+        (id, slot): (SubscriptionId, ConnSlot),
+        message: &Message<'_>,
+        queue: Option<&Name>,
+    ) -> Option<(AccountId, SubjectBuf)> {
+        let (shadow, subject) = self.shadows.rename_for_server(id, message)?;
+        let imported = Message { account: shadow.account, subject: &subject, ..*message };
+        may_go_to_leaf(self.links, slot, &imported, self.excluded, queue.map(Name::as_bytes))
+            .then_some((shadow.account, subject))
+    }
+
     fn select_importing_leaf(
         &mut self,
         id: SubscriptionId,
@@ -205,7 +203,7 @@ impl FanOut<'_> {
         message: &Message<'_>,
     ) -> bool {
         let queue = self.subscriptions[id.index()].queue.as_deref();
-        let renamed = self.shadows.rename_for_leaf(self.links, (id, slot), message, queue);
+        let renamed = self.rename_for_leaf((id, slot), message, queue);
         let Some((account, subject)) = renamed else { return false };
         let leafs = &mut self.targets.importing_leafs;
         let known = leafs.iter().position(|it| it.slot == slot && it.subject == subject);

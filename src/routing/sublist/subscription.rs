@@ -24,10 +24,12 @@ pub enum Owner {
     Shard(ShardId),
     /// Another shard, for all the servers behind its routes.
     ShardRoutes(ShardId),
-    /// Another shard, for all its leaf nodes.
-    ShardLeafs(ShardId),
-    /// Another shard, for all other clusters behind its gateways.
-    ShardGateways(ShardId),
+    /// Another shard, for the leaf nodes of an origin cluster behind its routes.
+    ShardRouteLeafs(ShardId, u32),
+    /// Another shard, for its leaf nodes of an origin cluster.
+    ShardLeafs(ShardId, u32),
+    /// Another shard, for the cluster behind its gateway in this slot.
+    ShardGateway(ShardId, ConnSlot),
 }
 
 /// The subscriber behind a shadow subscription.
@@ -42,6 +44,43 @@ pub enum Importer {
 }
 
 impl Owner {
+    /// Whether it is behind a route of any shard.
+    #[must_use]
+    pub const fn is_routed(self) -> bool {
+        matches!(
+            self,
+            Self::Route(_)
+                | Self::RouteLeafs(..)
+                | Self::ShardRoutes(_)
+                | Self::ShardRouteLeafs(..)
+        )
+    }
+
+    /// Whether it is a leaf node or hub of any shard or cluster peer.
+    #[must_use]
+    pub const fn is_leaf(self) -> bool {
+        matches!(self, Self::Leaf(_)) || self.leaf_cluster().is_some()
+    }
+
+    /// The origin cluster of leaf nodes that are not connected to this shard.
+    #[must_use]
+    pub const fn leaf_cluster(self) -> Option<u32> {
+        match self {
+            Self::RouteLeafs(_, cluster)
+            | Self::ShardRouteLeafs(_, cluster)
+            | Self::ShardLeafs(_, cluster) => Some(cluster),
+            Self::Client(_)
+            | Self::Import(_)
+            | Self::Internal(_)
+            | Self::Route(_)
+            | Self::Leaf(_)
+            | Self::Gateway(_)
+            | Self::Shard(_)
+            | Self::ShardRoutes(_)
+            | Self::ShardGateway(..) => None,
+        }
+    }
+
     /// Whether it is behind the route in this slot.
     #[must_use]
     pub fn is_behind(self, route: ConnSlot) -> bool {

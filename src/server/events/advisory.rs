@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::server_info::{ServerInfo, time};
-use crate::base::report::ConnectionReport;
+use crate::base::report::{ConnectionKind, ConnectionReport};
 use crate::server::monitor::Traffic;
 
 /// A client has logged in.
@@ -49,7 +49,10 @@ struct Client<'a> {
     stop: Option<String>,
     name_tag: &'a str,
     kind: &'static str,
+    #[serde(skip_serializing_if = "str::is_empty")]
     client_type: &'static str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    client_id: &'a str,
 }
 
 impl<'a> Connected<'a> {
@@ -101,7 +104,12 @@ impl<'a> Client<'a> {
             stop: client.end.map(|end| time(end.at)),
             name_tag: client.account_tag(),
             kind: client.kind.name(),
-            client_type: "nats",
+            client_type: if client.kind == ConnectionKind::Client {
+                client.client_type
+            } else {
+                ""
+            },
+            client_id: &client.mqtt_client,
         }
     }
 }

@@ -204,8 +204,10 @@ impl Scrape<'_> {
 
     /// Writes the counters and gauges of each shard.
     fn shards(&self, text: &mut Text) {
-        let gauges: [(&str, &str, Gauge); 7] = [
+        let gauges: [(&str, &str, Gauge); 9] = [
             ("ringmesh_connections", "Open client connections.", |r| r.connections_open),
+            ("ringmesh_route_connections", "Registered route connections.", |r| r.routes_open),
+            ("ringmesh_leaf_connections", "Registered leaf node connections.", |r| r.leafs_open),
             ("ringmesh_subscriptions", "Subscriptions of clients.", |r| r.subscriptions_open),
             ("ringmesh_pending_bytes", "Bytes queued for connections.", |r| r.pending_bytes),
             ("ringmesh_held_publishers", "Publishers paused by backpressure.", |r| {

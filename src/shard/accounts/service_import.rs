@@ -12,9 +12,10 @@ use crate::auth::account::imports::{ResponsePolicy, ServiceImport};
 use crate::auth::permissions::{Principal, namespace};
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{self, Subject, SubjectBuf};
+use crate::conn;
 use crate::proto::encode::Violation;
 use crate::proto::headers;
-use crate::routing::router::{Delivery, Message, Origin, Traced};
+use crate::routing::router::{Delivery, Message, Origin, Provenance, Traced};
 use crate::shard::Engine;
 use crate::shard::pipeline::NO_PUBLISHER;
 
@@ -182,15 +183,26 @@ impl Engine {
             header_len: Some(header_len),
             body: &body,
             block: None,
-            origin: slot.map_or(Origin::Internal, |slot| Origin::Client { slot, echo: true }),
+            origin: slot.map_or(Origin::Internal, |slot| origin_in_exporter(slot, message)),
             principal: if slot.is_some() { Principal::User } else { message.principal },
             traced,
         };
         let publisher = slot.map_or(NO_PUBLISHER, |slot| self.links.token(slot));
         let delivery = self.deliver(publisher, needs_responder, &forwarded);
+        conn::mqtt::store_imported(self, &forwarded);
         if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
             self.cancel_request(&reply);
         }
         delivery
+    }
+}
+
+/// The origin of a request in the exporting account. A hub sends its request to every member of
+/// this cluster, so it must not cross routes there either.
+fn origin_in_exporter(slot: ConnSlot, request: &Message<'_>) -> Origin<'static> {
+    if request.origin.provenance() == Provenance::Hub {
+        Origin::HubRequest { slot }
+    } else {
+        Origin::Client { slot, echo: true }
     }
 }

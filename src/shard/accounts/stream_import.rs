@@ -118,8 +118,9 @@ impl Engine {
             | Owner::Gateway(_)
             | Owner::Shard(_)
             | Owner::ShardRoutes(_)
-            | Owner::ShardLeafs(_)
-            | Owner::ShardGateways(_) => None,
+            | Owner::ShardRouteLeafs(..)
+            | Owner::ShardLeafs(..)
+            | Owner::ShardGateway(..) => None,
         }
     }
 

@@ -6,7 +6,7 @@ use ring::Token;
 
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
 use crate::conn::gateway::{GatewayContext, GatewayEvent, GatewayUrls, Gateways};
-use crate::routing::mailbox::Side;
+use crate::routing::mailbox::GroupLists;
 use crate::routing::router::{InterestKey, Message};
 use crate::shard::{Engine, ShardEvent};
 
@@ -19,11 +19,6 @@ impl GatewayContext for Engine {
     #[inline]
     fn gateways_mut(&mut self) -> &mut Gateways {
         &mut self.gateways
-    }
-
-    #[inline]
-    fn registered_routes(&self) -> &[ConnSlot] {
-        self.routes.registered()
     }
 
     #[inline]
@@ -46,9 +41,23 @@ impl GatewayContext for Engine {
         shards
     }
 
+    fn post_reply(&mut self, slot: ConnSlot, shards: ShardSet, reply: &Message<'_>) {
+        for shard in shards.iter() {
+            self.mail.post_message(
+                shard,
+                self.links.token(slot),
+                None,
+                reply,
+                GroupLists::default(),
+            );
+        }
+        self.backpressure.note_shards(shards);
+        self.pause_if_slow(slot);
+    }
+
     #[inline]
-    fn post_interest(&mut self, side: Side, key: InterestKey<'_>, weight: u32) {
-        Self::post_interest(self, side, key, weight);
+    fn propagate_gateway_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, change: i32) {
+        Self::propagate_gateway_interest(self, slot, key, change);
     }
 
     #[inline]

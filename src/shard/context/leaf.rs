@@ -1,6 +1,7 @@
 //! The shard's implementation of [`LeafContext`].
 
 use std::sync::atomic::Ordering;
+use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ring::Token;
@@ -8,7 +9,7 @@ use ring::Token;
 use crate::auth::Identity;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::conn::Parts;
-use crate::conn::leaf::{HubEvent, LeafContext, Leafs};
+use crate::conn::leaf::{HubEvent, LeafContext, Leafs, Registry};
 use crate::conn::peer::InterestTables;
 use crate::routing::router::InterestKey;
 use crate::shard::{Engine, ShardEvent};
@@ -31,6 +32,10 @@ impl LeafContext for Engine {
     #[inline]
     fn split_leafs(&mut self) -> (&mut Leafs, &mut InterestTables, Parts<'_>) {
         (&mut self.leafs, &mut self.interest, parts!(self))
+    }
+
+    fn leaf_registry(&self) -> MutexGuard<'_, Registry> {
+        self.shared.leafs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[inline]

@@ -12,7 +12,7 @@ use std::fmt;
 use ring::{Time, Token};
 
 use crate::base::close::ErrorText;
-use crate::base::ids::{ConnSlot, SubscriptionId};
+use crate::base::ids::{ConnId, ConnSlot, ShardId, ShardSet, SubscriptionId};
 use crate::base::stats::Counters;
 use crate::conn::{
     Context, Disconnect, EngineOptions, Ingested, Label, Parts, Policy, Session, SessionTable,
@@ -21,6 +21,7 @@ use crate::conn::{
 use crate::proto::client::PublishLimits;
 use crate::proto::connect::Connect;
 use crate::proto::encode::Violation;
+use crate::routing::mailbox::ShardMessage;
 use crate::routing::outbound::LinkTable;
 use crate::routing::router::{Delivery, InterestKey, Message, Router};
 
@@ -226,6 +227,34 @@ impl Context for Engine {
     #[inline]
     fn resume(&mut self, slot: ConnSlot) {
         Self::resume(self, slot);
+    }
+
+    #[inline]
+    fn shard(&self) -> ShardId {
+        self.mail.shard
+    }
+
+    #[inline]
+    fn other_shards(&self) -> ShardSet {
+        self.mail.others()
+    }
+
+    #[inline]
+    fn conn_id(&self, slot: ConnSlot) -> ConnId {
+        ConnId { shard: self.mail.shard, token: self.links.token(slot) }
+    }
+
+    #[inline]
+    fn post_barrier(&mut self, shards: ShardSet, token: Token) {
+        self.mail.post_all(shards, || ShardMessage::Barrier { token, hops: 0 });
+    }
+
+    fn evict(&mut self, conn: ConnId) {
+        if conn.shard == self.mail.shard {
+            self.on_evicted(conn.token);
+        } else {
+            self.mail.post(conn.shard, ShardMessage::Evict(conn.token));
+        }
     }
 
     #[inline]

@@ -1,10 +1,13 @@
 //! The shard's implementation of [`MqttContext`].
 
+use std::sync::{MutexGuard, PoisonError};
+
 use crate::auth::account::imports::ResponsePolicy;
-use crate::base::ids::{AccountId, ConnSlot, ShardId};
+use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{Subject, SubjectBuf};
 use crate::conn::Sender;
-use crate::conn::mqtt::{MqttContext, MqttState};
+use crate::conn::mqtt::{MqttContext, MqttState, Registry};
+use crate::conn::peer::touch_shards;
 use crate::proto::encode::Violation;
 use crate::routing::router::{InterestKey, Message};
 use crate::shard::Engine;
@@ -21,9 +24,14 @@ impl MqttContext for Engine {
         &mut self.mqtt
     }
 
-    #[inline]
-    fn shard(&self) -> ShardId {
-        self.mail.shard
+    fn registry(&self) -> MutexGuard<'_, Registry> {
+        self.shared.mqtt.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn publish_for(&mut self, slot: ConnSlot, message: &Message<'_>) {
+        let shards = self.deliver(self.links.token(slot), false, message).shards;
+        self.backpressure.note_shards(shards);
+        touch_shards(self, slot, shards);
     }
 
     #[inline]

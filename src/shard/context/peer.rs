@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering;
 
 use ring::OwnedSocket;
 
-use crate::base::ids::{ConnSlot, ShardId, ShardSet};
+use crate::base::ids::ConnSlot;
 use crate::conn::peer::{InterestSource, InterestTables, PeerContext};
-use crate::routing::mailbox::ListenerKind;
-use crate::routing::router::InterestKey;
+use crate::routing::mailbox::{ListenerKind, ShardMessage};
+use crate::routing::router::{InterestKey, Peer};
 use crate::shard::Engine;
 
 impl PeerContext for Engine {
@@ -16,14 +16,13 @@ impl PeerContext for Engine {
         &self.interest
     }
 
-    #[inline]
-    fn shard(&self) -> ShardId {
-        self.mail.shard
-    }
-
-    #[inline]
-    fn other_shards(&self) -> ShardSet {
-        self.mail.others()
+    fn set_peer(&mut self, slot: ConnSlot, peer: Option<Peer>) {
+        let shard = self.mail.shard;
+        if self.options.has_gateways()
+            && self.router.directory.set(shard, (shard, slot), peer.clone())
+        {
+            self.mail.post_all(self.mail.others(), || ShardMessage::Peer(slot, peer.clone()));
+        }
     }
 
     #[inline]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ring::Token;
 
-use crate::base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
+use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
 use crate::base::report::SubscriptionReport;
 use crate::conn::peer::InterestTables;
 use crate::conn::route::{Route, RouteContext, RouteEvent, Routes};
@@ -90,8 +90,8 @@ impl RouteContext for Engine {
     }
 
     #[inline]
-    fn propagate_route_interest(&mut self, key: InterestKey<'_>, change: i32, leafs: Option<u32>) {
-        Self::propagate_route_interest(self, key, change, leafs);
+    fn propagate_route_interest(&mut self, key: InterestKey<'_>, change: i32) {
+        Self::propagate_route_interest(self, key, change);
     }
 
     #[inline]
@@ -113,11 +113,6 @@ impl RouteContext for Engine {
     #[inline]
     fn post_lost_route(&mut self, lost: &Arc<LostRoute>) {
         self.mail.post_all(self.mail.others(), || ShardMessage::LostRoute(Arc::clone(lost)));
-    }
-
-    #[inline]
-    fn post_barrier(&mut self, shards: ShardSet, token: Token) {
-        self.mail.post_all(shards, || ShardMessage::Barrier { token, hops: 0 });
     }
 
     #[inline]

@@ -122,6 +122,14 @@ impl Engine {
         true
     }
 
+    /// Queues the connect event of an inbound leaf node, unless it was rejected.
+    pub(crate) fn note_leaf_connected(&mut self, slot: ConnSlot) {
+        let Some(account) = self.sessions.get(slot).map(|leaf| leaf.account) else { return };
+        if self.event_interest(account).connects {
+            self.push_client_event(slot, ClientChange::Connected, None);
+        }
+    }
+
     /// Releases a client's share of its account's connection limit.
     pub(crate) fn leave_account(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.get_mut(slot) else { return };
@@ -136,12 +144,14 @@ impl Engine {
     /// Queues the events of a closing connection.
     pub(crate) fn note_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
         let Some(client) = self.sessions.get(slot) else { return };
-        let (account, is_counted) = (client.account, client.is_counted);
+        let is_leaf = client.kind == conn::ConnectionKind::InboundLeaf
+            && client.state.leaf().is_some_and(|leaf| leaf.has_joined);
+        let (account, was_announced) = (client.account, client.is_counted || is_leaf);
         let refused = reason == CloseReason::AuthenticationFailure && !client.is_open();
         if refused && self.has_auth_error_interest() {
             self.push_client_event(slot, ClientChange::Refused, Some(reason));
         }
-        if (is_counted || refused) && self.event_interest(account).disconnects {
+        if (was_announced || refused) && self.event_interest(account).disconnects {
             self.push_client_event(slot, ClientChange::Disconnected, Some(reason));
         }
         self.leave_account(slot);

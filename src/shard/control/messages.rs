@@ -1,8 +1,8 @@
 //! Commands from the control plane, and work that a shard offloads.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use ring::Token;
 
@@ -19,7 +19,7 @@ use crate::routing::router::Router;
 use crate::shard::scheduling::backpressure;
 use crate::shard::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand};
 
-/// Counters shared by all shards.
+/// The counters and registries that all shards share.
 #[derive(Debug, Default)]
 pub struct Shared {
     /// The next connection id.
@@ -32,6 +32,10 @@ pub struct Shared {
     pub handshakes: HandshakeRate,
     /// Bytes of the system account that are queued for the control plane.
     pub inbound_bytes: Arc<AtomicUsize>,
+    /// The leaf node connections.
+    pub(crate) leafs: Mutex<conn::leaf::Registry>,
+    /// The MQTT sessions.
+    pub(crate) mqtt: Mutex<conn::mqtt::Registry>,
 }
 
 /// A message from the control plane to a shard.
@@ -67,7 +71,7 @@ pub enum ShardCommand {
     },
     /// A command for routes.
     Route(RouteCommand),
-    /// Solicits a leaf node connection. For the first shard.
+    /// Solicits a leaf node connection.
     DialHub {
         /// A unique id of the attempt.
         dial: u64,
@@ -76,7 +80,7 @@ pub enum ShardCommand {
         /// The remote's options.
         hub: Arc<Hub>,
     },
-    /// Solicits a gateway connection. For the first shard.
+    /// Solicits a gateway connection.
     DialGateway {
         /// A unique id of the attempt.
         dial: u64,
@@ -192,8 +196,8 @@ impl EngineOptions {
         router.has_gateways = self.has_gateways();
         if let Some(rules) = &self.gateways {
             let (cluster, server) = (
-                conn::gateway::name_hash(&rules.info.gateway),
-                conn::gateway::name_hash(&self.server_id),
+                conn::peer::name_hash(&rules.info.gateway),
+                conn::peer::name_hash(&self.server_id),
             );
             router.replies.set_prefix(format!("_GR_.{cluster}.{server}.").as_bytes());
         }

@@ -134,10 +134,7 @@ impl Engine {
 
     /// Queues the copies of one message that the router has made for JetStream.
     pub(crate) fn enqueue_for_jetstream(&mut self, origin: &Origin<'_>) {
-        let is_shared = matches!(
-            origin,
-            Origin::Route { .. } | Origin::Gateway { .. } | Origin::Shard { routed: true, .. }
-        );
+        let is_shared = origin.provenance().is_multiplexed();
         let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
         let client = origin.client().filter(|_| self.router.inbox.iter().any(is_request));
         let requester = client.and_then(|slot| self.requester(slot));

@@ -40,14 +40,31 @@ impl Engine {
         if self.permissions_of(sender).is_none() {
             return Ok(());
         }
-        let checked = if sender.policy.trust == Trust::Hub { named } else { subject };
+        // Another server applies its permissions before it sends, and does not know the mappings.
+        let checked = if sender.policy.trust == Trust::Client { subject } else { named };
         if self.is_permitted(sender, checked) {
+            let is_mapped = sender.policy.trust == Trust::Leaf && named != subject;
+            if is_mapped && self.is_mapped_to_denied(sender, named, subject) {
+                return Err(Denial::Rule(violation));
+            }
             Ok(())
         } else if self.permissions_of(sender).is_some_and(|it| it.may_publish(checked)) {
             Err(Denial::Rule(violation))
         } else {
             Err(Denial::Permission(violation))
         }
+    }
+
+    /// Whether a mapping would let a leaf node evade its publish deny list. The target may be an
+    /// API that reads wildcards as a filter.
+    #[cold]
+    fn is_mapped_to_denied(&self, sender: Sender, named: &[u8], mapped: &[u8]) -> bool {
+        let Some(permissions) = self.permissions_of(sender) else { return false };
+        let targets = [mapped.into(), namespace::normalize(mapped)];
+        let is_denied =
+            |entry: &String| targets.iter().any(|it| subject::overlap(entry.as_bytes(), it));
+        permissions.rules().publish.deny.iter().any(is_denied)
+            || (subject::has_wildcard(named) && !permissions.may_publish_to_all(named))
     }
 
     /// Authorizes the reply subject. Responders publish to it with their own authority, so it must

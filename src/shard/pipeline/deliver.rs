@@ -14,6 +14,7 @@ use std::sync::Arc;
 use ring::{Block, Token};
 
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
+use crate::base::subject::Name;
 use crate::conn::route::RoutePhase;
 use crate::conn::{Disconnect, HeaderSupport, INLINE_MESSAGE_MAX, Policy};
 use crate::proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
@@ -183,7 +184,7 @@ impl Engine {
                 if route.phase == RoutePhase::Registered =>
             {
                 let (subject, reply) = routed.subjects()?;
-                let leaf_cluster = routed.origin.and_then(|it| self.interest.origins.id_of(it));
+                let leaf_cluster = routed.origin.and_then(|it| Name::new(it).ok());
                 let origin = Origin::Route { groups: &[], is_redirected: false, leaf_cluster };
                 Some(PublishTemplate { account, subject, reply, origin })
             }

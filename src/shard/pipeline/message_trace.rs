@@ -21,7 +21,7 @@ use crate::proto::client::Publish;
 use crate::proto::encode::{self, Violation};
 use crate::proto::headers;
 use crate::routing::mailbox::ShardMessage;
-use crate::routing::router::{Message, Origin, Refusal, Traced};
+use crate::routing::router::{Message, Origin, Provenance, Refusal, Traced};
 use crate::routing::sublist::{Importer, Owner};
 use crate::shard::{Engine, ShardEvent, dispatch};
 
@@ -164,11 +164,15 @@ impl Engine {
         &mut self,
         from: ShardId,
         traced: Traced,
-        account: AccountId,
+        message: &Message<'_>,
     ) -> Traced {
-        // Hop ids must differ from those of the ingress shard.
-        self.router.hops.begin(format!("s{}", self.mail.shard.0));
-        let number = self.open_trace(account, Listener::Shard(from, traced.number), Vec::new());
+        // Hop ids must differ from those of other shards, on this server and on earlier ones.
+        let hop = headers::value(message.headers(), headers::TRACE_HOP.as_bytes());
+        let hop = hop.filter(|_| message.origin.provenance() != Provenance::Local);
+        let prefix = hop.map(|hop| text(hop) + ".").unwrap_or_default();
+        self.router.hops.begin(format!("{prefix}s{}", self.mail.shard.0));
+        let listener = Listener::Shard(from, traced.number);
+        let number = self.open_trace(message.account, listener, Vec::new());
         Traced { number, ..traced }
     }
 

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Each protocol parses and validates its own framing, then calls [`Engine::ingest`] with its
-//! [`Policy`]. As in nats-server, permissions apply to the mapped subject.
+//! [`Policy`]. As in nats-server, a client's permissions apply to the mapped subject, and a
+//! leaf node's to the one that it has sent.
 
 mod authorize;
 pub(super) mod deliver;

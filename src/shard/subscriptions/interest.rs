@@ -8,15 +8,21 @@
 //! | gateways | leaf nodes |
 //!
 //! Each protocol filters and encodes what it sends; the tables are in [`crate::conn::peer`].
+//!
+//! Every shard applies every change to its own tables, wherever it originates, and notifies its own
+//! connections. The tables of all shards therefore converge.
 
 use crate::base::ids::{ConnSlot, ShardId, ShardSet};
 use crate::base::subject::Name;
 use crate::conn;
-use crate::conn::peer::{InterestSource, UNNAMED};
-use crate::routing::mailbox::{ShardMessage, Side};
-use crate::routing::router::{InterestKey, Part, WeightedInterest, must_announce};
+use crate::conn::peer::InterestSource;
+use crate::routing::mailbox::{PeerSide, ShardMessage, Side};
+use crate::routing::router::{InterestKey, Part, UNNAMED, WeightedInterest, must_announce};
 use crate::routing::sublist::Owner;
 use crate::shard::Engine;
+
+/// Caps the queue weight of one route's leaf nodes, so that sums cannot overflow.
+const ROUTED_LEAF_WEIGHT_MAX: u32 = 1 << 20;
 
 impl Engine {
     /// Propagates an interest change of this shard's clients. Returns the shards that a barrier
@@ -36,14 +42,9 @@ impl Engine {
         others
     }
 
-    /// Propagates an interest change of route peers, or of their leaf nodes in an origin cluster.
-    pub(crate) fn propagate_route_interest(
-        &mut self,
-        key: InterestKey<'_>,
-        change: i32,
-        leafs: Option<u32>,
-    ) {
-        self.update_total_interest(key, change, InterestSource::Routes(leafs));
+    /// Propagates an interest change of route peers.
+    pub(crate) fn propagate_route_interest(&mut self, key: InterestKey<'_>, change: i32) {
+        self.update_total_interest(key, change, InterestSource::Routes(None));
         if change == 0 || self.mail.others().is_empty() {
             return;
         }
@@ -54,15 +55,17 @@ impl Engine {
     }
 
     /// Sends an interest weight to the other shards.
-    pub(crate) fn post_interest(&mut self, side: Side, key: InterestKey<'_>, weight: u32) {
-        self.mail.post_all(self.mail.others(), || {
-            let interest = WeightedInterest {
-                account: key.account,
-                subject: key.subject.into(),
-                queue: key.queue.map(Into::into),
-                weight,
-            };
-            ShardMessage::Interest(side, interest)
+    fn post_interest(&mut self, side: Side, key: InterestKey<'_>, weight: u32) {
+        let message = || ShardMessage::Interest(side, weighted(key, weight));
+        self.mail.post_all(self.mail.others(), message);
+    }
+
+    /// Sends an interest change of one of this shard's connections to the other shards.
+    fn post_peer_interest(&mut self, side: &PeerSide, key: InterestKey<'_>, change: i32) {
+        self.mail.post_all(self.mail.others(), || ShardMessage::PeerInterest {
+            side: side.clone(),
+            interest: weighted(key, change.unsigned_abs()),
+            is_added: change > 0,
         });
     }
 
@@ -73,23 +76,49 @@ impl Engine {
         side: Side,
         interest: &WeightedInterest,
     ) {
-        let owner = match side {
-            Side::Clients => Owner::Shard(from),
-            Side::Routes => Owner::ShardRoutes(from),
-            Side::Leafnodes => Owner::ShardLeafs(from),
-            Side::Gateways => Owner::ShardGateways(from),
+        let (owner, source) = match side {
+            Side::Clients => (Owner::Shard(from), InterestSource::Clients),
+            Side::Routes => (Owner::ShardRoutes(from), InterestSource::Routes(None)),
         };
         let (key, now) = (interest.key(), interest.weight);
         let before = self.router.set_interest(owner, key, now);
         let now = if key.queue.is_some() { now } else { now.min(1) };
         let change = now.cast_signed().wrapping_sub(before.cast_signed());
-        // With leaf nodes or gateways, all routes are on the first shard, so this is client
-        // interest.
-        self.update_total_interest(key, change, InterestSource::Clients);
+        self.update_total_interest(key, change, source);
         if side == Side::Clients && self.options.routes.enabled {
             let (before, after) = self.interest.local.change(Part::Others, key, change);
             conn::route::send_interest(self, None, key, before.all(), after.all());
         }
+    }
+
+    /// Applies an interest change of another shard's leaf node, route or gateway.
+    pub(crate) fn on_peer_interest(
+        &mut self,
+        from: ShardId,
+        side: &PeerSide,
+        interest: &WeightedInterest,
+        is_added: bool,
+    ) {
+        let (key, size) = (interest.key(), interest.weight.cast_signed());
+        let change = if is_added { size } else { size.wrapping_neg() };
+        let origins = &mut self.router.origins;
+        let owner = match side {
+            PeerSide::Leafs(name) => Owner::ShardLeafs(from, origins.acquire(name.as_deref())),
+            PeerSide::RouteLeafs(name) => Owner::ShardRouteLeafs(from, origins.acquire(Some(name))),
+            PeerSide::Gateway(slot) => Owner::ShardGateway(from, *slot),
+        };
+        let update = |weight: u32| weight.wrapping_add_signed(change);
+        let (before, after) = self.router.update_interest(owner, key, update);
+        let Some(cluster) = owner.leaf_cluster() else {
+            return self.update_total_interest(key, change, InterestSource::Gateways);
+        };
+        if owner.is_routed() {
+            self.apply_routed_leaf_interest(cluster, key, change);
+        } else {
+            self.apply_leaf_interest(cluster, key, change);
+        }
+        self.router.origins.track(cluster, before, after);
+        self.router.origins.release(cluster);
     }
 
     /// Propagates the removal of a subscription that was received over a route.
@@ -101,32 +130,46 @@ impl Engine {
     ) {
         if let Owner::RouteLeafs(_, cluster) = owner {
             self.propagate_routed_leaf_interest(cluster, key, -weight.cast_signed());
-            self.interest.origins.release(cluster);
+            self.router.origins.track(cluster, weight, 0);
         } else {
-            self.propagate_route_interest(key, -weight.cast_signed(), None);
+            self.propagate_route_interest(key, -weight.cast_signed());
         }
     }
 
-    /// Propagates an interest change of directly connected leaf nodes.
+    /// Propagates an interest change of this shard's outbound gateway.
+    pub(crate) fn propagate_gateway_interest(
+        &mut self,
+        slot: ConnSlot,
+        key: InterestKey<'_>,
+        change: i32,
+    ) {
+        self.post_peer_interest(&PeerSide::Gateway(slot), key, change);
+        self.update_total_interest(key, change, InterestSource::Gateways);
+    }
+
+    /// Propagates an interest change of this shard's leaf nodes.
     pub(crate) fn propagate_leaf_interest(
         &mut self,
         cluster: u32,
         key: InterestKey<'_>,
         change: i32,
     ) {
-        if change == 0 {
-            return;
+        if change != 0 {
+            let name = self.router.origins.get(cluster).name.as_deref();
+            self.post_peer_interest(&PeerSide::Leafs(name.map(Into::into)), key, change);
+            self.apply_leaf_interest(cluster, key, change);
         }
-        if let Some(known) = self.interest.origins.get_mut(cluster) {
+    }
+
+    /// Applies an interest change of the leaf nodes of any shard.
+    fn apply_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
+        if let Some(known) = self.router.origins.get_mut(cluster) {
             let (before, after) = known.interest.change(Part::Own, key, change);
             if let Some(name) = known.name.clone() {
                 conn::route::send_interest(self, Some(&*name), key, before.own, after.own);
             }
         }
-        let (before, after) = self.interest.leafs.change(Part::Own, key, change);
-        if must_announce(&key, before.own, after.own) {
-            self.post_interest(Side::Leafnodes, key, after.own);
-        }
+        self.interest.leafs.change(Part::Own, key, change);
         self.update_total_interest(key, change, InterestSource::Leafs(cluster));
     }
 
@@ -139,38 +182,34 @@ impl Engine {
         weight: u32,
     ) -> u32 {
         let name = origin.and_then(|name| Name::new(name).ok());
-        // Each subscription holds a reference to the cluster, and so does this call.
-        let cluster = self.interest.origins.acquire(name.unwrap_or(UNNAMED));
+        let weight = weight.min(ROUTED_LEAF_WEIGHT_MAX);
+        let cluster = self.router.origins.acquire(Some(name.unwrap_or(UNNAMED)));
         let before = self.router.set_interest(Owner::RouteLeafs(slot, cluster), key, weight);
-        self.propagate_routed_leaf_interest(
-            cluster,
-            key,
-            weight.cast_signed() - before.cast_signed(),
-        );
-        let (was_wanted, is_wanted) = (before > 0, weight > 0);
-        if was_wanted || !is_wanted {
-            self.interest.origins.release(cluster);
-        }
-        if was_wanted && !is_wanted {
-            self.interest.origins.release(cluster);
-        }
+        let change = weight.cast_signed() - before.cast_signed();
+        self.propagate_routed_leaf_interest(cluster, key, change);
+        self.router.origins.track(cluster, before, weight);
+        self.router.origins.release(cluster);
         before
     }
 
-    /// Propagates an interest change of leaf nodes behind routes.
-    pub(crate) fn propagate_routed_leaf_interest(
-        &mut self,
-        cluster: u32,
-        key: InterestKey<'_>,
-        change: i32,
-    ) {
-        if self.options.has_leafs() && change != 0 {
-            if let Some(known) = self.interest.origins.get_mut(cluster) {
+    /// Propagates an interest change of the leaf nodes behind this shard's routes.
+    fn propagate_routed_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
+        if change != 0 {
+            let name = self.router.origins.get(cluster).name.as_deref().unwrap_or(UNNAMED);
+            self.post_peer_interest(&PeerSide::RouteLeafs(name.into()), key, change);
+            self.apply_routed_leaf_interest(cluster, key, change);
+        }
+    }
+
+    /// Applies an interest change of the leaf nodes behind the routes of any shard.
+    fn apply_routed_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
+        if self.options.has_leafs() {
+            if let Some(known) = self.router.origins.get_mut(cluster) {
                 known.interest.change(Part::Others, key, change);
             }
             self.interest.leafs.change(Part::Others, key, change);
         }
-        self.propagate_route_interest(key, change, Some(cluster));
+        self.update_total_interest(key, change, InterestSource::Routes(Some(cluster)));
     }
 
     /// Applies a change to the total interest, and sends it to gateways and to the leaf nodes
@@ -181,8 +220,7 @@ impl Engine {
         change: i32,
         source: InterestSource,
     ) {
-        if change == 0 || !self.options.has_leafs_or_gateways() || self.mail.shard != ShardId::FIRST
-        {
+        if change == 0 || !self.options.has_leafs_or_gateways() {
             return;
         }
         let (part, from) = match source {
@@ -193,12 +231,16 @@ impl Engine {
         };
         let (before, after) = self.interest.total.change(part, key, change);
         match source {
-            InterestSource::Gateways => {}
-            InterestSource::Accounts => self.gateways.hide(key, change),
+            InterestSource::Gateways | InterestSource::Accounts => self.gateways.hide(key, change),
             InterestSource::Clients | InterestSource::Leafs(_) | InterestSource::Routes(_) => {
                 conn::gateway::send_interest(self, key, before, after);
             }
         }
         conn::leaf::send_interest(self, key, from, before, after);
     }
+}
+
+fn weighted(key: InterestKey<'_>, weight: u32) -> WeightedInterest {
+    let (subject, queue) = (key.subject.into(), key.queue.map(Into::into));
+    WeightedInterest { account: key.account, subject, queue, weight }
 }

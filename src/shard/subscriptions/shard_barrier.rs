@@ -99,6 +99,10 @@ impl Engine {
             let slot = ConnSlot::of(token);
             return if self.sessions.is_route(slot) && self.links.is_live(token) {
                 conn::route::on_barrier_done(self, slot, from);
+            } else if self.links.is_live(token)
+                && self.sessions.get(slot).is_some_and(|it| it.kind.is_mqtt())
+            {
+                conn::mqtt::on_barrier_done(self, slot);
             } else {
                 self.on_client_barrier_done(from, token);
             };

@@ -128,7 +128,7 @@ impl WebSocket {
             compresses: negotiated.compresses,
             is_masked: negotiated.is_masked,
             mask_seed: negotiated.mask_seed,
-            frame_max: if negotiated.is_browser { BROWSER_FRAME_MAX } else { usize::MAX },
+            frame_max: if negotiated.has_small_frames { BROWSER_FRAME_MAX } else { usize::MAX },
             header: [0; HEADER_MAX],
             header_len: 0,
             frame: None,

@@ -142,7 +142,7 @@ fn highly_compressed_input_is_decoded_incrementally() {
 
 #[test]
 fn browsers_get_small_frames() {
-    let negotiated = Negotiated { is_browser: true, ..Negotiated::default() };
+    let negotiated = Negotiated { has_small_frames: true, ..Negotiated::default() };
     let (mut end, mut wire) = (WebSocket::new(negotiated, Vec::new(), LIMITS), Vec::new());
     end.seal(&mut Deflate::default(), [&*vec![7; 10_000]], &mut wire);
     assert_eq!(wire.len(), 10_000 + 3 * 4);
@@ -259,5 +259,23 @@ fn leaf_node_client_interoperates_with_the_server() {
         leaf.seal(&mut deflate, [&text[..]], &mut wire);
         assert_eq!(hub.open(&mut deflate, &wire, &mut plain), Ok(Progress::Done));
         assert!(plain == [&*text, &*text].concat());
+    }
+}
+
+#[test]
+fn safari_gets_compressed_messages_in_one_frame() {
+    let offer = "Sec-WebSocket-Extensions: permessage-deflate\r\n";
+    for (agent, offer, has_small_frames) in [
+        ("Version/17.0 Safari/605", offer, false),
+        ("Version/17.0 Safari/605", "", true),
+        ("Chrome/120.0 Safari/537", offer, true),
+    ] {
+        let request =
+            REQUEST.replacen("Host", &format!("User-Agent: Mozilla/5.0 {agent}\r\n{offer}Host"), 1);
+        let rules = Rules { compression: true, ..Rules::default() };
+        let Outcome::Upgraded(negotiated, _) = respond(request.as_bytes(), &rules) else {
+            panic!("refused");
+        };
+        assert_eq!(negotiated.has_small_frames, has_small_frames, "{agent} {offer}");
     }
 }

@@ -55,8 +55,8 @@ pub struct Negotiated {
     pub compresses: bool,
     /// Whether inbound frames must be masked.
     pub is_masked: bool,
-    /// The client is a browser.
-    pub is_browser: bool,
+    /// Large messages are split into several frames, which browsers handle faster.
+    pub has_small_frames: bool,
     /// Whether the client requested the MQTT endpoint.
     pub is_mqtt: bool,
     /// The client is a leaf node.
@@ -234,13 +234,16 @@ fn agree(request: &Request<'_, '_>, rules: &Rules) -> Negotiated {
         Some(value.trim_matches('"').into())
     };
     let agent = value(headers, "user-agent").unwrap_or_default();
+    let compresses = rules.compression && offers_compression(headers);
+    // Safari fails on a compressed message that has several frames.
+    let is_safari = agent.contains("Version/") && agent.contains("Safari/");
     Negotiated {
-        compresses: rules.compression && offers_compression(headers),
+        compresses,
         is_masked: value(headers, NO_MASKING) != Some("true"),
         is_mqtt: path(request).ends_with(MQTT_PATH),
         is_leaf: path(request).ends_with(LEAF_PATH),
         mask_seed: None,
-        is_browser: agent.starts_with("Mozilla/"),
+        has_small_frames: agent.starts_with("Mozilla/") && !(compresses && is_safari),
         // Like nats-server, ignore a list of addresses.
         forwarded_for: value(headers, "x-forwarded-for").and_then(|ip| ip.parse().ok()),
         cookies: Cookies {

@@ -1,6 +1,7 @@
 //! The server under test as the hub of nats-server and scripted leaf nodes.
 
 mod clusters;
+mod combinations;
 mod compression;
 mod hubs;
 mod limits;

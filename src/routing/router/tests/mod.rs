@@ -4,7 +4,7 @@ mod permitted;
 
 use ring::{OwnedSocket, Time, Token};
 
-use super::{InterestKey, Message, Origin, RemoteTarget, Router};
+use super::{InterestKey, Message, Origin, Provenance, RemoteTarget, Router};
 use crate::auth::permissions::{Guard, Lists, Permissions, Publishing, Responses, Rules};
 use crate::base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
 use crate::base::subject::valid;
@@ -136,7 +136,7 @@ fn check_shares(members: &[u32], publisher: usize, seed: u64) {
                 groups: &name,
                 route_groups: b"",
                 is_redirected: false,
-                routed: false,
+                provenance: Provenance::Local,
                 except: None,
             };
             taken += shards[shard.index()].deliver(origin);
@@ -253,7 +253,7 @@ fn denied_queue_message_is_redirected_to_one_server_at_most() {
         groups: GROUP,
         route_groups: b"",
         is_redirected,
-        routed: true,
+        provenance: Provenance::Route(None),
         except: None,
     };
     let route = |is_redirected| Origin::Route { groups: GROUP, is_redirected, leaf_cluster: None };
@@ -294,7 +294,7 @@ fn leaf_permissions_apply_to_the_last_queue_member() {
             groups: GROUP,
             route_groups: b"",
             is_redirected: false,
-            routed: false,
+            provenance: Provenance::Local,
             except: None,
         };
         assert_eq!(shard.deliver(origin), 0);

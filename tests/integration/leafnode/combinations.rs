@@ -1,0 +1,191 @@
+//! Leaf nodes together with wildcards, permissions, mappings, imports and gateways.
+
+use support::client::{Client, await_interest, await_interest_all};
+use support::{Broker, Kind, Listener, on_each_kind};
+
+on_each_kind! {
+    subjects_with_wildcards_cross
+    a_hub_request_reaches_a_service_behind_a_leaf_cluster_once
+    queue_permissions_do_not_disconnect_a_leaf_node
+    permissions_apply_to_the_subject_before_its_mapping
+    loop_detection_ignores_permissions
+    a_restricted_leaf_node_responds_across_a_gateway
+    a_remote_may_deny_all_exports
+    websocket_no_auth_user_admits_leaf_nodes
+    leaf_nodes_cause_connection_events
+}
+
+const LISTEN: &str = "leafnodes { listen: \"127.0.0.1:-1\", compression: off }\n";
+
+/// A hub with the unrestricted user `a` and the user `l` with these permissions.
+fn restricting(kind: Kind, permissions: &str, more: &str) -> Broker {
+    let users =
+        format!("{{user: a, password: p}}, {{user: l, password: p, permissions: {permissions}}}");
+    Broker::with_config(kind, &format!("{LISTEN}authorization {{ users: [{users}] }}\n{more}"))
+}
+
+fn remote(hub: &Broker, login: &str, more: &str) -> String {
+    let url = format!("nats-leaf://{login}{}", hub.address(Listener::Leaf));
+    format!("leafnodes {{ remotes: [{{ url: {url:?}\n{more} }}] }}\n")
+}
+
+fn subjects(client: &mut Client) -> Vec<String> {
+    client.take_all().into_iter().map(|message| message.subject).collect()
+}
+
+fn subjects_with_wildcards_cross(kind: Kind) {
+    let hub = Broker::with_config(kind, LISTEN);
+    let leaf = Broker::with_config(kind, &remote(&hub, "", ""));
+    for (from, to) in [(&hub, &leaf), (&leaf, &hub)] {
+        let (mut from, mut to) = (from.client(), to.client());
+        to.subscribe("a.>");
+        await_interest(&mut from, &mut to);
+        ["a.b", "a.*", "a.>"].iter().for_each(|subject| from.publish(subject, ""));
+        await_interest(&mut from, &mut to);
+        assert_eq!(subjects(&mut to), ["a.b", "a.*", "a.>"]);
+    }
+}
+
+fn a_hub_request_reaches_a_service_behind_a_leaf_cluster_once(kind: Kind) {
+    let hub = Broker::with_config(kind, LISTEN);
+    let member = |name: &str, routes: &str| {
+        let config = format!(
+            "server_name: {name}\n{}cluster {{ name: C, listen: \"127.0.0.1:-1\", routes: [{routes}] }}
+             accounts {{
+               A {{ users: [{{user: a, password: p}}], exports: [{{service: job}}] }}
+               B {{ users: [{{user: b, password: p}}], imports: [{{service: {{account: A, subject: job}}}}] }}
+             }}",
+            remote(&hub, "", "account: B")
+        );
+        Broker::with_config(kind, &config)
+    };
+    let first = member("S0", "");
+    let second = member("S1", &format!("\"nats-route://{}\"", first.address(Listener::Route)));
+    let mut workers = [&first, &second].map(|member| member.login("a", "p"));
+    let mut members = [&first, &second].map(|member| member.login("b", "p"));
+    let mut requester = hub.client();
+    workers[0].queue_subscribe("job", "workers");
+    await_interest_all(&mut workers);
+    members.iter_mut().for_each(|member| await_interest(&mut requester, member));
+    (0..10).for_each(|_| requester.publish_with_reply("job", "r", ""));
+    members.iter_mut().for_each(|member| await_interest(&mut requester, member));
+    await_interest_all(&mut workers);
+    workers[0].messages(10);
+    workers[0].flush();
+    assert!(workers[0].take_all().is_empty());
+}
+
+fn queue_permissions_do_not_disconnect_a_leaf_node(kind: Kind) {
+    let rules =
+        r#"{ subscribe: { allow: ["_INBOX.>", "secret", "jobs a"], deny: "secret workers" } }"#;
+    let hub = restricting(kind, rules, "");
+    let leaf = Broker::with_config(kind, &remote(&hub, "l:p@", ""));
+    let (mut here, mut there) = (hub.login("a", "p"), leaf.client());
+    there.queue_subscribe("secret", "workers");
+    await_interest(&mut here, &mut there);
+    if kind != Kind::NatsServer {
+        there.queue_subscribe("jobs", "b");
+        let allowed = there.queue_subscribe("jobs", "a");
+        await_interest(&mut here, &mut there);
+        here.publish("secret", "");
+        here.publish("jobs", "");
+        await_interest(&mut here, &mut there);
+        assert_eq!(there.take_all().iter().map(|it| it.sid).collect::<Vec<_>>(), [allowed]);
+        let mut scripted = hub.leaf(r#""user":"l","pass":"p","name":"N""#);
+        scripted.send("LS+ secret workers 1\r\n");
+        scripted.drain();
+    }
+    assert!(!leaf.log().contains("Leafnode connection closed"), "{}", leaf.log());
+}
+
+fn permissions_apply_to_the_subject_before_its_mapping(kind: Kind) {
+    let rules = "{ publish: { allow: [old, alias], deny: secret } }";
+    let hub = restricting(kind, rules, "mappings { old: new, alias: secret }");
+    let mut here = hub.login("a", "p");
+    here.subscribe("new");
+    if kind != Kind::NatsServer {
+        here.subscribe("secret");
+    }
+    here.flush();
+    let mut leaf = hub.leaf(r#""user":"l","pass":"p","name":"N""#);
+    leaf.send("LMSG alias 0\r\n\r\nLMSG old 0\r\n\r\n");
+    assert_eq!(here.message().subject, "new");
+}
+
+fn loop_detection_ignores_permissions(kind: Kind) {
+    let hub = restricting(kind, "{ publish: \"u.>\", subscribe: \"u.>\" }", "");
+    let [mut one, mut other] = ["ONE", "OTHER"].map(|name| {
+        hub.leaf(&format!(r#""user":"l","pass":"p","name":"{name}","cluster":"{name}""#))
+    });
+    one.send("LS+ $LDS.ofanotherserver\r\n");
+    other.await_text("LS+ $LDS.ofanotherserver\r\n");
+}
+
+fn a_restricted_leaf_node_responds_across_a_gateway(kind: Kind) {
+    let gateway = |name: &str, remotes: &str| {
+        format!(
+            "server_name: {name}\naccounts {{ SYS {{}} }}\nsystem_account: SYS
+             gateway {{ name: {name}, listen: \"127.0.0.1:-1\", gateways: [{remotes}] }}"
+        )
+    };
+    let rules = "{ publish: \"_INBOX.>\", subscribe: [job, \"_INBOX.>\"] }";
+    let hub = restricting(kind, rules, &gateway("HUB", ""));
+    let url = format!("{{ name: HUB, url: \"nats://{}\" }}", hub.address(Listener::Gateway));
+    let far = restricting(kind, rules, &gateway("FAR", &url));
+    let leaf = Broker::with_config(kind, &remote(&hub, "l:p@", ""));
+    let (mut requester, mut worker, mut spy) =
+        (far.login("a", "p"), leaf.client(), hub.login("a", "p"));
+    worker.subscribe("job");
+    spy.subscribe(">");
+    await_interest(&mut requester, &mut spy);
+    await_interest(&mut worker, &mut requester);
+    await_interest(&mut requester, &mut worker);
+    requester.subscribe("_INBOX.new");
+    requester.publish_with_reply("job", "_INBOX.new", "");
+    assert_eq!(worker.message().reply.as_deref(), Some("_INBOX.new"));
+    worker.publish("_INBOX.new", "done");
+    assert_eq!(requester.message().text(), "done");
+
+    // Wildcards cross gateways too, and no subscriber has seen the reply's prefix.
+    requester.publish("a.*", "");
+    let seen = std::iter::repeat_with(|| spy.message().subject);
+    let seen: Vec<_> = seen.take_while(|subject| subject != "a.*").collect();
+    assert!(kind == Kind::NatsServer || !seen.iter().any(|it| it.starts_with("_GR_")), "{seen:?}");
+}
+
+fn a_remote_may_deny_all_exports(kind: Kind) {
+    let hub = Broker::with_config(kind, LISTEN);
+    let leaf = Broker::with_config(kind, &remote(&hub, "", "deny_exports: \">\""));
+    let (mut here, mut there) = (hub.client(), leaf.client());
+    here.subscribe("up");
+    there.subscribe("down");
+    await_interest(&mut here, &mut there);
+    here.publish("down", "");
+    assert_eq!(there.message().subject, "down");
+    if kind != Kind::NatsServer {
+        assert!(there.request("up", "").is_no_responders());
+    }
+}
+
+fn websocket_no_auth_user_admits_leaf_nodes(kind: Kind) {
+    let websocket = "websocket { listen: {websocket}, no_tls: true, no_auth_user: a }";
+    let hub = restricting(kind, "{ publish: x }", websocket);
+    let url = format!("ws://{}", hub.address(Listener::WebSocket));
+    let leaf = Broker::with_config(kind, &format!("leafnodes {{ remotes: [{{ url: {url:?} }}] }}"));
+    await_interest(&mut hub.login("a", "p"), &mut leaf.client());
+    assert!(hub.connect(Listener::Leaf).leaf_handshake(r#""name":"N""#).is_err());
+}
+
+fn leaf_nodes_cause_connection_events(kind: Kind) {
+    let accounts = "accounts { A { users: [{user: a, password: p}] }
+                    SYS { users: [{user: s, password: p}] } }\nsystem_account: SYS";
+    let hub = Broker::with_config(kind, &format!("{LISTEN}{accounts}"));
+    let mut system = hub.login("s", "p");
+    let sids =
+        ["CONNECT", "DISCONNECT"].map(|it| system.subscribe(&format!("$SYS.ACCOUNT.A.{it}")));
+    system.flush();
+    drop(hub.leaf(r#""user":"a","pass":"p","name":"N""#));
+    for sid in sids {
+        assert_eq!(system.message_of(sid).json()["client"]["kind"], "Leafnode");
+    }
+}
