@@ -76,10 +76,17 @@ impl CertificateWatch {
         options: &Options,
         current: &Certificates,
     ) -> Option<Certificates> {
-        if !self.changes.should_load(Fingerprint::read(options)?, current.fingerprint?) {
+        let found = Fingerprint::read(options)?;
+        if !self.changes.should_load(found, current.fingerprint?) {
             return None;
         }
-        Certificates::read(options)
+        let renewed = Certificates::read(options);
+        if Fingerprint::read(options) != Some(found) {
+            // A write began meanwhile, so what was read had not settled.
+            self.changes = Changes::default();
+            return None;
+        }
+        renewed
             .inspect_err(|error| {
                 tracing::error!("Failed to reload TLS certificates, keeping the old ones: {error}");
             })
@@ -100,11 +107,12 @@ impl Changes {
     /// A change counts once two consecutive polls agree, so that a half-written chain, or a new
     /// certificate with the old key, is not loaded.
     fn should_load(&mut self, found: Fingerprint, loaded: Fingerprint) -> bool {
-        if self.previous.replace(found) != Some(found) {
+        // A reload may replace the loaded files with ones that no poll sees.
+        if self.previous.replace(found) != Some(found) || found == loaded {
             self.is_attempted = false;
             return false;
         }
-        found != loaded && !std::mem::replace(&mut self.is_attempted, true)
+        !std::mem::replace(&mut self.is_attempted, true)
     }
 }
 
@@ -118,5 +126,13 @@ mod tests {
         let polls = [0, 0, 1, 2, 2, 2, 0, 0, 2, 2];
         let loads = polls.map(|found| changes.should_load(Fingerprint(found), Fingerprint(0)));
         assert_eq!(loads.map(u8::from), [0, 0, 0, 0, 1, 0, 0, 0, 0, 1]);
+    }
+
+    #[test]
+    fn files_that_are_restored_right_after_a_reload_are_loaded_again() {
+        let mut changes = Changes::default();
+        let loaded = [0, 0, 1, 2, 1];
+        let loads = loaded.map(|loaded| changes.should_load(Fingerprint(1), Fingerprint(loaded)));
+        assert_eq!(loads, [false, true, false, true, false]);
     }
 }

@@ -265,6 +265,25 @@ fn reload_rotates_certificates(kind: Kind) {
     connect_tls(&broker, &ca.client(None), "").unwrap();
 }
 
+#[test]
+fn a_malformed_private_key_is_not_quoted_in_the_log() {
+    let ca = Authority::new();
+    let broker = start(&ca, Kind::DEFAULT, "", "");
+    let key = std::fs::read_to_string(ca.path("server.key")).unwrap();
+    let one_line = key.replace(['\r', '\n'], " ");
+    let unterminated = one_line.trim_end_matches([' ', '-']);
+    for (text, reason) in
+        [(&*one_line, "a PEM section has no END line"), (unterminated, "invalid PEM data")]
+    {
+        std::fs::write(ca.path("server.key"), text).unwrap();
+        broker.signal("HUP");
+        broker.await_log(&format!("server.key: {reason}"));
+    }
+    let secret = key.lines().nth(1).unwrap();
+    let (log, bytes) = (broker.log(), format!("{:?}", secret.as_bytes()));
+    assert!(!log.contains(secret) && !log.contains(bytes.trim_matches(['[', ']'])), "{log}");
+}
+
 /// The files are symlinks through `..data`, which is swapped, as in a Kubernetes secret volume.
 #[test]
 fn certificates_are_reloaded_when_their_files_change() {

@@ -257,21 +257,9 @@ impl Client {
         Ok(ready > 0)
     }
 
-    /// Discards input until it is quiet for `quiet_ns` or `bytes_max` is reached. Returns whether
-    /// the server closed the connection. The client cannot receive afterwards.
-    ///
-    /// # Errors
-    /// When this process has no descriptor left to wait with.
-    pub(crate) fn drain(&mut self, quiet_ns: u64, bytes_max: u64) -> Result<bool, Fault> {
-        let (mut buffer, mut taken) = (vec![0; BUSY_INBOX_BYTES], 0);
-        while taken < bytes_max {
-            match self.stream.discard(&mut buffer) {
-                Ok(0) if !self.is_ready(Interest::Read, quiet_ns)? => return Ok(false),
-                Ok(len) => taken += len as u64,
-                Err(_) => return Ok(true),
-            }
-        }
-        Ok(false)
+    /// Skips the backlog, and returns whether the server still responds to a PING behind it.
+    pub(crate) fn is_connected(&mut self) -> bool {
+        self.send_all(b"PING\r\n").and_then(|()| self.await_response(Response::Pong)).is_ok()
     }
 
     /// A failed send mostly means that the server closed a moment ago: its -ERR may still wait to

@@ -78,14 +78,6 @@ impl Stream {
         }
     }
 
-    /// Reads raw bytes to discard them; 0 if none are available. This breaks a TLS session.
-    ///
-    /// # Errors
-    /// When the other side has closed.
-    pub(crate) fn discard(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        read(&self.socket, buffer)
-    }
-
     /// Whether TLS has buffered output. Any send or receive flushes it.
     #[inline]
     pub(crate) fn has_unsent(&self) -> bool {

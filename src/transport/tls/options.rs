@@ -19,7 +19,7 @@ use rustls::sign::CertifiedKey;
 use rustls::{
     ClientConfig, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
 };
-use rustls_pki_types::pem::PemObject as _;
+use rustls_pki_types::pem::{self, PemObject as _};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
 use super::names;
@@ -343,8 +343,15 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsFileErro
     Ok(certificates)
 }
 
-fn unreadable(file: &Path, error: &rustls_pki_types::pem::Error) -> TlsFileError {
-    TlsFileError::Unreadable { file: file.to_owned(), reason: error.to_string() }
+/// The parser's own messages quote the offending line. That is the whole private key if the file
+/// has lost its line breaks, so they must not reach the log.
+fn unreadable(file: &Path, error: &pem::Error) -> TlsFileError {
+    let reason = match error {
+        pem::Error::Io(_) | pem::Error::NoItemsFound => error.to_string(),
+        pem::Error::MissingSectionEnd { .. } => "a PEM section has no END line".to_owned(),
+        _ => "invalid PEM data".to_owned(),
+    };
+    TlsFileError::Unreadable { file: file.to_owned(), reason }
 }
 
 impl FromStr for TlsVersion {

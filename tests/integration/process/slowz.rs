@@ -48,8 +48,10 @@ fn a_route_to_a_stopped_server_stalls() {
     far.signal("STOP");
     let stall = publish_until(&mut publisher, "stall", || near.monitor("/slowz"));
     assert_eq!([&stall["kind"], &stall["name"]], ["Router", "far"]);
-    let heaviest = &stall["subjects"][0];
-    assert_eq!([&heaviest["account"], &heaviest["subject"]], ["$G", "heavy"], "{stall}");
+    // If the route was measured as slow first, the write in progress alone can exceed its mark.
+    for pending in stall["subjects"].as_array().unwrap() {
+        assert_eq!([&pending["account"], &pending["subject"]], ["$G", "heavy"], "{stall}");
+    }
 }
 
 #[test]

@@ -7,12 +7,6 @@ use crate::client::Client;
 use crate::error::Fault;
 use crate::report::{Report, Run, show};
 
-/// After the run, the stalled subscriber drains until it is quiet for this long, to detect whether
-/// it was disconnected.
-const DRAIN_QUIET_NS: u64 = 300_000_000;
-/// It reads at most this many bytes: more than a server queues for one client by default.
-const DRAIN_BYTES_MAX: u64 = 256 << 20;
-
 /// Runs the load twice: alone, and beside the stalled subscriber.
 ///
 /// # Errors
@@ -38,7 +32,7 @@ pub(crate) fn run(args: &StallArgs) -> Result<Report, Fault> {
     let beside = phase(&bench, args, "beside", &mut publisher, &mut healthy)?;
     let ratio = beside.latencies.percentile_us(99.0) / alone_p99_us;
     push(&mut report, "beside", beside);
-    let was_disconnected = stalled.drain(DRAIN_QUIET_NS, DRAIN_BYTES_MAX)?;
+    let was_disconnected = !stalled.is_connected();
     let last = report.runs.last_mut().expect("both runs were pushed");
     last.add("p99_ratio", ratio);
     last.add("stalled_was_cut", f64::from(u8::from(was_disconnected)));
