@@ -230,7 +230,10 @@ impl Poller {
         checked(unsafe { libc::epoll_ctl(epoll, operation, fd, &raw mut event) }).map(|_| ())
     }
 
-    /// Waits up to `timeout_ns` and returns the ready sockets. An interrupted wait returns none.
+    /// Waits up to `timeout_ns` and returns the ready sockets.
+    ///
+    /// An interrupted wait is resumed. That needs no signal: the kernel tears down a closed
+    /// io_uring instance in the background, and interrupts the thread that used it.
     ///
     /// # Errors
     /// The kernel's error, which with these arguments is nothing that a caller could mend.
@@ -238,16 +241,22 @@ impl Poller {
         &mut self,
         timeout_ns: u64,
     ) -> io::Result<impl Iterator<Item = Ready> + use<'_>> {
-        let timeout = timespec(timeout_ns);
+        let deadline = now_ns().saturating_add(timeout_ns);
+        let mut timeout = timespec(timeout_ns);
         let events = self.events.as_mut_ptr().cast::<libc::epoll_event>();
         let (epoll, capacity) = (self.epoll.as_raw_fd(), libc::c_int::from(EVENTS_CAPACITY));
-        // SAFETY: `events` and `capacity` describe `self.events`, which the kernel fills from the
-        // front; `timeout` lives past the call, and a null signal mask changes no mask.
-        let found =
-            unsafe { libc::epoll_pwait2(epoll, events, capacity, &raw const timeout, ptr::null()) };
-        let found = match checked(found) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
-            other => other?.unsigned_abs() as usize,
+        let found = loop {
+            // SAFETY: `events` and `capacity` describe `self.events`, which the kernel fills from
+            // the front; `timeout` lives past the call, and a null signal mask changes no mask.
+            let found = unsafe {
+                libc::epoll_pwait2(epoll, events, capacity, &raw const timeout, ptr::null())
+            };
+            match checked(found) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {
+                    timeout = timespec(deadline.saturating_sub(now_ns()));
+                }
+                other => break other?.unsigned_abs() as usize,
+            }
         };
         Ok(self.events[..found].iter().map(|event| {
             // SAFETY: the kernel has just written the first `found` events.

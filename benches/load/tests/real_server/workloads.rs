@@ -16,6 +16,13 @@ fn every_operation_on_many_connections_completes() {
 }
 
 #[test]
+fn the_teardown_of_a_ring_does_not_fail_the_next_handshakes() {
+    let Some((server, _directory)) = start("") else { return };
+    let found = runs(&server, &words("connections -k 200 -r 1k,2k,3k,4k,5k -d 10ms"));
+    assert_eq!(found.len(), 5);
+}
+
+#[test]
 fn jetstream_workloads_complete_and_delete_their_streams() {
     // With one stream allowed, each run succeeds only if the previous one cleaned up.
     let config = "accounts { A { jetstream { max_streams: 1 }, users: [{ user: a }] } }
