@@ -517,11 +517,13 @@ impl Control {
     fn reload(self: &Rc<Self>, logging: &Logging) -> Result<(), String> {
         let reloaded = config::reload(&self.loaded.borrow()).and_then(|mut reloaded| {
             let options = &mut reloaded.loaded.options;
-            if let Some(store) = AccountStore::apply(options)? {
-                *self.accounts.borrow_mut() = Some(store);
-            }
             let tls = Certificates::read(options)?;
+            let store = AccountStore::apply(options)?;
             let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
+            // Last, because the store has checked its JWTs against the new operators.
+            if store.is_some() {
+                *self.accounts.borrow_mut() = store;
+            }
             Ok((reloaded, tls, accounts))
         });
         let (reloaded, tls, accounts) = reloaded.inspect_err(|text| {

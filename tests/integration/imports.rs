@@ -9,6 +9,7 @@ on_each_kind! {
     a_stream_stores_what_its_account_imports
     a_pull_through_an_import_ends_with_its_subscription
     jetstream_features_pass_a_service_import
+    an_import_on_the_hub_connects_two_accounts_of_one_leaf_node
 }
 
 const PULL: &str = "$JS.API.CONSUMER.MSG.NEXT.S.C";
@@ -269,6 +270,80 @@ fn a_hub_gets_what_the_account_of_a_remote_imports() {
     await_interest(&mut edge.login("b", "p"), &mut subscriber);
     eventually("interest", || !a.has_no_responders("news"));
     assert_eq!(subscriber.message().subject, "in.news");
+}
+
+/// A leaf node that connects both of its accounts to a hub. `a` holds further options of `A`.
+fn edge_of(hub: &Broker, kind: Kind, a: &str) -> Broker {
+    let address = hub.address(support::Listener::Leaf);
+    let config = format!(
+        r#"accounts {{
+            A {{ users: [{{ user: a, password: p }}]
+                 {a} }}
+            B {{ users: [{{ user: b, password: p }}], exports: [{{ stream: ">" }}] }}
+        }}
+        leafnodes {{ remotes: [
+            {{ url: "nats://a:p@{address}", account: A }}
+            {{ url: "nats://b:p@{address}", account: B }}
+        ] }}"#
+    );
+    Broker::with_config(kind, &config)
+}
+
+/// Publishes until interest has propagated and a message arrives.
+#[track_caller]
+fn await_delivery(publisher: &mut Client, subject: &str, subscriber: &mut Client) {
+    eventually(&format!("a message on {subject}"), || {
+        publisher.publish(subject, "probe");
+        publisher.flush();
+        subscriber.flush();
+        !subscriber.take_all().is_empty()
+    });
+}
+
+fn an_import_on_the_hub_connects_two_accounts_of_one_leaf_node(kind: Kind) {
+    let hub = Broker::with_config(kind, &with_leaf_port(&json!([stream_import(">")])));
+    let edge = edge_of(&hub, kind, "");
+    let [mut a, mut plain, mut worker] = ["a", "b", "b"].map(|user| edge.login(user, "p"));
+    plain.subscribe("in.news");
+    await_delivery(&mut a, "news", &mut plain);
+    worker.queue_subscribe("in.jobs", "q");
+    await_delivery(&mut a, "jobs", &mut worker);
+}
+
+#[test]
+fn a_cycle_of_imports_on_a_hub_and_its_leaf_node_does_not_loop() {
+    let hub = Broker::new(&with_leaf_port(&json!([stream_import("news")])));
+    let back = r#"imports: [{ stream: { account: B, subject: "in.news" }, to: news }]"#;
+    let edge = edge_of(&hub, Kind::DEFAULT, back);
+    let [mut a, mut b] = ["a", "b"].map(|user| edge.login(user, "p"));
+    b.subscribe("in.news");
+    await_delivery(&mut a, "news", &mut b);
+    // A looping message would arrive again before the last of these.
+    let mut received = Vec::new();
+    for text in ["1", "2", "3"] {
+        a.publish("news", text);
+        while received.last().is_none_or(|last| last != text) {
+            received.push(b.message().text().to_owned());
+        }
+    }
+    received.retain(|text| text != "probe");
+    assert_eq!(received, ["1", "2", "3"]);
+}
+
+#[test]
+fn an_exporter_rolls_up_only_its_own_subjects() {
+    let broker = Broker::new(&config(&json!([stream_import("*")])));
+    let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
+    let options = json!({"subjects": ["in.*", "own"], "allow_rollup_hdrs": true});
+    create_stream(&mut b, "IN", "in.*", &options);
+    b.request("own", "kept");
+    eventually("interest", || !a.has_no_responders("state"));
+    a.publish_with_headers("state", &["Nats-Rollup: sub"], "replaces the probe");
+    a.publish_with_headers("all", &["Nats-Rollup: all"], "");
+    a.publish_with_headers("all", &["Nats-Rollup: ALL", "Nats-Rollup: sub"], "");
+    a.flush();
+    let info = b.js_ok("STREAM.INFO.IN", json!({"subjects_filter": ">"}));
+    assert_eq!(info["state"]["subjects"], json!({"own": 1, "in.state": 1, "in.all": 2}));
 }
 
 #[test]

@@ -18,6 +18,11 @@ pub const UNNAMED: &Name = Name::from_static("_");
 
 /// The id of the pseudo-cluster of all hubs. Sharing it keeps this server from bridging them.
 const HUBS: u32 = 0;
+/// The id of the pseudo-cluster of leaf nodes in the accounts that they import streams from. A leaf
+/// cluster routes messages only within an account, so an import may lead back to it.
+const IMPORTERS: u32 = 1;
+/// The name under which other shards and servers know [`IMPORTERS`].
+const IMPORTERS_NAME: &Name = Name::from_static("_I_");
 
 /// How a message entered this server. It crosses shards with the message, and all forwarding rules
 /// derive from it, so they hold whichever shards the connections are on.
@@ -99,6 +104,12 @@ impl Excluded {
     pub(super) fn contains(self, cluster: u32) -> bool {
         self.origin == Some(cluster) || (self.hubs && cluster == HUBS)
     }
+
+    /// The exclusions in an account that imports the message. Hubs stay excluded, which ends a cycle
+    /// of imports between a hub and its leaf node.
+    pub(super) const fn after_import(self) -> Self {
+        Self { origin: None, ..self }
+    }
 }
 
 /// An origin cluster. Interest is not propagated between its leaf nodes.
@@ -137,7 +148,16 @@ impl OriginClusters {
         // This reference is never released.
         let hubs = clusters.insert(Cluster { references: 1, ..Cluster::new(None, seed) });
         assert_eq!(hubs, HUBS as usize);
-        Self { clusters, ids: BTreeMap::new(), seed }
+        let mut origins = Self { clusters, ids: BTreeMap::new(), seed };
+        // Nor is this one.
+        assert_eq!(origins.acquire(Some(IMPORTERS_NAME)), IMPORTERS);
+        origins
+    }
+
+    /// The origin of a cluster's interest in the accounts that it imports streams from.
+    #[must_use]
+    pub const fn of_shadows(cluster: u32) -> u32 {
+        if cluster == HUBS { HUBS } else { IMPORTERS }
     }
 
     /// The clusters that a message of this provenance must not reach.

@@ -192,7 +192,8 @@ impl FanOut<'_> {
     ) -> Option<(AccountId, SubjectBuf)> {
         let (shadow, subject) = self.shadows.rename_for_server(id, message)?;
         let imported = Message { account: shadow.account, subject: &subject, ..*message };
-        may_go_to_leaf(self.links, slot, &imported, self.excluded, queue.map(Name::as_bytes))
+        let excluded = self.excluded.after_import();
+        may_go_to_leaf(self.links, slot, &imported, excluded, queue.map(Name::as_bytes))
             .then_some((shadow.account, subject))
     }
 

@@ -37,7 +37,7 @@ pub enum Owner {
 pub enum Importer {
     /// A client, by its link's slot.
     Client(ConnSlot),
-    /// A leaf node or hub: its link's slot, and the id of its origin cluster.
+    /// A leaf node or hub: its link's slot, and the origin cluster of the shadow's interest.
     Leaf(ConnSlot, u32),
     /// A JetStream stream, by its internal subscription id.
     Stream(u32),

@@ -11,7 +11,7 @@ use crate::base::subject;
 use crate::conn::EngineOptions;
 use crate::jetstream;
 use crate::proto::headers;
-use crate::routing::router::{Delivered, ImportingStream, InterestKey, Message};
+use crate::routing::router::{Delivered, ImportingStream, InterestKey, Message, OriginClusters};
 use crate::routing::sublist::{Importer, Owner};
 use crate::shard::Engine;
 use crate::shard::pipeline::stream_access::StreamAccess;
@@ -86,6 +86,8 @@ impl Engine {
     /// subject of the exporter's choice.
     #[cold]
     pub(crate) fn deliver_to_importing_streams(&mut self, message: &Message<'_>) {
+        let rewritten = without_stream_rollup(message);
+        let message = message.with_body(rewritten.as_ref());
         let mut streams = std::mem::take(&mut self.router.targets.importing_streams);
         for stream in streams.drain(..).filter(|it| stays_within_import(it, message.headers())) {
             self.enqueue_imported(Delivered {
@@ -109,7 +111,8 @@ impl Engine {
         match owner {
             Owner::Client(slot) => self.sessions.get(slot).map(|_| Importer::Client(slot)),
             Owner::Leaf(slot) => {
-                Some(Importer::Leaf(slot, self.sessions.get(slot)?.state.leaf()?.cluster))
+                let cluster = self.sessions.get(slot)?.state.leaf()?.cluster;
+                Some(Importer::Leaf(slot, OriginClusters::of_shadows(cluster)))
             }
             Owner::Internal(id) => jetstream::is_stream_id(id).then_some(Importer::Stream(id)),
             Owner::Import(_)
@@ -138,6 +141,16 @@ impl Engine {
             Importer::Stream(_) => drop(self.announce(key, change)),
         }
     }
+}
+
+/// The header length and body without a roll-up that is not limited to the message's subject, if it
+/// has one. That would purge the importer's own messages, and those of other exporters.
+fn without_stream_rollup(message: &Message<'_>) -> Option<(u32, Vec<u8>)> {
+    const ROLLUP: &str = "Nats-Rollup";
+    let header_len = message.header_len?;
+    headers::pairs(message.headers())
+        .any(|(name, value)| name == ROLLUP.as_bytes() && !value.eq_ignore_ascii_case(b"sub"))
+        .then(|| headers::without(message.body, header_len, ROLLUP))
 }
 
 /// Whether the headers of an imported message make the stream access only imported subjects.

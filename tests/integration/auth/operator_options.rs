@@ -126,3 +126,27 @@ fn a_full_resolver_starts_empty_and_monitors_pushed_accounts() {
     broker.restart();
     login(&broker, &tree.signer, &json!({"issuer_account": tree.system.public_key()})).unwrap();
 }
+
+#[test]
+fn a_refused_reload_does_not_change_the_trusted_operator() {
+    let tree = Operator::new();
+    let (operator, account) = (key(KeyPairType::Operator, 8), key(KeyPairType::Account, 9));
+    let other = Operator { operator, account, ..Operator::new() };
+    let config = |tree: &Operator, tls: &str| {
+        let resolver = "resolver { type: full, dir: {dir} }";
+        with_account(tree, &json!({})).replace("resolver: MEMORY", resolver)
+            + &format!("cluster {{ name: c, listen: \"127.0.0.1:-1\"\n {tls} }}")
+    };
+    let broker = Broker::new(&config(&tree, ""));
+    let mut admin = login(&broker, &tree.system, &json!({})).unwrap();
+    // This passes the parser, and fails when the certificates are loaded.
+    let log = broker.try_reload(&config(&other, "tls {}")).unwrap_err();
+    assert!(log.contains("needs cert_file"), "{log}");
+
+    let pushed = tree.account_jwt(&key(KeyPairType::Account, 10), "New", &json!({}));
+    assert_eq!(admin.request("$SYS.REQ.CLAIMS.UPDATE", &pushed).json()["data"]["code"], 200);
+    // Every shard has applied the push before it answers this.
+    broker.monitor("/connz");
+    assert_eq!(login(&broker, &other.account, &json!({})).err().as_deref(), Some(VIOLATION));
+    login(&broker, &tree.account, &json!({})).unwrap();
+}
