@@ -19,11 +19,18 @@ use super::cluster::ENTRY_BYTES;
 use super::core::{MESSAGE_VISITS, Timer};
 use super::quotas::{Permit, Resource};
 use crate::base::api;
+use crate::base::ids::AccountId;
 use crate::routing::router::Delivered;
 
-/// What waits for each busy stream, by stream slot.
+/// What waits for busy streams.
 #[derive(Default)]
-pub(crate) struct Backlogs(BTreeMap<u32, Backlog>);
+pub(crate) struct Backlogs {
+    /// By stream slot.
+    streams: BTreeMap<u32, Backlog>,
+    /// The requests that were queued behind the deletion of a stream, in round-robin order. Their
+    /// account is blocked meanwhile, so that nothing overtakes them.
+    orphans: VecDeque<(AccountId, Backlog)>,
+}
 
 #[derive(Default)]
 struct Backlog {
@@ -47,19 +54,35 @@ const ROUTE_POLL_INTERVAL: u64 = 2_000_000;
 impl Backlogs {
     /// Completes `request` once the stream's tasks have finished.
     pub(crate) fn suspend(&mut self, stream: u32, request: SuspendedRequest) {
-        let before = self.0.entry(stream).or_default().request.replace(request);
+        let before = self.streams.entry(stream).or_default().request.replace(request);
         debug_assert!(before.is_none(), "a busy stream handles no second request");
     }
 
     /// When to check again whether a full route has drained, which is not signalled.
     pub(crate) fn next_deadline(&self, now: u64) -> Option<Time> {
-        let waits = self.0.values().any(|backlog| backlog.waits_for_route);
+        let mut all = self.streams.values().chain(self.orphans.iter().map(|(_, it)| it));
+        let waits = all.any(|backlog| backlog.waits_for_route);
         waits.then(|| Time::from_nanos(now + ROUTE_POLL_INTERVAL))
+    }
+
+    /// Whether an account has requests that outlived their stream.
+    pub(crate) fn has_orphans(&self, account: AccountId) -> bool {
+        self.orphans.iter().any(|(owner, _)| *owner == account)
+    }
+
+    fn orphans_of(&mut self, account: AccountId) -> &mut Backlog {
+        let known = self.orphans.iter().position(|(owner, _)| *owner == account);
+        let index = known.unwrap_or_else(|| {
+            self.orphans.push_back((account, Backlog::default()));
+            self.orphans.len() - 1
+        });
+        &mut self.orphans[index].1
     }
 
     /// Drops everything. Clients have to retry with the new leader.
     pub(crate) fn abandon(self, bus: &mut dyn MessageBus) {
-        for deferred in self.0.into_values().flat_map(|backlog| backlog.queue) {
+        let all = self.streams.into_values().chain(self.orphans.into_iter().map(|(_, it)| it));
+        for deferred in all.flat_map(|backlog| backlog.queue) {
             if let Deferred::Message { message, .. } = deferred
                 && let Some(traced) = message.traced
             {
@@ -80,7 +103,7 @@ impl JetStream {
         };
         let size = message.memory_size().max(MESSAGE_BYTES_MIN);
         let permit = self.core.quotas.charge(message.account, Resource::BacklogBytes, size);
-        let backlog = self.backlogs.0.entry(slot).or_default();
+        let backlog = self.backlogs.streams.entry(slot).or_default();
         backlog.queue.push_back(Deferred::Message { message, _permit: permit });
         None
     }
@@ -93,7 +116,12 @@ impl JetStream {
             | Timer::Upstream { stream, .. }
                 if self.is_busy(stream) =>
             {
-                self.backlogs.0.entry(stream).or_default().queue.push_back(Deferred::Timer(timer));
+                self.backlogs
+                    .streams
+                    .entry(stream)
+                    .or_default()
+                    .queue
+                    .push_back(Deferred::Timer(timer));
                 None
             }
             Timer::Stream { .. } | Timer::Consumer { .. } | Timer::Upstream { .. } => Some(timer),
@@ -128,9 +156,12 @@ impl JetStream {
         let is_runnable = |slot: &u32| {
             let stream = self.streams.get(*slot as usize);
             stream.is_none_or(|stream| !self.core.is_write_blocked(stream.account))
-                && self.backlogs.0.get(slot).is_none_or(|backlog| !backlog.waits_for_route)
+                && self.backlogs.streams.get(slot).is_none_or(|backlog| !backlog.waits_for_route)
         };
-        self.is_serving && self.core.busy.iter().any(is_runnable)
+        let has_runnable_orphans = self.backlogs.orphans.iter().any(|(account, backlog)| {
+            !self.core.is_write_blocked(*account) && !backlog.waits_for_route
+        });
+        self.is_serving && (has_runnable_orphans || self.core.busy.iter().any(is_runnable))
     }
 
     /// Runs busy streams in round-robin order. They share a budget of their own, so that they
@@ -144,20 +175,29 @@ impl JetStream {
             let Some(slot) = self.core.busy.pop_front() else { break };
             self.run_backlog(slot, bus);
         }
+        // Orphans block their account, so the tasks of others must not starve them.
+        self.core.visited.set(0);
+        for _ in 0..self.backlogs.orphans.len() {
+            if !self.is_serving || self.core.is_budget_spent() {
+                break;
+            }
+            self.run_orphans(bus);
+        }
         self.core.visited.set(visited);
     }
 
     fn run_backlog(&mut self, slot: u32, bus: &mut dyn MessageBus) {
         let Some(id) = self.streams.get(slot as usize).map(|stream| stream.id) else { return };
+        let mut has_run_tasks = false;
         loop {
             let Self { core, streams, backlogs, .. } = self;
             let Some(stream) = streams.get_mut(slot as usize).filter(|it| it.id == id) else {
-                return self.drain_deleted(slot, bus);
+                return self.orphan_backlog(slot, bus);
             };
             if core.is_budget_spent() || core.is_write_blocked(stream.account) {
                 return core.busy.push_back(slot);
             }
-            let backlog = backlogs.0.entry(slot).or_default();
+            let backlog = backlogs.streams.entry(slot).or_default();
             let is_running = stream.tasks.is_running();
             backlog.waits_for_route = !is_running && bus.is_backlogged(stream.account);
             if backlog.waits_for_route {
@@ -165,9 +205,13 @@ impl JetStream {
             }
             if is_running {
                 stream.run_tasks(core);
+                has_run_tasks = true;
                 self.close_entry(ENTRY_BYTES, bus);
             } else if let Some(request) = backlog.request.take() {
                 self.resume_request(&request, bus);
+            } else if has_run_tasks && !backlog.queue.is_empty() {
+                // Consumers deliver before the next task, or a series of tasks would starve them.
+                return core.busy.push_back(slot);
             } else if let Some(deferred) = backlog.queue.pop_front() {
                 core.charge(4 * MESSAGE_VISITS);
                 match deferred {
@@ -182,21 +226,44 @@ impl JetStream {
                 }
             } else {
                 stream.tasks.is_busy = false;
-                backlogs.0.remove(&slot);
+                backlogs.streams.remove(&slot);
                 return;
             }
         }
     }
 
-    /// Empties the backlog of a deleted stream, before another one can take its slot.
-    fn drain_deleted(&mut self, slot: u32, bus: &mut dyn MessageBus) {
-        let Some(backlog) = self.backlogs.0.remove(&slot) else { return };
-        for deferred in backlog.queue {
-            let Deferred::Message { mut message, .. } = deferred else { continue };
-            if message.subscription >= STREAMS {
-                message.subscription = DISCARDED_ID;
+    /// Detaches the backlog of a deleted stream, before another one can take its slot.
+    fn orphan_backlog(&mut self, slot: u32, bus: &mut dyn MessageBus) {
+        let Some(backlog) = self.backlogs.streams.remove(&slot) else { return };
+        // They precede the account's other orphans, which have not been dispatched yet.
+        for deferred in backlog.queue.into_iter().rev() {
+            match deferred {
+                Deferred::Message { mut message, .. } if message.subscription >= STREAMS => {
+                    message.subscription = DISCARDED_ID;
+                    self.handle_now(message, bus);
+                }
+                Deferred::Message { ref message, .. } => {
+                    self.backlogs.orphans_of(message.account).queue.push_front(deferred);
+                }
+                Deferred::Timer(_) => {}
             }
+        }
+    }
+
+    /// Dispatches the orphans of the next account, with the same back-pressure as its inbox.
+    fn run_orphans(&mut self, bus: &mut dyn MessageBus) {
+        let Some((account, mut backlog)) = self.backlogs.orphans.pop_front() else { return };
+        while !self.core.is_budget_spent() && !self.core.is_write_blocked(account) {
+            backlog.waits_for_route = bus.is_backlogged(account);
+            if backlog.waits_for_route {
+                break;
+            }
+            let Some(Deferred::Message { message, .. }) = backlog.queue.pop_front() else { break };
+            self.core.charge(4 * MESSAGE_VISITS);
             self.handle(message, bus);
+        }
+        if !backlog.queue.is_empty() {
+            self.backlogs.orphans.push_back((account, backlog));
         }
     }
 }

@@ -575,7 +575,7 @@ impl JetStream {
         let was_atomic = core.set_atomic(true);
         consumer.log_deleted(core);
         stream.release_matching(core, std::mem::take(&mut consumer.filters));
-        core.set_atomic(was_atomic);
+        stream.end_atomic(core, was_atomic);
         consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         for pull in consumer.waiting.drain(..) {
             core.send_status(

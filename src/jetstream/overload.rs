@@ -41,7 +41,7 @@ impl JetStream {
     /// or until its busy streams have caught up.
     #[must_use]
     pub fn is_blocked(&self, account: AccountId) -> bool {
-        self.core.is_blocked(account)
+        self.core.is_blocked(account) || self.backlogs.has_orphans(account)
     }
 
     /// Whether a message belongs to the replication protocol, which must not queue behind tenants.

@@ -418,7 +418,7 @@ impl JetStream {
         if let Some(filters) = old_filters {
             stream.release_matching(core, filters);
         }
-        core.set_atomic(was_atomic);
+        stream.end_atomic(core, was_atomic);
         Ok(())
     }
 

@@ -366,7 +366,7 @@ impl JetStream {
         let was_atomic = self.core.set_atomic(true);
         stream.log_config(&mut self.core, account);
         stream.enforce_limits(&mut self.core, has_new_subject_limit);
-        self.core.set_atomic(was_atomic);
+        stream.end_atomic(&mut self.core, was_atomic);
         if must_resubscribe {
             stream.subscribe(bus, self.core.options.requires_domain_prefix);
         }

@@ -334,7 +334,7 @@ impl Stream {
             let admission = self.has_interest(subject).then_some(&mut admission);
             self.store_checked(core, bus, self.messages.last_seq + 1, message, effects, admission);
         }
-        core.set_atomic(was_atomic);
+        self.end_atomic(core, was_atomic);
         Ok(self.messages.last_seq)
     }
 

@@ -348,7 +348,7 @@ impl Stream {
         if let Some(schedule) = cancelled_schedule {
             self.purge(core, &schedule, 0, 0);
         }
-        core.set_atomic(was_atomic);
+        self.end_atomic(core, was_atomic);
         self.record_id(core, id, seq);
         Accepted { seq, is_duplicate: false, is_stored, count: None }
     }

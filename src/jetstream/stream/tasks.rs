@@ -27,6 +27,8 @@ pub(crate) struct Tasks {
     queue: VecDeque<Task>,
     /// The removals in the stream's configuration record.
     pub(crate) intents: Vec<Intent>,
+    /// A removal was queued since `intents` was logged.
+    has_new_intent: bool,
     /// The stream is in [`Core::busy`]: it has tasks, or a backlog that they caused.
     pub(crate) is_busy: bool,
     /// Consumers whose deliveries wait for the tasks.
@@ -153,13 +155,16 @@ impl Stream {
     fn skip_consumers(&mut self, core: &mut Core) {
         let first = self.messages.first_seq();
         core.charge(self.consumers.len());
-        for consumer in self.consumers.iter_mut().filter(|it| it.ack_floor.stream_seq + 1 < first) {
+        let last = first.saturating_sub(1);
+        for consumer in self.consumers.iter_mut().filter(|it| it.ack_floor.stream_seq < last) {
             consumer.record(core, Change::Purged { first });
         }
     }
 
-    /// Enforces all limits after a configuration update.
+    /// Enforces the limits once the removals that are queued so far have finished.
     pub(crate) fn enforce_limits(&mut self, core: &mut Core, per_subject: bool) {
+        // An earlier pass would discard messages to free capacity that a later roll-up frees.
+        self.tasks.queue.retain(|task| !matches!(task, Task::Limits { subjects: None, .. }));
         self.start(core, self.limits_task(per_subject));
     }
 
@@ -229,13 +234,19 @@ impl Stream {
         let may_run = self.tasks.queue.front().is_none_or(|it| is_purge(it) && is_purge(&task));
         let was_atomic = core.set_atomic(true);
         if !(may_run && self.advance(core, &mut task)) {
-            let may_remove = task.intent().is_some() || matches!(task, Task::Keep { .. });
+            self.tasks.has_new_intent |= task.intent().is_some();
             self.enqueue(core, task);
-            if may_remove {
-                self.log_intents(core);
-            }
         }
         self.log_new_first(core);
+        self.end_atomic(core, was_atomic);
+    }
+
+    /// Ends what [`Core::set_atomic`] began, for an operation that may start tasks. The outermost
+    /// one persists their intents: a record for each roll-up of a batch would take quadratic space.
+    pub(crate) fn end_atomic(&mut self, core: &mut Core, was_atomic: bool) {
+        if !was_atomic && std::mem::take(&mut self.tasks.has_new_intent) {
+            self.log_intents(core);
+        }
         core.set_atomic(was_atomic);
     }
 
@@ -252,19 +263,17 @@ impl Stream {
         while !core.is_budget_spent()
             && let Some(mut task) = self.tasks.queue.pop_front()
         {
-            let intent = task.intent();
-            let is_done = self.advance(core, &mut task);
-            let is_changed = if is_done { intent.is_some() } else { intent != task.intent() };
-            if !is_done {
+            let was_keep = matches!(task, Task::Keep { .. });
+            if !self.advance(core, &mut task) {
+                self.tasks.has_new_intent |= was_keep && matches!(task, Task::Purge { .. });
                 self.tasks.queue.push_front(task);
             }
             self.log_new_first(core);
-            if is_changed {
-                self.log_intents(core);
-            }
         }
-        core.set_atomic(was_atomic);
+        self.end_atomic(core, was_atomic);
         if !self.tasks.is_running() {
+            // The stream accepts no change until now, so finished intents could stay meanwhile.
+            self.log_intents(core);
             let waiting = self.tasks.deferred_consumers.drain(..);
             core.ready.extend(waiting.map(|slot| (self.slot, slot)));
         }

@@ -126,6 +126,90 @@ fn messages_behind_a_task_keep_their_order_even_if_the_stream_is_deleted() {
 }
 
 #[test]
+fn requests_behind_the_deletion_of_a_busy_stream_are_throttled() {
+    let mut server = filled();
+    let account = AccountId::GLOBAL;
+    let handled = |server: &Server| server.process.jetstream.accounts[account.index()].requests;
+    let before = handled(&server);
+    server.request("STREAM.PURGE.S", &json!({"keep": 1}));
+    server.request("STREAM.DELETE.S", &Value::Null);
+    let infos = [(); 10].map(|()| server.request("STREAM.INFO.S", &Value::Null));
+    // One held response exhausts the quota.
+    let resource = Resource::HeldReplyBytes;
+    let quotas = &mut server.process.jetstream.core.quotas;
+    let others = quotas.charge(account, resource, resource.limit() - 1);
+    while !server.process.jetstream.streams.is_empty() {
+        server.turn();
+    }
+    assert_eq!(handled(&server), before + 2);
+    drop(others);
+    assert!(server.process.jetstream.is_blocked(account), "nothing may overtake the requests");
+    server.settle();
+    assert!(infos.iter().all(|info| server.response(*info).is_some()));
+    assert!(!server.process.jetstream.is_blocked(account));
+}
+
+#[test]
+fn consumers_deliver_between_two_tasks() {
+    let mut server = Server::new(&json!({"storage": "memory"}));
+    server.publish((0..MESSAGES).map(|_| "s.a"));
+    server.consumer("push", &json!({"deliver_subject": "to"}));
+    server.request("STREAM.PURGE.S", &json!({"seq": 2000}));
+    server.request("STREAM.PURGE.S", &json!({"seq": MESSAGES}));
+    // The shard resets the budget after each message.
+    server.take_visits();
+    server.process.bus.add_interest("to");
+    server.settle();
+    assert_eq!(server.take_sent("to")[0].delivery(), Some((2000, 1)));
+}
+
+/// A full stream, and a batch that rolls up each of its subjects except that of the first message.
+/// The batch fits only once most of the roll-ups have finished.
+fn roll_up_in_batch(subjects: u64) -> Server {
+    let mut server = Server::new(&json!({"allow_atomic": true, "allow_rollup_hdrs": true}));
+    server.publish(["s.first"]);
+    server.publish((0..MESSAGES).map(|seq| format!("s.{}", seq % subjects)));
+    let stream = &mut server.process.jetstream.streams[0];
+    stream.config.max_bytes = i64::try_from(stream.messages.bytes).unwrap();
+    // Leaves each roll-up only its minimum budget.
+    server.process.jetstream.core.charge(20_000);
+    for number in 1..=subjects {
+        let commit = if number == subjects { "Nats-Batch-Commit: 1\r\n" } else { "" };
+        let headers = format!(
+            "NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {number}\r\n{commit}\
+             Nats-Rollup: sub\r\n\r\n"
+        );
+        let body = "x".repeat(100_000 / usize::try_from(subjects).unwrap());
+        server.process.send_with(format!("s.{}", number - 1).as_bytes(), &headers, &body, 0);
+    }
+    assert!(is_busy(&server));
+    server
+}
+
+#[test]
+fn the_limits_wait_for_all_rollups_of_a_batch() {
+    let mut server = roll_up_in_batch(20);
+    server.settle();
+    assert!(server.seqs().into_iter().eq([1].into_iter().chain(MESSAGES + 2..MESSAGES + 22)));
+}
+
+#[test]
+fn the_rollups_of_a_batch_are_persisted_in_one_record() {
+    let mut server = roll_up_in_batch(20);
+    let intents = |server: &Server| server.process.jetstream.streams[0].tasks.intents.len();
+    assert_eq!(intents(&server), 21);
+    let state_bytes = server.process.jetstream.core.state_bytes;
+    assert!(state_bytes < 5000, "{state_bytes} bytes");
+    server.process.sync(&server.sim);
+    let mut server = server.restart();
+    while is_busy(&server) {
+        assert_eq!(intents(&server), 21);
+        server.turn();
+    }
+    assert_eq!((server.seqs().len(), intents(&server)), (21, 0));
+}
+
+#[test]
 fn an_ack_that_waits_for_a_task_precedes_its_timeout() {
     let mut server = filled();
     server.consumer(

@@ -171,7 +171,12 @@ fn a_push_consumer_waits_for_its_own_subscriber() {
     fixture.request_all("> S first");
     assert_eq!(client.message_of(member).text(), "first");
     client.unsubscribe(member);
-    client.flush();
+    // A PONG does not promise that an UNSUB has reached the other shard.
+    let is_unbound = || {
+        let info = fixture.request_all("> $JS.API.CONSUMER.INFO.S.G").concat().concat();
+        (!info.contains("\"push_bound\":true")).then_some(())
+    };
+    assert!(support::poll(is_unbound).is_some());
     fixture.request_all("> S second\n> $JS.API.STREAM.INFO.S");
 
     let member = client.queue_subscribe("out.G", "g");

@@ -607,6 +607,38 @@ fn join_and_begin_anew(seed: u64) {
     assert!(cluster.check() > 1);
 }
 
+/// The message fills a journal block, and the removal that it causes follows in the same entry. Up
+/// to `ENTRY_BYTES_MAX` the block grows; a longer entry can be torn, and is then rolled back.
+#[test]
+fn a_large_entry_is_atomic() {
+    for bytes in [1 << 20, crate::storage::ENTRY_BYTES_MAX] {
+        let mut torn = 0;
+        for seed in 0..8 {
+            let mut cluster = Cluster::new(seed, 1, 64 << 10);
+            cluster.call("$JS.API.STREAM.CREATE.S", r#"{"name":"S","max_msgs":1}"#);
+            cluster.call("S", "first");
+            cluster.ask("S", &"x".repeat(bytes)).unwrap();
+            let mut server = cluster.servers.remove(&1).unwrap();
+            let durable = |it: &Server| it.jetstream.core.journal.as_ref().unwrap().durable();
+            let before = durable(&server);
+            // The power fails as soon as the first block of the entry is durable.
+            while durable(&server) == before {
+                server.turn();
+                cluster.sim.advance(Duration::from_micros(5));
+            }
+            server.ring.power_off();
+            cluster.restart(1);
+            let is_torn = !takes_nothing_back(&cluster);
+            cluster.run_until("a leader", |it| it.servers[&1].leads());
+            let messages = &cluster.servers[&1].jetstream.streams[0].messages;
+            let seqs: Vec<u64> = messages.seqs_from(0).collect();
+            assert_eq!(seqs, [if is_torn { 1 } else { 2 }], "{bytes} bytes, seed {seed}");
+            torn += usize::from(is_torn);
+        }
+        assert_eq!(torn > 0, bytes > 1 << 20, "{bytes} bytes: {torn} entries were torn");
+    }
+}
+
 #[test]
 fn a_new_leader_completes_an_interrupted_purge() {
     const MESSAGES: usize = 16_000;
