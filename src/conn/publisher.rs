@@ -63,6 +63,8 @@ pub enum PauseReason {
     FullMemory,
     /// The JetStream queue that it publishes to is above its high-water mark.
     JetStreamBacklog,
+    /// It has changed interest faster than the other shards apply it.
+    InterestBacklog,
     /// Its last message was expensive to match, so it waits until this time.
     Cooldown(Time),
     /// Authentication or the TLS handshake is in progress.

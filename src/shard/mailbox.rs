@@ -104,7 +104,7 @@ impl Engine {
             ShardMessage::Peer(slot, peer) => {
                 self.router.directory.set(self.mail.shard, (from, slot), peer);
             }
-            ShardMessage::Evict(token) => self.on_evicted(token),
+            ShardMessage::Evict(token) => self.evict_for(from, token),
             ShardMessage::LostRoute(lost) => {
                 conn::route::on_lost_route(self, lost);
             }
@@ -126,7 +126,18 @@ impl Engine {
                 self.backpressure.note_progress();
             }
             ShardMessage::ControlDeliveries(list) => self.emit(ShardEvent::Deliveries(list)),
+            ShardMessage::ControlTraces(list) => self.emit(ShardEvent::Traces(list)),
             ShardMessage::Traced { number, steps } => self.add_to_trace(number, steps),
+        }
+    }
+
+    /// Closes a connection that one on shard `from` replaces, unless it has closed already. That
+    /// shard's next barrier covers all that the connection has published, including its will.
+    fn evict_for(&mut self, from: ShardId, token: Token) {
+        self.on_evicted(token);
+        conn::mqtt::finish_disconnects(self);
+        for shard in self.mail.others().iter() {
+            self.relays.note(Upstream { shard: from, hops: 0 }, shard);
         }
     }
 

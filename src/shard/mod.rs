@@ -270,7 +270,11 @@ impl Engine {
         self.sync_interest();
         self.ping_for_barriers();
         self.flush(clock);
+        let had_backlog = self.mail.has_backlog();
         let is_waiting = self.mail.flush();
+        if had_backlog && !self.mail.has_backlog() {
+            self.backpressure.note_progress();
+        }
         self.incoming.set_outbox_blocked(is_waiting);
     }
 

@@ -262,3 +262,48 @@ fn an_mqtt_client_can_reconnect_at_once() {
         new.subscribe("t", 1);
     }
 }
+
+#[test]
+fn a_trace_reaches_a_subscription_that_directly_precedes_it() {
+    let broker = start("");
+    for number in 0..10 * SHARDS {
+        let mut client = broker.client();
+        let headers = format!("NATS/1.0\r\nNats-Trace-Dest: t.{number}\r\n\r\n");
+        let len = headers.len();
+        client.send(format!("SUB t.{number} 1\r\nHPUB x {len} {len}\r\n{headers}\r\n"));
+        assert_eq!(client.message().subject, format!("t.{number}"));
+    }
+}
+
+/// The will waits in a mailbox behind other messages, which the new connection must not overtake.
+#[test]
+fn an_mqtt_will_precedes_the_messages_of_the_next_connection() {
+    let broker = Broker::with_config(Kind::Ringmesh { shards: 4 }, MQTT);
+    let connect = |options: &Options<'_>| mqtt::Client::connect(&broker, options);
+    let mut clients: [Client; 4] = std::array::from_fn(|_| broker.client());
+    let [_, publisher, _, observer] = &mut clients;
+    observer.subscribe("status");
+    for _ in 0..50 {
+        // A limit disables the fast path.
+        let sid = observer.subscribe("bulk");
+        observer.unsubscribe_after(sid, u32::MAX >> 1);
+    }
+    observer.flush();
+    for (id, closes_first) in [("a", false), ("b", true)] {
+        let _first = connect(&Options::new(&format!("{id}0")));
+        let will = Some(("status", "offline", 0, false));
+        let mut old = connect(&Options { will, ..Options::new(id) });
+        publisher.send("PUB bulk 0\r\n\r\n".repeat(1_000));
+        if closes_first {
+            old.stream.shutdown(std::net::Shutdown::Write).unwrap();
+            old.expect("END");
+        }
+        let mut new = connect(&Options::new(id));
+        new.publish("status", "online", (0, 0));
+        for expected in ["offline", "online"] {
+            let text = observer.await_text("line\r\n");
+            assert_eq!(text.lines().last(), Some(expected));
+        }
+        let _last = connect(&Options::new(&format!("{id}3")));
+    }
+}

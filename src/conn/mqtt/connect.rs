@@ -105,7 +105,7 @@ pub(crate) fn establish_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
     let claim = ctx.registry().claim(key, conn, now);
     match claim {
         Claim::Vacant => {}
-        Claim::TakenOver(earlier) => {
+        Claim::Succeeds(earlier) => {
             ctx.evict(earlier);
             if earlier.shard != conn.shard {
                 return await_shards(ctx, slot, ShardSet::of(earlier.shard), Continuation::Prepare);

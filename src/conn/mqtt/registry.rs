@@ -15,6 +15,8 @@ use crate::routing::outbound::MqttLink;
 pub(super) const TAKEOVER_COOLDOWN: Duration = Duration::from_secs(1);
 /// Offline sessions per account whose packets keep their ids.
 const OFFLINE_MAX: usize = 4096;
+/// Released sessions whose last holder is remembered.
+const RELEASED_MAX: usize = 4096;
 
 /// An account and the hash of a client id.
 pub(super) type SessionKey = (AccountId, Box<str>);
@@ -23,6 +25,10 @@ pub(super) type SessionKey = (AccountId, Box<str>);
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
     holders: BTreeMap<SessionKey, ConnId>,
+    /// The last holders of released sessions, whose messages may still be in mailboxes.
+    released: BTreeMap<SessionKey, ConnId>,
+    /// The latest releases, oldest first.
+    releases: VecDeque<(SessionKey, ConnId)>,
     /// Recent takeovers, oldest first.
     takeovers: VecDeque<(Time, SessionKey)>,
     /// The sessions in `takeovers`.
@@ -34,10 +40,10 @@ pub(crate) struct Registry {
 /// The outcome of a claim on a session.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Claim {
-    /// No connection held it.
+    /// No connection has held it lately.
     Vacant,
-    /// It was taken from this connection, which the caller must close.
-    TakenOver(ConnId),
+    /// This connection holds it or held it last. The caller must evict it and wait for its shard.
+    Succeeds(ConnId),
     /// It stays with its holder, who took it over within [`TAKEOVER_COOLDOWN`].
     Flapping,
 }
@@ -56,7 +62,8 @@ impl Registry {
             }
             self.takeovers.push_back((now, key.clone()));
         }
-        self.holders.insert(key, conn).map_or(Claim::Vacant, Claim::TakenOver)
+        let last = self.released.remove(&key);
+        self.holders.insert(key, conn).or(last).map_or(Claim::Vacant, Claim::Succeeds)
     }
 
     /// The connection that holds a session.
@@ -66,7 +73,19 @@ impl Registry {
 
     /// Releases a session. Returns false if the connection does not hold it.
     pub(super) fn release(&mut self, key: &SessionKey, conn: ConnId) -> bool {
-        self.holder(key) == Some(conn) && self.holders.remove(key).is_some()
+        if self.holder(key) != Some(conn) {
+            return false;
+        }
+        self.holders.remove(key);
+        if self.releases.len() == RELEASED_MAX
+            && let Some((oldest, holder)) = self.releases.pop_front()
+            && self.released.get(&oldest) == Some(&holder)
+        {
+            self.released.remove(&oldest);
+        }
+        self.released.insert(key.clone(), conn);
+        self.releases.push_back((key.clone(), conn));
+        true
     }
 
     /// Keeps packet ids so that redeliveries after a reconnect reuse them.

@@ -21,7 +21,7 @@ use ring::{Doorbell, OwnedSocket, Time, Token};
 
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use crate::base::report::Step;
+use crate::base::report::{MessageTrace, Step};
 use crate::base::subject::{NameBuf, Subject, SubjectBuf};
 use crate::routing::router::{
     Delivered, LostRoute, Message, Origin, Peer, Provenance, RemoteTarget, Traced, WeightedInterest,
@@ -31,6 +31,9 @@ pub use inbound::Inbound;
 
 /// The capacity of a queue, in entries.
 const MESSAGES_MAX: usize = 1024;
+/// Entries buffered by the sender above which interest changes wait. It is below the limit for
+/// messages, so that subscription churn does not pause the publishers of other accounts.
+const BACKLOG_MAX: usize = MESSAGES_MAX / 2;
 /// The [weight](MessageBatch::weight) of a mailbox's batches above which it is full.
 const MAILBOX_BYTES_MAX: usize = 8 << 20;
 /// The weight at which a new batch is started.
@@ -102,6 +105,8 @@ pub enum ShardMessage {
     /// Requests for the control plane. They pass through the first shard, which publishes the
     /// responses, so that the requester's interest arrives there first.
     ControlDeliveries(Inbound<Delivered>),
+    /// Complete traces, which the first shard passes to the control plane.
+    ControlTraces(Inbound<MessageTrace>),
     /// Events for a trace that the receiver has open.
     Traced {
         /// The receiver's trace id.
@@ -554,6 +559,12 @@ impl<C> Mailboxes<C> {
             outgoing.bytes.load(Ordering::Relaxed) + outgoing.open.weight > MAILBOX_BYTES_MAX
                 || outgoing.waiting.len() > MESSAGES_MAX
         })
+    }
+
+    /// Whether any mailbox has too many buffered entries for further interest changes.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        self.outgoing.iter().flatten().any(|outgoing| outgoing.waiting.len() > BACKLOG_MAX)
     }
 
     /// Flushes posted entries. Returns whether any remain because a queue is full.

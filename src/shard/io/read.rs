@@ -150,6 +150,7 @@ impl Engine {
                 break;
             }
             at += used;
+            self.pause_if_interest_backlog(slot);
             if self.is_share_used() && at < bytes.len() && !self.sessions.is_paused(slot) {
                 self.await_turn(slot);
             }

@@ -20,7 +20,7 @@ use crate::conn::{Policy, Sender, Trust};
 use crate::proto::client::Publish;
 use crate::proto::encode::{self, Violation};
 use crate::proto::headers;
-use crate::routing::mailbox::ShardMessage;
+use crate::routing::mailbox::{Inbound, ShardMessage};
 use crate::routing::router::{Message, Origin, Provenance, Refusal, Traced};
 use crate::routing::sublist::{Importer, Owner};
 use crate::shard::{Engine, ShardEvent, dispatch};
@@ -352,15 +352,18 @@ impl Engine {
                 let events: usize = steps.iter().map(|step| STEP_BYTES + step.text_len()).sum();
                 let bytes = TRACE_BYTES + headers.len() + events;
                 let trace = MessageTrace { account, dest, headers, size, steps };
-                self.emit_inbound(
-                    account,
-                    vec![trace],
-                    |_| bytes,
-                    |engine, list| {
-                        engine.emit(ShardEvent::Traces(list));
-                    },
-                );
+                self.emit_inbound(account, vec![trace], |_| bytes, Self::pass_traces);
             }
+        }
+    }
+
+    /// Traces go through the first shard, which publishes them, so that the interest in their
+    /// destination arrives there first.
+    fn pass_traces(&mut self, list: Inbound<MessageTrace>) {
+        if self.mail.shard == ShardId::FIRST {
+            self.emit(ShardEvent::Traces(list));
+        } else {
+            self.mail.post(ShardId::FIRST, ShardMessage::ControlTraces(list));
         }
     }
 

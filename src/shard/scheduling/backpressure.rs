@@ -13,8 +13,9 @@
 //! - *All* its recipients in this turn are slow, and at least one is not stalled. It resumes when
 //!   one catches up or closes, or all stall. Other shards report with [`Slow`](ShardMessage::Slow)
 //!   and [`CaughtUp`](ShardMessage::CaughtUp).
-//! - It has filled another shard's mailbox. It resumes when that is half empty. This is the only
-//!   cause that applies to routes.
+//! - It has filled another shard's mailbox. It resumes when that is half empty.
+//! - It has changed interest while a mailbox has a backlog. Only this cause and the previous one
+//!   apply to routes.
 //! - The server's pending bytes exceed `max_pending_total`.
 //! - A route or gateway exceeds `cluster.max_pending`, and its account has the largest share;
 //!   see [`full_routes`](super::full_routes).
@@ -142,6 +143,8 @@ pub(crate) struct Backpressure {
     has_progress: bool,
     /// The shards that the current publisher has posted to in this turn.
     reached_shards: ShardSet,
+    /// The current operation has changed interest.
+    has_changed_interest: bool,
 }
 
 /// A publisher on another shard whose recipients here were reported as slow.
@@ -168,12 +171,19 @@ impl Backpressure {
             checked_at: now,
             has_progress: false,
             reached_shards: ShardSet::NONE,
+            has_changed_interest: false,
         }
     }
 
     /// Starts tracking another publisher.
     pub(crate) const fn begin_publisher(&mut self) {
         self.reached_shards = ShardSet::NONE;
+        self.has_changed_interest = false;
+    }
+
+    /// Records that an interest change was posted to the other shards.
+    pub(crate) const fn note_interest(&mut self) {
+        self.has_changed_interest = true;
     }
 
     /// Records shards that the current publisher has posted to.
@@ -251,6 +261,17 @@ impl Engine {
         }
     }
 
+    /// Pauses a connection whose last operation has added interest changes to a backlog.
+    #[inline]
+    pub(crate) fn pause_if_interest_backlog(&mut self, slot: ConnSlot) {
+        if std::mem::take(&mut self.backpressure.has_changed_interest)
+            && self.mail.has_backlog()
+            && self.sessions.publisher(slot).is_some_and(|it| !it.is_paused())
+        {
+            self.pause(slot, PauseReason::InterestBacklog);
+        }
+    }
+
     /// The shards whose mailboxes the current publisher has filled.
     fn full_mailboxes(&self) -> ShardSet {
         self.backpressure.reached_shards.iter().filter(|shard| self.mail.is_full(*shard)).collect()
@@ -310,6 +331,7 @@ impl Engine {
             | PauseReason::FullRemoteRoutes(..)
             | PauseReason::FullMemory
             | PauseReason::JetStreamBacklog
+            | PauseReason::InterestBacklog
             | PauseReason::Cooldown(_)
             | PauseReason::Login
             | PauseReason::Barrier(_)
@@ -345,19 +367,22 @@ impl Engine {
         self.report_caught_up();
         self.release_full_routes();
         let mut resumed = 0;
-        for _ in 0..self.backpressure.paused.len() {
-            let Some(token) = self.backpressure.paused.pop_front() else { break };
+        let mut paused = std::mem::take(&mut self.backpressure.paused);
+        paused.retain(|&token| {
             if !self.links.is_live(token) {
-                continue;
+                return false;
             }
             if resumed < RESUMES_PER_TURN && self.may_resume(token) {
                 resumed += 1;
                 self.resume(ConnSlot::of(token));
-            } else {
-                self.await_progress_again(token);
-                self.backpressure.paused.push_back(token);
+                return false;
             }
-        }
+            self.await_progress_again(token);
+            true
+        });
+        // Those that paused again go last, or the first would always take the free capacity.
+        paused.append(&mut self.backpressure.paused);
+        self.backpressure.paused = paused;
         // Continue in the next turn, without sleeping.
         self.backpressure.has_progress |= resumed == RESUMES_PER_TURN;
     }
@@ -377,6 +402,7 @@ impl Engine {
         let slot = ConnSlot::of(publisher);
         match self.sessions.publisher(slot).and_then(Publisher::pause_reason) {
             Some(PauseReason::FullMemory) => !self.is_over_memory(),
+            Some(PauseReason::InterestBacklog) => !self.mail.has_backlog(),
             Some(PauseReason::JetStreamBacklog) => {
                 !self.backpressure.throttled.contains(&publisher)
             }

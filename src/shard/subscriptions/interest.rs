@@ -56,12 +56,14 @@ impl Engine {
 
     /// Sends an interest weight to the other shards.
     fn post_interest(&mut self, side: Side, key: InterestKey<'_>, weight: u32) {
+        self.backpressure.note_interest();
         let message = || ShardMessage::Interest(side, weighted(key, weight));
         self.mail.post_all(self.mail.others(), message);
     }
 
     /// Sends an interest change of one of this shard's connections to the other shards.
     fn post_peer_interest(&mut self, side: &PeerSide, key: InterestKey<'_>, change: i32) {
+        self.backpressure.note_interest();
         self.mail.post_all(self.mail.others(), || ShardMessage::PeerInterest {
             side: side.clone(),
             interest: weighted(key, change.unsigned_abs()),

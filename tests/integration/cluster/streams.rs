@@ -96,6 +96,13 @@ fn clients_of_every_member_use_the_same_streams() {
             publish(client, seq);
             request_until(client, "$JS.API.STREAM.INFO.S", "", &format!("\"messages\":{seq}"));
         }
+
+        // With a subscriber, repeated requests would qualify for the fast path, which skips imports.
+        let client = &mut clients[2];
+        client.subscribe("$JS.API.STREAM.INFO.S");
+        let responses = client.subscribe("info");
+        client.send("PUB $JS.API.STREAM.INFO.S info 0\r\n\r\n".repeat(5));
+        (0..5).for_each(|_| drop(client.message_of(responses).json()));
     });
 }
 

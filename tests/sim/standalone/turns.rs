@@ -253,3 +253,40 @@ fn mailbox_limit_counts_each_message_of_a_run_and_draining_resumes_the_publisher
     bench.await_pong(0);
     bench.server.end();
 }
+
+#[test]
+fn subscription_churn_is_paused_before_it_fills_a_mailbox() {
+    let mut bench = Bench::new(2, 5);
+    [1, 4].into_iter().for_each(|at| drop(bench.send(at, "SUB news 1\r\n")));
+    let churn = format!("SUB {} 1\r\nUNSUB 1\r\n", "s".repeat(400)).repeat(5_000);
+    bench.peers[0].send(format!("{churn}PING\r\n").as_bytes());
+    bench.turn_only(0, 1_000);
+    assert!(bench.peers[0].unsent() > 0, "the mailbox took everything");
+    bench.peers[2].send(numbered("PUB news", 0..3).as_bytes());
+    bench.turn_only(0, 10);
+    assert_eq!(bench.peers[4].take(), numbered("MSG news 1", 0..3).as_bytes());
+    // No time passes, so the connection must resume without polling.
+    for _ in 0..1_000 {
+        (0..2).for_each(|shard| bench.turn_only(shard, 1));
+    }
+    assert_eq!(bench.peers[0].take(), b"PONG\r\n");
+    bench.server.end();
+}
+
+#[test]
+fn paused_connections_resume_in_rotation() {
+    let mut bench = Bench::new(2, 3);
+    let churn = |pairs| format!("{}PUB done 0\r\n\r\n", "SUB s 1\r\nUNSUB 1\r\n".repeat(pairs));
+    bench.send(1, "SUB done 1\r\n");
+    bench.server.run_for(LULL);
+    bench.peers[0].send(churn(10_000).as_bytes());
+    bench.turn_only(0, 100);
+    bench.peers[2].send(churn(500).as_bytes());
+    // The second connection finishes long before the first could.
+    for _ in 0..30 {
+        bench.turn_only(1, 1);
+        bench.turn_only(0, 5);
+    }
+    assert_eq!(bench.peers[1].take(), b"MSG done 1 0\r\n\r\n");
+    bench.server.end();
+}
