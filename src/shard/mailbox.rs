@@ -25,6 +25,10 @@ pub(super) struct Incoming {
     last_run: Option<Box<CachedPublish>>,
     /// Until this time the mailboxes count as a bulk source, for which turns are not shortened.
     bulk_until: Time,
+    /// The option updates that this shard has applied. Every shard gets the same ones, in order.
+    options_applied: u64,
+    /// The most that another shard has applied. Mailboxes are not read until this one catches up.
+    options_required: u64,
 }
 
 impl Incoming {
@@ -84,7 +88,18 @@ impl Engine {
         self.incoming.has_more = true;
     }
 
+    /// Makes the other shards apply an option update before they read what follows from it here.
+    pub(super) fn fence_options(&mut self) {
+        self.incoming.options_applied += 1;
+        let applied = self.incoming.options_applied;
+        self.mail.post_all(self.mail.others(), || ShardMessage::OptionsApplied(applied));
+    }
+
     fn next_shard_message(&mut self) -> Option<(ShardId, ShardMessage)> {
+        if self.incoming.options_applied < self.incoming.options_required {
+            // The command is on its way, and will wake this shard.
+            return None;
+        }
         let partial = self.incoming.partial_batch.take();
         let partial = partial.map(|(from, batch)| (from, ShardMessage::Batch(batch)));
         partial.or_else(|| self.mail.next_message())
@@ -124,6 +139,9 @@ impl Engine {
             ShardMessage::FullRoutes { account, is_full } => {
                 self.backpressure.full_routes.set(from, account, is_full);
                 self.backpressure.note_progress();
+            }
+            ShardMessage::OptionsApplied(applied) => {
+                self.incoming.options_required = self.incoming.options_required.max(applied);
             }
             ShardMessage::ControlDeliveries(list) => self.emit(ShardEvent::Deliveries(list)),
             ShardMessage::ControlTraces(list) => self.emit(ShardEvent::Traces(list)),

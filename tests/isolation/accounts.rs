@@ -69,3 +69,22 @@ fn streams_stay_in_their_account_after_reload_and_restart() {
     broker.restart();
     check(&broker);
 }
+
+/// JetStream subscribes in a new account at once, possibly before the other shards know of it.
+#[test]
+fn accounts_can_be_added_while_shards_are_busy() {
+    let config = |accounts: usize| {
+        let account =
+            |n| format!("A{n} {{ jetstream: enabled, users: [{{user: a{n}, password: p}}] }}");
+        let accounts: Vec<_> = (0..accounts).map(account).collect();
+        format!("jetstream {{ store_dir: {{dir}} }}\n accounts {{ {} }}", accounts.join("\n"))
+    };
+    let broker = Broker::with_config(support::Kind::Ringmesh { shards: 8 }, &config(1));
+    let mut clients: Vec<_> = (0..8).map(|_| broker.login("a0", "p")).collect();
+    for accounts in 2..40 {
+        clients.iter_mut().for_each(|client| client.send("SUB s 1\r\nUNSUB 1\r\n".repeat(200)));
+        broker.reload(&config(accounts));
+        clients.iter_mut().for_each(support::Client::flush);
+    }
+    broker.login("a38", "p").js_ok("INFO", "");
+}

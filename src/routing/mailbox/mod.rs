@@ -102,6 +102,9 @@ pub enum ShardMessage {
         /// Whether its producers must wait.
         is_full: bool,
     },
+    /// The sender has applied this many option updates. Its later messages may name accounts that
+    /// the latest one added.
+    OptionsApplied(u64),
     /// Requests for the control plane. They pass through the first shard, which publishes the
     /// responses, so that the requester's interest arrives there first.
     ControlDeliveries(Inbound<Delivered>),

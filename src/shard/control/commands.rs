@@ -48,6 +48,7 @@ impl Engine {
     }
 
     fn set_options(&mut self, options: Arc<EngineOptions>, recheck: bool, announce: bool) {
+        self.fence_options();
         self.router.set_accounts(Arc::clone(&options.accounts));
         options.apply_to(&mut self.router);
         let before = std::mem::replace(&mut self.options, options);
