@@ -95,7 +95,7 @@ impl Mapping {
         let len = len.next_multiple_of(PAGE);
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        // SAFETY: asks for fresh memory at an address of the kernel's choice.
+        // SAFETY: a new anonymous mapping at a kernel-chosen address aliases nothing.
         let start = unsafe { libc::mmap(std::ptr::null_mut(), len, protection, flags, -1, 0) };
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());

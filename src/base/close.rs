@@ -63,7 +63,7 @@ pub enum CloseReason {
     InternalClient,
     /// Headers were sent where they are not allowed.
     MessageHeaderViolation,
-    /// CONNECT asked for `no_responders` without `headers`.
+    /// CONNECT set `no_responders` without `headers`.
     NoRespondersRequiresHeaders,
     /// The peer's cluster name conflicts with ours.
     ClusterNameConflict,
@@ -260,7 +260,7 @@ pub enum ErrorText {
     StaleConnection,
     /// CONNECT named an unknown protocol version.
     InvalidClientProtocol,
-    /// CONNECT asked for `no_responders` without `headers`.
+    /// CONNECT set `no_responders` without `headers`.
     NoRespondersRequiresHeaders,
     /// The TLS handshake did not happen in time.
     TlsRequired,

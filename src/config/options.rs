@@ -82,7 +82,7 @@ pub struct Options {
     pub no_system_account: bool,
     /// `ping_interval`.
     pub ping_interval: Duration,
-    /// `ping_max`: unanswered pings before a connection is stale.
+    /// `ping_max`: outstanding PINGs before a connection is stale.
     pub ping_max: u32,
     /// Host of `http`, else `host`: the address of monitoring.
     pub http_host: String,

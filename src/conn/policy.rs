@@ -18,13 +18,13 @@ pub(crate) struct Policy {
 /// What a connection is trusted with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// Nothing. A violation is answered with `-ERR`.
+    /// Nothing. A violation drops the message, and a NATS client gets `-ERR`.
     Client,
     /// It may relay subjects and replies that only servers create. It was sent its permissions,
-    /// so violating them closes the connection.
+    /// so a violation closes the connection. They apply to the subject before mappings.
     Leaf,
-    /// Like a leaf node, but it may assert `Nats-Request-Info`. Its permissions apply before
-    /// mappings, and a violation only drops the message.
+    /// Like a leaf node, but it may assert `Nats-Request-Info`, and a violation only drops the
+    /// message.
     Hub,
     /// Everything: the first server has already mapped, authorized and imported the message.
     Peer,
@@ -38,7 +38,7 @@ impl Policy {
         Self { principal: Principal::Leaf, trust: Trust::Leaf, has_backpressure: true };
     pub(crate) const HUB: Self =
         Self { principal: Principal::Leaf, trust: Trust::Hub, has_backpressure: true };
-    /// Pausing a route would stall every account that shares it.
+    /// Pausing a route stalls every account that shares it, so only a full mailbox does.
     pub(crate) const ROUTE: Self =
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: false };
     pub(crate) const GATEWAY: Self =

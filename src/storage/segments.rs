@@ -222,6 +222,7 @@ pub(super) struct Written {
 #[derive(Debug)]
 pub(super) struct Segments {
     pub(super) directory: PathBuf,
+    /// The size of a segment file.
     pub(super) bytes: u64,
     pub(super) access: Access,
     /// The active segment.
@@ -230,6 +231,7 @@ pub(super) struct Segments {
     pub(super) at: u64,
     /// Oldest first.
     pub(super) full: VecDeque<Segment>,
+    /// Spare segments.
     pub(super) ready: Vec<Segment>,
     /// Removals of outdated segments that are in flight or have failed.
     pub(super) outdated_removals: usize,

@@ -39,7 +39,7 @@ fn assert_error(response: &Value, code: u16) {
     assert_eq!(response["error"]["err_code"], code, "{:.300}", response.to_string());
 }
 
-/// Sends a request that JetStream must not answer. A publish to `S` then serves as a barrier.
+/// Sends a request that JetStream must ignore. A publish to `S` then serves as a barrier.
 #[track_caller]
 fn assert_ignored(client: &mut Client, subject: &str, body: &str) {
     let inbox = new_inbox();

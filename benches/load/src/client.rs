@@ -84,7 +84,7 @@ impl Client {
     /// Subscribes and waits until the server has it.
     ///
     /// # Errors
-    /// [`Fault::Disconnected`] when the server closes, refuses, or does not answer in time.
+    /// [`Fault::Disconnected`] when the server closes, refuses, or does not respond in time.
     pub(crate) fn subscribe(&mut self, subject: &str) -> Result<(), Fault> {
         self.send_all(format!("SUB {subject} 1\r\nPING\r\n").as_bytes())?;
         self.await_response(Response::Pong)
@@ -165,7 +165,7 @@ impl Client {
         self.pongs_owed > 0
     }
 
-    /// Answers the PINGs of a connection that does not publish.
+    /// Responds to the PINGs of a connection that does not publish.
     ///
     /// # Errors
     /// [`Fault::Disconnected`] when the server takes nothing any more.

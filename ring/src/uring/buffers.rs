@@ -111,7 +111,7 @@ impl Buffers {
 
     fn commit(&self) {
         let first = self.entries.start.cast::<BufRingEntry>().as_ptr();
-        // SAFETY: the address of the ring's first entry, as asked for.
+        // SAFETY: `first` points to the ring's first entry, as `tail` requires.
         let tail = unsafe { BufRingEntry::tail(first) };
         // SAFETY: the tail lies in the mapping, aligned, and both sides touch it only atomically.
         let tail = unsafe { &*tail.cast::<AtomicU16>() };

@@ -3,7 +3,7 @@
 //! Non-blocking sends use `IOSQE_CQE_SKIP_SUCCESS`: the kernel executes them inline and posts a
 //! completion only on a short write or an error. One `io_uring_enter` per turn therefore submits
 //! all sends and collects all completions, and also sleeps unless the ring is busy polling. Other
-//! operations complete as usual.
+//! operations complete as usual. A send that posts no completion on success is called *silent*.
 //!
 //! Invariant: memory that the kernel may access (batches, addresses, receive buffers) is owned here
 //! until the final completion. Dropping the ring waits for those completions.
@@ -314,7 +314,7 @@ impl Uring {
             && self.policy.poll_until(self.now).is_none()
     }
 
-    /// Polls until something completes, the bell rings, or the window ends.
+    /// Polls until something completes, the doorbell rings, or the window ends.
     /// Returns whether the wait is over.
     fn poll(&mut self, deadline: Time, done: &mut Vec<Completion>) -> io::Result<bool> {
         let Some(until) = self.policy.poll_until(self.now) else { return Ok(false) };

@@ -91,7 +91,7 @@ impl Queues {
         let timeout = Timespec::from(timeout);
         let args = SubmitArgs::new().timespec(&timeout);
         let flags = ENTER_GETEVENTS | self.wait_flags;
-        // SAFETY: `args` is the structure that EXT_ARG asks for, and outlives the call.
+        // SAFETY: `args` is the structure that EXT_ARG requires, and outlives the call.
         let entered = unsafe { self.submitter.enter(queued, 1, flags, Some(&args)) };
         self.sq.sync();
         self.cq.sync();

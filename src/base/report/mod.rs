@@ -335,7 +335,7 @@ pub struct ServerDetails {
     pub max_subscriptions: u64,
     /// Time between PINGs.
     pub ping_interval: Duration,
-    /// Unanswered PINGs after which a connection is stale.
+    /// Outstanding PINGs after which a connection is stale.
     pub ping_max: i64,
     /// Where the monitor listens; empty when it does not.
     pub http_host: String,

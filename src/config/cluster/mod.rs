@@ -51,7 +51,7 @@ pub struct ClusterOptions {
     pub rtt_thresholds: Vec<Duration>,
     /// `ping_interval`, at most [`PING_INTERVAL_MAX`].
     pub ping_interval: Duration,
-    /// `ping_max`: unanswered pings before a route is stale.
+    /// `ping_max`: outstanding PINGs before a route is stale.
     pub ping_max: u32,
     /// `write_deadline`: how long queued bytes may make no progress.
     pub write_deadline: Duration,

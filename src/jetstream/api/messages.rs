@@ -97,7 +97,7 @@ const BYTES_MAX: usize = 16 << 20;
 const SEARCH_EFFORT_MAX: usize = 1024;
 
 impl Stream {
-    /// The subject scan that a request needs, unless a lookup or a short search answers it.
+    /// The subject scan that a request needs, unless a lookup or a short search suffices.
     fn plan(&self, params: &GetRequest) -> Option<Selection> {
         let (filters, query) = if !params.multi_last.is_empty() {
             let mut filters: Vec<Box<[u8]>> =

@@ -1,5 +1,7 @@
 //! Positioning a consumer and counting its pending messages, in bounded steps.
 //!
+//! A `last_per_subject` consumer begins with a *start list*: the last sequence of each subject.
+//!
 //! The stream must not change between the steps; see [`tasks`](crate::jetstream::stream::tasks).
 
 use std::ops::ControlFlow;

@@ -36,7 +36,7 @@ struct Shadow {
     import: Arc<StreamImport>,
 }
 
-/// A stream in another account that imports the last message.
+/// A stream in another account that imports the message being routed.
 #[derive(Debug)]
 pub struct ImportingStream {
     /// Its internal subscription id.
@@ -49,8 +49,8 @@ pub struct ImportingStream {
     pub import: Arc<StreamImport>,
 }
 
-/// A leaf node in another account that imports the last message. It gets one copy per local
-/// subject, however many of its subscriptions match.
+/// A leaf node in another account that imports the message being routed. It gets one copy per
+/// local subject, however many of its subscriptions match.
 #[derive(Debug)]
 pub(super) struct ImportingLeaf {
     pub(super) slot: ConnSlot,
@@ -77,7 +77,8 @@ impl Shadows {
         Some((shadow, shadow.import.rename(message.subject)?))
     }
 
-    /// Like [`rename`](Self::rename), for a stream or leaf node. Traces end before those.
+    /// Like [`rename`](Self::rename), for a stream or leaf node. Excludes trace-only messages and
+    /// reserved subjects.
     fn rename_for_server(
         &self,
         id: SubscriptionId,

@@ -24,7 +24,7 @@ const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 pub struct ResolverSyncOptions {
     /// The delay between a completed sync and the next.
     pub interval: Duration,
-    /// The delay before an unanswered request is retried.
+    /// The response timeout, after which the request is retried.
     pub timeout: Duration,
 }
 

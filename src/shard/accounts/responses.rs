@@ -61,7 +61,7 @@ pub(crate) struct PendingResponses {
 /// The pending requests from one account to another.
 #[derive(Default)]
 struct Quota {
-    /// Oldest first. Some may have been answered.
+    /// Oldest first. Some may already have their response.
     order: VecDeque<Name>,
     count: usize,
     bytes: usize,

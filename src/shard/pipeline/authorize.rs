@@ -94,7 +94,7 @@ impl Engine {
             | Namespace::Replication
             | Namespace::MqttStore => false,
         };
-        // A leaf node asks for an acknowledgement of each QoS message that it may store.
+        // A leaf node requests an acknowledgement of each QoS message that it may store.
         let is_qos =
             || namespace::mqtt_topic(message.subject).is_some() && reply.starts_with(b"$MQTT.JSA.");
         if is_allowed || is_qos() { Ok(()) } else { Err(Denial::Rule(Violation::Reply(reply))) }

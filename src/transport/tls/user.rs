@@ -2,8 +2,8 @@
 //!
 //! Candidates are tried in order: e-mail addresses, DNS names and URIs of the certificate; its
 //! subject as a distinguished name, RDN by RDN; and the same attributes in any order.
-//! The user name must list every attribute of the subject, because any of them may tell two holders
-//! apart.
+//! The user name must list every attribute of the subject, because two certificates may differ in
+//! only one.
 
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
 

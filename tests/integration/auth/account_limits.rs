@@ -53,7 +53,7 @@ fn a_reload_applies_account_limits_to_connected_clients() {
     client.subscribe("one");
     client.flush();
     broker.reload(&config("max_subs: 2"));
-    // A shard answers a monitoring request after it has applied the reload.
+    // A shard responds to a monitoring request after it has applied the reload.
     broker.monitor("/connz");
     client.subscribe("two");
     client.flush();

@@ -117,7 +117,7 @@ fn a_full_resolver_starts_empty_and_monitors_pushed_accounts() {
     let name = tree.account.public_key();
     let listed = broker.monitor("/accountz");
     assert!(listed["accounts"].as_array().unwrap().contains(&json!(name)), "{listed}");
-    // Every shard has applied the push before it answers this.
+    // Every shard has applied the push before it responds to this.
     broker.monitor("/connz");
     let _client = login(&broker, &tree.account, &json!({})).unwrap();
     assert_eq!(broker.monitor(&format!("/connz?acc={name}"))["num_connections"], 1);
@@ -145,7 +145,7 @@ fn a_refused_reload_does_not_change_the_trusted_operator() {
 
     let pushed = tree.account_jwt(&key(KeyPairType::Account, 10), "New", &json!({}));
     assert_eq!(admin.request("$SYS.REQ.CLAIMS.UPDATE", &pushed).json()["data"]["code"], 200);
-    // Every shard has applied the push before it answers this.
+    // Every shard has applied the push before it responds to this.
     broker.monitor("/connz");
     assert_eq!(login(&broker, &other.account, &json!({})).err().as_deref(), Some(VIOLATION));
     login(&broker, &tree.account, &json!({})).unwrap();

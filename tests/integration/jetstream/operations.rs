@@ -39,7 +39,7 @@ fn a_reload_applies_consumer_limits_and_names_the_option_that_it_refuses() {
         assert!(log.contains(error) && !log.contains("secret"), "{log}");
     }
     broker.reload(&config("key: secret, limits { max_ack_pending: 5 }"));
-    // A shard answers a monitoring request after it has applied the reload.
+    // A shard responds to a monitoring request after it has applied the reload.
     broker.monitor("/jsz");
     let mut client = broker.client();
     client.js_ok("STREAM.CREATE.S", json!({"name": "S", "storage": "memory"}));

@@ -56,7 +56,7 @@ pub(crate) fn run(args: &IdleArgs) -> Result<Report, Fault> {
     Ok(report)
 }
 
-/// Answers PINGs for `length_ns`.
+/// Responds to PINGs for `length_ns`.
 fn rest(
     bench: &Bench,
     name: &str,

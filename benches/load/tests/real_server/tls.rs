@@ -59,7 +59,7 @@ fn write(directory: &Path, name: &str, text: &str) -> String {
     path.to_str().unwrap().to_owned()
 }
 
-/// The URL that asks for TLS.
+/// The server's URL with the scheme that requires TLS.
 fn secure(server: &Server) -> String {
     server.url.replace("nats://", "tls://")
 }

@@ -52,7 +52,7 @@ impl Stream {
         Ok((Self::create(bench, args, format!("LOAD_{token}"), config)?, subject))
     }
 
-    /// A new connection. One that was kept during the run would not have answered PINGs.
+    /// Opens a new connection, because an idle one would go stale during the run.
     pub(super) fn api(&self) -> Result<Api, Fault> {
         Api::dial(&self.server)
     }
