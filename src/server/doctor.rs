@@ -157,7 +157,7 @@ impl Machine {
     fn descriptors(&self) -> Finding {
         match self.descriptors_max {
             Some(count) if count < DESCRIPTORS_ENOUGH => warning(
-                format!("{count} files may be open: that many connections at most, less some ten."),
+                format!("{count} files may be open: about ten fewer connections at most."),
                 "Set LimitNOFILE=, or --ulimit nofile=, to more than max_connections.",
             ),
             Some(count) => ok(format!("{count} files may be open, one for each connection.")),

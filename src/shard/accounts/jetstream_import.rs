@@ -132,7 +132,7 @@ impl Engine {
         let jetstream = message.subject.starts_with(PREFIX)
             && self.options.accounts.get(message.account).jetstream
             && !self.options.has_standalone_jetstream()
-            && !self.routes.registered().is_empty();
+            && self.options.routes.enabled;
         let Some(reply) = message.reply.filter(|_| jetstream) else { return false };
         if !tenant_operation(message.subject).is_some_and(JsOp::is_served_by_asset)
             || message.traced.is_some()

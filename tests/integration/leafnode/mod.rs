@@ -378,11 +378,9 @@ fn permissions_apply_to_leaf_nodes(kind: Kind) {
     await_interest(&mut here, &mut there);
     here.publish("secret", "no");
     here.publish("open", "yes");
-    let texts: Vec<_> = [there.message(), there.message()].map(|it| it.subject).to_vec();
-    assert!(
-        texts.contains(&"open".to_owned()) && !texts.contains(&"secret".to_owned()),
-        "{texts:?}"
-    );
+    // The wildcard also receives the probes of `await_interest`.
+    let mut subjects = std::iter::repeat_with(|| there.message().subject);
+    assert_eq!(subjects.find(|it| !it.starts_with("_INBOX.")).unwrap(), "open");
     let raw = |name: &str| {
         let connect = format!(r#","user":"a","pass":"pa","name":"{name}","cluster":"{name}""#);
         let mut raw = hub.raw(&connect);
