@@ -14,9 +14,6 @@ pub mod auth;
 
 pub mod routing;
 
-pub mod raft;
-pub mod storage;
-
 pub mod jetstream;
 
 pub mod conn;

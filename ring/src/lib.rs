@@ -446,6 +446,8 @@ impl Errno {
     pub const FILE_EXISTS: Self = Self(libc::EEXIST);
     /// An invalid argument, such as direct I/O on a file system that does not support it.
     pub const INVALID: Self = Self(libc::EINVAL);
+    /// The file is not open.
+    pub const BAD_FILE: Self = Self(libc::EBADF);
     /// A resource is temporarily unavailable.
     pub const AGAIN: Self = Self(libc::EAGAIN);
 

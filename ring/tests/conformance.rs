@@ -81,6 +81,8 @@ suite! {
     direct_io_requires_whole_pages
     concurrent_writes_all_complete
     files_are_created_replaced_and_removed
+    files_grow_shrink_and_move
+    the_jobs_of_a_queue_run_in_order
     synchronous_disk_sees_the_same_files
 }
 

@@ -94,6 +94,12 @@ impl Hist {
         self.max_nanos
     }
 
+    /// The upper bound in nanoseconds and the count of each bucket that is not empty, ascending.
+    pub fn buckets(&self) -> impl Iterator<Item = (u64, u64)> {
+        let counts = self.buckets.iter().enumerate().filter(|(_, count)| **count > 0);
+        counts.map(|(bucket, count)| (highest_of(bucket), *count))
+    }
+
     /// Cumulative counts for [`CLASSIC_BOUNDS_NANOS`], for a classic Prometheus histogram whose
     /// `+Inf` is [`count`](Self::count). A bucket that straddles a bound counts towards the next
     /// one, so latency is never underestimated.

@@ -1,11 +1,12 @@
 //! The `jetstream {}` block.
 
+use storage::{Algorithm, Encryption};
+
 use super::keys::{ConfigReader, decode};
 use super::syntax::duration::quote;
 use super::syntax::tree::{ConfigError, Node, Value};
 use super::unsupported;
 use crate::jetstream::InboxLimits;
-use crate::storage::{Algorithm, Encryption};
 
 /// Unvalidated JetStream settings.
 #[derive(Clone, Debug, Default)]
@@ -19,6 +20,9 @@ pub(super) struct JetStreamSettings {
     domain: Option<String>,
     max_ack_pending: Option<i64>,
     max_request_batch: Option<i64>,
+    max_ha_assets: Option<i64>,
+    unique_tag: Option<String>,
+    max_outstanding_catchup: Option<i64>,
     key: Option<String>,
     previous_key: Option<String>,
     cipher: Algorithm,
@@ -41,6 +45,12 @@ pub struct JetStreamConfig {
     pub max_ack_pending: i64,
     /// The server's limit of each consumer's `max_batch`; 0 for none.
     pub max_request_batch: i64,
+    /// `limits.max_ha_assets`: the replicated streams that this server may host; 0 for no limit.
+    pub max_ha_assets: usize,
+    /// `unique_tag`, in lowercase: the replicas of a stream differ in their tag with this prefix.
+    pub unique_tag: String,
+    /// `max_outstanding_catchup`: unacknowledged bytes of all snapshot transfers from this server.
+    pub max_outstanding_catchup: usize,
     /// `key`, `prev_key` and `cipher`: encryption at rest.
     pub encryption: Option<Encryption>,
 }
@@ -73,6 +83,9 @@ impl JetStreamSettings {
             domain: self.domain.unwrap_or_default(),
             max_ack_pending: self.max_ack_pending.unwrap_or_default(),
             max_request_batch: self.max_request_batch.unwrap_or_default(),
+            max_ha_assets: positive(self.max_ha_assets).unwrap_or_default(),
+            unique_tag: self.unique_tag.unwrap_or_default().trim().to_lowercase(),
+            max_outstanding_catchup: positive(self.max_outstanding_catchup).unwrap_or(64 << 20),
             encryption,
         })
     }
@@ -142,9 +155,13 @@ impl ConfigReader {
             "sync_interval" | "sync" => {}
             "max_buffered_msgs" => self.set(node, |s| &mut s.jetstream.max_buffered_msgs),
             "max_buffered_size" => self.set(node, |s| &mut s.jetstream.max_buffered_size),
+            "unique_tag" => self.set(node, |s| &mut s.jetstream.unique_tag),
+            "max_outstanding_catchup" => {
+                self.set(node, |s| &mut s.jetstream.max_outstanding_catchup);
+            }
             "limits" if matches!(node.value, Value::Map(_)) => {
                 for (key, value) in node.entries() {
-                    self.consumer_limit(key, value);
+                    self.jetstream_limit(key, value);
                 }
             }
             "strict" if matches!(node.value, Value::Bool(true)) => {}
@@ -152,10 +169,10 @@ impl ConfigReader {
         }
     }
 
-    /// A limit of each consumer on this server.
-    fn consumer_limit(&mut self, key: &str, node: &Node) {
+    fn jetstream_limit(&mut self, key: &str, node: &Node) {
         match key.to_lowercase().as_str() {
             "max_ack_pending" => self.set(node, |s| &mut s.jetstream.max_ack_pending),
+            "max_ha_assets" => self.set(node, |s| &mut s.jetstream.max_ha_assets),
             "max_request_batch" => self.set(node, |s| &mut s.jetstream.max_request_batch),
             name => self.unknown(key, name, node, unsupported::JETSTREAM_LIMITS),
         }

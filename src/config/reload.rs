@@ -402,7 +402,13 @@ impl Changes {
             inbox_limits: _,
             max_ack_pending: _,
             max_request_batch: _,
+            max_ha_assets: _,
+            unique_tag,
+            max_outstanding_catchup,
         } = new;
+        require_unchanged("JetStreamUniqueTag", &old.unique_tag, unique_tag)?;
+        let catchup = (old.max_outstanding_catchup, *max_outstanding_catchup);
+        require_unchanged("JetStreamMaxCatchup", catchup.0, catchup.1)?;
         require_unchanged("JetStreamDomain", &old.domain, domain)?;
         require_unchanged("StoreDir", &old.store_dir, store_dir)?;
         let fixed = |what: &str| Err(format!("config reload not supported for {what}"));

@@ -108,7 +108,7 @@ pub(super) const GATEWAY_REMOTES: &[Unsupported] =
 pub(super) const LEAF_REMOTES: &[Unsupported] = &[
     not_yet(
         &["jetstream_cluster_migrate", "js_cluster_migrate"],
-        "remove it, every cluster member replicates every stream",
+        "remove it, leaders do not move when a hub is lost",
     ),
     not_yet(&["proxy"], "remove it, hubs are dialled directly"),
 ];
@@ -116,8 +116,6 @@ pub(super) const LEAF_REMOTES: &[Unsupported] = &[
 /// In the `jetstream` block.
 pub(super) const JETSTREAM: &[Unsupported] = &[
     not_yet(&["tpm"], "set key from an environment variable"),
-    not_yet(&["unique_tag"], "remove it, every member of a cluster stores every stream"),
-    not_yet(&["max_outstanding_catchup"], "remove it, the catch-up window is fixed"),
     not_yet(&["extension_hint"], "remove it, no leaf node shares streams"),
     not_yet_even_if_empty(&["strict"], "remove it, unknown fields are refused"),
     not_yet(
@@ -131,13 +129,10 @@ pub(super) const JETSTREAM: &[Unsupported] = &[
 ];
 
 /// In `limits` in the `jetstream` block.
-pub(super) const JETSTREAM_LIMITS: &[Unsupported] = &[
-    not_yet(&["max_ha_assets"], "remove it, every cluster member replicates every stream"),
-    not_yet(
-        &["duplicate_window", "default_max_consumers", "batch"],
-        "remove it, and limit streams one by one",
-    ),
-];
+pub(super) const JETSTREAM_LIMITS: &[Unsupported] = &[not_yet(
+    &["duplicate_window", "default_max_consumers", "batch"],
+    "remove it, and limit streams one by one",
+)];
 
 /// In the authorization block of a cluster.
 pub(super) const ROUTE_AUTHORIZATION: &[Unsupported] =

@@ -24,6 +24,8 @@ pub(crate) const DIRECT_ID: u32 = FIRST_ID + 5;
 pub(crate) const GROUP_ID: u32 = FIRST_ID + 6;
 /// Replaces the id of a queued message whose stream was deleted. Only its trace is completed.
 pub const DISCARDED_ID: u32 = FIRST_ID + 7;
+/// API requests that another shard or server has forwarded.
+pub(crate) const FORWARDED_ID: u32 = FIRST_ID + 8;
 /// Messages published to a stream; offset by the stream's slot.
 pub(crate) const STREAMS: u32 = FIRST_ID + 0x100;
 /// Snapshot acknowledgements and restore chunks; offset by the job's slot.

@@ -66,6 +66,11 @@ errors! {
     BAD_REQUEST = 400, 10003, "bad request";
     NOT_CLUSTERED = 503, 10010, "JetStream clustering support required";
     UNAVAILABLE = 503, 10008, "JetStream system temporarily unavailable";
+    NOT_MEMBER = 400, 10040, "peer not a member";
+    SERVER_NOT_MEMBER = 400, 10044, "server is not a member of the cluster";
+    PEER_REMAP = 503, 10075, "peer remap failed";
+    NOT_RECONFIGURING = 400, 10129, "stream reconfiguration not in progress";
+    RECONFIGURING = 400, 10226, "stream reconfiguration already in progress";
     CONSUMER_NAME_IN_USE = 400, 10013, "consumer name already in use";
     CONSUMER_NOT_FOUND = 404, 10014, "consumer not found";
     DURABLE_NOT_IN_SUBJECT = 400, 10016, "consumer expected to be durable but no durable name set in subject";

@@ -6,11 +6,11 @@ use std::collections::VecDeque;
 
 use slab::Slab;
 
-use super::JetStream;
 use super::backup::restore::Restore;
 use super::backup::snapshot::Snapshot;
 use super::bus::{MessageBus, RESTORES, SNAPSHOTS};
 use super::core::{Job, Timer};
+use super::streams::Streams;
 use crate::routing::router::Delivered;
 
 /// The jobs in progress and their run queue.
@@ -61,19 +61,12 @@ impl Jobs {
         }
     }
 
-    /// Aborts all jobs. Their clients have to retry with the new leader.
-    pub(crate) fn abandon(self, bus: &mut dyn MessageBus) {
-        let snapshots = self.snapshots.iter().map(|(_, job)| job.subscription);
-        let restores = self.restores.iter().map(|(_, job)| job.subscription);
-        snapshots.chain(restores).flatten().for_each(|id| bus.unsubscribe(id));
-    }
-
     pub(crate) fn is_idle(&self) -> bool {
         self.ready.is_empty()
     }
 }
 
-impl JetStream {
+impl Streams {
     /// Runs one step of the next job.
     pub(crate) fn run_jobs(&mut self, bus: &mut dyn MessageBus) {
         // Jobs have their own budget, so that they cannot starve deliveries.

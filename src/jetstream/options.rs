@@ -1,8 +1,9 @@
 //! JetStream configuration.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use crate::storage::Encryption;
+use storage::Encryption;
 
 /// Server-wide limits on consumer configurations; 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,7 +38,7 @@ impl Default for InboxLimits {
 }
 
 /// The `jetstream` configuration block.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JetStreamOptions {
     /// Total bytes of memory streams.
     pub max_memory: u64,
@@ -53,10 +54,35 @@ pub struct JetStreamOptions {
     pub requires_domain_prefix: bool,
     /// Limits on consumer configurations.
     pub consumer_limits: ConsumerLimits,
-    /// Streams are replicated across the cluster by a Raft group.
+    /// The server is a member of a cluster.
     pub is_replicated: bool,
     /// The name reported as `leader` in responses.
     pub server_name: String,
+    /// The server's id, for advisories.
+    pub server_id: String,
+    /// `server_tags`, which placement matches.
+    pub tags: Vec<String>,
+    /// The replicas of a stream differ in their tag with this prefix; empty for no constraint.
+    pub unique_tag: String,
+    /// The replicated streams that this server may host; 0 means unlimited.
+    pub max_ha_assets: usize,
+    /// Unacknowledged bytes of all snapshot transfers from this server.
+    pub max_outstanding_catchup: usize,
     /// Encryption at rest.
     pub encryption: Option<Encryption>,
+}
+
+/// The other servers of the cluster, as the mesh sees them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Peers {
+    /// The names of the connected Ringmesh servers that have JetStream in this domain.
+    pub members: BTreeSet<String>,
+    /// The names of the connected nats-server members that serve this domain's API.
+    pub nats_servers: BTreeSet<String>,
+    /// The number of the other connected servers.
+    pub others: usize,
+    /// Configured or discovered servers that are not connected.
+    pub absent: usize,
+    /// This server has a domain, and JetStream servers outside it are connected.
+    pub has_other_domains: bool,
 }

@@ -5,11 +5,9 @@
 //! all. The limits that operators configure are in [`limits`](super::limits).
 
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::base::ids::AccountId;
-use crate::storage::Position;
 
 /// Something of which each account may hold a bounded amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +40,10 @@ pub(crate) enum Resource {
     ReadBytes,
     /// Deliveries to a mirror or source that overtook the response to its consumer request.
     EarlyDeliveryBytes,
-    /// Messages appended to the journal and not yet synced.
-    UnsyncedBytes,
+    /// API requests that await the response of another shard or server.
+    ForwardedBytes,
+    /// Changes that are not committed yet.
+    UncommittedBytes,
     /// Responses that wait for a sync or a quorum.
     HeldReplyBytes,
 }
@@ -59,8 +59,8 @@ impl Resource {
             Self::AtomicBatches => 1000,
             Self::FastBatches => 50_000,
             Self::MessageIds => 8_000_000,
-            Self::BacklogBytes => 16 << 20,
-            Self::ReadBytes | Self::UnsyncedBytes | Self::SourceProgressBytes => 16 << 20,
+            Self::BacklogBytes | Self::ForwardedBytes => 16 << 20,
+            Self::ReadBytes | Self::UncommittedBytes | Self::SourceProgressBytes => 16 << 20,
             Self::PullBytes | Self::EarlyDeliveryBytes | Self::HeldReplyBytes => 64 << 20,
             Self::StagedBytes | Self::BackupBytes => 128 << 20,
             Self::MetadataBytes | Self::StartListBytes => 256 << 20,
@@ -94,7 +94,7 @@ impl Quotas {
     }
 
     /// Accounts for an allocation that cannot be refused, because it was already admitted or was
-    /// recovered from the journal.
+    /// recovered from disk.
     pub(crate) fn charge(
         &mut self,
         account: AccountId,
@@ -108,11 +108,6 @@ impl Quotas {
         let mut permit = Permit { usage, resource, amount: 0 };
         permit.resize(amount);
         permit
-    }
-
-    /// Charges an existing permit to `account` instead of its previous owner.
-    pub(crate) fn transfer(&mut self, permit: &mut Permit, account: AccountId) {
-        *permit = self.charge(account, permit.resource, permit.amount);
     }
 }
 
@@ -174,51 +169,6 @@ pub(crate) fn metadata_size(config: &impl serde::Serialize) -> usize {
     FIXED + json.len() + PER_QUOTE * memchr::memchr_iter(b'"', &json).count()
 }
 
-/// Consecutive appends of one account are tracked together up to this many bytes.
-const RUN_BYTES_MAX: usize = 256 << 10;
-
-/// Each account's part of the journal's write buffer, so that one account cannot fill it.
-#[derive(Default)]
-pub(crate) struct Unsynced {
-    runs: VecDeque<Run>,
-}
-
-struct Run {
-    account: AccountId,
-    end: Position,
-    permit: Permit,
-}
-
-impl Unsynced {
-    /// Charges a record of `bytes` that was appended at `end`.
-    pub(crate) fn add(
-        &mut self,
-        quotas: &mut Quotas,
-        account: AccountId,
-        end: Position,
-        bytes: u64,
-    ) {
-        let bytes = usize::try_from(bytes).expect("the record is in memory");
-        match self.runs.back_mut() {
-            Some(run) if run.account == account && run.permit.amount() < RUN_BYTES_MAX => {
-                run.end = end;
-                run.permit.resize(run.permit.amount() + bytes);
-            }
-            Some(_) | None => {
-                let permit = quotas.charge(account, Resource::UnsyncedBytes, bytes);
-                self.runs.push_back(Run { account, end, permit });
-            }
-        }
-    }
-
-    /// Releases the records up to `durable`.
-    pub(crate) fn release(&mut self, durable: Position) {
-        while self.runs.front().is_some_and(|run| run.end <= durable) {
-            self.runs.pop_front();
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -231,9 +181,7 @@ mod tests {
         assert!(quotas.acquire(a, resource, 1).is_none());
         assert!(!all.try_resize(resource.limit() + 1));
         assert!(quotas.allows(a, Resource::Snapshots, 1) && quotas.allows(b, resource, 1));
-        quotas.transfer(&mut all, b);
-        assert!(quotas.allows(a, resource, 1) && !quotas.allows(b, resource, 1));
         drop(all);
-        assert!(quotas.allows(b, resource, resource.limit()));
+        assert!(quotas.allows(a, resource, resource.limit()));
     }
 }

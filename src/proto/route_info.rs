@@ -148,10 +148,9 @@ pub struct Ringmesh {
     /// The supported protocol extensions.
     #[serde(deserialize_with = "lenient")]
     pub caps: Vec<String>,
-    /// The JetStream bootstrap server; empty if undecided, and absent if the sender is not
-    /// eligible.
-    #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
-    pub streams: Option<String>,
+    /// Whether the sender takes part in Ringmesh's JetStream replication.
+    #[serde(deserialize_with = "lenient", skip_serializing_if = "std::ops::Not::not")]
+    pub jetstream: bool,
 }
 
 impl Ringmesh {
@@ -391,12 +390,11 @@ mod tests {
 
     #[test]
     fn our_own_key_comes_last() {
-        let ringmesh =
-            Some(Ringmesh { v: 1, caps: vec!["pick".into()], streams: Some("one".into()) });
+        let ringmesh = Some(Ringmesh { v: 1, caps: vec!["pick".into()], jetstream: true });
         let mut out = Vec::new();
         RouteInfo { ringmesh, ..RouteInfo::default() }.encode_info_line(&mut out);
         let text = String::from_utf8(out).unwrap();
-        let end = "\"ringmesh\":{\"v\":1,\"caps\":[\"pick\"],\"streams\":\"one\"}} \r\n";
+        let end = "\"ringmesh\":{\"v\":1,\"caps\":[\"pick\"],\"jetstream\":true}} \r\n";
         assert!(text.ends_with(end), "{text}");
     }
 }

@@ -3,7 +3,6 @@
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,15 +16,12 @@ use crate::base::ids::{ConnId, ShardId};
 use crate::config::{Advertise, ClusterOptions, Options};
 use crate::proto::info::COMPATIBLE_VERSION;
 use crate::proto::route_info;
-use crate::server::mesh::{
-    self, Action, BootstrapServer, ClientUrls, Event, Mesh, MeshOptions, Task,
-};
+use crate::server::mesh::{self, Action, ClientUrls, Event, Mesh, MeshOptions, Task};
 use crate::server::monitor::{Member, MeshView, RouteRules};
 use crate::shard::ShardCommand;
 
 use super::derived::Identity;
 use super::listener::address;
-use super::streams;
 
 /// Cluster information advertised to clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,10 +44,8 @@ pub(super) enum Outcome {
     Left(String),
     /// A member gossiped a remote gateway's name and URLs.
     Gateway(String, Vec<String>),
-    /// The JetStream bootstrap server changed.
-    Streams(BootstrapServer),
-    /// See [`Action::OtherDomains`].
-    OtherDomains(bool),
+    /// The JetStream servers of the cluster changed.
+    JetStreamPeers(crate::jetstream::Peers),
 }
 
 /// The mesh and its driver state.
@@ -165,8 +159,7 @@ impl Cluster {
             Task::Joined => Some(Outcome::Joined),
             Task::Left(id) => Some(Outcome::Left(id)),
             Task::Gateway(name, urls) => Some(Outcome::Gateway(name, urls)),
-            Task::OtherDomains(exist) => Some(Outcome::OtherDomains(exist)),
-            Task::Streams(bootstrap) => Some(Outcome::Streams(bootstrap)),
+            Task::JetStreamPeers(peers) => Some(Outcome::JetStreamPeers(peers)),
         }
     }
 
@@ -256,13 +249,7 @@ fn mesh_options(options: &Options, cluster: &ClusterOptions, identity: &Identity
         client_urls: client_urls(options),
         headers: !options.no_header_support,
         max_payload: options.max_payload,
-        streams: options.jetstream.as_ref().map(|it| {
-            streams::load_bootstrap_server(
-                Path::new(&it.store_dir),
-                &it.domain,
-                &identity.info.server_name,
-            )
-        }),
+        has_jetstream: options.jetstream.is_some(),
         domain: options.jetstream.as_ref().map(|it| it.domain.clone()).unwrap_or_default(),
     }
 }

@@ -17,11 +17,10 @@ use crate::base::close::CloseReason;
 use crate::base::files::{self, Ports, PortsFile};
 use crate::base::report::{ReportRequest, ServerDetails, ShardReport};
 use crate::config::{self, ChangedOption, Loaded, Options, Reloaded};
-use crate::jetstream::Participation;
 use crate::proto::info::ServerInfo;
 use crate::server::events::{self, ClaimsRequest, QueryResult, ResolverSyncOptions};
 use crate::server::logging::Logging;
-use crate::server::mesh::{BootstrapServer, Event};
+use crate::server::mesh::Event;
 use crate::server::monitor::{MeshView, Monitor, Source};
 use crate::server::signals::Signal;
 use crate::shard::{ShardCommand, ShardEvent};
@@ -36,7 +35,6 @@ use super::derived::{self, DerivedOptions, Identity};
 use super::gateways::Gateways;
 use super::leaf_remotes::LeafRemotes;
 use super::shards::Shards;
-use super::streams;
 use super::system::{self, QueryMessage, SystemEvents};
 use super::tls::Certificates;
 
@@ -160,7 +158,7 @@ impl Control {
     }
 
     /// Assigns an outbound leaf node or gateway connection to a shard, round-robin. It keeps that
-    /// shard across reconnects. The first shard, which runs JetStream, comes last.
+    /// shard across reconnects. The first shard, which runs the JetStream API, comes last.
     pub(super) fn assign_shard(&self) -> ShardId {
         let shard = (self.last_assigned.get().0 + 1) % self.shards.borrow().count();
         self.last_assigned.set(ShardId(shard));
@@ -337,34 +335,15 @@ impl Control {
                 Outcome::Joined => drop(self.step_events(Some(events::Event::Joined))),
                 Outcome::Left(id) => drop(self.step_events(Some(events::Event::Left { id }))),
                 Outcome::Gateway(name, urls) => self.on_gateway_gossip(&name, &urls, false),
-                Outcome::OtherDomains(exist) => {
-                    self.send_to_first(ShardCommand::RequireDomainPrefix(exist));
+                Outcome::JetStreamPeers(peers) => {
+                    self.send_to_each(|| ShardCommand::JetStreamPeers(peers.clone()));
                 }
-                Outcome::Streams(bootstrap) => self.set_jetstream_role(&bootstrap),
             }
         }
     }
 
     fn cluster_info(&self, options: &Options) -> ClusterInfo {
         cluster::info_of(&self.cluster, options, &self.info().server_name)
-    }
-
-    /// Sets this server's JetStream role and persists the bootstrap server.
-    fn set_jetstream_role(&self, bootstrap: &BootstrapServer) {
-        let part = match bootstrap {
-            BootstrapServer::Unknown | BootstrapServer::NatsServer(_) => Participation::Disabled,
-            BootstrapServer::Here => Participation::Bootstrap,
-            BootstrapServer::Member(_) => Participation::Join,
-        };
-        self.send_to_first(ShardCommand::ServeStreams(part));
-        if let Some(jetstream) = &self.loaded.borrow().options.jetstream {
-            streams::persist_bootstrap_server(
-                Path::new(&jetstream.store_dir),
-                &jetstream.domain,
-                bootstrap,
-                &self.details.borrow().server_name,
-            );
-        }
     }
 
     fn on_signal(
@@ -403,6 +382,7 @@ impl Control {
         // An error means that the shard has ended, and the listener with it.
         let _ = listener_is_closed.await;
         tracing::info!("Entering lame duck mode, stop accepting new clients");
+        self.send_to_each(|| ShardCommand::ResignJetStream);
         self.step_mesh(Some(Event::LameDuck));
         self.step_events(Some(events::Event::LameDuck));
         let (duration, grace) = {

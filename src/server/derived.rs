@@ -243,17 +243,20 @@ fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOpti
         requires_domain_prefix: false,
         is_replicated: has_routes,
         server_name: identity.info.server_name.clone(),
+        server_id: identity.info.server_id.clone(),
+        tags: options.server_tags.clone(),
+        unique_tag: config.unique_tag.clone(),
+        max_ha_assets: config.max_ha_assets,
+        max_outstanding_catchup: config.max_outstanding_catchup,
         encryption: config.encryption.clone(),
     }))
 }
 
-/// The default storage limit: 75 % of free space plus the journal's current size.
+/// The default storage limit: 75 % of free space plus the store's current size.
 fn default_max_storage(store_dir: &str) -> u64 {
     let path = Path::new(store_dir).ancestors().find(|path| path.exists());
     let free = path.and_then(|path| statvfs(path).ok()).map(|disk| disk.f_bavail * disk.f_frsize);
-    let files = std::fs::read_dir(Path::new(store_dir).join(super::streams::JOURNAL));
-    let files = files.into_iter().flatten().filter_map(|file| file.ok()?.metadata().ok());
-    let used: u64 = files.map(|file| file.len()).sum();
+    let used = super::streams::disk_usage(Path::new(store_dir));
     free.map_or(u64::MAX, |free| (free + used) / 4 * 3)
 }
 

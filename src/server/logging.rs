@@ -233,7 +233,8 @@ impl<S: Subscriber> Layer<S> for LogLayer {
 
 /// Filters out events from dependencies.
 fn is_ours(target: &str) -> bool {
-    matches!(target.split("::").next(), Some("ringmesh" | "ring" | FATAL))
+    let name = target.split("::").next().unwrap_or_default();
+    name.starts_with("ringmesh") || matches!(name, "ring" | FATAL)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -681,6 +682,15 @@ mod tests {
         check(false, false, &[]);
         check(true, false, &["[DBG] d"]);
         check(false, true, &["[TRC] t"]);
+    }
+
+    #[test]
+    fn events_of_the_workspace_crates_are_logged() {
+        let lines = logged(&untimed(), |_| {
+            info!(target: "ringmesh_storage::store", "s");
+            info!(target: "ringmesh_replication::node", "r");
+        });
+        assert_eq!(texts(&lines), ["[INF] s", "[INF] r"]);
     }
 
     #[test]

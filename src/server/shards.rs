@@ -1,9 +1,11 @@
 //! Starts the shard threads and sends them commands.
 
 use crate::base::ids::ShardId;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc;
 use std::sync::{Arc, Barrier, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use ring::epoll::Epoll;
 use ring::uring::{Uring, UringOptions};
@@ -21,10 +23,10 @@ use super::derived::{self, DerivedOptions, Identity};
 use super::handshakers::{self, Handshakers};
 use super::hashing;
 use super::io::IoChoice;
-use super::streams;
+use super::streams::StoreDir;
 
-/// The shard on which streams live.
-const STREAMS_SHARD: ShardId = ShardId::FIRST;
+/// How long the listeners wait for the streams to load. Connections queue in the kernel meanwhile.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The running shards.
 pub(super) struct Shards {
@@ -80,6 +82,9 @@ struct Start {
     handshakes: Handshakers,
     busy_poll: BusyPoll,
     io: IoChoice,
+    store_dir: Option<StoreDir>,
+    /// Shards that are still loading their streams.
+    recovering: AtomicU16,
     /// Doorbells by shard; complete once all threads have passed `gate`.
     bells: Mutex<Vec<(ShardId, Doorbell)>>,
     failure: Mutex<Option<String>>,
@@ -110,8 +115,11 @@ impl Shards {
         let (boxes, controls) = mailbox::connect(count);
         let (hash_requests, hash_receiver) = mpsc::sync_channel(hashing::CHANNEL_CAPACITY);
         let (handshakes, steps) = Handshakers::new();
+        let engine_options = Arc::new(derived::engine(options, identity, derived, false));
         let start = Arc::new(Start {
-            options: Arc::new(derived::engine(options, identity, derived, false)),
+            store_dir: StoreDir::open(&engine_options, count)?,
+            recovering: AtomicU16::new(count),
+            options: engine_options,
             shared: Arc::new(Shared::default()),
             hash_requests,
             handshakes,
@@ -122,7 +130,7 @@ impl Shards {
             gate: Barrier::new(usize::from(count) + 1),
         });
         // Clients are numbered from 1 on.
-        start.shared.next_cid.store(1, std::sync::atomic::Ordering::Relaxed);
+        start.shared.next_cid.store(1, Ordering::Relaxed);
         let (mut threads, mut listeners) = (Vec::new(), Some(listeners));
         for mail in boxes {
             let (start, name) = (Arc::clone(&start), format!("shard-{}", mail.shard));
@@ -159,7 +167,7 @@ impl Shards {
 
     /// Clients of all shards.
     pub(super) fn clients(&self) -> usize {
-        self.shared.clients.load(std::sync::atomic::Ordering::Relaxed)
+        self.shared.clients.load(Ordering::Relaxed)
     }
 
     /// Sends a command to one shard.
@@ -218,13 +226,11 @@ fn run_shard<R: Ring>(
     shard_events: UnboundedSender<ShardEvent>,
 ) {
     lock(&start.bells).push((mail.shard, ring.doorbell()));
-    let mut jetstream = None;
-    if mail.shard == STREAMS_SHARD {
-        match streams::open(&start.options) {
-            Ok(found) => jetstream = found,
-            Err(error) => *lock(&start.failure) = Some(error),
-        }
-    }
+    let open = |it: &StoreDir| it.open_shard(mail.shard, &start.options.cluster_name, ring.now());
+    let jetstream = start.store_dir.as_ref().map(open).transpose().unwrap_or_else(|error| {
+        *lock(&start.failure) = Some(error);
+        None
+    });
     if let Some(Err(error)) = listeners.as_ref().map(Listeners::open) {
         lock(&start.failure).get_or_insert(format!("The server cannot listen: {error}"));
     }
@@ -249,6 +255,7 @@ fn run_shard<R: Ring>(
         engine.start_jetstream(jetstream);
     }
     let mut loop_ = Shard::new(ring, engine);
+    let recovered = await_recovery(start, &mut loop_, listeners.is_some());
     if let Some(listeners) = listeners {
         let Listeners { clients, routes, mqtt, websockets, leafnodes, gateways } = listeners;
         for (socket, kind) in [
@@ -264,11 +271,35 @@ fn run_shard<R: Ring>(
             }
         }
     }
-    if let Err(error) = loop_.run() {
+    if let Err(error) = recovered.and_then(|()| loop_.run()) {
         // Abort so that all clients fail over, rather than leave this shard's clients hanging.
         tracing::error!(target: crate::server::logging::FATAL, "The ring of shard {shard} is broken: {error}");
         std::process::abort();
     }
+}
+
+/// Runs a shard until it has loaded its streams and, if it `accepts`, until all shards have. A
+/// client's first publish must find its stream.
+fn await_recovery<R: Ring>(
+    start: &Start,
+    shard: &mut Shard<R>,
+    accepts: bool,
+) -> std::io::Result<()> {
+    const POLL_INTERVAL: Duration = Duration::from_millis(1);
+    if start.store_dir.is_none() {
+        return Ok(());
+    }
+    let deadline = shard.ring_mut().now() + RECOVERY_TIMEOUT;
+    let may_wait =
+        |shard: &mut Shard<R>| shard.ring_mut().now() < deadline && !shard.engine_mut().has_ended();
+    while !shard.engine_mut().has_started_jetstream() && may_wait(shard) {
+        shard.turn(POLL_INTERVAL)?;
+    }
+    start.recovering.fetch_sub(1, Ordering::Relaxed);
+    while accepts && start.recovering.load(Ordering::Relaxed) > 0 && may_wait(shard) {
+        shard.turn(POLL_INTERVAL)?;
+    }
+    Ok(())
 }
 
 /// Locks a mutex, ignoring poisoning.

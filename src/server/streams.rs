@@ -3,23 +3,22 @@
 use std::fs::File;
 use std::io::Write;
 use std::path::{Component, Path, PathBuf};
-use std::rc::Rc;
 use std::sync::Arc;
 
-use ring::file::{Disk, FileOp, FileOutcome, LocalDisk};
+use ring::Time;
+use ring::file::LocalDisk;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
+use storage::{Directory, Store};
 
+use crate::base::ids::ShardId;
 use crate::conn::EngineOptions;
-use crate::jetstream::{JetStream, StoreDir};
-use crate::server::mesh::BootstrapServer;
-use crate::storage::JournalOptions;
+use crate::jetstream::{JetStream, JetStreamOptions, SharedState};
 
-/// The directory of the journal.
-pub(super) const JOURNAL: &str = "journal";
-/// The file that records the bootstrap server's name.
-const MEMBER: &str = "member";
-
+/// The directory of the storage engine.
+const STORE: &str = "store";
+/// The prefix of stores that were set aside because they cannot be opened.
+const DAMAGED: &str = "damaged-";
 /// The lock file, which contains the owner's domain.
 const LOCK: &str = "lock";
 /// The parent of per-domain subdirectories.
@@ -88,11 +87,6 @@ fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, File), String> {
     Err(startup_error(store_dir, &"another server stores there: give each its own store_dir"))
 }
 
-/// Servers of different domains may share a `store_dir`, so each domain has its own file.
-fn member_file(store_dir: &Path, domain: &str) -> PathBuf {
-    store_dir.join(MEMBER).with_extension(domain.replace('/', "%2F"))
-}
-
 /// Fails if nats-server keeps streams (`<account>/streams`) or Raft groups (`<account>/_js_`) here.
 /// Runs before anything is written, so that nats-server can still use the directory.
 fn reject_nats_server_store(store_dir: &Path) -> Result<(), String> {
@@ -118,70 +112,100 @@ fn reject_nats_server_store(store_dir: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// The persisted bootstrap server name, or empty. A formerly standalone server with a journal is
-/// its own bootstrap server.
-pub(super) fn load_bootstrap_server(store_dir: &Path, domain: &str, own: &str) -> String {
-    match std::fs::read_to_string(member_file(store_dir, domain)) {
-        Ok(name) if !name.trim().is_empty() => name.trim().to_owned(),
-        _ if store_dir.join(JOURNAL).exists() => own.to_owned(),
-        _ => String::new(),
-    }
+/// Sets aside a store that cannot be opened, so that the cluster rebuilds this server's replicas.
+/// Nothing is deleted: it may have the only replica of some streams.
+fn quarantine_if_lost(path: &Path, settings: &storage::Options) -> Result<(), String> {
+    let lost = Directory::find_lost_manifest(Arc::new(LocalDisk), settings);
+    let Some(shard) = lost.map_err(cannot_start)? else { return Ok(()) };
+    let target = path.join(format!("{DAMAGED}{:08x}", fastrand::u32(..)));
+    std::fs::rename(&settings.directory, &target)
+        .and_then(|()| File::open(path)?.sync_all())
+        .map_err(|error| startup_error(&shard, &error))?;
+    tracing::error!(
+        "JetStream storage is damaged: both copies of the manifest in {} are lost. This server \
+         rejoins its cluster empty. Its old store is in {}: remove that once the server is healthy",
+        shard.display(),
+        target.display()
+    );
+    Ok(())
 }
 
-/// Persists the bootstrap server name, and warns if JetStream is disabled here as a result.
-pub(super) fn persist_bootstrap_server(
-    store_dir: &Path,
-    domain: &str,
-    bootstrap: &BootstrapServer,
-    own: &str,
-) {
-    let name = match bootstrap {
-        BootstrapServer::Unknown => return,
-        BootstrapServer::Here => own,
-        BootstrapServer::Member(name) => name,
-        BootstrapServer::NatsServer(name) => {
-            tracing::warn!(
-                "JetStream is off here: \"{name}\" stores the streams of the cluster. To store others here, give this server a \
-                 different domain"
-            );
-            name
+fn has_quarantined_store(path: &Path) -> bool {
+    let mut entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+    entries.any(|entry| entry.file_name().to_string_lossy().starts_with(DAMAGED))
+}
+
+/// The locked store directory of a server.
+pub(super) struct StoreDir {
+    options: Arc<JetStreamOptions>,
+    directory: Directory,
+    shared: Arc<SharedState>,
+    _lock: File,
+}
+
+impl StoreDir {
+    /// Locks the directory and lays it out for `shards` shards; `None` if JetStream is disabled.
+    ///
+    /// # Errors
+    /// The store is locked, incompatible or inaccessible.
+    pub(super) fn open(options: &EngineOptions, shards: u16) -> Result<Option<Self>, String> {
+        let Some(options) = options.jetstream.clone() else { return Ok(None) };
+        tracing::info!("Starting JetStream");
+        reject_nats_server_store(&options.store_dir)?;
+        let (path, lock) = acquire(&options.store_dir, &options.domain)?;
+        tracing::info!("  Store Directory: \"{}\"", path.display());
+        if let Some(encryption) = &options.encryption {
+            tracing::info!("  Encryption:      {}", encryption.algorithm);
         }
-    };
-    let path = member_file(store_dir, domain);
-    let replace = FileOp::Replace { path: path.clone(), bytes: name.into() };
-    if let FileOutcome::Done { result: Err(error) } = LocalDisk.run(replace) {
-        tracing::error!("open {}: {error}", path.display());
+        let settings = storage::Options {
+            encryption: options.encryption.clone(),
+            ..storage::Options::new(path.join(STORE), fastrand::u64(..))
+        };
+        if options.is_replicated {
+            quarantine_if_lost(&path, &settings)?;
+        }
+        let directory =
+            Directory::open(Arc::new(LocalDisk), settings, shards.into()).map_err(cannot_start)?;
+        let shared = SharedState::new(shards, fastrand::u64(..));
+        if has_quarantined_store(&path) {
+            shared.inhibit_founding();
+        }
+        Ok(Some(Self { options, directory, shared, _lock: lock }))
+    }
+
+    /// Recovers one shard's store, on that shard's thread.
+    ///
+    /// # Errors
+    /// The store is unreadable.
+    pub(super) fn open_shard(
+        &self,
+        shard: ShardId,
+        cluster: &str,
+        now: Time,
+    ) -> Result<JetStream, String> {
+        let store = Store::open(&self.directory, shard.index(), now).map_err(cannot_start)?;
+        for damage in store.damage() {
+            tracing::error!("JetStream storage is damaged: {damage}");
+        }
+        let (options, shared) = (Arc::clone(&self.options), Arc::clone(&self.shared));
+        JetStream::open(options, (shared, shard), store, cluster, (fastrand::u64(..), now))
+            .map_err(|error| startup_error(&self.options.store_dir, &error))
     }
 }
 
-/// Recovers JetStream; `None` if it is disabled.
-///
-/// # Errors
-/// The store is locked, incompatible or inaccessible.
-pub(super) fn open(options: &EngineOptions) -> Result<Option<JetStream>, String> {
-    let Some(jetstream) = &options.jetstream else { return Ok(None) };
-    tracing::info!("Starting JetStream");
-    reject_nats_server_store(&jetstream.store_dir)?;
-    let (directory, lock) = acquire(&jetstream.store_dir, &jetstream.domain)?;
-    tracing::info!("  Store Directory: \"{}\"", directory.display());
-    if let Some(encryption) = &jetstream.encryption {
-        tracing::info!("  Encryption:      {}", encryption.algorithm);
-    }
-    let seed = fastrand::u64(..);
-    let accounts = Arc::clone(&options.accounts);
-    let now = super::control::wall_clock();
-    let home = StoreDir {
-        disk: Box::new(LocalDisk),
-        journal: JournalOptions {
-            encryption: jetstream.encryption.clone(),
-            ..JournalOptions::new(directory.join(JOURNAL), seed)
-        },
-        lock: Some(lock),
+fn cannot_start(error: impl std::fmt::Display) -> String {
+    format!("JetStream cannot start: {error}")
+}
+
+/// The bytes of the files below a directory.
+pub(super) fn disk_usage(directory: &Path) -> u64 {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let size = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
     };
-    let (jetstream, found) = JetStream::open(Arc::clone(jetstream), accounts, Rc::new(home), now)
-        .map_err(|error| format!("JetStream cannot start: {error}"))?;
-    tracing::info!("  Records replayed: {}", found.records);
-    Ok(Some(jetstream))
+    entries.map(size).sum()
 }
 
 #[cfg(test)]
@@ -201,6 +225,29 @@ mod tests {
     }
 
     #[test]
+    fn store_is_quarantined_only_if_both_manifests_are_lost() {
+        let home = tempfile::tempdir().unwrap();
+        let settings = storage::Options::new(home.path().join(STORE), 1);
+        let open = || {
+            quarantine_if_lost(home.path(), &settings).unwrap();
+            let directory = Directory::open(Arc::new(LocalDisk), settings.clone(), 2).unwrap();
+            Store::open(&directory, 1, Time::ZERO).unwrap();
+            has_quarantined_store(home.path())
+        };
+        let damage = |copy: &str| {
+            let path = settings.directory.join("shards/1-1").join(copy);
+            let mut bytes = std::fs::read(&path).unwrap();
+            *bytes.last_mut().unwrap() ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        };
+        assert!(!open());
+        damage("manifest-a");
+        assert!(!open());
+        ["manifest-a", "manifest-b"].into_iter().for_each(damage);
+        assert!(open());
+    }
+
+    #[test]
     fn domains_share_a_store_directory() {
         let home = tempfile::tempdir().unwrap();
         let hub = acquire(home.path(), "hub").unwrap();
@@ -214,21 +261,5 @@ mod tests {
         let leaf = acquire(home.path(), "leaf").unwrap();
         let hub = acquire(home.path(), "hub").unwrap();
         assert_eq!([hub.0, leaf.0], paths);
-    }
-
-    #[test]
-    fn empty_member_file_is_ignored() {
-        let home = tempfile::tempdir().unwrap();
-        let store_dir = home.path().join("new");
-        assert_eq!(load_bootstrap_server(&store_dir, "", "A"), "");
-        persist_bootstrap_server(&store_dir, "", &BootstrapServer::Member("B".into()), "A");
-        assert_eq!(load_bootstrap_server(&store_dir, "", "A"), "B");
-        std::fs::create_dir(store_dir.join(JOURNAL)).unwrap();
-        std::fs::write(store_dir.join(MEMBER), "").unwrap();
-        assert_eq!(
-            load_bootstrap_server(&store_dir, "", "A"),
-            "A",
-            "its journal is the one of the cluster"
-        );
     }
 }

@@ -26,6 +26,8 @@ use super::control::{Control, Next, wall_clock};
 
 /// The timeout for shards to respond to a query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long shutdown waits for JetStream to transfer its leaderships.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for flushing the shutdown event.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -243,9 +245,9 @@ impl Control {
     /// Publishes the shutdown event and waits for it to be flushed, because stopping shards no
     /// longer read their mailboxes.
     pub(super) async fn publish_shutdown(self: &Rc<Self>) {
-        self.send_to_first(ShardCommand::DismissPulls);
-        self.step_events(Some(Event::Shutdown));
         // A stuck shard must not block shutdown.
+        let _ = timeout(HANDOVER_TIMEOUT, self.query_shards(ShardCommand::StopJetStream)).await;
+        self.step_events(Some(Event::Shutdown));
         let _ = timeout(SHUTDOWN_TIMEOUT, self.barrier()).await;
     }
 

@@ -124,6 +124,7 @@ impl Engine {
                 conn::route::on_lost_route(self, lost);
             }
             ShardMessage::Batch(_) => unreachable!("the caller delivers batches"),
+            ShardMessage::JetStream(packet) => self.jetstream_host.push_packet(packet),
             ShardMessage::Drained => self.backpressure.note_progress(),
             ShardMessage::Barrier { token, hops } => self.on_barrier(from, token, hops),
             ShardMessage::RoutesBarrier(token) => {

@@ -316,7 +316,7 @@ impl Engine {
     pub fn has_ended(&self) -> bool {
         self.accepting.is_shutting_down()
             && self.links.is_empty()
-            && self.jetstream_host.is_durable()
+            && self.jetstream_host.has_ended()
     }
 
     /// Records the duration of a turn that ended at `clock`.
@@ -336,7 +336,7 @@ impl Engine {
         self.counters.fixed_buffer_writes = ring.fixed_writes;
     }
 
-    /// Uses the ring's pool for large payloads and journal blocks.
+    /// Uses the ring's pool for large payloads and WAL blocks.
     fn set_registered_pool(&mut self, pool: RegisteredPool) {
         self.jetstream_host.set_registered_pool(&pool);
         self.links.pool.registered.set_pool(pool);

@@ -139,7 +139,7 @@ fn deliveries_republishes_and_sources_do_not_reach_the_api() {
 fn api_subjects_are_rejected_as_replies_and_trace_destinations() {
     let broker = Broker::new(&config("", &json!({})));
     let mut client = broker.login("sys", "p");
-    for target in [PURGE, "$JS.FC.S.C.x", "$SYS.REQ.SERVER.X.RELOAD", "$RM.STREAMS", "$MQTT.sess.x"]
+    for target in [PURGE, "$JS.FC.S.C.x", "$SYS.REQ.SERVER.X.RELOAD", "$RM.D.all.1", "$MQTT.sess.x"]
     {
         // The repetition would take the cached path.
         for _ in 0..2 {
@@ -293,9 +293,11 @@ fn a_retained_message_is_withheld_once_its_publisher_loses_permission() {
 #[test]
 fn system_users_can_neither_send_nor_receive_replication_messages() {
     let cluster = Cluster::new(2, &config("jetstream { store_dir: {dir} }", &json!({})));
-    let mut system = subscriber(&cluster.nodes[0], "sys", "*.STREAMS.>");
-    system.queue_subscribe("*.STREAMS.>", "group");
-    let leader = || cluster.nodes.iter().find(|node| node.log().contains("this server leads"));
+    let mut system = subscriber(&cluster.nodes[0], "sys", "*.D.>");
+    system.queue_subscribe("*.D.>", "group");
+    let leader = || {
+        cluster.nodes.iter().find(|node| node.log().contains("JetStream cluster metadata leader"))
+    };
     support::eventually("a JetStream leader", || leader().is_some());
     let mut tenant = leader().unwrap().login("a", "p");
     support::eventually("a replicated stream", || {

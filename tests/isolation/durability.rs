@@ -17,7 +17,8 @@ fn create_replicated(client: &mut Client, api: &str) {
 
 /// Returns the sequence. Retries only on "no responders", which means that nothing was stored.
 fn publish(client: &mut Client) -> u64 {
-    let ack = poll(|| Some(client.request("s", "x")).filter(|it| !it.is_no_responders()));
+    let ack =
+        poll(|| Some(client.request("s", &"x".repeat(10_000))).filter(|it| !it.is_no_responders()));
     ack.expect("a leader").json()["seq"].as_u64().unwrap()
 }
 
@@ -47,7 +48,7 @@ fn another_domain_in_the_cluster_is_a_separate_jetstream() {
     cluster.await_full_mesh();
     let mut client = cluster.client(edge);
     for info in ["$JS.edge.API.INFO", "$JS.API.INFO"] {
-        eventually(info, || !client.request(info, "").is_no_responders());
+        eventually(info, || client.request(info, "").text().contains("\"limits\""));
     }
     client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
     assert_eq!(client.request("$JS.edge.API.INFO", "").json()["streams"], 0);
@@ -72,7 +73,7 @@ fn a_nats_server_store_is_refused_and_left_untouched() {
 }
 
 #[test]
-fn a_truncated_replica_is_unhealthy_and_an_intact_one_can_run_standalone() {
+fn a_truncated_replica_is_unhealthy_until_it_is_repaired() {
     let mut cluster = Cluster::new(3, STANDALONE);
     let mut client = cluster.client(0);
     create_replicated(&mut client, "$JS.API");
@@ -84,23 +85,35 @@ fn a_truncated_replica_is_unhealthy_and_an_intact_one_can_run_standalone() {
         .collect();
     (0..3).for_each(|node| cluster.stop(node));
 
-    for entry in fs::read_dir(format!("{}/journal", stores[0])).unwrap() {
-        let path = entry.unwrap().path();
-        if let Some(last) = memchr::memmem::rfind(&fs::read(&path).unwrap(), b"x\r\n") {
-            fs::File::options().write(true).open(path).unwrap().set_len(last as u64).unwrap();
-        }
+    let files =
+        support::files_containing(format!("{}/store/segments", stores[0]).as_ref(), b"x\r\n");
+    assert!(!files.is_empty(), "a segment has the messages");
+    for (path, at) in files {
+        fs::File::options().write(true).open(path).unwrap().set_len(at as u64).unwrap();
     }
-    for _ in 0..2 {
-        cluster.nodes[0].spawn();
-        cluster.nodes[0].await_ready().unwrap();
-        eventually("the quarantine in /healthz", || {
-            let health = cluster.nodes[0].try_monitor("/healthz");
-            health.is_some_and(|it| it.to_string().contains("quarantined"))
+    cluster.restart(0);
+    assert_ne!(cluster.nodes[0].monitor("/healthz")["status"], "ok");
+    (1..3).for_each(|node| cluster.restart(node));
+    let mut client = cluster.client(0);
+    eventually("the damaged server leads", || {
+        let step_down =
+            client.js("STREAM.LEADER.STEPDOWN.S", json!({"placement": {"preferred": "a"}}));
+        step_down.to_string().contains("already leader")
+    });
+    for seq in 1..=20 {
+        eventually("a repaired message", || {
+            client.js("STREAM.MSG.GET.S", json!({"seq": seq}))["message"]["seq"] == seq
         });
-        cluster.stop(0);
     }
+}
 
-    let root = stores[1].strip_suffix("/jetstream").unwrap();
-    let survivor = Broker::new(&format!("jetstream {{ store_dir: {root:?} }}"));
-    assert_eq!(publish(&mut survivor.client()), 21);
+#[test]
+fn the_journal_of_an_earlier_version_is_refused() {
+    let root = tempfile::tempdir().unwrap();
+    let journal = root.path().join("jetstream/journal");
+    fs::create_dir_all(&journal).unwrap();
+    fs::write(journal.join("00000000.journal"), "records").unwrap();
+    let config = format!("jetstream {{ store_dir: {:?} }}", root.path());
+    let Err(output) = Broker::try_new(&config) else { panic!("it started") };
+    assert!(output.contains("another version of Ringmesh"), "{output}");
 }

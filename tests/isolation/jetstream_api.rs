@@ -96,7 +96,8 @@ fn only_the_system_account_administers_the_cluster() {
     let mut leader = None;
     eventually("a leader", || {
         leader = (0..2).find(|node| {
-            cluster.nodes[*node].monitor("/jsz")["meta_cluster"]["replicas"].is_array()
+            let node = &cluster.nodes[*node];
+            node.monitor("/jsz")["meta_cluster"]["leader"] == *node.plan.name
         });
         leader.is_some()
     });
@@ -117,10 +118,10 @@ fn only_the_system_account_administers_the_cluster() {
     }
     let elsewhere = json!({"name": "T", "placement": {"cluster": "elsewhere"}});
     assert_error(&tenant.js("STREAM.CREATE.T", elsewhere), 10005);
-    let tagged = json!({"name": "S", "placement": {"tags": ["eu"]}});
-    assert_error(&tenant.js("STREAM.CREATE.S", &tagged), 10005);
-    assert_error(&tenant.js("STREAM.UPDATE.S", &tagged), 10005);
-    assert_error(&tenant.js("STREAM.RESTORE.S", json!({"config": tagged})), 10005);
+    let tagged = |name: &str| json!({"name": name, "placement": {"tags": ["eu"]}});
+    assert_error(&tenant.js("STREAM.CREATE.T", tagged("T")), 10005);
+    assert_error(&tenant.js("STREAM.UPDATE.S", tagged("S")), 10005);
+    assert_error(&tenant.js("STREAM.RESTORE.T", json!({"config": tagged("T")})), 10005);
 }
 
 #[test]
@@ -198,11 +199,13 @@ fn counters_have_a_bounded_length() {
 }
 
 #[test]
-fn an_explicit_secure_erase_is_not_confirmed() {
-    let (_broker, mut client) = start(json!({}));
-    client.request("s.a", "secret");
-    assert_error(&client.js("STREAM.MSG.DELETE.S", r#"{"seq":1,"no_erase":false}"#), 10057);
-    client.js_ok("STREAM.MSG.DELETE.S", r#"{"seq":1}"#);
+fn an_erased_message_is_off_the_disk_when_that_is_confirmed() {
+    let (broker, mut client) = start(json!({}));
+    let is_stored = || !support::files_containing(broker.dir(), b"top secret").is_empty();
+    client.request("s.a", "top secret");
+    assert!(is_stored());
+    client.js_ok("STREAM.MSG.DELETE.S", r#"{"seq":1,"no_erase":false}"#);
+    assert!(!is_stored());
 }
 
 #[test]
@@ -221,14 +224,6 @@ fn a_sealed_stream_cannot_be_given_a_max_age() {
     let mut info = client.js_ok("STREAM.UPDATE.S", json!({"name": "S", "sealed": true}));
     info["config"]["max_age"] = json!(3_600_000_000_000_i64);
     assert_eq!(client.js_ok("STREAM.UPDATE.S", &info["config"])["config"]["max_age"], 0);
-}
-
-#[test]
-fn unsupported_restrictions_in_the_configuration_are_rejected() {
-    for (key, value) in [("unique_tag", "az"), ("max_outstanding_catchup", "1MB")] {
-        let config = format!("jetstream {{ store_dir: {{dir}}, {key}: {value} }}");
-        assert!(Broker::try_new(&config).is_err_and(|output| output.contains(key)), "{key}");
-    }
 }
 
 #[test]

@@ -14,25 +14,26 @@ const LAYERS: &[&[&str]] = &[
     // `*` makes each direct submodule an entry of its own.
     &["base", "base::*"],
     &["proto", "transport"],
-    &["auth::jwt", "auth::permissions", "routing::outbound", "routing::sublist", "raft", "storage"],
+    &["auth::jwt", "auth::permissions", "routing::outbound", "routing::sublist"],
     &["auth::account", "auth"],
     &["routing::router"],
     &["routing::mailbox", "routing"],
     // JetStream: definitions and data structures that know no stream.
     &["jetstream::bus", "jetstream::error", "jetstream::json", "jetstream::options"],
-    &["jetstream::quotas", "jetstream::store::format", "jetstream::time"],
-    &["jetstream::stream::chunks", "jetstream::stream::matching", "jetstream::stream::sequences"],
-    &["jetstream::stream::cron", "jetstream::stream::dedup"],
+    &["jetstream::outbox", "jetstream::quotas", "jetstream::time"],
+    &["jetstream::stream::cron"],
     &["jetstream::stream::filters", "jetstream::stream::headers"],
     &["jetstream::stream::config", "jetstream::stream::features", "jetstream::consumer::config"],
-    &["jetstream::stream::index"],
+    &["jetstream::ledger", "jetstream::stream::messages"],
     &["jetstream::stream::scan"],
     &["jetstream::stream::select"],
-    // One stream with its consumers and sources. It cannot name `JetStream` or an API request.
+    // One stream with its consumers and sources. It cannot name `Streams` or an API request.
     &["jetstream::stream"],
     &["jetstream::backup::archive", "jetstream::backup::legacy_archive"],
     &["jetstream::backup::unpack"],
-    // All streams: the API, backup jobs, recovery and replication, which depend on each other.
+    // All streams: the API, backup jobs and scheduling, which depend on each other.
+    &["jetstream::streams"],
+    // The catalog and request routing.
     &["jetstream"],
     &["conn"],
     &["shard"],
@@ -46,6 +47,12 @@ const LAYERS: &[&[&str]] = &[
 /// Known cycles: the first module is checked as part of the second.
 const MERGED: &[(&str, &str)] = &[
     ("jetstream::mirror::config", "jetstream::stream::config"),
+    ("jetstream::stream::matching", "jetstream::stream::messages"),
+    ("jetstream::api", "jetstream::streams"),
+    ("jetstream::backlog", "jetstream::streams"),
+    ("jetstream::backup", "jetstream::streams"),
+    ("jetstream::jobs", "jetstream::streams"),
+    ("jetstream::overload", "jetstream::streams"),
     ("jetstream::consumer", "jetstream::stream"),
     ("jetstream::core", "jetstream::stream"),
     ("jetstream::limits", "jetstream::stream"),

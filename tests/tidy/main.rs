@@ -58,7 +58,7 @@ fn a_function_is_measured_from_its_name_to_its_end() {
 
 #[test]
 fn only_the_ring_crate_may_be_unsafe() {
-    for root in ["src/lib.rs", "src/main.rs"] {
+    for root in ["src/lib.rs", "src/main.rs", "storage/src/lib.rs", "replication/src/lib.rs"] {
         let text = std::fs::read_to_string(repository().join(root)).unwrap();
         assert!(text.contains("#![forbid(unsafe_code)]"), "{root} does not forbid unsafe code");
     }
@@ -186,11 +186,14 @@ fn sources() -> Vec<(PathBuf, String)> {
         .collect()
 }
 
-/// All Rust files of the broker and its ring, by path below the repository.
+/// All Rust files of the broker and its crates, by path below the repository.
 fn rust_files() -> impl Iterator<Item = (PathBuf, String)> {
     tracked_text_files().into_iter().filter(|(path, _)| {
         let is_rust = path.extension().is_some_and(|extension| extension == "rs");
-        is_rust && (path.starts_with("src") || path.starts_with("ring/src"))
+        is_rust
+            && (["src", "ring/src", "storage/src", "replication/src"]
+                .iter()
+                .any(|it| path.starts_with(it)))
     })
 }
 

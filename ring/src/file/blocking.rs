@@ -1,9 +1,11 @@
 //! File operations with blocking system calls.
 
+use std::ffi::CString;
 use std::fs;
 use std::io;
-use std::mem::ManuallyDrop;
+use std::mem::{ManuallyDrop, MaybeUninit};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -25,7 +27,7 @@ impl Disk for LocalDisk {
                 FileOutcome::Written { bytes, result }
             }
             FileOp::Read { file, at, mut bytes } => {
-                let result = read(file, at, &mut bytes).map_err(errno);
+                let result = self.read_at(file, at, &mut bytes).map(|count| bytes.truncate(count));
                 FileOutcome::Read { bytes, result }
             }
             FileOp::Create { path, size, preallocation, access } => FileOutcome::Opened {
@@ -41,29 +43,61 @@ impl Disk for LocalDisk {
             }
             FileOp::Remove { path } => done(fs::remove_file(path)),
             FileOp::Replace { path, bytes } => done(replace(&path, &bytes)),
+            FileOp::CreateEmpty { path, access } => {
+                FileOutcome::Opened { result: create_empty(&path, access).map_err(errno) }
+            }
+            FileOp::Truncate { file, size } => done(borrow(file).set_len(size)),
+            FileOp::Rename { from, to } => done(fs::rename(from, to)),
+            FileOp::SyncDirectory { path } => done(sync_directory(&path)),
+            FileOp::RemoveDirectory { path } => done(fs::remove_dir_all(path)),
+            FileOp::Job { job, .. } => job.run(self),
         }
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
-        let entries = match fs::read_dir(directory) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(error),
-        };
-        let mut names = Vec::new();
-        for entry in entries {
-            let entry = entry?;
-            if entry.file_type()?.is_file() {
-                names.extend(entry.file_name().into_string());
-            }
-        }
-        names.sort_unstable();
-        Ok(names)
+        list(directory, fs::FileType::is_file)
     }
 
-    fn beside(&self) -> Option<Box<dyn Disk + Send>> {
-        Some(Box::new(*self))
+    fn list_directories(&self, directory: &Path) -> io::Result<Vec<String>> {
+        list(directory, fs::FileType::is_dir)
     }
+
+    fn read_at(&self, file: File, at: u64, bytes: &mut [u8]) -> Result<usize, Errno> {
+        read(file, at, bytes).map_err(errno)
+    }
+
+    fn write_at(&self, file: File, at: u64, bytes: &[u8]) -> Result<(), Errno> {
+        write(file, at, bytes, Durable::No).map_err(errno)
+    }
+
+    fn free_space(&self, path: &Path) -> Result<u64, Errno> {
+        let path = CString::new(path.as_os_str().as_bytes()).map_err(|_| Errno::INVALID)?;
+        let mut stats = MaybeUninit::<libc::statvfs>::uninit();
+        // SAFETY: the path is terminated, and the buffer has the size of the structure.
+        if unsafe { libc::statvfs(path.as_ptr(), stats.as_mut_ptr()) } != 0 {
+            return Err(errno(io::Error::last_os_error()));
+        }
+        // SAFETY: the call succeeded, so it filled the structure.
+        let stats = unsafe { stats.assume_init() };
+        Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
+    }
+}
+
+fn list(directory: &Path, is_wanted: fn(&fs::FileType) -> bool) -> io::Result<Vec<String>> {
+    let entries = match fs::read_dir(directory) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        let entry = entry?;
+        if is_wanted(&entry.file_type()?) {
+            names.extend(entry.file_name().into_string());
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
 }
 
 fn done(result: io::Result<()>) -> FileOutcome {
@@ -89,7 +123,7 @@ fn write(file: File, at: u64, bytes: &[u8], durable: Durable) -> io::Result<()> 
     if durable == Durable::No { Ok(()) } else { file.sync_data() }
 }
 
-fn read(file: File, at: u64, bytes: &mut Pages) -> io::Result<()> {
+fn read(file: File, at: u64, bytes: &mut [u8]) -> io::Result<usize> {
     let (file, mut filled) = (borrow(file), 0);
     while filled < bytes.len() {
         match file.read_at(&mut bytes[filled..], at + filled as u64) {
@@ -99,8 +133,7 @@ fn read(file: File, at: u64, bytes: &mut Pages) -> io::Result<()> {
             Err(error) => return Err(error),
         }
     }
-    bytes.truncate(filled);
-    Ok(())
+    Ok(filled)
 }
 
 fn create(
@@ -110,7 +143,7 @@ fn create(
     access: Access,
 ) -> io::Result<(OwnedFile, u64)> {
     let directory = parent(path);
-    fs::create_dir_all(directory)?;
+    create_directory(directory)?;
     let file = options(access).create_new(true).open(path)?;
     let filled = match preallocation {
         Preallocation::Written => zero_fill(&file, size),
@@ -122,7 +155,7 @@ fn create(
         let _ = fs::remove_file(path);
         return Err(error);
     }
-    Ok((OwnedFd::from(file).into(), size))
+    Ok((advised(file, access), size))
 }
 
 /// Preallocates by writing zeros. Unlike with `fallocate`, later writes need no metadata update.
@@ -150,7 +183,31 @@ fn reserve(file: &fs::File, size: u64) -> io::Result<()> {
 fn open(path: &Path, access: Access) -> io::Result<(OwnedFile, u64)> {
     let file = options(access).open(path)?;
     let size = file.metadata()?.len();
-    Ok((OwnedFd::from(file).into(), size))
+    Ok((advised(file, access), size))
+}
+
+fn create_empty(path: &Path, access: Access) -> io::Result<(OwnedFile, u64)> {
+    fs::create_dir_all(parent(path))?;
+    let file = options(access).create(true).truncate(true).open(path)?;
+    Ok((advised(file, access), 0))
+}
+
+fn advised(file: fs::File, access: Access) -> OwnedFile {
+    if access == Access::Random {
+        // SAFETY: the descriptor is open. A failure only leaves read-ahead enabled.
+        unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_RANDOM) };
+    }
+    OwnedFd::from(file).into()
+}
+
+/// Durably creates a directory and its missing ancestors.
+fn create_directory(directory: &Path) -> io::Result<()> {
+    if directory.is_dir() {
+        return Ok(());
+    }
+    create_directory(parent(directory))?;
+    fs::create_dir_all(directory)?;
+    sync_directory(parent(directory))
 }
 
 fn options(access: Access) -> fs::OpenOptions {
@@ -164,7 +221,7 @@ fn options(access: Access) -> fs::OpenOptions {
 
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = parent(path);
-    fs::create_dir_all(directory)?;
+    create_directory(directory)?;
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
     let new = PathBuf::from(name);

@@ -1,9 +1,9 @@
-//! The file operations needed by the journal and the store.
+//! The file operations needed by the storage engine.
 //!
 //! They are submitted to a [`Ring`](crate::Ring) as [`Op::File`](crate::Op::File), and each
 //! completes with exactly one [`Outcome::File`](crate::Outcome::File). Everything but reads, writes
 //! and flushes always runs on a [`Worker`] thread. A [`Disk`] runs the same operations
-//! synchronously, for use during startup.
+//! synchronously, during startup and in [jobs](Job).
 //!
 //! Concurrent operations may complete in any order.
 
@@ -11,9 +11,10 @@ mod blocking;
 mod pages;
 mod worker;
 
-use std::io;
+use std::any::Any;
 use std::os::fd::{IntoRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 pub use blocking::LocalDisk;
 pub use pages::{PAGE, Pages};
@@ -115,6 +116,87 @@ pub enum FileOp {
         /// The new contents.
         bytes: Vec<u8>,
     },
+    /// Creates an empty file, or empties an existing one. Neither the file nor the directories
+    /// that it needs are durable. Completes with [`FileOutcome::Opened`].
+    CreateEmpty {
+        /// The path. Missing directories are created.
+        path: PathBuf,
+        /// How it is read and written.
+        access: Access,
+    },
+    /// Shortens a file, or extends it with zeros. Durable after a flush. Completes with
+    /// [`FileOutcome::Done`].
+    Truncate {
+        /// An open file.
+        file: File,
+        /// The new size in bytes.
+        size: u64,
+    },
+    /// Atomically renames a file within its directory, replacing the target. Durable after a
+    /// directory sync. Completes with [`FileOutcome::Done`].
+    Rename {
+        /// The current path.
+        from: PathBuf,
+        /// The new path.
+        to: PathBuf,
+    },
+    /// Makes the entries of a directory durable, but not its own entry in its parent. Completes
+    /// with [`FileOutcome::Done`].
+    SyncDirectory {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// Removes a directory and all that it contains. Not durable. Completes with
+    /// [`FileOutcome::Done`].
+    RemoveDirectory {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// Runs a closure on a worker thread. Completes with [`FileOutcome::Job`].
+    Job {
+        /// The jobs of one ring and queue run one at a time, in the order of submission.
+        queue: Queue,
+        /// The closure.
+        job: Job,
+    },
+}
+
+/// Background work with blocking access to the disk.
+pub struct Job(Box<Work>);
+
+type Work = dyn FnOnce(&dyn Disk) -> JobOutput + Send;
+
+/// What a [`Job`] returned.
+pub type JobOutput = Box<dyn Any + Send>;
+
+impl Job {
+    /// Wraps a closure.
+    pub fn new<T: Any + Send>(work: impl FnOnce(&dyn Disk) -> T + Send + 'static) -> Self {
+        Self(Box::new(|disk| Box::new(work(disk))))
+    }
+
+    pub(crate) fn run(self, disk: &dyn Disk) -> FileOutcome {
+        FileOutcome::Job { result: Ok(self.0(disk)) }
+    }
+}
+
+impl fmt::Debug for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Job")
+    }
+}
+
+/// The queue of a [`Job`]. Each has its own thread.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Queue {
+    /// Work that a client waits for, such as an index lookup.
+    Short,
+    /// Bulk work, such as a checkpoint or a compaction.
+    Long,
+    /// Writes and syncs that a client waits for. They must not delay reads.
+    Write,
+    /// The preparation of log files, which must wait for neither.
+    Allocation,
 }
 
 /// How a new file's space is preallocated.
@@ -133,6 +215,8 @@ pub enum Access {
     /// Through the page cache.
     #[default]
     Cached,
+    /// Through the page cache, without the kernel's read-ahead.
+    Random,
     /// With `O_DIRECT`, in whole pages. Some file systems reject it with [`Errno::INVALID`].
     Direct,
 }
@@ -171,6 +255,11 @@ pub enum FileOutcome {
         /// The file and its size. The receiver must close it.
         result: Result<(OwnedFile, u64), Errno>,
     },
+    /// A job completed.
+    Job {
+        /// What it returned. An error means that it did not run.
+        result: Result<JobOutput, Errno>,
+    },
     /// Any other operation completed.
     Done {
         /// The result.
@@ -187,12 +276,13 @@ impl FileOutcome {
                 result.err()
             }
             Self::Opened { result } => result.as_ref().err().copied(),
+            Self::Job { result } => result.as_ref().err().copied(),
         }
     }
 }
 
-/// Synchronous file access, for use during startup.
-pub trait Disk {
+/// Synchronous file access from any thread.
+pub trait Disk: fmt::Debug + Send + Sync {
     /// Runs an operation to completion.
     fn run(&self, op: FileOp) -> FileOutcome;
 
@@ -202,10 +292,29 @@ pub trait Disk {
     /// When it cannot be read.
     fn list(&self, directory: &Path) -> io::Result<Vec<String>>;
 
-    /// A handle for another thread, if the disk supports that.
-    fn beside(&self) -> Option<Box<dyn Disk + Send>> {
-        None
-    }
+    /// The sorted names of the directories in `directory`; empty if it does not exist.
+    ///
+    /// # Errors
+    /// When it cannot be read.
+    fn list_directories(&self, directory: &Path) -> io::Result<Vec<String>>;
+
+    /// Fills `bytes`, or reads up to the end of the file, and returns the count.
+    ///
+    /// # Errors
+    /// The system's.
+    fn read_at(&self, file: File, at: u64, bytes: &mut [u8]) -> Result<usize, Errno>;
+
+    /// Writes all bytes, not durably.
+    ///
+    /// # Errors
+    /// The system's. Any part of the bytes may have been written.
+    fn write_at(&self, file: File, at: u64, bytes: &[u8]) -> Result<(), Errno>;
+
+    /// The bytes available on the file system of `path`.
+    ///
+    /// # Errors
+    /// The system's.
+    fn free_space(&self, path: &Path) -> Result<u64, Errno>;
 }
 
 impl FileOp {
@@ -215,8 +324,15 @@ impl FileOp {
         match self {
             Self::Write { bytes, .. } => FileOutcome::Written { bytes, result: Err(error) },
             Self::Read { bytes, .. } => FileOutcome::Read { bytes, result: Err(error) },
-            Self::Create { .. } | Self::Open { .. } => FileOutcome::Opened { result: Err(error) },
+            Self::Create { .. } | Self::CreateEmpty { .. } | Self::Open { .. } => {
+                FileOutcome::Opened { result: Err(error) }
+            }
+            Self::Job { .. } => FileOutcome::Job { result: Err(error) },
             Self::Flush { .. }
+            | Self::Truncate { .. }
+            | Self::Rename { .. }
+            | Self::SyncDirectory { .. }
+            | Self::RemoveDirectory { .. }
             | Self::Close { .. }
             | Self::Remove { .. }
             | Self::Replace { .. } => FileOutcome::Done { result: Err(error) },

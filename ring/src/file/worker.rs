@@ -1,19 +1,20 @@
-//! A background thread for blocking file operations.
+//! Background threads for blocking file operations.
 
 use std::io;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
-use super::{Disk, FileOp, FileOutcome, LocalDisk};
+use super::{Disk, FileOp, FileOutcome, LocalDisk, Queue};
 use crate::{Completion, Doorbell, Errno, Outcome, Token};
 
-/// Runs file operations sequentially, and wakes the ring after each.
+/// Runs file operations, and wakes the ring after each.
 ///
-/// The thread starts with the first operation and exits after the worker is dropped.
+/// Each of the lanes has a thread, so that slow work never delays an open or a log write. A
+/// thread starts with its first operation and exits after the worker is dropped.
 #[derive(Debug)]
 pub struct Worker {
     bell: Doorbell,
-    thread: Option<Thread>,
+    threads: [Option<Thread>; LANES.len()],
     in_flight: usize,
 }
 
@@ -24,7 +25,7 @@ impl Worker {
     /// A worker for the ring with this bell.
     #[must_use]
     pub const fn new(bell: Doorbell) -> Self {
-        Self { bell, thread: None, in_flight: 0 }
+        Self { bell, threads: [const { None }; LANES.len()], in_flight: 0 }
     }
 
     /// Starts an operation. Its completion comes from [`take`](Self::take).
@@ -32,10 +33,11 @@ impl Worker {
     /// # Errors
     /// Returns a failed completion if the thread cannot be started.
     pub fn push(&mut self, token: Token, op: FileOp) -> Result<(), Completion> {
-        if self.thread.is_none() {
-            self.thread = start(self.bell.clone()).ok();
+        let lane = lane_of(&op);
+        if self.threads[lane].is_none() {
+            self.threads[lane] = start(LANES[lane], self.bell.clone()).ok();
         }
-        let refused = match &self.thread {
+        let refused = match &self.threads[lane] {
             Some((requests, _)) => match requests.send((token, op)) {
                 Ok(()) => {
                     self.in_flight += 1;
@@ -54,7 +56,7 @@ impl Worker {
         if self.in_flight == 0 {
             return;
         }
-        if let Some((_, results)) = &self.thread {
+        for (_, results) in self.threads.iter().flatten() {
             let before = done.len();
             let completion =
                 |(token, outcome)| Completion { token, outcome: Outcome::File(outcome) };
@@ -70,7 +72,20 @@ impl Worker {
     }
 }
 
-fn start(bell: Doorbell) -> io::Result<Thread> {
+/// The thread names.
+const LANES: [&str; 5] = ["files", "preallocate", "short-jobs", "long-jobs", "write-jobs"];
+
+const fn lane_of(op: &FileOp) -> usize {
+    match op {
+        FileOp::Create { .. } | FileOp::Job { queue: Queue::Allocation, .. } => 1,
+        FileOp::Job { queue: Queue::Short, .. } => 2,
+        FileOp::Job { queue: Queue::Long, .. } => 3,
+        FileOp::Job { queue: Queue::Write, .. } => 4,
+        _ => 0,
+    }
+}
+
+fn start(name: &str, bell: Doorbell) -> io::Result<Thread> {
     let (requests, request_receiver) = channel();
     let (result_sender, results) = channel();
     let work = move || {
@@ -81,6 +96,6 @@ fn start(bell: Doorbell) -> io::Result<Thread> {
             bell.ring();
         }
     };
-    thread::Builder::new().name("files".to_owned()).spawn(work)?;
+    thread::Builder::new().name(name.to_owned()).spawn(work)?;
     Ok((requests, results))
 }

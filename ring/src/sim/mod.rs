@@ -35,7 +35,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
-pub use self::disk::SimDisk;
+pub use self::disk::{DiskCounts, SimDisk};
 pub use self::driver::{Node, Simulation, Stuck};
 pub use self::faults::{DiskFaults, Faults};
 pub use self::peer::{Peer, PeerEnd, PeerListener};
@@ -165,7 +165,7 @@ impl SimWorld {
     /// The disk of the machine at this address.
     #[must_use]
     pub fn disk(&self, ip: IpAddr) -> SimDisk {
-        SimDisk::new(self.clone(), ip)
+        self.write().disk(ip)
     }
 
     /// The time.

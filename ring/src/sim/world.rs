@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use super::SimOptions;
-use super::disk::{Drive, InFlight};
+use super::disk::{InFlight, SimDisk};
 use super::network::{Arrival, Conn, End, EndId, Owner, Packet};
 use super::rng::Rng;
 use super::server::{RingState, Server};
@@ -35,7 +35,7 @@ pub(super) struct World {
     pub(super) servers: Vec<Server>,
     pub(super) rings: Vec<RingState>,
     /// Disks, by the addresses of their machines.
-    pub(super) drives: BTreeMap<IpAddr, Drive>,
+    pub(super) drives: BTreeMap<IpAddr, SimDisk>,
     pub(super) file_ops: BTreeMap<u64, InFlight>,
     pub(super) file_ops_started: u64,
     /// The RNG for disks.

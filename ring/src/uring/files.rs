@@ -101,6 +101,12 @@ impl Files {
             }
             slow @ (FileOp::Create { .. }
             | FileOp::Open { .. }
+            | FileOp::CreateEmpty { .. }
+            | FileOp::Truncate { .. }
+            | FileOp::Rename { .. }
+            | FileOp::SyncDirectory { .. }
+            | FileOp::RemoveDirectory { .. }
+            | FileOp::Job { .. }
             | FileOp::Close { .. }
             | FileOp::Remove { .. }
             | FileOp::Replace { .. }) => {

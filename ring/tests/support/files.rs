@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use ring::file::{Access, Disk, Durable, PAGE, Pages, Preallocation};
+use ring::file::{Access, Disk, Durable, Job, PAGE, Pages, Preallocation, Queue};
 use ring::{Errno, File, FileOp, FileOutcome, Op, OwnedFile, Ring, Token};
 
 use super::World;
@@ -175,6 +175,41 @@ pub(crate) fn files_are_created_replaced_and_removed<W: World>(mut harness: Harn
     assert_eq!(harness.run_file_op(FileOp::Remove { path: path.clone() }).error(), None);
     assert_eq!(harness.refusal(FileOp::Remove { path: path.clone() }), Errno::NO_FILE);
     assert_eq!(harness.refusal(open(&path)), Errno::NO_FILE);
+}
+
+pub(crate) fn files_grow_shrink_and_move<W: World>(mut harness: Harness<W>) {
+    let (root, disk) = (harness.world.directory(), harness.world.disk());
+    let directory = root.join("nested");
+    let (from, to) = (directory.join("from"), directory.join("to"));
+    let (file, size) =
+        harness.open(FileOp::CreateEmpty { path: from.clone(), access: Access::Random });
+    assert_eq!((size, disk.write_at(file.id(), 2, b"abc")), (0, Ok(())));
+    let sync = FileOp::SyncDirectory { path: directory.clone() };
+    for op in [FileOp::Truncate { file: file.id(), size: 4 }, FileOp::Rename { from, to }, sync] {
+        assert_eq!(harness.run_file_op(op).error(), None);
+    }
+    assert_eq!(harness.read(file.id(), 0, 100), b"\0\0ab");
+    assert_eq!(disk.list(&directory).unwrap(), ["to"]);
+    assert_eq!(disk.list_directories(&root).unwrap(), ["nested"]);
+    assert!(disk.free_space(&root).unwrap() > 0);
+    assert_eq!(harness.run_file_op(FileOp::RemoveDirectory { path: directory }).error(), None);
+    assert_eq!(disk.list_directories(&root).unwrap(), [""; 0]);
+}
+
+pub(crate) fn the_jobs_of_a_queue_run_in_order<W: World>(mut harness: Harness<W>) {
+    let file = harness.make("counter", Access::Cached);
+    let increment = move |disk: &dyn Disk| {
+        let mut count = [0];
+        disk.read_at(file, 0, &mut count).unwrap();
+        disk.write_at(file, 0, &[count[0] + 1]).unwrap();
+        count[0]
+    };
+    let job = || FileOp::Job { queue: Queue::Long, job: Job::new(increment) };
+    let tokens: Vec<_> = (0..20).map(|_| harness.push_file(job())).collect();
+    for (expected, token) in (0_u8..).zip(tokens) {
+        let FileOutcome::Job { result } = harness.end_of_file_op(token) else { panic!("a job") };
+        assert_eq!(result.unwrap().downcast_ref(), Some(&expected));
+    }
 }
 
 pub(crate) fn synchronous_disk_sees_the_same_files<W: World>(mut harness: Harness<W>) {

@@ -1,5 +1,7 @@
 //! JetStream monitoring data.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 
 /// Selects the details of a [`JetStreamReport`].
@@ -14,11 +16,17 @@ pub struct JetStreamRequest {
     pub consumers: bool,
     /// The streams' configurations.
     pub config: bool,
+    /// Only the streams that this server leads.
+    pub led_only: bool,
+    /// The state of the Raft groups.
+    pub raft: bool,
+    /// The problems of the streams.
+    pub health: bool,
     /// Of this account only; empty for all.
     pub account: String,
-    /// A stream of that account whose existence is checked; empty for none.
+    /// The stream of that account to check; empty for all.
     pub stream: String,
-    /// Likewise a consumer of that stream.
+    /// A consumer of that stream whose existence is checked; empty for none.
     pub consumer: String,
 }
 
@@ -33,7 +41,36 @@ pub enum MissingAsset {
     Consumer,
 }
 
-/// Server-wide JetStream statistics.
+/// A failed health check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JetStreamProblem {
+    /// The account and name of the stream; `None` for the disk or the metadata group.
+    pub stream: Option<(String, String)>,
+    /// The description.
+    pub error: String,
+}
+
+/// What one account has on this server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JetStreamAccount {
+    /// Bytes of messages in memory.
+    pub memory: u64,
+    /// Bytes of messages in files.
+    pub storage: u64,
+    /// Its memory limit; -1 for none.
+    pub max_memory: i64,
+    /// Its file storage limit; -1 for none.
+    pub max_storage: i64,
+    /// API requests.
+    pub requests: u64,
+    /// API errors.
+    pub errors: u64,
+    /// Its streams by name, in nats-server's format.
+    pub streams: BTreeMap<String, Value>,
+}
+
+/// The JetStream statistics of one shard or, once merged, of the server. They cover the replicas of
+/// leaders and followers alike.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JetStreamReport {
     /// Bytes of messages in memory.
@@ -49,9 +86,13 @@ pub struct JetStreamReport {
     /// API requests.
     pub requests: u64,
     /// API errors.
-    pub refusals: u64,
+    pub errors: u64,
     /// Streams.
     pub streams: u64,
+    /// Streams that this server leads.
+    pub streams_led: u64,
+    /// Replicated Raft groups, the metadata group included.
+    pub ha_assets: u64,
     /// Consumers.
     pub consumers: u64,
     /// Messages.
@@ -64,18 +105,57 @@ pub struct JetStreamReport {
     pub max_memory: u64,
     /// The file storage limit, in bytes.
     pub max_storage: u64,
+    /// `max_ha_assets`; 0 for no limit.
+    pub max_ha_assets: u64,
+    /// `unique_tag`; empty for none.
+    pub unique_tag: String,
     /// The storage directory.
     pub store_dir: String,
     /// The domain; empty for none.
     pub domain: String,
-    /// Per-account details, in nats-server's format.
-    pub details: Vec<Value>,
-    /// The replica group, in nats-server's format; null on a standalone server.
+    /// Details by account name.
+    pub details: BTreeMap<String, JetStreamAccount>,
+    /// The metadata group, in nats-server's format; null on a standalone server.
     pub meta_cluster: Value,
-    /// Whether this server is the leader.
+    /// Raft groups by account and group name, in nats-server's format.
+    pub raft_groups: BTreeMap<String, BTreeMap<String, Value>>,
+    /// Whether this server is the metadata leader of a cluster.
     pub leads: bool,
-    /// Why JetStream is unavailable; empty if it is available.
-    pub problem: &'static str,
+    /// The failed health checks.
+    pub problems: Vec<JetStreamProblem>,
     /// What the request names, but does not exist.
     pub missing: Option<MissingAsset>,
+}
+
+impl JetStreamReport {
+    /// Adds the report of a later shard. The settings and the metadata group come from the first.
+    #[must_use]
+    pub fn merge(mut self, other: Self) -> Self {
+        self.memory += other.memory;
+        self.storage += other.storage;
+        self.reserved_memory = self.reserved_memory.saturating_add(other.reserved_memory);
+        self.reserved_storage = self.reserved_storage.saturating_add(other.reserved_storage);
+        self.requests += other.requests;
+        self.errors += other.errors;
+        self.streams += other.streams;
+        self.streams_led += other.streams_led;
+        self.ha_assets += other.ha_assets;
+        self.consumers += other.consumers;
+        self.messages += other.messages;
+        self.bytes += other.bytes;
+        for (name, account) in other.details {
+            let sum = self.details.entry(name).or_default();
+            sum.memory += account.memory;
+            sum.storage += account.storage;
+            sum.requests += account.requests;
+            sum.errors += account.errors;
+            sum.streams.extend(account.streams);
+        }
+        for (account, groups) in other.raft_groups {
+            self.raft_groups.entry(account).or_default().extend(groups);
+        }
+        self.problems.extend(other.problems);
+        self.missing = self.missing.or(other.missing);
+        self
+    }
 }

@@ -23,7 +23,9 @@ mod trace;
 
 pub use gateway::{AccountInterest, GatewayReport, GatewaySettings};
 pub use incident::{INCIDENTS_MAX, Incident, PendingSubject};
-pub use jetstream::{JetStreamReport, JetStreamRequest, MissingAsset};
+pub use jetstream::{
+    JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
+};
 pub use route::{RouteReport, TransportCost, WireCounts};
 pub use trace::{MessageTrace, Peer, Step};
 

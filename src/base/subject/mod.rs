@@ -196,6 +196,8 @@ fn split_acknowledgement(reply: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// The queue group that only servers may join.
 pub const RESERVED_QUEUE: &Name = Name::from_static("_sys_");
+/// The queue group in which the servers of a cluster take JetStream API requests.
+pub const API_QUEUE: &Name = Name::from_static("_js_api_");
 
 fn has_wildcard_token(subject: &[u8]) -> bool {
     let mut rest = Some(subject);

@@ -26,8 +26,8 @@ use proptest::prelude::*;
 use super::syntax::parser::{Inputs, parse_file};
 use super::syntax::tree::{self, Map};
 use super::*;
-use crate::storage::{Algorithm, Encryption};
 use crate::transport::Mode;
+use storage::{Algorithm, Encryption};
 use tables::{FRAGMENTS, SYNTAX_ERRORS, VALUES, WRONG_VALUES};
 
 /// Parses a text as the file `x.conf`, beside two files it may include.
@@ -224,6 +224,9 @@ fn jetstream_is_on_or_off_and_has_limits() {
         domain: "hub".into(),
         max_ack_pending: 5,
         max_request_batch: 6,
+        max_ha_assets: 0,
+        max_outstanding_catchup: 64 << 20,
+        unique_tag: String::new(),
         encryption: Some(Encryption {
             algorithm: Algorithm::Aes256Gcm,
             key: "a".into(),

@@ -20,7 +20,7 @@ pub(super) fn on_subscribe(
     let Some(client) = ctx.sessions_mut().get_mut(slot) else { return };
     client.publisher.active_at = now;
     let (account, is_restricted) = (client.account, client.permissions.is_some());
-    if queue == Some(subject::RESERVED_QUEUE.as_bytes())
+    if [subject::RESERVED_QUEUE, subject::API_QUEUE].iter().any(|it| queue == Some(it.as_bytes()))
         || Namespace::of(account, subject) == Namespace::Replication
         || (is_restricted && !ctx.may_subscribe(slot, subject, queue))
     {

@@ -4,17 +4,18 @@ use serde::{Deserialize, Serialize};
 
 use super::{ApiResult, Completion, Request, json_response};
 use crate::base::api::JsOp;
-use crate::jetstream::bus::{API_ID, Destination, MessageBus, publish};
+use crate::jetstream::bus::{Destination, MessageBus};
 use crate::jetstream::consumer::Consumer;
 use crate::jetstream::consumer::config::{DeliverPolicy, PriorityPolicy};
 use crate::jetstream::consumer::pull::{Pull, PullRequest};
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{API_LEVEL, ApiError};
+use crate::jetstream::json;
 use crate::jetstream::quotas::Resource;
 use crate::jetstream::stream::headers::has_level;
-use crate::jetstream::stream::index::MessageIndex;
+use crate::jetstream::stream::messages::Messages;
 use crate::jetstream::stream::{Stream, config};
-use crate::jetstream::{JetStream, json};
+use crate::jetstream::streams::Streams;
 use crate::proto::headers;
 use crate::routing::router::Delivered;
 
@@ -24,7 +25,7 @@ struct ResetRequest {
     seq: u64,
 }
 
-impl JetStream {
+impl Streams {
     /// Handles `$JS.API.CONSUMER.MSG.NEXT.<stream>.<consumer>` and the matching `RESET` subject.
     pub(crate) fn on_consumer_request(
         &mut self,
@@ -73,27 +74,6 @@ impl JetStream {
         stream.recount(core, slot);
         let completion = Completion::ConsumerReset(slot, reset_seq);
         self.complete_after_tasks(request, stream_slot, completion, bus)
-    }
-
-    /// Strips the domain prefix and dispatches the request.
-    pub(crate) fn on_domain_request(&mut self, mut request: Delivered, bus: &mut dyn MessageBus) {
-        let prefix = format!("$JS.{}.API.", self.core.options.domain);
-        let Some(rest) = request.subject.strip_prefix(prefix.as_bytes()) else { return };
-        if rest.starts_with(b"$KV.") || rest.starts_with(b"$OBJ.") {
-            request.subject = rest.into();
-            return self.republish(&request, bus);
-        }
-        // The caller completes the trace.
-        (request.subscription, request.traced) = (API_ID, None);
-        request.subject = [b"$JS.API.", rest].concat().into();
-        self.handle(request, bus);
-    }
-
-    fn republish(&self, request: &Delivered, bus: &mut dyn MessageBus) {
-        let (subject, reply) = (&request.subject, request.reply.as_deref());
-        let len = request.header_len;
-        let dest = Destination::new(request.principal, request.account, subject);
-        publish(bus, dest, reply, len, &request.body);
     }
 }
 
@@ -248,7 +228,7 @@ impl Consumer {
     }
 
     /// Validates a reset request. Returns the target sequence, or 0 for the ack floor.
-    fn check_reset(&self, request: &Delivered, messages: &MessageIndex) -> Result<u64, ApiError> {
+    fn check_reset(&self, request: &Delivered, messages: &Messages) -> Result<u64, ApiError> {
         let rejected =
             |text: &str| Err(ApiError::new(400, 10204, format!("invalid reset: {text}")));
         let (block, body) = request.body.split_at(request.header_len as usize);
@@ -260,7 +240,8 @@ impl Consumer {
             _ if seq == 0 => Ok(seq),
             DeliverPolicy::All => Ok(seq),
             DeliverPolicy::ByStartTime => {
-                let start = messages.first_at(self.config.opt_start_time.unwrap_or_default().0);
+                let time = self.config.opt_start_time.unwrap_or_default().0;
+                let start = storage::blocking(|| messages.first_at(time));
                 if seq >= start { Ok(seq) } else { rejected("below start time") }
             }
             DeliverPolicy::ByStartSequence if seq >= self.config.opt_start_seq => Ok(seq),

@@ -5,12 +5,11 @@ use serde::{Deserialize, Serialize};
 use super::streams::{INFOS_PER_PAGE, NAMES_PER_PAGE};
 use super::{ApiResult, Completion, Page, PageRequest, Request, json_response};
 use crate::auth::permissions::Principal;
-use crate::jetstream::JetStream;
 use crate::jetstream::bus::{CONSUMER_ID, MessageBus, subscribe};
-use crate::jetstream::cluster::ClusterInfo;
 use crate::jetstream::consumer::config::{
     AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy,
 };
+use crate::jetstream::consumer::persist::Persistence;
 use crate::jetstream::consumer::{Consumer, SequencePair, StreamRef};
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{
@@ -25,6 +24,7 @@ use crate::jetstream::quotas::Resource;
 use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::config::{Retention, require_level};
 use crate::jetstream::stream::filters::OverlapIndex;
+use crate::jetstream::streams::Streams;
 use crate::proto::headers;
 
 #[derive(Serialize)]
@@ -34,7 +34,7 @@ pub(crate) struct ConsumerInfo<'a> {
     created: Stamp,
     config: ConsumerConfig,
     #[serde(skip_serializing_if = "Option::is_none")]
-    cluster: Option<ClusterInfo<'a>>,
+    pub(super) cluster: Option<&'a serde_json::Value>,
     delivered: SequencePair,
     ack_floor: SequencePair,
     num_ack_pending: usize,
@@ -206,7 +206,7 @@ impl Stream {
         core.charge(consumer.waiting.len());
         let waiting = consumer.waiting.iter();
         info.num_waiting = waiting.filter(|pull| pull.has_interest(bus, self.account)).count();
-        info.cluster = core.options.is_replicated.then(|| core.cluster_info('C', &self.config));
+        info.cluster = self.cluster_info(core);
         info
     }
 
@@ -260,8 +260,7 @@ impl Stream {
     ) -> Result<u32, ApiError> {
         self.admit_consumer(core, &config, creator)?;
         self.check_work_queue(&config, None)?;
-        let id = core.next_id();
-        Ok(self.insert_consumer(core, id, name, config))
+        Ok(self.insert_consumer(core, name, config))
     }
 
     /// Inserts a consumer that [`add_consumer`](Self::add_consumer) has admitted, possibly before a
@@ -269,20 +268,21 @@ impl Stream {
     pub(crate) fn insert_consumer(
         &mut self,
         core: &mut Core,
-        id: u32,
         name: &str,
         config: ConsumerConfig,
     ) -> u32 {
         let is_persisted = self.is_persisted && config.is_persisted(core.options.is_replicated);
         let permit =
             core.quotas.charge(self.account, Resource::MetadataBytes, config.memory_size());
+        let id = core.next_id();
         let mut consumer = Consumer::new(core, &self.config.name, id, name, config, permit);
-        consumer.persisted_in = is_persisted.then_some(self.id);
+        consumer.persistence = is_persisted.then(|| Persistence::new(&self.messages, name));
         self.consumers.insert(consumer)
     }
 
     /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
     pub(crate) fn open_consumer(&mut self, core: &mut Core, bus: &mut dyn MessageBus, slot: u32) {
+        self.subscribe_to_acks(bus);
         let consumer = &mut self.consumers[slot];
         let serves_requests = !core.options.requires_domain_prefix && !consumer.config.direct;
         for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| serves_requests) {
@@ -300,7 +300,7 @@ impl Stream {
     }
 }
 
-impl JetStream {
+impl Streams {
     pub(crate) fn create_consumer(
         &mut self,
         request: &Request<'_>,
@@ -410,7 +410,6 @@ impl JetStream {
         }
         consumer.bind(core, bus, account, stream_slot);
         consumer.wake(core, stream_slot);
-        let was_atomic = core.set_atomic(true);
         consumer.log_state(core);
         if is_reset || old_filters.is_some() {
             stream.recount(core, slot);
@@ -418,7 +417,6 @@ impl JetStream {
         if let Some(filters) = old_filters {
             stream.release_matching(core, filters);
         }
-        stream.end_atomic(core, was_atomic);
         Ok(())
     }
 

@@ -4,21 +4,21 @@ use std::collections::VecDeque;
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
+use storage::{Meta, Pending, Scan, Ticket};
 
 use super::{ApiResult, Request, json_response, success};
 use crate::base::api::JsOp;
 use crate::base::subject;
-use crate::jetstream::JetStream;
 use crate::jetstream::bus::{Destination, MIRROR_GETS, MessageBus, publish};
 use crate::jetstream::core::{Core, MESSAGE_VISITS};
-use crate::jetstream::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED, TOO_MANY_REQUESTS};
+use crate::jetstream::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::bodies::{Batch, BodyRead, DirectGet, LoadedMessage, Reader};
+use crate::jetstream::stream::bodies::{Batch, DirectGet, LoadedMessage, Reader, Wait};
 use crate::jetstream::stream::filters::check_scans;
 use crate::jetstream::stream::headers::{extend_headers, line, write_origin_headers};
-use crate::jetstream::stream::index::{Search, Stored};
 use crate::jetstream::stream::select::{Query, Selected, Selection};
+use crate::jetstream::streams::Streams;
 use crate::routing::router::Delivered;
 
 /// The body of a get request.
@@ -65,9 +65,9 @@ impl GetRequest {
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct DeleteRequest {
-    seq: u64,
-    no_erase: Option<bool>,
+pub(super) struct DeleteRequest {
+    pub(super) seq: u64,
+    no_erase: bool,
 }
 
 #[derive(Serialize)]
@@ -96,151 +96,243 @@ const BYTES_MAX: usize = 16 << 20;
 /// The effort of a search for the next match before the subjects are scanned in steps instead.
 const SEARCH_EFFORT_MAX: usize = 1024;
 
+/// Why a direct get has no messages yet.
+enum NoResult {
+    /// The status line of the response.
+    Status(&'static str),
+    Pending,
+}
+
+impl From<Pending> for NoResult {
+    fn from(_: Pending) -> Self {
+        Self::Pending
+    }
+}
+
+const NOT_FOUND: NoResult = NoResult::Status("404 Message Not Found");
+
 impl Stream {
     /// The subject scan that a request needs, unless a lookup or a short search suffices.
-    fn plan(&self, params: &GetRequest) -> Option<Selection> {
+    fn plan(&self, params: &GetRequest) -> Result<Option<Selection>, Pending> {
         let (filters, query) = if !params.multi_last.is_empty() {
             let mut filters: Vec<Box<[u8]>> =
                 params.multi_last.iter().map(|it| it.as_bytes().into()).collect();
             filters.sort_unstable();
             filters.dedup();
-            check_scans(&filters).ok()?;
-            let (from, up_to) = (params.seq, self.up_to(params));
+            if check_scans(&filters).is_err() {
+                return Ok(None);
+            }
+            let (from, up_to) = (params.seq, self.up_to(params)?);
             (filters, Query::LastPerSubject { from, up_to, max: RESULTS_MAX })
-        } else if subject::has_wildcard(params.last_by_subj.as_bytes()) {
+        } else if subject::has_wildcard(params.last_by_subj.as_bytes()) && params.batch <= 0 {
             let filter = params.last_by_subj.as_bytes();
-            // A batch ignores this filter.
-            if params.batch > 0 || self.messages.recent_matching(filter).is_some() {
-                return None;
+            if self.messages.recent_matching(filter)?.is_some() {
+                return Ok(None);
             }
             (vec![filter.into()], Query::Last)
+        } else if params.batch > 0 && !params.next_by_subj.is_empty() {
+            let (from, max) = (self.start_of(params)?, limits(params).0);
+            (vec![params.next_by_subj.as_bytes().into()], Query::Next { from, max })
         } else if subject::has_wildcard(params.next_by_subj.as_bytes()) {
             let (filters, from) =
-                (vec![params.next_by_subj.as_bytes().into()], self.start_of(params));
-            let search = || self.messages.search(from, &filters, SEARCH_EFFORT_MAX);
-            if params.batch <= 0 && !matches!(search(), Search::Paused(_)) {
-                return None;
+                (vec![params.next_by_subj.as_bytes().into()], self.start_of(params)?);
+            if let Scan::Found(_) | Scan::End =
+                self.messages.search(from, &filters, SEARCH_EFFORT_MAX)
+            {
+                return Ok(None);
             }
-            let max = if params.batch > 0 { limits(params).0 } else { 1 };
-            (filters, Query::Next { from, max })
+            (filters, Query::Next { from, max: 1 })
         } else {
-            return None;
+            return Ok(None);
         };
-        Some(Selection::new(filters, query))
+        Ok(Some(Selection::new(filters, query)))
     }
 
     /// The lowest sequence that a request selects.
-    fn start_of(&self, params: &GetRequest) -> u64 {
+    fn start_of(&self, params: &GetRequest) -> Result<u64, Pending> {
         let time = params.start_time.0;
-        if time > 0 { self.messages.first_at(time) } else { params.seq }
+        if time > 0 { self.messages.first_at(time) } else { Ok(params.seq) }
     }
 
     /// The highest sequence that a `multi_last` request selects.
-    fn up_to(&self, params: &GetRequest) -> u64 {
+    fn up_to(&self, params: &GetRequest) -> Result<u64, Pending> {
         let time = params.up_to_time.0;
-        if time > 0 {
-            self.messages.first_at(time).saturating_sub(1)
+        Ok(if time > 0 {
+            self.messages.first_at(time)?.saturating_sub(1)
         } else if params.up_to_seq > 0 {
             params.up_to_seq
         } else {
-            self.messages.last_seq
-        }
+            self.messages.last_seq()
+        })
     }
 
-    fn find(&self, params: &GetRequest, selected: Option<&Selected>) -> Option<(u64, Stored)> {
+    fn find(
+        &self,
+        params: &GetRequest,
+        selected: Option<&Selected>,
+    ) -> Result<Option<Meta>, Pending> {
         let messages = &self.messages;
-        if let Some(selected) = selected {
-            let seq = *selected.seqs.first()?;
-            return Some((seq, messages.get(seq)?));
-        }
-        if !params.last_by_subj.is_empty() {
-            let seq = messages.last_matching(params.last_by_subj.as_bytes())?;
-            return Some((seq, messages.get(seq)?));
-        }
-        let from = self.start_of(params);
-        if !params.next_by_subj.is_empty() {
-            return messages.next_matching(from, &[params.next_by_subj.as_bytes().into()]);
-        }
-        if params.start_time.0 > 0 {
-            return messages.from(from).next();
-        }
-        Some((from, messages.get(from)?))
+        let seq = if let Some(selected) = selected {
+            selected.seqs.first().copied()
+        } else if !params.last_by_subj.is_empty() {
+            messages.last_matching(params.last_by_subj.as_bytes())?
+        } else if !params.next_by_subj.is_empty() {
+            let filters = [params.next_by_subj.as_bytes().into()];
+            return messages.next_matching(self.start_of(params)?, &filters);
+        } else if params.start_time.0 > 0 {
+            messages.next_seq(self.start_of(params)?)?
+        } else {
+            Some(params.seq)
+        };
+        seq.map_or(Ok(None), |seq| messages.get(seq))
     }
 
-    /// Selects the messages of a direct get. The error is a status line.
+    /// Selects the messages of a direct get.
     fn find_all(
         &self,
         to: Destination<'_>,
         params: &GetRequest,
         selected: Option<&Selected>,
-    ) -> Result<DirectGet, &'static str> {
+    ) -> Result<DirectGet, NoResult> {
         let (seqs, batch) = if !params.multi_last.is_empty() {
             // There is no plan for too many filters.
-            self.find_last(params, selected.ok_or("408 Too Many Wildcards")?)?
+            let selected = selected.ok_or(NoResult::Status("408 Too Many Wildcards"))?;
+            self.find_last_per_subject(params, selected)?
         } else if !params.has_start() {
-            return Err("408 Empty Request");
+            return Err(NoResult::Status("408 Empty Request"));
         } else if !params.is_valid() {
-            return Err("408 Bad Request");
+            return Err(NoResult::Status("408 Bad Request"));
         } else if params.batch > 0 {
             self.find_batch(params, selected)?
         } else {
-            let (seq, _) = self.find(params, selected).ok_or("404 Message Not Found")?;
-            (VecDeque::from([seq]), None)
+            (VecDeque::from([self.find(params, selected)?.ok_or(NOT_FOUND)?.seq]), None)
         };
+        // Unless there was only one candidate, the selection may reveal a removal.
+        let is_only_candidate = batch.is_none()
+            && params.next_by_subj.is_empty()
+            && (params.seq > 0 || (selected.is_none() && self.config.max_msgs_per_subject == 1));
+        let ticket = if is_only_candidate { Ticket::default() } else { self.commits.removed_at };
         let (account, reply, stream) = (to.account, to.subject.into(), (self.slot, self.id));
-        Ok(DirectGet { account, reply, stream, seqs, no_headers: params.no_hdr, batch })
+        Ok(DirectGet {
+            account,
+            reply,
+            stream,
+            seqs,
+            ticket,
+            no_headers: params.no_hdr,
+            batch,
+            request: None,
+        })
     }
 
     fn find_batch(
         &self,
         params: &GetRequest,
         selected: Option<&Selected>,
-    ) -> Result<(VecDeque<u64>, Option<Batch>), &'static str> {
+    ) -> Result<(VecDeque<u64>, Option<Batch>), NoResult> {
+        let (max, bytes_left) = limits(params);
         let (found, total) = if let Some(selected) = selected {
-            (self.take_batch(params, selected.seqs.iter().copied()), selected.total)
+            (selected.seqs.iter().copied().collect(), selected.total)
         } else {
-            let filter = params.next_by_subj.as_bytes();
-            let filters: Vec<Box<[u8]>> =
-                if filter.is_empty() { Vec::new() } else { vec![filter.into()] };
-            let next = |seq: u64| Some(self.messages.next_matching(seq, &filters)?.0);
-            let from = self.start_of(params);
-            let seqs = std::iter::successors(next(from), |seq| next(seq + 1));
-            (self.take_batch(params, seqs), self.messages.count_from(from, &filters))
+            let (mut found, from) = (VecDeque::new(), self.start_of(params)?);
+            while found.len() < max
+                && let Some(seq) =
+                    self.messages.next_seq(found.back().map_or(from, |last| last + 1))?
+            {
+                found.push_back(seq);
+            }
+            self.messages.charge(found.len());
+            (found, self.messages.count_from(from)?)
         };
         if found.is_empty() {
-            return Err("404 Message Not Found");
+            return Err(NOT_FOUND);
         }
         let left = total.saturating_sub(found.len() as u64);
-        Ok((found, Some(Batch { left, last_seq: 0, up_to: None })))
+        Ok((found, Some(Batch { bytes_left, left, last_seq: 0, up_to: None })))
     }
 
-    fn find_last(
+    fn find_last_per_subject(
         &self,
         params: &GetRequest,
         selected: &Selected,
-    ) -> Result<(VecDeque<u64>, Option<Batch>), &'static str> {
+    ) -> Result<(VecDeque<u64>, Option<Batch>), NoResult> {
         let all = &selected.seqs;
         if all.len() > RESULTS_MAX {
-            return Err("413 Too Many Results");
+            return Err(NoResult::Status("413 Too Many Results"));
         }
         if all.is_empty() {
-            return Err("404 No Results");
+            return Err(NoResult::Status("404 No Results"));
         }
-        let found = self.take_batch(params, all.iter().copied());
-        let left = (all.len() - found.len()) as u64;
-        Ok((found, Some(Batch { left, last_seq: 0, up_to: Some(self.up_to(params)) })))
+        let (max, bytes_left) = limits(params);
+        let found: VecDeque<u64> = all.iter().copied().take(max).collect();
+        let (left, up_to) = ((all.len() - found.len()) as u64, Some(self.up_to(params)?));
+        Ok((found, Some(Batch { bytes_left, left, last_seq: 0, up_to })))
     }
 
-    /// The leading messages that fit the request's `batch` and `max_bytes`.
-    fn take_batch(&self, params: &GetRequest, seqs: impl Iterator<Item = u64>) -> VecDeque<u64> {
-        let (max, mut bytes_left) = limits(params);
-        let fits = |seq: &u64| {
-            let size = self.messages.get(*seq).map_or(0, |stored| counted_size(&stored));
-            let before = bytes_left;
-            bytes_left = before.saturating_sub(size);
-            before > 0
-        };
-        seqs.take(max).take_while(fits).collect()
+    /// Sends the next message of a direct get. Returns false if it is gone.
+    fn send_next(
+        &self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        get: &mut DirectGet,
+        seq: u64,
+    ) -> Result<bool, Wait> {
+        if self.visible_ticket() < get.ticket {
+            return Err(Wait::Commit);
+        }
+        let Some(meta) = self.messages.get(seq)? else { return Ok(false) };
+        if !self.read_body(core, &meta)? {
+            return Ok(false);
+        }
+        self.send_message(bus, seq, LoadedMessage { stored: &meta, body: &core.body }, get);
+        if let Some(batch) = &mut get.batch {
+            batch.bytes_left = batch.bytes_left.saturating_sub(counted_size(&meta));
+            batch.last_seq = seq;
+        }
+        Ok(true)
+    }
+
+    /// Continues a direct get until it completes or has to wait. Returns the request to repeat if
+    /// its only message was removed meanwhile, since another one may match now.
+    fn continue_get(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        mut get: Box<DirectGet>,
+    ) -> Option<Box<Delivered>> {
+        while let Some(seq) = get.seqs.front().copied()
+            && get.batch.is_none_or(|batch| batch.bytes_left > 0)
+        {
+            core.charge(MESSAGE_VISITS);
+            let sent = if bus.is_backlogged(get.account) {
+                None
+            } else {
+                Some(self.send_next(core, bus, &mut get, seq))
+            };
+            match sent {
+                Some(Ok(false)) if get.batch.is_none() => {
+                    if get.request.is_none() {
+                        let to = Destination::response(get.account, &get.reply);
+                        core.send_status(bus, to, "404 Message Not Found", "");
+                    }
+                    return get.request;
+                }
+                Some(Ok(_)) => drop(get.seqs.pop_front()),
+                Some(Err(wait)) if core.may_wait(self.account) => {
+                    self.park(core, wait, Reader::Direct(get));
+                    return None;
+                }
+                // A partial batch reports the rest as pending.
+                Some(Err(_)) | None if get.batch.is_some_and(|batch| batch.last_seq > 0) => break,
+                Some(Err(_)) | None => {
+                    let to = Destination::response(get.account, &get.reply);
+                    core.send_status(bus, to, "429 Too Many Requests", "");
+                    return None;
+                }
+            }
+        }
+        get.end(core, bus);
+        None
     }
 
     /// Sends one message with its stream metadata headers.
@@ -274,7 +366,7 @@ impl Stream {
 impl DirectGet {
     /// Sends the end-of-batch status.
     fn end(&self, core: &mut Core, bus: &mut dyn MessageBus) {
-        let Some(Batch { left, last_seq, up_to }) = self.batch else { return };
+        let Some(Batch { left, last_seq, up_to, .. }) = self.batch else { return };
         let left = left + self.seqs.len() as u64;
         let mut lines = format!("Nats-Num-Pending: {left}\r\nNats-Last-Sequence: {last_seq}\r\n");
         if let Some(up_to) = up_to {
@@ -285,14 +377,16 @@ impl DirectGet {
 }
 
 /// The size of a message as counted against `max_bytes`.
-fn counted_size(stored: &Stored) -> usize {
+fn counted_size(stored: &Meta) -> usize {
     stored.subject.len() + stored.body_len as usize - 2
 }
 
-/// Whether a request body can have a wildcard or `multi_last`, possibly escaped. This spares plain
+/// Whether a request body can have a wildcard, `multi_last` or `batch`, possibly escaped. This spares plain
 /// gets a second parse.
 fn may_need_scan(body: &[u8]) -> bool {
-    memchr::memchr3(b'*', b'>', b'\\', body).is_some() || body.contains(&b'[')
+    memchr::memchr3(b'*', b'>', b'\\', body).is_some()
+        || body.contains(&b'[')
+        || memchr::memmem::find(body, b"batch").is_some()
 }
 
 fn limits(params: &GetRequest) -> (usize, usize) {
@@ -301,9 +395,14 @@ fn limits(params: &GetRequest) -> (usize, usize) {
     (max, positive(params.max_bytes).unwrap_or(BYTES_MAX).min(BYTES_MAX))
 }
 
-impl JetStream {
-    /// Starts the subject scan of a get request, if it needs one. Returns the stream's slot then.
-    pub(super) fn start_selection(&mut self, op: JsOp, request: &Request<'_>) -> Option<u32> {
+impl Streams {
+    /// Starts the subject scan of a get request, if it needs one. Returns the stream's slot then,
+    /// or as the error if the request has to wait for the disk first.
+    pub(super) fn start_selection(
+        &mut self,
+        op: JsOp,
+        request: &Request<'_>,
+    ) -> Option<Result<u32, u32>> {
         if !matches!(op, JsOp::MessageGet | JsOp::DirectGet) {
             return None;
         }
@@ -319,92 +418,75 @@ impl JetStream {
         } else {
             &self.streams[self.stream_of(request).ok()? as usize]
         };
-        let (slot, selection) = (stream.slot, stream.plan(&params)?);
-        self.streams[slot as usize].select(&mut self.core, selection);
-        Some(slot)
+        let slot = stream.slot;
+        let Ok(selection) = stream.plan(&params) else { return Some(Err(slot)) };
+        self.streams[slot as usize].select(&mut self.core, selection?);
+        Some(Ok(slot))
     }
 
-    /// Continues a direct get until it completes or blocks on a disk read.
-    pub(crate) fn resume_direct_get(&mut self, mut get: Box<DirectGet>, bus: &mut dyn MessageBus) {
-        let Self { core, streams, .. } = self;
-        let (stream_slot, id) = get.stream;
-        let stream = streams.get(stream_slot as usize).filter(|stream| stream.id == id);
-        let Some(stream) = stream else { return };
-        while let Some(seq) = get.seqs.front().copied() {
-            if bus.is_backlogged(get.account) {
-                // A partial batch reports the rest as pending.
-                if get.batch.is_some_and(|batch| batch.last_seq > 0) {
-                    break;
-                }
-                let to = Destination::response(get.account, &get.reply);
-                core.send_status(bus, to, "429 Too Many Requests", "");
-                return;
-            }
-            if let Some(stored) = stream.messages.get(seq) {
-                match core.read_body(&stream.messages, seq, &stored) {
-                    BodyRead::Ready => {
-                        let found = LoadedMessage { stored: &stored, body: &core.body };
-                        stream.send_message(bus, seq, found, &get);
-                    }
-                    BodyRead::Pending if core.may_wait(stream.account) => {
-                        return core.wait_for(&stored, Reader::Direct(get));
-                    }
-                    BodyRead::Pending => {
-                        let to = Destination::response(get.account, &get.reply);
-                        core.send_status(bus, to, "429 Too Many Requests", "");
-                        return;
-                    }
-                    BodyRead::Corrupt if get.batch.is_none() => {
-                        let to = Destination::response(get.account, &get.reply);
-                        core.send_status(bus, to, "500 Message Damaged", "");
-                        return;
-                    }
-                    BodyRead::Corrupt => {}
-                }
-            }
-            core.charge(MESSAGE_VISITS);
-            get.seqs.pop_front();
-            if let Some(batch) = &mut get.batch {
-                batch.last_seq = seq;
-            }
+    /// Makes a get request wait for the disk or for a commit, if the account's quota allows it.
+    pub(super) fn park_request(
+        &mut self,
+        slot: u32,
+        wait: Wait,
+        message: &Delivered,
+        bus: &mut dyn MessageBus,
+    ) {
+        if self.core.may_wait(message.account) {
+            // The caller completes the trace.
+            let reader = Reader::Request(Box::new(Delivered { traced: None, ..message.clone() }));
+            self.streams[slot as usize].park(&mut self.core, wait, reader);
+        } else {
+            self.reject(&Delivered { traced: None, ..message.clone() }, bus);
         }
-        get.end(core, bus);
     }
 
-    /// The requested message, if it must first be read from disk.
-    pub(crate) fn missing_message(&mut self, request: &Request<'_>) -> Option<Stored> {
-        let params: GetRequest = json::read(request.body).ok()?;
-        let stream = &self.streams[self.stream_of(request).ok()? as usize];
-        let (seq, stored) = stream
-            .find(&params, request.selected.as_ref())
-            .filter(|_| params.is_valid() && params.is_single())?;
-        let read = self.core.read_body(&stream.messages, seq, &stored);
-        (read == BodyRead::Pending && self.core.may_wait(stream.account)).then_some(stored)
+    /// Continues a direct get until it completes or has to wait.
+    pub(crate) fn resume_direct_get(&mut self, get: Box<DirectGet>, bus: &mut dyn MessageBus) {
+        let (slot, id) = get.stream;
+        let Some(stream) = self.streams.get_mut(slot as usize).filter(|it| it.id == id) else {
+            return;
+        };
+        if let Some(request) = stream.continue_get(&mut self.core, bus, get) {
+            self.core.ready_readers.push_back(Reader::Request(request).into());
+        }
     }
 
-    pub(crate) fn get_message(&mut self, request: &Request<'_>) -> ApiResult {
-        let params: GetRequest = json::read(request.body)?;
-        let stream = &self.streams[self.stream_of(request)? as usize];
-        if !params.is_valid() || !params.is_single() {
-            return Err(BAD_REQUEST);
+    /// Responds to `STREAM.MSG.GET`, or returns what it has to wait for.
+    pub(super) fn get_message(&mut self, request: &Request<'_>) -> Result<ApiResult, (u32, Wait)> {
+        let checked = json::read::<GetRequest>(request.body).and_then(|params| {
+            let slot = self.stream_of(request)?;
+            if params.is_valid() && params.is_single() {
+                Ok((params, slot))
+            } else {
+                Err(BAD_REQUEST)
+            }
+        });
+        let (params, slot) = match checked {
+            Ok(checked) => checked,
+            Err(error) => return Ok(Err(error)),
+        };
+        let stream = &self.streams[slot as usize];
+        let found =
+            stream.find(&params, request.selected.as_ref()).map_err(|_| (slot, Wait::Disk))?;
+        let Some(meta) = found else { return Ok(Err(NO_MESSAGE)) };
+        // The response waits for the commit, so the message need not be committed yet.
+        match stream.messages.read_body(meta.seq, &mut self.core.body) {
+            Ok(true) => {}
+            Ok(false) => return Ok(Err(NO_MESSAGE)),
+            Err(Pending) => return Err((slot, Wait::Disk)),
         }
-        let (seq, stored) = stream.find(&params, request.selected.as_ref()).ok_or(NO_MESSAGE)?;
-        match self.core.read_body(&stream.messages, seq, &stored) {
-            BodyRead::Ready => {}
-            BodyRead::Pending => return Err(TOO_MANY_REQUESTS),
-            BodyRead::Corrupt => return Err(ApiError::store("the message is damaged on disk")),
-        }
-        let found = LoadedMessage { stored: &stored, body: &self.core.body };
+        let found = LoadedMessage { stored: &meta, body: &self.core.body };
         let headers = if params.no_hdr { &[][..] } else { found.headers() };
-        json_response(&GetResponse {
+        Ok(json_response(&GetResponse {
             message: MessageInfo {
-                subject: &String::from_utf8_lossy(&stored.subject),
-                seq,
+                subject: &String::from_utf8_lossy(&meta.subject),
+                seq: meta.seq,
                 hdrs: BASE64.encode(headers),
                 data: BASE64.encode(found.payload()),
-                time: Stamp(stored.time),
+                time: Stamp(meta.time),
             },
-        })
+        }))
     }
 
     pub(crate) fn delete_message(&mut self, request: &Request<'_>) -> ApiResult {
@@ -420,16 +502,14 @@ impl JetStream {
         if stream.config.deny_delete {
             return Err(ApiError::new(500, 10057, "message delete not permitted"));
         }
-        if params.seq > stream.messages.last_seq && stream.is_persisted {
+        if params.seq > stream.messages.last_seq() && stream.messages.is_durable() {
             return Err(ApiError::new(500, 10057, "stream store EOF"));
         }
-        // The payload stays in the journal until compaction. Most clients omit `no_erase` from an
-        // ordinary delete, so only an explicit request to erase can be rejected.
-        if params.no_erase == Some(false) && stream.is_persisted {
-            return Err(ApiError::new(500, 10057, "secure erase is not supported, set no_erase"));
-        }
-        let taken = stream.take(&mut self.core, params.seq);
-        stream.log_new_first(&mut self.core);
+        let taken = if params.no_erase {
+            stream.take(&mut self.core, params.seq)
+        } else {
+            stream.erase(&mut self.core, params.seq)
+        };
         match taken {
             Some(_) => success(),
             None => Err(ApiError::new(400, 10043, format!("sequence {} not found", params.seq))),
@@ -483,21 +563,25 @@ impl JetStream {
                 GetRequest { last_by_subj: String::from_utf8_lossy(key).into_owned(), ..plain }
             }
         };
+        let (slot, has_removals) =
+            (stream.slot, stream.visible_ticket() < stream.commits.removed_at);
         match stream.find_all(to, &params, request.selected.as_ref()) {
-            Ok(get) => self.resume_direct_get(Box::new(get), bus),
-            Err(status) => {
-                let slot = stream.slot;
-                self.log_first_seqs();
-                self.core.begin_message();
-                // "Not found" may reveal a removal that a crash can still undo.
-                let removed_at = self.streams[slot as usize].removed_at;
-                if self.core.journal.as_ref().is_some_and(|it| it.committed() < removed_at) {
-                    self.core.await_all_writes();
+            Ok(mut get) => {
+                // Only a get that finds its message by a search can find another one later.
+                if params.seq == 0 || !params.next_by_subj.is_empty() {
+                    get.request =
+                        Some(Box::new(Delivered { traced: None, ..request.message.clone() }));
                 }
+                self.resume_direct_get(Box::new(get), bus);
+            }
+            Err(NoResult::Pending) => self.park_request(slot, Wait::Disk, request.message, bus),
+            // "Not found" may reveal a removal that a crash can still undo.
+            Err(NoResult::Status(status)) if has_removals => {
                 let block = format!("NATS/1.0 {status}\r\n\r\n");
                 let header_len = u32::try_from(block.len()).unwrap_or(0);
-                self.core.send_when_durable(bus, to, header_len, (block + "\r\n").as_bytes());
+                self.core.send_when_committed(to, header_len, (block + "\r\n").as_bytes());
             }
+            Err(NoResult::Status(status)) => drop(self.core.send_status(bus, to, status, "")),
         }
     }
 }

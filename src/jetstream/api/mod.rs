@@ -6,21 +6,18 @@ pub(super) mod messages;
 pub(super) mod streams;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 
 use serde::Serialize;
 
 use super::bus::{Destination, MessageBus};
-use super::error::{API_LEVEL, ApiError, NOT_CLUSTERED, NOT_ENABLED};
+use super::error::{API_LEVEL, ApiError, NOT_ENABLED, UNAVAILABLE};
 use super::json::{self, is_default};
-use super::stream::bodies::Reader;
-use super::stream::config::{self, Storage};
+use super::stream::bodies::Wait;
+use super::stream::config;
 use super::stream::headers::has_level;
 use super::stream::select::Selected;
-use super::{Account, JetStream, Stream};
-use crate::auth::account::StorageLimits;
-use crate::base::api::{self, Call, JsOp, Scope};
-use crate::base::ids::AccountId;
+use super::streams::Streams;
+use crate::base::api::{self, Call, JsOp};
 use crate::routing::router::Delivered;
 
 /// JSON that costs as much to parse and validate, or to build, as one subject visit.
@@ -64,8 +61,14 @@ pub(crate) struct SuspendedRequest {
     completion: Completion,
 }
 
+impl SuspendedRequest {
+    pub(crate) fn into_message(self) -> Delivered {
+        self.message
+    }
+}
+
 impl<'a> Request<'a> {
-    fn parse(message: &'a Delivered) -> Option<(JsOp, Self)> {
+    pub(crate) fn parse(message: &'a Delivered) -> Option<(JsOp, Self)> {
         let call = api::resolve(message.account, &message.subject)?;
         let body = &message.body[message.header_len as usize..message.body.len() - 2];
         let (identity, suspended) = (RefCell::default(), Cell::new(None));
@@ -161,12 +164,16 @@ pub(crate) fn identity_block(identity: &str) -> Vec<u8> {
     format!("NATS/1.0\r\nNats-Stream-Identity: {identity}\r\n\r\n").into_bytes()
 }
 
-impl JetStream {
+impl Streams {
     /// Dispatches an API request. Like nats-server, it ignores subjects that are not in the table.
     pub(crate) fn on_request(&mut self, message: &Delivered, bus: &mut dyn MessageBus) {
         let Some((op, mut request)) = Request::parse(message) else { return };
         self.core.charge(request.body.len() / JSON_BYTES_PER_VISIT);
-        if let Some(slot) = self.start_selection(op, &request) {
+        if let Some(selection) = self.start_selection(op, &request) {
+            let slot = match selection {
+                Ok(slot) => slot,
+                Err(slot) => return self.park_request(slot, Wait::Disk, message, bus),
+            };
             let tasks = &mut self.streams[slot as usize].tasks;
             if tasks.is_running() {
                 return self.suspend_request(&request, slot, Completion::Get);
@@ -185,38 +192,19 @@ impl JetStream {
         match op {
             JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, request, bus),
             JsOp::DirectGet => self.on_direct_get(request, bus),
-            _ if request.call.endpoint.scope == Scope::System => {
-                self.on_admin_request(op, request, bus)
-            }
             _ => self.on_tenant_request(op, request, bus),
         }
     }
 
-    fn on_admin_request(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) {
-        let message = request.message;
-        let block = &message.body[..message.header_len as usize];
-        if !originates_in(block, self.core.accounts.name(AccountId::SYSTEM)) {
-            return;
-        }
-        let result = self.call(op, request, bus);
-        if let Some(reply) = &message.reply {
-            self.core.reply(
-                bus,
-                message.account,
-                reply,
-                &encode_response(response_type(op), &result),
-            );
-        }
-    }
-
     fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) {
-        let message = request.message;
-        if op == JsOp::MessageGet
-            && let Some(stored) = self.missing_message(request)
-        {
-            return self.core.wait_for(&stored, Reader::Request(Box::new(message.clone())));
-        }
-        let result = self.admit(request).and_then(|()| self.call(op, request, bus));
+        let result = match self.admit(request) {
+            Err(error) => Err(error),
+            Ok(()) if op == JsOp::MessageGet => match self.get_message(request) {
+                Ok(result) => result,
+                Err((slot, wait)) => return self.park_request(slot, wait, request.message, bus),
+            },
+            Ok(()) => self.call(op, request, bus),
+        };
         self.finish_request(op, request, result, bus);
     }
 
@@ -257,7 +245,6 @@ impl JetStream {
         let SuspendedRequest { message, identity, stream, completion } = suspended;
         let Some((op, mut request)) = Request::parse(message) else { return };
         request.identity.replace(identity.clone());
-        self.core.begin_message();
         if matches!(completion, Completion::Get) {
             let tasks = &mut self.streams[*stream as usize].tasks;
             request.selected = Some(std::mem::take(&mut tasks.selected));
@@ -279,13 +266,14 @@ impl JetStream {
         if let Some((stream, completion)) = request.suspended.take() {
             return self.suspend_request(request, stream, completion);
         }
-        if self.reveals_journal(op, request) {
-            self.log_first_seqs();
-            self.core.await_all_writes();
-        }
+        self.core.is_read = true;
         let response = encode_response(response_type(op), &result);
         self.core.charge(response.len() / JSON_BYTES_PER_VISIT);
-        self.respond(request, result.is_ok(), &response, bus);
+        self.stage_response(request, result.is_ok(), &response);
+        if op == JsOp::StreamSnapshot {
+            // It must precede the chunks.
+            self.core.flush(bus);
+        }
         // An audit advisory would disclose the message to subscribers that may not read the stream.
         if (op == JsOp::MessageGet && result.is_ok()) || op == JsOp::ConsumerReset {
             return;
@@ -297,19 +285,9 @@ impl JetStream {
         self.audit(request, &response[..response.len() - 2], bus);
     }
 
-    /// Whether the response may depend on records that are not committed yet.
-    fn reveals_journal(&self, op: JsOp, request: &Request<'_>) -> bool {
-        // These responses must precede what they announce.
-        let is_announcement =
-            matches!(op, JsOp::StreamStepDown | JsOp::ConsumerStepDown | JsOp::StreamSnapshot);
-        let stream = self.stream_of(request).map(|slot| &self.streams[slot as usize]);
-        !is_announcement && stream.map_or(true, |stream| stream.is_persisted)
-    }
-
     /// Checks that the account has JetStream and that the required API level is supported.
-    fn admit(&self, request: &Request<'_>) -> Result<(), ApiError> {
-        let account = self.accounts.get(request.message.account.index());
-        if !account.is_some_and(|account| account.is_enabled) {
+    pub(crate) fn admit(&self, request: &Request<'_>) -> Result<(), ApiError> {
+        if !self.is_enabled(request.message.account) {
             return Err(NOT_ENABLED);
         }
         let block = &request.message.body[..request.message.header_len as usize];
@@ -318,15 +296,10 @@ impl JetStream {
 
     fn call(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) -> ApiResult {
         match op {
-            JsOp::AccountInfo => self.account_info(request),
-            JsOp::StreamCreate => self.create_stream(request, bus),
-            JsOp::StreamUpdate => self.update_stream(request, bus),
-            JsOp::StreamNames => self.stream_names(request),
-            JsOp::StreamList => self.stream_list(request),
+            JsOp::StreamCreate => self.confirm_creation(request, bus),
+            JsOp::StreamUpdate => self.confirm_update(request, bus),
             JsOp::StreamInfo => self.stream_info(request, bus),
-            JsOp::StreamDelete => self.delete_stream(request, bus),
             JsOp::StreamPurge => self.purge_stream(request, bus),
-            JsOp::MessageGet => self.get_message(request),
             JsOp::MessageDelete => self.delete_message(request),
             JsOp::ConsumerCreate => self.create_consumer(request, false, bus),
             JsOp::DurableCreate => self.create_consumer(request, true, bus),
@@ -338,20 +311,25 @@ impl JetStream {
             JsOp::ConsumerUnpin => self.unpin_consumer(request, bus),
             JsOp::StreamSnapshot => self.snapshot_stream(request, bus),
             JsOp::StreamRestore => self.restore_stream(request, bus),
-            JsOp::StreamStepDown | JsOp::ConsumerStepDown => self.step_down(request),
-            JsOp::MetaStepDown => self.meta_step_down(request),
-            JsOp::ServerRemove => self.remove_server(request),
-            _ => Err(NOT_CLUSTERED),
+            // The node decides the other requests, and does not forward them.
+            _ => Err(UNAVAILABLE),
         }
     }
 
-    fn respond(
+    /// Responds to a request that the node has decided, with its audit advisory.
+    pub(crate) fn respond(
         &mut self,
-        request: &Request<'_>,
-        is_ok: bool,
-        response: &[u8],
+        message: &Delivered,
+        result: ApiResult,
         bus: &mut dyn MessageBus,
     ) {
+        if let Some((op, request)) = Request::parse(message) {
+            self.finish_request(op, &request, result, bus);
+            self.core.flush(bus);
+        }
+    }
+
+    fn stage_response(&mut self, request: &Request<'_>, is_ok: bool, response: &[u8]) {
         let message = request.message;
         let Some(reply) = &message.reply else { return };
         let identity = request.identity.borrow();
@@ -359,8 +337,7 @@ impl JetStream {
             if is_ok && !identity.is_empty() { identity_block(&identity) } else { Vec::new() };
         let header_len = u32::try_from(text.len()).unwrap_or(0);
         text.extend_from_slice(response);
-        self.core.send_when_durable(
-            bus,
+        self.core.send_when_committed(
             Destination::response(message.account, reply),
             header_len,
             &text,
@@ -382,47 +359,6 @@ impl JetStream {
         };
         let (subject, kind) = ("ADVISORY.API", "advisory.v1.api_audit");
         self.core.send_advisory(bus, message.account, subject, kind, &audit);
-    }
-
-    fn account_info(&self, request: &Request<'_>) -> ApiResult {
-        let id = request.message.account;
-        let account = &self.accounts[id.index()];
-        self.core.charge(self.streams.len());
-        let ledger = &self.core.ledger;
-        let tiers = ledger.tiers(id).into_iter().flatten().map(|(replicas, limits)| {
-            let has = |stream: &Stream| stream.config.num_replicas == *replicas;
-            (format!("R{replicas}"), self.usage(id, *limits, has))
-        });
-        let tiers: BTreeMap<_, _> = tiers.collect();
-        let limits = if tiers.is_empty() { ledger.limits(id) } else { StorageLimits::TIERED };
-        json_response(&AccountInfo {
-            all: self.usage(id, limits, |_| true),
-            tiers,
-            domain: &self.core.options.domain,
-            api: ApiStats::of(account),
-        })
-    }
-
-    /// The usage of those streams of `account` that satisfy the predicate.
-    fn usage(
-        &self,
-        account: AccountId,
-        limits: StorageLimits,
-        includes: impl Fn(&Stream) -> bool,
-    ) -> Usage {
-        let mut usage = Usage::none(limits);
-        let streams = self.streams.iter().map(|(_, stream)| stream);
-        for stream in streams.filter(|it| it.account == account && includes(it)) {
-            let (used, reserved) = match stream.config.storage {
-                Storage::Memory => (&mut usage.memory, &mut usage.reserved_memory),
-                Storage::File => (&mut usage.storage, &mut usage.reserved_storage),
-            };
-            *used += stream.messages.bytes;
-            *reserved += stream.config.reserved();
-            usage.streams += 1;
-            usage.consumers += stream.consumer_count();
-        }
-        usage
     }
 }
 
@@ -468,7 +404,7 @@ fn error_fields(kind: &str) -> &'static str {
 /// Every server adds `Nats-Request-Info` when a request crosses a service import. The whole block
 /// is searched and every occurrence must agree, so neither a duplicate nor a malformed preceding
 /// line can hide the server's header.
-fn originates_in(block: &[u8], account: &str) -> bool {
+pub(crate) fn originates_in(block: &[u8], account: &str) -> bool {
     const HEADER: &[u8] = b"Nats-Request-Info:";
     #[derive(serde::Deserialize)]
     struct RequestInfo {
@@ -482,7 +418,7 @@ fn originates_in(block: &[u8], account: &str) -> bool {
 }
 
 /// The schema name in the `type` field of a response.
-fn response_type(op: JsOp) -> &'static str {
+pub(crate) fn response_type(op: JsOp) -> &'static str {
     match op {
         JsOp::AccountInfo => "account_info",
         JsOp::StreamCreate => "stream_create",
@@ -543,57 +479,6 @@ pub(crate) struct Client {
     #[serde(skip_serializing_if = "str::is_empty")]
     user: Box<str>,
     kind: &'static str,
-}
-
-#[derive(Serialize)]
-struct AccountInfo<'a> {
-    #[serde(flatten)]
-    all: Usage,
-    /// Usage by replica count, if the account has tiered limits.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    tiers: BTreeMap<String, Usage>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    domain: &'a str,
-    api: ApiStats,
-}
-
-/// The usage and limits of an account or tier.
-#[derive(Serialize)]
-struct Usage {
-    memory: u64,
-    storage: u64,
-    reserved_memory: u64,
-    reserved_storage: u64,
-    streams: usize,
-    consumers: usize,
-    limits: StorageLimits,
-}
-
-impl Usage {
-    const fn none(limits: StorageLimits) -> Self {
-        Self {
-            memory: 0,
-            storage: 0,
-            reserved_memory: 0,
-            reserved_storage: 0,
-            streams: 0,
-            consumers: 0,
-            limits,
-        }
-    }
-}
-
-#[derive(Serialize)]
-pub(crate) struct ApiStats {
-    level: u64,
-    total: u64,
-    errors: u64,
-}
-
-impl ApiStats {
-    fn of(account: &Account) -> Self {
-        Self { level: config::LEVEL, total: account.requests, errors: account.errors }
-    }
 }
 
 #[cfg(test)]

@@ -16,28 +16,27 @@ use super::unpack::{Unpacked, Unpacker};
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::subject::Subject;
-use crate::jetstream::JetStream;
 use crate::jetstream::api::{ApiResult, Client, Request, encode_response, json_response};
 use crate::jetstream::bus::{MessageBus, RESTORES, subscribe};
 use crate::jetstream::consumer::state::Progress;
-use crate::jetstream::core::{Core, Job};
+use crate::jetstream::core::{Core, Event, Job};
 use crate::jetstream::error::{
-    ACCOUNT_MAX, ApiError, BAD_REQUEST, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED,
-    STORAGE_MAX, STREAM_NAME_MISMATCH, TOO_MANY_REQUESTS,
+    ACCOUNT_MAX, ApiError, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED, STORAGE_MAX,
+    TOO_MANY_REQUESTS, UNAVAILABLE,
 };
 use crate::jetstream::jobs::{Jobs, MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::limits::Demand;
 use crate::jetstream::mirror::config::read_header;
+use crate::jetstream::outbox::Gate;
 use crate::jetstream::quotas::{Permit, Resource, metadata_size};
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::config::StreamConfig;
 use crate::jetstream::stream::headers::{PublishHeaders, Ttl, ttl};
-use crate::jetstream::stream::index::{Body, Incoming, NEVER, message_size};
+use crate::jetstream::stream::messages::{Incoming, NEVER, message_size};
 use crate::jetstream::stream::publish::HEADERS_MAX;
+use crate::jetstream::streams::Streams;
 use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
-use crate::storage::{Position, RecordLocation};
 
 /// A restore in progress.
 pub(crate) struct Restore {
@@ -76,7 +75,6 @@ pub(crate) struct Restore {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RestoreRequest {
-    config: StreamConfig,
     state: StoredState,
 }
 
@@ -104,7 +102,9 @@ struct RestoreAdvisory<'a> {
 
 /// The timeout for the client's next chunk.
 const CHUNK_TIMEOUT: u64 = 5 * SECOND;
-/// The retry interval while the journal is busy.
+/// How long a new stream waits for the request that it was created for.
+const REQUEST_TIMEOUT: u64 = 10 * SECOND;
+/// The retry interval while the disk is busy.
 const RETRY_INTERVAL: u64 = SECOND / 200;
 /// The limit on buffered compressed bytes.
 const WAITING_MAX: usize = 16 << 20;
@@ -122,50 +122,39 @@ fn failed(text: impl std::fmt::Display) -> ApiError {
     ApiError::new(500, 10062, format!("restore failed: {text:.ERROR_MAX$}"))
 }
 
-impl JetStream {
+impl Streams {
     pub(crate) fn restore_stream(
         &mut self,
         request: &Request<'_>,
         bus: &mut dyn MessageBus,
     ) -> ApiResult {
-        if json::is_empty(request.body) {
-            return Err(BAD_REQUEST);
-        }
         let account = request.message.account;
-        let RestoreRequest { mut config, state } = json::read(request.body)?;
-        if config.name.is_empty() {
-            request.stream().clone_into(&mut config.name);
+        let slot = self.find_any(account, request.stream()).ok_or(UNAVAILABLE)?;
+        let stream = &mut self.streams[slot as usize];
+        if std::mem::replace(&mut stream.restore_deadline, u64::MAX) == u64::MAX {
+            return Err(NAME_TAKEN_FOR_RESTORE);
         }
-        if config.name != request.stream() {
-            return Err(STREAM_NAME_MISMATCH);
-        }
-        let config = config.check(false, &|name| self.config_of(account, name))?;
-        self.check_replicas(account, &config)?;
-        self.check_name(account, &config.name, NAME_TAKEN_FOR_RESTORE)?;
-        self.check_resources(account, &config, 0)?;
-        if !state.is_valid() {
-            return Err(failed("invalid stream state"));
-        }
-        let permit = self.core.quotas.acquire(account, Resource::Restores, 1);
-        let permit = permit.ok_or(TOO_MANY_REQUESTS)?;
-        let stream = self.insert_stream(account, config)?;
-        self.begin_restore(request.client(), stream, state, permit, bus)
+        let group = stream.group;
+        let checked = json::read(request.body).and_then(|RestoreRequest { state }| {
+            if !state.is_valid() {
+                return Err(failed("invalid stream state"));
+            }
+            let permit = self.core.quotas.acquire(account, Resource::Restores, 1);
+            Ok((state, permit.ok_or(TOO_MANY_REQUESTS)?))
+        });
+        let (state, permit) =
+            checked.inspect_err(|_| self.core.events.push(Event::RestoreFailed(group)))?;
+        self.begin_restore(request.client(), slot, state, permit, bus)
     }
 
-    /// Rejects a name that is used by a stream or by a restore in progress.
-    pub(crate) fn check_name(
-        &self,
-        account: AccountId,
-        name: &str,
-        error: ApiError,
-    ) -> Result<(), ApiError> {
-        let restored = self.jobs.restores.iter().map(|(_, restore)| restore.stream as usize);
-        let mut restored = restored.filter_map(|stream_slot| self.streams.get(stream_slot));
-        let is_same = |it: &Stream| it.account == account && it.config.name == name;
-        if self.find(account, name).is_some() || restored.any(is_same) {
-            Err(error)
-        } else {
-            Ok(())
+    /// Ends the restore of a stream that this shard stops serving.
+    pub(crate) fn abort_restore(&mut self, stream_slot: u32, bus: &mut dyn MessageBus) {
+        let mut restores = (0..).zip(0..self.jobs.restores.capacity());
+        let is_it =
+            |key: usize| self.jobs.restores.get(key).is_some_and(|it| it.stream == stream_slot);
+        if let Some((slot, _)) = restores.find(|(_, key)| is_it(*key)) {
+            self.end_restore(slot, Err(failed("the stream's leader has changed")), bus);
+            self.streams[stream_slot as usize].commits.after_restore.send_all(bus);
         }
     }
 
@@ -179,9 +168,6 @@ impl JetStream {
     ) -> ApiResult {
         let core = &mut self.core;
         let stream = &mut self.streams[stream_slot as usize];
-        stream.is_complete = false;
-        let account = std::mem::take(&mut stream.account_name);
-        stream.log_config(core, &account);
         let (account, name) = (stream.account, &stream.config.name);
         let advisory = RestoreAdvisory { stream: name, client: &client };
         let subject = format!("ADVISORY.STREAM.RESTORE_CREATE.{name}");
@@ -274,7 +260,9 @@ impl JetStream {
             // The client is waiting for the server, so its timeout does not run.
             restore.last_activity = now;
         }
-        let result = match restore.read(&mut self.core, stream) {
+        let read = restore.read(&mut self.core, stream);
+        stream.settle(&mut self.core, bus);
+        let result = match read {
             Ok(Pause::Turn) => return Step::More,
             Ok(Pause::Disk) => return Step::Blocked(now + RETRY_INTERVAL),
             Ok(Pause::Input) if restore.is_sent && restore.is_read => Ok(()),
@@ -294,7 +282,7 @@ impl JetStream {
         Step::Done
     }
 
-    /// Makes the stream visible on success, or deletes it on failure.
+    /// Makes the stream visible on success, or requests its deletion on failure.
     fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, bus: &mut dyn MessageBus) {
         let mut restore = self.jobs.restores.remove(slot as usize);
         if let Some(id) = restore.subscription {
@@ -309,7 +297,9 @@ impl JetStream {
                 self.describe_stream(stream_slot)
             }
             Err(error) => {
-                self.remove_stream(stream_slot, bus);
+                self.core
+                    .events
+                    .push(Event::RestoreFailed(self.streams[stream_slot as usize].group));
                 Err(error)
             }
         };
@@ -318,9 +308,7 @@ impl JetStream {
             self.core.send(bus, account, &reply, b"\r\n");
         }
         if let Some(reply) = last {
-            // The whole stream must be durable first.
-            self.core.reply_barrier = Position(0);
-            self.core.reply(bus, account, &reply, &encode_response("stream_create", &response));
+            self.core.reply(account, &reply, &encode_response("stream_create", &response));
         }
         let completed = CompletedAdvisory {
             stream: &name,
@@ -332,18 +320,19 @@ impl JetStream {
         };
         let subject = format!("ADVISORY.STREAM.RESTORE_COMPLETE.{name}");
         self.core.send_advisory(bus, account, &subject, "advisory.v1.restore_complete", &completed);
+        let stream = &mut self.streams[stream_slot as usize];
+        stream.commits.after_restore.append(&mut self.core.staged, Gate::default());
+        stream.settle(&mut self.core, bus);
     }
 
     fn open_restored(&mut self, restore: &Restore, bus: &mut dyn MessageBus) {
-        let Self { core, streams, accounts, .. } = self;
-        let stream = &mut streams[restore.stream as usize];
+        let (core, stream) = (&mut self.core, &mut self.streams[restore.stream as usize]);
         stream.expire(core);
         stream.arm(core);
         stream.is_complete = true;
-        let account = &mut accounts[restore.account.index()];
-        stream.log_config(core, &account.name);
-        account.streams.insert(stream.config.name.as_str().into(), restore.stream);
-        stream.open(core, bus, &account.name);
+        stream.save_definition();
+        stream.open(core, bus);
+        core.events.push(Event::Restored(stream.group));
     }
 }
 
@@ -355,16 +344,14 @@ impl Restore {
         }
         let mut work = 0;
         loop {
-            if core.is_blocked(self.account) {
+            if core.is_blocked(self.account)
+                || stream.is_congested(core)
+                || stream.tasks.is_running()
+            {
                 return Ok(Pause::Disk);
             }
             if let Some(message) = self.next_message.take() {
-                let checked = stream.check_disk(core, stream.size_of(&message));
-                if checked == Err(TOO_MANY_REQUESTS) {
-                    self.next_message = Some(message);
-                    return Ok(Pause::Disk);
-                }
-                checked?;
+                stream.check_disk(core, stream.size_of(&message))?;
                 stream.restore_message(core, message, &mut self.source_bytes)?;
             } else if self.is_read {
                 // No consumer is removed during a restore, so their slots are consecutive.
@@ -373,9 +360,8 @@ impl Restore {
                 self.reconciled += 1;
                 work += consumer.permit.amount()
                     + MESSAGE_OVERHEAD * (consumer.pending.len() + consumer.deliveries.len());
-                consumer.drop_missing(&stream.messages);
-                consumer.count_pending(&stream.messages);
                 consumer.log_state(core);
+                stream.reconcile(core, self.reconciled - 1);
             } else {
                 let step = self.unpacker.step().map_err(failed)?;
                 let Some(Unpacked { entry, bytes }) = step else { return Ok(Pause::Input) };
@@ -400,7 +386,6 @@ impl Restore {
             Entry::End => {
                 self.is_read = true;
                 stream.messages.skip_to(self.state.last_seq);
-                stream.log_last(core);
             }
             Entry::State(state) if !state.is_valid() => {
                 return Err(failed("invalid stream state"));
@@ -442,6 +427,12 @@ impl Restore {
 }
 
 impl Stream {
+    /// Starts the timeout of a stream that was created for a restore.
+    pub(crate) fn await_restore(&mut self, core: &mut Core) {
+        self.restore_deadline = core.now + REQUEST_TIMEOUT;
+        self.arm(core);
+    }
+
     fn size_of(&self, message: &StoredMessage) -> u64 {
         let StoredMessage { subject, header_len, body, .. } = message;
         message_size(self.config.storage, subject.len(), *header_len as usize, body.len() - 2)
@@ -459,7 +450,7 @@ impl Stream {
         // A stored subject may contain wildcards.
         Subject::parse(&subject)
             .map_err(|error| failed(format!("subject of message {seq} {error}")))?;
-        if seq <= self.messages.last_seq {
+        if seq <= self.messages.last_seq() {
             return Err(failed(format!("message sequence {seq} out of order")));
         }
         let headers = PublishHeaders::of(&body[..header_len as usize]);
@@ -482,9 +473,7 @@ impl Stream {
             if *source_bytes > SOURCE_BYTES_MAX {
                 return Err(failed("messages name too many sources"));
             }
-            let progress =
-                crate::jetstream::mirror::config::SourceProgress { recorded_by: seq, ..progress };
-            core.mark_obsolete(self.source_tracker.update(&key, progress));
+            self.set_source_progress(&key, progress);
         }
         let id = headers.msg_id.unwrap_or_default();
         let window = self.config.duplicate_window.unsigned_abs();
@@ -493,17 +482,19 @@ impl Stream {
             .admit(core, Demand { bytes, ids: usize::from(tracks_id) })
             .map_err(|error| if error == INSUFFICIENT { STORAGE_MAX } else { error })?;
         if tracks_id {
-            self.ids.insert(time.min(core.now), id, seq);
+            self.ids.insert(
+                self.is_persisted.then_some(&self.messages),
+                time.min(core.now),
+                id,
+                seq,
+            );
         }
-        self.last_msg_id = id.into();
+        self.set_last_msg_id(id.into());
         self.messages.skip_to(seq - 1);
         let is_marker = headers.marker.is_some();
-        let (subject, body, location) =
-            (&*subject, Body::Borrowed(&body), RecordLocation::default());
-        let message = Incoming { time, subject, header_len, expires, is_marker, body, location };
+        let (subject, body) = (&*subject, &*body);
+        let message = Incoming { time, subject, header_len, expires, is_marker, body };
         self.put(core, message, &mut admission);
-        // Messages are restored in order, so no schedule can follow a message that it produced.
-        self.schedules.clear_announced();
         self.enforce(core, subject);
         self.enforce_totals(core);
         Ok(())

@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use super::archive::{self, ConsumerState, StoredState};
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::subject;
-use crate::jetstream::JetStream;
 use crate::jetstream::api::streams::StreamState;
 use crate::jetstream::api::{ApiResult, Client, Request, json_response};
 use crate::jetstream::bus::{
@@ -24,8 +23,9 @@ use crate::jetstream::jobs::{MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::quotas::{Permit, Resource};
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::bodies::{BodyRead, LoadedMessage, Reader};
+use crate::jetstream::stream::bodies::{LoadedMessage, Reader, Wait};
 use crate::jetstream::stream::config::StreamConfig;
+use crate::jetstream::streams::Streams;
 use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
 use crate::transport::Level;
@@ -56,8 +56,9 @@ pub(crate) struct Snapshot {
     next: u64,
     last: u64,
     is_encoded: bool,
-    fails_on_corruption: bool,
-    /// It is blocked on a disk read.
+    /// With `jsck`: the ranges that the stream had lost when the snapshot began.
+    lost_before: Option<usize>,
+    /// It is blocked on a disk read or a commit.
     is_blocked: bool,
     encoder: Encoder,
     plain: Vec<u8>,
@@ -116,7 +117,7 @@ const SLOW_BACKOFF: u64 = SECOND / 500;
 const CHUNK_DEFAULT: i64 = 128 << 10;
 const WINDOW_DEFAULT: i64 = 8 << 20;
 
-impl JetStream {
+impl Streams {
     pub(crate) fn snapshot_stream(
         &mut self,
         request: &Request<'_>,
@@ -172,7 +173,7 @@ impl JetStream {
     pub(crate) fn step_snapshot(&mut self, slot: u32, bus: &mut dyn MessageBus) -> Step {
         let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return Step::Done };
         let (stream_slot, id) = snapshot.stream;
-        let stream = self.streams.get(stream_slot as usize).filter(|stream| stream.id == id);
+        let stream = self.streams.get_mut(stream_slot as usize).filter(|stream| stream.id == id);
         let result = match stream {
             Some(_) if self.core.ledger.is_disabled(snapshot.account) => {
                 Err("503 JetStream not enabled for account")
@@ -188,6 +189,7 @@ impl JetStream {
         };
         let snapshot = self.jobs.snapshots.remove(slot as usize);
         snapshot.end(&mut self.core, bus, status);
+        self.core.flush(bus);
         Step::Done
     }
 }
@@ -211,9 +213,9 @@ impl Snapshot {
         let messages = &stream.messages;
         let state = StoredState {
             messages: messages.len(),
-            bytes: messages.bytes,
+            bytes: messages.bytes(),
             first_seq: messages.first_seq(),
-            last_seq: messages.last_seq,
+            last_seq: messages.last_seq(),
             consumer_count: consumers.len() as u64,
         };
         let mut plain = Vec::new();
@@ -242,7 +244,7 @@ impl Snapshot {
             next: state.first_seq,
             last: state.last_seq,
             is_encoded: false,
-            fails_on_corruption: params.jsck,
+            lost_before: params.jsck.then(|| messages.lost().len()),
             is_blocked: false,
             encoder: Encoder::new(),
             plain,
@@ -258,7 +260,7 @@ impl Snapshot {
         &mut self,
         core: &mut Core,
         bus: &mut dyn MessageBus,
-        stream: &Stream,
+        stream: &mut Stream,
     ) -> Result<Step, &'static str> {
         // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
         if !bus.has_literal_interest(self.account, &self.deliver, None) {
@@ -304,7 +306,7 @@ impl Snapshot {
     }
 
     /// Compresses the next consumers and messages.
-    fn read(&mut self, core: &mut Core, stream: &Stream) -> Result<(), &'static str> {
+    fn read(&mut self, core: &mut Core, stream: &mut Stream) -> Result<(), &'static str> {
         let mut work = 0;
         self.is_blocked = false;
         while work < STEP_BYTES {
@@ -315,40 +317,48 @@ impl Snapshot {
             }
             self.consumers.shrink_to_fit();
             self.memory.resize(0);
-            let next = stream.messages.from(self.next).next();
-            let Some((seq, stored)) = next.filter(|(seq, _)| *seq <= self.last) else {
-                archive::end(&mut self.plain);
-                self.is_encoded = true;
-                break;
-            };
-            match core.read_body(&stream.messages, seq, &stored) {
-                BodyRead::Ready => {
-                    let found = LoadedMessage { stored: &stored, body: &core.body };
-                    archive::write_entry(
-                        &mut self.plain,
-                        &stored.subject,
-                        stored.time,
-                        seq,
-                        found.headers(),
-                        found.payload(),
-                    );
+            match self.read_message(core, stream) {
+                Ok(Some(size)) => work += size + MESSAGE_OVERHEAD,
+                Ok(None) => {
+                    archive::end(&mut self.plain);
+                    self.is_encoded = true;
+                    break;
                 }
-                BodyRead::Pending => {
-                    core.wait_for(&stored, Reader::Job(Job::Snapshot(self.slot)));
+                Err(wait) => {
+                    stream.park(core, wait, Reader::Job(Job::Snapshot(self.slot)));
                     self.is_blocked = true;
                     break;
                 }
-                BodyRead::Corrupt if self.fails_on_corruption => return Err("500 corrupt message"),
-                BodyRead::Corrupt => {}
             }
-            work += stored.body_len as usize + MESSAGE_OVERHEAD;
-            self.next = seq + 1;
+        }
+        if self.lost_before.is_some_and(|before| stream.messages.lost().len() > before) {
+            return Err("500 corrupt message");
         }
         if !self.plain.is_empty() {
             self.encoder.seal(Level::Fast, [&*self.plain], &mut self.compressed);
             self.plain.clear();
         }
         Ok(())
+    }
+
+    /// Adds the next message to the archive. Returns its size, or `None` at the end.
+    fn read_message(&mut self, core: &mut Core, stream: &Stream) -> Result<Option<usize>, Wait> {
+        let next = stream.messages.next_from(self.next)?;
+        let Some(meta) = next.filter(|meta| meta.seq <= self.last) else { return Ok(None) };
+        if stream.read_body(core, &meta)? {
+            let found = LoadedMessage { stored: &meta, body: &core.body };
+            let (headers, payload) = (found.headers(), found.payload());
+            archive::write_entry(
+                &mut self.plain,
+                &meta.subject,
+                meta.time,
+                meta.seq,
+                headers,
+                payload,
+            );
+        }
+        self.next = meta.seq + 1;
+        Ok(Some(meta.body_len as usize))
     }
 
     /// Sends the final status and publishes the advisory.

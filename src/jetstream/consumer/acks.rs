@@ -143,7 +143,7 @@ impl Stream {
                 self.pull(core, bus, slot, request.trim_ascii(), reply);
             }
             (_, Some(reply)) => {
-                core.reply(bus, self.account, reply, b"\r\n");
+                core.reply(self.account, reply, b"\r\n");
             }
             (_, None) => {}
         }

@@ -180,7 +180,7 @@ impl ConsumerConfig {
         metadata_size(self) + tokens * TRIE_NODE_BYTES
     }
 
-    /// Whether the consumer is in the journal, if its stream is. In a cluster that includes
+    /// Whether the consumer is persisted, if its stream is. In a cluster that includes
     /// `mem_storage` consumers, which must survive a leader change. Ordered consumers, which are
     /// ephemeral and have one replica, are recreated by their clients instead.
     pub(crate) fn is_persisted(&self, is_replicated: bool) -> bool {

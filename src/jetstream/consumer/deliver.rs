@@ -4,6 +4,7 @@
 //! slow.
 
 use serde::Serialize;
+use storage::Meta;
 
 use super::config::{AckPolicy, PriorityPolicy};
 use super::pull::Pin;
@@ -14,9 +15,8 @@ use crate::base::ids::AccountId;
 use crate::jetstream::bus::{Destination, MessageBus, PublishOutcome, publish};
 use crate::jetstream::core::{Core, MESSAGE_VISITS};
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::bodies::{BodyRead, LoadedMessage, Reader};
+use crate::jetstream::stream::bodies::{LoadedMessage, Reader, Wait};
 use crate::jetstream::stream::headers::{extend_headers, line};
-use crate::jetstream::stream::index::Stored;
 
 /// Messages that a consumer delivers before yielding.
 const DELIVERIES_PER_TURN: usize = 256;
@@ -38,7 +38,7 @@ struct Next {
     pull_index: Option<usize>,
     seq: u64,
     deliveries: u32,
-    stored: Stored,
+    stored: Meta,
 }
 
 /// The body of NAK, TERM and max-deliveries advisories, and of the ack metric.
@@ -126,7 +126,10 @@ impl Stream {
             consumer.end_pull(core, bus, self.account, pull_index, "408 Request Timeout");
             return Err(Flow::Continue);
         }
-        let (seq, deliveries, stored) = match consumer.pick(&self.messages) {
+        let Ok(pick) = consumer.pick(&self.messages) else {
+            return Err(self.park_consumer(core, slot, Wait::Disk));
+        };
+        let (seq, deliveries, stored) = match pick {
             Pick::Nothing => return Err(Flow::Stop),
             Pick::Skipped => return Err(Flow::Continue),
             Pick::Exhausted { seq } => {
@@ -140,25 +143,22 @@ impl Stream {
             consumer.delayed_until = at;
             return Err(Flow::Stop);
         }
-        match core.read_body(&self.messages, seq, &stored) {
-            BodyRead::Ready => Ok(Next { pull_index, seq, deliveries, stored }),
-            BodyRead::Pending => {
-                // Register only once, although the consumer may run again before the read
-                // completes.
-                if std::mem::replace(&mut consumer.waits_for, stored.location.at)
-                    != stored.location.at
-                {
-                    core.wait_for(&stored, Reader::Consumer(self.slot, slot));
-                }
-                Err(Flow::Stop)
-            }
-            BodyRead::Corrupt => {
-                let (name, reader) = (&self.config.name, &consumer.name);
-                tracing::error!("Message {seq} of stream {name} is damaged: {reader} skips it");
-                consumer.skip(seq);
+        match self.read_body(core, &stored) {
+            Ok(true) => Ok(Next { pull_index, seq, deliveries, stored }),
+            Ok(false) => {
+                self.consumers[slot].skip(seq);
                 Err(Flow::Continue)
             }
+            Err(wait) => Err(self.park_consumer(core, slot, wait)),
         }
+    }
+
+    /// Parks a consumer once, although it may run again before it is woken.
+    fn park_consumer(&mut self, core: &mut Core, slot: u32, wait: Wait) -> Flow {
+        if !std::mem::replace(&mut self.consumers[slot].is_parked[wait as usize], true) {
+            self.park(core, wait, Reader::Consumer(self.slot, slot, wait));
+        }
+        Flow::Stop
     }
 
     fn deliver_one(
@@ -228,7 +228,7 @@ impl Stream {
 }
 
 /// The size of a headers-only delivery, including `Nats-Msg-Size`.
-fn headers_size(stored: &Stored) -> usize {
+fn headers_size(stored: &Meta) -> usize {
     const EMPTY: usize = "NATS/1.0\r\n\r\n".len();
     const LINE: usize = "Nats-Msg-Size: 0\r\n".len();
     let payload = stored.body_len - 2 - stored.header_len;
@@ -243,7 +243,7 @@ impl Consumer {
         &self,
         core: &mut Core,
         seq: u64,
-        stored: &Stored,
+        stored: &Meta,
         deliveries: u32,
     ) -> (Vec<u8>, u64) {
         let mut reply = std::mem::take(&mut core.scratch);

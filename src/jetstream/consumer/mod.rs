@@ -7,6 +7,7 @@ pub(super) mod acks;
 pub(super) mod config;
 pub(super) mod deliver;
 pub(super) mod pacing;
+pub(super) mod persist;
 pub(super) mod pull;
 pub(super) mod push;
 pub(super) mod seek;
@@ -18,18 +19,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
+use storage::{Meta, Scan};
 
 use self::config::ConsumerConfig;
 use self::pacing::Pace;
+use self::persist::Persistence;
 use self::pull::{Pin, Pull};
 use self::push::Push;
 use self::state::{Pending, Progress};
 use super::core::{Core, Timer};
 use super::json::Stamp;
 use super::quotas::{Permit, Resource};
-use super::stream::index::{MessageIndex, Search, Stored};
+use super::stream::messages::Messages;
+use super::stream::scan::SEARCH_EFFORT_MAX;
 use crate::base::ids::{AccountId, SubscriptionId};
-use crate::storage::Position;
 
 /// The stream that a consumer belongs to.
 #[derive(Clone, Copy)]
@@ -79,16 +82,12 @@ pub(crate) struct Consumer {
     /// `$JS.ACK.<stream>.<consumer>.`
     pub(crate) ack_prefix: Box<[u8]>,
     pub(crate) subscriptions: Vec<SubscriptionId>,
-    /// The id of its stream, if the consumer is persisted.
-    pub(crate) persisted_in: Option<u32>,
-    /// Its latest state record and the updates that follow it.
-    pub(crate) records: Vec<Position>,
-    /// Its oldest record.
-    pub(crate) since: Position,
+    /// `None` if its state is not persisted.
+    pub(crate) persistence: Option<Persistence>,
     pub(crate) armed: Option<u64>,
     pub(crate) is_ready: bool,
-    /// The record that must be read or committed before the next delivery.
-    pub(crate) waits_for: Position,
+    /// Whether it is parked for each kind of [`Wait`](super::stream::bodies::Wait).
+    pub(crate) is_parked: [bool; 2],
     /// The time of its last activity.
     pub(crate) active_at: u64,
     /// Delivery is delayed until then, by a slow subscriber or by pacing.
@@ -106,10 +105,10 @@ pub(crate) struct Consumer {
 #[derive(Debug)]
 pub(crate) enum Pick {
     /// A message, with a delivery count that includes this delivery.
-    Message { seq: u64, deliveries: u32, stored: Stored },
+    Message { seq: u64, deliveries: u32, stored: Meta },
     /// A message that has reached `max_deliver`.
     Exhausted { seq: u64 },
-    /// The cursor has passed messages that do not match. There are more to search.
+    /// The cursor has passed messages that do not match or are gone. There are more to search.
     Skipped,
     /// Nothing can be delivered now.
     Nothing,
@@ -117,8 +116,6 @@ pub(crate) enum Pick {
 
 /// The memory of an entry of a start list, in bytes.
 const LISTED_BYTES: usize = 16;
-/// The effort of one search for the next message; see [`MessageIndex::search`].
-const SEARCH_EFFORT_MAX: usize = 2048;
 
 impl Consumer {
     /// A consumer without a slot and without a position.
@@ -151,12 +148,10 @@ impl Consumer {
             push: config.is_push().then(Box::default),
             ack_prefix: format!("$JS.ACK.{stream}.{name}.").into_bytes().into(),
             subscriptions: Vec::new(),
-            persisted_in: None,
-            records: Vec::new(),
-            since: Position(0),
+            persistence: None,
             armed: None,
             is_ready: false,
-            waits_for: Position(0),
+            is_parked: [false; 2],
             active_at: core.now,
             delayed_until: 0,
             pace: Pace::default(),
@@ -169,11 +164,6 @@ impl Consumer {
 
     fn charge_start_list(&mut self) {
         self.start_list_permit.resize(self.listed.len() * LISTED_BYTES);
-    }
-
-    /// Recomputes `num_pending` in one step.
-    pub(crate) fn count_pending(&mut self, messages: &MessageIndex) {
-        self.num_pending = self.listed.len() as u64 + messages.count_from(self.next, &self.filters);
     }
 
     /// Applies a validated configuration, except for its filters.
@@ -223,6 +213,17 @@ impl Consumer {
             || self.listed.contains(&seq)
     }
 
+    /// Handles a new matching message. `is_counted` means that `num_pending` is up to date.
+    pub(crate) fn on_stored(&mut self, seq: u64, is_counted: bool) {
+        if seq >= self.next {
+            if is_counted && self.num_pending == 0 {
+                // Nothing before it matches, which saves a search.
+                self.next = seq;
+            }
+            self.num_pending += 1;
+        }
+    }
+
     /// Handles the removal of a matching message. Returns whether it was unacknowledged, in which
     /// case delivery may resume.
     pub(crate) fn on_removed(&mut self, seq: u64) -> bool {
@@ -253,44 +254,44 @@ impl Consumer {
     }
 
     /// Selects the next message. Redeliveries have priority.
-    pub(crate) fn pick(&mut self, messages: &MessageIndex) -> Pick {
-        while let Some(seq) = self.redeliveries.first().copied() {
-            let Some(stored) = messages.get(seq) else {
+    pub(crate) fn pick(&mut self, messages: &Messages) -> Result<Pick, storage::Pending> {
+        if let Some(seq) = self.redeliveries.first().copied() {
+            let Some(stored) = messages.get(seq)? else {
                 self.mark_acked(seq);
-                continue;
+                return Ok(Pick::Skipped);
             };
             if self.has_reached_max_deliver(seq) {
-                return Pick::Exhausted { seq };
+                return Ok(Pick::Exhausted { seq });
             }
-            return Pick::Message { seq, deliveries: self.delivery_count(seq) + 1, stored };
+            return Ok(Pick::Message { seq, deliveries: self.delivery_count(seq) + 1, stored });
         }
         if self.num_pending == 0 {
             // No remaining message matches.
-            self.next = self.next.max(messages.last_seq + 1);
-            return Pick::Nothing;
+            self.next = self.next.max(messages.last_seq() + 1);
+            return Ok(Pick::Nothing);
         }
         if self.is_full() {
-            return Pick::Nothing;
+            return Ok(Pick::Nothing);
         }
-        // After a filter update, the consumer is not notified of every removal.
-        while let Some(seq) = self.listed.first().copied() {
-            if let Some(stored) = messages.get(seq) {
-                return Pick::Message { seq, deliveries: 1, stored };
-            }
-            self.on_removed(seq);
+        if let Some(seq) = self.listed.first().copied() {
+            let Some(stored) = messages.get(seq)? else {
+                // After a filter update, the consumer is not notified of every removal.
+                self.on_removed(seq);
+                return Ok(Pick::Skipped);
+            };
+            return Ok(Pick::Message { seq, deliveries: 1, stored });
         }
-        match messages.search(self.next, &self.filters, SEARCH_EFFORT_MAX) {
-            Search::Found(seq, stored) => {
-                // The delivery may have to wait for the disk; do not search again then.
-                self.next = seq;
-                Pick::Message { seq, deliveries: 1, stored }
+        // The cursor keeps the progress of the search, in case the delivery has to wait.
+        let (next, pick) = match messages.search(self.next, &self.filters, SEARCH_EFFORT_MAX) {
+            Scan::Found(stored) => {
+                (stored.seq, Ok(Pick::Message { seq: stored.seq, deliveries: 1, stored }))
             }
-            Search::Paused(next) => {
-                self.next = next;
-                Pick::Skipped
-            }
-            Search::End => Pick::Nothing,
-        }
+            Scan::Paused(next) => (next, Ok(Pick::Skipped)),
+            Scan::Pending(next) => (next, Err(storage::Pending)),
+            Scan::End => (self.next, Ok(Pick::Nothing)),
+        };
+        self.next = next;
+        pick
     }
 
     /// Whether `max_ack_pending` is reached.
@@ -324,7 +325,7 @@ impl Consumer {
         &self,
         out: &mut Vec<u8>,
         seq: u64,
-        stored: &Stored,
+        stored: &Meta,
         deliveries: u32,
     ) {
         let decimal = crate::proto::encode::decimal;

@@ -6,10 +6,12 @@
 
 use std::ops::ControlFlow;
 
+use storage::Pending;
+
 use super::config::DeliverPolicy;
 use super::{Consumer, SequencePair};
 use crate::jetstream::core::Core;
-use crate::jetstream::stream::index::MessageIndex;
+use crate::jetstream::stream::messages::Messages;
 use crate::jetstream::stream::scan::SubjectScan;
 
 /// A scan of the subjects that a consumer matches.
@@ -23,6 +25,10 @@ pub(crate) struct Seek {
 
 #[derive(Clone, Copy, Debug)]
 enum Goal {
+    /// Position the cursor according to the deliver policy.
+    Start,
+    /// Drop the state of removed messages from this sequence on, and then count.
+    Reconcile(u64),
     /// The number of messages from the cursor on, so far.
     Count(u64),
     /// The last message so far.
@@ -40,36 +46,61 @@ impl Seek {
         Self { goal: Goal::Count(0), scan, is_new: false }
     }
 
-    /// Visits a bounded number of subjects. Breaks once the consumer is updated.
+    /// Positions a new consumer.
+    pub(crate) fn start(consumer: &Consumer) -> Self {
+        Self { goal: Goal::Start, is_new: true, ..Self::recount(consumer) }
+    }
+
+    /// Catches up on removals that the consumer was not notified of.
+    pub(crate) fn reconcile(consumer: &Consumer) -> Self {
+        Self { goal: Goal::Reconcile(0), ..Self::recount(consumer) }
+    }
+
+    /// Does a bounded amount of work. Breaks once the consumer is updated.
     pub(crate) fn step(
         &mut self,
         core: &mut Core,
         consumer: &mut Consumer,
-        messages: &MessageIndex,
-    ) -> ControlFlow<()> {
-        if let Goal::Count(count) = &mut self.goal
-            && (consumer.filters.is_empty() || consumer.next > messages.last_seq)
-        {
-            *count = messages.count_all_from(consumer.next);
-        } else if !self.scan.is_done() {
-            self.scan.step::<()>(messages, |_, seqs| {
-                match &mut self.goal {
-                    Goal::Count(count) => {
-                        *count += (seqs.len() - seqs.count_below(consumer.next)) as u64;
-                    }
-                    Goal::Last(last) => *last = Some(seqs.last()).max(*last),
-                    Goal::LastPerSubject => {
-                        messages.charge(LIST_VISITS);
-                        consumer.listed.insert(seqs.last());
-                    }
-                }
-                ControlFlow::Continue(())
-            });
-            consumer.charge_start_list();
-            return ControlFlow::Continue(());
+        messages: &Messages,
+    ) -> Result<ControlFlow<()>, Pending> {
+        let needs_no_scan = consumer.filters.is_empty() || consumer.next > messages.last_seq();
+        match self.goal {
+            Goal::Start => (consumer.next, self.goal) = consumer.start_position(messages)?,
+            Goal::Reconcile(from) => {
+                let next = consumer.drop_if_missing(messages, from)?;
+                self.goal = next.map_or(Goal::Count(0), Goal::Reconcile);
+            }
+            Goal::Count(_) if needs_no_scan => {
+                self.goal = Goal::Count(messages.count_from(consumer.next)?);
+                self.finish(core, consumer);
+                return Ok(ControlFlow::Break(()));
+            }
+            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject if self.scan.is_done() => {
+                self.finish(core, consumer);
+                return Ok(ControlFlow::Break(()));
+            }
+            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject => {
+                self.scan(consumer, messages)?
+            }
         }
-        self.finish(core, consumer);
-        ControlFlow::Break(())
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn scan(&mut self, consumer: &mut Consumer, messages: &Messages) -> Result<(), Pending> {
+        let result = self.scan.step::<()>(messages, |subject, state| {
+            match &mut self.goal {
+                Goal::Count(count) => *count += messages.count_of(subject, state, consumer.next)?,
+                Goal::Last(last) => *last = Some(state.last).max(*last),
+                Goal::LastPerSubject => {
+                    messages.charge(LIST_VISITS);
+                    consumer.listed.insert(state.last);
+                }
+                Goal::Start | Goal::Reconcile(_) => unreachable!("these goals precede the scan"),
+            }
+            Ok(ControlFlow::Continue(()))
+        });
+        consumer.charge_start_list();
+        result.map(drop)
     }
 
     fn finish(&self, core: &mut Core, consumer: &mut Consumer) {
@@ -79,7 +110,7 @@ impl Seek {
                 consumer.next = last;
                 1
             }
-            Goal::Last(None) | Goal::LastPerSubject => 0,
+            Goal::Last(None) | Goal::LastPerSubject | Goal::Start | Goal::Reconcile(_) => 0,
         };
         consumer.num_pending = consumer.listed.len() as u64 + count;
         if self.is_new {
@@ -92,14 +123,14 @@ impl Seek {
 }
 
 impl Consumer {
-    /// Starts positioning the cursor according to the deliver policy.
-    pub(crate) fn seek_to_start(&mut self, messages: &MessageIndex) -> Seek {
-        let (first, end) = (messages.first_seq().max(1), messages.last_seq + 1);
-        let (next, goal) = match self.config.deliver_policy {
+    /// The cursor according to the deliver policy, and what is left to find out.
+    fn start_position(&self, messages: &Messages) -> Result<(u64, Goal), Pending> {
+        let (first, end) = (messages.first_seq().max(1), messages.last_seq() + 1);
+        Ok(match self.config.deliver_policy {
             DeliverPolicy::All => (first, Goal::Count(0)),
             DeliverPolicy::New => (end, Goal::Count(0)),
             DeliverPolicy::Last if self.filters.is_empty() => {
-                (messages.nth_newest(1).unwrap_or(end), Goal::Count(0))
+                (messages.nth_newest(1)?.unwrap_or(end), Goal::Count(0))
             }
             DeliverPolicy::Last => (end, Goal::Last(None)),
             DeliverPolicy::ByStartSequence => {
@@ -107,11 +138,9 @@ impl Consumer {
             }
             DeliverPolicy::ByStartTime => {
                 let time = self.config.opt_start_time.unwrap_or_default();
-                (messages.first_at(time.0).max(first), Goal::Count(0))
+                (messages.first_at(time.0)?.max(first), Goal::Count(0))
             }
             DeliverPolicy::LastPerSubject => (end, Goal::LastPerSubject),
-        };
-        self.next = next;
-        Seek { goal, is_new: true, ..Seek::recount(self) }
+        })
     }
 }

@@ -1,16 +1,14 @@
 //! The persistent state of a consumer, and the changes to it.
 //!
-//! The leader applies a [`Change`] and logs it; followers and recovery apply the same change with
-//! the same code. Applying reads no clock and no stream, so all of them reach the same state.
+//! The leader applies a [`Change`] and persists it; whoever loads the consumer applies the same change
+//! with the same code. Applying reads no clock and no stream, so both reach the same state.
 //! [`Progress`] is a checkpoint, which makes the changes before it obsolete.
-
-use serde::{Deserialize, Serialize};
 
 use super::config::AckPolicy;
 use super::{Consumer, SequencePair};
 use crate::jetstream::core::Core;
 use crate::jetstream::json::Stamp;
-use crate::jetstream::stream::index::MessageIndex;
+use crate::jetstream::stream::messages::Messages;
 
 /// A change to a consumer's delivery state. Times are nanoseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +32,7 @@ pub(crate) enum Change {
 }
 
 /// A checkpoint of a consumer's delivery state.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub(crate) next: u64,
     pub(crate) listed: Vec<u64>,
@@ -45,7 +43,6 @@ pub(crate) struct Progress {
     pub(crate) deliveries: Vec<(u64, u32)>,
     pub(crate) exhausted: Vec<u64>,
     /// Stream sequence and redelivery time of the pending messages with a NAK.
-    #[serde(default)]
     pub(crate) delays: Vec<(u64, u64)>,
 }
 
@@ -235,15 +232,25 @@ impl Consumer {
         Some(pending)
     }
 
-    /// Drops the state of messages that are no longer in the stream, after recovery or a restore.
-    pub(crate) fn drop_missing(&mut self, messages: &MessageIndex) {
-        let open = self.pending.keys().chain(&self.exhausted).copied();
-        let missing: Vec<u64> = open.filter(|seq| !messages.contains(*seq)).collect();
-        for seq in missing {
+    /// Drops the state of the first message at or after `from` that has any, if the message is no
+    /// longer in the stream. Returns where to continue.
+    pub(crate) fn drop_if_missing(
+        &mut self,
+        messages: &Messages,
+        from: u64,
+    ) -> Result<Option<u64>, storage::Pending> {
+        let pending = self.pending.range(from..).next().map(|(seq, _)| seq);
+        let others = [&self.exhausted, &self.listed].map(|seqs| seqs.range(from..).next());
+        let Some(seq) = others.into_iter().flatten().chain(pending).min().copied() else {
+            return Ok(None);
+        };
+        messages.charge(4);
+        if !messages.contains(seq)? {
             self.mark_acked(seq);
+            self.listed.remove(&seq);
+            self.charge_start_list();
         }
-        self.listed.retain(|seq| messages.contains(*seq));
-        self.charge_start_list();
+        Ok(seq.checked_add(1))
     }
 
     /// The number of sequences in its [`Progress`].

@@ -1,6 +1,6 @@
-//! The consumers of one stream, indexed by slot, name, id and subject filter.
+//! The consumers of one stream, indexed by slot, name and subject filter.
 //!
-//! Invariant: a consumer's id and filters change only through this table, which keeps the indexes
+//! Invariant: a consumer's filters change only through this table, which keeps the indexes
 //! in step.
 
 use std::cell::RefCell;
@@ -21,7 +21,6 @@ use crate::routing::sublist::{Member, Sublist};
 pub(crate) struct Consumers {
     slots: Slab<Consumer>,
     by_name: BTreeMap<Rc<str>, u32>,
-    by_id: BTreeMap<u32, u32>,
     /// Slots by filter; allocated with the first filter. A search mutates only its buffers.
     by_filter: Option<Box<RefCell<Sublist>>>,
     /// Consumers without filters.
@@ -38,7 +37,6 @@ impl Consumers {
         Self {
             slots: Slab::new(),
             by_name: BTreeMap::new(),
-            by_id: BTreeMap::new(),
             by_filter: None,
             unfiltered: BTreeSet::new(),
             direct: 0,
@@ -47,13 +45,11 @@ impl Consumers {
         }
     }
 
-    /// Adds a consumer and assigns its slot. It takes the name over from an older consumer, which
-    /// replay can encounter.
+    /// Adds a consumer and assigns its slot.
     pub(crate) fn insert(&mut self, mut consumer: Consumer) -> u32 {
         let slot = u32::try_from(self.slots.vacant_key()).expect("slots fit in u32");
         consumer.slot = slot;
         self.by_name.insert(Rc::clone(&consumer.name), slot);
-        self.by_id.insert(consumer.id, slot);
         self.slots.insert(consumer);
         self.link(slot);
         slot
@@ -63,10 +59,7 @@ impl Consumers {
         self.slots.get(slot as usize)?;
         self.unlink(slot);
         let consumer = self.slots.remove(slot as usize);
-        self.by_id.remove(&consumer.id);
-        if self.slot_of(&consumer.name) == Some(slot) {
-            self.by_name.remove(&consumer.name);
-        }
+        self.by_name.remove(&consumer.name);
         Some(consumer)
     }
 
@@ -163,10 +156,6 @@ impl Consumers {
         self.by_name.get(name).copied()
     }
 
-    pub(crate) fn slot_of_id(&self, id: u32) -> Option<u32> {
-        self.by_id.get(&id).copied()
-    }
-
     pub(crate) fn get_mut(&mut self, slot: u32) -> Option<&mut Consumer> {
         self.slots.get_mut(slot as usize)
     }
@@ -182,10 +171,6 @@ impl Consumers {
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Consumer> {
         self.slots.iter_mut().map(|(_, consumer)| consumer)
-    }
-
-    pub(crate) fn into_values(self) -> impl Iterator<Item = Consumer> {
-        self.slots.into_iter().map(|(_, consumer)| consumer)
     }
 
     pub(crate) fn len(&self) -> usize {

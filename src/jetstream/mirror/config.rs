@@ -19,7 +19,6 @@ use crate::jetstream::stream::config::{
     NAME_MAX, StreamConfig, SubjectTransform, is_name, pedantic_error,
 };
 use crate::jetstream::stream::filters::{Budget, check_scans};
-use crate::storage::{Position, Span};
 
 /// The configuration of a mirror or a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -360,8 +359,6 @@ pub(crate) struct SourceTracker {
     /// Covers all entries.
     pub(crate) permit: Permit,
     by_key: BTreeMap<Box<str>, SourceProgress>,
-    /// Source keys, by the local sequence of their latest message.
-    recorded_by: BTreeMap<u64, Box<str>>,
 }
 
 /// The progress of one source.
@@ -371,15 +368,11 @@ pub(crate) struct SourceProgress {
     pub(crate) seq: u64,
     /// Detects that the origin was recreated.
     pub(crate) identity: Box<str>,
-    /// The local sequence of the message whose header records this progress; 0 for none.
-    pub(crate) recorded_by: u64,
-    /// Its own journal record, if no message records it.
-    pub(crate) at: Position,
 }
 
 impl SourceTracker {
     pub(crate) const fn new(permit: Permit) -> Self {
-        Self { permit, by_key: BTreeMap::new(), recorded_by: BTreeMap::new() }
+        Self { permit, by_key: BTreeMap::new() }
     }
 
     /// The estimated memory of all entries after an update, in bytes.
@@ -389,66 +382,27 @@ impl SourceTracker {
         self.permit.amount() + size(progress) - self.get(key).map_or(0, size)
     }
 
-    /// Like [`update`](Self::update), for the header of a stored message. A mirror's origin
-    /// chooses these, and the mirror does not depend on them, so it ignores them beyond the quota.
-    pub(crate) fn observe(
-        &mut self,
+    /// Whether to track the progress in the header of a stored message. A mirror's origin chooses
+    /// these, and the mirror does not depend on them, so it ignores them beyond the quota.
+    pub(crate) fn admits(
+        &self,
         config: &StreamConfig,
         key: &str,
-        progress: SourceProgress,
-    ) -> Position {
-        if config.mirror.is_some() && !self.permit.allows(self.size_with(key, &progress)) {
-            return Position::default();
-        }
-        self.update(key, progress)
+        progress: &SourceProgress,
+    ) -> bool {
+        config.mirror.is_none() || self.permit.allows(self.size_with(key, progress))
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<&SourceProgress> {
         self.by_key.get(key)
     }
 
-    /// Updates a source's progress. Returns the position of the superseded record.
-    pub(crate) fn update(&mut self, key: &str, progress: SourceProgress) -> Position {
+    pub(crate) fn update(&mut self, key: &str, progress: SourceProgress) {
         self.permit.resize(self.size_with(key, &progress));
-        let recorded_by = progress.recorded_by;
-        let before = match self.by_key.get_mut(key) {
-            Some(known) => std::mem::replace(known, progress),
-            None => {
-                self.by_key.insert(key.into(), progress);
-                SourceProgress::default()
-            }
-        };
-        self.recorded_by.remove(&before.recorded_by);
-        if recorded_by > 0 {
-            self.recorded_by.insert(recorded_by, key.into());
+        match self.by_key.get_mut(key) {
+            Some(known) => *known = progress,
+            None => drop(self.by_key.insert(key.into(), progress)),
         }
-        before.at
-    }
-
-    /// Handles a message's removal. Returns the progress that now needs its own record, if any.
-    pub(crate) fn on_removed(&mut self, seq: u64) -> Option<(Box<str>, SourceProgress)> {
-        let key = self.recorded_by.remove(&seq)?;
-        let progress = SourceProgress { recorded_by: 0, ..self.by_key.get(&key)?.clone() };
-        Some((key, progress))
-    }
-
-    /// Handles a purge. Returns all progress that now needs its own record.
-    pub(crate) fn on_purged(&mut self) -> Vec<(Box<str>, SourceProgress)> {
-        let seqs: Vec<u64> = self.recorded_by.keys().copied().collect();
-        seqs.into_iter().filter_map(|seq| self.on_removed(seq)).collect()
-    }
-
-    /// The progress whose records are in `span`.
-    pub(crate) fn written_in(&self, span: Span) -> Vec<(Box<str>, SourceProgress)> {
-        let is_there =
-            |progress: &SourceProgress| progress.at > span.after && progress.at <= span.last;
-        let all = self.by_key.iter().filter(|(_, progress)| is_there(progress));
-        all.map(|(key, progress)| (key.clone(), progress.clone())).collect()
-    }
-
-    /// The positions of all progress records.
-    pub(crate) fn records(&self) -> impl Iterator<Item = Position> {
-        self.by_key.values().map(|progress| progress.at)
     }
 }
 
@@ -460,7 +414,7 @@ pub(crate) fn read_header(value: &[u8]) -> Option<(String, SourceProgress)> {
     let (filter, destination) = (fields.next()?, fields.next()?);
     let identity = fields.nth(1).unwrap_or_default().into();
     let key = format!("{name} {filter} {destination}");
-    Some((key, SourceProgress { seq, identity, ..SourceProgress::default() }))
+    Some((key, SourceProgress { seq, identity }))
 }
 
 /// Formats `Nats-Stream-Source`. `subject` is the subject in the origin stream.
@@ -501,22 +455,6 @@ mod tests {
     }
 
     #[test]
-    fn source_progress_survives_removal_of_its_message() {
-        let mut all = tracker();
-        let progress =
-            |seq, recorded_by| SourceProgress { seq, recorded_by, ..SourceProgress::default() };
-        all.update("A > >", progress(1, 10));
-        all.update("A > >", progress(2, 11));
-        assert!(all.on_removed(10).is_none());
-        assert_eq!(
-            all.on_removed(11).map(|(key, progress)| (key, progress.seq)),
-            Some(("A > >".into(), 2))
-        );
-        assert!(all.on_removed(11).is_none());
-        assert_eq!(all.get("A > >").map(|progress| progress.seq), Some(2));
-    }
-
-    #[test]
     fn sourcing_cycles_are_detected() {
         let others = [
             stream(r#"{"name":"B","sources":[{"name":"C"}]}"#),
@@ -537,10 +475,12 @@ mod tests {
         let key = |number: u64| "k".repeat(1 << 20) + &number.to_string();
         let progress = |seq| SourceProgress { seq, ..SourceProgress::default() };
         for seq in 0..20 {
-            all.observe(&mirror, &key(seq % 10), progress(seq));
+            if all.admits(&mirror, &key(seq % 10), &progress(seq)) {
+                all.update(&key(seq % 10), progress(seq));
+            }
         }
         assert_eq!((all.by_key.len(), all.get(&key(0))), (7, Some(&progress(10))));
-        all.observe(&stream(r#"{"name":"S"}"#), &key(9), progress(1));
-        assert_eq!(all.get(&key(9)), Some(&progress(1)), "a source needs its progress");
+        let source = stream(r#"{"name":"S"}"#);
+        assert!(all.admits(&source, &key(9), &progress(1)), "a source needs its progress");
     }
 }

@@ -27,7 +27,6 @@ use crate::auth::permissions::namespace::Namespace;
 use crate::base::subject::{self, Subject};
 use crate::proto::headers;
 use crate::routing::router::Delivered;
-use crate::storage::Position;
 
 /// The timeout of a consumer create request.
 const REQUEST_TIMEOUT: u64 = 5 * SECOND;
@@ -43,13 +42,11 @@ const IDENTITY_MISMATCH: u16 = 10225;
 const RETAINED_BYTES_MAX: usize = 1024;
 
 impl Stream {
-    /// Reconciles the upstream links with the configuration. `account` is the account's name.
-    pub(crate) fn start_sourcing(
-        &mut self,
-        core: &mut Core,
-        bus: &mut dyn MessageBus,
-        account: &str,
-    ) {
+    /// Reconciles the upstream links with the configuration.
+    pub(crate) fn start_sourcing(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        if self.is_reader {
+            return;
+        }
         let mirror = self.config.mirror.iter().map(|source| (true, source.clone()));
         let sources = self.config.sources.iter().map(|source| (false, source.clone()));
         let wanted: Vec<(bool, Source)> = mirror.chain(sources).collect();
@@ -66,7 +63,7 @@ impl Stream {
             if self.upstreams.values().any(|upstream| upstream.source == source) {
                 continue;
             }
-            let requested_name = self.name_consumer(core, account, is_mirror, &source);
+            let requested_name = self.name_consumer(core, is_mirror, &source);
             let number =
                 u32::try_from(core.upstream_owners.insert(self.slot)).expect("slots fit in u32");
             self.upstreams.insert(number, Upstream::new(number, source, is_mirror, requested_name));
@@ -121,14 +118,8 @@ impl Stream {
     }
 
     /// The name is deterministic, so that a durable consumer is resumed after a restart.
-    fn name_consumer(
-        &self,
-        core: &Core,
-        account: &str,
-        is_mirror: bool,
-        source: &Source,
-    ) -> String {
-        let mut id = format!("{} {account}", self.config.name);
+    fn name_consumer(&self, core: &Core, is_mirror: bool, source: &Source) -> String {
+        let mut id = format!("{} {}", self.config.name, self.account_name);
         if !core.options.domain.is_empty() {
             id = format!("{id} {}", core.options.domain);
         }
@@ -144,7 +135,7 @@ impl Stream {
 
     /// Requests a consumer on the origin that starts after the last message received.
     fn request_consumer(&mut self, core: &mut Core, bus: &mut dyn MessageBus, number: u32) {
-        let (own, last_seq) = (self.account, self.messages.last_seq);
+        let (own, last_seq) = (self.account, self.messages.last_seq());
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         if upstream.is_mirror {
             upstream.seq = last_seq;
@@ -225,7 +216,7 @@ impl Stream {
             Event::Ignored => {}
             Event::Gap => self.request_consumer(core, bus, number),
             Event::FlowControl => {
-                self.respond_to_flow_control(core, bus, number, reply.unwrap_or_default())
+                self.respond_to_flow_control(core, number, reply.unwrap_or_default())
             }
             Event::Message(delivery) => {
                 let copied = self.copy(core, bus, number, delivery, subject, &message);
@@ -289,33 +280,25 @@ impl Stream {
         upstream.arm(core, self.slot);
         let early = upstream.take_early();
         if upstream.is_mirror {
-            self.skip_to(core, start);
+            self.messages.skip_to(start);
         }
         early.for_each(|message| self.on_upstream(core, bus, number, message));
     }
 
     /// Responds to flow control. The origin may delete the messages that this acknowledges.
-    fn respond_to_flow_control(
-        &mut self,
-        core: &mut Core,
-        bus: &mut dyn MessageBus,
-        number: u32,
-        to: &[u8],
-    ) {
+    fn respond_to_flow_control(&self, core: &mut Core, number: u32, to: &[u8]) {
         let Some(upstream) = self.upstreams.get(&number) else { return };
         let block = format!(
             "NATS/1.0\r\nNats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n\r\n",
             upstream.consumer_seq, upstream.seq
         );
-        // Everything acknowledged must be durable first.
-        core.reply_barrier = Position(0);
         let header_len = u32::try_from(block.len()).unwrap_or(0);
         // The sender chose the reply subject, so it gets no access to the consumer API.
         let is_flow_control = Namespace::of(upstream.account, to) == Namespace::FlowControl;
         let principal = if is_flow_control { Principal::Source } else { Principal::Response };
         let body = block + "\r\n";
         let dest = Destination::new(principal, upstream.account, to);
-        core.send_when_durable(bus, dest, header_len, body.as_bytes());
+        core.send_when_committed(dest, header_len, body.as_bytes());
     }
 
     /// Stores a message delivered by the origin.
@@ -354,15 +337,15 @@ impl Stream {
             origin,
             is_trace_only: false,
         };
-        let accepted = self.accept(core, bus, arrival)?;
+        let accepted = self.accept(core, arrival)?;
         let is_near = delivery.pending < DIRECT_GET_LAG_MAX;
         if let Some(upstream) = self.upstreams.get_mut(&number) {
             (upstream.consumer_seq, upstream.seq) = (delivery.consumer_seq, seq);
             if !is_mirror && !accepted.is_stored {
                 let identity = upstream.identity.clone();
-                let progress = SourceProgress { seq, identity, ..SourceProgress::default() };
+                let progress = SourceProgress { seq, identity };
                 let key = upstream.key.clone();
-                self.log_progress(core, &key, progress);
+                self.set_source_progress(&key, progress);
             }
         }
         if is_mirror && is_near && self.config.mirror_direct {
@@ -411,7 +394,7 @@ mod tests {
     use ring::sim::{SimOptions, SimWorld};
 
     use super::*;
-    use crate::jetstream::store::crash_tests::Process;
+    use crate::jetstream::tests::process::Process;
 
     #[track_caller]
     fn check(block: &str, source: Option<&str>, expected: &str) {
@@ -442,7 +425,7 @@ mod tests {
         let sim = SimWorld::with(SimOptions { seed: 1, ..SimOptions::default() });
         let mut process = Process::start(&sim);
         let mirror = r#"{"name":"M","mirror":{"name":"S","external":{"api":"$JS.absent.API"}}}"#;
-        process.send("$JS.API.STREAM.CREATE.M", mirror, 0);
+        process.send("$JS.API.STREAM.CREATE.M", mirror);
         assert_eq!(process.undeliverable(), 1);
         // Backoffs of 250 ms, 500 ms and 1 s.
         for _ in 0..20 {

@@ -1,8 +1,8 @@
 //! Atomic batch publish: either all messages of a batch are stored, or none.
 //!
 //! A batch is staged in memory until it commits. Each message is then validated as if its
-//! predecessors were stored. The journal writes the batch as one block, so it is also atomic across
-//! a crash.
+//! predecessors were stored. The changes of a turn form one log entry, so the batch is also atomic
+//! across a crash.
 //!
 //! Batches are limited in size, in idle time, and in number per stream and per account.
 
@@ -14,7 +14,7 @@ use super::Stream;
 use super::config::{Discard, LEVEL};
 use super::counters::Count;
 use super::headers::{PublishHeaders, has_level, number, with_header};
-use super::index::{Body, Incoming, message_size};
+use super::messages::{Incoming, message_size};
 use super::publish::{Effects, Origin};
 use crate::jetstream::bus::MessageBus;
 use crate::jetstream::core::{Core, VISITS_PER_REQUEST};
@@ -26,14 +26,11 @@ use crate::jetstream::limits::Demand;
 use crate::jetstream::quotas::{Permit, Resource};
 use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
-use crate::storage::RecordLocation;
 
 /// Messages per batch.
 const MESSAGES_MAX: u64 = 1000;
-/// Bytes per batch. It must fit one journal block.
+/// Bytes per batch, which is stored in one turn.
 const BATCH_BYTES_MAX: usize = 7 << 20;
-/// An upper bound on the per-record overhead, in bytes.
-const RECORD_OVERHEAD: u64 = 100;
 /// Open batches per stream.
 const PER_STREAM_MAX: usize = 50;
 /// How long a batch waits for its next message.
@@ -147,9 +144,12 @@ impl Stream {
             Ok(Some(Committed { seq, count, id })) => {
                 self.write_batch_ack(&mut text, seq, false, &id, count as u64);
             }
-            Err(error) => self.write_error(&mut text, &error),
+            Err(error) => {
+                core.is_read |= error.reveals_state();
+                self.write_error(&mut text, &error);
+            }
         }
-        core.reply(bus, self.account, &reply, &text);
+        core.reply(self.account, &reply, &text);
         core.scratch = text;
     }
 
@@ -186,7 +186,7 @@ impl Stream {
                 with_header(&last.body, last.header_len, "Nats-Batch-Commit", "1");
         }
         let count = messages.len();
-        let seq = self.commit(core, bus, messages)?;
+        let seq = self.commit(core, messages)?;
         Ok(Some(Committed { seq, count, id }))
     }
 
@@ -300,17 +300,12 @@ impl Stream {
     }
 
     /// Validates and stores a whole batch. Returns the last sequence.
-    fn commit(
-        &mut self,
-        core: &mut Core,
-        bus: &mut dyn MessageBus,
-        messages: Vec<Staged>,
-    ) -> Result<u64, ApiError> {
+    fn commit(&mut self, core: &mut Core, messages: Vec<Staged>) -> Result<u64, ApiError> {
         let mut draft = Draft::default();
         let mut checked = Vec::with_capacity(messages.len());
         self.expire_ids(core.now);
         let visits_max =
-            core.visited.get() + VISITS_PER_REQUEST + self.messages.subject_count() as u64;
+            core.visited.get() + VISITS_PER_REQUEST + self.messages.recent_subject_count();
         for mut message in messages {
             // Each wildcard in a condition or roll-up scans the subject index.
             if core.visited.get() > visits_max {
@@ -323,19 +318,15 @@ impl Stream {
         }
         let mut admission =
             self.admit(core, Demand { bytes: draft.bytes, ids: draft.ids.len() })?;
-        self.check_disk(core, draft.bytes + draft.messages * RECORD_OVERHEAD)?;
-        let was_atomic = core.set_atomic(true);
+        self.check_disk(core, draft.bytes)?;
         for Checked { message, expires, is_marker, effects } in checked {
             let Staged { subject, header_len, body } = message;
             let (time, subject) = (core.now, &*subject);
-            let (body, location) = (Body::Owned(body), RecordLocation::default());
-            let message =
-                Incoming { time, subject, header_len, expires, is_marker, body, location };
+            let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
             let admission = self.has_interest(subject).then_some(&mut admission);
-            self.store_checked(core, bus, self.messages.last_seq + 1, message, effects, admission);
+            self.store_checked(core, self.messages.last_seq() + 1, message, effects, admission);
         }
-        self.end_atomic(core, was_atomic);
-        Ok(self.messages.last_seq)
+        Ok(self.messages.last_seq())
     }
 
     /// Validates a message against the stream and its predecessors. Returns its stored form.
@@ -395,7 +386,7 @@ impl Stream {
         let condition = headers.last_subject.unwrap_or(subject);
         let is_written =
             headers.last_subject_seq.is_some() && draft.subjects.contains_key(condition);
-        let last = self.messages.last_seq + draft.messages;
+        let last = self.messages.last_seq() + draft.messages;
         self.check_sequences(headers, subject, last, is_written)?;
         if headers.last_seq.is_some() && draft.messages > 0 { Err(WRONG_SEQUENCE) } else { Ok(()) }
     }
@@ -415,15 +406,15 @@ impl Stream {
         if is_over(config.max_msgs, self.messages.len() + draft.messages) {
             return Err(ApiError::store("maximum messages exceeded"));
         }
-        if is_over(config.max_bytes, self.messages.bytes + draft.bytes) {
+        if is_over(config.max_bytes, self.messages.bytes() + draft.bytes) {
             return Err(ApiError::store("maximum bytes exceeded"));
         }
-        let before = self.messages.of_subject(subject).map_or(0, |seqs| seqs.len() as u64);
+        if !config.discard_new_per_subject || rolls_up {
+            return Ok(());
+        }
+        let before = self.messages.of_subject(subject).map_or(0, |state| state.count);
         let of_subject = before + draft.subjects.get(subject).copied().unwrap_or(0);
-        if config.discard_new_per_subject
-            && !rolls_up
-            && is_over(config.max_msgs_per_subject, of_subject)
-        {
+        if is_over(config.max_msgs_per_subject, of_subject) {
             return Err(ApiError::store("maximum messages per subject exceeded"));
         }
         Ok(())
@@ -460,14 +451,14 @@ fn too_large() -> ApiError {
 mod tests {
     use ring::sim::{SimOptions, SimWorld};
 
-    use crate::jetstream::store::crash_tests::Process;
+    use crate::jetstream::tests::process::Process;
 
     /// Starts a server with a stream that allows atomic batches.
     fn start(sim: &SimWorld) -> Process {
         let mut process = Process::start(sim);
         let config =
             r#"{"name":"S","subjects":["s.*"],"allow_atomic":true,"allow_rollup_hdrs":true}"#;
-        process.send("$JS.API.STREAM.CREATE.S", config, 0);
+        process.send("$JS.API.STREAM.CREATE.S", config);
         process
     }
 
@@ -476,7 +467,7 @@ mod tests {
             "NATS/1.0\r\nNats-Batch-Id: x\r\nNats-Batch-Sequence: 1\r\nNats-Batch-Commit: 1\r\n\
              {header}\r\n\r\n"
         );
-        process.send_with(b"s.a", &headers, "x", 0);
+        process.send_with(b"s.a", &headers, "x");
     }
 
     #[test]
@@ -485,23 +476,23 @@ mod tests {
         let (account, ids) = (process.jetstream.streams[0].account, super::Resource::MessageIds);
         let _all = process.jetstream.core.quotas.charge(account, ids, ids.limit());
         send_batch(&mut process, "Nats-Msg-Id: y");
-        assert_eq!(process.jetstream.streams[0].messages.last_seq, 0);
+        assert_eq!(process.jetstream.streams[0].messages.last_seq(), 0);
         send_batch(&mut process, "A: b");
-        assert_eq!(process.jetstream.streams[0].messages.last_seq, 1);
+        assert_eq!(process.jetstream.streams[0].messages.last_seq(), 1);
     }
 
     #[test]
     fn a_large_rollup_in_a_batch_does_not_trigger_the_limits() {
         let sim = SimWorld::with(SimOptions::default());
         let mut process = start(&sim);
-        process.send("s.first", "x", 0);
-        (0..3000).for_each(|_| process.send("s.a", "", 0));
+        process.send("s.first", "x");
+        (0..3000).for_each(|_| process.send("s.a", ""));
         // The batch fits only once most of the older messages are gone.
         let stream = &mut process.jetstream.streams[0];
-        stream.config.max_bytes = i64::try_from(stream.messages.bytes).unwrap();
+        stream.config.max_bytes = i64::try_from(stream.messages.bytes()).unwrap();
         process.end_turn();
         send_batch(&mut process, &format!("Nats-Rollup: sub\r\nA: {}", "x".repeat(64_000)));
         (0..10).for_each(|_| _ = process.end_turn());
-        assert!(process.jetstream.streams[0].messages.seqs_from(0).eq([1, 3002]));
+        assert_eq!(process.seqs(0), [1, 3002]);
     }
 }

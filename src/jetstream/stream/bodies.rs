@@ -1,4 +1,4 @@
-//! Reading message bodies, from memory or from the journal.
+//! Reading message bodies, and the readers that wait for the disk or for a commit.
 //!
 //! On a cache miss the reader is parked until the disk read completes. Nothing else blocks.
 //!
@@ -7,20 +7,20 @@
 //!
 //! Parked requests count against a per-account quota.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
-use super::index::{MessageIndex, Stored};
+use storage::{Meta, Pending, Ticket};
+
+use super::Stream;
 use crate::base::ids::AccountId;
 use crate::jetstream::core::{Core, Job};
 use crate::jetstream::quotas::{Permit, Resource};
-use crate::jetstream::store::format::body_of;
 use crate::routing::router::Delivered;
-use crate::storage::{Fetched, Journal, Position};
 
-/// A reader blocked on disk I/O.
+/// A parked reader.
 pub(crate) enum Reader {
-    /// A consumer, by stream slot and consumer slot.
-    Consumer(u32, u32),
+    /// A consumer, by stream slot and consumer slot. Waking another one instead is harmless.
+    Consumer(u32, u32, Wait),
     Job(Job),
     /// A request to retry.
     Request(Box<Delivered>),
@@ -28,56 +28,51 @@ pub(crate) enum Reader {
     Direct(Box<DirectGet>),
 }
 
-/// Parked readers, by the record that they need.
-#[derive(Default)]
-pub(crate) struct Readers {
-    waiting: BTreeMap<Position, Vec<Waiting>>,
-    /// Readers of records that are not committed yet.
-    uncommitted: BTreeMap<Position, Vec<Waiting>>,
-    /// Readers whose records are available, and that did not fit into their turn.
-    ready: VecDeque<Waiting>,
+/// What a reader waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wait {
+    Disk,
+    Commit,
 }
+
+impl From<Pending> for Wait {
+    fn from(_: Pending) -> Self {
+        Self::Disk
+    }
+}
+
+/// The parked readers of a stream.
+#[derive(Default)]
+pub(crate) struct Readers([Vec<Waiting>; 2]);
 
 impl Readers {
-    /// Marks the readers as ready whose records have been committed or loaded.
-    pub(crate) fn poll(&mut self, journal: &mut Journal) {
-        let ready = &mut self.ready;
-        if !self.uncommitted.is_empty() {
-            let still_uncommitted =
-                self.uncommitted.split_off(&Position(journal.committed().0 + 1));
-            let written = std::mem::replace(&mut self.uncommitted, still_uncommitted);
-            ready.extend(written.into_values().flatten());
-        }
-        for span in journal.take_loaded() {
-            let waiting = &mut self.waiting;
-            let mut rest = waiting.split_off(&Position(span.after.0 + 1));
-            let mut later = rest.split_off(&Position(span.last.0 + 1));
-            waiting.append(&mut later);
-            ready.extend(rest.into_values().flatten());
-        }
+    #[cfg(test)]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.iter().all(Vec::is_empty)
     }
 
-    /// Takes a ready reader and releases its quota, since it may have to wait again.
-    pub(crate) fn pop_ready(&mut self) -> Option<Reader> {
-        self.ready.pop_front().map(|waiting| waiting.reader)
-    }
-
-    /// Whether a reader can resume without waiting for the disk.
-    pub(crate) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
+    /// Schedules the readers that wait for an event. They may have to wait again.
+    pub(crate) fn wake(&mut self, core: &mut Core, event: Wait) {
+        core.ready_readers.extend(std::mem::take(&mut self.0[event as usize]));
     }
 }
 
-struct Waiting {
-    reader: Reader,
+pub(crate) struct Waiting {
+    pub(crate) reader: Reader,
     /// Consumers and jobs need none: their number is limited already.
     _permit: Option<Permit>,
+}
+
+impl From<Reader> for Waiting {
+    fn from(reader: Reader) -> Self {
+        Self { reader, _permit: None }
+    }
 }
 
 /// A message and its body.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LoadedMessage<'a> {
-    pub(crate) stored: &'a Stored,
+    pub(crate) stored: &'a Meta,
     /// Headers, payload and CR LF.
     pub(crate) body: &'a [u8],
 }
@@ -92,86 +87,39 @@ impl<'a> LoadedMessage<'a> {
     }
 }
 
-/// The outcome of reading a body.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BodyRead {
-    Ready,
-    /// Retry after disk I/O.
-    Pending,
-    /// The record is corrupt or lost. The journal has logged it.
-    Corrupt,
-}
-
 /// The least that a waiting request is charged, which also limits the disk reads in flight.
 const REQUEST_BYTES_MIN: usize = 4096;
 /// Bytes of a body that cost as much to copy as one subject visit. The router charges only for
 /// bytes that reach a subscriber.
 const COPIED_BYTES_PER_VISIT: usize = 512;
 
-impl Core {
-    /// Reads a committed message into `self.body`.
-    pub(crate) fn read_body(
-        &mut self,
-        messages: &MessageIndex,
-        seq: u64,
-        stored: &Stored,
-    ) -> BodyRead {
-        if self.is_committed(stored) {
-            self.read_uncommitted(messages, seq, stored)
-        } else {
-            BodyRead::Pending
+impl Stream {
+    /// Reads a committed message into `core.body`. Returns false if it was lost to corruption.
+    pub(crate) fn read_body(&self, core: &mut Core, meta: &Meta) -> Result<bool, Wait> {
+        if !self.is_visible(meta.seq) {
+            return Err(Wait::Commit);
         }
+        core.charge(meta.body_len as usize / COPIED_BYTES_PER_VISIT);
+        let is_found = self.messages.read_body(meta.seq, &mut core.body)?;
+        // The storage engine and the replicas treat bodies as opaque.
+        Ok(is_found && core.body.len() >= meta.header_len as usize + 2)
     }
 
-    /// Whether the message would survive a crash.
-    fn is_committed(&self, stored: &Stored) -> bool {
-        self.journal.as_ref().is_none_or(|journal| stored.location.at <= journal.committed())
-    }
-
-    /// Reads a message into `self.body`, even if it is not committed yet.
-    pub(crate) fn read_uncommitted(
-        &mut self,
-        messages: &MessageIndex,
-        seq: u64,
-        stored: &Stored,
-    ) -> BodyRead {
-        self.body.clear();
-        self.charge(stored.body_len as usize / COPIED_BYTES_PER_VISIT);
-        if stored.location.at == Position(0) {
-            let Some(body) = messages.body(seq) else { return BodyRead::Corrupt };
-            self.body.extend_from_slice(body);
-            return BodyRead::Ready;
-        }
-        let Some(journal) = &mut self.journal else { return BodyRead::Corrupt };
-        match journal.read(stored.location) {
-            Fetched::Pending => BodyRead::Pending,
-            Fetched::Corrupt => BodyRead::Corrupt,
-            Fetched::Ready(record) => match body_of(record, stored.body_len) {
-                Some(body) => {
-                    self.body.extend_from_slice(body);
-                    BodyRead::Ready
-                }
-                None => BodyRead::Corrupt,
-            },
-        }
-    }
-
-    /// Parks a reader until the message is committed or loaded.
-    pub(crate) fn wait_for(&mut self, stored: &Stored, reader: Reader) {
-        let request = match &reader {
-            Reader::Request(message) => Some((message.account, message.memory_size())),
-            Reader::Direct(get) => Some((get.account, get.memory_size())),
+    /// Parks a reader.
+    pub(crate) fn park(&mut self, core: &mut Core, wait: Wait, reader: Reader) {
+        let size = match &reader {
+            Reader::Request(message) => Some(message.memory_size()),
+            Reader::Direct(get) => Some(get.memory_size()),
             Reader::Consumer(..) | Reader::Job(_) => None,
         };
-        let permit = request.map(|(account, size)| {
-            self.quotas.charge(account, Resource::ReadBytes, size.max(REQUEST_BYTES_MIN))
+        let permit = size.map(|size| {
+            core.quotas.charge(self.account, Resource::ReadBytes, size.max(REQUEST_BYTES_MIN))
         });
-        let is_committed = self.is_committed(stored);
-        let Readers { waiting, uncommitted, .. } = &mut self.readers;
-        let records = if is_committed { waiting } else { uncommitted };
-        records.entry(stored.location.at).or_default().push(Waiting { reader, _permit: permit });
+        self.readers.0[wait as usize].push(Waiting { reader, _permit: permit });
     }
+}
 
+impl Core {
     /// Whether one more request may wait for the disk.
     pub(crate) fn may_wait(&self, account: AccountId) -> bool {
         self.quotas.allows(account, Resource::ReadBytes, REQUEST_BYTES_MIN)
@@ -185,14 +133,20 @@ pub(crate) struct DirectGet {
     /// The stream's slot and id.
     pub(crate) stream: (u32, u32),
     pub(crate) seqs: VecDeque<u64>,
+    /// The selection depends on changes up to this ticket.
+    pub(crate) ticket: Ticket,
     pub(crate) no_headers: bool,
     /// Set for a batched get.
     pub(crate) batch: Option<Batch>,
+    /// The request, if it has to be repeated when its message is removed before it is sent.
+    pub(crate) request: Option<Box<Delivered>>,
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct Batch {
-    /// Matching messages beyond this batch.
+    /// What remains of `max_bytes`.
+    pub(crate) bytes_left: usize,
+    /// Matching messages that were not selected.
     pub(crate) left: u64,
     /// The last sequence sent.
     pub(crate) last_seq: u64,
@@ -203,6 +157,9 @@ pub(crate) struct Batch {
 impl DirectGet {
     /// The bytes that it occupies while it waits for the disk.
     fn memory_size(&self) -> usize {
-        size_of::<Self>() + self.reply.len() + self.seqs.capacity() * size_of::<u64>()
+        self.request.as_ref().map_or(0, |it| it.memory_size())
+            + size_of::<Self>()
+            + self.reply.len()
+            + self.seqs.capacity() * size_of::<u64>()
     }
 }

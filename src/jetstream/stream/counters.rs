@@ -1,7 +1,7 @@
 //! Counter streams, which keep one arbitrary-precision counter per subject.
 //!
-//! A publisher sends an increment and the stream stores the total. The total of every stored
-//! message stays in memory, so the current value is known even after the newest one is deleted.
+//! A publisher sends an increment and the stream stores the total. The current value is read from the
+//! subject's last message.
 //!
 //! A counter with sources tracks the last total of each source and adds the difference.
 
@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 
 use num_bigint::BigInt;
 use serde::Deserialize;
+use storage::blocking;
 
 use super::Stream;
 use super::headers::PublishHeaders;
-use super::index::Incoming;
 use super::publish::{Origin, Rewritten};
-use super::sequences::Sequences;
 use crate::jetstream::error::{
     ApiError, COUNTER_BROKEN, COUNTER_DISABLED, COUNTER_INVALID, COUNTER_MISSING, COUNTER_PAYLOAD,
     MESSAGE_TOO_LARGE,
@@ -24,9 +23,6 @@ use crate::proto::headers;
 
 /// Characters of an increment or a sum. Decimal conversion takes quadratic time.
 const NUMBER_LEN_MAX: usize = 1024;
-
-/// Sums by sequence.
-pub(crate) type Counters = BTreeMap<u64, Count>;
 
 /// The last totals of source counters, by stream and subject.
 type Sources = BTreeMap<String, BTreeMap<String, String>>;
@@ -114,10 +110,17 @@ impl Stream {
         }
     }
 
-    /// The current state of a subject's counter; `None` before its first message.
-    fn last_count(&self, subject: &[u8]) -> Result<Option<&Count>, ApiError> {
-        let last = self.messages.of_subject(subject).map(Sequences::last);
-        last.map(|seq| self.counters.get(&seq).ok_or(COUNTER_BROKEN)).transpose()
+    /// The current state of a subject's counter, which starts at 0.
+    fn last_count(&self, subject: &[u8]) -> Result<Count, ApiError> {
+        let Some(state) = self.messages.of_subject(subject) else { return Ok(Count::default()) };
+        let meta = blocking(|| self.messages.get(state.last)).ok_or(COUNTER_BROKEN)?;
+        let mut body = Vec::new();
+        blocking(|| self.messages.read_body(state.last, &mut body));
+        self.messages.charge(body.len() / 16);
+        let parts = body.split_at_checked(meta.header_len as usize);
+        let count =
+            parts.and_then(|(block, payload)| Count::of(&PublishHeaders::of(block), payload));
+        count.ok_or(COUNTER_BROKEN)
     }
 
     /// Applies an increment and returns the message to store. `before` overrides the stored state
@@ -134,8 +137,8 @@ impl Stream {
         let (header_block, payload) = body[..body.len() - 2].split_at(header_len as usize);
         let increment = headers.increment.filter(|it| !it.is_empty()).ok_or(COUNTER_MISSING)?;
         let mut increment = parse_integer(increment).ok_or(COUNTER_INVALID)?;
-        let before = before.map_or_else(|| self.last_count(subject), |before| Ok(Some(before)))?;
-        let before = before.cloned().unwrap_or_default();
+        let before =
+            before.map_or_else(|| self.last_count(subject), |before| Ok(before.clone()))?;
         let mut sources = before.sources;
         let mut block = header_block.to_vec();
         if let Some(source) = headers.source.filter(|_| origin == Origin::Source) {
@@ -158,21 +161,6 @@ impl Stream {
         self.check_shape(header_len, block.len() - 2)?;
         Ok(Rewritten { header_len, body: block.into(), count: Some(count) })
     }
-
-    /// Indexes the counter state of a stored message.
-    pub(crate) fn index_counter(&mut self, seq: u64, message: &Incoming<'_>) {
-        let is_known = !self.config.name.is_empty();
-        if is_known && !self.config.allow_msg_counter {
-            return;
-        }
-        let body = &message.body[..message.body.len() - 2];
-        let (header_block, payload) = body.split_at(message.header_len as usize);
-        let headers = PublishHeaders::of(header_block);
-        // Replay can reach messages before the configuration. Counter messages have `Nats-Incr`.
-        if is_known || headers.increment.is_some() {
-            self.counters.extend(Count::of(&headers, payload).map(|count| (seq, count)));
-        }
-    }
 }
 
 /// Records a source's new total and returns its previous one.
@@ -188,14 +176,7 @@ fn update_source(sources: &mut Sources, header: &[u8], subject: &[u8], sum: &Big
 
 #[cfg(test)]
 mod tests {
-    use ring::sim::{SimOptions, SimWorld};
-
-    use super::super::config::StreamConfig;
     use super::*;
-    use crate::base::ids::AccountId;
-    use crate::jetstream::store::crash_tests::Process;
-    use crate::jetstream::stream::index::Body;
-    use crate::storage::RecordLocation;
 
     #[test]
     fn integers_are_signed_decimals_of_bounded_length() {
@@ -207,27 +188,5 @@ mod tests {
         for text in ["", "-", "+-1", "1.5", "1 ", "0x1", "1_000", &format!("{longest}9")] {
             assert_eq!(read(text), None, "{text:?}");
         }
-    }
-
-    #[test]
-    fn recovery_keeps_totals_only_for_counter_streams() {
-        let core = &mut Process::start(&SimWorld::with(SimOptions::default())).jetstream.core;
-        let mut stream = Stream::new(core, 0, AccountId::GLOBAL, StreamConfig::default());
-        for (seq, header_block) in [(1, ""), (2, "NATS/1.0\r\nNats-Incr: 5\r\n\r\n")] {
-            let body = format!("{header_block}{{\"val\":\"5\"}}\r\n").into_bytes();
-            stream.index(
-                seq,
-                Incoming {
-                    time: 0,
-                    subject: b"s",
-                    header_len: u32::try_from(header_block.len()).unwrap(),
-                    expires: 0,
-                    is_marker: false,
-                    body: Body::Owned(body.into()),
-                    location: RecordLocation::default(),
-                },
-            );
-        }
-        assert_eq!(stream.counters.into_keys().collect::<Vec<_>>(), [2]);
     }
 }

@@ -1,24 +1,30 @@
 //! Message deduplication: the `Nats-Msg-Id` values that a stream saw within its duplicate window.
 //!
 //! Only a keyed 128-bit digest of each id is kept, so an id takes about 40 bytes whatever its
-//! length. Their number is charged to the account.
+//! length. Their number is charged to the account. The table has the digests in pages, which are
+//! deleted when their newest id has expired.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use hashbrown::HashTable;
+use siphasher::sip128::SipHasher13;
+use storage::Partition;
 
+use super::table::Key;
+use crate::base::fields::{Fields, Reader};
 use crate::jetstream::quotas::Permit;
 
 /// Entries that one call to [`DedupWindow::expire`] removes one by one.
 const EXPIRED_PER_CALL: usize = 4096;
 /// Capacity that is not worth giving back.
 const CAPACITY_KEPT: usize = 64;
+/// Ids per page of the table.
+const PAGE_LEN: usize = 1024;
 
 /// The message ids within a stream's duplicate window.
 #[derive(Debug)]
 pub(crate) struct DedupWindow {
-    /// One random key for each half of a digest.
+    /// The key of the digests.
     keys: [u64; 2],
     log: Log,
     /// For each digest, the offset of its latest entry in `log`.
@@ -26,6 +32,11 @@ pub(crate) struct DedupWindow {
     /// Entries up to this timestamp have expired, even if they are not removed yet.
     expired_until: Option<u64>,
     newest: u64,
+    /// The number and the newest timestamp of each page, oldest first.
+    pages: VecDeque<(u64, u64)>,
+    /// Ids that still fit into the last page.
+    page_capacity: usize,
+    scratch: Vec<u8>,
     pub(crate) permit: Permit,
 }
 
@@ -51,16 +62,25 @@ impl Log {
 }
 
 impl DedupWindow {
-    pub(crate) fn new(permit: Permit, random: &mut fastrand::Rng) -> Self {
-        let keys = [random.u64(..), random.u64(..)];
+    pub(crate) fn new(permit: Permit, keys: [u64; 2]) -> Self {
         let (log, index) = (Log::default(), HashTable::new());
-        Self { keys, log, index, expired_until: None, newest: 0, permit }
+        let (pages, scratch) = (VecDeque::new(), Vec::new());
+        Self {
+            keys,
+            log,
+            index,
+            expired_until: None,
+            newest: 0,
+            pages,
+            page_capacity: 0,
+            scratch,
+            permit,
+        }
     }
 
     fn digest(&self, id: &[u8]) -> [u64; 2] {
         // SipHash, not the usual table hash: a collision would discard a message as a duplicate.
-        let hasher = BuildHasherDefault::<DefaultHasher>::new();
-        self.keys.map(|key| hasher.hash_one((key, id)))
+        SipHasher13::new_with_keys(self.keys[0], self.keys[1]).hash(id).as_u64().into()
     }
 
     fn has_expired(&self, time: u64) -> bool {
@@ -75,26 +95,60 @@ impl DedupWindow {
         (!self.has_expired(entry.time)).then_some(entry.seq)
     }
 
-    /// Records an id. The highest sequence wins, since compaction reorders the journal.
-    pub(crate) fn insert(&mut self, time: u64, id: &[u8], seq: u64) {
+    /// Records and persists the id of the message `seq`.
+    pub(crate) fn insert(&mut self, table: Option<&Partition>, time: u64, id: &[u8], seq: u64) {
         let digest = self.digest(id);
+        self.index(Entry { digest, time, seq });
+        let Some(table) = table else { return };
+        if self.page_capacity == 0 || self.pages.is_empty() {
+            self.pages.push_back((seq, time));
+            self.page_capacity = PAGE_LEN;
+        }
+        self.page_capacity -= 1;
+        let (page, newest) = self.pages.back_mut().expect("a page was just added");
+        *newest = time.max(*newest);
+        self.scratch.clear();
+        Fields(&mut self.scratch).number(digest[0]).number(digest[1]).number(time).number(seq);
+        table.extend(&Key::Ids(*page).encode(), &self.scratch);
+    }
+
+    /// Loads the next page from the table.
+    pub(crate) fn load_page(&mut self, page: u64, mut fields: Reader<'_>) -> Result<(), String> {
+        let mut newest = 0;
+        while !fields.0.is_empty() {
+            let digest = [fields.number()?, fields.number()?];
+            let (time, seq) = (fields.number()?, fields.number()?);
+            newest = time.max(newest);
+            self.index(Entry { digest, time, seq });
+        }
+        self.pages.push_back((page, newest));
+        Ok(())
+    }
+
+    fn index(&mut self, entry: Entry) {
+        let Entry { digest, time, .. } = entry;
         let Self { log, index, .. } = self;
         match index.find_mut(digest[0], |it| log.at(*it).digest == digest) {
-            Some(offset) if log.at(*offset).seq >= seq => return,
             Some(offset) => *offset = log.end,
             None => {
                 index.insert_unique(digest[0], log.end, |it| log.at(*it).digest[0]);
             }
         }
-        log.entries.push_back(Entry { digest, time, seq });
+        log.entries.push_back(entry);
         log.end = log.end.wrapping_add(1);
         self.newest = self.newest.max(time);
         self.permit.resize(self.log.entries.len());
     }
 
     /// Expires the ids older than `window` nanoseconds, and frees a bounded number of them.
-    pub(crate) fn expire(&mut self, now: u64, window: u64) {
+    pub(crate) fn expire(&mut self, table: Option<&Partition>, now: u64, window: u64) {
         self.expired_until = now.checked_sub(window);
+        while let Some((page, newest)) = self.pages.front().copied()
+            && let Some(table) = table.filter(|_| self.has_expired(newest))
+        {
+            table.delete(&Key::Ids(page).encode());
+            self.pages.pop_front();
+        }
         if self.has_expired(self.newest) && self.log.entries.len() > CAPACITY_KEPT {
             (self.log, self.index) = (Log::default(), HashTable::new());
         }
@@ -131,42 +185,44 @@ mod tests {
     fn empty() -> DedupWindow {
         DedupWindow::new(
             Quotas::default().charge(AccountId::GLOBAL, Resource::MessageIds, 0),
-            &mut fastrand::Rng::with_seed(1),
+            [1, 2],
         )
     }
 
     #[test]
     fn ids_expire_after_the_window() {
         let mut ids = empty();
-        ids.insert(10, b"a", 1);
-        ids.insert(20, b"b", 2);
-        ids.expire(19, 10);
+        ids.insert(None, 10, b"a", 1);
+        ids.insert(None, 20, b"b", 2);
+        ids.expire(None, 19, 10);
         assert_eq!((ids.find(b"a"), ids.find(b"b"), ids.oldest()), (Some(1), Some(2), Some(10)));
-        ids.expire(20, 10);
+        ids.expire(None, 20, 10);
         assert_eq!((ids.find(b"a"), ids.find(b"b"), ids.oldest()), (None, Some(2), Some(20)));
         assert_eq!(ids.permit.amount(), 1);
     }
 
     #[test]
-    fn a_reused_id_outlives_its_first_use_in_any_replay_order() {
-        for uses in [[(10, 1), (30, 3)], [(30, 3), (10, 1)]] {
-            let mut ids = empty();
-            for (time, seq) in uses {
-                ids.insert(time, b"reused", seq);
-            }
-            ids.insert(11, b"compacted", 2);
-            ids.expire(35, 10);
-            assert_eq!((ids.find(b"reused"), ids.find(b"compacted")), (Some(3), None));
-        }
+    fn the_table_holds_the_ids_within_the_window() {
+        let (mut ids, table) = (empty(), Partition::volatile(storage::PartitionId(1)));
+        (1..=3000_u64).for_each(|seq| ids.insert(Some(&table), seq, &seq.to_le_bytes(), seq));
+        ids.insert(Some(&table), 3001, &2000_u64.to_le_bytes(), 3001);
+        ids.expire(Some(&table), 3001, 1500);
+        let mut loaded = empty();
+        table.for_each(b"", &mut |key, value| {
+            let Some(Key::Ids(page)) = Key::decode(key) else { panic!("{key:?}") };
+            loaded.load_page(page, Reader(value)).unwrap();
+        });
+        let found = [1024_u64, 1502, 2000].map(|it| loaded.find(&it.to_le_bytes()));
+        assert_eq!(found, [None, Some(1502), Some(3001)]);
     }
 
     #[test]
     fn memory_is_freed_in_bounded_steps() {
         let mut ids = empty();
         (ids.log.start, ids.log.end) = (u32::MAX - 5, u32::MAX - 5);
-        (1..=5000_u64).for_each(|seq| ids.insert(seq, &seq.to_le_bytes(), seq));
+        (1..=5000_u64).for_each(|seq| ids.insert(None, seq, &seq.to_le_bytes(), seq));
         for left in [5000 - EXPIRED_PER_CALL, 1] {
-            ids.expire(5000, 1);
+            ids.expire(None, 5000, 1);
             assert_eq!((ids.permit.amount(), ids.index.len()), (left, left));
             assert_eq!([4999_u64, 5000].map(|it| ids.find(&it.to_le_bytes())), [None, Some(5000)]);
         }

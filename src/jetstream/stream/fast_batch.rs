@@ -13,7 +13,6 @@ use serde::Serialize;
 use super::Stream;
 use super::headers::{has_level, number};
 use super::publish::{Accepted, Arrival, Origin};
-use crate::jetstream::bus::MessageBus;
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{
     API_LEVEL, ApiError, FAST_BATCH_ID, FAST_BATCH_PATTERN, FAST_BATCH_UNKNOWN, FAST_BATCHES_MAX,
@@ -23,7 +22,6 @@ use crate::jetstream::json;
 use crate::jetstream::quotas::{Permit, Resource};
 use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
-use crate::storage::Position;
 
 /// Open batches per stream.
 const PER_STREAM_MAX: usize = 1000;
@@ -169,17 +167,12 @@ impl FastBatch {
 
 impl Stream {
     /// Handles a message of a fast batch.
-    pub(crate) fn ingest_fast(
-        &mut self,
-        core: &mut Core,
-        bus: &mut dyn MessageBus,
-        mut message: Delivered,
-    ) {
+    pub(crate) fn ingest_fast(&mut self, core: &mut Core, mut message: Delivered) {
         let Some(reply) = message.reply.take() else { return };
-        if let Err(error) = self.try_ingest_fast(core, bus, &reply, message) {
+        if let Err(error) = self.try_ingest_fast(core, &reply, message) {
             let mut text = Vec::new();
             self.write_error(&mut text, &error);
-            self.send_fast_response(core, bus, &reply, &text);
+            self.send_fast_response(core, &reply, &text);
         }
         self.arm(core);
     }
@@ -187,7 +180,6 @@ impl Stream {
     fn try_ingest_fast(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
         reply: &[u8],
         message: Delivered,
     ) -> Result<(), ApiError> {
@@ -202,7 +194,7 @@ impl Stream {
             self.fast_batches.open.remove(part.id);
             return Err(API_LEVEL);
         }
-        if !self.handle_control(core, bus, reply, &part) {
+        if !self.handle_control(core, reply, &part) {
             return Ok(());
         }
         let Delivered { subject, header_len, body, .. } = message;
@@ -213,9 +205,9 @@ impl Stream {
             origin: Origin::Publisher,
             is_trace_only: false,
         };
-        match self.accept(core, bus, arrival) {
-            Ok(accepted) => self.advance_fast(core, bus, reply, &part, &accepted),
-            Err(error) => return self.fail_fast(core, bus, reply, &part, error),
+        match self.accept(core, arrival) {
+            Ok(accepted) => self.advance_fast(core, reply, &part, &accepted),
+            Err(error) => return self.fail_fast(core, reply, &part, error),
         }
         Ok(())
     }
@@ -252,13 +244,7 @@ impl Stream {
     }
 
     /// Handles gaps, pings and end markers. Returns whether the message should be stored.
-    fn handle_control(
-        &mut self,
-        core: &mut Core,
-        bus: &mut dyn MessageBus,
-        reply: &[u8],
-        part: &BatchReply<'_>,
-    ) -> bool {
+    fn handle_control(&mut self, core: &mut Core, reply: &[u8], part: &BatchReply<'_>) -> bool {
         let share = self.fast_batches.share();
         let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return false };
         let is_ping = part.operation == Operation::Ping;
@@ -268,9 +254,9 @@ impl Stream {
             let seq = if is_ping { part.seq + 1 } else { part.seq };
             let fits = batch.allows_gaps && part.seq >= expected;
             batch.last = if fits { part.seq - u64::from(!is_ping) } else { batch.last };
-            self.send_flow_message(core, bus, reply, &FlowMessage::Gap { last_seq: expected, seq });
+            self.send_flow_message(core, reply, &FlowMessage::Gap { last_seq: expected, seq });
             if !fits {
-                self.commit_fast(core, bus, reply, part.id);
+                self.commit_fast(core, reply, part.id);
                 return false;
             }
         }
@@ -278,18 +264,18 @@ impl Stream {
         match part.operation {
             Operation::Ping => {
                 let update = batch.progress(share).unwrap_or_else(|| batch.ack());
-                self.send_flow_message(core, bus, reply, &update);
+                self.send_flow_message(core, reply, &update);
                 return false;
             }
             Operation::End => {
-                self.commit_fast(core, bus, reply, part.id);
+                self.commit_fast(core, reply, part.id);
                 return false;
             }
             Operation::Start | Operation::Append | Operation::Commit => batch.last = part.seq,
         }
         if part.seq == 1 && part.operation != Operation::Commit {
             let update = batch.ack();
-            self.send_flow_message(core, bus, reply, &update);
+            self.send_flow_message(core, reply, &update);
         }
         true
     }
@@ -298,7 +284,6 @@ impl Stream {
     fn advance_fast(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
         reply: &[u8],
         part: &BatchReply<'_>,
         accepted: &Accepted,
@@ -314,10 +299,10 @@ impl Stream {
         batch.is_duplicate = is_duplicate;
         let update = if is_last && !accepted.is_duplicate { None } else { batch.progress(share) };
         if let Some(update) = update {
-            self.send_flow_message(core, bus, reply, &update);
+            self.send_flow_message(core, reply, &update);
         }
         if is_last {
-            self.commit_fast(core, bus, reply, part.id);
+            self.commit_fast(core, reply, part.id);
         }
     }
 
@@ -325,7 +310,6 @@ impl Stream {
     fn fail_fast(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
         reply: &[u8],
         part: &BatchReply<'_>,
         error: ApiError,
@@ -334,55 +318,36 @@ impl Stream {
             self.fast_batches.open.remove(part.id);
             return Err(error);
         }
-        self.send_flow_message(
-            core,
-            bus,
-            reply,
-            &FlowMessage::Err { seq: part.seq, error: &error },
-        );
+        self.send_flow_message(core, reply, &FlowMessage::Err { seq: part.seq, error: &error });
         if part.allows_gaps && part.operation != Operation::Commit {
             return Ok(());
         }
         if let Some(batch) = self.fast_batches.open.get_mut(part.id) {
             batch.last -= 1;
         }
-        self.commit_fast(core, bus, reply, part.id);
+        self.commit_fast(core, reply, part.id);
         Ok(())
     }
 
     /// Ends a batch and sends the final PubAck.
-    fn commit_fast(&mut self, core: &mut Core, bus: &mut dyn MessageBus, reply: &[u8], id: &[u8]) {
+    fn commit_fast(&mut self, core: &mut Core, reply: &[u8], id: &[u8]) {
         if let Some(batch) = self.fast_batches.open.remove(id) {
             let mut text = Vec::new();
             self.write_batch_ack(&mut text, batch.stored, batch.is_duplicate, id, batch.last);
-            self.send_fast_response(core, bus, reply, &text);
+            self.send_fast_response(core, reply, &text);
         }
     }
 
-    fn send_flow_message(
-        &self,
-        core: &mut Core,
-        bus: &mut dyn MessageBus,
-        reply: &[u8],
-        update: &FlowMessage<'_>,
-    ) {
+    fn send_flow_message(&self, core: &mut Core, reply: &[u8], update: &FlowMessage<'_>) {
         let mut text = Vec::new();
         json::write(&mut text, update);
         text.extend_from_slice(b"\r\n");
-        self.send_fast_response(core, bus, reply, &text);
+        self.send_fast_response(core, reply, &text);
     }
 
-    fn send_fast_response(
-        &self,
-        core: &mut Core,
-        bus: &mut dyn MessageBus,
-        reply: &[u8],
-        text: &[u8],
-    ) {
+    fn send_fast_response(&self, core: &mut Core, reply: &[u8], text: &[u8]) {
         if !self.config.no_ack {
-            // The response also covers earlier messages, which may not be durable yet.
-            core.reply_barrier = Position(0);
-            core.reply(bus, self.account, reply, text);
+            core.reply(self.account, reply, text);
         }
     }
 

@@ -3,105 +3,105 @@
 //! Subjects with a common prefix are adjacent, so ranges that cannot match are skipped: `a.*.b`
 //! seeks once per second token instead of visiting everything under `a`.
 
-use std::cell::Cell;
-use std::collections::BTreeMap;
-use std::collections::btree_map::Range;
 use std::ops::Bound;
-use std::rc::Rc;
 
 use memchr::{memchr, memchr2};
+use storage::{Pending, SubjectState, Visit};
 
-/// An iterator over the matching subjects, in order.
-pub(crate) struct Matching<'a, T> {
-    subjects: &'a BTreeMap<Rc<[u8]>, T>,
-    rest: Range<'a, Rc<[u8]>, T>,
-    filter: &'a [u8],
-    /// The literal prefix of the filter.
-    prefix: &'a [u8],
-    /// No subject before this one matches.
-    next: Vec<u8>,
-    visited: &'a Cell<u64>,
-    /// The scan pauses once `visited` has reached this.
-    visited_max: u64,
-    /// The last subject visited.
-    last: Option<&'a Rc<[u8]>>,
-    is_paused: bool,
-}
+use super::messages::Messages;
 
 /// Subjects skipped linearly before seeking.
 const STEPS: usize = 8;
 
-impl<'a, T> Matching<'a, T> {
-    /// Starts a scan that charges its work to `visited`.
-    pub(crate) fn new(
-        subjects: &'a BTreeMap<Rc<[u8]>, T>,
-        filter: &'a [u8],
-        visited: &'a Cell<u64>,
-    ) -> Self {
-        let wildcard = memchr2(b'*', b'>', filter);
-        let prefix = &filter[..wildcard.unwrap_or(filter.len())];
-        let end = if wildcard.is_some() { Bound::Unbounded } else { Bound::Included(filter) };
-        let rest = subjects.range::<[u8], _>((Bound::Included(prefix), end));
-        let (next, visited_max) = (Vec::new(), u64::MAX);
-        Self {
-            subjects,
-            rest,
-            filter,
-            prefix,
-            next,
-            visited,
-            visited_max,
-            last: None,
-            is_paused: false,
-        }
+/// A cursor over the subjects that match a filter, which holds one page of them.
+#[derive(Debug, Default)]
+pub(crate) struct SubjectPage {
+    names: Vec<u8>,
+    /// The end of each subject in `names`, and its state when the page was loaded.
+    entries: Vec<(usize, SubjectState)>,
+    /// The last subject visited, matching or not; empty at the start.
+    after: Vec<u8>,
+    is_last: bool,
+}
+
+impl SubjectPage {
+    /// Whether no page follows.
+    pub(crate) const fn is_last(&self) -> bool {
+        self.is_last
     }
 
-    /// Continues an earlier scan `after` a subject, and pauses after about `visits` visits.
-    pub(crate) fn resume(mut self, after: Option<&[u8]>, visits: u64) -> Self {
-        if let Some(after) = after {
-            let is_literal = self.prefix.len() == self.filter.len();
-            let end = if is_literal { Bound::Included(after) } else { Bound::Unbounded };
-            self.rest = self.subjects.range::<[u8], _>((Bound::Excluded(after), end));
-        }
-        self.visited_max = self.visited.get() + visits;
-        self
+    /// The subject at `index` of this page.
+    pub(crate) fn get(&self, index: usize) -> Option<(&[u8], SubjectState)> {
+        let (end, state) = *self.entries.get(index)?;
+        let start = index.checked_sub(1).map_or(0, |before| self.entries[before].0);
+        Some((&self.names[start..end], state))
     }
 
-    /// Where to resume, if the iterator has ended before the scan was complete.
-    pub(crate) fn paused_after(&self) -> Option<&'a Rc<[u8]>> {
-        self.last.filter(|_| self.is_paused)
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], SubjectState)> {
+        (0..).map_while(|index| self.get(index))
+    }
+
+    /// Replaces the page with the matches among the next subjects, of which it visits about
+    /// `visits`. If that is pending, the page is empty.
+    pub(crate) fn load_next(
+        &mut self,
+        messages: &Messages,
+        filter: &[u8],
+        visits: u64,
+    ) -> Result<(), Pending> {
+        self.names.clear();
+        self.entries.clear();
+        messages.charge(1);
+        let Some(wildcard) = memchr2(b'*', b'>', filter) else {
+            messages.subject(filter)?.into_iter().for_each(|state| self.push(filter, state));
+            self.is_last = true;
+            return Ok(());
+        };
+        let (prefix, after) = (&filter[..wildcard], self.after.clone());
+        let from =
+            if after.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(&*after) };
+        let visited_max = messages.visited.get() + visits;
+        let (mut skip, mut is_paused) = (Skip::default(), false);
+        let result = messages.subjects(from, &mut |subject, state| {
+            if !subject.starts_with(prefix) {
+                return Visit::Stop;
+            }
+            messages.charge(1 + subject.len() / 64);
+            subject.clone_into(&mut self.after);
+            let (is_match, visit) = skip.visit(filter, subject);
+            if is_match {
+                self.push(subject, state);
+            }
+            is_paused = messages.visited.get() >= visited_max;
+            if is_paused { Visit::Stop } else { visit }
+        });
+        self.is_last = result.is_ok() && !is_paused;
+        if self.entries.is_empty() { result } else { Ok(()) }
+    }
+
+    fn push(&mut self, subject: &[u8], state: SubjectState) {
+        self.names.extend_from_slice(subject);
+        self.entries.push((self.names.len(), state));
     }
 }
 
-impl<'a, T> Iterator for Matching<'a, T> {
-    type Item = (&'a Rc<[u8]>, &'a T);
+/// The range of subjects that is being skipped.
+#[derive(Default)]
+struct Skip {
+    /// No subject before this one matches.
+    next: Vec<u8>,
+    passed: usize,
+}
 
-    fn next(&mut self) -> Option<Self::Item> {
-        let mut passed = 0;
-        loop {
-            self.is_paused = self.last.is_some() && self.visited.get() >= self.visited_max;
-            if self.is_paused {
-                return None;
-            }
-            let (subject, value) = self.rest.next()?;
-            self.last = Some(subject);
-            self.visited.set(self.visited.get() + 1 + subject.len() as u64 / 64);
-            if !subject.starts_with(self.prefix) {
-                return None;
-            }
-            if **subject >= *self.next {
-                if matches(self.filter, subject, &mut self.next) {
-                    return Some((subject, value));
-                }
-                passed = 0;
-                continue;
-            }
-            passed += 1;
-            if passed == STEPS {
-                let from = Bound::Included(&self.next[..]);
-                self.rest = self.subjects.range::<[u8], _>((from, Bound::Unbounded));
-            }
+impl Skip {
+    /// Whether `subject` matches, and where to continue.
+    fn visit(&mut self, filter: &[u8], subject: &[u8]) -> (bool, Visit) {
+        if *subject >= *self.next {
+            self.passed = 0;
+            return (matches(filter, subject, &mut self.next), Visit::Next);
         }
+        self.passed += 1;
+        (false, if self.passed == STEPS { Visit::Seek(self.next.clone()) } else { Visit::Next })
     }
 }
 
@@ -145,13 +145,19 @@ fn pass_all(tokens: &[u8], next: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use super::super::messages::tests::messages;
     use super::*;
     use crate::base::subject;
 
-    fn found(subjects: &BTreeMap<Rc<[u8]>, ()>, filter: &[u8]) -> (Vec<Rc<[u8]>>, u64) {
-        let visited = Cell::new(0);
-        let all = Matching::new(subjects, filter, &visited).map(|(subject, ())| Rc::clone(subject));
-        (all.collect(), visited.get())
+    fn found(messages: &Messages, filter: &[u8]) -> (Vec<Vec<u8>>, u64) {
+        let (mut page, mut all) = (SubjectPage::default(), Vec::new());
+        while !page.is_last() {
+            page.load_next(messages, filter, 100).unwrap();
+            all.extend(page.iter().map(|(subject, _)| subject.to_vec()));
+        }
+        (all, messages.visited.take())
     }
 
     #[test]
@@ -177,11 +183,11 @@ mod tests {
         };
         let mut matched = 0;
         for _ in 0..300 {
-            let subjects: BTreeMap<Rc<[u8]>, ()> =
-                (0..200).map(|_| (text(false).into(), ())).collect();
+            let names: BTreeSet<Vec<u8>> = (0..200).map(|_| text(false)).collect();
+            let subjects = messages(&Vec::from_iter(&names));
             for _ in 0..50 {
                 let filter = text(true);
-                let naive = subjects.keys().filter(|it| subject::matches(&filter, it)).cloned();
+                let naive = names.iter().filter(|it| subject::matches(&filter, it)).cloned();
                 let naive: Vec<_> = naive.collect();
                 matched += naive.len();
                 let shown = String::from_utf8_lossy(&filter);
@@ -194,8 +200,7 @@ mod tests {
     #[test]
     fn ranges_that_cannot_match_are_skipped() {
         let subject = |number: usize| format!("s.{}.{}", number % 40, number / 40).into_bytes();
-        let subjects: BTreeMap<Rc<[u8]>, ()> =
-            (0..40_000).map(|number| (subject(number).into(), ())).collect();
+        let subjects = messages(&Vec::from_iter((0..40_000).map(subject)));
         for (filter, matched) in [("s.*.none", 0), ("s.*.7", 40), ("s.*", 0), ("s.7.>", 1000)] {
             let (all, visited) = found(&subjects, filter.as_bytes());
             assert_eq!(all.len(), matched, "{filter}");

@@ -2,8 +2,9 @@
 //!
 //! Checks run in nats-server's order, so that a message that fails several gets the same error.
 
+use storage::{Health, blocking};
+
 use super::Stream;
-use super::bodies::{BodyRead, LoadedMessage};
 use super::config::{Discard, Retention};
 use super::counters::Count;
 use super::fast_batch::is_fast;
@@ -11,21 +12,20 @@ use super::headers::{
     PublishHeaders, Ttl, extend_headers, line, number, strip_request_info, ttl, with_header,
     write_origin_headers,
 };
-use super::index::{Body, Incoming, NEVER, message_size};
+use super::messages::{Incoming, NEVER, message_size};
+use super::table::Key;
 use crate::auth::permissions::Principal;
 use crate::base::subject::{Subject, SubjectBuf, SubjectError};
-use crate::jetstream::bus::{Destination, MessageBus, publish};
+use crate::jetstream::bus::{Destination, MessageBus};
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{
     ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE, MESSAGE_TOO_LARGE,
-    OTHER_STREAM, SEALED, SOURCE_HEADER, STORAGE_MAX, TOO_MANY_REQUESTS, TTL_DISABLED,
-    WRONG_SEQUENCE,
+    OTHER_STREAM, SEALED, SOURCE_HEADER, STORAGE_MAX, TTL_DISABLED, WRONG_SEQUENCE,
 };
 use crate::jetstream::json;
 use crate::jetstream::limits::{Admission, Demand};
 use crate::jetstream::mirror::config::{SourceProgress, read_header};
 use crate::routing::router::Delivered;
-use crate::storage::{AppendError, Position, RecordLocation};
 
 /// A message offered to a stream.
 pub(crate) struct Arrival<'a> {
@@ -127,7 +127,7 @@ impl Stream {
             return self.ingest_traced(core, bus, incoming, traced.is_trace_only);
         }
         if is_fast(incoming.reply.as_deref()) {
-            return self.ingest_fast(core, bus, incoming);
+            return self.ingest_fast(core, incoming);
         }
         let block = &incoming.body[..incoming.header_len as usize];
         // Avoid parsing the headers twice for messages outside a batch.
@@ -145,10 +145,14 @@ impl Stream {
             origin: Origin::Publisher,
             is_trace_only: false,
         };
-        let accepted = self.accept(core, bus, arrival);
+        let accepted = self.accept(core, arrival);
         self.arm(core);
         if let Some(reply) = reply {
-            self.send_pub_ack(core, bus, &reply, accepted);
+            self.send_pub_ack(core, &reply, accepted);
+        }
+        if self.has_failed(core) {
+            // The error reveals nothing, and must not wait for changes that never commit.
+            core.flush(bus);
         }
     }
 
@@ -156,7 +160,6 @@ impl Stream {
     pub(crate) fn send_pub_ack(
         &self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
         reply: &[u8],
         accepted: Result<Accepted, ApiError>,
     ) {
@@ -168,13 +171,11 @@ impl Stream {
         match accepted {
             Ok(accepted) => self.write_ack(&mut text, &accepted),
             Err(error) => {
-                if self.is_persisted && error.reveals_state() {
-                    core.await_all_writes();
-                }
+                core.is_read |= error.reveals_state();
                 self.write_error(&mut text, &error);
             }
         }
-        core.reply(bus, self.account, reply, &text);
+        core.reply(self.account, reply, &text);
         core.scratch = text;
     }
 
@@ -224,7 +225,6 @@ impl Stream {
     pub(crate) fn accept(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
         arrival: Arrival<'_>,
     ) -> Result<Accepted, ApiError> {
         let Arrival { subject, header_len, body, origin, is_trace_only } = arrival;
@@ -234,7 +234,7 @@ impl Stream {
         self.check_shape(header_len, body.len() - 2)?;
         if origin == Origin::Publisher {
             self.check_headers(&headers, body.len() - 2 > header_len as usize)?;
-            self.check_sequences(&headers, subject, self.messages.last_seq, false)?;
+            self.check_sequences(&headers, subject, self.messages.last_seq(), false)?;
             self.check_schedule(&headers, subject, core.now)?;
         }
         if let Some(seq) = self.find_duplicate(core, &headers, origin) {
@@ -257,7 +257,7 @@ impl Stream {
         let (seq, time) = match origin {
             Origin::Mirror(seq, time) => (seq, time),
             Origin::Publisher | Origin::Source | Origin::Schedule => {
-                (self.messages.last_seq + 1, core.now)
+                (self.messages.last_seq() + 1, core.now)
             }
         };
         let expires = self.expiry_of(time, &headers, origin)?;
@@ -269,10 +269,9 @@ impl Stream {
             return Ok(Accepted { seq, is_duplicate: false, is_stored: has_interest, count: None });
         }
         let (body, count) = rewritten.map_or((body, None), |it| (it.body, it.count));
-        let (body, location) = (Body::Owned(body), RecordLocation::default());
-        let message = Incoming { time, subject, header_len, expires, is_marker, body, location };
+        let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
         let admission = has_interest.then_some(&mut admission);
-        Ok(Accepted { count, ..self.store_checked(core, bus, seq, message, effects, admission) })
+        Ok(Accepted { count, ..self.store_checked(core, seq, message, effects, admission) })
     }
 
     /// Rewrites counter and schedule messages; `None` for all others. `before` overrides the stored
@@ -324,7 +323,6 @@ impl Stream {
     pub(crate) fn store_checked(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
         seq: u64,
         message: Incoming<'_>,
         effects: Effects,
@@ -332,23 +330,20 @@ impl Stream {
     ) -> Accepted {
         let Effects { id, rollup, source, cancelled_schedule } = effects;
         let is_stored = admission.is_some();
-        // A crash must not separate a message from the removals that it requests.
-        let was_atomic = core.set_atomic(true);
         if let Some(admission) = admission {
-            self.messages.skip_to(seq - 1);
-            self.store(core, bus, message, rollup, admission);
-            if let Some((key, progress)) = source {
-                let progress = SourceProgress { recorded_by: seq, ..progress };
-                core.mark_obsolete(self.source_tracker.observe(&self.config, &key, progress));
+            self.store(core, seq, message, rollup, admission);
+            if let Some((key, progress)) = source
+                && self.source_tracker.admits(&self.config, &key, &progress)
+            {
+                self.set_source_progress(&key, progress);
             }
         } else {
-            self.skip_to(core, seq);
+            self.messages.skip_to(seq);
             self.roll_up(core, message.subject, seq, rollup);
         }
         if let Some(schedule) = cancelled_schedule {
             self.purge(core, &schedule, 0, 0);
         }
-        self.end_atomic(core, was_atomic);
         self.record_id(core, id, seq);
         Accepted { seq, is_duplicate: false, is_stored, count: None }
     }
@@ -367,19 +362,17 @@ impl Stream {
     fn store(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        seq: u64,
         message: Incoming<'_>,
         rollup: Option<Rollup>,
         admission: &mut Admission,
     ) {
         let subject = message.subject;
-        let before = self.republish.as_ref().map(|_| self.last_of(subject));
+        self.republish_message(core, seq, &message);
+        self.messages.skip_to(seq - 1);
         let seq = self.put(core, message, admission);
         self.roll_up(core, subject, seq, rollup);
         self.enforce(core, subject);
-        if let Some(before) = before {
-            self.republish_message(core, bus, seq, before);
-        }
     }
 
     /// The sequence of an earlier message with the same id. Mirrors do not deduplicate.
@@ -392,10 +385,7 @@ impl Stream {
         let id = headers.msg_id.filter(|_| !matches!(origin, Origin::Mirror(..)))?;
         self.expire_ids(core.now);
         let found = self.ids.find(id);
-        if found.is_some() {
-            // The original may not be durable yet.
-            core.reply_barrier = Position(0);
-        }
+        core.is_read |= found.is_some();
         found
     }
 
@@ -409,13 +399,16 @@ impl Stream {
 
     /// Records the message id for deduplication and `Nats-Expected-Last-Msg-Id`.
     fn record_id(&mut self, core: &Core, id: Option<Box<[u8]>>, seq: u64) {
-        if let Some(id) = id {
-            if self.config.duplicate_window > 0 {
-                self.ids.insert(core.now, &id, seq);
-            }
+        if let Some(id) = id.as_ref().filter(|_| self.config.duplicate_window > 0) {
+            self.ids.insert(self.is_persisted.then_some(&self.messages), core.now, id, seq);
+        }
+        self.set_last_msg_id(id.unwrap_or_default());
+    }
+
+    pub(crate) fn set_last_msg_id(&mut self, id: Box<[u8]>) {
+        if id != self.last_msg_id {
+            self.table().inspect(|table| table.put(&Key::LastMessageId.encode(), &id));
             self.last_msg_id = id;
-        } else if !self.last_msg_id.is_empty() {
-            self.last_msg_id = Box::default();
         }
     }
 
@@ -479,21 +472,22 @@ impl Stream {
         if headers.source.is_some() { Err(SOURCE_HEADER) } else { Ok(()) }
     }
 
-    /// Checks that the journal can accept `size` bytes.
+    /// Checks that the disk accepts `size` bytes of messages.
     pub(crate) fn check_disk(&self, core: &Core, size: u64) -> Result<(), ApiError> {
-        let Some(journal) = core.journal.as_ref().filter(|_| self.is_persisted) else {
-            return Ok(());
-        };
-        journal.accepts(usize::try_from(size).unwrap_or(usize::MAX)).map_err(|error| match error {
-            AppendError::Full => STORAGE_MAX,
-            AppendError::Busy => TOO_MANY_REQUESTS,
-            AppendError::TooLong => ApiError::store("message too large"),
-            AppendError::Failed(_) => ApiError::store("the disk fails"),
-        })
+        match &core.health {
+            _ if !self.messages.is_durable() => Ok(()),
+            Health::Ok | Health::Congested if self.commits.is_full => Err(STORAGE_MAX),
+            Health::Ok | Health::Congested if size <= core.message_bytes_max => Ok(()),
+            Health::Ok | Health::Congested | Health::Full => Err(STORAGE_MAX),
+            Health::Failed(_) => Err(ApiError::store("disk I/O error")),
+        }
     }
 
     fn last_of(&self, filter: &[u8]) -> u64 {
-        self.messages.last_matching(filter).unwrap_or(0)
+        match &self.tasks.condition {
+            Some((known, last)) if **known == *filter => *last,
+            Some(_) | None => blocking(|| self.messages.last_matching(filter)).unwrap_or(0),
+        }
     }
 
     const fn may_roll_up(&self) -> bool {
@@ -539,22 +533,22 @@ impl Stream {
         if config.discard == Discard::Old {
             return Ok(());
         }
-        let of_subject = self.messages.of_subject(subject);
-        let is_over = usize::try_from(config.max_msgs_per_subject)
-            .is_ok_and(|max| of_subject.is_some_and(|seqs| seqs.len() >= max));
-        if is_over && config.discard_new_per_subject && !rolls_up {
+        let max = u64::try_from(config.max_msgs_per_subject).ok();
+        let full =
+            max.and_then(|max| self.messages.of_subject(subject).filter(|it| it.count >= max));
+        if full.is_some() && config.discard_new_per_subject && !rolls_up {
             return Err(ApiError::store("maximum messages per subject exceeded"));
         }
         // The per-subject limit evicts the oldest message, which frees capacity.
-        let evicted =
-            of_subject.and_then(|seqs| self.messages.get(seqs.first())).filter(|_| is_over);
-        let freed = evicted.as_ref().map_or(0, |stored| stored.size(config.storage));
+        let evicted = full.and_then(|state| blocking(|| self.messages.get(state.first)));
+        let freed = evicted.as_ref().map_or(0, |meta| self.messages.size_of(meta));
         if u64::try_from(config.max_msgs)
             .is_ok_and(|max| self.messages.len() >= max && evicted.is_none())
         {
             return Err(ApiError::store("maximum messages exceeded"));
         }
-        if u64::try_from(config.max_bytes).is_ok_and(|max| self.messages.bytes + size - freed > max)
+        if u64::try_from(config.max_bytes)
+            .is_ok_and(|max| self.messages.bytes() + size - freed > max)
         {
             return Err(ApiError::store("maximum bytes exceeded"));
         }
@@ -571,10 +565,10 @@ impl Stream {
         }
     }
 
-    /// Republishes a stored message if the `republish` rule matches.
-    fn republish_message(&self, core: &mut Core, bus: &mut dyn MessageBus, seq: u64, before: u64) {
-        let (Some(rule), Some(stored)) = (&self.republish, self.messages.get(seq)) else { return };
-        let subject = rule.apply(&stored.subject, &mut core.random).inspect_err(|error| {
+    /// Republishes a message that is about to be stored, if the `republish` rule matches.
+    fn republish_message(&self, core: &mut Core, seq: u64, message: &Incoming<'_>) {
+        let Some(rule) = &self.republish else { return };
+        let subject = rule.apply(message.subject, &mut core.random).inspect_err(|error| {
             tracing::debug!(
                 "Message {seq} of {} not republished: subject {error}",
                 self.config.name
@@ -582,15 +576,12 @@ impl Stream {
         });
         let Ok(Some(subject)) = subject else { return };
         let headers_only = self.config.republish.as_ref().is_some_and(|it| it.headers_only);
-        if core.read_uncommitted(&self.messages, seq, &stored) != BodyRead::Ready {
-            return;
-        }
-        let found = LoadedMessage { stored: &stored, body: &core.body };
-        let payload = found.payload();
-        let mut body = Vec::with_capacity(found.body.len() + 256);
-        let header_len = extend_headers(&mut body, found.headers(), |lines| {
-            write_origin_headers(lines, &self.config.name, &stored.subject, seq, stored.time);
-            line(lines, "Nats-Last-Sequence", &before.to_string());
+        let (headers, payload) =
+            message.body[..message.body.len() - 2].split_at(message.header_len as usize);
+        let mut body = Vec::with_capacity(message.body.len() + 256);
+        let header_len = extend_headers(&mut body, headers, |lines| {
+            write_origin_headers(lines, &self.config.name, message.subject, seq, message.time);
+            line(lines, "Nats-Last-Sequence", &self.last_of(message.subject).to_string());
             if headers_only {
                 line(lines, "Nats-Msg-Size", &payload.len().to_string());
             }
@@ -598,10 +589,6 @@ impl Stream {
         body.extend_from_slice(if headers_only { b"" } else { payload });
         body.extend_from_slice(b"\r\n");
         let dest = Destination::new(Principal::Delivery, self.account, &subject);
-        if self.is_persisted {
-            core.send_when_durable(bus, dest, header_len, &body);
-        } else {
-            publish(bus, dest, None, header_len, &body);
-        }
+        core.send_when_committed(dest, header_len, &body);
     }
 }

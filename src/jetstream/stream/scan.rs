@@ -3,14 +3,18 @@
 //! A scan keeps its position as a subject or a sequence, so messages may be removed between steps.
 
 use std::ops::ControlFlow;
-use std::rc::Rc;
+
+use storage::{Meta, Pending, Scan, SubjectState};
 
 use super::filters::any_matches;
-use super::index::MessageIndex;
-use super::sequences::Sequences;
+use super::matching::SubjectPage;
+use super::messages::Messages;
+use crate::base::subject;
 
 /// Subject visits after which a scan pauses, so that its caller can check the turn's budget.
 const VISITS_PER_STEP: u64 = 512;
+/// The effort of one search for the next message; see [`Messages::search`].
+pub(crate) const SEARCH_EFFORT_MAX: usize = 4096;
 
 /// The subjects that match any of a sorted list of filters, each once.
 #[derive(Debug)]
@@ -18,8 +22,9 @@ pub(crate) struct SubjectScan {
     filters: Vec<Box<[u8]>>,
     /// The index of the filter that is being scanned.
     current: usize,
-    /// The last subject visited for that filter.
-    after: Option<Rc<[u8]>>,
+    page: SubjectPage,
+    /// The index of the next subject in `page`.
+    next: usize,
 }
 
 impl SubjectScan {
@@ -28,7 +33,7 @@ impl SubjectScan {
         if filters.is_empty() {
             filters.push(b">"[..].into());
         }
-        Self { filters, current: 0, after: None }
+        Self { filters, current: 0, page: SubjectPage::default(), next: 0 }
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -36,74 +41,82 @@ impl SubjectScan {
     }
 
     /// Visits a bounded number of subjects, or fewer if `visit` breaks. Returns its result then.
+    /// If `visit` is pending, the next step repeats it for the same subject.
     pub(crate) fn step<T>(
         &mut self,
-        messages: &MessageIndex,
-        mut visit: impl FnMut(&Rc<[u8]>, &Sequences) -> ControlFlow<T>,
-    ) -> Option<T> {
-        let filter = self.filters.get(self.current)?;
-        let earlier = &self.filters[..self.current];
-        let after = self.after.take();
-        let mut subjects = messages.scan(filter, after.as_deref(), VISITS_PER_STEP);
-        for (subject, known) in &mut subjects {
-            if !any_matches(earlier, subject)
-                && let ControlFlow::Break(found) = visit(subject, &known.seqs)
-            {
-                self.after = Some(Rc::clone(subject));
-                return Some(found);
+        messages: &Messages,
+        mut visit: impl FnMut(&[u8], SubjectState) -> Result<ControlFlow<T>, Pending>,
+    ) -> Result<Option<T>, Pending> {
+        let Some(filter) = self.filters.get(self.current) else { return Ok(None) };
+        if self.page.get(self.next).is_none() && !self.page.is_last() {
+            self.next = 0;
+            self.page.load_next(messages, filter, VISITS_PER_STEP)?;
+        }
+        while let Some((subject, state)) = self.page.get(self.next) {
+            let is_new = !any_matches(&self.filters[..self.current], subject);
+            let flow = if is_new { visit(subject, state)? } else { ControlFlow::Continue(()) };
+            self.next += 1;
+            if let ControlFlow::Break(found) = flow {
+                return Ok(Some(found));
             }
         }
-        self.after = subjects.paused_after().cloned();
-        self.current += usize::from(self.after.is_none());
-        None
+        if self.page.is_last() {
+            (self.current, self.page) = (self.current + 1, SubjectPage::default());
+        }
+        Ok(None)
     }
 }
 
 /// The result of one step of a [`MessageScan`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Scanned {
-    Message(u64),
+    Message(Meta),
     /// Nothing was found in this step.
     Paused,
     Done,
 }
 
-/// The messages below a sequence that match a sorted list of filters: subject by subject, or in
-/// sequence order if there are no filters.
+/// The messages below a sequence that match a sorted list of filters, in sequence order. That order
+/// reads each batch once, and lets removals coalesce.
 #[derive(Debug)]
 pub(crate) struct MessageScan {
-    subjects: Option<SubjectScan>,
-    /// The subject that is being scanned.
-    subject: Option<Rc<[u8]>>,
+    filters: Vec<Box<[u8]>>,
     from: u64,
     below: u64,
 }
 
 impl MessageScan {
-    pub(crate) fn new(filters: Vec<Box<[u8]>>, below: u64) -> Self {
-        let is_filtered = filters.first().is_some_and(|filter| **filter != *b">");
-        let subjects = is_filtered.then(|| SubjectScan::new(filters));
-        Self { subjects, subject: None, from: 0, below }
+    /// No filters match all messages.
+    pub(crate) const fn new(filters: Vec<Box<[u8]>>, below: u64) -> Self {
+        Self { filters, from: 0, below }
     }
 
-    pub(crate) fn step(&mut self, messages: &MessageIndex) -> Scanned {
+    pub(crate) fn step(&mut self, messages: &Messages) -> Result<Scanned, Pending> {
         messages.charge(1);
-        let next = match (&self.subjects, &self.subject) {
-            (None, _) => messages.seqs_from(self.from).next(),
-            (Some(_), Some(subject)) => {
-                messages.of_subject(subject).and_then(|seqs| seqs.next_from(self.from))
-            }
-            (Some(_), None) => None,
-        };
-        if let Some(seq) = next.filter(|seq| *seq < self.below) {
-            self.from = seq + 1;
-            return Scanned::Message(seq);
+        if self.from >= self.below {
+            return Ok(Scanned::Done);
         }
-        let Some(subjects) = self.subjects.as_mut().filter(|it| !it.is_done()) else {
-            return Scanned::Done;
-        };
-        self.subject = subjects.step(messages, |subject, _| ControlFlow::Break(Rc::clone(subject)));
-        self.from = 0;
-        Scanned::Paused
+        if let (0, [filter]) = (self.from, &*self.filters)
+            && !subject::has_wildcard(filter)
+        {
+            // A roll-up must not load the start of the stream.
+            self.from = messages.subject(filter)?.map_or(u64::MAX, |state| state.first);
+            return Ok(Scanned::Paused);
+        }
+        match messages.search(self.from, &self.filters, SEARCH_EFFORT_MAX) {
+            Scan::Found(meta) if meta.seq < self.below => {
+                self.from = meta.seq + 1;
+                Ok(Scanned::Message(meta))
+            }
+            Scan::Found(_) | Scan::End => Ok(Scanned::Done),
+            Scan::Paused(next) => {
+                self.from = next;
+                Ok(Scanned::Paused)
+            }
+            Scan::Pending(next) => {
+                self.from = next;
+                Err(Pending)
+            }
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! Message schedules: stored messages that the server publishes to a target subject in the same
 //! stream, once or repeatedly.
 //!
-//! Only the last message of a subject can be a schedule. Schedules are held in memory and rebuilt
-//! from the messages during recovery.
+//! Only the last message of a subject can be a schedule. The table has the next firing time of
+//! each, and the message is read when it fires.
 //!
 //! The stream's limits bound their number, and a bounded number fires per turn.
 
@@ -10,16 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use storage::{Meta, Pending};
 
 use super::Stream;
-use super::bodies::BodyRead;
 use super::cron::Cron;
 use super::headers::{PublishHeaders, extend_headers, line, ttl};
-use super::index::Incoming;
+use super::messages::Incoming;
 use super::publish::{Arrival, Origin};
-use super::sequences::Sequences;
+use super::table::Key;
+use crate::base::fields::{Fields, Reader};
 use crate::base::subject;
-use crate::jetstream::bus::MessageBus;
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{
     ApiError, SCHEDULE_PATTERN, SCHEDULE_ROLLUP, SCHEDULE_SOURCE, SCHEDULE_TARGET, SCHEDULE_TTL,
@@ -31,7 +31,7 @@ use crate::jetstream::time::{SECOND, duration};
 /// Schedules fired per turn.
 const FIRED_PER_TURN: usize = 256;
 
-/// The retry interval while the source message is read from disk.
+/// The retry interval while a message is read from disk.
 const RETRY_INTERVAL: u64 = SECOND / 200;
 
 /// The schedules of a stream.
@@ -40,17 +40,15 @@ pub(crate) struct Schedules {
     by_subject: BTreeMap<Box<[u8]>, Schedule>,
     /// Subjects ordered by their next firing time.
     due: BTreeSet<(u64, Box<[u8]>)>,
-    /// The sequence and `Nats-Schedule-Next` time of messages replayed before their schedule.
-    announced: BTreeMap<Box<[u8]>, (u64, u64)>,
+    /// Nothing fires before this time, because a message is being read.
+    retry_at: u64,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct Schedule {
     /// The sequence of its message.
     seq: u64,
     at: u64,
-    header_len: u32,
-    body: Box<[u8]>,
 }
 
 /// A message that a schedule publishes.
@@ -61,9 +59,6 @@ struct Firing {
     /// The next firing time; `None` for a one-shot schedule.
     next: Option<u64>,
 }
-
-/// The source message must first be read from disk.
-struct ReadPending;
 
 /// A parsed `Nats-Schedule` header.
 enum Pattern {
@@ -124,7 +119,7 @@ impl Pattern {
 
 impl Schedules {
     pub(crate) fn deadline(&self) -> u64 {
-        self.due.first().map_or(u64::MAX, |(at, _)| *at)
+        self.due.first().map_or(u64::MAX, |(at, _)| self.retry_at.max(*at))
     }
 
     fn insert(&mut self, subject: &[u8], schedule: Schedule) {
@@ -139,38 +134,53 @@ impl Schedules {
         Some(schedule)
     }
 
-    /// Cancels the schedule, if any, that a removed message defined.
-    pub(crate) fn on_removed(&mut self, subject: &[u8], seq: u64) {
-        if self.by_subject.get(subject).is_some_and(|schedule| schedule.seq == seq) {
-            self.remove(subject);
-        }
+    /// Loads the schedule that the message `seq` defines from the table.
+    pub(crate) fn load(&mut self, seq: u64, mut fields: Reader<'_>) -> Result<(), String> {
+        let at = fields.number()?;
+        self.insert(fields.bytes()?, Schedule { seq, at });
+        Ok(())
     }
 
-    /// Records the next firing time carried by the message with sequence `by`.
-    fn announce(&mut self, subject: &[u8], by: u64, at: u64) {
-        if let Some(schedule) = self.by_subject.get(subject) {
-            // Compaction reorders messages, so replay may see an older one later.
-            if at > schedule.at {
-                self.postpone(subject, at);
-            }
-        } else if self.announced.get(subject).is_none_or(|(before, _)| *before < by) {
-            self.announced.insert(subject.into(), (by, at));
-        }
+    /// Removes any schedule, and returns the sequence of its message.
+    pub(crate) fn pop(&mut self) -> Option<u64> {
+        self.due.pop_first();
+        self.by_subject.pop_first().map(|(_, schedule)| schedule.seq)
     }
 
-    /// Drops the firing times whose schedules were not found by the end of replay.
-    pub(crate) fn clear_announced(&mut self) {
-        self.announced = BTreeMap::new();
-    }
-
-    fn postpone(&mut self, subject: &[u8], at: u64) {
-        if let Some(schedule) = self.remove(subject) {
-            self.insert(subject, Schedule { at, ..schedule });
-        }
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_subject.is_empty()
     }
 }
 
 impl Stream {
+    fn set_schedule(&mut self, subject: &[u8], schedule: Schedule) {
+        self.schedules.insert(subject, schedule);
+        if let Some(table) = self.table() {
+            let mut value = Vec::new();
+            Fields(&mut value).number(schedule.at).bytes(subject);
+            table.put(&Key::Schedule(schedule.seq).encode(), &value);
+        }
+    }
+
+    fn cancel_schedule(&mut self, subject: &[u8]) {
+        if let Some(schedule) = self.schedules.remove(subject) {
+            self.delete_key(Key::Schedule(schedule.seq));
+        }
+    }
+
+    fn postpone_schedule(&mut self, subject: &[u8], at: u64) {
+        if let Some(schedule) = self.schedules.by_subject.get(subject).copied() {
+            self.set_schedule(subject, Schedule { at, ..schedule });
+        }
+    }
+
+    /// Cancels the schedule, if any, that a removed message defined.
+    pub(crate) fn unindex_schedule(&mut self, meta: &Meta) {
+        if self.schedules.by_subject.get(&*meta.subject).is_some_and(|it| it.seq == meta.seq) {
+            self.cancel_schedule(&meta.subject);
+        }
+    }
+
     /// Validates the schedule headers of a published message.
     pub(crate) fn check_schedule(
         &self,
@@ -251,33 +261,31 @@ impl Stream {
 
     /// Indexes the schedule that a stored message defines or advances.
     pub(crate) fn index_schedule(&mut self, seq: u64, message: &Incoming<'_>) {
-        // Replay can reach messages out of order, and before the configuration.
-        if !self.config.allow_msg_schedules && !self.config.name.is_empty() {
+        if !self.config.allow_msg_schedules {
             return;
         }
-        let Incoming { time, subject, header_len, body, .. } = message;
-        let headers = PublishHeaders::of(&body[..*header_len as usize]);
+        let Incoming { time, subject, header_len, body, .. } = *message;
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
         let scheduler = headers.scheduler.unwrap_or_default();
-        let before = self.schedules.by_subject.get(*subject);
-        let is_newest = before.is_none_or(|schedule| schedule.seq < seq);
-        let pattern = Pattern::of(&headers).ok().flatten().filter(|_| is_newest);
-        if let Some(at) = pattern.and_then(|pattern| pattern.next(*time, *time)) {
-            let (header_len, body) = (*header_len, body[..].into());
-            let later = self.schedules.announced.remove(*subject);
-            let at = later.filter(|(by, _)| *by > seq).map_or(at, |(_, next)| next);
-            self.schedules.insert(subject, Schedule { seq, at, header_len, body });
-        } else if scheduler.is_empty() && is_newest {
-            self.schedules.remove(subject);
+        let pattern = Pattern::of(&headers).ok().flatten();
+        if let Some(at) = pattern.and_then(|pattern| pattern.next(time, time)) {
+            self.cancel_schedule(subject);
+            self.set_schedule(subject, Schedule { seq, at });
+        } else if scheduler.is_empty() {
+            self.cancel_schedule(subject);
         }
+        // In a backup, only the messages that a schedule produced show how far it has got.
         let next = headers.schedule_next.and_then(|text| std::str::from_utf8(text).ok());
         let next = next.and_then(|text| text.parse::<Timestamp>().ok());
-        if let Some(next) = next.and_then(|it| u64::try_from(it.as_nanosecond()).ok()) {
-            self.schedules.announce(scheduler, seq, next);
+        if let Some(next) = next.and_then(|it| u64::try_from(it.as_nanosecond()).ok())
+            && self.schedules.by_subject.get(scheduler).is_some_and(|it| it.at < next)
+        {
+            self.postpone_schedule(scheduler, next);
         }
     }
 
     /// Fires the schedules that are due.
-    pub(crate) fn fire_schedules(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+    pub(crate) fn fire_schedules(&mut self, core: &mut Core) {
         let due = self.schedules.due.iter().take_while(|(at, _)| *at <= core.now);
         let mut due: Vec<(u64, Box<[u8]>)> = due
             .take(FIRED_PER_TURN)
@@ -288,9 +296,16 @@ impl Stream {
             if index > 0 && core.is_budget_spent() {
                 break;
             }
-            let Some(Firing { target, header_len, body, next }) = self.scheduled(core, &name)
-            else {
-                continue;
+            let Firing { target, header_len, body, next } = match self.scheduled(core, &name) {
+                Ok(Some(firing)) => firing,
+                Ok(None) => {
+                    self.cancel_schedule(&name);
+                    continue;
+                }
+                Err(Pending) => {
+                    self.schedules.retry_at = core.now + RETRY_INTERVAL;
+                    break;
+                }
             };
             core.charge(body.len() / 64);
             let arrival = Arrival {
@@ -301,39 +316,35 @@ impl Stream {
                 is_trace_only: false,
             };
             // Storing the message would advance the schedule, but interest retention may drop it.
-            match (self.accept(core, bus, arrival), next) {
-                (Ok(_), Some(next)) => self.schedules.postpone(&name, next),
+            match (self.accept(core, arrival), next) {
+                (Ok(_), Some(next)) => self.postpone_schedule(&name, next),
                 (Ok(_), None) => {
                     self.purge(core, &name, 0, 0);
                 }
                 // Retry: the stream may have capacity later.
-                (Err(_), _) => self.schedules.postpone(&name, core.now + SECOND),
+                (Err(_), _) => self.postpone_schedule(&name, core.now + SECOND),
             }
         }
     }
 
-    /// Builds the message that a due schedule publishes.
-    fn scheduled(&mut self, core: &mut Core, name: &[u8]) -> Option<Firing> {
-        let schedule = self.schedules.by_subject.get(name)?;
-        let block = &schedule.body[..schedule.header_len as usize];
+    /// Builds the message that a due schedule publishes; `None` if it has ended.
+    fn scheduled(&self, core: &mut Core, name: &[u8]) -> Result<Option<Firing>, Pending> {
+        let Some(schedule) = self.schedules.by_subject.get(name) else { return Ok(None) };
+        let mut own = Vec::new();
+        let Some(own_len) = self.load_message(schedule.seq, &mut own)? else { return Ok(None) };
+        let block = &own[..own_len as usize];
         core.charge(block.len() / 4);
         let headers = PublishHeaders::of(block);
         let pattern = Pattern::of(&headers).ok().flatten();
         let next = pattern.filter(Pattern::is_repeated).map(|it| it.next(schedule.at, core.now));
         if next == Some(None) {
-            self.schedules.remove(name);
-            return None;
+            return Ok(None);
         }
         let next = next.flatten();
-        let (len, content) =
-            match self.last_message(core, headers.schedule_source.unwrap_or_default()) {
-                Ok(None) => (schedule.header_len, &*schedule.body),
-                Ok(Some(len)) => (len, &*core.body),
-                Err(ReadPending) => {
-                    self.schedules.postpone(name, core.now + RETRY_INTERVAL);
-                    return None;
-                }
-            };
+        let source = headers.schedule_source.filter(|name| !name.is_empty());
+        let source = source.map(|name| self.messages.subject(name)).transpose()?.flatten();
+        let source = source.map(|it| self.load_message(it.last, &mut core.body)).transpose()?;
+        let (len, content) = source.flatten().map_or((own_len, &own), |len| (len, &core.body));
         let (block, payload) = content.split_at(len as usize);
         let mut body = Vec::with_capacity(content.len() + 128);
         let header_len = extend_headers(&mut body, &strip_schedule_headers(block), |lines| {
@@ -349,25 +360,18 @@ impl Stream {
             }
         });
         body.extend_from_slice(payload);
-        Some(Firing {
+        Ok(Some(Firing {
             target: headers.schedule_target.unwrap_or_default().into(),
             header_len,
             body: body.into(),
             next,
-        })
+        }))
     }
 
-    /// Reads the subject's last message into `core.body`. Returns its header length.
-    fn last_message(&self, core: &mut Core, subject: &[u8]) -> Result<Option<u32>, ReadPending> {
-        let last = self.messages.of_subject(subject).map(Sequences::last);
-        let Some((seq, stored)) = last.and_then(|seq| Some((seq, self.messages.get(seq)?))) else {
-            return Ok(None);
-        };
-        match core.read_body(&self.messages, seq, &stored) {
-            BodyRead::Ready => Ok(Some(stored.header_len)),
-            BodyRead::Pending => Err(ReadPending),
-            BodyRead::Corrupt => Ok(None),
-        }
+    /// Reads a message into `body`. Returns its header length, unless it is absent.
+    fn load_message(&self, seq: u64, body: &mut Vec<u8>) -> Result<Option<u32>, Pending> {
+        let Some(meta) = self.messages.get(seq)? else { return Ok(None) };
+        Ok(self.messages.read_body(seq, body)?.then_some(meta.header_len))
     }
 }
 
@@ -398,7 +402,7 @@ mod tests {
 
     use ring::sim::{SimOptions, SimWorld};
 
-    use crate::jetstream::store::crash_tests::Process;
+    use crate::jetstream::tests::process::Process;
 
     /// Simulates ten seconds, a restart, and one more second. Returns both last sequences.
     fn simulate(retention: &str, subject: &[u8], schedule: &str, rest: &str) -> [u64; 2] {
@@ -407,19 +411,19 @@ mod tests {
         let config = format!(
             r#"{{"name":"S","subjects":["s.>"],"retention":"{retention}","allow_msg_schedules":true}}"#
         );
-        process.send("$JS.API.STREAM.CREATE.S", &config, 0);
+        process.send("$JS.API.STREAM.CREATE.S", &config);
         let consumer =
             r#"{"stream_name":"S","config":{"durable_name":"C","filter_subject":"s.a"}}"#;
-        process.send("$JS.API.CONSUMER.DURABLE.CREATE.S.C", consumer, 0);
+        process.send("$JS.API.CONSUMER.DURABLE.CREATE.S.C", consumer);
         let schedule = format!("Nats-Schedule: {schedule}\r\nNats-Schedule-Target: s.out");
         let headers = format!("NATS/1.0\r\n{schedule}\r\nNats-Rollup: sub\r\n{rest}");
-        process.send_with(subject, &headers, "x", 0);
+        process.send_with(subject, &headers, "x");
         let last_seq = |process: &mut Process, turns: usize| {
             for _ in 0..turns {
                 process.end_turn();
                 sim.advance(Duration::from_millis(20));
             }
-            process.jetstream.streams[0].messages.last_seq
+            process.jetstream.streams[0].messages.last_seq()
         };
         let before = last_seq(&mut process, 500);
         process.ring.kill();

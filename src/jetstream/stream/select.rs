@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use super::index::MessageIndex;
+use storage::{Pending, SubjectState};
+
+use super::messages::Messages;
 use super::scan::SubjectScan;
 
 /// Which of the matching messages a request selects.
@@ -41,43 +43,57 @@ impl Selection {
     }
 
     /// Visits a bounded number of subjects. Breaks once the result is complete.
-    pub(crate) fn step(&mut self, messages: &MessageIndex) -> ControlFlow<()> {
-        let Selected { seqs: found, total } = &mut self.selected;
-        let ended = self.scan.step(messages, |_, seqs| {
-            match self.query {
-                Query::Last => {
-                    found.insert(seqs.last());
-                    if found.len() > 1 {
-                        found.pop_first();
-                    }
-                }
-                Query::Next { from, max } => {
-                    *total += (seqs.len() - seqs.count_below(from)) as u64;
-                    let next = |seq: &u64| seqs.next_from(seq + 1);
-                    for seq in std::iter::successors(seqs.next_from(from), next) {
-                        if found.len() == max {
-                            if found.last().is_none_or(|last| *last < seq) {
-                                break;
-                            }
-                            found.pop_last();
-                        }
-                        messages.charge(2);
-                        found.insert(seq);
-                    }
-                }
-                Query::LastPerSubject { from, up_to, max } => {
-                    found.extend(seqs.last_up_to(up_to).filter(|seq| *seq >= from));
-                    if found.len() > max {
-                        return ControlFlow::Break(());
-                    }
+    pub(crate) fn step(&mut self, messages: &Messages) -> Result<ControlFlow<()>, Pending> {
+        let (query, selected) = (self.query, &mut self.selected);
+        let ended = self
+            .scan
+            .step(messages, |subject, state| selected.add(messages, query, subject, state))?;
+        let is_complete = ended.is_some() || self.scan.is_done();
+        Ok(if is_complete { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    }
+}
+
+impl Selected {
+    /// Adds the messages of a subject. It can be repeated if it is pending.
+    fn add(
+        &mut self,
+        messages: &Messages,
+        query: Query,
+        subject: &[u8],
+        state: SubjectState,
+    ) -> Result<ControlFlow<()>, Pending> {
+        match query {
+            Query::Last => {
+                self.seqs.insert(state.last);
+                if self.seqs.len() > 1 {
+                    self.seqs.pop_first();
                 }
             }
-            ControlFlow::Continue(())
-        });
-        if ended.is_some() || self.scan.is_done() {
-            ControlFlow::Break(())
-        } else {
-            ControlFlow::Continue(())
+            Query::Next { from, max } => {
+                let mut next = messages.next_of(subject, state, from)?;
+                while let Some(seq) = next
+                    && (self.seqs.len() < max || self.seqs.last().is_some_and(|last| seq <= *last))
+                {
+                    messages.charge(2);
+                    if self.seqs.insert(seq) && self.seqs.len() > max {
+                        self.seqs.pop_last();
+                    }
+                    next = messages.next_of(subject, state, seq + 1)?;
+                }
+                self.total += messages.count_of(subject, state, from)?;
+            }
+            Query::LastPerSubject { from, up_to, max } => {
+                let last = if state.last <= up_to {
+                    Some(state.last)
+                } else {
+                    messages.subject_prev(subject, up_to)?
+                };
+                self.seqs.extend(last.filter(|seq| *seq >= from));
+                if self.seqs.len() > max {
+                    return Ok(ControlFlow::Break(()));
+                }
+            }
         }
+        Ok(ControlFlow::Continue(()))
     }
 }

@@ -1,22 +1,27 @@
 //! Operations whose cost grows with the size of a stream: bulk removals and subject scans.
 //!
-//! A task starts in the turn that requests it, where a small one also ends. Otherwise it continues
+//! A task starts in the turn that requests it, where a small one on cached data also ends.
+//! Otherwise it continues
 //! with a bounded amount of work per turn, and the stream is *busy*: its messages, timers and
 //! deliveries wait (see `jetstream::backlog`), so that no request observes a partial result. Other
 //! streams are not affected.
 //!
-//! Invariant: a removal that outlasts its first turn is persisted as an [`Intent`] along with its
-//! first effects. Recovery or a new leader completes it.
+//! Invariant: a removal that outlasts its first turn is persisted as an *intent* along with its
+//! first effects. Recovery or a new leader completes it; repeating one is harmless.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::ops::ControlFlow;
-use std::rc::Rc;
+
+use storage::Pending;
 
 use super::Stream;
 use super::config::Retention;
 use super::scan::{MessageScan, Scanned, SubjectScan};
+use super::schedules::Schedules;
 use super::select::{Selected, Selection};
+use super::table::Key;
+use crate::base::fields::{Fields, Reader};
 use crate::jetstream::consumer::seek::Seek;
 use crate::jetstream::consumer::state::Change;
 use crate::jetstream::core::Core;
@@ -25,10 +30,10 @@ use crate::jetstream::core::Core;
 #[derive(Default)]
 pub(crate) struct Tasks {
     queue: VecDeque<Task>,
-    /// The removals in the stream's configuration record.
-    pub(crate) intents: Vec<Intent>,
-    /// A removal was queued since `intents` was logged.
-    has_new_intent: bool,
+    /// The table has intents.
+    has_intents: bool,
+    /// The first task, or the first message of the backlog, waits for the disk.
+    pub(crate) is_waiting: bool,
     /// The stream is in [`Core::busy`]: it has tasks, or a backlog that they caused.
     pub(crate) is_busy: bool,
     /// Consumers whose deliveries wait for the tasks.
@@ -39,28 +44,21 @@ pub(crate) struct Tasks {
     pub(crate) listing: Listing,
     /// The result of the last selection.
     pub(crate) selected: Selected,
-}
-
-/// The persistent form of a removal. Repeating one is harmless.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Intent {
-    /// Remove the messages below a sequence that match a filter; all of them if it is empty.
-    Purge { filter: Box<[u8]>, below: u64 },
-    /// Enforce the limits in the configuration.
-    Limits,
-    /// Remove the messages that no consumer needs.
-    Interest,
+    /// The wildcard in the condition of the next publish, and its last sequence.
+    pub(crate) condition: Option<(Box<[u8]>, u64)>,
 }
 
 /// A page of subjects with their message counts.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
-    pub(crate) subjects: Vec<(Rc<[u8]>, usize)>,
+    pub(crate) subjects: Vec<(Box<[u8]>, u64)>,
     /// The number of matching subjects, on all pages.
     pub(crate) total: usize,
 }
 
 enum Task {
+    /// Finds the `keep` newest messages, and then purges the others.
+    KeepAny(u64),
     /// Finds the `keep` newest messages that match a filter, and then purges the others.
     Keep {
         filter: Box<[u8]>,
@@ -76,11 +74,22 @@ enum Task {
     /// Enforces `max_msgs_per_subject`, then `max_msgs` and `max_bytes`.
     Limits {
         subjects: Option<SubjectScan>,
-        subject: Option<Rc<[u8]>>,
+        subject: Option<Box<[u8]>>,
     },
     Interest {
         scan: MessageScan,
     },
+    /// Removes those of the acknowledged messages that no consumer needs.
+    Release(VecDeque<u64>),
+    /// Loads the per-message keys of the table after this one, and then expires messages.
+    Load(Option<Vec<u8>>),
+    /// Deletes the keys of purged messages.
+    Sweep {
+        expiring: BTreeSet<(u64, u64)>,
+        schedules: Schedules,
+    },
+    /// Finds the last message for [`Tasks::condition`].
+    Condition(Box<[u8]>, Selection),
     /// Positions a consumer and counts its pending messages.
     Seek {
         slot: u32,
@@ -108,17 +117,35 @@ impl Task {
         Self::Purge { filter: filter.into(), below, scan: scan_of(filter, below) }
     }
 
-    fn intent(&self) -> Option<Intent> {
+    /// Appends the persistent form of a removal.
+    fn encode_intent(&self, out: &mut Vec<u8>) {
+        let mut fields = Fields(out);
         match self {
-            Self::Purge { filter, below, .. } => {
-                Some(Intent::Purge { filter: filter.clone(), below: *below })
+            Self::Purge { filter, below, .. } => fields.number(PURGE).bytes(filter).number(*below),
+            Self::Limits { .. } => fields.number(LIMITS),
+            Self::Interest { .. } => fields.number(INTEREST),
+            Self::Release(seqs) => {
+                seqs.iter().fold(fields.number(RELEASE).number(seqs.len() as u64), |fields, seq| {
+                    fields.number(*seq)
+                })
             }
-            Self::Limits { .. } => Some(Intent::Limits),
-            Self::Interest { .. } => Some(Intent::Interest),
-            Self::Keep { .. } | Self::Seek { .. } | Self::Select(_) | Self::List { .. } => None,
-        }
+            Self::KeepAny(_)
+            | Self::Keep { .. }
+            | Self::Load(_)
+            | Self::Sweep { .. }
+            | Self::Condition(..)
+            | Self::Seek { .. }
+            | Self::Select(_)
+            | Self::List { .. } => &mut fields,
+        };
     }
 }
+
+/// The kinds of intents.
+const PURGE: u64 = 0;
+const LIMITS: u64 = 1;
+const INTEREST: u64 = 2;
+const RELEASE: u64 = 3;
 
 fn scan_of(filter: &[u8], below: u64) -> MessageScan {
     let filters = if filter.is_empty() { Vec::new() } else { vec![filter.into()] };
@@ -130,18 +157,17 @@ impl Stream {
     /// empty or zero argument is unset. The number removed accumulates in [`Tasks::purged`].
     pub(crate) fn purge(&mut self, core: &mut Core, filter: &[u8], seq: u64, keep: u64) {
         let filter = if filter == b">" { b"" } else { filter };
-        let end = self.messages.last_seq + 1;
+        let end = self.messages.last_seq() + 1;
         let below = if seq > 0 { seq.min(end) } else { end };
         self.tasks.purged = 0;
         let task = match (filter, keep) {
             (b"", 0) if below == end => {
                 self.tasks.purged = self.take_all(core);
-                self.skip_to(core, seq.saturating_sub(1));
-                self.log_new_first(core);
+                self.messages.skip_to(seq.saturating_sub(1));
                 return self.skip_consumers(core);
             }
             (_, 0) => Task::purge(filter, below),
-            (b"", _) => Task::purge(filter, self.messages.nth_newest(keep).unwrap_or(0)),
+            (b"", _) => Task::KeepAny(keep),
             (_, _) => {
                 let (scan, newest) = (scan_of(filter, below), BinaryHeap::new());
                 Task::Keep { filter: filter.into(), keep, scan, newest }
@@ -186,8 +212,7 @@ impl Stream {
 
     /// Positions a new consumer according to its deliver policy, then persists it.
     pub(crate) fn seek_to_start(&mut self, core: &mut Core, slot: u32) {
-        let seek = self.consumers[slot].seek_to_start(&self.messages);
-        self.start(core, Task::Seek { slot, seek });
+        self.start(core, Task::Seek { slot, seek: Seek::start(&self.consumers[slot]) });
     }
 
     /// Recomputes a consumer's `num_pending`.
@@ -211,171 +236,290 @@ impl Stream {
         self.start(core, Task::Select(selection));
     }
 
-    /// Restarts the persisted removals, and rebuilds the consumer state that is not persisted.
-    pub(crate) fn resume_tasks(&mut self, core: &mut Core) {
-        for intent in self.tasks.intents.clone() {
-            let task = match intent {
-                Intent::Purge { filter, below } => Task::purge(&filter, below),
-                Intent::Limits => self.limits_task(true),
-                Intent::Interest => Task::Interest { scan: scan_of(b"", u64::MAX) },
-            };
-            self.enqueue(core, task);
+    /// Runs the scan for the wildcard in the condition of a publish.
+    pub(super) fn find_last(&mut self, core: &mut Core, filter: &[u8], selection: Selection) {
+        self.start(core, Task::Condition(filter.into(), selection));
+    }
+
+    pub(super) fn release_later(&mut self, core: &mut Core, seqs: &[u64]) {
+        self.start(core, Task::Release(seqs.iter().copied().collect()));
+    }
+
+    /// Drops the TTLs and schedules of all messages.
+    pub(super) fn sweep_table(&mut self, core: &mut Core) {
+        if !self.expiring.is_empty() || !self.schedules.is_empty() {
+            let expiring = std::mem::take(&mut self.expiring);
+            let schedules = std::mem::take(&mut self.schedules);
+            self.start(core, Task::Sweep { expiring, schedules });
         }
+    }
+
+    /// Restarts the persisted removals, and rebuilds the state that is not persisted.
+    pub(super) fn resume_tasks(&mut self, core: &mut Core, intents: &[u8]) -> Result<(), String> {
+        let (mut fields, mut removals) = (Reader(intents), Vec::new());
+        while !fields.0.is_empty() {
+            removals.push(match fields.number()? {
+                PURGE => Task::purge(fields.bytes()?, fields.number()?),
+                LIMITS => self.limits_task(true),
+                INTEREST => Task::Interest { scan: scan_of(b"", u64::MAX) },
+                RELEASE => Task::Release(
+                    (0..fields.number()?).map(|_| fields.number()).collect::<Result<_, _>>()?,
+                ),
+                other => return Err(format!("unknown removal {other}")),
+            });
+        }
+        self.tasks.has_intents = !removals.is_empty();
+        self.start(core, Task::Load(Some(Vec::new())));
+        removals.into_iter().for_each(|task| self.enqueue(core, task));
+        self.recount_all(core);
+        Ok(())
+    }
+
+    /// Reconciles every consumer with the messages.
+    pub(super) fn recount_all(&mut self, core: &mut Core) {
         let slots: Vec<u32> = self.consumers.iter().map(|it| it.slot).collect();
-        for slot in slots {
-            self.consumers[slot].drop_missing(&self.messages);
-            self.recount(core, slot);
-        }
+        slots.into_iter().for_each(|slot| self.reconcile(core, slot));
+    }
+
+    /// Drops a consumer's state of messages that are gone, and recomputes `num_pending`.
+    pub(crate) fn reconcile(&mut self, core: &mut Core, slot: u32) {
+        self.start(core, Task::Seek { slot, seek: Seek::reconcile(&self.consumers[slot]) });
     }
 
     fn start(&mut self, core: &mut Core, mut task: Task) {
         // Purges commute, which lets each roll-up of a batch take effect at once.
-        let is_purge = |task: &Task| matches!(task, Task::Purge { .. });
+        let is_purge = |task: &Task| matches!(task, Task::Purge { .. } | Task::Sweep { .. });
         let may_run = self.tasks.queue.front().is_none_or(|it| is_purge(it) && is_purge(&task));
-        let was_atomic = core.set_atomic(true);
-        if !(may_run && self.advance(core, &mut task)) {
-            self.tasks.has_new_intent |= task.intent().is_some();
+        if !(may_run && self.advance(core, &mut task) == Ok(true)) {
+            self.persist_intent(&task);
             self.enqueue(core, task);
         }
-        self.log_new_first(core);
-        self.end_atomic(core, was_atomic);
     }
 
-    /// Ends what [`Core::set_atomic`] began, for an operation that may start tasks. The outermost
-    /// one persists their intents: a record for each roll-up of a batch would take quadratic space.
-    pub(crate) fn end_atomic(&mut self, core: &mut Core, was_atomic: bool) {
-        if !was_atomic && std::mem::take(&mut self.tasks.has_new_intent) {
-            self.log_intents(core);
+    fn persist_intent(&mut self, task: &Task) {
+        let mut intent = Vec::new();
+        task.encode_intent(&mut intent);
+        if let Some(table) = self.table().filter(|_| !intent.is_empty()) {
+            table.extend(&Key::Intents.encode(), &intent);
+            self.tasks.has_intents = true;
         }
-        core.set_atomic(was_atomic);
     }
 
     fn enqueue(&mut self, core: &mut Core, task: Task) {
         self.tasks.queue.push_back(task);
+        self.set_busy(core);
+    }
+
+    /// Defers the stream's messages and timers until its backlog has run.
+    pub(crate) fn set_busy(&mut self, core: &mut Core) {
         if !std::mem::replace(&mut self.tasks.is_busy, true) {
             core.busy.push_back(self.slot);
         }
     }
 
-    /// Continues the tasks until the turn's budget is spent.
+    /// Continues the tasks until the turn's budget is spent or they wait for the disk.
     pub(crate) fn run_tasks(&mut self, core: &mut Core) {
-        let was_atomic = core.set_atomic(true);
         while !core.is_budget_spent()
+            && !self.tasks.is_waiting
             && let Some(mut task) = self.tasks.queue.pop_front()
         {
-            let was_keep = matches!(task, Task::Keep { .. });
-            if !self.advance(core, &mut task) {
-                self.tasks.has_new_intent |= was_keep && matches!(task, Task::Purge { .. });
+            let was_keep = matches!(task, Task::Keep { .. } | Task::KeepAny(_));
+            let result = self.advance(core, &mut task);
+            self.tasks.is_waiting = result.is_err();
+            if result != Ok(true) {
+                if was_keep {
+                    self.persist_intent(&task);
+                }
                 self.tasks.queue.push_front(task);
             }
-            self.log_new_first(core);
         }
-        self.end_atomic(core, was_atomic);
         if !self.tasks.is_running() {
             // The stream accepts no change until now, so finished intents could stay meanwhile.
-            self.log_intents(core);
+            if std::mem::take(&mut self.tasks.has_intents) {
+                self.delete_key(Key::Intents);
+            }
             let waiting = self.tasks.deferred_consumers.drain(..);
             core.ready.extend(waiting.map(|slot| (self.slot, slot)));
         }
     }
 
-    fn log_intents(&mut self, core: &mut Core) {
-        let intents: Vec<Intent> = self.tasks.queue.iter().filter_map(Task::intent).collect();
-        if intents != self.tasks.intents {
-            self.tasks.intents = intents;
-            self.relog_config(core);
-        }
-    }
-
     /// Runs a task until the turn's budget is spent. Returns whether it has finished.
-    fn advance(&mut self, core: &mut Core, task: &mut Task) -> bool {
+    fn advance(&mut self, core: &mut Core, task: &mut Task) -> Result<bool, Pending> {
         let visited_min = core.visited.get() + VISITS_MIN;
         while core.visited.get() < visited_min || !core.is_budget_spent() {
-            if self.step(core, task).is_break() {
-                return true;
+            if self.step(core, task)?.is_break() {
+                return Ok(true);
             }
         }
-        false
+        Ok(false)
     }
 
     /// Removes at most one message or visits a few subjects. Breaks when the task has finished.
-    fn step(&mut self, core: &mut Core, task: &mut Task) -> ControlFlow<()> {
-        match task {
-            Task::Keep { filter, keep, scan, newest } => match scan.step(&self.messages) {
-                Scanned::Message(seq) => {
-                    core.charge(2);
-                    newest.push(Reverse(seq));
-                    if newest.len() as u64 > *keep {
-                        newest.pop();
-                    }
+    fn step(&mut self, core: &mut Core, task: &mut Task) -> Result<ControlFlow<()>, Pending> {
+        let is_done = match task {
+            Task::KeepAny(keep) => {
+                *task = Task::purge(b"", self.messages.nth_newest(*keep)?.unwrap_or(0));
+                false
+            }
+            Task::Keep { filter, keep, scan, newest } => {
+                if let Some(below) = self.step_keep(scan, *keep, newest)? {
+                    *task = Task::purge(filter, below);
                 }
-                Scanned::Paused => {}
-                Scanned::Done => *task = Task::purge(filter, newest.peek().map_or(0, |it| it.0)),
-            },
-            Task::Purge { filter, scan, .. } => match scan.step(&self.messages) {
-                Scanned::Message(seq) => {
-                    self.tasks.purged += u64::from(self.take(core, seq).is_some());
-                }
-                Scanned::Paused => {}
-                Scanned::Done => {
-                    if filter.is_empty() && self.tasks.purged > 0 {
-                        self.skip_consumers(core);
-                    }
-                    return ControlFlow::Break(());
-                }
-            },
-            Task::Limits { subjects, subject } => return self.step_limits(core, subjects, subject),
-            Task::Interest { scan } => match scan.step(&self.messages) {
-                Scanned::Message(seq) => self.release_one(core, seq),
-                Scanned::Paused => {}
-                Scanned::Done => return ControlFlow::Break(()),
-            },
+                false
+            }
+            Task::Purge { filter, scan, .. } => self.step_purge(core, filter, scan)?,
+            Task::Limits { subjects, subject } => self.step_limits(core, subjects, subject)?,
+            Task::Interest { scan } => self.step_interest(core, scan)?,
+            Task::Release(seqs) => self.step_release(core, seqs)?,
+            Task::Load(after) => self.step_load(core, after)?,
+            Task::Sweep { expiring, schedules } => {
+                core.charge(4);
+                let expiry = expiring.pop_first().map(|(_, seq)| Key::Expiry(seq));
+                let key = expiry.or_else(|| schedules.pop().map(Key::Schedule));
+                key.inspect(|key| self.delete_key(*key)).is_none()
+            }
             Task::Seek { slot, seek } => {
                 return seek.step(core, &mut self.consumers[*slot], &self.messages);
             }
+            Task::Condition(filter, selection) => {
+                let is_done = selection.step(&self.messages)?.is_break();
+                let last = selection.selected.seqs.last().copied().unwrap_or(0);
+                self.tasks.condition = is_done.then(|| (filter.clone(), last));
+                is_done
+            }
             Task::Select(selection) => {
-                if selection.step(&self.messages).is_break() {
+                let is_done = selection.step(&self.messages)?.is_break();
+                if is_done {
                     self.tasks.selected = std::mem::take(&mut selection.selected);
-                    return ControlFlow::Break(());
+                }
+                is_done
+            }
+            Task::List { scan, page } => self.step_list(scan, page)?,
+        };
+        Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    }
+
+    /// Returns the lowest sequence to keep, once it is known.
+    fn step_keep(
+        &self,
+        scan: &mut MessageScan,
+        keep: u64,
+        newest: &mut BinaryHeap<Reverse<u64>>,
+    ) -> Result<Option<u64>, Pending> {
+        match scan.step(&self.messages)? {
+            Scanned::Message(meta) => {
+                self.messages.charge(2);
+                newest.push(Reverse(meta.seq));
+                if newest.len() as u64 > keep {
+                    newest.pop();
                 }
             }
-            Task::List { scan, .. } if scan.is_done() => return ControlFlow::Break(()),
-            Task::List { scan, page } => {
-                let listing = &mut self.tasks.listing;
-                scan.step::<()>(&self.messages, |subject, seqs| {
-                    if page.contains(&listing.total) {
-                        listing.subjects.push((Rc::clone(subject), seqs.len()));
-                    }
-                    listing.total += 1;
-                    ControlFlow::Continue(())
-                });
+            Scanned::Paused => {}
+            Scanned::Done => return Ok(Some(newest.peek().map_or(0, |it| it.0))),
+        }
+        Ok(None)
+    }
+
+    fn step_purge(
+        &mut self,
+        core: &mut Core,
+        filter: &[u8],
+        scan: &mut MessageScan,
+    ) -> Result<bool, Pending> {
+        match scan.step(&self.messages)? {
+            Scanned::Message(meta) => {
+                self.tasks.purged += u64::from(self.take(core, meta.seq).is_some());
+            }
+            Scanned::Paused => {}
+            Scanned::Done => {
+                if filter.is_empty() && self.tasks.purged > 0 {
+                    self.skip_consumers(core);
+                }
+                return Ok(true);
             }
         }
-        ControlFlow::Continue(())
+        Ok(false)
+    }
+
+    fn step_interest(&mut self, core: &mut Core, scan: &mut MessageScan) -> Result<bool, Pending> {
+        let scanned = scan.step(&self.messages)?;
+        if let Scanned::Message(meta) = &scanned {
+            self.release_one(core, meta);
+        }
+        Ok(scanned == Scanned::Done)
+    }
+
+    fn step_release(&mut self, core: &mut Core, seqs: &mut VecDeque<u64>) -> Result<bool, Pending> {
+        let Some(seq) = seqs.front() else { return Ok(true) };
+        core.charge(1);
+        self.messages.get(*seq)?.inspect(|meta| self.release_one(core, meta));
+        seqs.pop_front();
+        Ok(false)
+    }
+
+    fn step_load(&mut self, core: &mut Core, after: &mut Option<Vec<u8>>) -> Result<bool, Pending> {
+        core.charge(1);
+        if let Some(key) = after {
+            if !self.load_step(core, key) {
+                *after = None;
+            }
+            return Ok(false);
+        }
+        // Nobody may see what has expired while the stream had no leader.
+        let is_done = !self.expire_one(core)?;
+        if is_done {
+            self.arm(core);
+        }
+        Ok(is_done)
+    }
+
+    fn step_list(
+        &mut self,
+        scan: &mut SubjectScan,
+        page: &std::ops::Range<usize>,
+    ) -> Result<bool, Pending> {
+        let listing = &mut self.tasks.listing;
+        scan.step::<()>(&self.messages, |subject, state| {
+            if page.contains(&listing.total) {
+                listing.subjects.push((subject.into(), state.count));
+            }
+            listing.total += 1;
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(scan.is_done())
     }
 
     fn step_limits(
         &mut self,
         core: &mut Core,
         subjects: &mut Option<SubjectScan>,
-        subject: &mut Option<Rc<[u8]>>,
-    ) -> ControlFlow<()> {
-        if let Some(seq) = subject.as_ref().and_then(|it| self.excess_of_subject(it)) {
-            self.take(core, seq);
+        subject: &mut Option<Box<[u8]>>,
+    ) -> Result<bool, Pending> {
+        core.charge(1);
+        if let Some(seq) =
+            subject.as_ref().map(|it| self.excess_of_subject(it)).transpose()?.flatten()
+        {
+            self.messages.get(seq)?;
+            if self.take(core, seq).is_none() {
+                *subject = None;
+            }
         } else if let Some(scan) = subjects.as_mut().filter(|it| !it.is_done()) {
-            let max = usize::try_from(self.config.max_msgs_per_subject).unwrap_or(usize::MAX);
-            *subject = scan.step(&self.messages, |subject, seqs| {
-                if seqs.len() > max {
-                    ControlFlow::Break(Rc::clone(subject))
+            let max = u64::try_from(self.config.max_msgs_per_subject).unwrap_or(u64::MAX);
+            *subject = scan.step(&self.messages, |subject, state| {
+                let is_over = state.count > max;
+                Ok(if is_over {
+                    ControlFlow::Break(subject.into())
                 } else {
                     ControlFlow::Continue(())
-                }
-            });
-        } else if let Some(seq) = self.excess_of_totals() {
-            self.take(core, seq);
+                })
+            })?;
+        } else if self.is_over_limits(0, 0)
+            && let Some(first) = self.messages.next_from(self.messages.first_seq())?
+        {
+            self.take(core, first.seq);
         } else {
-            return ControlFlow::Break(());
+            return Ok(true);
         }
-        ControlFlow::Continue(())
+        Ok(false)
     }
 }

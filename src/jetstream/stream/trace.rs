@@ -30,7 +30,7 @@ impl Stream {
             origin: Origin::Publisher,
             is_trace_only: true,
         };
-        let accepted = self.accept(core, bus, arrival);
+        let accepted = self.accept(core, arrival);
         let (subject, is_unwanted, error) = match &accepted {
             Ok(accepted) if accepted.is_duplicate => {
                 (String::new(), false, "msgid is duplicate".to_owned())
@@ -48,7 +48,7 @@ impl Stream {
             let incoming = Delivered { header_len, body: body.into(), traced: None, ..incoming };
             self.ingest(core, bus, incoming);
         } else if let Some(reply) = incoming.reply.filter(|_| !would_be_stored) {
-            self.send_pub_ack(core, bus, &reply, accepted);
+            self.send_pub_ack(core, &reply, accepted);
         }
     }
 }

@@ -14,7 +14,7 @@ fn the_cost_of_a_message_does_not_depend_on_other_consumers() {
                 );
             }
             let last = consumers - 1;
-            server.process.send(&format!("s.{last}.x"), "", 0);
+            server.process.send(&format!("s.{last}.x"), "");
             server.request(&format!("CONSUMER.MSG.NEXT.S.C{last}"), &json!(1));
             server.ack(&format!("C{last}"), 1, "+ACK");
             assert_eq!(server.seqs().len(), usize::from(retention == "limits"));
@@ -67,7 +67,7 @@ fn a_rollup_without_interest_still_removes_older_messages() {
     let mut server = Server::new(&json!({"retention": "interest", "allow_rollup_hdrs": true}));
     server.consumer("C", &json!({"filter_subject": "s.a"}));
     server.publish(["s.a"]);
-    server.process.send_with(b"s.b", "NATS/1.0\r\nNats-Rollup: all\r\n\r\n", "", 0);
+    server.process.send_with(b"s.b", "NATS/1.0\r\nNats-Rollup: all\r\n\r\n", "");
     assert!(server.seqs().is_empty());
 }
 
@@ -85,7 +85,7 @@ fn a_new_subscription_wakes_only_the_consumers_that_deliver_to_it() {
     assert_eq!(server.take_sent("to.").len(), 1);
     // Deleted consumers and streams must leave no entry behind.
     server.call("CONSUMER.DELETE.S.C8", &Value::Null);
-    server.call("STREAM.DELETE.S", &Value::Null);
+    server.request("STREAM.DELETE.S", &Value::Null);
     assert_eq!(server.process.jetstream.core.unbound.all().count(), 0);
 }
 
@@ -135,13 +135,13 @@ fn messages_longer_than_a_segment_survive_a_restart() {
     let mut server = Server::new(&json!({}));
     let lengths = [1_500_000, 10, 2_500_000];
     for length in lengths {
-        server.process.send("s.a", &"x".repeat(length), 0);
+        server.process.send("s.a", &"x".repeat(length));
         server.settle();
         server = server.restart();
     }
-    server.process.send("s.a", &"x".repeat(1_200_000), 0);
+    server.process.send("s.a", &"x".repeat(1_200_000));
     server.publish(["s.a"]);
-    let mut server = server.restart();
+    let server = server.restart();
     let found: Vec<_> = (1..=5).map(|seq| server.process.payload(0, seq).len()).collect();
     assert_eq!(found, [1_500_000, 10, 2_500_000, 1_200_000, 1]);
 }

@@ -1,6 +1,11 @@
-//! Tests of a standalone JetStream on a simulated disk and clock.
+//! Tests of streams and consumers on a simulated disk and clock.
 
+mod bus;
 mod consumers;
+mod crashes;
+mod model;
+pub(super) mod process;
+mod quotas;
 mod redelivery;
 mod tasks;
 mod visibility;
@@ -10,10 +15,24 @@ use std::time::Duration;
 use ring::sim::{SimOptions, SimWorld};
 use serde_json::{Value, json};
 
-use super::store::crash_tests::{Process, Sent};
+use self::bus::Sent;
+use self::process::Process;
 use crate::base::work;
 
 const SECOND: u64 = 1_000_000_000;
+
+/// The number of seeds; override with `JETSTREAM_SEEDS`.
+fn seeds() -> u64 {
+    std::env::var("JETSTREAM_SEEDS").map_or(40, |seeds| seeds.parse().expect("a number"))
+}
+
+/// Runs a scenario with each seed and reports the one that fails.
+fn run_seeds(seeds: u64, scenario: fn(u64)) {
+    for seed in 0..seeds {
+        let played = std::panic::catch_unwind(|| scenario(seed));
+        assert!(played.is_ok(), "seed {seed} fails");
+    }
+}
 
 /// A server with the stream `S` on `s.>`.
 struct Server {
@@ -24,7 +43,7 @@ struct Server {
 impl Server {
     fn new(stream: &Value) -> Self {
         let sim = SimWorld::with(SimOptions::default());
-        let process = Process::start_with(&sim, 1 << 20);
+        let process = Process::start(&sim);
         let mut server = Self { sim, process };
         server.configure("CREATE", stream);
         server
@@ -54,7 +73,7 @@ impl Server {
     /// Sends an API request, and returns its number.
     fn request(&mut self, api: &str, body: &Value) -> usize {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        self.process.send(&format!("$JS.API.{api}"), &body, 0);
+        self.process.send(&format!("$JS.API.{api}"), &body);
         self.process.last_request()
     }
 
@@ -77,7 +96,7 @@ impl Server {
     }
 
     fn publish(&mut self, subjects: impl IntoIterator<Item = impl AsRef<str>>) {
-        subjects.into_iter().for_each(|subject| self.process.send(subject.as_ref(), "x", 0));
+        subjects.into_iter().for_each(|subject| self.process.send(subject.as_ref(), "x"));
         self.settle();
         self.process.bus.sent.retain(|it| !it.subject.starts_with("in.answer."));
     }
@@ -86,18 +105,12 @@ impl Server {
     fn settle(&mut self) -> Vec<u64> {
         let mut turns = Vec::new();
         loop {
-            let committed = self.committed();
             turns.push(self.turn());
-            let jetstream = &self.process.jetstream;
-            if committed == self.committed() && jetstream.is_durable() && jetstream.is_idle() {
+            if self.process.is_settled() {
                 return turns;
             }
             assert!(turns.len() < 100_000, "the server never becomes idle");
         }
-    }
-
-    fn committed(&self) -> u64 {
-        self.process.jetstream.core.journal.as_ref().unwrap().committed().0
     }
 
     fn turn(&mut self) -> u64 {
@@ -120,7 +133,7 @@ impl Server {
     fn restart(self) -> Self {
         let Self { sim, process } = self;
         process.ring.power_off();
-        let process = Process::start_with(&sim, 1 << 20);
+        let process = Process::start(&sim);
         Self { sim, process }
     }
 
@@ -140,10 +153,10 @@ impl Server {
     }
 
     fn ack(&mut self, consumer: &str, seq: u64, body: &str) {
-        self.process.send(&format!("$JS.ACK.S.{consumer}.1.{seq}.{seq}.1.0"), body, 0);
+        self.process.send(&format!("$JS.ACK.S.{consumer}.1.{seq}.{seq}.1.0"), body);
     }
 
     fn seqs(&self) -> Vec<u64> {
-        self.process.jetstream.streams[0].messages.seqs_from(0).collect()
+        self.process.seqs(0)
     }
 }

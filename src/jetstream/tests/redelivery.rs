@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use ring::sim::Rng;
 
 use super::*;
-use crate::jetstream::store::crash_tests::{run_seeds, seeds};
 
 /// Time advances in ticks, and every wait ends between two of them.
 const TICK: u64 = 100 * SECOND;

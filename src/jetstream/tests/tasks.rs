@@ -3,6 +3,7 @@
 use super::*;
 use crate::base::ids::AccountId;
 use crate::jetstream::quotas::Resource;
+use crate::jetstream::stream::table::Key;
 
 const MESSAGES: u64 = 4000;
 
@@ -50,6 +51,11 @@ fn is_busy(server: &Server) -> bool {
     server.process.jetstream.streams[0].tasks.is_running()
 }
 
+fn intent_bytes(server: &Server) -> usize {
+    let table = &server.process.jetstream.streams[0].messages;
+    table.value(&Key::Intents.encode()).map_or(0, |value| value.len())
+}
+
 #[test]
 fn a_long_removal_takes_several_turns_and_appears_atomic() {
     for Removal { api, body, keeps } in removals() {
@@ -70,7 +76,10 @@ fn a_long_removal_takes_several_turns_and_appears_atomic() {
         server.settle();
         assert_eq!(server.response(info).unwrap()["state"]["messages"], expected.len());
         if api.contains("PURGE") {
-            assert_eq!(server.response(removal).unwrap()["purged"], MESSAGES - left);
+            assert_eq!(
+                server.response(removal).unwrap()["purged"],
+                MESSAGES - expected.len() as u64
+            );
         }
         let few = expected.iter().filter(|seq| *seq % 10 == 0).count();
         assert_eq!(server.call("CONSUMER.INFO.S.few", &Value::Null)["num_pending"], few);
@@ -99,54 +108,31 @@ fn recovery_completes_an_interrupted_removal() {
             server.seqs().into_iter().eq((1..=MESSAGES).filter(|seq| keeps(*seq))),
             "{api} {body}"
         );
-        assert_eq!(server.restart().process.jetstream.streams[0].tasks.intents, []);
+        assert_eq!(intent_bytes(&server.restart()), 0);
     }
 }
 
 #[test]
 fn recovery_completes_an_interrupted_rollup() {
     let mut server = filled();
-    server.process.send_with(b"s.few.0", "NATS/1.0\r\nNats-Rollup: all\r\n\r\n", "", 0);
+    server.process.send_with(b"s.few.0", "NATS/1.0\r\nNats-Rollup: all\r\n\r\n", "");
     assert_eq!(crash_after_first_step(server).seqs(), [MESSAGES + 1]);
 }
 
 #[test]
-fn messages_behind_a_task_keep_their_order_even_if_the_stream_is_deleted() {
+fn requests_to_a_busy_stream_get_a_response_if_it_is_deleted() {
     let mut server = filled();
-    server.request("STREAM.PURGE.S", &json!({"keep": 1}));
-    server.process.send("s.few.0", "", 0);
-    let before = server.request("STREAM.INFO.S", &Value::Null);
+    let purge = server.request("STREAM.PURGE.S", &json!({"keep": 1}));
+    server.process.send("s.few.0", "");
+    let info = server.request("STREAM.INFO.S", &Value::Null);
     server.request("STREAM.DELETE.S", &Value::Null);
-    server.request("STREAM.CREATE.S", &json!({"name": "S", "subjects": ["other"]}));
-    server.process.send("s.few.0", "", 0);
-    let after = server.request("STREAM.INFO.S", &Value::Null);
+    server.request("STREAM.CREATE.T", &json!({"name": "T", "subjects": ["s.>"]}));
+    assert!(server.process.jetstream.is_blocked(AccountId::GLOBAL), "nothing may overtake them");
     server.settle();
-    let messages = |number| server.response(number).unwrap()["state"]["messages"].clone();
-    assert_eq!([messages(before), messages(after)], [2, 0]);
-}
-
-#[test]
-fn requests_behind_the_deletion_of_a_busy_stream_are_throttled() {
-    let mut server = filled();
-    let account = AccountId::GLOBAL;
-    let handled = |server: &Server| server.process.jetstream.accounts[account.index()].requests;
-    let before = handled(&server);
-    server.request("STREAM.PURGE.S", &json!({"keep": 1}));
-    server.request("STREAM.DELETE.S", &Value::Null);
-    let infos = [(); 10].map(|()| server.request("STREAM.INFO.S", &Value::Null));
-    // One held response exhausts the quota.
-    let resource = Resource::HeldReplyBytes;
-    let quotas = &mut server.process.jetstream.core.quotas;
-    let others = quotas.charge(account, resource, resource.limit() - 1);
-    while !server.process.jetstream.streams.is_empty() {
-        server.turn();
+    for request in [purge, info] {
+        assert_eq!(server.response(request).unwrap()["error"]["err_code"], 10059);
     }
-    assert_eq!(handled(&server), before + 2);
-    drop(others);
-    assert!(server.process.jetstream.is_blocked(account), "nothing may overtake the requests");
-    server.settle();
-    assert!(infos.iter().all(|info| server.response(*info).is_some()));
-    assert!(!server.process.jetstream.is_blocked(account));
+    assert!(server.seqs().is_empty() && !server.process.jetstream.is_blocked(AccountId::GLOBAL));
 }
 
 #[test]
@@ -170,7 +156,7 @@ fn roll_up_in_batch(subjects: u64) -> Server {
     server.publish(["s.first"]);
     server.publish((0..MESSAGES).map(|seq| format!("s.{}", seq % subjects)));
     let stream = &mut server.process.jetstream.streams[0];
-    stream.config.max_bytes = i64::try_from(stream.messages.bytes).unwrap();
+    stream.config.max_bytes = i64::try_from(stream.messages.bytes()).unwrap();
     // Leaves each roll-up only its minimum budget.
     server.process.jetstream.core.charge(20_000);
     for number in 1..=subjects {
@@ -180,7 +166,7 @@ fn roll_up_in_batch(subjects: u64) -> Server {
              Nats-Rollup: sub\r\n\r\n"
         );
         let body = "x".repeat(100_000 / usize::try_from(subjects).unwrap());
-        server.process.send_with(format!("s.{}", number - 1).as_bytes(), &headers, &body, 0);
+        server.process.send_with(format!("s.{}", number - 1).as_bytes(), &headers, &body);
     }
     assert!(is_busy(&server));
     server
@@ -194,19 +180,13 @@ fn the_limits_wait_for_all_rollups_of_a_batch() {
 }
 
 #[test]
-fn the_rollups_of_a_batch_are_persisted_in_one_record() {
+fn the_rollups_of_a_batch_are_completed_after_a_crash() {
     let mut server = roll_up_in_batch(20);
-    let intents = |server: &Server| server.process.jetstream.streams[0].tasks.intents.len();
-    assert_eq!(intents(&server), 21);
-    let state_bytes = server.process.jetstream.core.state_bytes;
-    assert!(state_bytes < 5000, "{state_bytes} bytes");
+    assert!((20..1000).contains(&intent_bytes(&server)), "{} bytes", intent_bytes(&server));
     server.process.sync(&server.sim);
     let mut server = server.restart();
-    while is_busy(&server) {
-        assert_eq!(intents(&server), 21);
-        server.turn();
-    }
-    assert_eq!((server.seqs().len(), intents(&server)), (21, 0));
+    server.settle();
+    assert_eq!((server.seqs().len(), intent_bytes(&server)), (21, 0));
 }
 
 #[test]
@@ -232,7 +212,7 @@ fn a_long_backlog_blocks_its_account_until_it_has_drained() {
     let (account, resource) = (AccountId::GLOBAL, Resource::BacklogBytes);
     let _others = quotas.charge(account, resource, resource.limit() - 1);
     assert!(!server.process.jetstream.is_blocked(account));
-    server.process.send("s.few.0", "", 0);
+    server.process.send("s.few.0", "");
     assert!(server.process.jetstream.is_blocked(account));
     server.settle();
     assert!(!server.process.jetstream.is_blocked(account));
@@ -248,7 +228,7 @@ fn key_listings_take_several_turns_and_see_one_state() {
         let api = format!("CONSUMER.CREATE.S.{policy}");
         let create = server.request(&api, &Server::consumer_request(policy, &config));
         assert!(is_busy(&server) && server.take_visits() < 25_000, "{policy}");
-        server.process.send("s.5", "", 0);
+        server.process.send("s.5", "");
         server.settle();
         assert_eq!(server.response(create).unwrap()["num_pending"], pending, "{policy}");
     }

@@ -9,29 +9,28 @@ fn responses_and_republished_messages_wait_for_the_changes_that_they_reveal() {
     server.publish(["s.a"]);
     server.process.bus.sent.clear();
 
-    server.process.send("s.b", "", 0);
-    server.process.send_with(b"s.b", "NATS/1.0\r\nNats-Expected-Last-Sequence: 1\r\n\r\n", "", 0);
+    server.process.send("s.b", "");
+    server.process.send_with(b"s.b", "NATS/1.0\r\nNats-Expected-Last-Sequence: 1\r\n\r\n", "");
     server.request("STREAM.MSG.DELETE.S", &json!({"seq": 1}));
     server.request("STREAM.MSG.GET.S", &json!({"seq": 1}));
     server.request("DIRECT.GET.S", &json!({"seq": 1}));
     for _ in 0..2 {
         server.request("CONSUMER.CREATE.S.C", &Server::consumer_request("C", &json!({})));
-        server.request("STREAM.CREATE.T", &json!({"name": "T"}));
     }
-    for api in ["STREAM.INFO.S", "CONSUMER.INFO.S.C", "STREAM.NAMES", "STREAM.LIST", "INFO"] {
+    for api in ["STREAM.INFO.S", "CONSUMER.INFO.S.C"] {
         server.request(api, &Value::Null);
     }
     assert_eq!(server.process.bus.sent, []);
     server.settle();
     assert_eq!(server.take_sent("copy.b").len(), 1);
-    assert_eq!(server.take_sent("in.answer.").len(), 14);
+    assert_eq!(server.take_sent("in.answer.").len(), 9);
 }
 
 #[test]
 fn memory_streams_do_not_wait_for_the_disk() {
     let mut server = Server::new(&json!({}));
     server.call("STREAM.CREATE.M", &json!({"name": "M", "storage": "memory"}));
-    server.process.send("s.a", "", 0);
+    server.process.send("s.a", "");
     let info = server.request("STREAM.INFO.M", &Value::Null);
     assert!(server.response(info).is_some());
 }
@@ -39,9 +38,73 @@ fn memory_streams_do_not_wait_for_the_disk() {
 #[test]
 fn a_response_does_not_overtake_one_that_was_held() {
     let mut server = Server::new(&json!({}));
-    server.process.send("s.a", "", 0);
+    server.process.send("s.a", "");
     let first = server.request("STREAM.INFO.S", &Value::Null);
     server.process.sync(&server.sim);
+    server.turn();
     let second = server.request("STREAM.INFO.S", &Value::Null);
     assert!(server.response(first).is_some() && server.response(second).is_some());
+}
+
+#[test]
+fn only_async_persistence_acknowledges_before_the_sync() {
+    for (mode, is_immediate) in [("default", false), ("async", true)] {
+        let mut server = Server::new(&json!({"persist_mode": mode}));
+        server.process.send("s.a", "");
+        assert_eq!(server.response(server.process.last_request()).is_some(), is_immediate);
+    }
+}
+
+#[test]
+fn a_cold_stream_waits_for_the_disk_without_blocking_the_shard() {
+    let sim = SimWorld::with(SimOptions::default());
+    let mut server = Server { process: Process::start_tiny(&sim), sim };
+    let config = json!({"max_msgs": 2000, "max_msgs_per_subject": 2, "allow_direct": true, "allow_rollup_hdrs": true});
+    server.configure("CREATE", &config);
+    (0..10).for_each(|_| server.publish((0..1000).map(|key| format!("s.{key}"))));
+    (0..3).for_each(|_| server.advance(10 * SECOND));
+    server.process.ring.kill();
+    server.process = Process::start_tiny(&server.sim);
+    server.settle();
+    let before = server.process.store.stats().blocking_reads;
+    server.publish(["s.500", "s.new"]);
+    server.process.send_with(b"s.600", "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n", "");
+    server.call("DIRECT.GET.S.s.700", &Value::Null);
+    server.call("STREAM.MSG.GET.S", &json!({"next_by_subj": "s.800", "seq": 1}));
+    server.call("STREAM.MSG.DELETE.S", &json!({"seq": 8900, "no_erase": true}));
+    server.consumer("C", &json!({"filter_subject": "s.*", "deliver_policy": "last_per_subject"}));
+    assert_eq!(server.pull("C", 900).len(), 900);
+    server.call("STREAM.PURGE.S", &json!({"keep": 10}));
+    assert_eq!(server.call("STREAM.INFO.S", &Value::Null)["state"]["messages"], 10);
+    assert_eq!(server.process.store.stats().blocking_reads, before);
+}
+
+#[test]
+fn message_ids_and_ttls_survive_a_restart() {
+    let mut server = Server::new(&json!({"allow_msg_ttl": true, "max_msgs": 2}));
+    let send = |server: &mut Server, header: &str| {
+        server.process.send_with(b"s.a", &format!("NATS/1.0\r\n{header}\r\n\r\n"), "");
+        server.settle();
+        server.response(server.process.last_request()).unwrap()
+    };
+    for header in ["Nats-Msg-Id: evicted", "Nats-TTL: 5s", "Nats-Msg-Id: last"] {
+        send(&mut server, header);
+    }
+    let mut server = server.restart();
+    assert_eq!(send(&mut server, "Nats-Msg-Id: evicted")["seq"], 1);
+    server.advance(6 * SECOND);
+    assert_eq!(server.seqs(), [3]);
+    assert_eq!(send(&mut server, "Nats-Expected-Last-Msg-Id: last")["seq"], 4);
+}
+
+#[test]
+fn deleted_sequences_are_listed() {
+    let mut server = Server::new(&json!({}));
+    server.publish(["s.a"; 300]);
+    let deleted = [2, 3, 70, 299, 300];
+    for seq in deleted {
+        server.call("STREAM.MSG.DELETE.S", &json!({"seq": seq, "no_erase": true}));
+    }
+    let info = server.call("STREAM.INFO.S", &json!({"deleted_details": true}));
+    assert_eq!(info["state"]["deleted"], json!(deleted));
 }

@@ -69,6 +69,8 @@ pub enum ShardMessage {
     LostRoute(Arc<LostRoute>),
     /// Messages for the receiver's clients.
     Batch(MessageBatch),
+    /// A packet for the receiver's JetStream.
+    JetStream(bytes::Bytes),
     /// The mailbox from the receiver is half empty again, so its publishers may resume.
     Drained,
     /// Requests an acknowledgement once all earlier entries are processed.

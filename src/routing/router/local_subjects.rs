@@ -1,6 +1,6 @@
 //! JetStream and MQTT subjects that do not cross leaf node connections or gateways.
 
-use crate::base::ids::{AccountId, ShardId};
+use crate::base::ids::AccountId;
 use crate::base::subject;
 use crate::routing::sublist::{Owner, Subscription};
 
@@ -40,7 +40,7 @@ pub(super) fn is_stored_here<'a>(
         let may_be_stream = match it.owner {
             Owner::Internal(_) => true,
             // Remote interest does not distinguish a stream from a client, except by its subjects.
-            Owner::Route(_) | Owner::ShardRoutes(_) | Owner::Shard(ShardId::FIRST) => {
+            Owner::Route(_) | Owner::ShardRoutes(_) | Owner::Shard(_) => {
                 it.subject.ends_with(b".C.>") || it.subject.ends_with(b".M.>")
             }
             Owner::Client(_)
@@ -48,7 +48,6 @@ pub(super) fn is_stored_here<'a>(
             | Owner::RouteLeafs(..)
             | Owner::Leaf(_)
             | Owner::Gateway(_)
-            | Owner::Shard(_)
             | Owner::ShardRouteLeafs(..)
             | Owner::ShardLeafs(..)
             | Owner::ShardGateway(..) => false,

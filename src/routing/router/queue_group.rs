@@ -3,6 +3,7 @@
 //! Selection is weighted random among eligible members. Skipping ineligible ones after the draw
 //! would bias it towards their neighbours.
 
+use crate::base::subject::API_QUEUE;
 use crate::routing::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
 
 use super::publish::{FanOut, may_go_to_leaf};
@@ -30,6 +31,8 @@ struct Allowed {
 /// Member tiers, in order of preference. A tier is used only if the earlier ones have no member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rank {
+    /// This server itself, for the JetStream API only. That keeps a client's requests in order.
+    Server,
     /// Clients of this cluster, and its servers themselves.
     Clients,
     /// Its leaf nodes.
@@ -80,7 +83,10 @@ impl FanOut<'_> {
             return false;
         }
         let leafs = Allowed { rank: Rank::Leafs, ..allowed };
-        let taken = self.draw(groups, queue, message, allowed, random);
+        let server = Allowed { rank: Rank::Server, ..allowed };
+        let is_api = *queue.name == *API_QUEUE;
+        let taken = is_api.then(|| self.draw(groups, queue, message, server, random)).flatten();
+        let taken = taken.or_else(|| self.draw(groups, queue, message, allowed, random));
         let taken = taken.or_else(|| self.draw(groups, queue, message, leafs, random));
         let taken = taken.or_else(|| self.draw_cluster(groups, queue, message, allowed, random));
         let Some(selected) = taken else { return false };
@@ -155,6 +161,7 @@ impl FanOut<'_> {
         let Some(owner) = self.owner(member) else { return false };
         let rank = match owner {
             Owner::Gateway(_) | Owner::ShardGateway(..) => Rank::Gateway(owner),
+            Owner::Internal(_) | Owner::Shard(_) if allowed.rank == Rank::Server => Rank::Server,
             Owner::Import(Importer::Leaf(..)) => Rank::Leafs,
             _ if owner.is_leaf() => Rank::Leafs,
             _ => Rank::Clients,

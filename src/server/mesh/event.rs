@@ -9,7 +9,6 @@ use crate::conn::route::RouteEvent;
 use crate::proto::route_info::SubjectRules;
 use crate::transport::Mode;
 
-use super::bootstrap::BootstrapServer;
 use super::gateways::RemoteGateways;
 use super::options::MeshOptions;
 use super::urls::ClientUrls;
@@ -171,11 +170,8 @@ pub enum Action {
         /// Its gateway URLs.
         urls: Vec<String>,
     },
-    /// The JetStream bootstrap server changed.
-    Streams(BootstrapServer),
-    /// Whether JetStream members outside this server's domain are connected. Only for a server
-    /// that has a domain.
-    OtherDomains(bool),
+    /// The JetStream servers of the cluster changed.
+    JetStreamPeers(crate::jetstream::Peers),
     /// The first route to a server registered.
     RemoteJoined {
         /// The server's id.

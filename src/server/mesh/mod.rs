@@ -22,7 +22,6 @@
 //! and all tables stay bounded regardless of peer input.
 
 mod accounts;
-mod bootstrap;
 mod close;
 mod conn;
 mod dialing;
@@ -31,6 +30,7 @@ mod event;
 mod gateways;
 mod gossip;
 mod handshake;
+mod jetstream;
 mod links;
 mod name;
 mod options;
@@ -44,7 +44,6 @@ mod urls;
 #[cfg(test)]
 mod tests;
 
-pub use bootstrap::BootstrapServer;
 pub use event::{Action, Event, Lane, Registration};
 pub use gateways::RemoteGateways;
 pub use links::{Link, LinkConn};

@@ -63,9 +63,8 @@ pub struct MeshOptions {
     pub headers: bool,
     /// The maximum client payload, in bytes.
     pub max_payload: u32,
-    /// The persisted name of the JetStream bootstrap server; empty if none has been chosen. `None`
-    /// if JetStream is disabled.
-    pub streams: Option<String>,
+    /// Whether JetStream is enabled.
+    pub has_jetstream: bool,
     /// The JetStream domain; empty for none. Only members of one domain replicate to each other.
     pub domain: String,
 }

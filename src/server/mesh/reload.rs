@@ -11,8 +11,7 @@ use super::state::{ClusterName, Mesh, Step, authenticator};
 use super::target::{Endpoint, Origin};
 
 impl Mesh {
-    pub(super) fn handle_options(&mut self, mut options: MeshOptions, step: &mut Step<'_>) {
-        options.streams.clone_from(&self.options.streams);
+    pub(super) fn handle_options(&mut self, options: MeshOptions, step: &mut Step<'_>) {
         let before = std::mem::replace(&mut self.options, options);
         self.authenticator = authenticator(&self.options);
         if before.cluster != self.options.cluster {

@@ -13,7 +13,6 @@ use crate::proto::info::LANGUAGE;
 use crate::proto::route_info::{MESSAGE_TRACES, Ringmesh, RouteInfo};
 use crate::transport::Mode;
 
-use super::bootstrap::BootstrapServer;
 use super::conn::{Conn, Remote, Role};
 use super::event::{Action, Event};
 use super::gateways::RemoteGateways;
@@ -40,10 +39,8 @@ pub struct Mesh {
     /// Pin requests sent since the last reload: account by request id.
     pub(super) pin_requests: BTreeMap<String, String>,
     pub(super) is_lame_duck: bool,
-    pub(super) streams: BootstrapServer,
-    /// The last value of [`Action::OtherDomains`].
-    pub(super) has_other_domains: bool,
-    pub(super) started_at: Time,
+    /// The last value of [`Action::JetStreamPeers`].
+    pub(super) jetstream_peers: Option<crate::jetstream::Peers>,
     /// The last id assigned to a dial or DNS lookup.
     pub(super) last_id: u64,
 }
@@ -85,9 +82,7 @@ impl Mesh {
             peer_pinned: BTreeSet::new(),
             pin_requests: BTreeMap::new(),
             is_lame_duck: false,
-            streams: BootstrapServer::Unknown,
-            has_other_domains: false,
-            started_at: now,
+            jetstream_peers: None,
             last_id: 0,
             options,
         };
@@ -123,7 +118,7 @@ impl Mesh {
             Event::PeerShutdown { id } => self.handle_peer_shutdown(&id, step.now),
             Event::Options(options) => self.handle_options(*options, step),
         }
-        self.update_bootstrap(step);
+        self.update_jetstream_peers(step);
     }
 
     fn handle_route(&mut self, event: RouteEvent, step: &mut Step<'_>) {
@@ -147,7 +142,7 @@ impl Mesh {
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         let repairs = self.remotes.values().filter_map(|remote| remote.repair_at);
-        self.dialing_deadline().into_iter().chain(repairs).chain(self.bootstrap_deadline()).min()
+        self.dialing_deadline().into_iter().chain(repairs).min()
     }
 
     /// Runs the timers that are due.
@@ -158,7 +153,7 @@ impl Mesh {
         self.expire_attempts(step);
         // Expire gossiped addresses that have been unreachable for too long.
         self.prune_targets(|target| target.expires_at <= step.now);
-        self.update_bootstrap(step);
+        self.update_jetstream_peers(step);
     }
 
     /// Allocates an id for a dial or DNS lookup.
@@ -207,10 +202,7 @@ impl Mesh {
             ringmesh: Some(Ringmesh {
                 v: EXTENSION_VERSION,
                 caps: CAPS.map(str::to_owned).into(),
-                streams: options
-                    .streams
-                    .as_ref()
-                    .map(|_| self.bootstrap_server().unwrap_or_default().to_owned()),
+                jetstream: options.has_jetstream,
             }),
             ..RouteInfo::default()
         }

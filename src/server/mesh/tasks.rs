@@ -16,7 +16,6 @@ use crate::conn::route::{RouteCommand, RouteEvent};
 use crate::proto::route_info::MESSAGE_TRACES;
 use crate::routing::router::RouteLane;
 
-use super::bootstrap::BootstrapServer;
 use super::event::{Action, Event, Lane, Registration};
 use super::state::Mesh;
 use super::urls::ClientUrls;
@@ -47,10 +46,8 @@ pub enum Task {
     ClusterName(String),
     /// A peer gossiped a remote gateway: its name and URLs.
     Gateway(String, Vec<String>),
-    /// The JetStream bootstrap server changed.
-    Streams(BootstrapServer),
-    /// See [`Action::OtherDomains`].
-    OtherDomains(bool),
+    /// The JetStream servers of the cluster changed.
+    JetStreamPeers(crate::jetstream::Peers),
     /// A peer joined.
     Joined,
     /// The last route to the server with this id closed.
@@ -120,8 +117,7 @@ impl Action {
             Self::ClientUrls(urls) => Some(Task::ClientUrls(urls)),
             Self::ClusterName(name) => Some(Task::ClusterName(name)),
             Self::Gateway { name, urls } => Some(Task::Gateway(name, urls)),
-            Self::OtherDomains(exist) => Some(Task::OtherDomains(exist)),
-            Self::Streams(bootstrap) => Some(Task::Streams(bootstrap)),
+            Self::JetStreamPeers(peers) => Some(Task::JetStreamPeers(peers)),
             Self::RemoteJoined { .. } => Some(Task::Joined),
             Self::RemoteLeft { id } => Some(Task::Left(id)),
             // Resend all interest: the peer filters it, and has discarded what it denied before.
@@ -150,8 +146,7 @@ impl Action {
             | Self::ClientUrls(_)
             | Self::ClusterName(_)
             | Self::Gateway { .. }
-            | Self::Streams(_)
-            | Self::OtherDomains(_)
+            | Self::JetStreamPeers(_)
             | Self::RemoteJoined { .. }
             | Self::RemoteLeft { .. } => false,
         }

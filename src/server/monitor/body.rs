@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::query::Query;
 use super::{
     HttpReply, Monitor, Source, accountz, connz, format, gatewayz, healthz, jsz, latencyz, leafz,
-    routez, slowz, subsz,
+    raftz, routez, slowz, subsz,
 };
 
 /// A monitoring endpoint with a JSON response.
@@ -33,6 +33,8 @@ pub enum Body {
     Leafz,
     /// JetStream statistics.
     Jsz,
+    /// Raft groups.
+    Raftz,
     /// Whether clients can be served.
     Healthz,
     /// Internal latency percentiles.
@@ -54,6 +56,7 @@ impl Body {
             Self::Gatewayz => "/gatewayz",
             Self::Leafz => "/leafz",
             Self::Jsz => "/jsz",
+            Self::Raftz => "/raftz",
             Self::Healthz => "/healthz",
             Self::Latencyz => "/latencyz",
             Self::Slowz => "/slowz",
@@ -73,8 +76,9 @@ pub(super) enum Params {
     Gatewayz(gatewayz::Params),
     Leafz(leafz::LeafParams),
     Jsz(jsz::Params),
+    Raftz(raftz::Params),
     Healthz(healthz::Params),
-    Latencyz,
+    Latencyz { buckets: bool },
     Slowz,
 }
 
@@ -101,8 +105,9 @@ impl Params {
             Body::Gatewayz => Self::Gatewayz(gatewayz::Params::from_query(query)?),
             Body::Leafz => Self::Leafz(leafz::LeafParams::from_query(query)?),
             Body::Jsz => Self::Jsz(jsz::Params::from_query(query)?),
+            Body::Raftz => Self::Raftz(raftz::Params::from_query(query)),
             Body::Healthz => Self::Healthz(healthz::Params::from_query(query)?),
-            Body::Latencyz => Self::Latencyz,
+            Body::Latencyz => Self::Latencyz { buckets: query.boolean("buckets")? },
             Body::Slowz => Self::Slowz,
         })
     }
@@ -140,8 +145,9 @@ impl Params {
             Body::Gatewayz => Self::Gatewayz(parse_options(options)?),
             Body::Leafz => Self::Leafz(parse_options(options)?),
             Body::Jsz => Self::Jsz(parse_options(options)?),
+            Body::Raftz => Self::Raftz(parse_options(options)?),
             Body::Healthz => Self::Healthz(parse_options(options)?),
-            Body::Latencyz => Self::Latencyz,
+            Body::Latencyz => Self::Latencyz { buckets: false },
             Body::Slowz => Self::Slowz,
         })
     }
@@ -238,9 +244,12 @@ impl<S: Source> Monitor<S> {
                 let _permit = self.scans.acquire().await;
                 renderer.render(&leafz::leafz(source, &params).await)
             }
+            Params::Raftz(params) => renderer.render(&raftz::raftz(source, params).await),
             Params::Jsz(params) => renderer.render(&jsz::jsz(source, params).await),
             Params::Healthz(params) => renderer.render(&self.health(&params).await),
-            Params::Latencyz => renderer.render(&latencyz::latencyz(source).await),
+            Params::Latencyz { buckets } => {
+                renderer.render(&latencyz::latencyz(source, buckets).await)
+            }
             Params::Slowz => renderer.render(&slowz::slowz(source).await),
         }
     }

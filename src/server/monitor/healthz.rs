@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use super::format::json_compact;
 use super::query::Query;
 use super::{ContentType, HttpReply, Monitor, Source, jsz};
-use crate::base::report::{JetStreamRequest, MissingAsset, ReportRequest};
+use crate::base::report::{JetStreamProblem, JetStreamRequest, MissingAsset};
 
 /// The parameters of a request.
 #[derive(Debug, Default, Deserialize)]
@@ -19,6 +19,9 @@ pub(super) struct Params {
     /// Check only that JetStream is enabled, not that its cluster is ready.
     #[serde(rename = "js-server-only", alias = "js-enabled-only", alias = "js-enabled")]
     js_server_only: bool,
+    /// Check the disk and the metadata group, but no stream.
+    #[serde(rename = "js-meta-only")]
+    js_meta_only: bool,
 }
 
 impl Params {
@@ -29,8 +32,8 @@ impl Params {
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         let js_enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
         let js_server_only = js_enabled_only | query.boolean("js-server-only")?;
-        query.boolean("js-meta-only")?;
         Ok(Self {
+            js_meta_only: query.boolean("js-meta-only")?,
             js_server_only,
             details: query.boolean("details")?,
             account: query.text("account").into(),
@@ -51,11 +54,11 @@ pub(super) fn reply(health: &Health) -> HttpReply {
 impl<S: Source> Monitor<S> {
     /// Runs the health checks.
     pub(super) async fn health(&self, params: &Params) -> Health {
-        let problem = match check_request(self.source.readiness_error(), params) {
+        let problems = match check_request(self.source.readiness_error(), params) {
             None => self.check_shards(params).await,
-            problem => problem,
+            Some(problem) => vec![problem],
         };
-        let Some(Problem { status, kind, error }) = problem else {
+        let Some(first) = problems.first() else {
             return Health {
                 status: "ok",
                 status_code: Some(200),
@@ -63,46 +66,35 @@ impl<S: Source> Monitor<S> {
                 errors: Vec::new(),
             };
         };
-        let (error, errors) = if params.details {
-            let name = |name: &String, kinds: &[&str]| kinds.contains(&kind).then(|| name.clone());
-            let account = name(&params.account, &["ACCOUNT", "STREAM", "CONSUMER"]);
-            let stream = name(&params.stream, &["STREAM", "CONSUMER"]);
-            let consumer = name(&params.consumer, &["CONSUMER"]);
-            (None, vec![HealthError { r#type: kind, account, stream, consumer, error }])
-        } else {
-            (Some(error), Vec::new())
-        };
-        let code = status;
+        let code = first.status;
         let is_unavailable = code == 503 || (code == 404 && !params.details);
         let status = if is_unavailable { "unavailable" } else { "error" };
+        let mut errors = problems.into_iter().map(|problem| problem.describe(params));
+        let error = if params.details { None } else { errors.next().map(|it| it.error) };
+        let errors = if params.details { errors.collect() } else { Vec::new() };
         Health { status, status_code: Some(code), error, errors }
     }
 
     /// Fails if a shard is unresponsive or JetStream reports a problem, such as having no leader.
-    async fn check_shards(&self, params: &Params) -> Option<Problem> {
+    async fn check_shards(&self, params: &Params) -> Vec<Problem> {
         let limit = self.limits.health_timeout;
-        let request = ReportRequest {
-            jetstream: Some(JetStreamRequest {
-                account: params.account.clone(),
-                stream: params.stream.clone(),
-                consumer: params.consumer.clone(),
-                ..JetStreamRequest::default()
-            }),
-            ..ReportRequest::default()
+        let request = JetStreamRequest {
+            health: !params.js_server_only && !params.js_meta_only,
+            account: params.account.clone(),
+            stream: params.stream.clone(),
+            consumer: params.consumer.clone(),
+            ..JetStreamRequest::default()
         };
-        match timeout(limit, self.source.reports(request)).await {
-            Err(_) => {
-                let error = format!("a shard has not answered within {limit:?}");
-                Some(Problem { status: 503, kind: "CONNECTION", error })
-            }
-            Ok(reports) => {
-                let report = jsz::find_report(&reports).filter(|_| !params.js_server_only)?;
-                if report.problem.is_empty() {
-                    return report.missing.map(|missing| not_found(missing, params));
-                }
-                Some(Problem { status: 503, kind: "JETSTREAM", error: report.problem.into() })
-            }
-        }
+        let Ok(report) = timeout(limit, jsz::report(&self.source, request)).await else {
+            let error = format!("a shard has not answered within {limit:?}");
+            return vec![Problem::new(503, "CONNECTION", error)];
+        };
+        let report = report.filter(|_| !params.js_server_only).unwrap_or_default();
+        let problems = report.problems.into_iter().map(|JetStreamProblem { stream, error }| {
+            let kind = if stream.is_some() { "STREAM" } else { "JETSTREAM" };
+            Problem { status: 503, kind, error, stream }
+        });
+        problems.chain(report.missing.map(|missing| not_found(missing, params))).collect()
     }
 }
 
@@ -119,17 +111,17 @@ fn not_found(missing: MissingAsset, params: &Params) -> Problem {
             format!("consumer {consumer:?} not found for stream {stream:?} on account {account:?}"),
         ),
     };
-    Problem { status: 404, kind, error: format!("JetStream {what}") }
+    Problem::new(404, kind, format!("JetStream {what}"))
 }
 
 /// Checks readiness and validates the parameters.
 fn check_request(readiness_error: Option<String>, params: &Params) -> Option<Problem> {
     let missing = |name: &str, kind: &str| {
         let error = format!("\"{name}\" must not be empty when checking {kind} health");
-        Some(Problem { status: 400, kind: "BAD_REQUEST", error })
+        Some(Problem::new(400, "BAD_REQUEST", error))
     };
     if let Some(error) = readiness_error {
-        return Some(Problem { status: 500, kind: "CONNECTION", error });
+        return Some(Problem::new(500, "CONNECTION", error));
     }
     if !params.stream.is_empty() && params.account.is_empty() {
         return missing("account", "stream");
@@ -144,6 +136,25 @@ struct Problem {
     status: u16,
     kind: &'static str,
     error: String,
+    /// The account and stream, if they are not those of the request.
+    stream: Option<(String, String)>,
+}
+
+impl Problem {
+    const fn new(status: u16, kind: &'static str, error: String) -> Self {
+        Self { status, kind, error, stream: None }
+    }
+
+    fn describe(self, params: &Params) -> HealthError {
+        let Self { kind, error, stream, .. } = self;
+        let (account, stream) =
+            stream.unwrap_or_else(|| (params.account.clone(), params.stream.clone()));
+        let name = |name: String, kinds: &[&str]| kinds.contains(&kind).then_some(name);
+        let account = name(account, &["ACCOUNT", "STREAM", "CONSUMER"]);
+        let stream = name(stream, &["STREAM", "CONSUMER"]);
+        let consumer = name(params.consumer.clone(), &["CONSUMER"]);
+        HealthError { r#type: kind, account, stream, consumer, error }
+    }
 }
 
 /// The `/healthz` response.

@@ -12,7 +12,8 @@ use std::time::Duration;
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{
-    ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_TYPE, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS,
+    ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, LOCATION,
+    X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -32,7 +33,7 @@ use super::metrics::Scrape;
 use super::process::{self, ProcessMeter};
 use super::query::Query;
 use super::varz::{ProcessStats, Varz};
-use super::{ContentType, HttpReply, RequestCounts, Source, healthz, index};
+use super::{ContentType, HttpReply, RequestCounts, Source, healthz, index, ui};
 use crate::base::report::{JetStreamRequest, ReportRequest, ServerDetails, ShardReport};
 
 /// The resources that the monitor may use.
@@ -155,9 +156,16 @@ impl<S: Source> Monitor<S> {
             return redirect(&clean);
         }
         let info = self.source.details();
-        let endpoint = path
-            .strip_prefix(info.http_base_path.as_str())
-            .and_then(|below| Endpoint::parse(below, !info.http_base_path.is_empty()));
+        let below = path.strip_prefix(info.http_base_path.as_str());
+        if let Some(asset) = below.and_then(ui::Asset::find) {
+            return asset_response(asset);
+        }
+        if below == Some("/ui/") {
+            // The page's links are relative.
+            return redirect(path.trim_end_matches('/'));
+        }
+        let endpoint =
+            below.and_then(|below| Endpoint::parse(below, !info.http_base_path.is_empty()));
         let Some(endpoint) = endpoint else {
             return not_found();
         };
@@ -257,6 +265,7 @@ impl Endpoint {
             "/accstatz" => Self::Body(Body::Accstatz),
             "/gatewayz" => Self::Body(Body::Gatewayz),
             "/leafz" => Self::Body(Body::Leafz),
+            "/raftz" => Self::Body(Body::Raftz),
             "/jsz" => Self::Body(Body::Jsz),
             "/latencyz" => Self::Body(Body::Latencyz),
             "/slowz" => Self::Body(Body::Slowz),
@@ -300,6 +309,15 @@ fn redirect(to: &str) -> Response<Full<Bytes>> {
     if let Ok(location) = HeaderValue::from_str(to) {
         headers.insert(LOCATION, location);
     }
+    response
+}
+
+fn asset_response(asset: ui::Asset) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::from(asset.body));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(asset.content_type));
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(ui::CONTENT_SECURITY_POLICY));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
 

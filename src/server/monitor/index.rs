@@ -22,8 +22,10 @@ pub(super) fn reply(info: &ServerDetails) -> HttpReply {
 }
 
 const LINKS: &[(&str, &str)] = &[
+    ("ui", "Dashboard"),
     ("varz", "General"),
     ("jsz", "JetStream"),
+    ("raftz", "Raft Groups"),
     ("connz", "Connections"),
     ("accountz", "Accounts"),
     ("accstatz", "Account Stats"),

@@ -3,10 +3,12 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::Source;
-use super::format::{is_false, time};
+use super::format::{is_false, is_zero, time};
 use super::query::Query;
-use crate::base::report::{JetStreamReport, JetStreamRequest, ReportRequest, ShardReport};
+use super::{Source, list_limit};
+use crate::base::report::{
+    JetStreamAccount, JetStreamReport, JetStreamRequest, ReportRequest, ShardReport,
+};
 
 /// The error for a leader-only request on a server that is not the leader.
 pub const NOT_LEADER: &str = "filtered response: not leader";
@@ -24,6 +26,10 @@ pub(super) struct Params {
     account: String,
     /// Whether only the JetStream leader responds.
     leader_only: bool,
+    stream_leader_only: bool,
+    /// The page of accounts.
+    offset: i64,
+    limit: i64,
 }
 
 impl Params {
@@ -37,13 +43,23 @@ impl Params {
         let consumers = query.boolean("consumers")?;
         query.boolean("direct-consumers")?;
         let config = query.boolean("config")?;
-        query.int("offset")?;
-        query.int("limit")?;
+        let offset = query.int("offset")?;
+        let limit = query.int("limit")?;
         let leader_only = query.boolean("leader-only")?;
         query.boolean("raft")?;
-        query.boolean("stream-leader-only")?;
+        let stream_leader_only = query.boolean("stream-leader-only")?;
         let account = query.text("acc").into();
-        Ok(Self { accounts, streams, consumers, config, account, leader_only })
+        Ok(Self {
+            accounts,
+            streams,
+            consumers,
+            config,
+            account,
+            leader_only,
+            stream_leader_only,
+            offset,
+            limit,
+        })
     }
 
     /// Rejects a leader-only request unless this server is the JetStream leader.
@@ -51,12 +67,8 @@ impl Params {
     /// # Errors
     /// [`NOT_LEADER`].
     pub(super) async fn check_leader(&self, source: &impl Source) -> Result<(), String> {
-        let request = ReportRequest {
-            jetstream: Some(JetStreamRequest::default()),
-            ..ReportRequest::default()
-        };
         if self.leader_only
-            && !find_report(&source.reports(request).await).is_some_and(|it| it.leads)
+            && !report(source, JetStreamRequest::default()).await.is_some_and(|it| it.leads)
         {
             return Err(NOT_LEADER.into());
         }
@@ -66,13 +78,19 @@ impl Params {
 
 /// Builds the response.
 pub(super) async fn jsz(source: &impl Source, params: Params) -> Jsz {
-    let Params { accounts, streams, consumers, config, account, .. } = params;
+    let Params { accounts, streams, consumers, config, account, offset, limit, .. } = params;
     let accounts = accounts || streams || consumers || !account.is_empty();
-    let streams = streams || consumers;
-    let request =
-        JetStreamRequest { accounts, streams, consumers, config, account, ..Default::default() };
-    let request = ReportRequest { jetstream: Some(request), ..ReportRequest::default() };
-    let report = find_report(&source.reports(request).await);
+    let (streams, led_only) = (streams || consumers, params.stream_leader_only);
+    let request = JetStreamRequest {
+        accounts,
+        streams,
+        consumers,
+        config,
+        led_only,
+        account,
+        ..Default::default()
+    };
+    let report = report(source, request).await;
     let has_streams = report.is_some();
     let report = report.unwrap_or_default();
     Jsz {
@@ -81,20 +99,30 @@ pub(super) async fn jsz(source: &impl Source, params: Params) -> Jsz {
         now: time(source.now()),
         disabled: !has_streams,
         config: Config::new(&report),
-        limits: has_streams.then_some(Limits { default_max_consumers: 100_000 }),
+        limits: has_streams.then(|| Limits::new(&report)),
         streams: report.streams,
+        streams_leader: if report.meta_cluster.is_null() { 0 } else { report.streams_led },
         consumers: report.consumers,
         messages: report.messages,
         bytes: report.bytes,
         meta_cluster: report.meta_cluster,
         total: report.accounts,
-        account_details: report.details,
+        account_details: (report.details.into_iter())
+            .skip(usize::try_from(offset).unwrap_or(0))
+            .take(list_limit(limit))
+            .map(AccountDetail::new)
+            .collect(),
     }
 }
 
-/// The report of the shard that runs JetStream.
-pub(super) fn find_report(reports: &[ShardReport]) -> Option<JetStreamReport> {
-    reports.iter().find_map(|report| report.jetstream.clone())
+/// Collects the report of the whole server; `None` if JetStream is disabled.
+pub(super) async fn report(
+    source: &impl Source,
+    request: JetStreamRequest,
+) -> Option<JetStreamReport> {
+    let request = ReportRequest { jetstream: Some(request), ..ReportRequest::default() };
+    let reports = source.reports(request).await;
+    reports.into_iter().filter_map(|report| report.jetstream).reduce(JetStreamReport::merge)
 }
 
 /// The `/jsz` response.
@@ -110,14 +138,47 @@ pub(super) struct Jsz {
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
     streams: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    streams_leader: u64,
     consumers: u64,
     messages: u64,
     bytes: u64,
     #[serde(skip_serializing_if = "Value::is_null")]
     meta_cluster: Value,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    account_details: Vec<Value>,
+    account_details: Vec<AccountDetail>,
     total: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct AccountDetail {
+    name: String,
+    id: String,
+    #[serde(flatten)]
+    stats: Stats,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    stream_detail: Vec<Value>,
+}
+
+impl AccountDetail {
+    fn new((name, account): (String, JetStreamAccount)) -> Self {
+        let stats = Stats {
+            memory: account.memory,
+            storage: account.storage,
+            // nats-server reports the limits here, and an unlimited -1 as `u64::MAX`.
+            reserved_memory: account.max_memory.cast_unsigned(),
+            reserved_storage: account.max_storage.cast_unsigned(),
+            accounts: 0,
+            ha_assets: 0,
+            api: Api { level: 0, total: account.requests, errors: account.errors },
+        };
+        Self {
+            id: name.clone(),
+            name,
+            stats,
+            stream_detail: account.streams.into_values().collect(),
+        }
+    }
 }
 
 /// The `jetstream` section of `/varz`; empty if JetStream is disabled.
@@ -127,17 +188,21 @@ pub(super) struct Summary {
     config: Option<Config>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stats: Option<Stats>,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    meta: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
     limits: Option<Limits>,
 }
 
 impl Summary {
     pub(super) fn new(reports: &[ShardReport]) -> Self {
-        let Some(report) = find_report(reports) else { return Self::default() };
+        let reports = reports.iter().filter_map(|report| report.jetstream.clone());
+        let Some(report) = reports.reduce(JetStreamReport::merge) else { return Self::default() };
         Self {
             config: Some(Config::new(&report)),
             stats: Some(Stats::new(&report)),
-            limits: Some(Limits { default_max_consumers: 100_000 }),
+            limits: Some(Limits::new(&report)),
+            meta: report.meta_cluster,
         }
     }
 }
@@ -161,8 +226,8 @@ impl Stats {
             reserved_memory: report.reserved_memory,
             reserved_storage: report.reserved_storage,
             accounts: report.accounts,
-            ha_assets: 0,
-            api: Api { level: report.level, total: report.requests, errors: report.refusals },
+            ha_assets: report.ha_assets,
+            api: Api { level: report.level, total: report.requests, errors: report.errors },
         }
     }
 }
@@ -185,6 +250,8 @@ struct Config {
     sync_always: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     domain: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    unique_tag: String,
     #[serde(skip_serializing_if = "is_false")]
     strict: bool,
 }
@@ -198,6 +265,7 @@ impl Config {
             store_dir: report.store_dir.clone(),
             sync_always: is_on,
             domain: report.domain.clone(),
+            unique_tag: report.unique_tag.clone(),
             strict: is_on,
         }
     }
@@ -205,5 +273,13 @@ impl Config {
 
 #[derive(Debug, Serialize)]
 struct Limits {
+    #[serde(skip_serializing_if = "is_zero")]
+    max_ha_assets: u64,
     default_max_consumers: u64,
+}
+
+impl Limits {
+    const fn new(report: &JetStreamReport) -> Self {
+        Self { max_ha_assets: report.max_ha_assets, default_max_consumers: 100_000 }
+    }
 }

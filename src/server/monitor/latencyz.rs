@@ -9,14 +9,18 @@ use super::format::time;
 use crate::base::hist::Hist;
 use crate::base::report::{ReportRequest, ShardReport, Stage};
 
-/// Builds the response.
-pub(super) async fn latencyz(source: &impl Source) -> Latencyz {
+/// Builds the response. `buckets` adds the histograms of the whole server.
+pub(super) async fn latencyz(source: &impl Source, buckets: bool) -> Latencyz {
     let request = ReportRequest { latency: true, ..ReportRequest::default() };
     let reports = source.reports(request).await;
+    let latency = |(stage, hist): (&Stage, &Hist)| Latency {
+        buckets: hist.buckets().filter(|_| buckets).collect(),
+        ..Latency::new(*stage, hist)
+    };
     Latencyz {
         server_id: source.details().server_id.clone(),
         now: time(source.now()),
-        stages: merged(&reports).iter().map(|(stage, hist)| Latency::new(*stage, hist)).collect(),
+        stages: merged(&reports).iter().map(latency).collect(),
         shards: reports.iter().map(ShardLatency::new).collect(),
     }
 }
@@ -64,6 +68,9 @@ struct Latency {
     p999_ns: u64,
     p9999_ns: u64,
     max_ns: u64,
+    /// The upper bound in nanoseconds and the count of each bucket that is not empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    buckets: Vec<(u64, u64)>,
 }
 
 impl Latency {
@@ -78,6 +85,7 @@ impl Latency {
             p999_ns: hist.percentile_nanos(99.9),
             p9999_ns: hist.percentile_nanos(99.99),
             max_ns: hist.max_nanos(),
+            buckets: Vec::new(),
         }
     }
 }

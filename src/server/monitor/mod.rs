@@ -24,9 +24,11 @@ mod mesh;
 mod metrics;
 mod process;
 mod query;
+mod raftz;
 mod routez;
 mod slowz;
 mod subsz;
+mod ui;
 mod varz;
 
 use std::collections::BTreeMap;

@@ -67,7 +67,7 @@ impl Engine {
     pub(crate) fn is_for_jetstream(&self, account: AccountId, subject: &[u8]) -> bool {
         account != AccountId::SYSTEM
             && self.options.accounts.get(account).jetstream
-            && !self.options.has_standalone_jetstream()
+            && !self.jetstream_host.serves_api()
             && is_imported(subject)
     }
 

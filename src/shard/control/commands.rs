@@ -23,9 +23,9 @@ impl Engine {
                 self.set_options(options, recheck, announce);
             }
             ShardCommand::StopAccepting(on_closed) => self.accepting.stop(on_closed),
-            ShardCommand::DismissPulls => self.terminate_pulls(),
-            ShardCommand::RequireDomainPrefix(required) => self.require_domain_prefix(required),
-            ShardCommand::ServeStreams(part) => self.serve_streams(part),
+            ShardCommand::ResignJetStream => self.resign_jetstream(),
+            ShardCommand::StopJetStream(done) => self.stop_jetstream(done),
+            ShardCommand::JetStreamPeers(peers) => self.set_jetstream_peers(peers),
             ShardCommand::DialHub { dial, address, hub } => self.dial_hub(dial, address, hub),
             ShardCommand::DialGateway { dial, address, cluster } => {
                 self.dial_gateway(dial, address, cluster);
@@ -38,6 +38,7 @@ impl Engine {
             ShardCommand::CloseSome { left, reason } => self.close_some(&left, reason),
             ShardCommand::End => {
                 self.accepting.end();
+                self.close_jetstream();
                 self.close_some(&AtomicUsize::new(usize::MAX), CloseReason::ServerShutdown);
                 conn::route::close_all(self, CloseReason::ServerShutdown);
                 for slot in conn::gateway::slots(self) {

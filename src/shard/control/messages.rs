@@ -14,7 +14,7 @@ use crate::conn::gateway::RemoteCluster;
 use crate::conn::leaf::Hub;
 use crate::conn::route::RouteCommand;
 use crate::conn::{self, EngineOptions};
-use crate::jetstream::Participation;
+use crate::jetstream::Peers;
 use crate::routing::router::Router;
 use crate::shard::scheduling::backpressure;
 use crate::shard::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand};
@@ -93,12 +93,12 @@ pub enum ShardCommand {
     Internal(InternalCommand),
     /// Stops accepting, and calls back once the client listener is closed.
     StopAccepting(Box<dyn FnOnce() + Send>),
-    /// Terminates pending pull requests before shutdown. For the JetStream shard.
-    DismissPulls,
-    /// Sets this server's role in the JetStream cluster. For the JetStream shard.
-    ServeStreams(Participation),
-    /// Whether JetStream serves its API only under its domain prefix.
-    RequireDomainPrefix(bool),
+    /// Hands JetStream's leaderships to other servers.
+    ResignJetStream,
+    /// Does the same, then terminates pending pull requests, and calls back.
+    StopJetStream(Box<dyn FnOnce(()) + Send>),
+    /// The JetStream servers of the cluster changed.
+    JetStreamPeers(Peers),
     /// A command for one client.
     Client {
         /// The connection id.

@@ -4,8 +4,11 @@
 //! A turn's messages are stored before any is delivered, and its responses to a client share one
 //! send. Messages that JetStream publishes to itself are handled in the next turn.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use ring::{FileOutcome, Time, Token};
 
 use super::inbox::{Inbox, Ingress, PublisherId};
@@ -13,23 +16,54 @@ use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::report::{JetStreamReport, JetStreamRequest, Step};
 use crate::base::work;
-use crate::jetstream::{JetStream, MessageBus, Participation, PublishOutcome};
+use crate::jetstream::{JetStream, MessageBus, Peers, PublishOutcome, SharedState};
 use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_CRLF};
 use crate::shard::Engine;
 use crate::shard::scheduling::full_routes::FullRoutes;
+use crate::shard::subscriptions::cluster_barrier::BarrierWaiter;
 
 /// JetStream and its input queues.
 #[derive(Default)]
 pub(crate) struct JetStreamHost {
-    /// `None` on other shards, and while JetStream is running with a borrow of the engine.
+    /// `None` if it is disabled, and while JetStream is running with a borrow of the engine.
     jetstream: Option<Box<JetStream>>,
+    shared: Option<Arc<SharedState>>,
     inbox: Inbox,
     /// Rejections are not logged again before this time.
     quiet_until: Time,
     /// Batches are limited to [`STEP`] until this time.
     steps_until: Time,
+    /// Packets from other shards.
+    packets: Vec<Bytes>,
+    /// The shards that have not passed each fence yet.
+    fences: BTreeMap<u32, usize>,
+    phase: Phase,
 }
+
+/// The life cycle of a shard's JetStream.
+#[derive(Default)]
+enum Phase {
+    /// It is loading its streams.
+    Recovering,
+    /// The other shards are learning the streams' interest.
+    Announcing,
+    Running,
+    /// It transfers its leaderships until the deadline, and then calls back.
+    Resigning(Time, Box<dyn FnOnce(()) + Send>),
+    /// It takes its final checkpoint.
+    Closing,
+    /// It has nothing to write, or is disabled.
+    #[default]
+    Closed,
+}
+
+/// The token index of JetStream's fences, which no connection has.
+pub(crate) const FENCE: u32 = u32::MAX - 1;
+/// The fence that ends the startup.
+const STARTUP_FENCE: u32 = 1 << 23;
+/// How long a shutdown waits for leadership transfers.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Messages per turn while the shard also has core NATS traffic, to bound its latency.
 const STEP: usize = 128;
@@ -56,7 +90,7 @@ fn is_blocked(jetstream: &JetStream, full_routes: &FullRoutes, account: AccountI
 }
 
 impl JetStreamHost {
-    /// Lets the journal write from the ring's registered pool.
+    /// Lets the store write from the ring's registered pool.
     pub(crate) fn set_registered_pool(&mut self, pool: &ring::RegisteredPool) {
         if let Some(jetstream) = &mut self.jetstream {
             jetstream.set_registered_pool(pool);
@@ -65,17 +99,34 @@ impl JetStreamHost {
 
     /// JetStream's next timer.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        self.jetstream.as_ref()?.next_deadline()
+        let resigning =
+            if let Phase::Resigning(deadline, _) = self.phase { Some(deadline) } else { None };
+        self.jetstream.as_ref()?.next_deadline().into_iter().chain(resigning).min()
     }
 
     /// A report for monitoring.
-    pub(crate) fn report(&self, request: &JetStreamRequest) -> Option<JetStreamReport> {
-        self.jetstream.as_ref().map(|jetstream| jetstream.report(request))
+    pub(crate) fn report(&mut self, request: &JetStreamRequest) -> Option<JetStreamReport> {
+        self.jetstream.as_mut().map(|jetstream| jetstream.report(request))
     }
 
     /// Whether all state is persisted, so that shutdown can complete.
-    pub(crate) fn is_durable(&self) -> bool {
-        self.jetstream.as_ref().is_none_or(|it| it.is_durable())
+    pub(crate) const fn has_ended(&self) -> bool {
+        matches!(self.phase, Phase::Closed)
+    }
+
+    /// Whether this server takes the API requests of its clients.
+    pub(crate) fn serves_api(&self) -> bool {
+        self.shared.as_ref().is_some_and(|it| it.serves_api())
+    }
+
+    /// Queues a packet from another shard.
+    pub(crate) fn push_packet(&mut self, packet: Bytes) {
+        self.packets.push(packet);
+    }
+
+    /// Records that a shard and its routes have passed a fence.
+    pub(crate) fn on_fence_passed(&mut self, number: u32) {
+        self.fences.entry(number).and_modify(|left| *left -= 1);
     }
 
     /// How many messages this turn handles.
@@ -92,22 +143,30 @@ impl JetStreamHost {
 
     /// Whether nothing is left for another turn.
     pub(crate) fn is_idle(&self, full_routes: &FullRoutes) -> bool {
-        !self.has_messages(full_routes) && self.jetstream.as_ref().is_none_or(|it| it.is_idle())
+        !self.has_messages(full_routes)
+            && self.packets.is_empty()
+            && !self.fences.values().any(|left| *left == 0)
+            && self.jetstream.as_ref().is_none_or(|it| it.is_idle())
     }
 }
 
 impl Engine {
     /// Starts JetStream on this shard.
     pub fn start_jetstream(&mut self, jetstream: JetStream) {
+        self.jetstream_host.shared = Some(jetstream.shared());
         self.jetstream_host.jetstream = Some(Box::new(jetstream));
+        self.jetstream_host.phase = Phase::Recovering;
         self.router.take_new_interest(|_, _| {});
         if let Some(options) = &self.options.jetstream {
             self.jetstream_host.inbox = Inbox::new(options.inbox_limits);
         }
         self.update_jetstream_accounts();
-        if self.options.jetstream.as_ref().is_none_or(|options| !options.is_replicated) {
-            self.with_jetstream(|jetstream, engine| jetstream.serve(true, engine));
-        }
+    }
+
+    /// Whether this shard's streams are loaded, and all shards know their interest.
+    #[must_use]
+    pub const fn has_started_jetstream(&self) -> bool {
+        !matches!(self.jetstream_host.phase, Phase::Recovering | Phase::Announcing)
     }
 
     /// Handles the completion of a file operation.
@@ -119,16 +178,11 @@ impl Engine {
 
     /// Passes the current limits, accounts and cluster name to JetStream.
     pub(crate) fn update_jetstream_accounts(&mut self) {
-        let JetStreamHost { jetstream, inbox, .. } = &mut self.jetstream_host;
-        if let (Some(jetstream), Some(options)) = (jetstream, &self.options.jetstream) {
-            jetstream.set_limits(options);
-            inbox.set_limits(options.inbox_limits);
-        }
-        let accounts = std::sync::Arc::clone(&self.options.accounts);
-        let cluster = std::sync::Arc::clone(&self.options.cluster_name);
+        let options = Arc::clone(&self.options);
+        let Some(own) = &options.jetstream else { return };
+        self.jetstream_host.inbox.set_limits(own.inbox_limits);
         self.with_jetstream(|jetstream, engine| {
-            jetstream.set_cluster_name(&cluster);
-            jetstream.set_accounts(&accounts, engine);
+            jetstream.configure(own, &options.accounts, &options.cluster_name, engine);
         });
     }
 
@@ -180,27 +234,72 @@ impl Engine {
                     self.options.accounts.label(message.account)
                 );
             }
-            jetstream.reject(&message, self);
+            jetstream.reject(message, self);
         }
     }
 
-    /// Sets this server's role in the JetStream cluster.
-    pub(crate) fn serve_streams(&mut self, part: Participation) {
-        self.with_jetstream(|jetstream, engine| jetstream.set_participation(part, engine));
+    /// Passes the mesh's view of the cluster to JetStream.
+    pub(crate) fn set_jetstream_peers(&mut self, peers: Peers) {
+        self.with_jetstream(|jetstream, engine| jetstream.set_peers(peers, engine));
     }
 
-    pub(crate) fn require_domain_prefix(&mut self, required: bool) {
-        self.with_jetstream(|jetstream, engine| jetstream.require_domain_prefix(required, engine));
+    /// Hands this shard's leaderships to other servers.
+    pub(crate) fn resign_jetstream(&mut self) {
+        self.with_jetstream(|jetstream, _| jetstream.resign());
     }
 
-    /// Terminates pending pull requests before shutdown.
-    pub(crate) fn terminate_pulls(&mut self) {
-        self.with_jetstream(|jetstream, engine| jetstream.shut_down(engine));
+    /// Resigns, stops all streams and calls back.
+    pub(crate) fn stop_jetstream(&mut self, done: Box<dyn FnOnce(()) + Send>) {
+        if self.jetstream_host.jetstream.is_none() {
+            return done(());
+        }
+        self.resign_jetstream();
+        self.jetstream_host.phase = Phase::Resigning(self.now + RESIGN_TIMEOUT, done);
+    }
+
+    /// Starts the final checkpoint.
+    pub(crate) fn close_jetstream(&mut self) {
+        self.with_jetstream(|jetstream, engine| {
+            jetstream.stop(engine);
+            jetstream.shut_down();
+            engine.jetstream_host.phase = Phase::Closing;
+        });
+    }
+
+    fn advance_phase(&mut self, jetstream: &mut JetStream) {
+        let phase = std::mem::take(&mut self.jetstream_host.phase);
+        self.jetstream_host.phase = match phase {
+            Phase::Recovering if jetstream.is_recovered() => {
+                self.start_fence(STARTUP_FENCE);
+                Phase::Announcing
+            }
+            Phase::Announcing if !self.jetstream_host.fences.contains_key(&STARTUP_FENCE) => {
+                Phase::Running
+            }
+            Phase::Resigning(deadline, done)
+                if deadline <= self.now || jetstream.has_resigned() =>
+            {
+                jetstream.stop(self);
+                done(());
+                Phase::Running
+            }
+            Phase::Closing if jetstream.has_ended() => Phase::Closed,
+            unchanged => unchanged,
+        };
+    }
+
+    /// Starts a barrier behind this shard's interest changes, through all shards and their routes.
+    fn start_fence(&mut self, number: u32) {
+        let token = Token::new(FENCE, number);
+        self.jetstream_host.fences.insert(number, self.mail.shards());
+        self.mail.post_all(self.mail.others(), || ShardMessage::RoutesBarrier(token));
+        self.begin_cluster_barrier(BarrierWaiter { shard: self.mail.shard, token });
     }
 
     /// Moves JetStream out of the engine for a call that borrows both.
     fn with_jetstream(&mut self, act: impl FnOnce(&mut JetStream, &mut Self)) {
         if let Some(mut jetstream) = self.jetstream_host.jetstream.take() {
+            jetstream.begin_turn(self.now);
             act(&mut jetstream, self);
             self.jetstream_host.jetstream = Some(jetstream);
         }
@@ -213,17 +312,47 @@ impl Engine {
         if self.has_delivered() {
             self.jetstream_host.steps_until = self.now + STEPS_FOR;
         }
-        while let Some(message) = self.jetstream_host.inbox.pop_replication() {
-            jetstream.handle(message, self);
+        let host = &mut self.jetstream_host;
+        host.packets.drain(..).for_each(|packet| jetstream.handle_packet(&packet));
+        while let Some(message) = host.inbox.pop_replication() {
+            jetstream.handle_replication(message);
         }
+        host.fences.extract_if(.., |_, left| *left == 0).for_each(|(it, _)| jetstream.on_fence(it));
+        jetstream.poll(self);
+        self.enqueue_forwarded(&mut jetstream);
         self.respond_to_rejected(&mut jetstream);
+        self.serve_inbox(&mut jetstream);
+        jetstream.end_turn(self);
+        jetstream.take_visits();
+        work::take_incurred();
+        self.enqueue_forwarded(&mut jetstream);
+        let shards = self.mail.shards();
+        for (shard, packet) in jetstream.take_packets().filter(|it| it.0.index() < shards) {
+            self.mail.post(shard, ShardMessage::JetStream(packet));
+        }
+        if let Some(number) = jetstream.take_fence() {
+            self.start_fence(number);
+        }
+        jetstream.take_ops(self.now, &mut self.ops);
+        self.advance_phase(&mut jetstream);
+        self.jetstream_host.jetstream = Some(jetstream);
+    }
+
+    /// Each forwarding server bounds its requests per account, so they need no throttling.
+    fn enqueue_forwarded(&mut self, jetstream: &mut JetStream) {
+        for message in jetstream.take_forwarded() {
+            self.jetstream_host.inbox.push(message, Ingress::Local);
+        }
+    }
+
+    fn serve_inbox(&mut self, jetstream: &mut JetStream) {
         // Messages queued during the loop wait for the next turn, as does the rest once the budget
         // is spent.
         self.router.work += work::take_incurred();
         let before = self.router.work;
         let (mut visits, mut budget) = (0, self.options.work_per_turn);
         for _ in 0..self.jetstream_host.step(self.now).min(BACKLOG) {
-            let waits = |account| is_blocked(&jetstream, &self.backpressure.full_routes, account);
+            let waits = |account| is_blocked(jetstream, &self.backpressure.full_routes, account);
             let Some(message) = self.jetstream_host.inbox.pop(waits) else { break };
             jetstream.handle(message, self);
             visits += jetstream.take_visits() + work::take_incurred();
@@ -238,11 +367,6 @@ impl Engine {
         for publisher in self.jetstream_host.inbox.take_released() {
             self.notify_throttled(publisher, false);
         }
-        jetstream.end_turn(self);
-        jetstream.take_visits();
-        work::take_incurred();
-        jetstream.take_ops(self.now, &mut self.ops);
-        self.jetstream_host.jetstream = Some(jetstream);
     }
 }
 

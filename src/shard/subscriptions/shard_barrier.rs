@@ -16,6 +16,7 @@ use crate::base::ids::{ConnSlot, ShardId, ShardSet};
 use crate::conn;
 use crate::routing::mailbox::ShardMessage;
 use crate::shard::Engine;
+use crate::shard::jetstream::host::FENCE;
 
 /// The token index of relayed barriers, which no connection has.
 const RELAY: u32 = u32::MAX;
@@ -95,6 +96,9 @@ impl Engine {
 
     /// Handles a barrier acknowledgement.
     pub(crate) fn on_barrier_done(&mut self, from: ShardId, token: Token) {
+        if token.index == FENCE {
+            return self.jetstream_host.on_fence_passed(token.generation);
+        }
         if token.index != RELAY {
             let slot = ConnSlot::of(token);
             return if self.sessions.is_route(slot) && self.links.is_live(token) {

@@ -13,7 +13,8 @@ use crate::routing::sublist::{self, Owner, Subscription};
 use crate::shard::{Engine, dispatch};
 
 impl Engine {
-    pub(crate) fn report(&self, request: &ReportRequest) -> ShardReport {
+    pub(crate) fn report(&mut self, request: &ReportRequest) -> ShardReport {
+        let jetstream = request.jetstream.as_ref().and_then(|it| self.jetstream_host.report(it));
         let pages = |slots: &Slots| slots.from as usize..slots.to as usize;
         ShardReport {
             shard: self.mail.shard,
@@ -59,10 +60,7 @@ impl Engine {
             } else {
                 Vec::new()
             },
-            jetstream: request
-                .jetstream
-                .as_ref()
-                .and_then(|query| self.jetstream_host.report(query)),
+            jetstream,
         }
     }
 

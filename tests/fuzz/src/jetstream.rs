@@ -8,17 +8,15 @@ use ring::sim::{SimOptions, SimRing, SimWorld};
 use ring::{Completion, Outcome, Ring};
 use ringmesh::auth::account::Accounts;
 use ringmesh::auth::permissions::Principal;
-use ringmesh::base::ids::{AccountId, SubscriptionId};
+use ringmesh::base::ids::{AccountId, ShardId, SubscriptionId};
 use ringmesh::base::report::Step;
 use ringmesh::base::subject;
-use ringmesh::jetstream::{
-    ConsumerLimits, InboxLimits, JetStream, JetStreamOptions, MessageBus, PublishOutcome, Recovery,
-};
+use ringmesh::jetstream::{JetStream, JetStreamOptions, MessageBus, PublishOutcome, SharedState};
 use ringmesh::routing::router::{Delivered, InterestKey, Message};
-use ringmesh::storage::{JournalOptions, recover};
+use storage::{Directory, Store};
 
 /// Turns after each input. Streams that feed each other may never become idle.
-const TURNS_MAX: usize = 32;
+const TURNS_MAX: usize = 128;
 /// Queued messages beyond which JetStream's own are dropped.
 const QUEUE_MAX: usize = 256;
 
@@ -129,48 +127,70 @@ pub struct Harness {
     ring: SimRing,
     jetstream: JetStream,
     bus: Bus,
+    /// File operations that have not completed.
+    in_flight: usize,
 }
 
 impl Default for Harness {
     fn default() -> Self {
-        Self::start(SimWorld::with(SimOptions::default()))
+        Self::start(SimWorld::with(SimOptions::default())).expect("an empty store")
     }
 }
 
 impl Harness {
-    fn start(world: SimWorld) -> Self {
+    fn start(world: SimWorld) -> Option<Self> {
         let mut accounts = Accounts::default();
         let tenants = ["A", "B"].map(|name| accounts.add(name, true));
         let accounts = Arc::new(accounts);
-        let options = JetStreamOptions {
-            inbox_limits: InboxLimits::default(),
+        let options = Arc::new(JetStreamOptions {
             max_memory: 16 << 20,
             max_storage: 16 << 20,
-            store_dir: "store".into(),
             domain: "hub".into(),
-            requires_domain_prefix: false,
-            consumer_limits: ConsumerLimits::default(),
-            is_replicated: false,
             server_name: "fuzz".into(),
-            encryption: None,
-        };
+            ..JetStreamOptions::default()
+        });
         let mut ring = world.ring_at([10, 0, 0, 1].into());
-        let seed = ring.random_seed();
-        let mut recovery = Recovery::new(options.into(), Arc::clone(&accounts), seed, ring.now());
-        let mut options = JournalOptions::new("journal".into(), seed);
-        options.segment_bytes = 256 << 10;
-        let (journal, _) = recover(&ring.disk(), &options, &mut recovery).expect("recovery");
-        let (mut jetstream, mut bus) = (recovery.finish(journal), Bus::default());
-        jetstream.set_accounts(&accounts, &mut bus);
-        jetstream.serve(true, &mut bus);
-        Self { tenants, world, ring, jetstream, bus }
+        let (seed, now) = (ring.random_seed(), ring.now());
+        let settings = storage::Options::tiny("store".into(), seed);
+        let directory = Directory::open(Arc::new(ring.disk()), settings, 1).ok()?;
+        let store = Store::open(&directory, 0, now).ok()?;
+        let shard = (SharedState::new(1, seed), ShardId::FIRST);
+        let mut jetstream =
+            JetStream::open(Arc::clone(&options), shard, store, "", (seed, now)).ok()?;
+        let mut bus = Bus::default();
+        jetstream.configure(&options, &accounts, "", &mut bus);
+        let mut harness = Self { tenants, world, ring, jetstream, bus, in_flight: 0 };
+        harness.advance(Duration::ZERO);
+        Some(harness)
     }
 
     /// Crashes the server and recovers from its disk.
+    ///
+    /// # Panics
+    /// If recovery fails.
     #[must_use]
     pub fn restart(self) -> Self {
+        self.restart_damaged(std::iter::empty()).expect("recovery")
+    }
+
+    /// Crashes the server and flips a bit at each file index and offset. `None` if it then refuses
+    /// to start.
+    pub fn restart_damaged(self, flips: impl Iterator<Item = (u8, u16)>) -> Option<Self> {
         self.ring.kill();
+        let disk = self.ring.disk();
+        let mut files = disk.files();
+        files.retain(|(_, len)| *len > 0);
+        for (file, offset) in flips {
+            let (path, len) = &files[usize::from(file) % files.len()];
+            disk.damage(path, usize::try_from(u64::from(offset) % len).ok()?);
+        }
         Self::start(self.world)
+    }
+
+    /// Handles a packet from another server.
+    pub fn receive_packet(&mut self, packet: &[u8]) {
+        self.jetstream.handle_packet(&packet.to_vec().into());
+        self.advance(Duration::ZERO);
     }
 
     /// Publishes a message. Returns what clients receive under `in.` until JetStream is idle.
@@ -221,8 +241,10 @@ impl Harness {
 
     /// Returns whether JetStream is idle.
     fn turn(&mut self) -> bool {
-        let Self { ring, jetstream, bus, .. } = self;
+        let Self { ring, jetstream, bus, in_flight, .. } = self;
         jetstream.begin_turn(ring.now());
+        jetstream.poll(bus);
+        bus.queue.extend(jetstream.take_forwarded());
         for message in std::mem::take(&mut bus.queue) {
             jetstream.handle(message, bus);
             jetstream.take_visits();
@@ -230,7 +252,13 @@ impl Harness {
         jetstream.end_turn(bus);
         let (mut ops, mut completions) = (Vec::new(), Vec::new());
         jetstream.take_ops(ring.now(), &mut ops);
-        let is_idle = ops.is_empty() && jetstream.is_durable() && jetstream.is_idle();
+        jetstream.take_packets().for_each(drop);
+        jetstream.take_fence().into_iter().for_each(|number| jetstream.on_fence(number));
+        *in_flight += ops.len();
+        // A routed request retries after a few milliseconds.
+        let has_timer =
+            jetstream.next_deadline().is_some_and(|at| at <= ring.now() + Duration::from_millis(4));
+        let is_idle = *in_flight == 0 && !has_timer && jetstream.is_idle();
         for (token, op) in ops {
             ring.push(token, op);
         }
@@ -238,6 +266,7 @@ impl Harness {
         let is_idle = is_idle && completions.is_empty() && bus.queue.is_empty();
         for Completion { token, outcome } in completions {
             let Outcome::File(outcome) = outcome else { panic!("{outcome:?}") };
+            *in_flight -= 1;
             jetstream.complete(token, outcome);
         }
         is_idle

@@ -1,7 +1,6 @@
 //! The common part of the targets: a stream cut anywhere gives the same operations.
 
 pub mod jetstream;
-pub mod replica;
 
 use std::fmt::Debug;
 

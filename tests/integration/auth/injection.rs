@@ -54,7 +54,7 @@ fn crlf_in_a_name_cannot_inject_protocol_lines(kind: Kind) {
         client
     });
     if kind != Kind::NatsServer {
-        one.await_log("this server leads");
+        one.await_log("JetStream cluster metadata leader");
     }
     // Wait for interest to propagate before the first injection.
     let mut client = one.bare_client("\"headers\":true,\"no_responders\":true");

@@ -17,6 +17,7 @@ mod messages;
 mod monitoring;
 mod mqtt;
 mod network;
+mod placement;
 mod queues;
 mod reconnect;
 mod streams;

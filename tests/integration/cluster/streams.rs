@@ -1,4 +1,4 @@
-//! Clustered JetStream: every member holds a replica and serves clients.
+//! Clustered JetStream: every member serves clients.
 
 use serde_json::{Value, json};
 
@@ -206,4 +206,21 @@ fn streams_are_left_to_nats_server_members() {
             request_until(&mut client, "$JS.API.STREAM.CREATE.S", config, "\"num_replicas\":3");
         },
     );
+}
+
+#[test]
+fn a_stray_nats_server_does_not_switch_existing_streams_off() {
+    on_each(&[Layout(vec![ringmesh(0), ringmesh(1), Kind::NatsServer])], |layout| {
+        let home = tempfile::tempdir().unwrap();
+        let mut plan = plan(layout, &home);
+        let stray = plan.nodes.pop().unwrap();
+        let mut cluster = plan.start();
+        let mut client = cluster.client(0);
+        let config = r#"{"name":"S","subjects":["s.>"]}"#;
+        request_until(&mut client, "$JS.API.STREAM.CREATE.S", config, "\"created\"");
+        cluster.join(stray);
+        cluster.nodes[0].await_log("is a nats-server with JetStream");
+        publish(&mut client, 1);
+        assert_eq!(client.js_ok("STREAM.NAMES", "")["total"], 1);
+    });
 }

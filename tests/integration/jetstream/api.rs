@@ -49,6 +49,14 @@ fn api_responses_match_nats_server(kind: Kind) {
             }
             let name = path.file_name().unwrap().to_string_lossy();
             let Request { subject, body, .. } = &request;
+            if subject.contains(".STREAM.CREATE.")
+                && (body.contains("\"mirror\"") || body.contains("\"sources\""))
+            {
+                // Copying races with the response.
+                for response in found.iter_mut().chain(&mut expected) {
+                    response.truncate(response.find("\"state\":").unwrap_or(response.len()));
+                }
+            }
             if found != expected && !request.is_barrier {
                 let request = format!("{kind}: {name}:{number}: {subject} {body}");
                 wrong.push(format!("{request}\n  found {found:?}\n  not   {expected:?}"));
@@ -203,40 +211,30 @@ fn acknowledged_writes_survive_a_kill() {
 
 #[test]
 fn corrupt_messages_are_reported_as_lost() {
-    let directory = tempfile::tempdir().unwrap();
-    let kind = Kind::Ringmesh { shards: 1 };
-    let mut client = Fixture::begin(kind, directory.path());
-    // Each request is acknowledged, and thus persisted, before the next.
-    client.request_all(
-        r#"> $JS.API.STREAM.CREATE.S {"name":"S"}
-> $JS.API.STREAM.CREATE.T {"name":"T"}
-> S body 1
-> T body 1
-> S body 2
-> S body 3
-> T body 2"#,
-    );
-    client.broker.kill();
-    let journal = directory.path().join("jetstream/journal");
-    let damaged = journal.read_dir().unwrap().any(|file| {
-        let path = file.unwrap().path();
+    let mut broker = Broker::new("jetstream { store_dir: {dir} }");
+    let mut client = broker.client();
+    for name in ["S", "T"] {
+        client.js_ok(&format!("STREAM.CREATE.{name}"), format!(r#"{{"name":"{name}"}}"#));
+        // Large enough for the final checkpoint to move it into a segment.
+        client.request(name, &format!("body of {name}{}", " ".repeat(100_000)));
+    }
+    broker.stop();
+    let files = support::files_containing(broker.dir(), b"body of S");
+    assert!(!files.is_empty(), "a file has the message");
+    for (path, at) in files.into_iter().filter(|(path, _)| path.iter().any(|it| it == "segments")) {
         let mut bytes = std::fs::read(&path).unwrap();
-        let Some(at) = memchr::memmem::find(&bytes, b"body 2") else { return false };
         bytes[at] = b'B';
-        std::fs::write(&path, bytes).is_ok()
-    });
-    assert!(damaged, "a journal has the message");
-    let mut client = Fixture::begin(kind, directory.path());
-    client.broker.await_log("Stream S of account $G has lost message 2");
-    let found = client.request_all(
-        r#"> $JS.API.STREAM.MSG.GET.S {"seq":1}
-> $JS.API.STREAM.MSG.GET.S {"seq":2}
-> $JS.API.STREAM.MSG.GET.S {"seq":3}
-> $JS.API.STREAM.MSG.GET.T {"seq":2}"#,
-    );
-    let is_there: Vec<_> = found.iter().map(|it| it[0].contains("\"data\":")).collect();
-    assert_eq!(is_there, [true, false, true, true], "{found:?}");
-    assert!(!client.broker.log().contains("Stream T of account $G has lost"));
+        std::fs::write(&path, bytes).unwrap();
+    }
+    broker.restart();
+    let mut client = broker.client();
+    assert_eq!(client.js("STREAM.MSG.GET.S", r#"{"seq":1}"#)["error"]["err_code"], 10037);
+    client.js_ok("STREAM.MSG.GET.T", r#"{"seq":1}"#);
+    assert_eq!(client.js_ok("STREAM.INFO.S", "")["state"]["lost"]["msgs"][0], 1);
+    assert_eq!(client.request("S", "").json()["seq"], 2);
+    let health = |stream: &str| broker.monitor(&format!("/healthz?account=$G&stream={stream}"));
+    assert!(health("S").to_string().contains("has lost messages 1 to 1"), "{}", health("S"));
+    assert_eq!([&health("T")["status"], &broker.monitor("/healthz")["status"]], ["ok"; 2]);
 }
 
 /// Requests that are made before the server is killed.

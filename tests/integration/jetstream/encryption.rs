@@ -43,9 +43,7 @@ fn check_messages(broker: &Broker) {
 
 /// Whether any store file contains a plaintext message.
 fn is_readable(home: &Path) -> bool {
-    let files = std::fs::read_dir(home.join("store/jetstream/journal")).unwrap();
-    let mut texts = files.map(|file| std::fs::read(file.unwrap().path()).unwrap());
-    texts.any(|text| memchr::memmem::find(&text, SECRET.as_bytes()).is_some())
+    !support::files_containing(&home.join("store"), SECRET.as_bytes()).is_empty()
 }
 
 #[test]

@@ -3,6 +3,6 @@
 mod api;
 mod backup;
 mod encryption;
-mod journal;
 mod operations;
 mod options;
+mod shards;

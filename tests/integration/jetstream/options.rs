@@ -43,7 +43,6 @@ impl Site {
         );
         std::fs::write(&file, config).unwrap();
         let broker = Broker::start(Kind::Ringmesh { shards: 2 }, &["-c", file.to_str().unwrap()]);
-        broker.await_log("this server leads");
         let client = within(async_nats::connect(broker.url())).await.unwrap();
         Self { client, broker, _store: store }
     }
@@ -264,6 +263,10 @@ fn streams_are_replicated_across_domains() {
         let (_, rest) = log.split_once("Listening for route connections on ").unwrap();
         let port = rest.lines().next().unwrap().rsplit(':').next().unwrap().trim().parse().unwrap();
         let edge = Site::start_member("edge", Some(port)).await;
+        for (site, domain) in [(&hub, "hub"), (&edge, "edge")] {
+            let info = format!("$JS.{domain}.API.INFO");
+            within(async { while site.request(&info, "").await.get("error").is_some() {} }).await;
+        }
         let config = json!({"name": "A", "subjects": ["a"]});
         hub.call_domain("hub", "STREAM.CREATE.A", config).await;
         for body in ["1", "2", "3"] {

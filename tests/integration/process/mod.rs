@@ -3,6 +3,7 @@
 //! Where output is compared, nats-server provides the expected text. Ringmesh then runs under the
 //! name `nats-server`, which selects its compatible output.
 
+mod dashboard;
 mod examples;
 mod logging;
 mod packaging;

@@ -132,7 +132,7 @@ fn loopback_traffic_does_not_use_the_pool() {
 }
 
 #[test]
-fn the_journal_writes_large_blocks_from_the_fixed_buffer() {
+fn the_wal_writes_large_blocks_from_the_fixed_buffer() {
     if !has_pool() {
         return;
     }

@@ -147,6 +147,11 @@ fn is_system_traffic(message: &Message) -> bool {
         let info = message.header("Nats-Request-Info").unwrap_or_default();
         return serde_json::from_str::<Value>(info).is_ok_and(|info| info["acc"] == "A");
     }
+    if message.subject.starts_with("$JS.EVENT.ADVISORY.") {
+        // Elections. A stream's advisory names its account.
+        return message.subject.ends_with(".DOMAIN.LEADER_ELECTED")
+            || message.json()["account"] == "A";
+    }
     message.subject.starts_with("$SYS.") || message.subject.starts_with("$RM.")
 }
 

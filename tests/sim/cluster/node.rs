@@ -120,8 +120,7 @@ impl ControlLoop {
                     | Task::Joined
                     | Task::Left(_)
                     | Task::Gateway(..)
-                    | Task::OtherDomains(_)
-                    | Task::Streams(_),
+                    | Task::JetStreamPeers(_),
                 )
                 | None => {}
             }

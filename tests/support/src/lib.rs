@@ -87,3 +87,20 @@ impl<F: Fn() -> String> Drop for OnPanic<F> {
         }
     }
 }
+
+/// The files below `directory` that contain `text`, each with the offset of its first occurrence.
+pub fn files_containing(
+    directory: &std::path::Path,
+    text: &[u8],
+) -> Vec<(std::path::PathBuf, usize)> {
+    let mut found = Vec::new();
+    // A running server may remove files meanwhile.
+    for path in std::fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path()) {
+        if path.is_dir() {
+            found.extend(files_containing(&path, text));
+        } else if let Ok(bytes) = std::fs::read(&path) {
+            found.extend(memchr::memmem::find(&bytes, text).map(|at| (path, at)));
+        }
+    }
+    found
+}

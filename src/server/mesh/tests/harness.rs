@@ -88,8 +88,7 @@ pub(super) fn summary(action: &Action) -> String {
         Action::Resolve { host, port, .. } => format!("resolve {host}:{port}"),
         Action::Dial { address, .. } => format!("dial {address}"),
         Action::CheckPassword { .. } => "check".to_owned(),
-        Action::OtherDomains(exist) => format!("other domains {exist}"),
-        Action::Streams(bootstrap) => format!("{bootstrap:?}"),
+        Action::JetStreamPeers(peers) => format!("{peers:?}"),
         Action::Gateway { name, urls } => format!("gateway {name} at {urls:?}"),
         Action::Send { bytes, .. } => {
             let text = std::str::from_utf8(bytes).unwrap();

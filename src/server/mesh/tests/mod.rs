@@ -1,7 +1,7 @@
 //! Protocol rule tests and whole-cluster simulations.
 
-mod bootstrap;
 mod convergence;
 mod harness;
+mod jetstream;
 mod rules;
 mod world;

@@ -38,8 +38,8 @@ pub(super) struct Node {
     pub(super) mesh: Option<Mesh>,
     pub(super) epoch: u32,
     pub(super) client_urls: ClientUrls,
-    /// The persisted JetStream bootstrap server.
-    pub(super) streams: Option<String>,
+    /// The last reported JetStream servers.
+    pub(super) peers: crate::jetstream::Peers,
     options: MeshOptions,
 }
 
@@ -109,7 +109,7 @@ impl World {
                 mesh: None,
                 epoch: 0,
                 client_urls: ClientUrls::default(),
-                streams: None,
+                peers: crate::jetstream::Peers::default(),
                 options,
             });
         }
@@ -126,10 +126,6 @@ impl World {
         let seed = self.rng.u64(..);
         if self.nodes[node].epoch > 0 {
             self.nodes[node].options = self.options(node);
-        }
-        let Node { options, streams, .. } = &mut self.nodes[node];
-        if let Some(before) = &mut options.streams {
-            *before = streams.clone().unwrap_or_default();
         }
         let mesh = Mesh::new(self.nodes[node].options.clone(), seed, self.now);
         self.nodes[node].epoch += 1;
@@ -440,12 +436,7 @@ impl World {
                 }
                 Action::CheckPassword { .. } => panic!("no hashes here"),
                 Action::ClientUrls(urls) => self.nodes[node].client_urls = urls,
-                Action::OtherDomains(_) => panic!("no domains here"),
-                Action::Streams(_) => {
-                    let mesh = self.nodes[node].mesh.as_ref();
-                    let name = mesh.and_then(|mesh| mesh.bootstrap_server()).map(str::to_owned);
-                    self.nodes[node].streams = name;
-                }
+                Action::JetStreamPeers(peers) => self.nodes[node].peers = peers,
                 Action::ClusterName(_)
                 | Action::Gateway { .. }
                 | Action::RemoteJoined { .. }
@@ -519,7 +510,7 @@ impl World {
             text +=
                 ours.map_or(
                     "",
-                    |ours| if ours.contains("streams") { JETSTREAM_INFO_TAIL } else { "}" },
+                    |ours| if ours.contains("jetstream") { JETSTREAM_INFO_TAIL } else { "}" },
                 );
         }
         socket.last_arrival = socket.last_arrival.max(self.now + latency);

@@ -1,0 +1,151 @@
+//! Decides which cluster a server belongs to.
+//!
+//! Founding a cluster is cheap and needs no agreement, because a new cluster accepts no assignments.
+//! The guarded step is the next one: [`may_establish`]. A cluster that has never had an assignment
+//! [yields](should_dissolve) to any that ranks higher, so concurrent founders converge, and empty
+//! servers end up with the one that has data. Clusters with data never merge.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use ring::Time;
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::{Catalog, Phase, Server};
+use crate::group::{NodeId, ReplicaId};
+use crate::peers::Peers;
+use crate::protocol::{Heartbeat, Membership};
+
+/// What a server persists about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub(crate) node: NodeId,
+    pub(crate) membership: Option<Membership>,
+    /// Whether the cluster is known to have had an assignment. The server then never leaves it.
+    pub(crate) is_bound: bool,
+    /// The last clusters that it has left because they were dissolved. It tells their members, who
+    /// may have missed the commit.
+    pub(crate) dissolved: Vec<u64>,
+}
+
+/// What a server has to do about its membership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Start a cluster as its only voter.
+    Found,
+    /// Discard the metadata replica, if any, and wait for a snapshot.
+    Join { cluster: u64, epoch: u64, is_bound: bool },
+    /// Discard the metadata replica and the membership.
+    Leave { is_dissolved: bool },
+}
+
+/// The next step of a clustered server.
+pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
+    let own = peers.own();
+    let is_dissolved = |cluster: u64| {
+        let mut witnesses = peers.online().chain([own]);
+        witnesses.any(|heartbeat| heartbeat.dissolved.contains(&cluster))
+    };
+    let best = (peers.online())
+        .filter_map(|peer| Some((rank(peer)?, peer.membership?)))
+        .filter(|(_, theirs)| !is_dissolved(theirs.cluster))
+        .max_by_key(|(rank, theirs)| (*rank, theirs.epoch));
+    let join = best.map(|((phase, _), Membership { cluster, epoch, .. })| Step::Join {
+        cluster,
+        epoch,
+        is_bound: phase == Phase::Used,
+    });
+    let Some(Membership { cluster, epoch, .. }) = identity.membership else {
+        return join.or_else(|| may_found(peers).then_some(Step::Found));
+    };
+    if !identity.is_bound && (own.phase == Some(Phase::Dissolved) || is_dissolved(cluster)) {
+        return Some(Step::Leave { is_dissolved: true });
+    }
+    let is_stranded = best.is_none_or(|(_, theirs)| theirs.cluster != cluster);
+    if own.phase.is_none() && is_stranded {
+        return Some(Step::Leave { is_dissolved: false });
+    }
+    // The replica is discarded only in favour of one that has state.
+    let epochs =
+        peers.online().filter(|peer| peer.progress.applied > 0).filter_map(|peer| peer.membership);
+    let latest = epochs.filter(|theirs| theirs.cluster == cluster).map(|it| it.epoch).max()?;
+    (latest > epoch).then_some(Step::Join { cluster, epoch: latest, is_bound: identity.is_bound })
+}
+
+/// The server with the lowest id founds, which merely makes concurrent founders rare.
+fn may_found(peers: &Peers) -> bool {
+    let topology = peers.topology();
+    let is_heard = |name: &String| peers.online().any(|peer| peer.profile.name == *name);
+    !topology.inhibited
+        && topology.peers.len() + topology.others > 0
+        && topology.peers.iter().all(is_heard)
+        && peers.online().all(|peer| peer.node > peers.own().node)
+}
+
+/// Whether a forming cluster may start to accept assignments.
+///
+/// Every connected peer must have joined, so none has other data. A server alone never qualifies,
+/// because a wiped seed knows of nobody else. No known server may be absent, because it may be the
+/// only one with data.
+pub(crate) fn may_establish(peers: &Peers, catalog: &Catalog, now: Time) -> bool {
+    let topology = peers.topology();
+    let has_joined =
+        |name: &String| catalog.server_named(name).is_some_and(|server| peers.is_online(server.id));
+    !topology.inhibited
+        && topology.peers.len() + topology.others > 0
+        && topology.absent == 0
+        && topology.peers.iter().all(has_joined)
+        && peers.stable_for(now) >= SETTLE_TIME
+}
+
+/// Whether a cluster that has never had an assignment should yield. Ranks only rise, so two
+/// clusters cannot yield to each other, however stale their views.
+pub(crate) fn should_dissolve(peers: &Peers, phase: Phase) -> bool {
+    let Some(Membership { cluster, .. }) = peers.own().membership else { return false };
+    let is_foreign = |peer: &&Heartbeat| peer.membership.is_some_and(|it| it.cluster != cluster);
+    let mut ranks = peers.online().filter(is_foreign).filter_map(rank);
+    phase < Phase::Used && ranks.any(|theirs| theirs > (phase, Reverse(cluster)))
+}
+
+/// A server of another cluster with data, if this cluster has data, too.
+pub(crate) fn conflict(peers: &Peers) -> Option<&Heartbeat> {
+    let (Phase::Used, own) = rank(peers.own())? else { return None };
+    let conflicts =
+        |peer: &&Heartbeat| rank(peer).is_some_and(|it| it.0 == Phase::Used && it.1 != own);
+    peers.online().filter(conflicts).max_by_key(|peer| peer.servers)
+}
+
+/// Whether the other of two servers has lost its metadata replica. A quorum of two is both, so
+/// this server has every committed entry and may continue alone.
+pub(crate) fn has_lost_partner(peers: &Peers, catalog: &Catalog) -> bool {
+    let own = peers.own();
+    let mut others = catalog.servers().filter(|server| server.id != own.node);
+    let (Some(partner), None) = (others.next(), others.next()) else { return false };
+    let history = |heartbeat: &Heartbeat| heartbeat.membership.map(|it| (it.cluster, it.epoch));
+    peers.online().any(|peer| {
+        let is_wiped = peer.profile.name == partner.profile.name && !peers.is_online(partner.id);
+        (peer.node == partner.id || is_wiped)
+            && history(peer) == history(own)
+            && peer.membership.is_some_and(|it| it.metadata != partner.metadata)
+    })
+}
+
+/// Whether so many of the metadata `voters` are back without their replicas that the rest can never
+/// elect a leader.
+pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[ReplicaId]) -> bool {
+    let is_lost = |server: &&Server| {
+        let mut namesakes = peers.online().filter(|it| it.profile.name == server.profile.name);
+        voters.contains(&server.metadata.replica)
+            && namesakes
+                .any(|peer| peer.membership.is_some_and(|it| it.metadata != server.metadata))
+    };
+    voters.len() > 2 && 2 * catalog.servers().filter(is_lost).count() >= voters.len()
+}
+
+fn rank(heartbeat: &Heartbeat) -> Option<(Phase, Reverse<u64>)> {
+    let phase = heartbeat.phase.filter(|phase| *phase != Phase::Dissolved)?;
+    Some((phase, Reverse(heartbeat.membership?.cluster)))
+}
+
+/// How long the topology must be stable, so that servers learnt through gossip count.
+const SETTLE_TIME: Duration = Duration::from_millis(150);

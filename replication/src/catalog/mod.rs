@@ -1,0 +1,271 @@
+//! The state of the metadata group: the server registry and the assignments.
+
+mod ids;
+mod records;
+mod table;
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::rc::Rc;
+
+use serde::{Deserialize, Serialize};
+
+pub(crate) use ids::{Ids, is_managed, shard_of};
+pub(crate) use records::Seed;
+pub use records::{
+    Assignment, DataLoss, Load, Loss, Origin, Profile, Replica, Server, ServerState, Spec, Stage,
+};
+pub(crate) use table::{Change, Table};
+
+use crate::group::{GroupId, NodeId};
+
+/// The local replica of the catalog, with its indexes.
+///
+/// On the metadata leader it includes uncommitted mutations, so a response that depends on it must
+/// wait for [`Node::catalog_ticket`](crate::Node::catalog_ticket). Elsewhere it is committed state,
+/// which may lag.
+#[derive(Debug, Default)]
+pub struct Catalog {
+    header: Rc<Header>,
+    servers: BTreeMap<NodeId, Rc<Server>>,
+    assignments: BTreeMap<GroupId, Rc<Assignment>>,
+    names: BTreeMap<String, BTreeMap<String, GroupId>>,
+    loads: BTreeMap<NodeId, Load>,
+}
+
+impl Catalog {
+    /// The assignment of a group.
+    pub fn get(&self, group: GroupId) -> Option<&Rc<Assignment>> {
+        self.assignments.get(&group)
+    }
+
+    /// The assignment with this name.
+    pub fn find(&self, namespace: &str, name: &str) -> Option<&Rc<Assignment>> {
+        self.get(*self.names.get(namespace)?.get(name)?)
+    }
+
+    /// The assignments of a namespace, ordered by name.
+    pub fn list(&self, namespace: &str) -> impl Iterator<Item = &Rc<Assignment>> + use<'_> {
+        let groups = self.names.get(namespace).into_iter().flat_map(BTreeMap::values);
+        groups.filter_map(|group| self.get(*group))
+    }
+
+    /// The number of assignments in a namespace.
+    pub fn count(&self, namespace: &str) -> usize {
+        self.names.get(namespace).map_or(0, BTreeMap::len)
+    }
+
+    /// The namespaces that have assignments, in order.
+    pub fn namespaces(&self) -> impl Iterator<Item = &str> {
+        self.names.keys().map(String::as_str)
+    }
+
+    /// All assignments, ordered by group.
+    pub fn assignments(&self) -> impl ExactSizeIterator<Item = &Rc<Assignment>> {
+        self.assignments.values()
+    }
+
+    /// The members of the cluster.
+    pub fn servers(&self) -> impl Iterator<Item = &Server> {
+        self.records().filter(|server| server.state.is_member())
+    }
+
+    /// A member, or a former member that is still online or that an assignment mentions.
+    pub fn server(&self, node: NodeId) -> Option<&Server> {
+        self.servers.get(&node).map(Rc::as_ref)
+    }
+
+    /// The member with this name, or else a removed server that still has replicas.
+    pub fn server_named(&self, name: &str) -> Option<&Server> {
+        let leaving = self.records().filter(|it| !it.is_gone && self.load(it.id).replicas > 0);
+        self.servers().chain(leaving).find(|server| server.profile.name == name)
+    }
+
+    /// What is assigned to a server.
+    pub fn load(&self, node: NodeId) -> Load {
+        self.loads.get(&node).copied().unwrap_or_default()
+    }
+
+    /// The highest [`Profile::level`] that all members have supported at once. It never decreases,
+    /// and servers below it cannot register. The host may use the features up to this level.
+    pub fn level(&self) -> u32 {
+        self.header.level
+    }
+
+    pub(crate) fn header(&self) -> &Header {
+        &self.header
+    }
+
+    /// All server records, including those of former members.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &Server> {
+        self.servers.values().map(Rc::as_ref)
+    }
+
+    /// The assignments after `cursor`, for work that takes several turns.
+    pub(crate) fn after(&self, cursor: GroupId) -> impl Iterator<Item = &Rc<Assignment>> {
+        self.assignments.range((Bound::Excluded(cursor), Bound::Unbounded)).map(|(_, it)| it)
+    }
+
+    /// The keys of all records.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = Vec<u8>> {
+        let assignments = self.assignments.keys().map(|group| Record::Assignment(*group, None));
+        let servers = self.servers.keys().map(|node| Record::Server(*node, None));
+        assignments.chain(servers).chain([Record::Header(Rc::default())]).map(|it| it.key())
+    }
+
+    /// Applies a record, and returns the one that undoes it.
+    pub(crate) fn apply(&mut self, record: Record) -> Record {
+        match record {
+            Record::Header(header) => Record::Header(std::mem::replace(&mut self.header, header)),
+            Record::Server(id, Some(server)) => Record::Server(id, self.servers.insert(id, server)),
+            Record::Server(id, None) => Record::Server(id, self.servers.remove(&id)),
+            Record::Assignment(group, new) => {
+                let old = self.assignments.remove(&group);
+                if let Some(old) = &old {
+                    self.unindex(old);
+                }
+                if let Some(new) = new {
+                    self.index(&new);
+                    self.assignments.insert(group, new);
+                }
+                Record::Assignment(group, old)
+            }
+        }
+    }
+
+    fn index(&mut self, assignment: &Assignment) {
+        let names = self.names.entry(assignment.namespace.clone()).or_default();
+        names.insert(assignment.name.clone(), assignment.group);
+        self.account(assignment, 1);
+    }
+
+    fn unindex(&mut self, assignment: &Assignment) {
+        if let Some(names) = self.names.get_mut(&assignment.namespace) {
+            // Records arrive in key order, so a successor may have taken the name already.
+            if names.get(&assignment.name) == Some(&assignment.group) {
+                names.remove(&assignment.name);
+            }
+            if names.is_empty() {
+                self.names.remove(&assignment.namespace);
+            }
+        }
+        self.account(assignment, -1);
+    }
+
+    /// Adds an assignment to the loads, or subtracts it. Wrapping keeps the two exact inverses.
+    fn account(&mut self, assignment: &Assignment, sign: isize) {
+        let spec = &assignment.spec;
+        let reserved =
+            if sign < 0 { spec.reserved_bytes.wrapping_neg() } else { spec.reserved_bytes };
+        for (position, replica) in assignment.replicas.iter().enumerate() {
+            let load = self.loads.entry(replica.member.node).or_default();
+            let add = |count: &mut usize, applies: bool| {
+                *count = count.wrapping_add_signed(sign * isize::from(applies));
+            };
+            add(&mut load.replicas, true);
+            add(&mut load.leaders, position == 0);
+            if replica.loss.is_none() {
+                add(&mut load.ha_assets, spec.replicas > 1);
+                let bytes =
+                    if spec.durable { &mut load.store_bytes } else { &mut load.memory_bytes };
+                *bytes = bytes.wrapping_add(reserved);
+            }
+            if load.replicas == 0 {
+                self.loads.remove(&replica.member.node);
+            }
+        }
+    }
+}
+
+/// The cluster-wide state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Header {
+    pub(crate) ids: Ids,
+    pub(crate) phase: Phase,
+    /// The highest format that all members have supported at once.
+    pub(crate) format: u32,
+    pub(crate) level: u32,
+    /// The last rescue that the catalog has accounted for.
+    pub(crate) epoch: u64,
+}
+
+/// The life cycle of a cluster. It only advances.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Phase {
+    /// The founder waits for the initial members, and accepts no assignments.
+    #[default]
+    Forming,
+    /// It has never had an assignment, so it may still yield to another cluster.
+    Unused,
+    /// It has had an assignment.
+    Used,
+    /// It has yielded instead. Its members start over.
+    Dissolved,
+}
+
+impl Phase {
+    /// Whether the catalog accepts assignments. A standalone server has nobody to wait for.
+    pub(crate) fn is_open(self, is_clustered: bool) -> bool {
+        match self {
+            Self::Forming => !is_clustered,
+            Self::Unused | Self::Used => true,
+            Self::Dissolved => false,
+        }
+    }
+}
+
+/// One key of the metadata table and its value, if any.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Record {
+    Header(Rc<Header>),
+    Server(NodeId, Option<Rc<Server>>),
+    Assignment(GroupId, Option<Rc<Assignment>>),
+}
+
+impl Record {
+    pub(crate) fn key(&self) -> Vec<u8> {
+        match self {
+            Self::Assignment(group, _) => [&b"a"[..], &group.0.to_be_bytes()].concat(),
+            Self::Server(node, _) => [SERVER_PREFIX, &node.0.to_be_bytes()].concat(),
+            Self::Header(_) => b"z".to_vec(),
+        }
+    }
+
+    pub(crate) fn encode_value(&self) -> Option<Vec<u8>> {
+        match self {
+            Self::Header(header) => Some(encode(&**header)),
+            Self::Server(_, server) => server.as_deref().map(encode),
+            Self::Assignment(_, assignment) => assignment.as_deref().map(encode),
+        }
+    }
+
+    /// Returns `None` if the record is malformed or has a later format.
+    pub(crate) fn parse(key: &[u8], value: Option<&[u8]>) -> Option<Self> {
+        fn optional<T: serde::de::DeserializeOwned>(value: Option<&[u8]>) -> Option<Option<Rc<T>>> {
+            value.map_or(Some(None), |value| decode(value).map(Rc::new).map(Some))
+        }
+        let (kind, id) = key.split_first()?;
+        let id = || id.try_into().ok().map(u64::from_be_bytes);
+        match kind {
+            b'a' => Some(Self::Assignment(GroupId(id()?), optional(value)?)),
+            b'n' => Some(Self::Server(NodeId(id()?), optional(value)?)),
+            b'z' => Some(Self::Header(optional(value)?.unwrap_or_default())),
+            _ => None,
+        }
+    }
+}
+
+/// Encodes a record or a message, prefixed with its format.
+pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+    postcard::to_extend(value, vec![FORMAT]).expect("encoding to memory cannot fail")
+}
+
+/// Decodes what [`encode`] wrote. Later versions may append fields without changing the format.
+pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
+}
+
+/// The format of records and messages. A later one may be written once `Header::format` allows it.
+pub(crate) const FORMAT: u8 = 1;
+/// The start of the keys of server records.
+pub(crate) const SERVER_PREFIX: &[u8] = b"n";

@@ -1,0 +1,243 @@
+//! The records of the catalog.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::group::{GroupId, Member, NodeId, ReplicaId};
+
+/// A named group and the servers that hold it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assignment {
+    /// Its Raft group, for its whole life.
+    pub group: GroupId,
+    /// The scope of its name: the account.
+    pub namespace: String,
+    /// Unique in its namespace.
+    pub name: String,
+    /// Opaque.
+    pub definition: Vec<u8>,
+    /// Increases whenever the definition changes, from 1 and not always by 1.
+    pub version: u64,
+    /// What placement has to satisfy.
+    pub spec: Spec,
+    /// The cluster of the replicas that are not leaving.
+    pub cluster: String,
+    /// Every replica that may hold data. Outside a reconfiguration all are [`Stage::Member`].
+    pub replicas: Vec<Replica>,
+    /// Increases whenever the target membership changes.
+    pub revision: u64,
+    /// Increases whenever the group is forced onto a survivor or restarted empty.
+    pub epoch: u64,
+    /// The state before the requested reconfiguration that is in progress.
+    pub origin: Option<Origin>,
+    /// The last recovery of a durable group that may have lost acknowledged writes.
+    pub data_loss: Option<DataLoss>,
+    /// Whether the epoch has had a leader, so that its founders must not start empty again.
+    pub(crate) is_formed: bool,
+    /// Whether an operator has agreed to force the group if it has lost its majority.
+    pub(crate) may_force: bool,
+    /// How the current epoch starts.
+    pub(crate) seed: Seed,
+    /// Partitions that were given up without a successor. Their data stays on disk.
+    pub(crate) abandoned: Vec<Member>,
+}
+
+impl Assignment {
+    /// Whether the membership differs from the target.
+    pub fn is_reconfiguring(&self) -> bool {
+        self.replicas.iter().any(|replica| replica.stage != Stage::Member)
+    }
+
+    /// The replicas that remain after the reconfiguration in progress.
+    pub fn target(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.iter().filter(|replica| replica.stage != Stage::Leaving)
+    }
+
+    /// The replica that runs on `node`. A server runs at most one per group.
+    pub fn replica_on(&self, node: NodeId) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.member.node == node && replica.loss.is_none())
+    }
+
+    pub(crate) fn replica(&self, id: ReplicaId) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.member.replica == id)
+    }
+
+    /// Every partition that must not be deleted.
+    pub(crate) fn members(&self) -> impl Iterator<Item = &Member> {
+        self.replicas.iter().map(|replica| &replica.member).chain(&self.abandoned)
+    }
+}
+
+/// The resources and constraints of a group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Spec {
+    /// The number of replicas, at least 1.
+    pub replicas: usize,
+    /// On disk rather than in memory. It cannot change.
+    pub durable: bool,
+    /// The bytes that each replica reserves on its server; 0 for none.
+    pub reserved_bytes: u64,
+    /// The required cluster.
+    pub cluster: Option<String>,
+    /// Required server tags, compared without case. A leading `!` excludes a tag.
+    pub tags: Vec<String>,
+}
+
+/// One replica of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    /// Its identity and location.
+    pub member: Member,
+    /// Its part in the reconfiguration in progress.
+    pub stage: Stage,
+    /// Why it will never run again, if so.
+    pub loss: Option<Loss>,
+    /// The boot id that its server had when it was placed.
+    pub(crate) boot: u64,
+}
+
+impl Replica {
+    pub(crate) fn may_have_data(&self) -> bool {
+        self.loss.is_none_or(|loss| loss == Loss::Damaged)
+    }
+}
+
+/// The part of a replica in a reconfiguration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Stage {
+    /// It is a voter and stays one.
+    Member,
+    /// It is being added.
+    Joining,
+    /// It is being removed, and keeps its data until that has committed.
+    Leaving,
+}
+
+/// Why a replica will never run again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Loss {
+    /// Its data is gone: its server was wiped, or it was in memory and its server restarted.
+    Wiped,
+    /// It has data, but may have forgotten votes or entries.
+    Damaged,
+    /// An operator removed it, or its server, while the server was offline.
+    Removed,
+}
+
+/// What a cancelled reconfiguration returns to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The earlier specification.
+    pub spec: Spec,
+    /// The earlier cluster.
+    pub cluster: String,
+    /// The earlier servers.
+    pub nodes: Vec<NodeId>,
+}
+
+/// A recovery that may have lost acknowledged writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DataLoss {
+    /// A majority was lost, and the group continued from its best survivor.
+    Forced,
+    /// All replicas were lost, and the group restarted empty.
+    Emptied,
+}
+
+/// How an epoch of a group starts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Seed {
+    /// Empty, with these voters. The first one campaigns.
+    Founders(Vec<Member>),
+    /// From the data of this replica, as the only voter.
+    Survivor(ReplicaId),
+}
+
+/// What a server declares about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Profile {
+    /// `server_name`. A new node id under a registered name replaces the old one.
+    pub name: String,
+    /// The cluster name; empty for a standalone server.
+    pub cluster: String,
+    /// `server_tags`.
+    pub tags: Vec<String>,
+    /// The bytes that durable replicas may reserve.
+    pub store_bytes_max: u64,
+    /// The bytes that volatile replicas may reserve.
+    pub memory_bytes_max: u64,
+    /// The most replicated groups that the server takes part in; 0 for no limit.
+    pub ha_assets_max: usize,
+    /// A tag prefix in which the replicas of a group must differ. The metadata leader's applies.
+    pub unique_tag: String,
+    /// The highest feature level that the host supports; see [`Catalog::level`](super::Catalog::level).
+    pub level: u32,
+}
+
+/// A registered server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Server {
+    /// Random, and persisted in its store.
+    pub id: NodeId,
+    /// What it declared last.
+    pub profile: Profile,
+    /// Its number of shards.
+    pub shards: u32,
+    /// Whether it takes replicas.
+    pub state: ServerState,
+    /// Whether its replicas are given up: it was replaced, or was offline when it was removed.
+    pub(crate) is_gone: bool,
+    /// Whether it has been assigned the replicas that were waiting for it when it registered.
+    pub(crate) is_settled: bool,
+    /// Its last known boot id.
+    pub(crate) boot: u64,
+    /// Its replica of the metadata group.
+    pub(crate) metadata: Member,
+    /// The highest catalog and protocol format that it supports.
+    pub(crate) format: u32,
+}
+
+/// Whether a server takes replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServerState {
+    /// It does.
+    Active,
+    /// It takes none until its replicas have been given new targets.
+    Evacuating,
+    /// An operator removed it. It may register again after a restart.
+    Removed,
+    /// A server with an empty store has taken its name.
+    Replaced,
+}
+
+impl ServerState {
+    /// Whether the server counts as a member of the cluster.
+    pub fn is_member(self) -> bool {
+        match self {
+            Self::Active | Self::Evacuating => true,
+            Self::Removed | Self::Replaced => false,
+        }
+    }
+}
+
+/// The replicas assigned to one server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Load {
+    /// Their number.
+    pub replicas: usize,
+    /// Those of groups with more than one replica.
+    pub ha_assets: usize,
+    /// The groups that it was chosen to lead first.
+    pub leaders: usize,
+    /// The bytes reserved on disk.
+    pub store_bytes: u64,
+    /// The bytes reserved in memory.
+    pub memory_bytes: u64,
+}
+
+impl fmt::Display for Assignment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "'{} > {}'", self.namespace, self.name)
+    }
+}

@@ -1,0 +1,184 @@
+//! Keeps the catalog in step with the table of the metadata partition.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
+
+use storage::{Partition, Ticket};
+
+use super::{Assignment, Catalog, Header, Record, Server};
+use crate::group::GroupId;
+
+/// The catalog and the partition that stores it.
+///
+/// The leader writes to both. A follower reads changed keys, but only from committed state that is
+/// no older than what it has read before: a rollback briefly takes the partition back in time.
+#[derive(Debug, Default)]
+pub(crate) struct Table {
+    catalog: Catalog,
+    partition: Option<Partition>,
+    /// Keys whose values the catalog may not have.
+    unread: BTreeSet<Box<[u8]>>,
+    /// The commit index that the catalog has reached.
+    index: u64,
+    uncommitted: VecDeque<(Ticket, Change)>,
+    committed: Vec<Change>,
+    changed: Vec<GroupId>,
+    has_unknown_records: bool,
+}
+
+/// A record and the one that it replaced.
+#[derive(Debug)]
+pub(crate) struct Change {
+    pub(crate) old: Record,
+    pub(crate) new: Record,
+}
+
+impl Table {
+    /// Switches to another partition. The catalog stays as it is until that one has a state.
+    pub(crate) fn attach(&mut self, partition: Option<Partition>) {
+        self.abandon();
+        self.index = 0;
+        self.unread.extend(self.catalog.keys().map(Into::into));
+        if let Some(partition) = &partition {
+            partition.watch(b"");
+            partition.for_each(b"", &mut |key, _| _ = self.unread.insert(key.into()));
+        }
+        self.partition = partition;
+    }
+
+    /// Forgets a catalog without assignments.
+    pub(crate) fn clear(&mut self) {
+        self.attach(None);
+        for key in std::mem::take(&mut self.unread) {
+            self.load(&key, None);
+        }
+    }
+
+    pub(crate) fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    pub(crate) fn partition(&self) -> Option<&Partition> {
+        self.partition.as_ref()
+    }
+
+    /// Whether the catalog reflects one committed state, and the leader's mutations after it.
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.unread.is_empty() && self.index > 0 && !self.has_unknown_records
+    }
+
+    pub(crate) fn has_unknown_records(&self) -> bool {
+        self.has_unknown_records
+    }
+
+    pub(crate) fn has_uncommitted(&self) -> bool {
+        !self.uncommitted.is_empty()
+    }
+
+    /// Catches up with the partition. Returns whether another call would make progress.
+    pub(crate) fn refresh(&mut self) -> bool {
+        let Some(partition) = self.partition.clone() else { return false };
+        self.confirm();
+        self.unread.extend(partition.take_changed_keys());
+        let index = partition.committed();
+        if index < self.index.max(1) || partition.has_uncommitted() || partition.is_importing() {
+            return false;
+        }
+        self.index = index;
+        for _ in 0..READS_PER_TURN {
+            let Some(key) = self.unread.pop_first() else { return false };
+            self.load(&key, partition.value(&key).as_deref());
+        }
+        true
+    }
+
+    /// Takes the uncommitted mutations out of the catalog, when the leadership ends. Those that
+    /// commit after all are read back.
+    pub(crate) fn abandon(&mut self) {
+        self.confirm();
+        while let Some((_, change)) = self.uncommitted.pop_back() {
+            self.unread.insert(change.old.key().into());
+            self.apply(change.old);
+        }
+    }
+
+    pub(crate) fn ticket(&self) -> Ticket {
+        self.partition.as_ref().map(Partition::ticket).unwrap_or_default()
+    }
+
+    pub(crate) fn committed_ticket(&self) -> Ticket {
+        self.partition.as_ref().map(Partition::committed_ticket).unwrap_or_default()
+    }
+
+    /// The changes that have committed since the last call, in order.
+    pub(crate) fn take_committed(&mut self) -> Vec<Change> {
+        std::mem::take(&mut self.committed)
+    }
+
+    /// The groups whose assignment has changed since the last call, committed or not.
+    pub(crate) fn take_changed(&mut self) -> Vec<GroupId> {
+        std::mem::take(&mut self.changed)
+    }
+
+    pub(crate) fn put_header(&mut self, header: Header) {
+        if header != *self.catalog.header() {
+            self.write(Record::Header(Rc::new(header)));
+        }
+    }
+
+    pub(crate) fn put_server(&mut self, server: Server) {
+        if Some(&server) != self.catalog.server(server.id) {
+            self.write(Record::Server(server.id, Some(Rc::new(server))));
+        }
+    }
+
+    pub(crate) fn put_assignment(&mut self, assignment: Assignment) {
+        if Some(&assignment) != self.catalog.get(assignment.group).map(Rc::as_ref) {
+            self.write(Record::Assignment(assignment.group, Some(Rc::new(assignment))));
+        }
+    }
+
+    /// Mutates the table. Only the serving leader may.
+    pub(crate) fn write(&mut self, new: Record) {
+        let partition = self.partition.clone().expect("the leader has a partition");
+        match new.encode_value() {
+            Some(value) => partition.put(&new.key(), &value),
+            None => partition.delete(&new.key()),
+        }
+        let old = self.apply(new.clone());
+        self.uncommitted.push_back((partition.ticket(), Change { old, new }));
+    }
+
+    fn confirm(&mut self) {
+        let committed = self.committed_ticket();
+        let count = self.uncommitted.partition_point(|(ticket, _)| *ticket <= committed);
+        if let Some(partition) = self.partition.as_ref().filter(|_| count > 0) {
+            self.index = partition.committed();
+            self.committed.extend(self.uncommitted.drain(..count).map(|(_, change)| change));
+        }
+    }
+
+    fn load(&mut self, key: &[u8], value: Option<&[u8]>) {
+        let Some(new) = Record::parse(key, value) else {
+            tracing::error!("JetStream metadata has a record that this version cannot read");
+            self.has_unknown_records = true;
+            return;
+        };
+        let old = self.apply(new.clone());
+        if old != new {
+            self.committed.push(Change { old, new });
+        }
+    }
+
+    fn apply(&mut self, record: Record) -> Record {
+        let old = self.catalog.apply(record.clone());
+        if let Record::Assignment(group, _) = record
+            && old != record
+        {
+            self.changed.push(group);
+        }
+        old
+    }
+}
+
+const READS_PER_TURN: usize = 512;

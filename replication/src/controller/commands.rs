@@ -1,0 +1,289 @@
+//! The mutations that the host requests. Each validates first, so a refusal changes nothing.
+
+use super::Controller;
+use super::plan::target_nodes;
+use crate::catalog::{
+    Assignment, Loss, Origin, Phase, Record, Replica, Seed, Server, ServerState, Spec, Stage,
+};
+use crate::group::{GroupId, NodeId};
+use crate::node::{Create, Error};
+use crate::placement::PlacementError;
+
+impl Controller<'_> {
+    pub(crate) fn create(&mut self, request: Create) -> Result<GroupId, Error> {
+        let Create { namespace, name, definition, spec, preferred_cluster } = request;
+        if self.catalog().find(&namespace, &name).is_some() {
+            return Err(Error::Exists);
+        }
+        let (cluster, nodes) = self.place(&spec, preferred_cluster.as_deref())?;
+        let mut header = self.catalog().header().clone();
+        header.phase = Phase::Used;
+        let group = GroupId(header.ids.allocate(0));
+        self.table.put_header(header);
+        let mut assignment = Assignment {
+            group,
+            namespace,
+            name,
+            definition,
+            version: 1,
+            spec,
+            cluster,
+            replicas: Vec::new(),
+            revision: 0,
+            epoch: 0,
+            origin: None,
+            data_loss: None,
+            is_formed: false,
+            may_force: false,
+            seed: Seed::Founders(Vec::new()),
+            abandoned: Vec::new(),
+        };
+        self.found(&mut assignment, &nodes);
+        self.save(assignment);
+        Ok(group)
+    }
+
+    pub(crate) fn update(
+        &mut self,
+        group: GroupId,
+        definition: Vec<u8>,
+        spec: Spec,
+    ) -> Result<(), Error> {
+        let mut assignment = self.assignment(group)?;
+        let old = &assignment.spec;
+        if spec.durable != old.durable || spec.replicas == 0 {
+            return Err(Error::Invalid("the storage type cannot change, and a replica is needed"));
+        }
+        let moves =
+            self.state.is_clustered && (&spec.cluster, &spec.tags) != (&old.cluster, &old.tags);
+        if moves && assignment.origin.is_some() {
+            return Err(Error::Reconfiguring);
+        }
+        let changes = moves || spec.replicas != old.replicas;
+        let plan = changes.then(|| self.replan(&assignment, &spec, moves)).transpose()?;
+        let nodes = plan.as_ref().map_or_else(|| target_nodes(&assignment), |plan| plan.1.clone());
+        self.check_growth(&assignment, &spec, &nodes)?;
+        if let Some((cluster, nodes)) = plan {
+            self.reconfigure(&mut assignment, cluster, &nodes);
+        }
+        if assignment.definition != definition {
+            assignment.version = self.next_version(assignment.version);
+        }
+        (assignment.definition, assignment.spec) = (definition, spec);
+        self.save(assignment);
+        Ok(())
+    }
+
+    pub(crate) fn delete(&mut self, group: GroupId) -> Result<(), Error> {
+        self.catalog().get(group).ok_or(Error::NotFound)?;
+        self.table.write(Record::Assignment(group, None));
+        Ok(())
+    }
+
+    pub(crate) fn purge(&mut self, namespace: &str) -> Result<(), Error> {
+        let groups: Vec<_> = self.catalog().list(namespace).map(|it| it.group).collect();
+        groups.into_iter().try_for_each(|group| self.delete(group))
+    }
+
+    pub(crate) fn move_replica(
+        &mut self,
+        group: GroupId,
+        from: NodeId,
+        tags: &[String],
+    ) -> Result<(), Error> {
+        let mut assignment = self.assignment(group)?;
+        if assignment.origin.is_some() {
+            return Err(Error::Reconfiguring);
+        }
+        let mut spec = assignment.spec.clone();
+        spec.tags.extend_from_slice(tags);
+        let (cluster, nodes) = match self.replace(&assignment, &spec, from) {
+            Err(Error::Placement(error)) => {
+                let local =
+                    self.catalog().servers().filter(|it| it.profile.cluster == assignment.cluster);
+                let local: Vec<_> = local.map(|server| server.id).collect();
+                self.placement(&spec, &local)
+                    .select_anywhere(&assignment.cluster)
+                    .map_err(|_| error)?
+            }
+            nodes => (assignment.cluster.clone(), nodes?),
+        };
+        self.reconfigure(&mut assignment, cluster, &nodes);
+        self.save(assignment);
+        Ok(())
+    }
+
+    pub(crate) fn cancel_move(&mut self, group: GroupId) -> Result<(), Error> {
+        let mut assignment = self.assignment(group)?;
+        let Origin { spec, cluster, mut nodes } =
+            assignment.origin.take().ok_or(Error::NotReconfiguring)?;
+        nodes.retain(|node| self.catalog().server(*node).is_some_and(|it| it.state.is_member()));
+        assignment.spec = Spec { reserved_bytes: assignment.spec.reserved_bytes, ..spec };
+        assignment.cluster = cluster;
+        self.retarget(&mut assignment, &nodes);
+        self.review(assignment);
+        Ok(())
+    }
+
+    pub(crate) fn evacuate_peer(&mut self, group: GroupId, node: NodeId) -> Result<(), Error> {
+        let mut assignment = self.assignment(group)?;
+        let nodes = self.replace(&assignment, &assignment.spec, node)?;
+        let cluster = assignment.cluster.clone();
+        self.reconfigure(&mut assignment, cluster, &nodes);
+        self.save(assignment);
+        Ok(())
+    }
+
+    pub(crate) fn remove_peer(&mut self, group: GroupId, node: NodeId) -> Result<(), Error> {
+        let mut assignment = self.assignment(group)?;
+        let name = |node| self.catalog().server(node).map(|server| &server.profile.name);
+        let is_lost_there = |it: &Replica| it.loss.is_some() && name(it.member.node) == name(node);
+        let was_lost = assignment.replicas.iter().any(is_lost_there);
+        if !was_lost && self.peers.is_online(node) {
+            return self.evacuate_peer(group, node);
+        }
+        if !self.peers.is_online(node) && assignment.replica_on(node).is_some() {
+            // Without a replacement, only a group that has no quorum may shrink.
+            let is_online =
+                |it: &&Replica| it.loss.is_none() && self.peers.is_online(it.member.node);
+            let has_quorum =
+                2 * assignment.replicas.iter().filter(is_online).count() > assignment.spec.replicas;
+            if has_quorum && target_nodes(&assignment).contains(&node) {
+                self.replace(&assignment, &assignment.spec, node)?;
+            }
+            give_up(&mut assignment, |other| other == node);
+        } else if !was_lost {
+            return Err(Error::NotMember);
+        }
+        assignment.may_force = true;
+        self.review(assignment);
+        Ok(())
+    }
+
+    pub(crate) fn force(&mut self, group: GroupId) -> Result<(), Error> {
+        let mut assignment = self.assignment(group)?;
+        give_up(&mut assignment, |node| !self.peers.is_online(node));
+        assignment.may_force = true;
+        self.review(assignment);
+        Ok(())
+    }
+
+    pub(crate) fn evacuate_server(&mut self, node: NodeId) -> Result<(), Error> {
+        let server = self.catalog().server(node).filter(|it| it.state.is_member());
+        let server = server.ok_or(Error::NotMember)?.clone();
+        self.change_server(Server { state: ServerState::Evacuating, ..server });
+        Ok(())
+    }
+
+    pub(crate) fn remove_server(&mut self, node: NodeId) -> Result<(), Error> {
+        let server = self.catalog().server(node).filter(|it| !it.is_gone);
+        let server = server.ok_or(Error::NotMember)?.clone();
+        let others = || self.catalog().servers().filter(|other| other.id != node);
+        let online = others().filter(|other| self.peers.is_online(other.id)).count();
+        let silent_voters = others().filter(|it| self.votes(it) && !self.peers.is_online(it.id));
+        if online <= silent_voters.count() {
+            return Err(Error::NoQuorum);
+        }
+        let is_gone = !self.peers.is_online(node);
+        self.change_server(Server { state: ServerState::Removed, is_gone, ..server });
+        Ok(())
+    }
+
+    fn assignment(&self, group: GroupId) -> Result<Assignment, Error> {
+        self.catalog().get(group).map(|it| Assignment::clone(it)).ok_or(Error::NotFound)
+    }
+
+    /// A standalone server ignores placement constraints, as nats-server does.
+    fn place(&self, spec: &Spec, preferred: Option<&str>) -> Result<(String, Vec<NodeId>), Error> {
+        let own = self.peers.own();
+        if spec.replicas == 0 {
+            return Err(Error::Invalid("a replica is needed"));
+        } else if self.state.is_clustered || spec.replicas > 1 {
+            let preferred = preferred.unwrap_or(&own.profile.cluster);
+            return Ok(self.placement(spec, &[]).select_anywhere(preferred)?);
+        }
+        self.check_space(spec, own.node, spec.reserved_bytes)?;
+        Ok((own.profile.cluster.clone(), vec![own.node]))
+    }
+
+    /// The target for a new specification. It keeps as many replicas as it can, the best first.
+    fn replan(
+        &self,
+        assignment: &Assignment,
+        spec: &Spec,
+        moves: bool,
+    ) -> Result<(String, Vec<NodeId>), Error> {
+        let placement = self.placement(spec, &[]);
+        let cluster = spec.cluster.as_ref().filter(|_| moves).unwrap_or(&assignment.cluster);
+        let may_stay = |replica: &&Replica| {
+            self.catalog().server(replica.member.node).is_some_and(|server| {
+                let matches = server.profile.cluster == *cluster
+                    && (!moves || placement.matches_tags(server, &mut PlacementError::default()));
+                matches && server.state.is_member()
+            })
+        };
+        let mut kept: Vec<_> = assignment.target().filter(may_stay).collect();
+        kept.sort_by_key(|it| (self.peers.is_suspect(it.member.node), it.stage != Stage::Member));
+        let kept: Vec<_> = kept.iter().take(spec.replicas).map(|it| it.member.node).collect();
+        match placement.select(cluster, &kept, spec.replicas) {
+            Ok(nodes) => Ok((cluster.clone(), nodes)),
+            Err(error) if moves => Ok(placement.select_anywhere(cluster).map_err(|_| error)?),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The target with another server in place of `node`.
+    fn replace(
+        &self,
+        assignment: &Assignment,
+        spec: &Spec,
+        node: NodeId,
+    ) -> Result<Vec<NodeId>, Error> {
+        let mut kept = target_nodes(assignment);
+        let position = kept.iter().position(|other| *other == node).ok_or(Error::NotMember)?;
+        kept.remove(position);
+        let excluded: Vec<_> = self.offline_servers().chain([node]).collect();
+        Ok(self.placement(spec, &excluded).select(&assignment.cluster, &kept, kept.len() + 1)?)
+    }
+
+    /// Checks that the replicas that stay have the space for a larger reservation.
+    fn check_growth(
+        &self,
+        assignment: &Assignment,
+        spec: &Spec,
+        nodes: &[NodeId],
+    ) -> Result<(), Error> {
+        let growth = spec.reserved_bytes.saturating_sub(assignment.spec.reserved_bytes);
+        let mut staying = nodes.iter().filter(|node| assignment.replica_on(**node).is_some());
+        staying.try_for_each(|node| self.check_space(spec, *node, growth))
+    }
+
+    /// Compares reservations only: what the server stores may be this very group's.
+    fn check_space(&self, spec: &Spec, node: NodeId, bytes: u64) -> Result<(), Error> {
+        let (server, load) = (self.catalog().server(node), self.catalog().load(node));
+        let free = server.map_or(0, |Server { profile, .. }| match spec.durable {
+            true => profile.store_bytes_max.saturating_sub(load.store_bytes),
+            false => profile.memory_bytes_max.saturating_sub(load.memory_bytes),
+        });
+        let error = PlacementError { no_storage: true, ..PlacementError::default() };
+        if bytes <= free { Ok(()) } else { Err(error.into()) }
+    }
+
+    /// Starts a reconfiguration that can be cancelled.
+    fn reconfigure(&mut self, assignment: &mut Assignment, cluster: String, nodes: &[NodeId]) {
+        let origin = assignment.origin.take().unwrap_or_else(|| Origin {
+            spec: assignment.spec.clone(),
+            cluster: assignment.cluster.clone(),
+            nodes: target_nodes(assignment),
+        });
+        assignment.cluster = cluster;
+        self.retarget(assignment, nodes);
+        assignment.origin = assignment.is_reconfiguring().then_some(origin);
+    }
+}
+
+fn give_up(assignment: &mut Assignment, is_gone: impl Fn(NodeId) -> bool) {
+    for replica in assignment.replicas.iter_mut().filter(|it| is_gone(it.member.node)) {
+        replica.loss = Some(Loss::Removed);
+    }
+}

@@ -1,0 +1,168 @@
+//! The metadata leader's work: it maintains the registry, and moves every assignment toward its
+//! specification.
+//!
+//! The controller has no state that a successor would need. Whatever is in progress is recorded in
+//! the catalog, and a new leader finds it with one scan.
+
+mod commands;
+mod plan;
+mod recovery;
+mod registry;
+mod review;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ring::Time;
+
+use crate::catalog::{Assignment, Catalog, Spec, Stage, Table};
+use crate::group::{Address, GroupId, NodeId, ReplicaId};
+use crate::peers::Peers;
+use crate::placement::Placement;
+use crate::protocol::Report;
+use recovery::Recoveries;
+pub(crate) use registry::VOTERS_MAX;
+
+/// The volatile state of one term as metadata leader.
+#[derive(Debug)]
+pub(crate) struct State {
+    is_clustered: bool,
+    rng: fastrand::Rng,
+    /// The last group that the running scan of all assignments has reviewed.
+    scan: Option<GroupId>,
+    /// Whether something has changed since that scan began.
+    needs_scan: bool,
+    /// The version of the peers that the registry was last compared with.
+    peers_version: Option<u64>,
+    /// The servers that could take replicas at that time.
+    writable: Vec<NodeId>,
+    next_tick: Time,
+    /// The next slot of each server, which spreads its replicas over its shards.
+    slots: BTreeMap<NodeId, u16>,
+    recoveries: Recoveries,
+    probes: BTreeMap<Address, Vec<(GroupId, ReplicaId)>>,
+}
+
+impl State {
+    pub(crate) fn new(is_clustered: bool, seed: u64, now: Time) -> Self {
+        Self {
+            is_clustered,
+            rng: fastrand::Rng::with_seed(seed),
+            scan: None,
+            needs_scan: true,
+            peers_version: None,
+            writable: Vec::new(),
+            next_tick: now,
+            slots: BTreeMap::new(),
+            recoveries: Recoveries::default(),
+            probes: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.needs_scan || self.scan.is_some()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        let scan = (self.is_scanning() || self.peers_version.is_none()).then_some(Time::ZERO);
+        let tick = self.is_clustered.then_some(self.next_tick);
+        [scan, tick, self.recoveries.next_deadline()].into_iter().flatten().min()
+    }
+
+    pub(crate) fn take_probes(&mut self) -> BTreeMap<Address, Vec<(GroupId, ReplicaId)>> {
+        std::mem::take(&mut self.probes)
+    }
+}
+
+/// The controller with everything that it acts on, for the duration of one call.
+pub(crate) struct Controller<'a> {
+    pub(crate) state: &'a mut State,
+    pub(crate) table: &'a mut Table,
+    pub(crate) peers: &'a Peers,
+    /// The voters of the metadata group.
+    pub(crate) voters: &'a [ReplicaId],
+    pub(crate) now: Time,
+}
+
+impl Controller<'_> {
+    /// Does a bounded amount of work. Returns whether the metadata group's target may have changed.
+    pub(crate) fn poll(&mut self) -> bool {
+        let version = Some(self.peers.version());
+        let is_tick = self.state.is_clustered && self.now >= self.state.next_tick;
+        let is_due =
+            std::mem::replace(&mut self.state.peers_version, version) != version || is_tick;
+        if is_due {
+            self.update_registry();
+            self.state.next_tick = self.now + if self.is_ready() { TICK } else { FORMING_TICK };
+        }
+        self.scan();
+        self.poll_recoveries();
+        is_due
+    }
+
+    pub(crate) fn handle_report(&mut self, group: GroupId, report: Report) {
+        let Some(current) = self.catalog().get(group) else { return };
+        let mut assignment = Assignment::clone(current);
+        match report {
+            Report::Reached { epoch, revision } => {
+                let is_latest = (epoch, revision) == (assignment.epoch, assignment.revision);
+                if !is_latest || assignment.target().next().is_none() {
+                    return;
+                }
+                complete(&mut assignment);
+            }
+            Report::Lost(id, loss) => {
+                let mut intact = assignment.replicas.iter_mut().filter(|it| it.loss.is_none());
+                let Some(replica) = intact.find(|it| it.member.replica == id) else { return };
+                replica.loss = Some(loss);
+            }
+            Report::Position(replica, position) => {
+                return self.on_position(&assignment, replica, position);
+            }
+        }
+        self.review(assignment);
+    }
+
+    fn scan(&mut self) {
+        if self.state.scan.is_none() && std::mem::take(&mut self.state.needs_scan) {
+            self.state.scan = Some(GroupId(0));
+        }
+        let Some(cursor) = self.state.scan else { return };
+        let batch: Vec<_> = self.catalog().after(cursor).take(SCAN_PER_TURN).cloned().collect();
+        self.state.scan = batch.get(SCAN_PER_TURN - 1).map(|last| last.group);
+        for assignment in batch {
+            if self.needs_review(&assignment) {
+                self.review(Assignment::clone(&assignment));
+            }
+        }
+        if !self.state.is_scanning() {
+            self.on_scan_complete();
+        }
+    }
+
+    fn catalog(&self) -> &Catalog {
+        self.table.catalog()
+    }
+
+    fn placement<'a>(&'a self, spec: &'a Spec, excluded: &'a [NodeId]) -> Placement<'a> {
+        Placement { catalog: self.catalog(), peers: self.peers, spec, excluded }
+    }
+
+    fn offline_servers(&self) -> impl Iterator<Item = NodeId> {
+        self.catalog().servers().map(|server| server.id).filter(|it| !self.peers.is_online(*it))
+    }
+}
+
+/// Records that the membership equals the target, which lets the former replicas delete their data.
+fn complete(assignment: &mut Assignment) {
+    assignment.replicas.retain(|replica| replica.stage != Stage::Leaving);
+    for replica in &mut assignment.replicas {
+        replica.stage = Stage::Member;
+    }
+    assignment.origin = None;
+    assignment.is_formed = true;
+}
+
+const SCAN_PER_TURN: usize = 256;
+const TICK: Duration = Duration::from_millis(500);
+const FORMING_TICK: Duration = Duration::from_millis(25);

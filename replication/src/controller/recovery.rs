@@ -1,0 +1,229 @@
+//! Recovers groups that have lost so many replicas that Raft cannot replace them.
+//!
+//! While an assignment has lost replicas, the controller probes the others. If their configuration
+//! still allows a quorum, it leaves the group alone. Otherwise it starts a new epoch from the best
+//! survivor, provided that this loses nothing, the group is volatile, or an operator has agreed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ring::Time;
+
+use super::Controller;
+use super::plan::target_nodes;
+use crate::catalog::{Assignment, DataLoss, Loss, Replica, Seed, Stage, shard_of};
+use crate::group::{Address, GroupId, NodeId, ReplicaId};
+use crate::protocol::Position;
+
+/// The groups that have lost replicas.
+#[derive(Debug, Default)]
+pub(super) struct Recoveries {
+    rounds: BTreeMap<GroupId, Round>,
+    timers: BTreeSet<(Time, GroupId)>,
+}
+
+/// The responses to the last probes of one group.
+#[derive(Debug)]
+struct Round {
+    due: Time,
+    positions: Positions,
+    has_warned: bool,
+}
+
+type Positions = BTreeMap<ReplicaId, Option<Position>>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The group can recover by itself, or a response is missing.
+    Wait,
+    /// Only an operator can accept the loss.
+    Blocked,
+    Force {
+        survivor: ReplicaId,
+        is_lossless: bool,
+    },
+    RestartEmpty,
+}
+
+impl Recoveries {
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.timers.first().map(|(due, _)| *due)
+    }
+
+    /// Discards the responses so far, and probes again at `due`.
+    fn schedule(&mut self, group: GroupId, due: Time) {
+        let new = || Round { due, positions: Positions::new(), has_warned: false };
+        let round = self.rounds.entry(group).or_insert_with(new);
+        self.timers.remove(&(round.due, group));
+        self.timers.insert((due, group));
+        round.due = due;
+        round.positions.clear();
+    }
+
+    fn cancel(&mut self, group: GroupId) {
+        if let Some(round) = self.rounds.remove(&group) {
+            self.timers.remove(&(round.due, group));
+        }
+    }
+}
+
+impl Controller<'_> {
+    pub(super) fn track_recovery(&mut self, assignment: &Assignment) {
+        let lost = assignment.replicas.iter().filter(|it| it.loss.is_some()).count();
+        let former = assignment.replicas.iter().filter(|it| it.stage != Stage::Joining).count();
+        if lost == 0 {
+            return self.state.recoveries.cancel(assignment.group);
+        }
+        // A minority is normally replaced before the first probe is due.
+        let delay = if 2 * lost >= former { Duration::ZERO } else { PROBE_INTERVAL };
+        self.state.recoveries.schedule(assignment.group, self.now + delay);
+    }
+
+    pub(super) fn poll_recoveries(&mut self) {
+        for _ in 0..PROBES_PER_TURN {
+            let next = self.state.recoveries.timers.first().copied();
+            let Some((_, group)) = next.filter(|(due, _)| *due <= self.now) else { return };
+            let Some(assignment) = self.catalog().get(group).cloned() else {
+                self.state.recoveries.cancel(group);
+                continue;
+            };
+            self.state.recoveries.schedule(group, self.now + PROBE_INTERVAL);
+            for member in
+                assignment.replicas.iter().filter(|it| it.may_have_data()).map(|it| it.member)
+            {
+                let Some(server) = self.catalog().server(member.node) else { continue };
+                let to =
+                    Address { node: member.node, shard: shard_of(member.partition, server.shards) };
+                self.state.probes.entry(to).or_default().push((group, member.replica));
+            }
+        }
+    }
+
+    pub(super) fn on_position(
+        &mut self,
+        current: &Assignment,
+        id: ReplicaId,
+        position: Option<Position>,
+    ) {
+        let (peers, now) = (self.peers, self.now);
+        let Some(round) = self.state.recoveries.rounds.get_mut(&current.group) else { return };
+        if !current.replica(id).is_some_and(Replica::may_have_data) {
+            return;
+        }
+        round.positions.insert(id, position);
+        let is_overdue = |node| peers.offline_for(node, now) >= SURVIVOR_TIMEOUT;
+        let (mut assignment, nodes) = (current.clone(), target_nodes(current));
+        match judge(current, &round.positions, is_overdue) {
+            Verdict::Wait => return,
+            Verdict::Blocked if std::mem::replace(&mut round.has_warned, true) => return,
+            Verdict::Blocked => {
+                return tracing::error!(
+                    "JetStream stream {current} has lost a majority of its replicas. To continue \
+                     from the best survivor, which may lose messages, remove a lost peer"
+                );
+            }
+            Verdict::RestartEmpty if nodes.is_empty() => return,
+            Verdict::RestartEmpty => self.restart_empty(&mut assignment, &nodes),
+            Verdict::Force { survivor, is_lossless } => {
+                self.force_onto(&mut assignment, survivor, is_lossless);
+            }
+        }
+        self.state.recoveries.cancel(current.group);
+        self.save(assignment);
+    }
+
+    pub(super) fn restart_empty(&mut self, assignment: &mut Assignment, nodes: &[NodeId]) {
+        if assignment.spec.durable {
+            tracing::error!(
+                "JetStream stream {assignment} has lost all replicas, and restarts empty"
+            );
+            assignment.data_loss = Some(DataLoss::Emptied);
+        }
+        self.begin_epoch(assignment);
+        self.found(assignment, nodes);
+    }
+
+    /// Makes `survivor` the only voter, under a new id. The target's other servers join it empty.
+    fn force_onto(&mut self, assignment: &mut Assignment, survivor: ReplicaId, is_lossless: bool) {
+        let mut replica = assignment.replica(survivor).expect("it has responded").clone();
+        if assignment.spec.durable && !is_lossless {
+            tracing::error!(
+                "JetStream stream {assignment} continues from one replica, and may have lost messages"
+            );
+            assignment.data_loss = Some(DataLoss::Forced);
+        }
+        let mut nodes = target_nodes(assignment);
+        if nodes.is_empty() {
+            nodes.push(replica.member.node);
+        }
+        assignment.replicas.retain(|other| other.member.replica != survivor);
+        self.begin_epoch(assignment);
+        replica.member.replica = ReplicaId(self.allocate(0));
+        (replica.stage, replica.loss) = (Stage::Member, None);
+        assignment.seed = Seed::Survivor(replica.member.replica);
+        assignment.replicas = vec![replica];
+        self.retarget(assignment, &nodes);
+    }
+
+    /// Replicas that could not be consulted keep their data: their servers may yet come back.
+    fn begin_epoch(&self, assignment: &mut Assignment) {
+        let is_unseen = |it: &&Replica| {
+            let is_away = it.loss == Some(Loss::Removed) || !self.peers.is_online(it.member.node);
+            assignment.spec.durable && is_away
+        };
+        let unseen: Vec<_> =
+            assignment.replicas.iter().filter(is_unseen).map(|it| it.member).collect();
+        assignment.abandoned.extend(unseen);
+        assignment.abandoned.drain(..assignment.abandoned.len().saturating_sub(ABANDONED_MAX));
+        assignment.epoch = self.next_version(assignment.epoch);
+        (assignment.origin, assignment.may_force) = (None, false);
+    }
+}
+
+fn judge(
+    assignment: &Assignment,
+    positions: &Positions,
+    is_overdue: impl Fn(NodeId) -> bool,
+) -> Verdict {
+    let replicas = &assignment.replicas;
+    let is_silent =
+        |it: &&Replica| it.may_have_data() && !positions.contains_key(&it.member.replica);
+    let silent: Vec<_> = replicas.iter().filter(is_silent).collect();
+    // A volatile group prefers availability, unless the silent replicas could be a quorum.
+    let may_skip = !assignment.spec.durable
+        && assignment.origin.is_none()
+        && 2 * silent.len() <= assignment.spec.replicas
+        && silent.iter().all(|replica| is_overdue(replica.member.node));
+    if !silent.is_empty() && !may_skip {
+        return Verdict::Wait;
+    }
+    let is_only_copy = assignment.spec.replicas == 1 && assignment.origin.is_none();
+    let may_lose = is_only_copy || !assignment.spec.durable || assignment.may_force;
+    let states = || positions.iter().filter_map(|(id, position)| Some((*id, position.as_ref()?)));
+    let is_intact = |id: &ReplicaId| assignment.replica(*id).is_some_and(|it| it.loss.is_none());
+    let Some((survivor, _)) = states().max_by_key(|(id, it)| (it.last, is_intact(id))) else {
+        return if may_lose { Verdict::RestartEmpty } else { Verdict::Blocked };
+    };
+    let intact = |voters: &[ReplicaId]| voters.iter().filter(|id| is_intact(id)).count();
+    let latest = states().filter(|(id, _)| is_intact(id)).max_by_key(|(_, it)| it.applied);
+    let mut is_lossless = false;
+    if let Some((_, Position { voters, .. })) = latest {
+        let mut halves = voters.iter().filter(|voters| !voters.is_empty());
+        if halves.clone().all(|voters| 2 * intact(voters) > voters.len()) {
+            return Verdict::Wait;
+        }
+        // Half of the voters intersect every quorum, so one of them has each committed entry.
+        is_lossless =
+            is_intact(&survivor) && halves.all(|voters| 2 * intact(voters) >= voters.len());
+    }
+    match is_lossless || may_lose {
+        true => Verdict::Force { survivor, is_lossless },
+        false => Verdict::Blocked,
+    }
+}
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+const PROBES_PER_TURN: usize = 256;
+/// How long a volatile group waits for an offline replica that may have its data.
+const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(10);
+const ABANDONED_MAX: usize = 16;

@@ -1,0 +1,186 @@
+//! Registers servers, chooses the metadata voters, and advances the cluster's phase.
+
+use std::time::Duration;
+
+use super::Controller;
+use crate::bootstrap;
+use crate::catalog::{Ids, Phase, Record, Server, ServerState};
+use crate::group::{Member, NodeId, Target};
+use crate::protocol::Heartbeat;
+
+impl Controller<'_> {
+    /// Whether the catalog accepts assignments.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.catalog().header().phase.is_open(self.state.is_clustered)
+    }
+
+    pub(super) fn is_standalone(&self) -> bool {
+        !self.state.is_clustered && self.catalog().servers().count() == 1
+    }
+
+    /// The membership that the metadata group should have.
+    pub(crate) fn metadata_target(&self) -> Target {
+        let voters = self.choose_voters();
+        let learners = self.catalog().records().filter(|it| !it.is_gone).map(|it| it.metadata);
+        let learners = learners.filter(|member| !voters.contains(member)).collect();
+        Target { version: self.table.partition().map_or(0, |it| it.committed()), voters, learners }
+    }
+
+    pub(super) fn update_registry(&mut self) {
+        let peers = self.peers;
+        for heartbeat in [peers.own()].into_iter().chain(peers.online()) {
+            self.register(heartbeat);
+        }
+        self.prune();
+        self.update_header();
+        let servers = self.catalog().servers().map(|server| server.id);
+        let writable: Vec<_> = servers.filter(|node| peers.is_writable(*node)).collect();
+        self.state.needs_scan |= writable.iter().any(|node| !self.state.writable.contains(node));
+        self.state.writable = writable;
+    }
+
+    /// Every assignment has now been reviewed since the last change of the registry.
+    pub(super) fn on_scan_complete(&mut self) {
+        for mut server in self.catalog().records().cloned().collect::<Vec<_>>() {
+            server.is_settled = true;
+            if server.state == ServerState::Evacuating {
+                server.state = ServerState::Active;
+            }
+            self.table.put_server(server);
+        }
+    }
+
+    /// Saves a server whose change may affect assignments.
+    pub(super) fn change_server(&mut self, server: Server) {
+        if self.catalog().server(server.id) != Some(&server) {
+            self.table.put_server(server);
+            self.state.needs_scan = true;
+            self.state.peers_version = None;
+        }
+    }
+
+    fn register(&mut self, heartbeat: &Heartbeat) {
+        let (Some(theirs), Some(own)) = (heartbeat.membership, self.peers.own().membership) else {
+            return;
+        };
+        let header = self.catalog().header();
+        let is_compatible =
+            heartbeat.format >= header.format && heartbeat.profile.level >= header.level;
+        let is_valid = theirs.metadata.node == heartbeat.node && theirs.metadata.replica.0 != 0;
+        if (theirs.cluster, theirs.epoch) != (own.cluster, own.epoch) || !is_compatible || !is_valid
+        {
+            return;
+        }
+        let (state, is_settled) = match self.catalog().server(heartbeat.node) {
+            Some(known) if known.state.is_member() => (known.state, known.is_settled),
+            Some(known) if known.boot == heartbeat.boot && known.state == ServerState::Removed => {
+                return;
+            }
+            Some(_) | None => (ServerState::Active, false),
+        };
+        let is_member = self.catalog().servers().any(|server| server.id == heartbeat.node);
+        if !is_member && !self.claim_name(heartbeat) {
+            return;
+        }
+        self.change_server(Server {
+            id: heartbeat.node,
+            profile: heartbeat.profile.clone(),
+            shards: heartbeat.shards,
+            state,
+            is_gone: false,
+            is_settled,
+            boot: heartbeat.boot,
+            metadata: theirs.metadata,
+            format: heartbeat.format,
+        });
+    }
+
+    /// Replaces the member that has a new server's name. Returns false if that one is online.
+    fn claim_name(&mut self, heartbeat: &Heartbeat) -> bool {
+        let name = &heartbeat.profile.name;
+        let holder = self.catalog().servers().find(|server| server.profile.name == *name);
+        let Some(holder) = holder.cloned() else { return true };
+        if self.peers.is_online(holder.id) {
+            return false;
+        }
+        tracing::warn!("JetStream server '{name}' has a new store, and replaces its old identity");
+        self.change_server(Server { state: ServerState::Replaced, is_gone: true, ..holder });
+        true
+    }
+
+    /// Forgets former members that are offline and have no replicas.
+    fn prune(&mut self) {
+        let is_obsolete = |server: &&Server| {
+            !server.state.is_member()
+                && self.catalog().load(server.id).replicas == 0
+                && self.peers.offline_for(server.id, self.now) >= PRUNE_AFTER
+        };
+        let obsolete: Vec<_> =
+            self.catalog().records().filter(is_obsolete).map(|it| it.id).collect();
+        for node in obsolete {
+            self.state.slots.remove(&node);
+            self.table.write(Record::Server(node, None));
+        }
+    }
+
+    fn update_header(&mut self) {
+        let mut header = self.catalog().header().clone();
+        let epoch = self.peers.own().membership.map_or(0, |membership| membership.epoch);
+        if header.epoch != epoch || header.ids == Ids::default() {
+            header.epoch = epoch;
+            header.ids.start_series(self.state.rng.u16(..));
+        }
+        if bootstrap::should_dissolve(self.peers, header.phase) {
+            tracing::info!("JetStream cluster has no streams, and yields to another one");
+            header.phase = Phase::Dissolved;
+        } else if header.phase == Phase::Forming && self.has_formed() {
+            header.phase = Phase::Unused;
+        }
+        // A forming cluster does not know its members yet.
+        if self.is_ready() {
+            let servers = || self.catalog().servers();
+            header.format = header.format.max(servers().map(|it| it.format).min().unwrap_or(0));
+            header.level =
+                header.level.max(servers().map(|it| it.profile.level).min().unwrap_or(0));
+        }
+        self.table.put_header(header);
+    }
+
+    fn has_formed(&self) -> bool {
+        let voters = self.catalog().servers().filter(|server| self.votes(server)).count();
+        let online = self.catalog().servers().filter(|it| self.peers.is_writable(it.id)).count();
+        voters >= online.min(VOTERS_MAX)
+            && bootstrap::may_establish(self.peers, self.catalog(), self.now)
+    }
+
+    pub(super) fn votes(&self, server: &Server) -> bool {
+        self.voters.contains(&server.metadata.replica)
+    }
+
+    /// Keeps the voters that are members, and fills up with online servers, spread over the
+    /// clusters. A voter that stays offline gives way to an online learner.
+    fn choose_voters(&self) -> Vec<Member> {
+        let is_absent = |node: NodeId| self.peers.offline_for(node, self.now) >= DEMOTE_AFTER;
+        let (voting, mut spare): (Vec<_>, Vec<_>) =
+            self.catalog().servers().partition(|it| self.votes(it));
+        let (absent, mut voters): (Vec<_>, Vec<_>) =
+            voting.into_iter().partition(|it| is_absent(it.id));
+        spare.retain(|server| self.peers.is_writable(server.id));
+        while voters.len() < VOTERS_MAX {
+            let rivals = |server: &Server| {
+                voters.iter().filter(|it| it.profile.cluster == server.profile.cluster).count()
+            };
+            let Some(best) = (0..spare.len()).min_by_key(|at| rivals(spare[*at])) else { break };
+            voters.push(spare.remove(best));
+        }
+        voters.extend(absent);
+        voters.truncate(VOTERS_MAX);
+        let mut voters: Vec<_> = voters.into_iter().map(|server| server.metadata).collect();
+        voters.sort();
+        voters
+    }
+}
+
+pub(crate) const VOTERS_MAX: usize = 5;
+const DEMOTE_AFTER: Duration = Duration::from_secs(10);
+const PRUNE_AFTER: Duration = Duration::from_secs(60);

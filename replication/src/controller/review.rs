@@ -1,0 +1,120 @@
+//! Compares one assignment with the registry, and replaces the replicas that cannot stay.
+
+use super::Controller;
+use crate::catalog::{Assignment, Loss, Record, Replica, ServerState, Stage};
+use crate::group::NodeId;
+
+impl Controller<'_> {
+    /// A cheap test that spares most assignments the review.
+    pub(super) fn needs_review(&self, assignment: &Assignment) -> bool {
+        let is_in_order = |replica: &Replica| {
+            let server = self.catalog().server(replica.member.node);
+            replica.loss.or_else(|| self.loss_of(assignment, replica)).is_none()
+                && server.is_some_and(|server| {
+                    server.state == ServerState::Active
+                        && server.profile.cluster == assignment.cluster
+                })
+        };
+        assignment.target().count() < assignment.spec.replicas
+            || !assignment.replicas.iter().all(is_in_order)
+    }
+
+    /// Brings an assignment in line with the registry, and saves it.
+    pub(super) fn review(&mut self, mut assignment: Assignment) {
+        for at in 0..assignment.replicas.len() {
+            let loss = self.loss_of(&assignment, &assignment.replicas[at]);
+            let old = std::mem::replace(&mut assignment.replicas[at].loss, loss);
+            assignment.may_force |= old.is_none() && loss == Some(Loss::Removed);
+        }
+        assignment.may_force &= assignment.replicas.iter().any(|replica| replica.loss.is_some());
+        let is_empty = !assignment.replicas.iter().any(Replica::may_have_data);
+        if is_empty && !assignment.spec.durable && self.is_standalone() {
+            return self.table.write(Record::Assignment(assignment.group, None));
+        }
+        let nodes = self.choose_target(&mut assignment);
+        if is_empty && !nodes.is_empty() {
+            self.restart_empty(&mut assignment, &nodes);
+        } else {
+            self.retarget(&mut assignment, &nodes);
+        }
+        self.track_recovery(&assignment);
+        self.save(assignment);
+    }
+
+    fn loss_of(&self, assignment: &Assignment, replica: &Replica) -> Option<Loss> {
+        let node = replica.member.node;
+        let Some(server) = self.catalog().server(node) else {
+            return replica.loss.or(Some(Loss::Removed));
+        };
+        // A replica that was given up while it was offline is as good as any if it comes back.
+        let is_back = replica.loss == Some(Loss::Removed)
+            && assignment.spec.durable
+            && !server.is_gone
+            && self.peers.is_online(node)
+            && assignment.replica_on(node).is_none();
+        match replica.loss {
+            Some(loss) if !is_back && (loss != Loss::Damaged || !server.is_gone) => Some(loss),
+            Some(_) | None if server.state == ServerState::Replaced => Some(Loss::Wiped),
+            Some(_) | None if server.is_gone => Some(Loss::Removed),
+            Some(_) | None => {
+                (!assignment.spec.durable && server.boot != replica.boot).then_some(Loss::Wiped)
+            }
+        }
+    }
+
+    /// Keeps the servers that may stay, and fills up as far as placement allows.
+    fn choose_target(&self, assignment: &mut Assignment) -> Vec<NodeId> {
+        let (mut nodes, mut leaving) = (Vec::new(), Vec::new());
+        for node in assignment.target().filter_map(|replica| self.successor(replica)) {
+            let state = self.catalog().server(node).map(|server| server.state);
+            let list = if state == Some(ServerState::Active) { &mut nodes } else { &mut leaving };
+            if !list.contains(&node) {
+                list.push(node);
+            }
+        }
+        // Follows a renamed cluster, and a standalone server that has joined one.
+        if let Some(server) = nodes.first().and_then(|node| self.catalog().server(*node)) {
+            assignment.cluster.clone_from(&server.profile.cluster);
+        }
+        self.fill(assignment, &mut nodes);
+        // With nowhere to go, an evacuated server keeps its replica, and a removed one the last.
+        for node in leaving {
+            let is_member = self.catalog().server(node).is_some_and(|it| it.state.is_member());
+            if nodes.is_empty() || (is_member && nodes.len() < assignment.spec.replicas) {
+                nodes.push(node);
+            }
+        }
+        if nodes.is_empty() {
+            let intact = assignment.replicas.iter().filter(|replica| replica.loss.is_none());
+            nodes.extend(intact.map(|replica| replica.member.node));
+        }
+        nodes
+    }
+
+    fn fill(&self, assignment: &Assignment, nodes: &mut Vec<NodeId>) {
+        let is_leaving = |it: &&Replica| it.loss.is_none() && it.stage == Stage::Leaving;
+        let leaving = assignment.replicas.iter().filter(is_leaving).map(|it| it.member.node);
+        let excluded: Vec<_> = leaving.chain(self.offline_servers()).collect();
+        let placement = self.placement(&assignment.spec, &excluded);
+        while nodes.len() < assignment.spec.replicas {
+            match placement.select(&assignment.cluster, nodes, nodes.len() + 1) {
+                Ok(more) => *nodes = more,
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// The server that takes a replica's place: its own, or the one that has replaced that.
+    fn successor(&self, replica: &Replica) -> Option<NodeId> {
+        let server = self.catalog().server(replica.member.node)?;
+        match (server.state, replica.loss) {
+            (_, Some(Loss::Removed)) | (ServerState::Removed, Some(_)) => None,
+            (ServerState::Replaced, _) => {
+                self.catalog().server_named(&server.profile.name).map(|server| server.id)
+            }
+            (ServerState::Active | ServerState::Evacuating | ServerState::Removed, _) => {
+                Some(server.id)
+            }
+        }
+    }
+}

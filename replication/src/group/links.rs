@@ -1,0 +1,319 @@
+//! Links to other shards: send queues and failure detection.
+//!
+//! Every frame counts as a heartbeat, so the cost of failure detection does not depend on the
+//! number of groups. Silence is counted in ticks, of which a pause of this shard produces only one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+
+use bytes::Bytes;
+use ring::Time;
+
+use super::frame::{FRAME_BYTES_MIN, Header, Lane, Queue, Reassembly};
+use super::{Address, Config, DiskHealth, Member, NodeId};
+
+pub(super) struct Links {
+    /// What this shard says about itself.
+    local: Header,
+    frame_bytes: usize,
+    nodes: BTreeMap<NodeId, Node>,
+    links: BTreeMap<Address, Link>,
+    /// Links with a frame to send.
+    pending: BTreeSet<Address>,
+    /// Servers whose groups must wake: one of their links went up or down, or lost a frame.
+    changed: BTreeSet<NodeId>,
+    /// A link may have stopped being congested.
+    is_relieved: bool,
+    needs_ticks: bool,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Node {
+    /// 0 while unknown.
+    shards: u32,
+    is_backlogged: bool,
+}
+
+#[derive(Default)]
+struct Link {
+    queues: [Queue; 4],
+    reassembly: Reassembly,
+    /// The last header received, and when.
+    remote: Option<(Header, Time)>,
+    sequence: u64,
+    /// A local group has a member there.
+    is_watched: bool,
+    is_down: bool,
+    silent_ticks: u32,
+    idle_ticks: u32,
+}
+
+/// What is known about the shard of a member.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Peer {
+    pub(super) is_down: bool,
+    /// The transport or the send queue is backlogged.
+    pub(super) is_congested: bool,
+    pub(super) is_leaving: bool,
+    pub(super) health: DiskHealth,
+    pub(super) boot_id: u64,
+    pub(super) heard_at: Option<Time>,
+}
+
+impl Links {
+    pub(super) fn new(config: &Config) -> Self {
+        let local = Header {
+            from: config.address,
+            shards: config.shards,
+            boot_id: config.boot_id,
+            sequence: 0,
+            health: DiskHealth::Ok,
+            is_leaving: false,
+            wants_heartbeats: false,
+        };
+        let node = Node { shards: config.shards, is_backlogged: false };
+        Self {
+            local,
+            frame_bytes: config.limits.frame_bytes.max(FRAME_BYTES_MIN),
+            nodes: BTreeMap::from([(config.address.node, node)]),
+            links: BTreeMap::new(),
+            pending: BTreeSet::new(),
+            changed: BTreeSet::new(),
+            is_relieved: false,
+            needs_ticks: false,
+        }
+    }
+
+    /// Shard 0 stands in while the shard count is unknown; its heartbeat reveals the count.
+    pub(super) fn address(&self, member: &Member) -> Address {
+        let shards = self.nodes.get(&member.node).map_or(1, |node| node.shards.max(1));
+        let shard = (member.partition & 0xffff) % u64::from(shards);
+        Address { node: member.node, shard: u32::try_from(shard).expect("it is a remainder") }
+    }
+
+    pub(super) fn peer(&self, member: &Member) -> Peer {
+        let Some(link) = self.links.get(&self.address(member)) else { return Peer::default() };
+        let is_congested = self.is_backlogged(member.node) || link.is_congested();
+        let peer = Peer { is_down: link.is_down, is_congested, ..Peer::default() };
+        let Some((Header { is_leaving, health, boot_id, .. }, at)) = link.remote else {
+            return peer;
+        };
+        Peer { is_leaving, health, boot_id, heard_at: Some(at), ..peer }
+    }
+
+    fn is_backlogged(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.is_backlogged)
+    }
+
+    /// Announces this shard's condition at once.
+    pub(super) fn set_condition(&mut self, health: DiskHealth, is_leaving: bool) {
+        (self.local.health, self.local.is_leaving) = (health, is_leaving);
+        let active = self.links.iter().filter(|(_, link)| link.is_active());
+        self.pending.extend(active.map(|(address, _)| *address));
+    }
+
+    pub(super) fn set_shards(&mut self, node: NodeId, shards: u32) {
+        if mem::replace(&mut self.nodes.entry(node).or_default().shards, shards) != shards {
+            self.changed.insert(node);
+        }
+    }
+
+    pub(super) fn set_backlogged(&mut self, node: NodeId, is_backlogged: bool) {
+        let state = &mut self.nodes.entry(node).or_default().is_backlogged;
+        if mem::replace(state, is_backlogged) && !is_backlogged {
+            self.is_relieved = true;
+            let waiting = self.links.range(shards_of(node)).filter(|(_, link)| link.bytes(4) > 0);
+            self.pending.extend(waiting.map(|(address, _)| *address));
+        }
+    }
+
+    pub(super) fn on_disconnect(&mut self, node: NodeId) {
+        for (_, link) in self.links.range_mut(shards_of(node)) {
+            if link.is_watched && !link.is_down {
+                link.go_down();
+                self.changed.insert(node);
+            }
+        }
+    }
+
+    /// Queues a message to a member, and watches its shard from now on.
+    pub(super) fn send_to(&mut self, to: &Member, lane: Lane, parts: impl Iterator<Item = Bytes>) {
+        let address = self.address(to);
+        self.watch(address);
+        self.send(address, lane, parts);
+    }
+
+    pub(super) fn send(&mut self, to: Address, lane: Lane, parts: impl Iterator<Item = Bytes>) {
+        let queue = &mut self.links.entry(to).or_default().queues[lane as usize];
+        if queue.bytes() < QUEUE_BYTES_MAX {
+            queue.push(parts);
+            self.pending.insert(to);
+        }
+    }
+
+    pub(super) fn watch(&mut self, address: Address) {
+        let link = self.links.entry(address).or_default();
+        if !link.is_watched {
+            (link.is_watched, link.is_down, link.silent_ticks) = (true, false, 0);
+            self.needs_ticks = true;
+        }
+    }
+
+    /// Watches exactly the `needed` shards, and forgets links that are no longer used.
+    pub(super) fn retain(&mut self, needed: &BTreeSet<Address>) {
+        self.links.retain(|address, link| {
+            link.is_watched &= needed.contains(address);
+            link.is_watched || link.silent_ticks < UNUSED_TICKS || link.bytes(4) > 0
+        });
+        for address in needed {
+            self.watch(*address);
+        }
+    }
+
+    /// Appends the messages that a frame completes, and returns its header.
+    pub(super) fn handle_frame(
+        &mut self,
+        now: Time,
+        mut frame: Bytes,
+        messages: &mut Vec<(Lane, Bytes)>,
+    ) -> Option<Header> {
+        let header = Header::parse(&mut frame)?;
+        let from = header.from;
+        if self.links.len() >= LINKS_MAX && !self.links.contains_key(&from) {
+            return None;
+        }
+        self.set_shards(from.node, header.shards);
+        let link = self.links.entry(from).or_default();
+        let previous = link.remote.replace((header, now)).map(|(previous, _)| previous);
+        let is_in_order = previous.is_some_and(|previous| {
+            previous.boot_id == header.boot_id
+                && previous.sequence.checked_add(1) == Some(header.sequence)
+        });
+        if !is_in_order {
+            link.reassembly = Reassembly::default();
+        }
+        let health = previous.map_or(DiskHealth::Ok, |previous| previous.health);
+        self.is_relieved |= header.health < health;
+        let has_new_health =
+            health.max(DiskHealth::Congested) != header.health.max(DiskHealth::Congested);
+        if mem::take(&mut link.is_down) || !is_in_order || has_new_health {
+            self.changed.insert(from.node);
+        }
+        if header.wants_heartbeats && previous.is_none_or(|it| it.boot_id != header.boot_id) {
+            self.pending.insert(from);
+        }
+        link.silent_ticks = 0;
+        self.needs_ticks |= header.wants_heartbeats;
+        link.reassembly.parse(frame, messages);
+        Some(header)
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.needs_ticks = false;
+        for (address, link) in &mut self.links {
+            link.silent_ticks = link.silent_ticks.saturating_add(1);
+            if !link.is_active() {
+                continue;
+            }
+            self.needs_ticks = true;
+            link.idle_ticks += 1;
+            if link.idle_ticks >= HEARTBEAT_TICKS {
+                self.pending.insert(*address);
+            }
+            if link.is_watched && !link.is_down && link.silent_ticks > DOWN_TICKS {
+                link.go_down();
+                self.changed.insert(address.node);
+            }
+        }
+    }
+
+    pub(super) const fn needs_ticks(&self) -> bool {
+        self.needs_ticks
+    }
+
+    pub(super) fn take_changed(&mut self) -> BTreeSet<NodeId> {
+        mem::take(&mut self.changed)
+    }
+
+    pub(super) fn take_relieved(&mut self) -> bool {
+        mem::take(&mut self.is_relieved)
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        self.is_relieved || !self.pending.is_empty()
+    }
+
+    pub(super) fn take_frames(&mut self, frames: &mut Vec<(Address, Bytes)>) {
+        for address in mem::take(&mut self.pending) {
+            let lanes = if self.is_backlogged(address.node) { 2 } else { 4 };
+            let Some(link) = self.links.get_mut(&address) else { continue };
+            let was_congested = link.is_congested();
+            for _ in 0..FRAMES_PER_TURN {
+                frames.push((address, link.take_frame(self.local, lanes, self.frame_bytes)));
+                if link.bytes(lanes) == 0 {
+                    break;
+                }
+            }
+            if link.bytes(lanes) > 0 {
+                self.pending.insert(address);
+            }
+            self.is_relieved |= was_congested && !link.is_congested();
+        }
+    }
+}
+
+impl Link {
+    /// Whether either end monitors the other.
+    fn is_active(&self) -> bool {
+        let is_wanted = self.remote.is_some_and(|(header, _)| header.wants_heartbeats);
+        self.is_watched || (is_wanted && self.silent_ticks < UNUSED_TICKS)
+    }
+
+    fn is_congested(&self) -> bool {
+        self.queues[Lane::Entries as usize].bytes() > CONGESTED_BYTES
+    }
+
+    /// The bytes queued in the first `lanes` lanes.
+    fn bytes(&self, lanes: usize) -> usize {
+        self.queues[..lanes].iter().map(Queue::bytes).sum()
+    }
+
+    fn go_down(&mut self) {
+        self.is_down = true;
+        self.queues[Lane::Entries as usize] = Queue::default();
+        self.queues[Lane::Bulk as usize] = Queue::default();
+    }
+
+    fn take_frame(&mut self, local: Header, lanes: usize, frame_bytes: usize) -> Bytes {
+        self.sequence += 1;
+        self.idle_ticks = 0;
+        let header = Header { sequence: self.sequence, wants_heartbeats: self.is_watched, ..local };
+        let mut frame = header.encode(self.bytes(lanes).min(frame_bytes));
+        // Every eighth frame serves the lanes in reverse, so that a busy one cannot starve others.
+        let is_reversed = self.sequence.is_multiple_of(8);
+        for position in 0..lanes {
+            let lane = Lane::ALL[if is_reversed { (lanes - position) % lanes } else { position }];
+            let queue = &mut self.queues[lane as usize];
+            if !queue.is_empty() {
+                queue.fill(lane, &mut frame, frame_bytes);
+            }
+        }
+        frame.into()
+    }
+}
+
+const fn shards_of(node: NodeId) -> std::ops::RangeInclusive<Address> {
+    Address { node, shard: 0 }..=Address { node, shard: u32::MAX }
+}
+
+/// An otherwise idle link sends a heartbeat every 100 ms.
+const HEARTBEAT_TICKS: u32 = 2;
+/// A link is down after 700 ms of silence.
+const DOWN_TICKS: u32 = 14;
+const UNUSED_TICKS: u32 = 200;
+/// Limits how long one turn copies, and how far it runs ahead of the host's backlog signal.
+const FRAMES_PER_TURN: usize = 4;
+const CONGESTED_BYTES: usize = 4 << 20;
+/// A lane that holds this much drops further messages.
+const QUEUE_BYTES_MAX: usize = 256 << 20;
+const LINKS_MAX: usize = 1 << 16;

@@ -1,0 +1,225 @@
+//! The Raft log of one replica: a tail in memory, and for a durable partition the WAL behind it.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+
+use raft::eraftpb::{self, EntryType, Snapshot};
+use raft::{GetEntriesContext, RaftState, StorageError};
+use storage::{Entry, Partition, Pending};
+
+use super::meter::Charge;
+
+/// The `kind` of an entry with a partition's changes, or of a no-op.
+pub(super) const KIND_CHANGES: u8 = 0;
+/// The `kind` of an entry with a membership.
+pub(super) const KIND_MEMBERSHIP: u8 = 1;
+
+#[derive(Default)]
+pub(super) struct Log {
+    /// The partition, if it is durable.
+    wal: Option<Partition>,
+    /// The index and term of the entry before `tail`.
+    base: (u64, u64),
+    tail: VecDeque<Entry>,
+    /// Entries up to this index count as `cache` and may be evicted; later ones as `backlog`.
+    applied: u64,
+    /// Followers get entries after this index only; see `Membership::shared_after`.
+    pub(super) shared_after: u64,
+    cache: Charge,
+    backlog: Charge,
+    /// A follower waits for entries that are being read from the WAL.
+    is_loading: Cell<bool>,
+    /// Taken by the library when it starts.
+    initial_state: Cell<Option<Box<RaftState>>>,
+}
+
+impl Log {
+    /// The log of a partition: what its WAL has, or for a volatile one nothing. `None` if the WAL
+    /// does not continue the partition's state.
+    pub(super) fn open(partition: &Partition, cache: Charge, backlog: Charge) -> Option<Self> {
+        let applied = partition.committed();
+        let wal = partition.is_durable().then(|| partition.clone());
+        let base = match &wal {
+            Some(wal) if !(wal.first_index() - 1..=wal.last_index()).contains(&applied) => None,
+            Some(wal) => wal.term(wal.last_index()).map(|term| (wal.last_index(), term)),
+            None => Some((applied, if applied == 0 { 0 } else { partition.annotation().term })),
+        }?;
+        Some(Self { wal, base, applied, cache, backlog, ..Self::default() })
+    }
+
+    pub(super) fn set_initial_state(&self, state: RaftState) {
+        self.initial_state.set(Some(Box::new(state)));
+    }
+
+    /// The last committed index that has been applied. A rollback does not lower it.
+    pub(super) const fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    pub(super) fn last(&self) -> (u64, u64) {
+        self.tail.back().map_or(self.base, |entry| (entry.index, entry.term))
+    }
+
+    fn first(&self) -> u64 {
+        self.wal.as_ref().map_or(u64::MAX, Partition::first_index).min(self.base.0 + 1)
+    }
+
+    pub(super) fn cached(&self, index: u64) -> Option<&Entry> {
+        self.tail.get(usize::try_from(index.checked_sub(self.base.0 + 1)?).ok()?)
+    }
+
+    fn term_at(&self, index: u64) -> Option<u64> {
+        match index.cmp(&self.base.0) {
+            std::cmp::Ordering::Less => self.wal.as_ref()?.term(index),
+            std::cmp::Ordering::Equal => Some(self.base.1),
+            std::cmp::Ordering::Greater => self.cached(index).map(|entry| entry.term),
+        }
+    }
+
+    /// Reads entries that are not cached. The result is empty if the WAL no longer has them.
+    pub(super) fn read(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, Pending> {
+        let high = high.min(self.base.0 + 1).min(low + ENTRIES_MAX);
+        match &self.wal {
+            Some(wal) if low >= wal.first_index() => wal.entries(low..high, bytes_max),
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    /// Appends consecutive entries, replacing those from the first one's index on.
+    pub(super) fn append(&mut self, entries: &[Entry]) {
+        let Some(first) = entries.first() else { return };
+        assert!(first.index > self.applied, "applied entries are never replaced");
+        while self.tail.back().is_some_and(|entry| entry.index >= first.index) {
+            self.backlog.release(self.tail.pop_back().as_ref().map_or(0, size));
+        }
+        if first.index <= self.base.0 {
+            let term = self.term_at(first.index - 1).expect("the library has matched this entry");
+            self.base = (first.index - 1, term);
+        }
+        if let Some(wal) = &self.wal {
+            wal.append_entries(entries);
+        }
+        self.backlog.add(entries.iter().map(size).sum());
+        self.tail.extend(entries.iter().cloned());
+    }
+
+    pub(super) fn on_applied(&mut self, index: u64) {
+        if index > self.applied {
+            self.applied = index;
+            let bytes = self.cached(index).map_or(0, size);
+            self.backlog.release(bytes);
+            self.cache.add(bytes);
+        }
+    }
+
+    /// Evicts applied entries up to `index`, and further ones until at most `bytes_max` remain.
+    pub(super) fn evict(&mut self, index: u64, bytes_max: u64) {
+        while let Some(entry) = self.tail.front()
+            && entry.index <= self.applied
+            && (entry.index <= index || self.cache.amount() > bytes_max)
+        {
+            self.base = (entry.index, entry.term);
+            self.cache.release(size(entry));
+            self.tail.pop_front();
+        }
+    }
+
+    pub(super) const fn cache_bytes(&self) -> u64 {
+        self.cache.amount()
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.evict(u64::MAX, 0);
+        self.tail.shrink_to_fit();
+    }
+
+    pub(super) fn take_is_loading(&self) -> bool {
+        self.is_loading.take()
+    }
+}
+
+impl raft::Storage for Log {
+    fn initial_state(&self) -> raft::Result<RaftState> {
+        Ok(*self.initial_state.take().expect("the state is set before the library starts"))
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        bytes_max: impl Into<Option<u64>>,
+        context: GetEntriesContext,
+    ) -> raft::Result<Vec<eraftpb::Entry>> {
+        if !context.can_async() {
+            // The library reads committed entries synchronously, to hand them out and to look for
+            // unapplied membership changes before an election. Replicas read what they apply by
+            // themselves, so one placeholder serves both: it may always be a membership change.
+            let entry_type = EntryType::EntryConfChangeV2;
+            return Ok(vec![eraftpb::Entry { index: high - 1, entry_type, ..Default::default() }]);
+        }
+        if low <= self.shared_after {
+            return Err(StorageError::Compacted.into());
+        }
+        let bytes_max = bytes_max.into().unwrap_or(u64::MAX);
+        if low > self.base.0 {
+            let mut bytes = 0;
+            let entries = (low..high.min(low + ENTRIES_MAX)).map_while(|index| self.cached(index));
+            let entries = entries.take_while(|entry| {
+                bytes += size(entry);
+                entry.index == low || bytes <= bytes_max
+            });
+            return Ok(entries.cloned().map(to_raft).collect());
+        }
+        match self.read(low, high, bytes_max) {
+            Ok(entries) if entries.is_empty() => Err(StorageError::Compacted.into()),
+            Ok(entries) => Ok(entries.into_iter().map(to_raft).collect()),
+            Err(Pending) => {
+                self.is_loading.set(true);
+                Err(StorageError::LogTemporarilyUnavailable.into())
+            }
+        }
+    }
+
+    fn term(&self, index: u64) -> raft::Result<u64> {
+        self.term_at(index).ok_or_else(|| StorageError::Compacted.into())
+    }
+
+    fn first_index(&self) -> raft::Result<u64> {
+        Ok(self.first())
+    }
+
+    fn last_index(&self) -> raft::Result<u64> {
+        Ok(self.last().0)
+    }
+
+    /// Only the position. A follower that lacks it requests the data; see `replica::import`.
+    fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
+        let term = self.term_at(self.applied).filter(|_| self.applied > 0);
+        let term = term.ok_or(StorageError::SnapshotTemporarilyUnavailable)?;
+        let mut snapshot = Snapshot::default();
+        (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = (self.applied, term);
+        Ok(snapshot)
+    }
+}
+
+pub(super) fn kind_of(entry: &eraftpb::Entry) -> u8 {
+    if entry.entry_type == EntryType::EntryNormal { KIND_CHANGES } else { KIND_MEMBERSHIP }
+}
+
+pub(super) fn to_raft(Entry { index, term, kind, data }: Entry) -> eraftpb::Entry {
+    let entry_type =
+        if kind == KIND_CHANGES { EntryType::EntryNormal } else { EntryType::EntryConfChangeV2 };
+    eraftpb::Entry { entry_type, index, term, data, ..Default::default() }
+}
+
+pub(super) fn from_raft(entry: eraftpb::Entry) -> Entry {
+    Entry { index: entry.index, term: entry.term, kind: kind_of(&entry), data: entry.data }
+}
+
+/// The memory that an entry takes, including its bookkeeping.
+const fn size(entry: &Entry) -> u64 {
+    entry.data.len() as u64 + 128
+}
+
+/// The limit on entries per read.
+const ENTRIES_MAX: u64 = 4096;

@@ -1,0 +1,217 @@
+//! A group's membership, and the steps from one to another.
+//!
+//! A membership entry holds the complete new membership, and its log index makes applying it
+//! idempotent.
+
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{Member, ReplicaId, Target};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Membership {
+    /// The index from which it holds.
+    pub(super) index: u64,
+    /// The version of the target that it leads to.
+    pub(super) version: u64,
+    /// The index at which the group last grew from a single member. That member recorded its
+    /// changes incompletely, so no entry up to here may be sent to another replica.
+    pub(super) shared_after: u64,
+    /// Ordered by replica id.
+    seats: Vec<Seat>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Seat {
+    member: Member,
+    role: Suffrage,
+    /// It votes in the outgoing half of a joint configuration.
+    is_outgoing: bool,
+}
+
+/// The role of a member outside the outgoing half of a joint configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Suffrage {
+    Voter,
+    Learner,
+    Removed,
+}
+
+impl Membership {
+    pub(super) fn of_voters(index: u64, voters: &[Member]) -> Self {
+        let seat = |member: &Member| Seat::new(*member, Suffrage::Voter);
+        Self::of_seats(index, 0, voters.iter().map(seat).collect())
+    }
+
+    /// Of several seats for one replica, the first counts.
+    fn of_seats(index: u64, version: u64, mut seats: Vec<Seat>) -> Self {
+        seats.retain(|seat| seat.id() != 0);
+        seats.sort_by_key(Seat::id);
+        seats.dedup_by_key(|seat| seat.id());
+        seats.shrink_to_fit();
+        Self { index, version, shared_after: 0, seats }
+    }
+
+    pub(super) fn members(&self) -> impl Iterator<Item = &Member> {
+        self.seats.iter().map(|seat| &seat.member)
+    }
+
+    /// The voters of both halves.
+    pub(super) fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.seats.iter().filter(|seat| seat.votes()).map(|seat| &seat.member)
+    }
+
+    pub(super) fn member(&self, id: u64) -> Option<&Member> {
+        self.seat(id).map(|seat| &seat.member)
+    }
+
+    fn seat(&self, id: u64) -> Option<&Seat> {
+        self.seats.binary_search_by_key(&id, Seat::id).ok().map(|at| &self.seats[at])
+    }
+
+    pub(super) fn is_voter(&self, id: u64) -> bool {
+        self.seat(id).is_some_and(Seat::votes)
+    }
+
+    /// Whether it still votes after a joint configuration has ended.
+    pub(super) fn remains_voter(&self, id: u64) -> bool {
+        self.seat(id).is_some_and(|seat| seat.role == Suffrage::Voter)
+    }
+
+    pub(super) fn is_only_member(&self, id: ReplicaId) -> bool {
+        matches!(&self.seats[..], [seat] if seat.member.replica == id)
+    }
+
+    pub(super) fn is_joint(&self) -> bool {
+        self.seats.iter().any(|seat| seat.is_outgoing)
+    }
+
+    /// Whether the members that satisfy `counts` are a majority of each half.
+    pub(super) fn has_quorum(&self, counts: impl Fn(&Member) -> bool) -> bool {
+        let is_majority = |is_in_half: fn(&&Seat) -> bool| {
+            let half = self.seats.iter().filter(is_in_half);
+            2 * half.clone().filter(|seat| counts(&seat.member)).count() > half.count()
+        };
+        is_majority(|seat| seat.role == Suffrage::Voter)
+            && (!self.is_joint() || is_majority(|seat| seat.is_outgoing))
+    }
+
+    /// The next step toward `target`: leave a joint configuration, adjust the learners, or enter a
+    /// joint configuration. `None` if it is reached.
+    pub(super) fn next(&self, target: &Target) -> Option<Self> {
+        if self.is_joint() {
+            return Some(self.leave_joint());
+        }
+        let seats = |members: &[Member], role| -> Vec<Seat> {
+            members.iter().map(|member| Seat::new(*member, role)).collect()
+        };
+        let voters: Vec<Member> = self.voters().copied().collect();
+        let learners = seats(&target.learners, Suffrage::Learner);
+        let prepared = [
+            seats(&voters, Suffrage::Voter),
+            seats(&target.voters, Suffrage::Learner),
+            learners.clone(),
+        ];
+        let prepared = Self::of_seats(0, target.version, prepared.concat());
+        if prepared.seats != self.seats {
+            return Some(prepared);
+        }
+        let joint =
+            [seats(&target.voters, Suffrage::Voter), learners, seats(&voters, Suffrage::Removed)];
+        let mut joint = Self::of_seats(0, target.version, joint.concat());
+        if joint.seats == self.seats {
+            return None;
+        }
+        for seat in &mut joint.seats {
+            seat.is_outgoing = self.is_voter(seat.id());
+        }
+        joint.is_valid().then_some(joint)
+    }
+
+    pub(super) fn leave_joint(&self) -> Self {
+        let seats = self.seats.iter().filter(|seat| seat.role != Suffrage::Removed);
+        Self::of_seats(0, self.version, seats.map(|it| Seat::new(it.member, it.role)).collect())
+    }
+
+    /// The library's form of the step to `next`. `None` if that is not a legal step.
+    pub(super) fn change_to(&self, next: &Self) -> Option<ConfChangeV2> {
+        let mut change = ConfChangeV2::default();
+        if self.is_joint() {
+            return (next.seats == self.leave_joint().seats).then_some(change);
+        }
+        let old_voters = next.seats.iter().filter(|seat| {
+            if next.is_joint() { seat.is_outgoing } else { seat.role == Suffrage::Voter }
+        });
+        if !old_voters.map(Seat::id).eq(self.voters().map(|member| member.replica.0)) {
+            return None;
+        }
+        let removed = self.seats.iter().filter(|seat| next.seat(seat.id()).is_none());
+        let removed = removed.map(|seat| (seat.id(), Suffrage::Removed));
+        for (node_id, role) in next.seats.iter().map(|seat| (seat.id(), seat.role)).chain(removed) {
+            let change_type = match role {
+                Suffrage::Voter => ConfChangeType::AddNode,
+                Suffrage::Learner => ConfChangeType::AddLearnerNode,
+                Suffrage::Removed => ConfChangeType::RemoveNode,
+            };
+            change.changes.push(ConfChangeSingle { change_type, node_id, ..Default::default() });
+        }
+        // The library treats every change of several members as joint, so a change of learners is
+        // applied one member at a time.
+        if next.is_joint() {
+            change.transition = ConfChangeTransition::Explicit;
+        }
+        Some(change)
+    }
+
+    pub(super) fn conf_state(&self) -> ConfState {
+        let mut state = ConfState::default();
+        for seat in &self.seats {
+            match (seat.role, seat.is_outgoing) {
+                (Suffrage::Voter, _) => state.voters.push(seat.id()),
+                (Suffrage::Learner, false) => state.learners.push(seat.id()),
+                (Suffrage::Learner, true) => state.learners_next.push(seat.id()),
+                (Suffrage::Removed, _) => {}
+            }
+            if seat.is_outgoing {
+                state.voters_outgoing.push(seat.id());
+            }
+        }
+        state
+    }
+
+    pub(super) fn is_valid(&self) -> bool {
+        self.seats.len() <= MEMBERS_MAX
+            && self.seats.is_sorted_by(|a, b| a.id() < b.id())
+            && self.seats.iter().any(|seat| seat.role == Suffrage::Voter)
+            && self.seats.iter().all(|seat| seat.id() != 0)
+            && self.seats.iter().all(|seat| seat.role != Suffrage::Removed || seat.is_outgoing)
+    }
+
+    pub(super) fn encode(&self) -> bytes::Bytes {
+        postcard::to_extend(self, vec![VERSION]).expect("a membership serializes").into()
+    }
+
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let (&VERSION, bytes) = bytes.split_first()? else { return None };
+        postcard::from_bytes(bytes).ok().filter(Self::is_valid)
+    }
+}
+
+impl Seat {
+    const fn new(member: Member, role: Suffrage) -> Self {
+        Self { member, role, is_outgoing: false }
+    }
+
+    const fn id(&self) -> u64 {
+        self.member.replica.0
+    }
+
+    fn votes(&self) -> bool {
+        self.role == Suffrage::Voter || self.is_outgoing
+    }
+}
+
+const VERSION: u8 = 1;
+const MEMBERS_MAX: usize = 4096;

@@ -1,0 +1,426 @@
+//! The Raft groups of one shard.
+//!
+//! Consensus is the `raft` library's. This module connects it to partitions, the WAL, time and the
+//! transport, and shares the cost of all that among the groups. See `docs/raft.md`.
+
+mod frame;
+mod hard_state;
+mod links;
+mod log;
+mod membership;
+mod meter;
+mod replica;
+mod shard;
+#[cfg(test)]
+mod tests;
+mod types;
+mod validate;
+mod wire;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ring::Time;
+use storage::{Partition, PartitionId};
+
+use frame::Lane;
+use hard_state::HardState;
+use replica::Replica;
+use shard::Shard;
+pub use types::*;
+use wire::Envelope;
+
+/// Drives the Raft groups of one shard.
+///
+/// One turn of the host:
+/// 1. Pass input: [`handle_frame`](Self::handle_frame), the store's completions, then
+///    [`on_loaded`](Self::on_loaded) and [`set_disk_health`](Self::set_disk_health).
+/// 2. Call [`poll`](Self::poll) and handle the [events](Self::poll_event).
+/// 3. Mutate serving partitions, and report them with [`on_dirty`](Self::on_dirty).
+/// 4. Call [`end_turn`](Self::end_turn), handle the events again, and end the store's turn.
+/// 5. Send the [frames](Self::take_frames), and sleep until [`next_deadline`](Self::next_deadline).
+///
+/// Shards that share a group exchange heartbeats by themselves. Calls that name an unknown group
+/// do nothing. All times are monotonic.
+pub struct Groups {
+    shard: Shard,
+    replicas: BTreeMap<GroupId, Box<Replica>>,
+    partitions: BTreeMap<PartitionId, GroupId>,
+    /// Replicas with new input or unfinished work.
+    active: VecDeque<GroupId>,
+    /// Replicas with changes to propose.
+    dirty: Vec<GroupId>,
+    /// Replicas that need ticks.
+    awake: BTreeSet<GroupId>,
+    /// Replicas that have not had the current tick yet.
+    ticking: Vec<GroupId>,
+    next_tick: Time,
+    ticks: u64,
+    store_health: DiskHealth,
+}
+
+impl Groups {
+    /// Creates a shard without groups.
+    pub fn new(config: Config, now: Time) -> Self {
+        Self {
+            shard: Shard::new(config, now),
+            replicas: BTreeMap::new(),
+            partitions: BTreeMap::new(),
+            active: VecDeque::new(),
+            dirty: Vec::new(),
+            awake: BTreeSet::new(),
+            ticking: Vec::new(),
+            next_tick: now,
+            ticks: 0,
+            store_health: DiskHealth::Ok,
+        }
+    }
+
+    /// The identity that a recovered partition has persisted, if any.
+    pub fn identity(partition: &Partition) -> Option<Identity> {
+        let stored = partition.is_durable().then(|| partition.hard_state())?;
+        Some(HardState::parse(&stored).ok()??.identity)
+    }
+
+    /// Starts a replica, replacing any other of its group on this shard.
+    ///
+    /// If the partition has persisted the same identity, the replica resumes. If it has persisted
+    /// another replica id in the same epoch, as after damage to the WAL, the replica ignores
+    /// its log and votes, joins as a new member, and fetches only the messages that it lacks.
+    ///
+    /// Under its old id a damaged replica reports [`Failure::LogLost`], and can only be forced.
+    ///
+    /// # Errors
+    /// If the persisted state is invalid, or belongs to an earlier epoch.
+    pub fn start(&mut self, config: ReplicaConfig, partition: Partition) -> Result<(), Failure> {
+        let predecessor = self.take(config.group);
+        let id = partition.id();
+        let mut replica = Box::new(Replica::start(&config, partition, &mut self.shard)?);
+        if let Some(predecessor) = predecessor {
+            replica.succeed(&predecessor);
+        }
+        self.partitions.insert(id, config.group);
+        self.replicas.insert(config.group, replica);
+        self.activate(config.group);
+        Ok(())
+    }
+
+    /// Stops a replica, with [`Event::Stopped`] if it serves. The caller removes the partition.
+    pub fn remove(&mut self, group: GroupId) {
+        self.take(group);
+    }
+
+    fn take(&mut self, group: GroupId) -> Option<Box<Replica>> {
+        let mut replica = self.replicas.remove(&group)?;
+        replica.resign(&mut self.shard);
+        self.partitions.remove(&replica.partition_id());
+        self.awake.remove(&group);
+        self.shard.stalled.remove(&group);
+        Some(replica)
+    }
+
+    /// Makes the local replica the only member of its group, in a higher `epoch` and under the id
+    /// `replica`, which may be new. Its whole log commits. Entries that only others had are lost,
+    /// and those others can rejoin only with empty partitions. Does nothing if it has that epoch.
+    pub fn force(&mut self, group: GroupId, replica: ReplicaId, epoch: u64) {
+        self.update(group, |it, shard| it.force(replica, epoch, shard));
+    }
+
+    /// Sets the membership that this replica works toward whenever it leads. It is not persisted:
+    /// set it on every replica, and again after a restart. [`Event::TargetReached`] follows on the
+    /// leader, once per target and term, even if nothing had to change.
+    pub fn set_target(&mut self, group: GroupId, target: Target) {
+        self.update(group, |replica, _| replica.set_target(target));
+    }
+
+    /// Drains, then transfers leadership to `to` or else to the most current voter. Returns false
+    /// if this replica does not lead or there is no such reachable voter.
+    pub fn transfer_leadership(&mut self, group: GroupId, to: Option<ReplicaId>) -> bool {
+        self.update(group, |replica, shard| replica.transfer_leadership(to, shard)) == Some(true)
+    }
+
+    /// Requests confirmation that this replica still leads. Returns the number that
+    /// [`Event::ReadConfirmed`] will reach, or `None` if it is not serving. All calls of a turn share
+    /// one round trip. A sole voter returns 0, which is confirmed already.
+    pub fn read_index(&mut self, group: GroupId) -> Option<u64> {
+        let replica = self.replicas.get_mut(&group)?;
+        let number = replica.read_index()?;
+        if number > 0 {
+            self.activate(group);
+        }
+        Some(number)
+    }
+
+    /// Marks a group whose followers are read, like the metadata group. It emits [`Event::Applied`],
+    /// announces and persists its commit index at once, and may use the reserve of a full disk.
+    pub fn watch(&mut self, group: GroupId) {
+        self.update(group, |replica, _| replica.watch());
+    }
+
+    /// Reports that a serving partition has been mutated. Cheap and idempotent.
+    pub fn on_dirty(&mut self, partition: PartitionId) {
+        let Some(group) = self.partitions.get(&partition) else { return };
+        if self.replicas.get_mut(group).is_some_and(|it| !mem::replace(&mut it.is_dirty, true)) {
+            self.dirty.push(*group);
+        }
+    }
+
+    /// Reports a partition named by `Store::take_ready`.
+    pub fn on_loaded(&mut self, partition: PartitionId) {
+        if let Some(group) = self.partitions.get(&partition) {
+            self.activate(*group);
+        }
+    }
+
+    /// Reports the health of this shard's store.
+    pub fn set_disk_health(&mut self, health: DiskHealth) {
+        self.store_health = health;
+        self.update_health();
+    }
+
+    /// Reports a server's shard count. Optional: frames carry it, and an unknown server is asked.
+    pub fn set_node(&mut self, node: NodeId, shards: u32) {
+        self.shard.links.set_shards(node, shards);
+    }
+
+    /// Reports that the connection to a server has closed, which speeds up failover.
+    pub fn on_disconnect(&mut self, node: NodeId) {
+        self.shard.links.on_disconnect(node);
+    }
+
+    /// Reports whether the transport to a server is backlogged. While it is, entries and snapshots
+    /// are held back; heartbeats, votes and acknowledgements are not.
+    pub fn set_backlogged(&mut self, node: NodeId, backlogged: bool) {
+        self.shard.links.set_backlogged(node, backlogged);
+    }
+
+    /// Queues a payload of up to 128 MiB, which arrives as [`Event::Message`] unless it is lost.
+    pub fn send(&mut self, to: Address, payload: Bytes) {
+        self.shard.links.send(to, Lane::Host, [payload].into_iter());
+    }
+
+    /// Handles a frame from another shard. It names its sender. Malformed input is dropped.
+    pub fn handle_frame(&mut self, now: Time, frame: Bytes) {
+        self.shard.now = now;
+        let mut messages = Vec::new();
+        let Some(header) = self.shard.links.handle_frame(now, frame, &mut messages) else { return };
+        for (lane, mut message) in messages {
+            if lane == Lane::Host {
+                self.shard.events.push_back(Event::Message(header.from, message));
+            } else if let Some(envelope) = Envelope::parse(&mut message) {
+                self.update(envelope.group, |replica, shard| {
+                    replica.handle_message(&header, envelope, message, shard);
+                });
+            }
+        }
+    }
+
+    /// Runs timers, and commits and applies what the input of this turn allows.
+    pub fn poll(&mut self, now: Time) {
+        self.shard.now = now;
+        self.shard.budget = self.shard.limits.apply_bytes;
+        if now >= self.next_tick && self.needs_ticks() {
+            // One tick however late it is, so that a pause of this shard is not held against peers.
+            self.next_tick = now + TICK;
+            self.tick();
+        }
+        for group in self.ticking.split_off(self.ticking.len().saturating_sub(TICKS_PER_POLL)) {
+            self.update(group, Replica::tick);
+        }
+        self.resume_waiting();
+        for _ in 0..self.active.len().min(REPLICAS_PER_POLL) {
+            if let Some(group) = self.active.pop_front() {
+                self.advance(group);
+            }
+        }
+        self.update_health();
+    }
+
+    /// Proposes one entry for each dirty partition, then does the same as [`poll`](Self::poll).
+    pub fn end_turn(&mut self, now: Time) {
+        let mut dirty = mem::take(&mut self.dirty);
+        for group in dirty.drain(..) {
+            self.update(group, |replica, shard| {
+                replica.is_dirty = false;
+                replica.propose(shard);
+            });
+        }
+        self.dirty = dirty;
+        self.poll(now);
+    }
+
+    /// The next event.
+    pub fn poll_event(&mut self) -> Option<Event> {
+        let event = self.shard.events.pop_front()?;
+        if let Event::Stopped(group) = event {
+            self.update(group, |replica, _| replica.on_stopped_polled());
+        }
+        Some(event)
+    }
+
+    /// Appends the frames to send. The transport may lose them, but must not reorder them.
+    pub fn take_frames(&mut self, frames: &mut Vec<(Address, Bytes)>) {
+        self.shard.links.take_frames(frames);
+    }
+
+    /// When the next turn is due. In the past if work is left over.
+    pub fn next_deadline(&self) -> Option<Time> {
+        let shard = &self.shard;
+        let has_work = !(self.active.is_empty()
+            && self.dirty.is_empty()
+            && self.ticking.is_empty()
+            && shard.events.is_empty())
+            || shard.links.has_work()
+            || (!shard.queued_exports.is_empty() && shard.can_start_export());
+        if has_work { Some(Time::ZERO) } else { self.needs_ticks().then_some(self.next_tick) }
+    }
+
+    /// Transfers all leaderships away and stops campaigning.
+    pub fn shut_down(&mut self) {
+        self.shard.is_leaving = true;
+        self.shard.links.set_condition(self.shard.health, true);
+        self.wake_leaders();
+    }
+
+    /// Whether no leadership transfer is in progress any more.
+    pub fn is_shut_down(&self) -> bool {
+        let is_done = |replica: &Replica| {
+            !replica.is_leader() || !(replica.is_active || replica.is_handing_over())
+        };
+        self.replicas.values().all(|replica| is_done(replica))
+    }
+
+    /// Whether the host may mutate the group's partition.
+    pub fn is_serving(&self, group: GroupId) -> bool {
+        self.replicas.get(&group).is_some_and(|replica| replica.is_serving())
+    }
+
+    /// Whether this replica leads, and has emitted [`Event::TargetReached`] for the last target.
+    pub fn has_reached_target(&self, group: GroupId) -> bool {
+        self.replicas.get(&group).is_some_and(|replica| replica.has_reached_target())
+    }
+
+    /// Whether the host should hold back writes to the group until [`Event::Committed`].
+    pub fn is_congested(&self, group: GroupId) -> bool {
+        self.replicas.get(&group).is_some_and(|replica| replica.is_congested(&self.shard))
+    }
+
+    /// Whether the leader's disk, or one that its quorum needs, is full. The host should then refuse
+    /// everything but removals, which commit by using the reserve.
+    pub fn is_full(&self, group: GroupId) -> bool {
+        self.replicas.get(&group).is_some_and(|replica| replica.is_full(&self.shard))
+    }
+
+    /// The group's leader, as far as the local replica knows.
+    pub fn leader(&self, group: GroupId) -> Option<Member> {
+        self.replicas.get(&group)?.leader()
+    }
+
+    /// The state of the local replica.
+    pub fn status(&self, group: GroupId) -> Option<Status> {
+        Some(self.replicas.get(&group)?.status(&self.shard))
+    }
+
+    /// Changes a replica, and has it advanced in the next poll.
+    fn update<T>(
+        &mut self,
+        group: GroupId,
+        change: impl FnOnce(&mut Replica, &mut Shard) -> T,
+    ) -> Option<T> {
+        let replica = self.replicas.get_mut(&group)?;
+        if !mem::replace(&mut replica.is_active, true) {
+            self.active.push_back(group);
+        }
+        Some(change(replica, &mut self.shard))
+    }
+
+    fn activate(&mut self, group: GroupId) {
+        self.update(group, |_, _| ());
+    }
+
+    fn advance(&mut self, group: GroupId) {
+        let Some(replica) = self.replicas.get_mut(&group) else { return };
+        replica.is_active = replica.advance(&mut self.shard);
+        if replica.is_active {
+            self.active.push_back(group);
+        }
+        if replica.needs_ticks() {
+            self.awake.insert(group);
+        } else {
+            self.awake.remove(&group);
+        }
+    }
+
+    fn resume_waiting(&mut self) {
+        if self.shard.links.take_relieved() {
+            for group in mem::take(&mut self.shard.throttled) {
+                self.activate(group);
+            }
+        }
+        if self.shard.can_start_export() {
+            for _ in 0..self.shard.limits.transfers.max(1) {
+                let Some(group) = self.shard.queued_exports.pop_first() else { break };
+                self.activate(group);
+            }
+        }
+    }
+
+    fn needs_ticks(&self) -> bool {
+        !self.awake.is_empty() || self.shard.links.needs_ticks()
+    }
+
+    fn tick(&mut self) {
+        let links = &mut self.shard.links;
+        links.tick();
+        let changed = links.take_changed();
+        if !changed.is_empty() {
+            for (group, replica) in &mut self.replicas {
+                replica.on_links_changed(&changed);
+                if replica.needs_ticks() {
+                    self.awake.insert(*group);
+                }
+            }
+        }
+        self.ticks += 1;
+        if self.ticks.is_multiple_of(SWEEP_TICKS) {
+            let members = self.replicas.values().flat_map(|replica| replica.others());
+            let mut needed = BTreeSet::new();
+            needed.extend(members.map(|member| links.address(member)));
+            links.retain(&needed);
+        }
+        // A shard that cannot keep up slows its timers down.
+        if self.ticking.is_empty() {
+            self.ticking.extend(&self.awake);
+        }
+    }
+
+    fn update_health(&mut self) {
+        let is_stalled = !self.shard.stalled.is_empty();
+        let health =
+            self.store_health.max(if is_stalled { DiskHealth::Stalled } else { DiskHealth::Ok });
+        let previous = mem::replace(&mut self.shard.health, health);
+        if health != previous {
+            self.shard.links.set_condition(health, self.shard.is_leaving);
+            if health.max(previous) >= DiskHealth::Full {
+                self.wake_leaders();
+            }
+        }
+    }
+
+    fn wake_leaders(&mut self) {
+        let leaders = self.replicas.values().filter(|replica| replica.is_leader());
+        for group in leaders.map(|replica| replica.group()).collect::<Vec<_>>() {
+            self.update(group, |replica, _| replica.wake());
+        }
+    }
+}
+
+/// The resolution of all timers.
+const TICK: Duration = Duration::from_millis(50);
+/// Links that no group needs any more are dropped every 30 s.
+const SWEEP_TICKS: u64 = 600;
+/// These two keep a turn short when thousands of groups wake at once.
+const TICKS_PER_POLL: usize = 256;
+const REPLICAS_PER_POLL: usize = 512;

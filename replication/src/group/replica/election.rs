@@ -1,0 +1,267 @@
+//! Election timers.
+//!
+//! Followers do not tick the library, whose timeouts are not seeded and know nothing of links. A
+//! follower keeps its leader's lease until the link to it fails, the leader resigns, or the group
+//! alone has been silent for seconds. Then the voters campaign in a staggered order.
+
+use std::collections::BTreeSet;
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{INVALID_ID, StateRole};
+
+use super::Replica;
+use super::leader::Leadership;
+use crate::group::shard::Shard;
+use crate::group::wire::Body;
+use crate::group::{DiskHealth, Event, Member, NodeId};
+
+#[derive(Default)]
+pub(super) struct Election {
+    /// The term and leader that `observe_role` has last seen.
+    observed: (u64, u64),
+    leader_boot_id: u64,
+    /// Since the last message from the leader.
+    silent_ticks: u32,
+    leaderless_ticks: u32,
+    /// Until the next campaign, while there is no leader.
+    countdown: u32,
+    /// The leader has requested a campaign, to transfer its leadership.
+    has_timeout_now: bool,
+    /// The highest commit index that a leader has announced.
+    leader_commit: u64,
+    /// `leader_commit` a moment ago. A follower that has applied it counts as current.
+    recent_commit: Option<u64>,
+    ticks: u32,
+}
+
+impl Election {
+    pub(super) fn on_leader_contact(&mut self, boot_id: u64, commit: u64) {
+        (self.leader_boot_id, self.silent_ticks) = (boot_id, 0);
+        self.leader_commit = self.leader_commit.max(commit);
+        self.recent_commit.get_or_insert(self.leader_commit);
+    }
+
+    pub(super) fn on_final_commit(&mut self, commit: u64) {
+        self.leader_commit = self.leader_commit.max(commit);
+        self.recent_commit = Some(self.leader_commit);
+    }
+
+    pub(super) const fn on_timeout_now(&mut self) {
+        self.has_timeout_now = true;
+    }
+
+    /// The first founder usually campaigns before the others exist, and need not wait to repeat it.
+    pub(super) fn on_peer_started(&mut self, role: StateRole, term: u64) {
+        if role == StateRole::PreCandidate && term == 1 {
+            self.countdown = 0;
+        }
+    }
+
+    /// Whether an election has failed to produce a leader promptly.
+    pub(super) const fn is_overdue(&self) -> bool {
+        self.leaderless_ticks >= VOTE_TICKS
+    }
+
+    pub(super) fn is_caught_up(&self, applied: u64) -> bool {
+        self.recent_commit.is_some_and(|commit| applied >= commit)
+    }
+}
+
+impl Replica {
+    pub(super) fn schedule_first_election(
+        &mut self,
+        preferred: Option<&Member>,
+        shard: &mut Shard,
+    ) {
+        let rank = self.rank(self.id(), INVALID_ID);
+        let countdown = match preferred {
+            _ if self.is_sole_voter() => 0,
+            Some(preferred) if preferred.replica.0 == self.id() => 0,
+            Some(_) => PREFERENCE_TICKS + rank * STAGGER_TICKS,
+            None => (1 + rank) * STAGGER_TICKS,
+        };
+        let observed = (self.node.raft.term, INVALID_ID);
+        self.election = Election { observed, countdown, ..Election::default() };
+        self.is_hibernating = false;
+        self.broadcast(|| Body::Wake, shard);
+    }
+
+    /// Reacts to a change of term or leader. It runs after everything that may cause one.
+    pub(super) fn observe_role(&mut self, shard: &mut Shard) {
+        let current = (self.node.raft.term, self.node.raft.leader_id);
+        let (_, previous_leader) = self.election.observed;
+        if self.election.observed == current {
+            return;
+        }
+        let election = &mut self.election;
+        election.observed = current;
+        (election.has_timeout_now, election.recent_commit, election.silent_ticks) =
+            (false, None, 0);
+        // A vote takes two disk writes in sequence. Repeated failures suggest that they are slow.
+        let backoff = (election.leaderless_ticks / 4).min(2 * VOTE_TICKS);
+        election.countdown = VOTE_TICKS + shard.rng.u32(0..=VOTE_TICKS + backoff);
+        if current.1 != INVALID_ID {
+            election.leaderless_ticks = 0;
+        }
+        self.leadership = Leadership::default();
+        self.wake();
+        self.cancel_snapshot_transfers();
+        if previous_leader == self.id() {
+            self.stop_serving(shard);
+            self.broadcast(|| Body::NotLeader, shard);
+        }
+        if previous_leader != current.1 {
+            shard.events.push_back(Event::LeaderChanged(self.group(), self.leader()));
+        }
+    }
+
+    pub(in crate::group) fn leader(&self) -> Option<Member> {
+        self.locate(self.node.raft.leader_id)
+    }
+
+    /// Wakes the replica if a change of the links to `nodes` concerns it.
+    pub(in crate::group) fn on_links_changed(&mut self, nodes: &BTreeSet<NodeId>) {
+        match self.leader().filter(|_| !self.is_leader()) {
+            Some(leader) if nodes.contains(&leader.node) => self.wake(),
+            None if self.others().any(|member| nodes.contains(&member.node)) => self.wake(),
+            _ => {}
+        }
+    }
+
+    pub(super) fn tick_election(&mut self, shard: &mut Shard) {
+        let Some(leader) = self.leader() else { return self.tick_leaderless(shard) };
+        let election = &mut self.election;
+        election.silent_ticks += 1;
+        election.ticks = election.ticks.wrapping_add(1);
+        if election.ticks.is_multiple_of(LAG_TICKS) {
+            election.recent_commit = Some(election.leader_commit);
+        }
+        if election.silent_ticks >= SILENCE_TICKS || self.is_leader_gone(shard) {
+            self.forget_leader(shard);
+        } else if self.election.silent_ticks.is_multiple_of(WAKE_TICKS) {
+            self.send(&leader, Body::Wake, shard);
+        }
+    }
+
+    fn tick_leaderless(&mut self, shard: &mut Shard) {
+        let election = &mut self.election;
+        election.leaderless_ticks = election.leaderless_ticks.saturating_add(1);
+        if self.writes.is_empty() {
+            election.countdown = election.countdown.saturating_sub(1);
+        }
+        let ticks = election.leaderless_ticks;
+        if ticks == QUORUM_LOST_TICKS && self.hard.has_joined {
+            shard.events.push_back(Event::QuorumLost(self.group()));
+        }
+        if ticks.is_multiple_of(WAKE_TICKS) {
+            // A hibernating leader does not know that this replica has lost track of it.
+            self.broadcast(|| Body::Wake, shard);
+        }
+        let is_hopeless = self.others().all(|member| shard.links.peer(member).is_down);
+        if ticks >= QUORUM_LOST_TICKS && is_hopeless && !self.is_sole_voter() {
+            self.hibernate();
+        }
+    }
+
+    fn is_leader_gone(&self, shard: &Shard) -> bool {
+        self.leader().filter(|_| !self.is_leader()).is_some_and(|leader| {
+            let peer = shard.links.peer(&leader);
+            peer.is_down
+                || (peer.heard_at.is_some() && peer.boot_id != self.election.leader_boot_id)
+        })
+    }
+
+    pub(super) fn forget_leader(&mut self, shard: &mut Shard) {
+        let rank = self.rank(self.id(), self.node.raft.leader_id);
+        self.become_follower();
+        self.observe_role(shard);
+        self.election.countdown = rank * STAGGER_TICKS;
+    }
+
+    /// The position of a voter in the order of campaigning. All replicas compute the same order,
+    /// and it differs between groups and terms, which spreads the leaders.
+    fn rank(&self, id: u64, excluded: u64) -> u32 {
+        let seed = self.group().0 ^ self.node.raft.term.rotate_left(32);
+        let key = |id: u64| (fastrand::Rng::with_seed(seed ^ id.rotate_left(17)).u64(..), id);
+        let voters = self.membership.voters().map(|member| member.replica.0);
+        voters.filter(|other| *other != excluded).map(|it| u32::from(key(it) < key(id))).sum()
+    }
+
+    pub(super) fn handle_vote_request(&mut self, message: Message, shard: &mut Shard) {
+        let from = message.from;
+        let is_from_leader = from == self.node.raft.leader_id && message.term > self.node.raft.term;
+        if !self.hard.has_joined {
+            return;
+        }
+        if is_from_leader || self.is_leader_gone(shard) {
+            self.forget_leader(shard);
+        } else if self.is_leader() && self.membership.member(from).is_some() {
+            self.wake();
+        }
+        let sent = self.node.raft.msgs.len();
+        self.step(message);
+        if self.node.raft.msgs.get(sent).is_none_or(|response| response.reject) {
+            return;
+        }
+        // Of two pre-candidates that support each other, one yields, or they would split the vote.
+        if self.node.raft.state == StateRole::PreCandidate {
+            if self.rank(self.id(), INVALID_ID) < self.rank(from, INVALID_ID) {
+                return;
+            }
+            self.become_follower();
+        }
+        self.election.countdown = self.election.countdown.max(2 * STAGGER_TICKS);
+    }
+
+    pub(super) fn advance_election(&mut self, shard: &mut Shard) {
+        let raft = &self.node.raft;
+        let is_due = raft.leader_id == INVALID_ID && self.election.countdown == 0;
+        if !(is_due || self.election.has_timeout_now) || !self.can_campaign(shard) {
+            return;
+        }
+        if self.election.has_timeout_now {
+            let msg_type = MessageType::MsgTimeoutNow;
+            let (from, to, term) = (raft.leader_id, raft.id, raft.term);
+            self.step(Message { msg_type, from, to, term, ..Message::default() });
+            self.election.has_timeout_now = false;
+        } else {
+            // A pre-vote disturbs nobody, and fails while others still hold the lease: retry soon.
+            let ticks = (2 + self.election.leaderless_ticks / 4).min(WAKE_TICKS);
+            self.election.countdown = ticks + shard.rng.u32(0..=ticks / 2);
+            let _ = self.node.campaign();
+        }
+        self.observe_role(shard);
+    }
+
+    fn can_campaign(&self, shard: &Shard) -> bool {
+        let is_fit = match self.health(shard) {
+            DiskHealth::Ok | DiskHealth::Congested => true,
+            // Only if no other replica has won by now: somebody must commit removals.
+            DiskHealth::Full => {
+                self.is_sole_voter() || self.election.leaderless_ticks >= PREFERENCE_TICKS
+            }
+            DiskHealth::Stalled | DiskHealth::Failed => false,
+        };
+        is_fit
+            && !shard.is_leaving
+            && self.membership.is_voter(self.id())
+            && !self.needs_snapshot()
+            && self.node.store().applied() == self.committed()
+            && self.node.raft.raft_log.persisted == self.last_index()
+            && self.reaches_quorum(shard)
+    }
+}
+
+/// The interval between the campaigns of successive voters: 150 ms.
+const STAGGER_TICKS: u32 = 3;
+/// The head start of a preferred candidate.
+const PREFERENCE_TICKS: u32 = 30;
+/// The shortest time that an election gets before the next begins.
+const VOTE_TICKS: u32 = 12;
+/// A follower that is awake asks a silent leader for a heartbeat after 1 s.
+const WAKE_TICKS: u32 = 20;
+/// It gives up on a silent leader after 4 s, even if the link works.
+const SILENCE_TICKS: u32 = 80;
+const QUORUM_LOST_TICKS: u32 = 100;
+/// A follower is current if it lags by less than about this long.
+const LAG_TICKS: u32 = 10;

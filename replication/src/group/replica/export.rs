@@ -1,0 +1,231 @@
+//! The sending side of snapshot transfers and repairs.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raft::{ProgressState, SnapshotStatus};
+use storage::{Export, Exported};
+
+use super::Replica;
+use crate::group::Member;
+use crate::group::frame::Lane;
+use crate::group::meter::Charge;
+use crate::group::shard::Shard;
+use crate::group::wire::{Body, Transfer};
+
+pub(super) struct Outgoing {
+    pub(super) to: Member,
+    id: u64,
+    pub(super) is_repair: bool,
+    index_min: u64,
+    stage: Stage,
+    sent_chunks: u64,
+    /// The sizes of the chunks in flight.
+    window: VecDeque<Charge>,
+    silent_ticks: u32,
+}
+
+enum Stage {
+    Queued { request: Bytes },
+    Running { export: Box<Export>, _slot: Charge },
+    Sent,
+}
+
+impl Replica {
+    pub(super) fn handle_export_message(
+        &mut self,
+        from: Member,
+        term: u64,
+        (id, message): (u64, Transfer),
+        payload: Bytes,
+        shard: &mut Shard,
+    ) {
+        let at = self.exports.iter().position(|export| export.to == from && export.id == id);
+        match (message, at) {
+            (Transfer::Request { index_min, is_repair }, _) => {
+                self.exports.retain(|export| export.to != from);
+                let may_send = is_repair || (self.is_leader() && term == self.node.raft.term);
+                if !may_send || self.membership.member(from.replica.0).is_none() {
+                    return self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
+                }
+                let (stage, window) = (Stage::Queued { request: payload }, VecDeque::new());
+                let (to, sent_chunks, silent_ticks) = (from, 0, 0);
+                let export = Outgoing {
+                    to,
+                    id,
+                    is_repair,
+                    index_min,
+                    stage,
+                    sent_chunks,
+                    window,
+                    silent_ticks,
+                };
+                self.queue_export(export);
+            }
+            (Transfer::Ack { chunks, is_probe }, Some(at)) => {
+                let export = &mut self.exports[at];
+                export.silent_ticks = 0;
+                let sent = export.sent_chunks;
+                while export.window.len() as u64 > sent.saturating_sub(chunks) {
+                    export.window.pop_front();
+                }
+                if is_probe {
+                    self.send_bulk(
+                        &from,
+                        (id, Transfer::Sent { chunks: sent }),
+                        Bytes::new(),
+                        shard,
+                    );
+                }
+            }
+            (Transfer::Ack { is_probe: true, .. }, None) => {
+                self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
+            }
+            (Transfer::Done, Some(at)) if self.exports.remove(at).is_repair => {}
+            (Transfer::Done, Some(_)) => {
+                self.node.report_snapshot(from.replica.0, SnapshotStatus::Finish);
+            }
+            _ => {}
+        }
+    }
+
+    fn queue_export(&mut self, export: Outgoing) {
+        if !export.is_repair {
+            self.wake();
+            // The receiver knows that this index is committed. A new leader that needs the receiver
+            // for its quorum could not find that out, and so could never serve the request.
+            if export.index_min <= self.last_index() {
+                self.node.raft.raft_log.commit_to(export.index_min);
+            }
+            self.pause_follower(&export.to, self.committed());
+        }
+        self.exports.push(export);
+    }
+
+    fn pause_follower(&mut self, member: &Member, snapshot_index: u64) {
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(member.replica.0) {
+            progress.become_snapshot(snapshot_index);
+        }
+    }
+
+    fn send_bulk(
+        &self,
+        to: &Member,
+        (id, message): (u64, Transfer),
+        data: Bytes,
+        shard: &mut Shard,
+    ) {
+        let head = self.envelope(to, self.node.raft.term, Body::Transfer(id, message));
+        shard.links.send_to(to, Lane::Bulk, [head, data].into_iter());
+    }
+
+    pub(super) fn advance_exports(&mut self, shard: &mut Shard) {
+        if self.exports.is_empty() {
+            return;
+        }
+        self.unblock_exports(shard);
+        for mut export in std::mem::take(&mut self.exports) {
+            if self.advance_export(&mut export, shard).is_some() {
+                self.exports.push(export);
+            } else {
+                self.send(&export.to, Body::Transfer(export.id, Transfer::Abort), shard);
+            }
+        }
+    }
+
+    /// Only committed state is exported. If nothing commits without the receiver, the speculative
+    /// changes have to go.
+    fn unblock_exports(&mut self, shard: &mut Shard) {
+        let stalled_ticks = self.leadership.stalled_ticks;
+        if stalled_ticks < 2 || self.exports.iter().all(|export| export.is_repair) {
+            return;
+        }
+        let can_acknowledge = |member: &Member| {
+            let is_paused =
+                self.progress(member).is_none_or(|it| it.state == ProgressState::Snapshot);
+            member.replica.0 == self.id() || !(is_paused || self.is_absent(member, shard))
+        };
+        let is_blocked =
+            stalled_ticks >= STALLED_TICKS || !self.membership.has_quorum(can_acknowledge);
+        if !is_blocked || self.speculative.is_none() {
+            return;
+        }
+        self.stop_serving(shard);
+        if self.service.is_stopped() {
+            self.roll_back();
+            self.apply(shard);
+        }
+    }
+
+    /// `None` if the transfer has failed.
+    fn advance_export(&mut self, outgoing: &mut Outgoing, shard: &mut Shard) -> Option<()> {
+        if let Stage::Queued { request } = &outgoing.stage {
+            if self.needs_snapshot() || self.failure.is_some() {
+                return None;
+            }
+            let index_min =
+                outgoing.index_min.max(self.node.store().applied()).max(self.membership.index);
+            if self.applied < index_min || self.is_absent(&outgoing.to, shard) {
+                return Some(());
+            }
+            if !shard.can_start_export() {
+                shard.queued_exports.insert(self.group());
+                return Some(());
+            }
+            let export = self.partition.export(request).ok()?;
+            if !outgoing.is_repair {
+                self.pause_follower(&outgoing.to, export.index());
+            }
+            outgoing.stage =
+                Stage::Running { export: Box::new(export), _slot: shard.exports.charge(1) };
+        }
+        self.send_chunks(outgoing, shard)
+    }
+
+    fn send_chunks(&self, outgoing: &mut Outgoing, shard: &mut Shard) -> Option<()> {
+        while let Stage::Running { export, .. } = &mut outgoing.stage
+            && outgoing.window.len() < WINDOW_CHUNKS
+            && shard.budget > 0
+            && !self.is_absent(&outgoing.to, shard)
+        {
+            // A transfer with nothing in flight gets no acknowledgement that would resume it.
+            if !shard.can_send_chunk() && !outgoing.window.is_empty() {
+                break;
+            }
+            let bytes_max = shard.limits.chunk_bytes.min(shard.limits.catchup_bytes);
+            let chunk = match export.poll(usize::try_from(bytes_max).unwrap_or(usize::MAX)) {
+                Exported::Chunk(chunk) => chunk,
+                Exported::Last(chunk) => {
+                    outgoing.stage = Stage::Sent;
+                    chunk
+                }
+                Exported::Pending => break,
+                Exported::Aborted => return None,
+            };
+            // A chunk that only lists live sequences is small, but as much work as a full one.
+            shard.budget = shard.budget.saturating_sub(bytes_max.max(1));
+            outgoing.window.push_back(shard.catchup.charge(chunk.len() as u64));
+            let commit = self.committed().max(self.hard.snapshot_index_min);
+            let message = Transfer::Chunk { number: outgoing.sent_chunks, commit };
+            self.send_bulk(&outgoing.to, (outgoing.id, message), chunk, shard);
+            outgoing.sent_chunks += 1;
+        }
+        Some(())
+    }
+
+    pub(super) fn tick_exports(&mut self, shard: &Shard) {
+        for mut export in std::mem::take(&mut self.exports) {
+            export.silent_ticks += 1;
+            if export.silent_ticks < SILENT_TICKS && !self.is_absent(&export.to, shard) {
+                self.exports.push(export);
+            }
+        }
+    }
+}
+
+/// The limit on unacknowledged chunks of one transfer.
+pub(super) const WINDOW_CHUNKS: usize = 16;
+/// The receiver probes twice a second.
+const SILENT_TICKS: u32 = 100;
+/// After this long without a commit, the receiver is needed whatever the links say.
+const STALLED_TICKS: u32 = 100;

@@ -1,0 +1,344 @@
+//! The receiving side of snapshot transfers and repairs.
+//!
+//! The receiver drives a transfer: it says what it has, acknowledges chunks, and starts over when
+//! one is lost, which then moves only what is still missing. It never gives up on a sender that
+//! responds, however slow the link. Its log and vote stay intact until a snapshot is complete.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raft::eraftpb::{Message, MessageType};
+use storage::{Import, Imported, LogMark};
+
+use super::export::WINDOW_CHUNKS;
+use super::{Replica, open_log};
+use crate::group::frame::Lane;
+use crate::group::membership::Membership;
+use crate::group::shard::Shard;
+use crate::group::wire::{Body, INDEX_MAX, Transfer};
+use crate::group::{Event, Failure, Member, ReplicaId};
+
+pub(super) struct Incoming {
+    from: Member,
+    id: u64,
+    is_repair: bool,
+    stage: Stage,
+    /// Chunks that are not installed yet, with the sender's commit index.
+    chunks: VecDeque<(Bytes, u64)>,
+    installed_chunks: u64,
+    ticks: u32,
+    silent_ticks: u32,
+}
+
+enum Stage {
+    /// The leader has offered a snapshot that this replica needs.
+    Offered,
+    Receiving(Box<Import>),
+    /// The snapshot is complete, and durable at this mark.
+    Installing(LogMark),
+    /// It starts over at the next tick.
+    Failed,
+}
+
+/// The search for a peer that has the partition's lost ranges.
+#[derive(Default)]
+pub(super) struct Repair {
+    ranges: Vec<(u64, u64)>,
+    /// Peers that have lost them too.
+    exhausted: Vec<ReplicaId>,
+    attempts: usize,
+}
+
+impl Incoming {
+    const fn new(from: Member, id: u64, is_repair: bool, stage: Stage) -> Self {
+        let chunks = VecDeque::new();
+        Self { from, id, is_repair, stage, chunks, installed_chunks: 0, ticks: 0, silent_ticks: 0 }
+    }
+}
+
+impl Replica {
+    /// Whether only a snapshot can continue the partition's state.
+    pub(super) fn needs_snapshot(&self) -> bool {
+        !self.hard.has_joined
+            || self.import.as_ref().is_some_and(|import| !import.is_repair)
+            || self.partition.is_importing()
+    }
+
+    pub(super) fn is_installing(&self) -> bool {
+        self.import.as_ref().is_some_and(|import| matches!(import.stage, Stage::Installing(_)))
+    }
+
+    pub(super) fn handle_snapshot_offer(&mut self, mut message: Message) {
+        let (index, term) = (message.index, message.log_term);
+        if index < self.committed() || self.node.raft.raft_log.match_term(index, term) {
+            // The library then only acknowledges the commit index.
+            self.node.raft.raft_log.commit_to(index);
+            let metadata = message.mut_snapshot().mut_metadata();
+            (metadata.index, metadata.term) = (index, term);
+            self.step(message);
+        } else if let Some(leader) = self.leader() {
+            self.raise_snapshot_index(index);
+            self.import = Some(Box::new(Incoming::new(leader, 0, false, Stage::Offered)));
+        }
+    }
+
+    fn raise_snapshot_index(&mut self, index: u64) {
+        if index > self.hard.snapshot_index_min {
+            self.hard.snapshot_index_min = index;
+            self.save();
+        }
+    }
+
+    /// Snapshots come from the leader, so they end with its term.
+    pub(super) fn cancel_snapshot_transfers(&mut self) {
+        self.exports.retain(|export| export.is_repair);
+        if !self.is_installing() {
+            self.import.take_if(|import| !import.is_repair);
+        }
+    }
+
+    pub(super) fn handle_import_message(
+        &mut self,
+        from: &Member,
+        (id, message): (u64, Transfer),
+        payload: Bytes,
+    ) {
+        let Some(import) = self.import.as_mut().filter(|it| it.id == id && it.from == *from) else {
+            return;
+        };
+        if !matches!(import.stage, Stage::Receiving(_)) {
+            return;
+        }
+        import.silent_ticks = 0;
+        let received = import.installed_chunks + import.chunks.len() as u64;
+        match message {
+            Transfer::Chunk { number, commit }
+                if number == received
+                    && commit <= INDEX_MAX
+                    && import.chunks.len() < WINDOW_CHUNKS =>
+            {
+                import.chunks.push_back((payload, commit));
+            }
+            Transfer::Sent { chunks } if chunks == received => {}
+            _ => import.stage = Stage::Failed,
+        }
+    }
+
+    pub(super) fn advance_import(&mut self, shard: &mut Shard) {
+        if !self.needs_snapshot() {
+            self.look_for_losses(shard);
+        }
+        let is_offered = self.import.as_ref().is_some_and(|it| matches!(it.stage, Stage::Offered));
+        if is_offered || (self.import.is_none() && self.needs_snapshot()) {
+            self.request_snapshot(shard);
+        } else if self.import.is_none() && self.repair.is_some() {
+            self.request_repair(shard);
+        }
+        match self.import.as_ref().map(|import| &import.stage) {
+            Some(Stage::Receiving(_)) => self.install_chunks(shard),
+            Some(Stage::Offered | Stage::Installing(_) | Stage::Failed) | None => {}
+        }
+        if let Some(Stage::Installing(mark)) = self.import.as_ref().map(|import| &import.stage)
+            && self.is_durable(*mark)
+        {
+            self.finish_snapshot(shard);
+        }
+    }
+
+    fn request_snapshot(&mut self, shard: &mut Shard) {
+        let Some(leader) = self.leader().filter(|_| self.service.is_stopped()) else { return };
+        if self.speculative.is_some() {
+            self.roll_back();
+        }
+        self.repair = None;
+        self.exports.clear();
+        self.raise_snapshot_index(self.committed());
+        let import = self.partition.begin_snapshot();
+        self.applied = self.partition.committed();
+        self.replay.clear();
+        self.request(leader, import, false, shard);
+    }
+
+    fn request(&mut self, from: Member, import: Import, is_repair: bool, shard: &mut Shard) {
+        let id = shard.rng.u64(..);
+        let index_min =
+            if is_repair { self.partition.applied() } else { self.hard.snapshot_index_min };
+        let body = Body::Transfer(id, Transfer::Request { index_min, is_repair });
+        let head = self.envelope(&from, self.node.raft.term, body);
+        shard.links.send_to(&from, Lane::Control, [head, import.request()].into_iter());
+        self.import =
+            Some(Box::new(Incoming::new(from, id, is_repair, Stage::Receiving(Box::new(import)))));
+    }
+
+    fn install_chunks(&mut self, shard: &mut Shard) {
+        let mut incoming = self.import.take().expect("the caller has checked the stage");
+        let before = incoming.installed_chunks;
+        let mut is_complete = false;
+        while let (Stage::Receiving(import), Some((chunk, commit))) =
+            (&mut incoming.stage, incoming.chunks.front())
+            && shard.budget > 0
+            && !is_complete
+        {
+            if !incoming.is_repair {
+                self.raise_snapshot_index(*commit);
+            }
+            match import.apply(chunk, &mut shard.budget) {
+                Ok(Imported::Chunk) => {
+                    incoming.chunks.pop_front();
+                    incoming.installed_chunks += 1;
+                }
+                Ok(Imported::More) => shard.budget = 0,
+                Ok(Imported::Pending) => break,
+                Ok(Imported::Complete) => is_complete = true,
+                Err(error) => {
+                    tracing::warn!(
+                        "Raft group {:016x} restarts a transfer: {error}",
+                        self.group().0
+                    );
+                    incoming.stage = Stage::Failed;
+                }
+            }
+        }
+        if incoming.installed_chunks > before {
+            let ack = Transfer::Ack { chunks: incoming.installed_chunks, is_probe: false };
+            self.send(&incoming.from, Body::Transfer(incoming.id, ack), shard);
+        }
+        match (is_complete, incoming.is_repair) {
+            (false, _) => self.import = Some(incoming),
+            (true, false) => self.restore(incoming, shard),
+            (true, true) => self.finish_repair(&incoming, shard),
+        }
+    }
+
+    /// Continues Raft from the snapshot. Nothing is acknowledged until that is durable.
+    fn restore(&mut self, mut incoming: Box<Incoming>, shard: &mut Shard) {
+        incoming.stage = Stage::Installing(self.log_mark());
+        incoming.chunks.clear();
+        self.import = Some(incoming);
+        let membership = Membership::parse(&self.partition.annotation().data);
+        let is_recent = self.partition.committed() >= self.committed();
+        let (Some(membership), Ok(log), true) =
+            (membership, open_log(&self.partition, shard), is_recent)
+        else {
+            return self.fail(Failure::InvalidEntry, shard);
+        };
+        // `persist` has just run, so the hard state has the current term and vote.
+        let leader = self.node.raft.leader_id;
+        (self.membership, self.applied) = (membership, log.applied());
+        self.restart_node(log, shard);
+        if self.failure.is_none() {
+            let term = self.node.raft.term;
+            self.node.raft.become_follower(term, leader);
+            self.observe_role(shard);
+        }
+    }
+
+    fn finish_snapshot(&mut self, shard: &mut Shard) {
+        let Some(incoming) = self.import.take() else { return };
+        (self.hard.has_joined, self.hard.commit) = (true, self.applied);
+        self.hard.membership = Membership::default();
+        if self.partition.is_damaged() {
+            self.partition.clear_damage();
+        }
+        self.save();
+        self.send(&incoming.from, Body::Transfer(incoming.id, Transfer::Done), shard);
+        let raft = &mut self.node.raft;
+        let (from, to, term) = (raft.id, raft.leader_id, raft.term);
+        let (msg_type, index) = (MessageType::MsgAppendResponse, self.applied);
+        raft.msgs.push(Message {
+            msg_type,
+            from,
+            to,
+            term,
+            index,
+            commit: index,
+            ..Message::default()
+        });
+        if self.is_watched {
+            shard.events.push_back(Event::Applied(self.group()));
+        }
+        self.look_for_losses(shard);
+    }
+
+    pub(super) fn tick_import(&mut self, shard: &mut Shard) {
+        let Some(import) = &mut self.import else { return };
+        import.ticks = import.ticks.wrapping_add(1);
+        import.silent_ticks = import.silent_ticks.saturating_add(1);
+        // A snapshot's sender is monitored as the leader.
+        let is_silent =
+            import.silent_ticks >= REPAIR_SILENT_TICKS || shard.links.peer(&import.from).is_down;
+        match import.stage {
+            Stage::Offered => {}
+            Stage::Failed if import.is_repair => {
+                // The pause keeps a peer that refuses from being flooded.
+                self.import.take_if(|import| import.ticks.is_multiple_of(PROBE_TICKS));
+            }
+            Stage::Failed => import.stage = Stage::Offered,
+            Stage::Receiving(_) if import.is_repair && is_silent => self.import = None,
+            Stage::Receiving(_) | Stage::Installing(_) => {
+                if import.ticks.is_multiple_of(PROBE_TICKS) {
+                    let ack = Transfer::Ack { chunks: import.installed_chunks, is_probe: true };
+                    let (from, body) = (import.from, Body::Transfer(import.id, ack));
+                    self.send(&from, body, shard);
+                }
+            }
+        }
+    }
+
+    /// The lost ranges that a peer may still have.
+    fn open_losses(&self) -> Vec<(u64, u64)> {
+        let accepted = &self.hard.accepted_losses;
+        let ranges = self.partition.lost().into_iter().map(|lost| (lost.first, lost.last));
+        ranges.filter(|it| !accepted.iter().any(|all| all.0 <= it.0 && it.1 <= all.1)).collect()
+    }
+
+    fn look_for_losses(&mut self, shard: &mut Shard) {
+        let ranges = self.open_losses();
+        if ranges.is_empty() {
+            self.repair = None;
+            return;
+        }
+        let mut repair = self.repair.take().unwrap_or_default();
+        let is_known =
+            |it: &(u64, u64)| repair.ranges.iter().any(|old| old.0 <= it.0 && it.1 <= old.1);
+        if !ranges.iter().all(is_known) {
+            // The running request does not cover the new ranges, and nobody was asked for them.
+            self.import = None;
+            *repair = Repair { ranges, ..Repair::default() };
+        }
+        if !self.others().all(|member| repair.exhausted.contains(&member.replica)) {
+            self.repair = Some(repair);
+            return;
+        }
+        let lost = self.partition.lost();
+        self.hard.accepted_losses = lost.iter().map(|lost| (lost.first, lost.last)).collect();
+        self.save();
+        shard.events.push_back(Event::DataLost(self.group()));
+    }
+
+    fn request_repair(&mut self, shard: &mut Shard) {
+        let Some(mut repair) = self.repair.take() else { return };
+        let candidates: Vec<Member> = (self.others().copied())
+            .filter(|it| !repair.exhausted.contains(&it.replica) && !shard.links.peer(it).is_down)
+            .collect();
+        if !candidates.is_empty()
+            && let Some(import) = self.partition.begin_repair()
+        {
+            repair.attempts += 1;
+            self.request(candidates[repair.attempts % candidates.len()], import, true, shard);
+        }
+        self.repair = Some(repair);
+    }
+
+    fn finish_repair(&mut self, incoming: &Incoming, shard: &mut Shard) {
+        self.send(&incoming.from, Body::Transfer(incoming.id, Transfer::Done), shard);
+        if let Some(repair) = &mut self.repair {
+            repair.exhausted.push(incoming.from.replica);
+        }
+        self.look_for_losses(shard);
+    }
+}
+
+const PROBE_TICKS: u32 = 10;
+/// A repair turns to the next peer after 10 s without a response.
+const REPAIR_SILENT_TICKS: u32 = 200;

@@ -1,0 +1,143 @@
+//! Messages from other replicas.
+
+use bytes::Bytes;
+use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+
+use super::Replica;
+use crate::group::frame::Header;
+use crate::group::shard::Shard;
+use crate::group::validate;
+use crate::group::wire::{Body, Envelope, Transfer};
+use crate::group::{DiskHealth, Failure, Member};
+
+impl Replica {
+    pub(in crate::group) fn handle_message(
+        &mut self,
+        header: &Header,
+        envelope: Envelope,
+        payload: Bytes,
+        shard: &mut Shard,
+    ) {
+        let Envelope { epoch, to, from, partition, term, body, .. } = envelope;
+        if self.failure.is_some() || to.0 != self.id() || epoch != self.hard.identity.epoch {
+            return;
+        }
+        let guest = Member { replica: from, node: header.from.node, partition };
+        let from = self.locate(from.0).unwrap_or_else(|| self.admit_guest(guest));
+        let is_from_leader = self.node.raft.leader_id == from.replica.0;
+        match body {
+            Body::Raft(body) if body.has_unknown_entry() => {
+                if term >= self.node.raft.term {
+                    self.fail(Failure::InvalidEntry, shard);
+                }
+            }
+            Body::Raft(body) => {
+                let Some(mut message) = body.into_message(payload) else { return };
+                (message.from, message.to, message.term) = (from.replica.0, to.0, term);
+                self.handle_raft(message, header.boot_id, shard);
+            }
+            Body::Hibernate { commit } if is_from_leader && term == self.node.raft.term => {
+                self.election.on_final_commit(commit);
+                self.hibernate();
+            }
+            Body::NotLeader if is_from_leader && term >= self.node.raft.term => {
+                self.forget_leader(shard);
+            }
+            Body::Hibernate { .. } | Body::NotLeader => {}
+            Body::Wake => self.handle_wake(&from, shard),
+            Body::Transfer(id, message) => match message {
+                Transfer::Request { .. } | Transfer::Ack { .. } | Transfer::Done => {
+                    self.handle_export_message(from, term, (id, message), payload, shard);
+                }
+                Transfer::Chunk { .. } | Transfer::Sent { .. } | Transfer::Abort => {
+                    self.handle_import_message(&from, (id, message), payload);
+                }
+            },
+        }
+    }
+
+    fn admit_guest(&mut self, guest: Member) -> Member {
+        if self.guests.len() == GUESTS_MAX {
+            let leader = self.node.raft.leader_id;
+            self.guests.remove(usize::from(self.guests[0].replica.0 == leader));
+        }
+        self.guests.push(guest);
+        guest
+    }
+
+    fn handle_wake(&mut self, from: &Member, shard: &mut Shard) {
+        if !self.is_leader() {
+            self.send(from, Body::NotLeader, shard);
+            self.election.on_peer_started(self.node.raft.state, self.node.raft.term);
+        } else if self.membership.member(from.replica.0).is_some() {
+            self.wake();
+            self.node.ping();
+        }
+    }
+
+    fn handle_raft(&mut self, message: Message, boot_id: u64, shard: &mut Shard) {
+        if !validate::is_acceptable(&self.node.raft, &message) {
+            return;
+        }
+        if message.term > self.node.raft.term {
+            // Changes that are in the log may still commit. Others would force a rollback.
+            self.propose(shard);
+        }
+        match message.msg_type {
+            _ if validate::is_from_leader(&message) && message.term >= self.node.raft.term => {
+                self.handle_leader_message(message, boot_id, shard);
+            }
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                self.handle_vote_request(message, shard);
+            }
+            _ => self.step(message),
+        }
+        self.observe_role(shard);
+    }
+
+    fn handle_leader_message(&mut self, mut message: Message, boot_id: u64, shard: &mut Shard) {
+        let raft = &mut self.node.raft;
+        if (raft.term, raft.leader_id, raft.state)
+            != (message.term, message.from, StateRole::Follower)
+        {
+            raft.become_follower(message.term, message.from);
+            self.observe_role(shard);
+        }
+        let is_append = message.msg_type == MessageType::MsgAppend;
+        self.election
+            .on_leader_contact(boot_id, if is_append { message.commit } else { message.index });
+        self.wake();
+        match message.msg_type {
+            MessageType::MsgHeartbeat => {
+                if self.needs_snapshot() {
+                    message.commit = 0;
+                } else if message.commit > self.last_index() {
+                    // The leader only announces what this replica has acknowledged.
+                    return self.fail(Failure::LogLost, shard);
+                }
+                self.step(message);
+            }
+            _ if self.needs_snapshot() => {}
+            MessageType::MsgSnapshot => self.handle_snapshot_offer(message),
+            MessageType::MsgTimeoutNow => self.election.on_timeout_now(),
+            _ if !message.entries.is_empty() && self.is_overloaded(shard) => {}
+            _ => self.step(message),
+        }
+    }
+
+    /// Whether to drop entries, which the leader sends again later. A group whose backlog can only
+    /// shrink through further entries is never overloaded.
+    fn is_overloaded(&self, shard: &Shard) -> bool {
+        let is_behind = self.applied < self.committed() || !self.writes.is_empty();
+        self.health(shard) >= DiskHealth::Stalled
+            || (is_behind && shard.backlog.total() > shard.limits.backlog_bytes)
+    }
+
+    pub(super) fn step(&mut self, message: Message) {
+        // The only errors are for responses from removed members.
+        let _ = self.node.step(message);
+    }
+}
+
+const GUESTS_MAX: usize = 8;

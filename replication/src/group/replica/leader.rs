@@ -1,0 +1,340 @@
+//! A leader's duties: proposals, flow control, hibernation and leadership transfer.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raft::eraftpb::{Message, MessageType};
+use raft::{Progress, ProgressState, SnapshotStatus};
+use storage::Entry;
+
+use super::Replica;
+use crate::group::log::{self, KIND_CHANGES};
+use crate::group::shard::Shard;
+use crate::group::wire::Body;
+use crate::group::{DiskHealth, Event, Member, ReplicaId};
+
+/// State that lasts for one term as leader.
+#[derive(Default)]
+pub(super) struct Leadership {
+    ticks: u32,
+    pub(super) idle_ticks: u32,
+    /// For how long the links to a quorum have been down.
+    isolated_ticks: u32,
+    /// For how long entries have been waiting without the commit index advancing.
+    pub(super) stalled_ticks: u32,
+    /// The commit index at the last two ticks, the older one first.
+    commits: [u64; 2],
+
+    /// The index and tick of the last large probe to each follower.
+    probes: BTreeMap<u64, (u64, u32)>,
+    pub(super) handover: Option<Handover>,
+    /// No automatic transfer begins before this tick.
+    handover_tick_min: u32,
+    pub(super) has_reached_target: bool,
+    /// The last value of `is_full`.
+    was_full: bool,
+}
+
+/// A leadership transfer: drain, stop serving, then let the library transfer.
+#[derive(Clone, Copy)]
+pub(super) struct Handover {
+    to: u64,
+    pub(super) ticks: u32,
+}
+
+impl Replica {
+    /// Turns the partition's changes into one entry.
+    pub(in crate::group) fn propose(&mut self, shard: &mut Shard) {
+        if !self.is_serving() || self.is_read_only(shard) {
+            return;
+        }
+        let index = self.last_index() + 1;
+        if let Some(data) = self.partition.take_changes(index) {
+            self.speculative = Some((index, self.node.raft.term));
+            self.append(KIND_CHANGES, data, shard);
+        } else if !self.partition.has_uncommitted() {
+            // An unreplicated volatile partition commits without entries.
+            shard.events.push_back(Event::Committed(self.group()));
+        }
+    }
+
+    /// Bypasses `RawNode::propose`, which copies the data and parses membership entries.
+    pub(super) fn append(&mut self, kind: u8, data: Bytes, shard: &mut Shard) {
+        self.wake();
+        self.pace(shard);
+        let entry = log::to_raft(Entry { index: 0, term: 0, kind, data });
+        let is_appended = self.node.raft.append_entry(&mut [entry]);
+        assert!(is_appended, "the library has no limit on uncommitted entries");
+        self.node.raft.bcast_append();
+    }
+
+    pub(super) fn advance_leader(&mut self, shard: &mut Shard) {
+        self.relax_if_alone();
+        if self.is_alone() {
+            self.leadership.handover = None;
+        } else {
+            self.pace(shard);
+            self.advance_handover(shard);
+        }
+        self.advance_membership(shard);
+        let is_full = self.is_full(shard);
+        if std::mem::replace(&mut self.leadership.was_full, is_full) != is_full && self.is_serving()
+        {
+            shard.events.push_back(Event::SpaceChanged(self.group()));
+        }
+    }
+
+    /// Sizes the window of each follower, and resumes those that were waiting.
+    fn pace(&mut self, shard: &mut Shard) {
+        let was_loading = self.node.store().take_is_loading();
+        let (applied, last_index) = (self.node.store().applied(), self.last_index());
+        for member in self.membership.members() {
+            let Some(progress) = self.progress(member).filter(|_| member.replica.0 != self.id())
+            else {
+                continue;
+            };
+            let (id, next, was_paused) =
+                (member.replica.0, progress.next_idx, progress.is_paused());
+            let window = if !self.is_throttled(member, shard) {
+                // Messages with new entries are small and many, those with old ones full.
+                if next > applied { WINDOW_MESSAGES } else { CATCHUP_WINDOW_MESSAGES }
+            } else {
+                if !self.is_absent(member, shard) {
+                    shard.throttled.insert(self.group());
+                }
+                0
+            };
+            self.node.raft.adjust_max_inflight_msgs(id, window);
+            if (was_paused || was_loading) && next <= last_index {
+                self.node.raft.send_append(id);
+            }
+        }
+    }
+
+    fn is_throttled(&self, member: &Member, shard: &Shard) -> bool {
+        let peer = self.peer(member, shard);
+        peer.is_congested || peer.health == DiskHealth::Congested || self.is_absent(member, shard)
+    }
+
+    /// Whether a follower takes no entries until its link or its disk changes.
+    pub(super) fn is_absent(&self, member: &Member, shard: &Shard) -> bool {
+        let peer = self.peer(member, shard);
+        match peer.health {
+            DiskHealth::Ok | DiskHealth::Congested => peer.is_down,
+            // Its reserve is for the metadata, and for removals that cannot commit without it.
+            DiskHealth::Full => peer.is_down || !(self.is_watched || self.is_full(shard)),
+            DiskHealth::Stalled | DiskHealth::Failed => true,
+        }
+    }
+
+    /// Whether entries can commit only by using the reserve of a full disk.
+    pub(in crate::group) fn is_full(&self, shard: &Shard) -> bool {
+        let is_full = |member: &Member| self.peer(member, shard).health == DiskHealth::Full;
+        let has_space = |member: &Member| {
+            let peer = self.peer(member, shard);
+            !peer.is_down && peer.health < DiskHealth::Full
+        };
+        self.health(shard) == DiskHealth::Full
+            || (self.membership.voters().any(is_full) && !self.membership.has_quorum(has_space))
+    }
+
+    /// Filters probes, which the window does not limit and every heartbeat response repeats.
+    pub(super) fn admit_append(&mut self, to: &Member, message: &Message, shard: &Shard) -> bool {
+        let is_probe = self.progress(to).is_some_and(|it| it.state == ProgressState::Probe);
+        if !is_probe || !self.is_leader() || message.msg_type != MessageType::MsgAppend {
+            return true;
+        }
+        if self.is_throttled(to, shard) {
+            return false;
+        }
+        let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
+        if bytes < LARGE_PROBE_BYTES {
+            return true;
+        }
+        let Leadership { probes, ticks, .. } = &mut self.leadership;
+        let is_repeated = probes.get(&message.to).is_some_and(|&(index, tick)| {
+            index == message.index && ticks.wrapping_sub(tick) < PROBE_TICKS
+        });
+        if !is_repeated {
+            probes.insert(message.to, (message.index, *ticks));
+        }
+        !is_repeated
+    }
+
+    pub(super) fn progress(&self, member: &Member) -> Option<&Progress> {
+        self.node.raft.prs().get(member.replica.0)
+    }
+
+    /// Whether a follower has what was committed a tick ago, and takes more.
+    pub(super) fn is_current(&self, member: &Member, shard: &Shard) -> bool {
+        let index = self.leadership.commits[0];
+        let progress = self.progress(member);
+        progress.is_some_and(|it| it.state == ProgressState::Replicate && it.matched >= index)
+            && !self.is_absent(member, shard)
+    }
+
+    pub(super) fn tick_leader(&mut self, shard: &mut Shard) {
+        if self.is_hibernating {
+            return;
+        }
+        let (commit, last_index) = (self.committed(), self.last_index());
+        let reaches_quorum = self.reaches_quorum(shard);
+        let state = &mut self.leadership;
+        state.ticks = state.ticks.wrapping_add(1);
+        state.idle_ticks = state.idle_ticks.saturating_add(1);
+        state.isolated_ticks = if reaches_quorum { 0 } else { state.isolated_ticks + 1 };
+        let is_stalled = commit == state.commits[1] && commit < last_index;
+        state.stalled_ticks = if is_stalled { state.stalled_ticks.saturating_add(1) } else { 0 };
+        state.commits = [state.commits[1], commit];
+        if let Some(handover) = &mut state.handover {
+            handover.ticks += 1;
+        }
+        if state.isolated_ticks >= ISOLATED_TICKS {
+            return self.resign(shard);
+        }
+        for (_, progress) in self.node.raft.mut_prs().iter_mut() {
+            // The library ends a probe only when an acknowledgement advances `matched`.
+            if progress.state == ProgressState::Probe && progress.matched == last_index {
+                progress.become_replicate();
+            }
+        }
+        if state.idle_ticks >= IDLE_TICKS && reaches_quorum && self.is_quiescent(shard) {
+            self.broadcast(|| Body::Hibernate { commit }, shard);
+            self.leadership.probes.clear();
+            return self.hibernate();
+        }
+        self.node.tick();
+        self.observe_role(shard);
+        if self.is_leader() {
+            self.remind_followers(shard);
+        }
+    }
+
+    fn remind_followers(&mut self, shard: &Shard) {
+        // Under load the next append carries the commit index.
+        let is_uninformed = |member: &Member| {
+            let progress = self.progress(member).filter(|_| !self.is_absent(member, shard));
+            progress.is_some_and(|it| it.committed_index < it.matched.min(self.committed()))
+        };
+        if self.leadership.idle_ticks == 2 && self.others().any(is_uninformed) {
+            self.node.ping();
+        }
+        if self.leadership.ticks.is_multiple_of(OFFER_TICKS) {
+            // An offer or its response may have been lost.
+            let offered = self.others().filter(|member| {
+                self.progress(member).is_some_and(|it| it.state == ProgressState::Snapshot)
+                    && self.exports.iter().all(|export| export.to != **member)
+            });
+            for id in offered.map(|member| member.replica.0).collect::<Vec<_>>() {
+                self.node.report_snapshot(id, SnapshotStatus::Failure);
+            }
+        }
+    }
+
+    fn is_quiescent(&self, shard: &Shard) -> bool {
+        let last = self.last_index();
+        let is_settled = |member: &Member| {
+            let progress = self.progress(member);
+            progress.is_some_and(|it| it.matched == last && it.committed_index == last)
+                || self.is_absent(member, shard)
+        };
+        self.applied == last
+            && self.leadership.handover.is_none()
+            && !(self.is_unfit(shard) && self.successor(None, shard).is_some())
+            && !self.reads.is_pending()
+            && self.exports.is_empty()
+            && self.others().all(is_settled)
+    }
+
+    /// Whether another replica should lead if it can.
+    fn is_unfit(&self, shard: &Shard) -> bool {
+        shard.is_leaving
+            || self.health(shard) >= DiskHealth::Full
+            || self.is_outpaced()
+            || !self.membership.remains_voter(self.id())
+    }
+
+    pub(in crate::group) fn transfer_leadership(
+        &mut self,
+        to: Option<ReplicaId>,
+        shard: &Shard,
+    ) -> bool {
+        let Some(to) = self.successor(to, shard).filter(|_| self.is_leader()) else { return false };
+        self.wake();
+        self.leadership.handover.get_or_insert(Handover { to, ticks: 0 }).to = to;
+        true
+    }
+
+    /// The voter to hand over to: `wanted`, or else the best.
+    fn successor(&self, wanted: Option<ReplicaId>, shard: &Shard) -> Option<u64> {
+        // A full disk is better than none.
+        let must_leave = shard.is_leaving || self.health(shard) != DiskHealth::Full;
+        let is_eligible = |member: &&Member| {
+            let peer = self.peer(member, shard);
+            self.membership.remains_voter(member.replica.0)
+                && wanted.is_none_or(|wanted| wanted == member.replica)
+                && !peer.is_leaving
+                && (peer.health < DiskHealth::Full || (must_leave && self.is_unfit(shard)))
+                && !self.is_absent(member, shard)
+                && self.progress(member).is_some_and(|it| it.state != ProgressState::Snapshot)
+        };
+        let preference = |member: &&Member| {
+            let voters = self.target.iter().flat_map(|target| &target.voters);
+            let position = voters.clone().position(|voter| voter == *member);
+            // The target's order counts only if this replica is being replaced.
+            let is_replaced = !self.membership.remains_voter(self.id());
+            let matched = self.progress(member).map_or(0, |it| it.matched);
+            let seed = self.group().0 ^ member.replica.0.rotate_left(17) ^ self.node.raft.term;
+            (
+                !self.is_current(member, shard),
+                self.peer(member, shard).health == DiskHealth::Full,
+                position.is_none(),
+                position.filter(|_| is_replaced),
+                self.committed().saturating_sub(matched),
+                fastrand::Rng::with_seed(seed).u64(..),
+            )
+        };
+        self.others().filter(is_eligible).min_by_key(preference).map(|member| member.replica.0)
+    }
+
+    fn advance_handover(&mut self, shard: &mut Shard) {
+        let state = &self.leadership;
+        if state.handover.is_none()
+            && state.ticks >= state.handover_tick_min
+            && self.is_unfit(shard)
+        {
+            self.transfer_leadership(None, shard);
+        }
+        let Some(Handover { to, ticks }) = self.leadership.handover else { return };
+        if ticks >= HANDOVER_TICKS {
+            self.node.raft.abort_leader_transfer();
+            self.leadership.handover = None;
+            self.leadership.handover_tick_min =
+                self.leadership.ticks.saturating_add(HANDOVER_TICKS);
+        } else if self.service.is_stopped() {
+            // The library ignores a repeated request.
+            self.node.transfer_leader(to);
+        }
+    }
+
+    pub(in crate::group) const fn is_handing_over(&self) -> bool {
+        self.leadership.handover.is_some()
+    }
+}
+
+/// Links detect failed servers, so these heartbeats only retry: every 250 ms.
+pub(super) const HEARTBEAT_TICKS: usize = 5;
+/// The library's check-quorum period, for replicas that are silent on a working link.
+pub(super) const CHECK_QUORUM_TICKS: usize = 80;
+/// The limit on unacknowledged append messages per follower.
+const WINDOW_MESSAGES: usize = 256;
+/// The same for a follower that is catching up.
+pub(super) const CATCHUP_WINDOW_MESSAGES: usize = 8;
+/// A leader steps down when the links to a quorum have been down for 800 ms.
+const ISOLATED_TICKS: u32 = 16;
+/// A group hibernates after 1 s without proposals or reads.
+const IDLE_TICKS: u32 = 20;
+const HANDOVER_TICKS: u32 = 40;
+const OFFER_TICKS: u32 = 40;
+const LARGE_PROBE_BYTES: usize = 64 << 10;
+const PROBE_TICKS: u32 = 20;

@@ -1,0 +1,430 @@
+//! One replica: a `RawNode`, its partition, and the state around them.
+//!
+//! Input only changes the state. [`Replica::advance`] then does everything that has become possible.
+
+mod election;
+mod export;
+mod import;
+mod inbound;
+mod leader;
+mod pipeline;
+mod reconfigure;
+mod service;
+mod status;
+
+use std::collections::VecDeque;
+use std::mem;
+
+use bytes::Bytes;
+use raft::eraftpb;
+use raft::{RaftState, RawNode, StateRole};
+use storage::{Entry, LogMark, Partition, PartitionId};
+
+use super::frame::Lane;
+use super::hard_state::HardState;
+use super::links::Peer;
+use super::log::Log;
+use super::membership::Membership;
+use super::shard::Shard;
+use super::wire::{Body, Envelope, INDEX_MAX};
+use super::{
+    DiskHealth, Event, Failure, GroupId, Identity, Member, ReplicaConfig, ReplicaId, Target,
+};
+use election::Election;
+use export::Outgoing;
+use import::{Incoming, Repair};
+use leader::Leadership;
+use pipeline::Write;
+use service::{Reads, Service};
+
+pub(super) struct Replica {
+    node: RawNode<Log>,
+    partition: Partition,
+    hard: HardState,
+    membership: Membership,
+    target: Option<Target>,
+    failure: Option<Failure>,
+    /// The last committed index that the partition has. Below the log's after a rollback.
+    applied: u64,
+    /// The index and term of the last entry that the partition got by mutation, until it commits.
+    speculative: Option<(u64, u64)>,
+    /// Committed entries read back from the WAL.
+    replay: VecDeque<Entry>,
+    /// Readies that are not durable yet.
+    writes: VecDeque<Write>,
+    /// The last write of the term or vote, and of any part of the hard state.
+    marks: (LogMark, LogMark),
+    /// No membership entry has a higher index.
+    membership_index_max: u64,
+    service: Service,
+    reads: Reads,
+    election: Election,
+    leadership: Leadership,
+    exports: Vec<Outgoing>,
+    import: Option<Box<Incoming>>,
+    repair: Option<Box<Repair>>,
+    /// Senders that the membership does not include, so that responses find them.
+    guests: Vec<Member>,
+    is_hibernating: bool,
+    is_watched: bool,
+    /// Whether it is in the shard's queue of replicas to advance, and of those to propose.
+    pub(super) is_active: bool,
+    pub(super) is_dirty: bool,
+}
+
+impl Replica {
+    pub(super) fn start(
+        config: &ReplicaConfig,
+        partition: Partition,
+        shard: &mut Shard,
+    ) -> Result<Self, Failure> {
+        let (hard, is_new) = recover(config, &partition)?;
+        let membership = current_membership(&hard, &partition)?;
+        let log = open_log(&partition, shard)?;
+        let mut replica = Self {
+            applied: log.applied(),
+            membership_index_max: log.last().0,
+            node: start_node(&hard, &membership, log, shard)?,
+            partition,
+            hard,
+            membership,
+            target: None,
+            failure: None,
+            speculative: None,
+            replay: VecDeque::new(),
+            writes: VecDeque::new(),
+            marks: Default::default(),
+            service: Service::Stopped,
+            reads: Reads::default(),
+            election: Election::default(),
+            leadership: Leadership::default(),
+            exports: Vec::new(),
+            import: None,
+            repair: None,
+            guests: Vec::new(),
+            is_hibernating: false,
+            is_watched: false,
+            is_active: false,
+            is_dirty: false,
+        };
+        if is_new {
+            replica.save_vote();
+        }
+        if replica.partition.is_damaged() && replica.hard.has_joined {
+            replica.failure = Some(Failure::LogLost);
+            shard.events.push_back(Event::Failed(config.group, Failure::LogLost));
+        }
+        replica.partition.set_replicated(!replica.is_alone());
+        if replica.failure.is_none() {
+            replica.schedule_first_election(config.founders.first().filter(|_| is_new), shard);
+        }
+        Ok(replica)
+    }
+
+    /// Makes this replica the only member, in a new epoch.
+    pub(super) fn force(&mut self, replica: ReplicaId, epoch: u64, shard: &mut Shard) {
+        if epoch <= self.hard.identity.epoch || replica.0 == 0 {
+            return;
+        }
+        if self.partition.is_importing() {
+            return self.fail(Failure::InvalidState, shard);
+        }
+        if self.failure.is_some() {
+            // The host would take a report that it has not polled yet for a new failure.
+            let group = self.group();
+            shard
+                .events
+                .retain(|event| !matches!(event, Event::Failed(failed, _) if *failed == group));
+        }
+        self.resign(shard);
+        self.persist(shard);
+        let member = Member { replica, node: shard.node, partition: self.partition.id().0 };
+        // Its index makes the replica skip every membership entry that the log holds.
+        self.membership = Membership::of_voters(self.last_index(), &[member]);
+        let identity = Identity { replica, epoch, ..self.hard.identity };
+        self.hard = HardState {
+            term: self.node.raft.term + 1,
+            ..HardState::new(identity, self.membership.clone())
+        };
+        (self.target, self.failure, self.import, self.repair) = (None, None, None, None);
+        let log = mem::take(self.node.mut_store());
+        self.restart_node(log, shard);
+        self.save_vote();
+        self.schedule_first_election(None, shard);
+    }
+
+    /// Replaces the `RawNode` by one that starts from the hard state and `log`.
+    fn restart_node(&mut self, log: Log, shard: &mut Shard) {
+        self.writes.clear();
+        self.exports.clear();
+        shard.stalled.remove(&self.group());
+        match start_node(&self.hard, &self.membership, log, shard) {
+            Ok(node) => {
+                self.node = node;
+                self.node.skip_bcast_commit(!self.is_watched);
+            }
+            Err(failure) => self.fail(failure, shard),
+        }
+    }
+
+    /// Does all that is possible now. Returns whether it has stopped for lack of budget.
+    pub(super) fn advance(&mut self, shard: &mut Shard) -> bool {
+        // A round may produce input for the next: a vote, a no-op or a membership entry.
+        while self.failure.is_none() {
+            self.observe_role(shard);
+            self.persist(shard);
+            self.apply(shard);
+            if self.failure.is_some() {
+                break;
+            }
+            self.advance_import(shard);
+            if self.is_leader() {
+                self.advance_leader(shard);
+            } else {
+                self.advance_election(shard);
+            }
+            self.advance_service(shard);
+            self.advance_exports(shard);
+            if !self.node.has_ready() {
+                self.evict(shard);
+                return shard.budget == 0 && self.has_work();
+            }
+        }
+        false
+    }
+
+    fn has_work(&self) -> bool {
+        self.applied < self.committed() || self.import.is_some() || !self.exports.is_empty()
+    }
+
+    pub(super) fn tick(&mut self, shard: &mut Shard) {
+        if !self.needs_ticks() {
+            return;
+        }
+        self.tick_writes(shard);
+        self.tick_exports(shard);
+        self.tick_import(shard);
+        if self.is_leader() {
+            self.tick_leader(shard);
+        } else if !self.is_hibernating {
+            self.tick_election(shard);
+        }
+    }
+
+    pub(super) fn needs_ticks(&self) -> bool {
+        let is_busy = !self.writes.is_empty()
+            || !self.exports.is_empty()
+            || self.import.is_some()
+            || self.repair.is_some();
+        self.failure.is_none()
+            && !(self.is_alone() && self.is_leader())
+            && (is_busy || !self.is_hibernating)
+    }
+
+    fn hibernate(&mut self) {
+        self.is_hibernating = true;
+        self.node.mut_store().shrink();
+        self.node.raft.maybe_free_inflight_buffers();
+        self.node.raft.raft_log.unstable.entries.shrink_to_fit();
+        self.writes.shrink_to_fit();
+        self.replay.shrink_to_fit();
+    }
+
+    pub(super) fn wake(&mut self) {
+        if mem::take(&mut self.is_hibernating) && self.is_leader() {
+            // Followers get a whole check-quorum period to respond.
+            self.node.raft.election_elapsed = 0;
+        }
+        self.leadership.idle_ticks = 0;
+    }
+
+    /// Stops serving and leading.
+    pub(super) fn resign(&mut self, shard: &mut Shard) {
+        if self.node.raft.state != StateRole::Follower {
+            self.become_follower();
+        }
+        self.observe_role(shard);
+    }
+
+    /// Forgets the leader, which also ends the lease that rejects votes.
+    fn become_follower(&mut self) {
+        let term = self.node.raft.term;
+        self.node.raft.become_follower(term, raft::INVALID_ID);
+    }
+
+    fn fail(&mut self, failure: Failure, shard: &mut Shard) {
+        tracing::error!("Raft group {:016x} stops its replica here: {failure}", self.group().0);
+        self.become_follower();
+        self.observe_role(shard);
+        (self.failure, self.import, self.repair) = (Some(failure), None, None);
+        self.exports.clear();
+        self.writes.clear();
+        shard.stalled.remove(&self.group());
+        shard.events.push_back(Event::Failed(self.group(), failure));
+    }
+
+    pub(super) fn set_target(&mut self, target: Target) {
+        if self.target.as_ref() != Some(&target) && !target.voters.is_empty() {
+            self.target = Some(target);
+            self.leadership.has_reached_target = false;
+            if self.is_leader() {
+                self.wake();
+            }
+        }
+    }
+
+    pub(super) fn watch(&mut self) {
+        self.is_watched = true;
+        self.node.skip_bcast_commit(false);
+    }
+
+    fn send(&self, to: &Member, body: Body, shard: &mut Shard) {
+        let head = self.envelope(to, self.node.raft.term, body);
+        shard.links.send_to(to, Lane::Control, [head].into_iter());
+    }
+
+    fn broadcast(&self, body: impl Fn() -> Body, shard: &mut Shard) {
+        for member in self.others() {
+            self.send(member, body(), shard);
+        }
+    }
+
+    fn envelope(&self, to: &Member, term: u64, body: Body) -> Bytes {
+        let Identity { group, replica: from, epoch } = self.hard.identity;
+        let partition =
+            self.membership.member(from.0).map_or_else(|| self.partition.id().0, |it| it.partition);
+        Envelope { group, epoch, to: to.replica, from, partition, term, body }.encode()
+    }
+
+    pub(super) const fn group(&self) -> GroupId {
+        self.hard.identity.group
+    }
+
+    pub(super) fn partition_id(&self) -> PartitionId {
+        self.partition.id()
+    }
+
+    const fn id(&self) -> u64 {
+        self.hard.identity.replica.0
+    }
+
+    pub(super) fn others(&self) -> impl Iterator<Item = &Member> {
+        self.membership.members().filter(|member| member.replica.0 != self.id())
+    }
+
+    fn locate(&self, id: u64) -> Option<Member> {
+        let guest = || self.guests.iter().find(|guest| guest.replica.0 == id);
+        self.membership.member(id).or_else(guest).copied()
+    }
+
+    /// The condition of a member's shard, this one included. Volatile groups ignore disks.
+    fn peer(&self, member: &Member, shard: &Shard) -> Peer {
+        let peer = if member.replica.0 == self.id() {
+            Peer { health: shard.health, is_leaving: shard.is_leaving, ..Peer::default() }
+        } else {
+            shard.links.peer(member)
+        };
+        if self.partition.is_durable() { peer } else { Peer { health: DiskHealth::Ok, ..peer } }
+    }
+
+    fn health(&self, shard: &Shard) -> DiskHealth {
+        if self.partition.is_durable() { shard.health } else { DiskHealth::Ok }
+    }
+
+    fn reaches_quorum(&self, shard: &Shard) -> bool {
+        self.membership.has_quorum(|member| !self.peer(member, shard).is_down)
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.node.raft.state == StateRole::Leader
+    }
+
+    fn is_alone(&self) -> bool {
+        self.membership.is_only_member(self.hard.identity.replica)
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        self.membership.has_quorum(|member| member.replica.0 == self.id())
+    }
+
+    fn committed(&self) -> u64 {
+        self.node.raft.raft_log.committed
+    }
+
+    fn last_index(&self) -> u64 {
+        self.node.raft.raft_log.last_index()
+    }
+}
+
+/// The hard state to start from, and whether it is new.
+fn recover(config: &ReplicaConfig, partition: &Partition) -> Result<(HardState, bool), Failure> {
+    let identity = Identity { group: config.group, replica: config.replica, epoch: config.epoch };
+    let stored = if partition.is_durable() { partition.hard_state() } else { Bytes::new() };
+    let joiner = || HardState::new(identity, Membership::default());
+    match HardState::parse(&stored)? {
+        _ if identity.replica.0 == 0 => Err(Failure::InvalidState),
+        Some(stored) if stored.identity.epoch < identity.epoch => Err(Failure::InvalidState),
+        Some(stored) if stored.identity.replica == identity.replica => {
+            let identity = Identity { epoch: stored.identity.epoch, ..identity };
+            Ok((HardState { identity, ..stored }, false))
+        }
+        Some(HardState { term, snapshot_index_min, .. }) => {
+            Ok((HardState { term, snapshot_index_min, ..joiner() }, true))
+        }
+        None if partition.committed() > 0 => Ok((joiner(), true)),
+        None => Ok((HardState::new(identity, Membership::of_voters(0, &config.founders)), true)),
+    }
+}
+
+fn current_membership(hard: &HardState, partition: &Partition) -> Result<Membership, Failure> {
+    let annotation = partition.annotation();
+    if !hard.has_joined {
+        return Ok(Membership::default());
+    }
+    let membership = match &annotation.data[..] {
+        [] => None,
+        data => Some(Membership::parse(data).ok_or(Failure::InvalidState)?),
+    };
+    let membership =
+        membership.filter(|it| it.index > hard.membership.index || !hard.membership.is_valid());
+    Some(membership.unwrap_or_else(|| hard.membership.clone()))
+        .filter(Membership::is_valid)
+        .ok_or(Failure::InvalidState)
+}
+
+fn open_log(partition: &Partition, shard: &Shard) -> Result<Log, Failure> {
+    Log::open(partition, shard.cache.charge(0), shard.backlog.charge(0)).ok_or(Failure::LogLost)
+}
+
+fn start_node(
+    hard: &HardState,
+    membership: &Membership,
+    mut log: Log,
+    shard: &Shard,
+) -> Result<RawNode<Log>, Failure> {
+    let (last_index, last_term) = log.last();
+    // Only a damaged log is shorter, and such a replica starts only to be forced.
+    let commit = hard.commit.min(last_index).max(log.applied());
+    log.shared_after = membership.shared_after;
+    if last_index.max(last_term).max(hard.term) > INDEX_MAX || hard.term == 0 {
+        return Err(Failure::InvalidState);
+    }
+    let id = hard.identity.replica.0;
+    // If the vote of the last entry's term is unknown, no other candidate may get it.
+    let (term, vote) = if hard.term < last_term { (last_term, id) } else { (hard.term, hard.vote) };
+    let hard_state = eraftpb::HardState { term, vote, commit, ..Default::default() };
+    log.set_initial_state(RaftState::new(hard_state, membership.conf_state()));
+    let config = raft::Config {
+        id,
+        applied: log.applied(),
+        election_tick: leader::CHECK_QUORUM_TICKS,
+        heartbeat_tick: leader::HEARTBEAT_TICKS,
+        max_size_per_msg: shard.limits.frame_bytes as u64 / 2,
+        max_inflight_msgs: leader::CATCHUP_WINDOW_MESSAGES,
+        check_quorum: true,
+        pre_vote: true,
+        skip_bcast_commit: true,
+        ..raft::Config::default()
+    };
+    RawNode::new(&config, log, &shard.logger).map_err(|_| Failure::InvalidState)
+}

@@ -1,0 +1,86 @@
+//! The one procedure for all membership changes.
+//!
+//! Each step follows from the committed membership and the target alone, so any leader resumes it:
+//! add learners, wait until they are current, enter a joint configuration, transfer leadership if
+//! the leader is on its way out, and leave the joint configuration.
+
+use super::Replica;
+use crate::group::log::KIND_MEMBERSHIP;
+use crate::group::membership::Membership;
+use crate::group::shard::Shard;
+use crate::group::{Event, Member};
+
+impl Replica {
+    pub(super) fn advance_membership(&mut self, shard: &mut Shard) {
+        let raft = &self.node.raft;
+        if self.leadership.has_reached_target
+            || raft.has_pending_conf()
+            || !raft.apply_to_current_term()
+            || self.is_handing_over()
+            || self.partition.is_damaged()
+        {
+            return;
+        }
+        if self.membership.is_joint() {
+            // Otherwise `advance_handover` finds a successor first.
+            if self.membership.remains_voter(self.id()) {
+                self.propose_membership(&self.membership.leave_joint(), shard);
+            }
+            return;
+        }
+        // A new leader may have an outdated target.
+        let target = self.target.as_ref().filter(|it| it.version >= self.membership.version);
+        match target.map(|target| self.membership.next(target)) {
+            Some(Some(next)) if self.is_ready_for(&next, shard) => {
+                self.propose_membership(&next, shard);
+            }
+            Some(None) if self.is_membership_settled() => {
+                self.leadership.has_reached_target = true;
+                shard.events.push_back(Event::TargetReached(self.group()));
+            }
+            _ => {}
+        }
+    }
+
+    pub(in crate::group) fn has_reached_target(&self) -> bool {
+        self.is_leader() && self.leadership.has_reached_target
+    }
+
+    /// Whether the group stays available under `next`.
+    fn is_ready_for(&self, next: &Membership, shard: &Shard) -> bool {
+        let is_current = |it: &Member| it.replica.0 == self.id() || self.is_current(it, shard);
+        let mut promoted = next.voters().filter(|it| !self.membership.is_voter(it.replica.0));
+        next.is_valid()
+            && (!next.is_joint() || (promoted.all(is_current) && next.has_quorum(is_current)))
+    }
+
+    /// Whether a quorum has persisted that the membership is committed. Until then an election may
+    /// still need the votes of removed replicas, so they must not be deleted.
+    fn is_membership_settled(&self) -> bool {
+        let index = self.membership.index;
+        self.membership.has_quorum(|member| {
+            if member.replica.0 == self.id() {
+                return self.is_durable(self.marks.1);
+            }
+            self.progress(member).is_some_and(|progress| progress.committed_index >= index)
+        })
+    }
+
+    fn propose_membership(&mut self, next: &Membership, shard: &mut Shard) {
+        if self.partition.has_changes() {
+            self.propose(shard);
+        }
+        // Earlier entries may depend on local files. New replicas start from a later snapshot.
+        self.partition.set_replicated(true);
+        self.node.raft.pending_conf_index = self.last_index() + 1;
+        self.append(KIND_MEMBERSHIP, next.encode(), shard);
+    }
+
+    /// Lets the only member take shortcuts, once nothing recorded for others is left to commit.
+    pub(super) fn relax_if_alone(&self) {
+        if self.is_alone() && self.applied == self.last_index() && !self.partition.has_uncommitted()
+        {
+            self.partition.set_replicated(false);
+        }
+    }
+}

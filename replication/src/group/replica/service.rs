@@ -1,0 +1,195 @@
+//! When the host may mutate the partition, and what happens to its speculative changes afterwards.
+
+use raft::ReadState;
+
+use super::Replica;
+use crate::group::shard::Shard;
+use crate::group::{DiskHealth, Event};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Service {
+    Idle,
+    Serving,
+    /// [`Event::Draining`] is emitted.
+    Draining,
+    /// [`Event::Stopped`] is emitted but not polled, so the host may still use the partition.
+    Stopping,
+    /// The host has let go, and may have left changes that no entry holds.
+    Stopped,
+}
+
+impl Service {
+    pub(super) fn is_stopped(self) -> bool {
+        self == Self::Idle
+    }
+}
+
+/// ReadIndex requests, numbered from 1. One number stands for all reads of a turn.
+#[derive(Default)]
+pub(super) struct Reads {
+    requested: u64,
+    issued: u64,
+    confirmed: u64,
+    reported: u64,
+}
+
+impl Reads {
+    pub(super) fn on_confirmed(&mut self, states: Vec<ReadState>) {
+        // The read index needs no check: a serving partition is ahead of the commit index.
+        for state in states {
+            let number = state.request_ctx.try_into().map_or(0, u64::from_le_bytes);
+            self.confirmed = self.confirmed.max(number);
+        }
+    }
+
+    pub(super) const fn is_pending(&self) -> bool {
+        self.reported < self.requested
+    }
+}
+
+impl Replica {
+    pub(in crate::group) const fn is_serving(&self) -> bool {
+        matches!(self.service, Service::Serving | Service::Draining)
+    }
+
+    pub(in crate::group) fn is_congested(&self, shard: &Shard) -> bool {
+        let (bytes, limit) = (self.partition.uncommitted_bytes(), shard.limits.backlog_bytes);
+        bytes > limit / 4 || (bytes > 0 && shard.backlog.total() > limit)
+    }
+
+    pub(in crate::group) fn read_index(&mut self) -> Option<u64> {
+        if !self.is_serving() {
+            return None;
+        }
+        if self.is_sole_voter() {
+            return Some(0);
+        }
+        self.wake();
+        self.reads.requested = self.reads.issued + 1;
+        Some(self.reads.requested)
+    }
+
+    pub(super) fn advance_service(&mut self, shard: &mut Shard) {
+        let group = self.group();
+        if self.is_serving() {
+            self.advance_reads(shard);
+        }
+        let handover = self.leadership.handover;
+        match (self.service, handover) {
+            (Service::Idle, None) if self.can_serve(shard) => {
+                self.service = Service::Serving;
+                if self.partition.is_damaged() {
+                    // It was forced. Clients may have seen sequences that it has forgotten.
+                    self.partition.accept_damage();
+                    self.propose(shard);
+                }
+                shard.events.push_back(Event::Serving(group));
+            }
+            (Service::Serving | Service::Draining, _) if self.repair.is_some() => {
+                self.propose(shard);
+                self.stop_serving(shard);
+            }
+            (Service::Serving, _) if self.speculative.is_some() && self.is_read_only(shard) => {
+                self.stop_serving(shard);
+            }
+            (Service::Serving, Some(_)) => {
+                self.service = Service::Draining;
+                shard.events.push_back(Event::Draining(group));
+                self.advance_service(shard);
+            }
+            (Service::Draining, _) => {
+                let is_drained = !self.partition.has_uncommitted() && !self.reads.is_pending();
+                let is_late = handover.is_none_or(|handover| handover.ticks >= DRAIN_TICKS);
+                let is_stuck = self.is_outpaced() || self.health(shard) >= DiskHealth::Stalled;
+                if is_drained || is_late || is_stuck {
+                    self.propose(shard);
+                    self.stop_serving(shard);
+                }
+            }
+            (Service::Idle | Service::Serving | Service::Stopping | Service::Stopped, _) => {}
+        }
+    }
+
+    /// A leader's log ends with an entry of its own term, so everything earlier is applied.
+    fn can_serve(&self, shard: &Shard) -> bool {
+        let index = if self.is_read_only(shard) { self.committed() } else { self.last_index() };
+        self.is_leader()
+            && self.applied == index
+            && self.repair.is_none()
+            && !self.partition.is_applying()
+    }
+
+    /// The only member of a group keeps serving reads after its disk has failed.
+    pub(super) fn is_read_only(&self, shard: &Shard) -> bool {
+        self.is_alone() && self.health(shard) == DiskHealth::Failed
+    }
+
+    fn advance_reads(&mut self, shard: &mut Shard) {
+        let (group, reads) = (self.group(), &mut self.reads);
+        if reads.confirmed > reads.reported {
+            reads.reported = reads.confirmed;
+            shard.events.push_back(Event::ReadConfirmed(group, reads.confirmed));
+        }
+        if reads.requested > reads.issued && self.node.raft.pending_read_count() < READS_MAX {
+            reads.issued = reads.requested;
+            self.node.read_index(reads.issued.to_le_bytes().to_vec());
+        }
+    }
+
+    pub(super) fn stop_serving(&mut self, shard: &mut Shard) {
+        if self.is_serving() {
+            self.service = Service::Stopping;
+            let last = self.reads.requested;
+            self.reads = Reads { requested: last, issued: last, confirmed: last, reported: last };
+            shard.events.push_back(Event::Stopped(self.group()));
+        }
+    }
+
+    /// Makes a replica wait for the [`Event::Stopped`] of its predecessor.
+    pub(in crate::group) fn succeed(&mut self, predecessor: &Self) {
+        if predecessor.service == Service::Stopping {
+            self.service = Service::Stopping;
+        }
+    }
+
+    pub(in crate::group) fn on_stopped_polled(&mut self) {
+        if self.service == Service::Stopping {
+            self.service = Service::Stopped;
+        }
+    }
+
+    /// Rolls back changes that can no longer commit. Returns whether the partition may be touched.
+    pub(super) fn settle_speculation(&mut self, shard: &Shard) -> bool {
+        let is_orphaned = match self.service {
+            Service::Serving | Service::Draining => return true,
+            Service::Stopping => return false,
+            Service::Idle => false,
+            Service::Stopped => {
+                self.partition.has_changes()
+                    || (self.speculative.is_none() && self.partition.has_uncommitted())
+            }
+        };
+        self.service = Service::Idle;
+        // Without a leader the changes may never commit, and the host reads only committed state.
+        let is_abandoned = self.election.is_overdue() || self.is_read_only(shard);
+        let log = &self.node.raft.raft_log;
+        let is_lost = |(index, term)| is_abandoned || !log.match_term(index, term);
+        if is_orphaned || self.speculative.is_some_and(is_lost) {
+            self.roll_back();
+        }
+        true
+    }
+
+    /// Entries that remain in the log are applied like any others if they commit.
+    pub(super) fn roll_back(&mut self) {
+        assert_eq!(self.service, Service::Idle, "the host must let go of the partition first");
+        self.applied = self.partition.rollback();
+        self.speculative = None;
+        self.replay.clear();
+    }
+}
+
+/// A leader that is not drained after 500 ms stops serving anyway.
+const DRAIN_TICKS: u32 = 10;
+/// The limit on unconfirmed ReadIndex rounds.
+const READS_MAX: usize = 16;

@@ -1,0 +1,67 @@
+//! Monitoring.
+
+use raft::StateRole;
+
+use super::Replica;
+use crate::group::shard::Shard;
+use crate::group::{Member, MemberStatus, ReplicaId, Role, Status};
+
+impl Replica {
+    pub(in crate::group) fn status(&self, shard: &Shard) -> Status {
+        let has_caught_up = if self.is_leader() {
+            self.node.raft.apply_to_current_term()
+        } else {
+            self.leader().is_some() && self.election.is_caught_up(self.applied)
+        };
+        let current = has_caught_up
+            && !self.needs_snapshot()
+            && self.repair.is_none()
+            && self.partition.is_consistent();
+        let members = self.membership.members();
+        let state = self.membership.conf_state();
+        let voters = if self.needs_snapshot() {
+            Default::default()
+        } else {
+            [state.voters, state.voters_outgoing]
+        };
+        Status {
+            last_term: self.node.raft.raft_log.last_term(),
+            voters: voters.map(|ids| ids.into_iter().map(ReplicaId).collect()),
+            identity: self.hard.identity,
+            role: self.role(),
+            leader: self.leader(),
+            serving: self.is_serving(),
+            current,
+            hibernating: !self.needs_ticks(),
+            term: self.node.raft.term,
+            commit: self.committed(),
+            applied: self.applied,
+            last_index: self.last_index(),
+            members: members.map(|member| self.member_status(member, current, shard)).collect(),
+        }
+    }
+
+    fn role(&self) -> Role {
+        match (self.failure, self.node.raft.state) {
+            (Some(failure), _) => Role::Failed(failure),
+            _ if self.needs_snapshot() => Role::Joining,
+            _ if !self.membership.is_voter(self.id()) => Role::Learner,
+            (_, StateRole::Follower) => Role::Follower,
+            (_, StateRole::PreCandidate | StateRole::Candidate) => Role::Candidate,
+            (_, StateRole::Leader) => Role::Leader,
+        }
+    }
+
+    fn member_status(&self, member: &Member, is_current: bool, shard: &Shard) -> MemberStatus {
+        let (matched, current, heard_at) = if member.replica.0 == self.id() {
+            (self.last_index(), is_current, Some(shard.now))
+        } else {
+            let progress = self.progress(member).filter(|_| self.is_leader());
+            let current = self.is_leader() && self.is_current(member, shard);
+            (progress.map_or(0, |it| it.matched), current, shard.links.peer(member).heard_at)
+        };
+        let voter = self.membership.is_voter(member.replica.0);
+        let silence = heard_at.map(|at| shard.now.since(at));
+        MemberStatus { member: *member, voter, matched, current, silence }
+    }
+}

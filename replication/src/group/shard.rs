@@ -1,0 +1,71 @@
+//! What the replicas of a shard share.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use ring::Time;
+
+use super::links::Links;
+use super::meter::Meter;
+use super::{Config, DiskHealth, Event, GroupId, Limits, NodeId};
+
+pub(super) struct Shard {
+    pub(super) node: NodeId,
+    pub(super) now: Time,
+    pub(super) limits: Limits,
+    pub(super) links: Links,
+    pub(super) events: VecDeque<Event>,
+    pub(super) rng: fastrand::Rng,
+    pub(super) logger: slog::Logger,
+    /// The store's health, or `Stalled`.
+    pub(super) health: DiskHealth,
+    /// The server is shutting down.
+    pub(super) is_leaving: bool,
+    /// The bytes that may still be applied, imported or exported in this call.
+    pub(super) budget: u64,
+    /// Bytes of applied entries in memory.
+    pub(super) cache: Meter,
+    /// Bytes of entries that are not applied.
+    pub(super) backlog: Meter,
+    /// Bytes of unacknowledged chunks.
+    pub(super) catchup: Meter,
+    /// The number of running exports.
+    pub(super) exports: Meter,
+    /// Groups with a write that has been outstanding for too long.
+    pub(super) stalled: BTreeSet<GroupId>,
+    /// Leaders that hold entries back until a link or a follower's disk has caught up.
+    pub(super) throttled: BTreeSet<GroupId>,
+    /// Groups that wait for `exports` or `catchup` to fall below its limit.
+    pub(super) queued_exports: BTreeSet<GroupId>,
+}
+
+impl Shard {
+    pub(super) fn new(config: Config, now: Time) -> Self {
+        Self {
+            node: config.address.node,
+            now,
+            links: Links::new(&config),
+            limits: config.limits,
+            events: VecDeque::new(),
+            rng: fastrand::Rng::with_seed(config.seed),
+            logger: slog::Logger::root(slog::Discard, slog::o!()),
+            health: DiskHealth::Ok,
+            is_leaving: false,
+            budget: 0,
+            cache: Meter::default(),
+            backlog: Meter::default(),
+            catchup: Meter::default(),
+            exports: Meter::default(),
+            stalled: BTreeSet::new(),
+            throttled: BTreeSet::new(),
+            queued_exports: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn can_start_export(&self) -> bool {
+        self.exports.total() < self.limits.transfers.max(1) as u64 && self.can_send_chunk()
+    }
+
+    pub(super) fn can_send_chunk(&self) -> bool {
+        self.catchup.total() < self.limits.catchup_bytes.max(1)
+    }
+}

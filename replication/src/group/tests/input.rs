@@ -1,0 +1,149 @@
+//! Malformed and impossible messages.
+
+use bytes::Bytes;
+use raft::eraftpb::{Message, MessageType};
+use storage::Entry;
+
+use super::cluster::{Cluster, id, node};
+use super::scenarios::cluster;
+use crate::group::frame::{Header, Lane, Queue};
+use crate::group::wire::{Body, Envelope, RaftBody, Transfer};
+use crate::group::{Address, DiskHealth, Event, Failure, ReplicaId, log};
+use crate::sim::for_each_seed;
+
+#[test]
+fn no_message_panics() {
+    for_each_seed(100, |seed| {
+        let mut cluster = cluster(seed, 1, false, true);
+        let mut rng = fastrand::Rng::with_seed(seed);
+        for _ in 0..200 {
+            let server = rng.usize(..3);
+            let mut frame = random_frame(&mut rng, &cluster, server);
+            if rng.u32(..4) == 0 {
+                let at = rng.usize(..frame.len());
+                frame[at] = rng.u8(..);
+            }
+            cluster.now = cluster.now + std::time::Duration::from_millis(rng.u64(..60));
+            exchange(&mut cluster, server, frame.into());
+        }
+    });
+}
+
+#[test]
+fn proposals_have_no_encoding() {
+    for msg_type in [MessageType::MsgPropose, MessageType::MsgTransferLeader, MessageType::MsgHup] {
+        assert!(RaftBody::new(&Message { msg_type, ..Message::default() }).is_none());
+    }
+}
+
+#[test]
+fn an_invalid_entry_stops_the_replica() {
+    let mut cluster = cluster(0, 1, false, true);
+    let status = cluster.status(1, 0).unwrap();
+    let (index, term) = (status.last_index, status.term);
+    let msg_type = MessageType::MsgAppend;
+    let mut message =
+        Message { msg_type, index, log_term: term, commit: index + 1, ..Message::default() };
+    let data = Bytes::from_static(b"\xffnew");
+    message.entries.push(log::to_raft(Entry {
+        index: index + 1,
+        term,
+        kind: 0,
+        data: data.clone(),
+    }));
+    let frame = frame(1, 2, term, Body::Raft(RaftBody::new(&message).unwrap()), data);
+    let events = exchange(&mut cluster, 1, frame.into());
+    assert!(events.contains(&Event::Failed(id(0), Failure::InvalidEntry)));
+}
+
+#[test]
+fn host_payloads_are_fragmented_and_keep_their_order() {
+    let mut cluster = Cluster::new(0, 2, true);
+    let payloads = [Bytes::from(vec![7; 100_000]), Bytes::new(), Bytes::from_static(b"x")];
+    let [from, to] = [0, 1].map(|server| Address { node: node(server), shard: 0 });
+    payloads.iter().for_each(|payload| cluster.process(0).groups.send(to, payload.clone()));
+    cluster.run(100);
+    assert!(cluster.events == payloads.map(|payload| (1, Event::Message(from, payload))));
+}
+
+/// Delivers a frame and all that follow from it, without the checks of the model.
+fn exchange(cluster: &mut Cluster, server: usize, frame: Bytes) -> Vec<Event> {
+    let (now, mut events) = (cluster.now, Vec::new());
+    let mut frames = vec![(Address { node: node(server), shard: 0 }, frame)];
+    for _ in 0..4 {
+        for (to, frame) in std::mem::take(&mut frames) {
+            let Some(server) = (0..3).find(|server| node(*server) == to.node) else { continue };
+            let groups = &mut cluster.process(server).groups;
+            groups.handle_frame(now, frame);
+            groups.end_turn(now);
+            events.extend(std::iter::from_fn(|| groups.poll_event()));
+            groups.take_frames(&mut frames);
+        }
+    }
+    events
+}
+
+fn random_frame(rng: &mut fastrand::Rng, cluster: &Cluster, server: usize) -> Vec<u8> {
+    use MessageType::*;
+    let status = cluster.status(server, 0).unwrap();
+    let near = |rng: &mut fastrand::Rng, value: u64| match rng.u32(..40) {
+        0 => u64::MAX,
+        1 | 2 => 0,
+        3..20 => value,
+        _ => value.saturating_add_signed(rng.i64(-2..3)),
+    };
+    let kinds = [
+        MsgAppend,
+        MsgAppend,
+        MsgAppendResponse,
+        MsgRequestVote,
+        MsgRequestVoteResponse,
+        MsgRequestPreVote,
+        MsgRequestPreVoteResponse,
+        MsgHeartbeat,
+        MsgHeartbeatResponse,
+        MsgSnapshot,
+        MsgTimeoutNow,
+    ];
+    let mut message = Message { msg_type: kinds[rng.usize(..kinds.len())], ..Message::default() };
+    (message.index, message.log_term) = (near(rng, status.last_index), near(rng, status.last_term));
+    (message.commit, message.commit_term) =
+        (near(rng, status.commit) / rng.u64(1..4), near(rng, status.term));
+    (message.reject, message.reject_hint) = (rng.bool(), near(rng, status.last_index));
+    let metadata = message.mut_snapshot().mut_metadata();
+    (metadata.index, metadata.term) = (near(rng, status.last_index), near(rng, status.term));
+    for _ in 0..rng.u32(..3) {
+        let (term, kind) = (near(rng, status.term), u8::from(rng.u32(..30) == 0));
+        message.entries.push(log::to_raft(Entry { index: 0, term, kind, data: Bytes::new() }));
+    }
+    let index = near(rng, status.last_index);
+    let body = match rng.u32(..16) {
+        0 => Body::Hibernate { commit: index },
+        1 => Body::NotLeader,
+        2 => Body::Transfer(0, Transfer::Request { index_min: index, is_repair: rng.bool() }),
+        3 => Body::Transfer(0, Transfer::Ack { chunks: index, is_probe: true }),
+        4 => Body::Transfer(0, Transfer::Done),
+        _ => Body::Raft(RaftBody::new(&message).unwrap()),
+    };
+    let payload = cluster.partition(server, 0).id();
+    let payload = storage::Partition::volatile(payload).begin_snapshot().request();
+    frame(rng.u64(..5), status.identity.replica.0, near(rng, status.term), body, payload)
+}
+
+fn frame(from: u64, to: u64, term: u64, body: Body, payload: Bytes) -> Vec<u8> {
+    let header = Header {
+        from: Address { node: node(9), shard: 0 },
+        shards: 1,
+        boot_id: 0,
+        sequence: 0,
+        health: DiskHealth::Ok,
+        is_leaving: false,
+        wants_heartbeats: false,
+    };
+    let (from, to) = (ReplicaId(from), ReplicaId(to));
+    let envelope = Envelope { group: id(0), epoch: 0, to, from, partition: 0, term, body };
+    let (mut queue, mut frame) = (Queue::default(), header.encode(0));
+    queue.push([envelope.encode(), payload]);
+    queue.fill(Lane::Control, &mut frame, 1 << 20);
+    frame
+}

@@ -1,0 +1,8 @@
+//! Simulated clusters of [`Groups`](super::Groups) on real stores.
+
+mod cluster;
+mod input;
+mod model;
+mod random;
+mod scenarios;
+mod server;

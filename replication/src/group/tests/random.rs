@@ -1,0 +1,192 @@
+//! Random faults under load, then healing.
+
+use std::time::Duration;
+
+use super::cluster::{Cluster, id, node};
+use crate::group::{DiskHealth, Event};
+use crate::sim::for_each_seed;
+
+#[test]
+fn volatile_groups_survive_random_faults() {
+    for_each_seed(20, |seed| drop(run(seed, false)));
+}
+
+#[test]
+fn durable_groups_survive_random_faults() {
+    for_each_seed(8, |seed| drop(run(seed, true)));
+}
+
+#[test]
+fn a_seed_replays_exactly() {
+    let trace = |cluster: Cluster| (cluster.now, cluster.network.sent_bytes, cluster.events);
+    assert!(trace(run(1, true)) == trace(run(1, true)));
+}
+
+fn run(seed: u64, is_durable: bool) -> Cluster {
+    let mut cluster = Cluster::new(seed, SERVERS, !seed.is_multiple_of(4));
+    cluster.network.latency = Duration::from_micros(100 << cluster.rng.u32(..8));
+    for count in [3, 3, [1, 2, 5][cluster.rng.usize(..3)]] {
+        let servers = pick(&mut cluster, count);
+        cluster.create(&servers, is_durable);
+    }
+    if is_durable && cluster.rng.bool() {
+        corrupt(&mut cluster);
+    }
+    for _ in 0..20 {
+        inject_fault(&mut cluster);
+        let is_idle = cluster.rng.u32(..5) == 0;
+        for _ in 0..cluster.rng.u32(1..40) {
+            if !is_idle {
+                use_groups(&mut cluster);
+            }
+            let millis = cluster.rng.u64(..if is_idle { 150 } else { 60 });
+            cluster.run(millis);
+        }
+        (0..GROUPS).for_each(|group| cluster.check(group));
+    }
+    heal(&mut cluster);
+    for group in 0..GROUPS {
+        expect_progress(&mut cluster, group);
+    }
+    cluster
+}
+
+/// Damages a segment of one replica of the first group, and has a read find it.
+fn corrupt(cluster: &mut Cluster) {
+    cluster.settle(0);
+    for _ in 0..40 {
+        cluster.write(0, 1000);
+        cluster.run(100);
+    }
+    cluster.settle(0);
+    let server = *cluster.groups[0].members.keys().nth(cluster.rng.usize(..3)).unwrap();
+    cluster.crash(server, false);
+    super::scenarios::damage_segments(cluster, server, 0);
+    cluster.boot(server);
+    super::scenarios::repair(cluster, 0);
+    assert!(!cluster.events.iter().any(|(_, event)| matches!(event, Event::DataLost(_))));
+}
+
+fn use_groups(cluster: &mut Cluster) {
+    for _ in 0..cluster.rng.u32(..5) {
+        let group = cluster.rng.usize(..GROUPS);
+        let bytes = 1 << cluster.rng.u32(3..14);
+        if cluster.rng.u32(..4) == 0 { cluster.read(group) } else { cluster.write(group, bytes) }
+    }
+}
+
+fn inject_fault(cluster: &mut Cluster) {
+    let (group, other) = (cluster.rng.usize(..GROUPS), cluster.rng.usize(..SERVERS));
+    let leader = cluster.serving(group).pop().filter(|_| cluster.rng.bool());
+    let server = leader.unwrap_or_else(|| cluster.rng.usize(..SERVERS));
+    let is_up = cluster.servers[server].process.is_some();
+    match cluster.rng.u32(..19) {
+        0..=2 => heal(cluster),
+        3 | 4 if is_up => crash(cluster, server),
+        3 | 4 => cluster.boot(server),
+        5 if cluster.groups[0].is_durable => {
+            (0..SERVERS).for_each(|server| cluster.crash(server, true));
+            (0..SERVERS).for_each(|server| cluster.boot(server));
+        }
+        6 => cluster.isolate(server),
+        7 => (0..SERVERS).for_each(|it| cluster.network.cut(node(it), node(server))),
+        8 => cluster.network.cut(node(server), node(other)),
+        9 => cluster.network.loss = cluster.rng.u32(..200),
+        10 => {
+            let pause = Duration::from_millis(cluster.rng.u64(..3000));
+            cluster.servers[server].paused_until = cluster.now + pause;
+        }
+        11 if cluster.rng.bool() => cluster.servers[server].drive.is_stalled = true,
+        11 => cluster.servers[server].health = Some(DiskHealth::Full),
+        12 if is_up => _ = cluster.process(server).groups.transfer_leadership(id(group), None),
+        13 if can_lose_replica(cluster, group, server) => cluster.replace(group, server, true),
+        14 => cluster.disconnect(server),
+        15 if is_up => cluster.servers[server].drive.disk.set_free_space(Some(0)),
+        16 if is_up && cluster.groups[0].is_durable => {
+            cluster.servers[server].has_disk_errors = true;
+            cluster.servers[server].drive.disk.set_error_rate(200);
+        }
+        _ => {
+            let count = cluster.rng.usize(1..=SERVERS);
+            let servers = pick(cluster, count);
+            let voters = (count - cluster.rng.usize(..2)).max(1);
+            cluster.assign(group, &servers[..voters], &servers[voters..]);
+        }
+    }
+}
+
+fn can_lose_replica(cluster: &Cluster, group: usize, server: usize) -> bool {
+    let group = &cluster.groups[group];
+    group.is_stable && group.target.voters.len() >= 3 && group.members.contains_key(&server)
+}
+
+fn crash(cluster: &mut Cluster, server: usize) {
+    let loses_power = cluster.rng.bool();
+    cluster.crash(server, loses_power);
+    if cluster.rng.bool() {
+        cluster.disconnect(server);
+    }
+    let mut lost = Vec::new();
+    for group in 0..GROUPS {
+        let state = &cluster.groups[group];
+        if state.is_durable || !state.members.contains_key(&server) {
+            continue;
+        }
+        let keeps_quorum = can_lose_replica(cluster, group, server);
+        cluster.replace(group, server, false);
+        lost.extend((!keeps_quorum).then_some(group));
+    }
+    if !lost.is_empty() || cluster.rng.bool() {
+        cluster.boot(server);
+    }
+    for group in lost {
+        let is_intact = |it: &usize| {
+            cluster.status(*it, group).is_some() && !cluster.partition(*it, group).is_importing()
+        };
+        let survivor = (0..SERVERS).find(is_intact).unwrap();
+        cluster.force(group, survivor);
+    }
+}
+
+fn heal(cluster: &mut Cluster) {
+    cluster.network.heal();
+    for server in 0..SERVERS {
+        (cluster.servers[server].drive.is_stalled, cluster.servers[server].health) = (false, None);
+        cluster.servers[server].drive.disk.set_free_space(None);
+        if cluster.servers[server].has_disk_errors {
+            cluster.crash(server, true);
+        }
+        if cluster.servers[server].process.is_none() {
+            cluster.boot(server);
+        }
+        cluster.process(server);
+    }
+}
+
+fn expect_progress(cluster: &mut Cluster, group: usize) {
+    // A leader that was just healed may still be deposed.
+    cluster.settle(group);
+    cluster.run(5000);
+    cluster.settle(group);
+    let (writes, reads) = (cluster.groups[group].model.acknowledged, cluster.confirmed_reads);
+    cluster.write(group, 10);
+    cluster.read(group);
+    let is_sole_voter = cluster.groups[group].target.voters.len() == 1;
+    cluster.run_until(|it| {
+        it.groups[group].model.acknowledged > writes
+            && (is_sole_voter || it.confirmed_reads > reads)
+    });
+    cluster.settle(group);
+    let sleeps = |it: &Cluster, server| it.status(server, group).is_none_or(|it| it.hibernating);
+    cluster.run_until(|it| (0..SERVERS).all(|server| sleeps(it, server)));
+}
+
+fn pick(cluster: &mut Cluster, count: usize) -> Vec<usize> {
+    let mut servers: Vec<usize> = (0..SERVERS).collect();
+    cluster.rng.shuffle(&mut servers);
+    servers.truncate(count);
+    servers
+}
+
+const SERVERS: usize = 5;
+const GROUPS: usize = 3;

@@ -1,0 +1,412 @@
+//! Specific faults. Durations are simulated, and so the same in every run.
+
+use std::time::Duration;
+
+use super::cluster::{Cluster, id, node};
+use crate::group::{DiskHealth, Event, Role, Target};
+use crate::sim::for_each_seed;
+
+const ALL: [usize; 3] = [0, 1, 2];
+
+/// Three servers with `groups` groups, which server 0 leads.
+pub(super) fn cluster(seed: u64, groups: usize, is_durable: bool, is_tiny: bool) -> Cluster {
+    let mut cluster = Cluster::new(seed, 3, is_tiny);
+    for _ in 0..groups {
+        cluster.create(&ALL, is_durable);
+    }
+    for group in 0..groups {
+        assert_eq!(cluster.settle(group), 0, "the first founder leads");
+    }
+    cluster
+}
+
+/// Returns how many milliseconds the commit took.
+#[track_caller]
+fn commit(cluster: &mut Cluster, group: usize, bytes: usize) -> u128 {
+    let before = cluster.groups[group].model.acknowledged;
+    cluster.write(group, bytes);
+    cluster.run_until(|it| it.groups[group].model.acknowledged > before)
+}
+
+fn count(cluster: &Cluster, matches: impl Fn(&Event) -> bool) -> usize {
+    cluster.events.iter().filter(|(_, event)| matches(event)).count()
+}
+
+#[test]
+fn a_sole_volatile_voter_commits_in_the_same_turn_and_sets_no_timer() {
+    let mut cluster = Cluster::new(0, 1, false);
+    cluster.create(&[0], false);
+    cluster.turn(0);
+    cluster.write(0, 10);
+    cluster.turn(0);
+    assert_eq!(cluster.groups[0].model.acknowledged, 1);
+    cluster.run(1);
+    assert_eq!(cluster.process(0).groups.next_deadline(), None);
+}
+
+#[test]
+fn a_sole_durable_voter_serves_at_once_after_a_restart() {
+    let mut cluster = Cluster::new(0, 1, false);
+    cluster.create(&[0], true);
+    cluster.settle(0);
+    commit(&mut cluster, 0, 10);
+    cluster.crash(0, true);
+    cluster.boot(0);
+    assert!(cluster.run_until(|it| it.serving(0) == [0]) < 45);
+    cluster.settle(0);
+}
+
+#[test]
+fn a_commit_takes_one_round_trip_and_two_frames_per_follower() {
+    let mut cluster = cluster(0, 1, false, false);
+    cluster.run(3000);
+    let frames = cluster.network.sent_frames;
+    let millis: u128 = (0..100).map(|_| commit(&mut cluster, 0, 10)).sum();
+    assert_eq!(millis, 0);
+    assert!(cluster.network.sent_frames - frames < 420);
+}
+
+#[test]
+fn failover_is_fast_and_spreads_the_leaders() {
+    for_each_seed(1, |seed| {
+        for (has_hint, is_idle, limit) in
+            [(false, true, 1000), (true, true, 300), (false, false, 1000)]
+        {
+            let mut cluster = cluster(seed, 100, true, false);
+            cluster.run(if is_idle { 3000 } else { 100 });
+            cluster.crash(0, false);
+            if has_hint {
+                cluster.run(1);
+                cluster.disconnect(0);
+            }
+            let millis = cluster.run_until(|it| (0..100).all(|group| it.serving(group).len() == 1));
+            assert!(millis < limit, "{millis} ms with hint {has_hint}");
+            let led = (0..100).filter(|group| cluster.serving(*group) == [1]).count();
+            assert!((20..80).contains(&led), "{led} with hint {has_hint}");
+        }
+    });
+}
+
+#[test]
+fn idle_groups_cost_no_traffic_and_reads_no_writes() {
+    let mut cluster = cluster(0, 100, true, false);
+    cluster.run(3000);
+    let bytes = cluster.network.sent_bytes;
+    cluster.run(1000);
+    assert!(cluster.network.sent_bytes - bytes < 2000);
+    let writes = |it: &Cluster| ALL.map(|server| it.servers[server].drive.disk.counts().mutations);
+    let before = writes(&cluster);
+    cluster.read(7);
+    assert!(cluster.run_until(|it| it.confirmed_reads == 1) < 2);
+    cluster.run(3000);
+    assert_eq!(writes(&cluster), before);
+    assert!(ALL.iter().all(|server| cluster.status(*server, 7).unwrap().hibernating));
+}
+
+#[test]
+fn pauses_cause_no_elections() {
+    let mut cluster = cluster(0, 3, false, false);
+    cluster.events.clear();
+    for (servers, millis) in [(&[0][..], 500), (&[1, 2], 1200), (&[1], 9000), (&ALL, 9000)] {
+        for server in servers {
+            cluster.servers[*server].paused_until = cluster.now + Duration::from_millis(millis);
+        }
+        cluster.write(0, 10);
+        cluster.run(millis + 2000);
+    }
+    assert_eq!(cluster.events, []);
+}
+
+#[test]
+fn a_hibernating_leader_that_is_cut_off_stops_serving() {
+    for is_one_way in [false, true] {
+        let mut cluster = cluster(0, 1, false, false);
+        cluster.run(3000);
+        if is_one_way {
+            ALL.iter().for_each(|server| cluster.network.cut(node(*server), node(0)));
+        } else {
+            cluster.isolate(0);
+        }
+        assert!(cluster.run_until(|it| matches!(it.serving(0)[..], [1 | 2])) < 2000);
+        cluster.run_until(|it| it.events.contains(&(0, Event::QuorumLost(id(0)))));
+    }
+}
+
+#[test]
+fn a_leader_without_a_quorum_rolls_back_for_readers() {
+    let mut cluster = cluster(0, 1, true, false);
+    commit(&mut cluster, 0, 10);
+    cluster.isolate(0);
+    cluster.write(0, 10);
+    cluster.run(4000);
+    assert!(!cluster.partition(0, 0).has_uncommitted());
+    assert_eq!(cluster.partition(0, 0).totals().messages, 1);
+}
+
+#[test]
+fn a_shutdown_drains_and_transfers_leadership() {
+    let mut cluster = cluster(0, 5, true, false);
+    (0..5).for_each(|group| cluster.write(group, 10));
+    cluster.process(0).groups.shut_down();
+    let is_done = |it: &Cluster| it.servers[0].process.as_ref().unwrap().groups.is_shut_down();
+    assert!(cluster.run_until(is_done) < 50);
+    cluster.crash(0, false);
+    assert!(cluster.run_until(|it| (0..5).all(|group| it.serving(group).len() == 1)) < 50);
+    assert!(cluster.groups.iter().all(|group| group.model.acknowledged == 1));
+}
+
+#[test]
+fn a_leader_with_a_bad_disk_hands_over() {
+    for health in [Some(DiskHealth::Full), Some(DiskHealth::Failed), None] {
+        let mut cluster = cluster(0, 2, true, false);
+        cluster.run(3000);
+        cluster.servers[0].health = health;
+        cluster.servers[0].drive.is_stalled = health != Some(DiskHealth::Full);
+        cluster.write(0, 10);
+        cluster.run_until(|it| (0..2).all(|group| matches!(it.serving(group)[..], [1 | 2])));
+        let last_index = cluster.status(0, 0).unwrap().last_index;
+        commit(&mut cluster, 0, 10);
+        cluster.run(100);
+        assert_eq!(cluster.status(0, 0).unwrap().last_index, last_index, "{health:?}");
+    }
+}
+
+#[test]
+fn a_leader_hands_over_early_only_if_its_disk_alone_is_slow() {
+    for (stalled, leaders) in [(&ALL[..], 0..1), (&[0], 1..3)] {
+        let mut cluster = cluster(0, 1, true, false);
+        stalled.iter().for_each(|server| cluster.servers[*server].drive.is_stalled = true);
+        cluster.write(0, 10);
+        cluster.run(2000);
+        assert!(matches!(cluster.serving(0)[..], [leader] if leaders.contains(&leader)));
+    }
+}
+
+#[test]
+fn full_disks_still_elect_a_leader_and_commit() {
+    let mut cluster = cluster(0, 1, true, false);
+    ALL.iter().for_each(|server| cluster.servers[*server].health = Some(DiskHealth::Full));
+    cluster.crash(0, false);
+    let leader = cluster.settle(0);
+    assert!(cluster.process(leader).groups.is_full(id(0)));
+    commit(&mut cluster, 0, 10);
+}
+
+#[test]
+fn a_leader_reports_when_its_quorum_needs_a_full_disk() {
+    let mut cluster = cluster(0, 1, true, false);
+    let (full, ok) = (Some(DiskHealth::Full), None);
+    for (server, health, changes) in [(1, full, 0), (2, full, 1), (1, ok, 2)] {
+        cluster.servers[server].health = health;
+        cluster.run(3000);
+        assert_eq!(count(&cluster, |event| *event == Event::SpaceChanged(id(0))), changes);
+        assert_eq!(cluster.process(0).groups.is_full(id(0)), changes == 1);
+    }
+}
+
+#[test]
+fn an_entry_may_be_larger_than_every_limit() {
+    let mut cluster = cluster(0, 1, false, true);
+    commit(&mut cluster, 0, 1 << 20);
+    cluster.settle(0);
+    assert!(cluster.network.sent_bytes < 9 << 18);
+}
+
+#[test]
+fn a_replica_catches_up_over_a_slow_link_under_load() {
+    for is_durable in [false, true] {
+        let mut cluster = cluster(0, 1, is_durable, true);
+        cluster.messages_max = 200;
+        cluster.isolate(2);
+        (0..250).for_each(|_| _ = commit(&mut cluster, 0, 4000));
+        cluster.run(3000);
+        cluster.network.heal();
+        cluster.network.bytes_per_second = 100_000;
+        let (start, bytes) = (cluster.now, cluster.network.sent_bytes);
+        cluster.run(500);
+        assert!(!cluster.status(2, 0).unwrap().current);
+        while !cluster.status(2, 0).unwrap().current {
+            assert!(cluster.now - start < Duration::from_secs(20), "{}", cluster.describe());
+            commit(&mut cluster, 0, 500);
+            cluster.run(50);
+        }
+        assert!(cluster.network.sent_bytes - bytes < 1_400_000);
+        assert_eq!(cluster.settle(0), 0);
+    }
+}
+
+#[test]
+fn a_snapshot_reaches_a_replica_that_the_quorum_needs() {
+    for is_durable in [false, true] {
+        let mut cluster = cluster(0, 1, is_durable, true);
+        cluster.isolate(2);
+        (0..100).for_each(|_| _ = commit(&mut cluster, 0, 4000));
+        cluster.run(5000);
+        cluster.crash(1, false);
+        // Its removal cannot commit before the snapshot, and must not be part of it.
+        cluster.write(0, 10);
+        cluster.network.heal();
+        cluster.settle(0);
+        commit(&mut cluster, 0, 10);
+    }
+}
+
+#[test]
+fn a_group_grows_moves_and_shrinks_under_load() {
+    for is_durable in [false, true] {
+        let mut cluster = Cluster::new(0, 6, true);
+        cluster.create(&[0], is_durable);
+        for voters in [&[0][..], &ALL, &[3, 4, 5], &[1], &[1, 2]] {
+            cluster.assign(0, voters, &[]);
+            for _ in 0..50 {
+                cluster.write(0, 100);
+                cluster.run(10);
+            }
+            assert_eq!(cluster.settle(0), voters[0]);
+        }
+        assert!(cluster.groups[0].model.acknowledged > 200);
+    }
+}
+
+#[test]
+fn a_replica_that_lost_its_log_keeps_its_messages_and_does_not_vote() {
+    let mut cluster = cluster(0, 1, true, false);
+    (0..20).for_each(|_| _ = commit(&mut cluster, 0, 10_000));
+    cluster.settle(0);
+    cluster.isolate(0);
+    cluster.replace(0, 2, true);
+    cluster.run(5000);
+    assert_eq!(cluster.serving(0), [0; 0]);
+    assert_eq!(cluster.status(2, 0).unwrap().role, Role::Joining);
+    let bytes = cluster.network.sent_bytes;
+    cluster.network.heal();
+    cluster.settle(0);
+    assert!(cluster.network.sent_bytes - bytes < 20_000);
+}
+
+#[test]
+fn a_forced_survivor_keeps_its_log_and_ignores_old_members() {
+    let mut cluster = cluster(0, 1, true, false);
+    commit(&mut cluster, 0, 10);
+    cluster.settle(0);
+    let replica = cluster.groups[0].members[&1].replica;
+    cluster.process(1).groups.force(id(0), replica, 1);
+    cluster.run(3000);
+    cluster.crash(1, true);
+    cluster.boot(1);
+    cluster.run(3000);
+    let status = cluster.status(1, 0).unwrap();
+    assert!(status.serving && status.identity.epoch == 1);
+    assert_eq!(cluster.partition(1, 0).totals().messages, 1);
+}
+
+/// Flips a bit in each segment of one replica.
+pub(super) fn damage_segments(cluster: &Cluster, server: usize, group: usize) {
+    let disk = &cluster.servers[server].drive.disk;
+    let id = cluster.groups[group].members[&server].partition;
+    for (path, bytes) in disk.files() {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        let owner = name.split_once('-').and_then(|(id, _)| u64::from_str_radix(id, 16).ok());
+        if owner == Some(id) && name.ends_with(".seg") && bytes > 600 {
+            disk.damage(&path, 600);
+        }
+    }
+}
+
+/// Reads everything until no replica finds new damage.
+pub(super) fn repair(cluster: &mut Cluster, group: usize) {
+    for _ in 0..30 {
+        cluster.settle(group);
+        cluster.run(10);
+    }
+}
+
+#[test]
+fn lost_ranges_are_repaired_unless_every_replica_lost_them() {
+    for damaged in [&[0][..], &[1], &[0, 1], &ALL] {
+        let mut cluster = cluster(0, 1, true, true);
+        (0..20).for_each(|_| _ = commit(&mut cluster, 0, 1000));
+        cluster.run(5000);
+        for server in damaged {
+            cluster.crash(*server, false);
+            damage_segments(&cluster, *server, 0);
+            cluster.boot(*server);
+        }
+        repair(&mut cluster, 0);
+        let is_lost = damaged.len() == 3;
+        assert_eq!(count(&cluster, |event| matches!(event, Event::DataLost(_))) > 0, is_lost);
+        for server in ALL {
+            assert_eq!(
+                cluster.groups[0].model.check_messages(cluster.partition(server, 0)),
+                !is_lost
+            );
+        }
+    }
+}
+
+#[test]
+fn a_damaged_wal_costs_a_replica_its_id_and_reuses_no_sequence() {
+    for_each_seed(2, |seed| {
+        let mut cluster = cluster(seed, 1, true, false);
+        cluster.create(&[0], true);
+        cluster.settle(1);
+        (0..40).for_each(|write| _ = commit(&mut cluster, write % 2, 1000));
+        cluster.crash(0, true);
+        let disk = &cluster.servers[0].drive.disk;
+        let body = super::model::body(8, 8);
+        for (path, _) in disk.files() {
+            // Both groups have written this body.
+            for (at, _) in disk.content(&path).windows(8).enumerate().filter(|it| it.1 == body) {
+                disk.damage(&path, at);
+            }
+        }
+        cluster.boot(0);
+        cluster.run_until(|it| count(it, |event| matches!(event, Event::Failed(..))) == 2);
+        cluster.settle(0);
+        assert_eq!(cluster.partition(0, 0).totals().messages, 20);
+        assert!(!cluster.partition(0, 0).is_damaged());
+        cluster.run_until(|it| it.events.contains(&(0, Event::DataLost(id(1)))));
+        assert!(cluster.partition(0, 1).totals().last_seq >= 20);
+    });
+}
+
+#[test]
+fn a_sole_member_serves_committed_messages_after_its_disk_fails() {
+    let mut cluster = Cluster::new(0, 1, false);
+    cluster.create(&[0], true);
+    cluster.settle(0);
+    commit(&mut cluster, 0, 10);
+    cluster.servers[0].drive.disk.set_error_rate(10_000);
+    cluster.write(0, 10);
+    cluster.run(1000);
+    assert!(!cluster.partition(0, 0).has_uncommitted());
+    assert_eq!(cluster.serving(0), [0]);
+    assert_eq!(cluster.partition(0, 0).totals().messages, 1);
+}
+
+#[test]
+fn nothing_commits_before_a_follower_has_persisted_it() {
+    let mut cluster = cluster(0, 1, true, false);
+    (cluster.servers[1].drive.is_stalled, cluster.servers[2].drive.is_stalled) = (true, true);
+    cluster.write(0, 10);
+    cluster.run(10_000);
+    assert_eq!(cluster.groups[0].model.acknowledged, 0);
+    cluster.servers[2].drive.is_stalled = false;
+    cluster.run_until(|it| it.groups[0].model.acknowledged == 1);
+}
+
+#[test]
+fn a_returning_member_gets_what_was_written_without_entries() {
+    let mut cluster = Cluster::new(0, 2, false);
+    cluster.create(&[0, 1], false);
+    cluster.settle(0);
+    // Bypasses the controller, so that the removed replica keeps its state.
+    let voters = vec![cluster.groups[0].members[&0]];
+    cluster.process(0).groups.set_target(id(0), Target { version: 1, voters, learners: vec![] });
+    cluster.run(100);
+    cluster.write(0, 10);
+    cluster.run(100);
+    cluster.assign(0, &[0, 1], &[]);
+    cluster.settle(0);
+    assert_eq!(cluster.partition(1, 0).totals().messages, 1);
+}

@@ -1,0 +1,268 @@
+//! Identifiers, events and status reports.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+macro_rules! id {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Serialize, Deserialize)]
+        pub struct $name(pub u64);
+    };
+}
+
+id! {
+    /// Identifies a server.
+    NodeId
+}
+id! {
+    /// Identifies a Raft group. Never reused.
+    GroupId
+}
+id! {
+    /// The Raft id of a replica: nonzero, unique in its group and never reused. A replica that has
+    /// lost state needs a new one, because it may have forgotten votes and acknowledgements.
+    ReplicaId
+}
+
+/// One shard of one server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Address {
+    /// The server.
+    pub node: NodeId,
+    /// The shard index.
+    pub shard: u32,
+}
+
+/// A replica and its location.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Member {
+    /// Its Raft id.
+    pub replica: ReplicaId,
+    /// Its server.
+    pub node: NodeId,
+    /// Its `PartitionId`, from which its shard follows.
+    pub partition: u64,
+}
+
+/// The membership that a group should reach.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Target {
+    /// Grows with each new target. A leader ignores a target older than one that the group has
+    /// already acted on.
+    pub version: u64,
+    /// At least one. If the leader is not among them, the first that is current takes over.
+    pub voters: Vec<Member>,
+    /// Replicas that receive the log and never vote.
+    pub learners: Vec<Member>,
+}
+
+/// The settings of one shard.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// This shard.
+    pub address: Address,
+    /// The shard count of this server.
+    pub shards: u32,
+    /// Differs for every start of the process, and is the same for all its shards.
+    pub boot_id: u64,
+    /// Seeds the election timeouts.
+    pub seed: u64,
+    /// Resource limits.
+    pub limits: Limits,
+}
+
+/// Resource limits of one shard.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// Bytes of applied entries that stay in memory for lagging followers.
+    pub cache_bytes: u64,
+    /// Bytes of entries that are not applied yet. Beyond it leaders report back-pressure and
+    /// followers stop accepting entries.
+    pub backlog_bytes: u64,
+    /// Bytes of entries applied per call of `poll` or `end_turn`.
+    pub apply_bytes: u64,
+    /// Unacknowledged snapshot bytes over all outgoing transfers (`max_outstanding_catchup`).
+    pub catchup_bytes: u64,
+    /// The size of one snapshot chunk.
+    pub chunk_bytes: u64,
+    /// Concurrent outgoing transfers.
+    pub transfers: usize,
+    /// The size of a frame.
+    pub frame_bytes: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            cache_bytes: 32 << 20,
+            backlog_bytes: 64 << 20,
+            apply_bytes: 2 << 20,
+            catchup_bytes: 32 << 20,
+            chunk_bytes: 256 << 10,
+            transfers: 16,
+            frame_bytes: 512 << 10,
+        }
+    }
+}
+
+/// Describes a local replica to [`Groups::start`](super::Groups::start).
+#[derive(Clone, Debug)]
+pub struct ReplicaConfig {
+    /// Its group.
+    pub group: GroupId,
+    /// Its Raft id.
+    pub replica: ReplicaId,
+    /// Counts the group's forced reconfigurations. Replicas of different epochs ignore each other.
+    pub epoch: u64,
+    /// The initial voters, if the group is new and this replica is one of them; the first campaigns
+    /// at once. Empty for a replica that joins an existing group: it neither votes nor campaigns
+    /// until it has received a snapshot.
+    ///
+    /// Ignored if the partition has Raft state. Never pass it for a replica id that may have run
+    /// before and lost its state, such as a volatile one after a restart.
+    pub founders: Vec<Member>,
+}
+
+/// The identity that a durable partition has persisted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// Its group.
+    pub group: GroupId,
+    /// Its Raft id.
+    pub replica: ReplicaId,
+    /// Its epoch.
+    pub epoch: u64,
+}
+
+/// The condition of a shard's disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum DiskHealth {
+    /// It accepts writes.
+    #[default]
+    Ok,
+    /// It is behind. Followers accept no more entries until it has caught up.
+    Congested,
+    /// It has only its reserve left.
+    Full,
+    /// A write has been outstanding for seconds. `Groups` detects this by itself.
+    Stalled,
+    /// It has returned an error.
+    Failed,
+}
+
+/// What the host must react to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// This replica leads, has applied an entry of its own term and has no gaps that a peer could
+    /// fill. The host may now mutate the partition.
+    Serving(GroupId),
+    /// The host must stop mutating the partition and drop the responses that it withholds. No
+    /// rollback or foreign entry touches the partition until this event has been polled.
+    Stopped(GroupId),
+    /// A leadership transfer is about to begin. The host should accept no new requests, so that the
+    /// pending ones commit. `Stopped` follows.
+    Draining(GroupId),
+    /// The committed ticket of a serving partition has advanced.
+    Committed(GroupId),
+    /// A replica that is not serving has applied entries or a snapshot. Only for groups passed to
+    /// [`Groups::watch`](super::Groups::watch).
+    Applied(GroupId),
+    /// All reads up to this number, from [`Groups::read_index`](super::Groups::read_index), are
+    /// confirmed.
+    ReadConfirmed(GroupId, u64),
+    /// [`Groups::is_full`](super::Groups::is_full) has changed for a serving replica.
+    SpaceChanged(GroupId),
+    /// The known leader has changed.
+    LeaderChanged(GroupId, Option<Member>),
+    /// This replica leads, and the committed membership equals the target.
+    TargetReached(GroupId),
+    /// This replica has known no leader for several seconds. Once per outage.
+    QuorumLost(GroupId),
+    /// No replica has the partition's lost ranges, so the leader serves without them.
+    DataLost(GroupId),
+    /// The replica has stopped for good, and needs to be replaced under a new replica id.
+    Failed(GroupId, Failure),
+    /// A payload that a peer passed to [`Groups::send`](super::Groups::send).
+    Message(Address, Bytes),
+}
+
+/// Why a replica has stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Failure {
+    /// It has lost log entries or votes.
+    #[error("the replica has lost part of its Raft log")]
+    LogLost,
+    /// A committed entry is malformed, or was written by a newer version.
+    #[error("a committed entry is invalid or has an unknown format")]
+    InvalidEntry,
+    /// Its persisted Raft state is malformed or inconsistent.
+    #[error("the persisted Raft state is invalid")]
+    InvalidState,
+}
+
+/// The role of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// It waits for a snapshot or is receiving one.
+    Joining,
+    /// It receives the log and does not vote.
+    Learner,
+    /// It is a voter that does not lead.
+    Follower,
+    /// It is campaigning.
+    Candidate,
+    /// It leads.
+    Leader,
+    /// It has stopped.
+    Failed(Failure),
+}
+
+/// The state of a local replica, for monitoring.
+#[derive(Clone, Debug)]
+pub struct Status {
+    /// Its identity.
+    pub identity: Identity,
+    /// Its role.
+    pub role: Role,
+    /// The leader, if one is known.
+    pub leader: Option<Member>,
+    /// Whether it is between [`Event::Serving`] and [`Event::Stopped`].
+    pub serving: bool,
+    /// Whether it knows a leader, has applied what it knows to be committed, and has no gaps.
+    pub current: bool,
+    /// Whether it has stopped ticking.
+    pub hibernating: bool,
+    /// The current term.
+    pub term: u64,
+    /// The commit index.
+    pub commit: u64,
+    /// The last committed index that is applied.
+    pub applied: u64,
+    /// The index of the last log entry.
+    pub last_index: u64,
+    /// The term of the last log entry.
+    pub last_term: u64,
+    /// The incoming and the outgoing voters. Both are empty while the replica is joining.
+    pub voters: [Vec<ReplicaId>; 2],
+    /// All members, this one included.
+    pub members: Vec<MemberStatus>,
+}
+
+/// One member as a local replica sees it.
+#[derive(Clone, Debug)]
+pub struct MemberStatus {
+    /// The member.
+    pub member: Member,
+    /// Whether it votes, in either half of a joint configuration.
+    pub voter: bool,
+    /// The last index known to be in its log. Only the leader knows this of others.
+    pub matched: u64,
+    /// Whether it is reachable and has the committed entries. Only the leader knows this of others.
+    pub current: bool,
+    /// The time since its shard was last heard from; `None` if never.
+    pub silence: Option<Duration>,
+}

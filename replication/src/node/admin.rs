@@ -1,0 +1,134 @@
+//! The operations that the host requests: barriers, step-downs and catalog mutations.
+
+use storage::Ticket;
+
+#[cfg(doc)]
+use super::Event;
+use super::seat::METADATA;
+use super::{Create, Error, Node};
+#[cfg(doc)]
+use crate::catalog::Assignment;
+use crate::catalog::Spec;
+use crate::controller::Controller;
+use crate::group::{GroupId, NodeId};
+
+impl Node {
+    /// Requests confirmation that this replica still leads. Returns the number that
+    /// [`Event::ReadConfirmed`] will reach, 0 if none is needed, or `None` if it does not serve.
+    pub fn read_barrier(&mut self, group: GroupId) -> Option<u64> {
+        self.shard.groups.read_index(group)
+    }
+
+    /// Like [`read_barrier`](Self::read_barrier), for [`Event::CatalogReadConfirmed`].
+    pub fn catalog_read_barrier(&mut self) -> Option<u64> {
+        self.is_metadata_leader().then(|| self.shard.groups.read_index(METADATA))?
+    }
+
+    /// Transfers the leadership of a group that this shard leads.
+    pub fn step_down(&mut self, group: GroupId, preferred: Option<NodeId>) -> Result<(), Error> {
+        let status = self.status(group).filter(|status| status.serving).ok_or(Error::NotLeader)?;
+        let voter_on = |node| {
+            let mut voters = status.members.iter().filter(|it| it.voter && it.member.node == node);
+            voters.next_back().map(|it| it.member.replica).ok_or(Error::NotMember)
+        };
+        let to = preferred.map(voter_on).transpose()?;
+        self.shard.groups.transfer_leadership(group, to).then_some(()).ok_or(Error::NoSuccessor)
+    }
+
+    /// Transfers the metadata leadership.
+    pub fn step_down_metadata(&mut self, preferred: Option<NodeId>) -> Result<(), Error> {
+        self.step_down(METADATA, preferred)
+    }
+
+    /// Places and creates an assignment. Like all mutations it needs the metadata leader, shows in
+    /// its catalog at once, and takes effect when the ticket commits.
+    pub fn create(&mut self, request: Create) -> Result<(GroupId, Ticket), Error> {
+        if self.is_metadata_leader() && !self.shard.is_writable() {
+            return Err(Error::Storage);
+        }
+        self.command(|controller| controller.create(request))
+    }
+
+    /// Replaces the definition and the specification, and scales or moves the group if it must.
+    pub fn update(
+        &mut self,
+        group: GroupId,
+        definition: Vec<u8>,
+        spec: Spec,
+    ) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.update(group, definition, spec))
+    }
+
+    /// Deletes an assignment and its data.
+    pub fn delete(&mut self, group: GroupId) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.delete(group))
+    }
+
+    /// Deletes all assignments of a namespace.
+    pub fn purge(&mut self, namespace: &str) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.purge(namespace))
+    }
+
+    /// Moves the replica on `from` to a server that also has `tags`. If its cluster has none, the
+    /// whole group moves to another cluster.
+    pub fn move_replica(
+        &mut self,
+        group: GroupId,
+        from: NodeId,
+        tags: &[String],
+    ) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.move_replica(group, from, tags))
+    }
+
+    /// Returns to the assignment's [`origin`](Assignment::origin), including its specification.
+    pub fn cancel_move(&mut self, group: GroupId) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.cancel_move(group))
+    }
+
+    /// Replaces the replica on `node`, keeping it until its successor has caught up.
+    pub fn evacuate_peer(&mut self, group: GroupId, node: NodeId) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.evacuate_peer(group, node))
+    }
+
+    /// Like `evacuate_peer`, but gives the replica up if its server is offline. If the group thereby
+    /// loses its majority it is forced, as by [`force`](Self::force).
+    pub fn remove_peer(&mut self, group: GroupId, node: NodeId) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.remove_peer(group, node))
+    }
+
+    /// Gives up the group's offline and lost replicas. If the others have no quorum, the group
+    /// continues from the best of them, which may lose acknowledged writes.
+    pub fn force(&mut self, group: GroupId) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.force(group))
+    }
+
+    /// Moves all replicas off a server, which stays a member.
+    pub fn evacuate_server(&mut self, node: NodeId) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.evacuate_server(node))
+    }
+
+    /// Removes a server, which may be this one, and its replicas as by `remove_peer`.
+    pub fn remove_server(&mut self, node: NodeId) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.remove_server(node))
+    }
+
+    /// Makes this server's catalog the authoritative one after a majority of the voters was lost
+    /// for good. The other servers discard theirs and rejoin. Works on any server without a leader.
+    pub fn rescue(&mut self) -> Result<(), Error> {
+        self.metadata.as_mut().ok_or(Error::NotLeader)?.rescue(&mut self.shard)
+    }
+
+    fn mutate(
+        &mut self,
+        run: impl FnOnce(&mut Controller<'_>) -> Result<(), Error>,
+    ) -> Result<Ticket, Error> {
+        self.command(run).map(|((), ticket)| ticket)
+    }
+
+    fn command<T>(
+        &mut self,
+        run: impl FnOnce(&mut Controller<'_>) -> Result<T, Error>,
+    ) -> Result<(T, Ticket), Error> {
+        self.metadata.as_mut().ok_or(Error::NotLeader)?.command(&mut self.shard, run)
+    }
+}

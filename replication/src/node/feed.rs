@@ -1,0 +1,81 @@
+//! Passes committed assignments from shard 0 to the shards that they concern.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use super::shard::Shard;
+use crate::catalog::{Assignment, Change, Header, Record, Server, shard_of};
+use crate::group::{Address, GroupId, NodeId};
+use crate::protocol::{FeedState, Kind, Local, Update};
+
+/// The committed part of the catalog that this server acts upon.
+#[derive(Debug)]
+pub(super) struct Feed {
+    pub(super) header: Rc<Header>,
+    pub(super) servers: BTreeMap<NodeId, Rc<Server>>,
+    shards: Vec<Queue>,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    changes: BTreeMap<GroupId, Option<Rc<Assignment>>>,
+    /// The flags of the last state sent.
+    sent: (bool, bool, bool),
+}
+
+/// What shard 0 knows about the catalog as a whole.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Readiness {
+    pub(super) is_loaded: bool,
+    pub(super) is_current: bool,
+    pub(super) is_recovered: bool,
+}
+
+impl Feed {
+    pub(super) fn new(shards: u32) -> Self {
+        let shards = (0..shards).map(|_| Queue::default()).collect();
+        Self { header: Rc::default(), servers: BTreeMap::new(), shards }
+    }
+
+    pub(super) fn push(&mut self, shard: &Shard, change: Change) {
+        match (change.old, change.new) {
+            (_, Record::Header(header)) => self.header = header,
+            (_, Record::Server(node, Some(server))) => drop(self.servers.insert(node, server)),
+            (_, Record::Server(node, None)) => drop(self.servers.remove(&node)),
+            (Record::Assignment(_, old), Record::Assignment(group, new)) => {
+                let members = old.iter().chain(&new).flat_map(|assignment| assignment.members());
+                for member in members.filter(|member| member.node == shard.view.node) {
+                    let index = shard_of(member.partition, shard.options.shards);
+                    self.shards[index as usize].changes.insert(group, new.clone());
+                }
+            }
+            (Record::Header(_) | Record::Server(..), Record::Assignment(..)) => {
+                unreachable!("a change keeps its key")
+            }
+        }
+    }
+
+    /// Sends one batch to every shard that has news. Returns whether more is left.
+    pub(super) fn flush(&mut self, shard: &mut Shard, readiness: Readiness) -> bool {
+        let Readiness { is_loaded, is_current, is_recovered } = readiness;
+        for (index, queue) in (0..).zip(&mut self.shards) {
+            let count = if is_loaded { CHANGES_PER_TURN } else { 0 };
+            let batch = std::iter::from_fn(|| queue.changes.pop_first()).take(count);
+            let changes: Vec<_> =
+                batch.map(|(group, it)| (group, it.map(Rc::unwrap_or_clone))).collect();
+            let is_complete = is_loaded && queue.changes.is_empty();
+            let is_recovered = is_recovered && (is_complete || !is_loaded);
+            let flags = (is_complete, is_current && is_complete, is_recovered);
+            if std::mem::replace(&mut queue.sent, flags) == flags && changes.is_empty() {
+                continue;
+            }
+            let ids = self.header.ids.clone();
+            let state = FeedState { ids, is_complete, is_current: flags.1, is_recovered };
+            let to = Address { node: shard.view.node, shard: index };
+            shard.send(to, Kind::Local, &Local::Update(Update { changes, state }));
+        }
+        is_loaded && self.shards.iter().any(|queue| !queue.changes.is_empty())
+    }
+}
+
+const CHANGES_PER_TURN: usize = 128;

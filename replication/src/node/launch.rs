@@ -1,0 +1,134 @@
+//! Decides whether and how an assigned replica may run.
+//!
+//! A replica id must never run with less state than it had before, or it could vote twice in a term
+//! and forget entries that it has acknowledged. Whenever that cannot be ruled out, the replica is
+//! reported as lost, and the controller adds a new one.
+
+use storage::{Partition, PartitionId};
+
+use super::shard::Shard;
+use crate::catalog::{Assignment, Loss, Replica, Seed};
+use crate::group::{Groups, Identity, Member, ReplicaConfig, Role};
+use crate::protocol::{FeedState, Position};
+
+/// The state of an assigned replica.
+#[derive(Clone, Debug)]
+pub(super) enum Run {
+    Running(Partition),
+    /// Only a current catalog can tell.
+    Waiting,
+    Lost(Loss),
+}
+
+/// Starts a replica that is not running.
+pub(super) fn launch(
+    shard: &mut Shard,
+    feed: &FeedState,
+    assignment: &Assignment,
+    replica: &Replica,
+) -> Run {
+    let Member { replica: id, partition, .. } = replica.member;
+    let wanted = Identity { group: assignment.group, replica: id, epoch: assignment.epoch };
+    let stored = shard.store.partition(PartitionId(partition)).filter(Partition::is_durable);
+    let lost = |loss| if feed.is_current { Run::Lost(loss) } else { Run::Waiting };
+    let is_survivor = assignment.seed == Seed::Survivor(id);
+    match stored.map(|partition| (Groups::identity(&partition), partition)) {
+        Some((old, partition)) if is_survivor && old.is_none_or(|old| old.epoch < wanted.epoch) => {
+            match force(shard, wanted, &partition) {
+                true => Run::Running(partition),
+                false => Run::Lost(Loss::Wiped),
+            }
+        }
+        Some((_, partition)) if partition.is_damaged() => Run::Lost(Loss::Damaged),
+        Some((Some(old), partition)) if old == wanted => {
+            start(shard, wanted, Vec::new(), partition)
+        }
+        Some((Some(_), _)) => lost(Loss::Damaged),
+        Some((None, _)) | None
+            if is_survivor || !has_never_run(shard, feed, assignment, replica) =>
+        {
+            lost(Loss::Wiped)
+        }
+        Some((None, partition)) => start(shard, wanted, founders(assignment, replica), partition),
+        None => {
+            let partition = create(shard, PartitionId(partition), assignment.spec.durable);
+            start(shard, wanted, founders(assignment, replica), partition)
+        }
+    }
+}
+
+/// Starts a stored partition as the only voter of a new epoch. Returns false if it is unusable.
+pub(super) fn force(shard: &mut Shard, wanted: Identity, partition: &Partition) -> bool {
+    let old = Groups::identity(partition);
+    // If the Raft state is invalid, a new id discards it and keeps the data.
+    let blank = Identity { epoch: old.map_or(0, |old| old.epoch), ..wanted };
+    let mut attempts = old.into_iter().chain([blank]);
+    if !attempts.any(|it| shard.groups.start(config(it, Vec::new()), partition.clone()).is_ok()) {
+        return false;
+    }
+    shard.groups.force(wanted.group, wanted.replica, wanted.epoch);
+    true
+}
+
+pub(super) fn config(identity: Identity, founders: Vec<Member>) -> ReplicaConfig {
+    let Identity { group, replica, epoch } = identity;
+    ReplicaConfig { group, replica, epoch, founders }
+}
+
+/// The position of a running replica; `None` if it has no complete state.
+pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option<Position> {
+    let status = shard.groups.status(assignment.group).filter(|it| it.role != Role::Joining)?;
+    let last = (status.last_term, status.last_index);
+    Some(Position { last, applied: status.applied, voters: status.voters })
+}
+
+/// The position of a damaged replica; `None` if nothing is left of it.
+pub(super) fn stored_position(shard: &Shard, member: Member) -> Option<Position> {
+    let partition = shard.store.partition(PartitionId(member.partition))?;
+    let index = partition.last_index().max(partition.applied());
+    let term = partition.term(index).unwrap_or_else(|| partition.annotation().term);
+    let has_state = index > 0 && !partition.is_importing();
+    has_state.then(|| Position { last: (term, index), ..Position::default() })
+}
+
+/// Whether a replica without state is certain to be new.
+fn has_never_run(
+    shard: &Shard,
+    feed: &FeedState,
+    assignment: &Assignment,
+    replica: &Replica,
+) -> bool {
+    // A server may crash between the commit of an assignment and the creation of its replica. If a
+    // majority did, calling them lost would leave the group without a quorum.
+    let was_interrupted = assignment.spec.durable && !assignment.is_formed && feed.is_current;
+    feed.ids.is_current(replica.member.partition)
+        && (replica.boot == shard.options.boot_id || was_interrupted)
+}
+
+fn founders(assignment: &Assignment, replica: &Replica) -> Vec<Member> {
+    match &assignment.seed {
+        Seed::Founders(founders) if founders.contains(&replica.member) => founders.clone(),
+        Seed::Founders(_) | Seed::Survivor(_) => Vec::new(),
+    }
+}
+
+fn create(shard: &mut Shard, id: PartitionId, is_durable: bool) -> Partition {
+    if is_durable {
+        return shard.store.create(id);
+    }
+    let partition = Partition::volatile(id);
+    shard.store.attach(&partition);
+    partition
+}
+
+fn start(
+    shard: &mut Shard,
+    identity: Identity,
+    founders: Vec<Member>,
+    partition: Partition,
+) -> Run {
+    match shard.groups.start(config(identity, founders), partition.clone()) {
+        Ok(()) => Run::Running(partition),
+        Err(_) => Run::Lost(Loss::Damaged),
+    }
+}

@@ -1,0 +1,295 @@
+//! The part of a node that exists on shard 0 only: membership, catalog and controller.
+
+mod presence;
+
+use ring::Time;
+use storage::Ticket;
+
+use super::feed::{Feed, Readiness};
+use super::seat::{METADATA, Seat};
+use super::shard::Shard;
+use super::{Error, Event, OpenError, Usage};
+use crate::catalog::{Phase, Table};
+use crate::controller::{self, Controller};
+use crate::group::{self, GroupId, Member, ReplicaId, Status};
+use crate::peers::Peers;
+use crate::protocol::{BATCH_MAX, Control, Heartbeat, Kind, Local, Report, View};
+
+/// This server's part in the metadata group.
+pub(super) struct Metadata {
+    pub(super) table: Table,
+    pub(super) peers: Peers,
+    pub(super) usage: Usage,
+    seat: Seat,
+    feed: Feed,
+    leadership: Option<Leadership>,
+    /// Whether `poll` has anything to do before `next_heartbeat`.
+    is_dirty: bool,
+    /// Whether the replica has applied what it knew to be committed when it started.
+    has_replayed: bool,
+    has_warned_of_conflict: bool,
+    next_heartbeat: Time,
+    next_report: Time,
+}
+
+/// One term as the serving leader of the metadata group.
+struct Leadership {
+    controller: controller::State,
+    voters: Vec<ReplicaId>,
+    /// The voters and learners that were last requested.
+    target: (Vec<Member>, Vec<Member>),
+    /// Whether the host has been told.
+    is_announced: bool,
+    is_draining: bool,
+    committed: Ticket,
+}
+
+impl Metadata {
+    pub(super) fn open(shard: &mut Shard) -> Result<Self, OpenError> {
+        let mut table = Table::default();
+        let seat = Seat::open(shard, &mut table)?;
+        let own = Heartbeat { node: shard.view.node, ..Heartbeat::default() };
+        shard.send_to_other_shards(&Local::View(shard.view.clone()));
+        Ok(Self {
+            table,
+            peers: Peers::new(own, shard.now),
+            usage: Usage::default(),
+            seat,
+            feed: Feed::new(shard.options.shards),
+            leadership: None,
+            is_dirty: true,
+            has_replayed: false,
+            has_warned_of_conflict: false,
+            next_heartbeat: shard.now,
+            next_report: shard.now,
+        })
+    }
+
+    pub(super) fn wake(&mut self) {
+        self.is_dirty = true;
+    }
+
+    pub(super) fn next_deadline(&self, shard: &Shard) -> Option<Time> {
+        if self.is_dirty {
+            return Some(Time::ZERO);
+        }
+        let leadership =
+            self.leadership.as_ref().filter(|it| !it.is_draining && self.table.is_loaded());
+        let controller = leadership.and_then(|it| it.controller.next_deadline());
+        controller.into_iter().chain(shard.options.clustered.then_some(self.next_heartbeat)).min()
+    }
+
+    pub(super) fn poll(&mut self, shard: &mut Shard) {
+        if self.next_deadline(shard).is_none_or(|due| due > shard.now) {
+            return;
+        }
+        self.is_dirty = self.table.refresh();
+        self.peers.expire(shard.now);
+        self.take_committed(shard);
+        self.update_heartbeat(shard);
+        self.update_membership(shard);
+        self.lead(shard);
+        self.update_view(shard);
+        self.announce_changes(shard);
+        let readiness = self.readiness(shard);
+        self.is_dirty |= self.feed.flush(shard, readiness);
+        self.send_heartbeat(shard);
+    }
+
+    pub(super) fn handle_event(&mut self, shard: &mut Shard, event: &group::Event) {
+        self.is_dirty = true;
+        match *event {
+            group::Event::Serving(_) => {
+                let seed = self.seat.seed();
+                self.leadership = Some(Leadership {
+                    controller: controller::State::new(shard.options.clustered, seed, shard.now),
+                    voters: Vec::new(),
+                    target: Default::default(),
+                    is_announced: false,
+                    is_draining: false,
+                    committed: self.table.committed_ticket(),
+                });
+            }
+            group::Event::Stopped(_) => self.stop_leading(shard),
+            group::Event::Draining(_) => {
+                self.leadership.iter_mut().for_each(|it| it.is_draining = true)
+            }
+            group::Event::ReadConfirmed(_, read) if self.is_leader() => {
+                shard.events.push(Event::CatalogReadConfirmed(read));
+            }
+            group::Event::Failed(_, failure) => {
+                tracing::error!("JetStream metadata replica has stopped: {failure}");
+                self.stop_leading(shard);
+                if shard.options.clustered {
+                    self.seat.rejoin(shard, &mut self.table);
+                }
+            }
+            group::Event::ReadConfirmed(..)
+            | group::Event::Committed(_)
+            | group::Event::Applied(_)
+            | group::Event::SpaceChanged(_)
+            | group::Event::LeaderChanged(..)
+            | group::Event::TargetReached(_)
+            | group::Event::QuorumLost(_)
+            | group::Event::DataLost(_)
+            | group::Event::Message(..) => {}
+        }
+    }
+
+    pub(super) fn handle_reports(&mut self, shard: &mut Shard, reports: Vec<(GroupId, Report)>) {
+        // Without a leader the reports are dropped. They will be repeated.
+        let _ = self.command(shard, |controller| {
+            for (group, report) in reports.into_iter().take(BATCH_MAX) {
+                controller.handle_report(group, report);
+            }
+            Ok(())
+        });
+    }
+
+    /// Runs a mutation on the leader.
+    pub(super) fn command<T>(
+        &mut self,
+        shard: &mut Shard,
+        run: impl FnOnce(&mut Controller<'_>) -> Result<T, Error>,
+    ) -> Result<(T, Ticket), Error> {
+        let leadership = self.leadership.as_mut().filter(|it| it.is_announced && !it.is_draining);
+        let is_open = self.table.catalog().header().phase.is_open(shard.options.clustered);
+        let leadership = leadership.filter(|_| is_open && shard.groups.is_serving(METADATA));
+        let result = run(&mut leadership.ok_or(Error::NotLeader)?.with(
+            &mut self.table,
+            &self.peers,
+            shard.now,
+        ));
+        self.is_dirty = true;
+        self.announce_changes(shard);
+        Ok((result?, self.table.ticket()))
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.leadership.as_ref().is_some_and(|leadership| leadership.is_announced)
+    }
+
+    pub(super) fn has_history(&self) -> bool {
+        self.seat.identity().is_bound
+    }
+
+    fn stop_leading(&mut self, shard: &mut Shard) {
+        self.announce_commit(shard);
+        self.table.abandon();
+        if self.leadership.take().is_some_and(|leadership| leadership.is_announced) {
+            shard.events.push(Event::MetadataStopped);
+        }
+        self.announce_changes(shard);
+    }
+
+    fn take_committed(&mut self, shard: &mut Shard) {
+        for change in self.table.take_committed() {
+            self.feed.push(shard, change);
+        }
+        if self.feed.header.phase == Phase::Used && !self.has_history() {
+            self.seat.bind();
+        }
+        self.announce_commit(shard);
+    }
+
+    fn announce_commit(&mut self, shard: &mut Shard) {
+        let Some(leadership) = &mut self.leadership else { return };
+        let ticket = self.table.committed_ticket();
+        if std::mem::replace(&mut leadership.committed, ticket) != ticket && leadership.is_announced
+        {
+            shard.events.push(Event::CatalogCommitted(ticket));
+        }
+    }
+
+    fn announce_changes(&mut self, shard: &mut Shard) {
+        for group in self.table.take_changed() {
+            shard.events.push(Event::AssignmentChanged(group));
+        }
+    }
+
+    fn lead(&mut self, shard: &mut Shard) {
+        let may_write = self.table.is_loaded() && shard.groups.is_serving(METADATA);
+        let leadership = self.leadership.as_mut().filter(|it| may_write && !it.is_draining);
+        let Some(leadership) = leadership else { return };
+        let status = shard.groups.status(METADATA);
+        leadership.voters =
+            status.map(|Status { voters: [voters, _], .. }| voters).unwrap_or_default();
+        let mut controller = leadership.with(&mut self.table, &self.peers, shard.now);
+        let target = controller.poll().then(|| controller.metadata_target());
+        let is_ready = controller.is_ready();
+        if let Some(target) = target.filter(|it| !it.voters.is_empty())
+            && (&target.voters, &target.learners) != (&leadership.target.0, &leadership.target.1)
+        {
+            leadership.target = (target.voters.clone(), target.learners.clone());
+            shard.groups.set_target(METADATA, target);
+        }
+        for (to, probes) in leadership.controller.take_probes() {
+            shard.send(to, Kind::Control, &Control::Probes(shard.address(), probes));
+        }
+        // A standalone server first drops the memory streams of its previous run.
+        let is_ready =
+            is_ready && (shard.options.clustered || !leadership.controller.is_scanning());
+        if is_ready && !std::mem::replace(&mut leadership.is_announced, true) {
+            self.announce_changes(shard);
+            shard.events.push(Event::MetadataServing);
+        }
+    }
+
+    fn update_view(&mut self, shard: &mut Shard) {
+        let is_open = self.feed.header.phase.is_open(shard.options.clustered);
+        let leader = shard.groups.leader(METADATA).map(|member| member.node);
+        let leader =
+            leader.filter(|node| if *node == shard.view.node { self.is_leader() } else { is_open });
+        let servers = self.feed.servers.values().map(|it| (it.id, it.profile.name.clone()));
+        let view = View {
+            node: shard.view.node,
+            cluster: self.seat.identity().membership.map_or(0, |membership| membership.cluster),
+            leader,
+            servers: servers.collect(),
+        };
+        if view.leader != shard.view.leader {
+            shard.events.push(Event::MetadataLeaderChanged(view.leader));
+        }
+        if view != shard.view {
+            shard.send_to_other_shards(&Local::View(view.clone()));
+            shard.set_view(view);
+        }
+    }
+
+    /// Whether the committed catalog lists this very process as a member.
+    fn is_registered(&self, shard: &Shard) -> bool {
+        let own = self.feed.servers.get(&shard.view.node);
+        own.zip(self.seat.identity().membership).is_some_and(|(own, membership)| {
+            (own.boot, own.metadata) == (shard.options.boot_id, membership.metadata)
+                && own.is_settled
+                && self.feed.header.epoch == membership.epoch
+        })
+    }
+
+    fn readiness(&self, shard: &Shard) -> Readiness {
+        let is_current = self.is_registered(shard);
+        let is_stuck = !shard.is_writable()
+            || self.table.has_unknown_records()
+            || (self.has_replayed
+                && !self.is_dirty
+                && is_detached(shard, shard.groups.status(METADATA).as_ref()));
+        Readiness {
+            is_loaded: self.has_replayed && self.table.is_loaded(),
+            is_current,
+            is_recovered: is_stuck
+                || (is_current && self.is_leader() && !self.table.has_uncommitted()),
+        }
+    }
+}
+
+impl Leadership {
+    fn with<'a>(&'a mut self, table: &'a mut Table, peers: &'a Peers, now: Time) -> Controller<'a> {
+        Controller { state: &mut self.controller, table, peers, voters: &self.voters, now }
+    }
+}
+
+/// Whether a standalone server lacks the peers that its metadata group needs.
+fn is_detached(shard: &Shard, status: Option<&Status>) -> bool {
+    let is_alone = |it: &Status| it.voters[0] == [it.identity.replica] && it.voters[1].is_empty();
+    !shard.options.clustered && status.is_some_and(|status| !is_alone(status))
+}

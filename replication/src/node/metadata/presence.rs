@@ -1,0 +1,211 @@
+//! This server among its peers: heartbeats, joining and leaving, and the health of its membership.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use ring::Time;
+
+use super::{Metadata, is_detached};
+use crate::bootstrap::{self, Step};
+use crate::catalog::{self, FORMAT, Phase, ServerState};
+use crate::controller::VOTERS_MAX;
+use crate::group::{DiskHealth, ReplicaId, Role, Status};
+use crate::node::seat::METADATA;
+use crate::node::shard::Shard;
+use crate::node::{Destination, Error, Topology, Unhealthy, Usage};
+use crate::protocol::{self, Heartbeat, Kind, Local, Progress};
+
+impl Metadata {
+    pub(in crate::node) fn handle_heartbeat(&mut self, shard: &mut Shard, now: Time, body: &[u8]) {
+        let Some((heartbeat, report)) = catalog::decode::<(Heartbeat, Option<Vec<u8>>)>(body)
+        else {
+            return;
+        };
+        let (version, node, shards) = (self.peers.version(), heartbeat.node, heartbeat.shards);
+        if self.peers.on_heartbeat(now, heartbeat, report.map(Bytes::from)) {
+            (self.next_heartbeat, self.next_report) = (now, now);
+            // Frames to a shard that no longer exists would never be answered.
+            shard.groups.set_node(node, shards);
+            shard.send_to_other_shards(&Local::Connected(node, shards));
+        }
+        self.is_dirty |= self.peers.version() != version;
+    }
+
+    pub(in crate::node) fn set_topology(&mut self, shard: &mut Shard, topology: Topology) {
+        for node in self.peers.set_topology(shard.now, topology) {
+            shard.groups.on_disconnect(node);
+            shard.send_to_other_shards(&Local::Disconnected(node));
+        }
+        self.next_heartbeat = shard.now;
+    }
+
+    pub(in crate::node) fn set_usage(&mut self, usage: Usage) {
+        if usage.report != self.usage.report {
+            self.next_report = Time::ZERO;
+        }
+        self.usage = usage;
+    }
+
+    pub(in crate::node) fn rescue(&mut self, shard: &mut Shard) -> Result<(), Error> {
+        if shard.groups.leader(METADATA).is_some() {
+            return Err(Error::HasLeader);
+        }
+        let is_usable = |it: &storage::Partition| it.applied() > 0 && !it.is_importing();
+        if !self.table.partition().is_some_and(is_usable) {
+            return Err(Error::Invalid("this server has no replica of the metadata"));
+        }
+        tracing::warn!("JetStream metadata is rescued from this server's replica");
+        self.seat.rescue(shard);
+        self.is_dirty = true;
+        Ok(())
+    }
+
+    pub(in crate::node) fn health(&self, shard: &Shard) -> Result<(), Unhealthy> {
+        let (own, status) =
+            (self.feed.servers.get(&shard.view.node), shard.groups.status(METADATA));
+        let rival =
+            bootstrap::conflict(&self.peers).filter(|it| it.servers >= self.peers.own().servers);
+        if self.table.has_unknown_records() {
+            Err(Unhealthy::Format)
+        } else if is_detached(shard, status.as_ref()) {
+            Err(Unhealthy::Detached)
+        } else if own
+            .is_some_and(|it| it.state == ServerState::Removed && it.boot == shard.options.boot_id)
+        {
+            Err(Unhealthy::Removed)
+        } else if let Some(rival) = rival {
+            Err(Unhealthy::Conflict(rival.profile.name.clone()))
+        } else if self.has_lost_majority(shard) {
+            Err(Unhealthy::MajorityLost)
+        } else if shard.view.leader.is_none() {
+            Err(Unhealthy::NoMetadataLeader)
+        } else if self.is_registered(shard) && status.as_ref().is_some_and(is_full_member) {
+            Ok(())
+        } else {
+            Err(Unhealthy::MetadataBehind)
+        }
+    }
+
+    pub(super) fn update_heartbeat(&mut self, shard: &Shard) {
+        let (identity, status) = (self.seat.identity(), shard.groups.status(METADATA));
+        let applied = status.as_ref().map_or(0, |status| status.applied);
+        self.has_replayed |= status.as_ref().is_some_and(|it| {
+            // The only member does not persist its commit index: its whole log commits.
+            let is_alone = it.members.len() == 1 && shard.disk_health() != DiskHealth::Failed;
+            it.applied >= if is_alone { it.last_index } else { it.commit }
+        });
+        let has_state = applied > 0 || status.as_ref().is_some_and(|it| it.role != Role::Joining);
+        let phase = if identity.is_bound { Phase::Used } else { self.feed.header.phase };
+        let Usage { store_bytes, memory_bytes, .. } = self.usage;
+        let heartbeat = Heartbeat {
+            node: identity.node,
+            boot: shard.options.boot_id,
+            profile: shard.options.profile.clone(),
+            shards: shard.options.shards,
+            format: u32::from(FORMAT),
+            membership: identity.membership,
+            phase: (has_state || identity.is_bound).then_some(phase),
+            dissolved: identity.dissolved.clone(),
+            servers: self.feed.servers.values().filter(|it| it.state.is_member()).count(),
+            is_current: self.is_registered(shard) && shard.view.leader.is_some(),
+            is_writable: shard.is_writable(),
+            progress: Progress { applied, store_bytes, memory_bytes },
+        };
+        if self.peers.set_own(heartbeat) {
+            self.next_heartbeat = shard.now;
+        }
+    }
+
+    pub(super) fn send_heartbeat(&mut self, shard: &mut Shard) {
+        if !shard.options.clustered || shard.now < self.next_heartbeat {
+            return;
+        }
+        if !self.seat.is_durable() {
+            self.next_heartbeat = shard.now + DURABILITY_INTERVAL;
+            return;
+        }
+        // A new route drops frames until its subscriptions have arrived.
+        let is_settling = self.peers.stable_for(shard.now) < SETTLING_PERIOD;
+        self.next_heartbeat =
+            shard.now + if is_settling { SETTLING_INTERVAL } else { HEARTBEAT_INTERVAL };
+        let report = (shard.now >= self.next_report).then(|| &self.usage.report[..]);
+        if report.is_some() {
+            self.next_report =
+                shard.now + if is_settling { HEARTBEAT_INTERVAL } else { REPORT_INTERVAL };
+        }
+        let body = protocol::encode(&(self.peers.own(), report));
+        shard.push_frame(Destination::Broadcast, Kind::Heartbeat, body);
+    }
+
+    pub(super) fn update_membership(&mut self, shard: &mut Shard) {
+        let identity = self.seat.identity();
+        let step = match (shard.options.clustered, identity.membership, self.peers.own().phase) {
+            (true, ..) => bootstrap::next_step(&self.peers, identity),
+            (false, None, _) => Some(Step::Found),
+            (false, Some(_), None | Some(Phase::Dissolved)) => {
+                Some(Step::Leave { is_dissolved: false })
+            }
+            (false, Some(_), Some(_)) => None,
+        };
+        if let Some(step) = step {
+            self.stop_leading(shard);
+            self.seat.take_step(shard, &mut self.table, step);
+        } else if self.has_lost_partner(shard) {
+            tracing::warn!("JetStream continues from this server: the other has lost its metadata");
+            self.stop_leading(shard);
+            self.seat.rescue(shard);
+        } else {
+            return self.warn_of_conflict();
+        }
+        self.is_dirty = true;
+        self.take_committed(shard);
+        self.update_heartbeat(shard);
+    }
+
+    fn has_lost_partner(&self, shard: &Shard) -> bool {
+        let catalog = self.table.catalog();
+        // Each half of the configuration is this server, alone or with the partner.
+        let is_in_every_quorum = |Status { voters, identity, .. }| {
+            let is_listed = |id: &ReplicaId| catalog.servers().any(|it| it.metadata.replica == *id);
+            let mut halves = voters.iter().filter(|half| !half.is_empty());
+            voters.iter().any(|half| half.len() == 2)
+                && halves.all(|half| half.contains(&identity.replica) && half.iter().all(is_listed))
+        };
+        self.has_replayed
+            && self.table.is_loaded()
+            && bootstrap::has_lost_partner(&self.peers, catalog)
+            && shard.groups.status(METADATA).is_some_and(is_in_every_quorum)
+    }
+
+    fn has_lost_majority(&self, shard: &Shard) -> bool {
+        let status = shard.groups.status(METADATA).filter(|it| it.leader.is_none());
+        status.is_some_and(|it| {
+            bootstrap::has_lost_majority(&self.peers, self.table.catalog(), &it.voters[0])
+        })
+    }
+
+    fn warn_of_conflict(&mut self) {
+        let rival = bootstrap::conflict(&self.peers);
+        if !std::mem::replace(&mut self.has_warned_of_conflict, rival.is_some())
+            && let Some(rival) = rival
+        {
+            tracing::error!(
+                "JetStream server '{}' has the streams of another cluster, and clusters cannot \
+                 merge. Back up the streams of one side, and restart it with empty stores",
+                rival.profile.name
+            );
+        }
+    }
+}
+
+/// Whether the replica is current, and votes unless the group has enough voters.
+fn is_full_member(status: &Status) -> bool {
+    let voters = &status.voters[0];
+    status.current && (voters.contains(&status.identity.replica) || voters.len() >= VOTERS_MAX)
+}
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+const SETTLING_INTERVAL: Duration = Duration::from_millis(50);
+const DURABILITY_INTERVAL: Duration = Duration::from_millis(5);
+const SETTLING_PERIOD: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);

@@ -1,0 +1,288 @@
+//! One shard's part of a server.
+
+mod admin;
+mod feed;
+mod launch;
+mod metadata;
+mod replicas;
+mod reports;
+mod seat;
+mod shard;
+mod status;
+#[cfg(test)]
+mod tests;
+mod types;
+
+use bytes::Bytes;
+use ring::Time;
+use storage::{Partition, Store};
+pub use types::*;
+
+use crate::catalog::{self, Catalog, Profile, Table};
+use crate::group::{self, DiskHealth, NodeId};
+use crate::protocol::{Control, Envelope, Kind, Local};
+use metadata::Metadata;
+use replicas::Replicas;
+use seat::METADATA;
+use shard::Shard;
+
+/// The store and the Raft groups of one shard, kept in line with the catalog.
+///
+/// One turn of the host:
+/// 1. Pass input: completions to [`store`](Self::store), and [frames](Self::handle_frame).
+/// 2. Call [`poll`](Self::poll) and handle the [events](Self::poll_event).
+/// 3. Mutate serving partitions and the catalog.
+/// 4. Call [`end_turn`](Self::end_turn), and handle the events again.
+/// 5. Send the [frames](Self::take_frames), submit the store's operations, and sleep until
+///    [`next_deadline`](Self::next_deadline).
+///
+/// The catalog, the registry and the topology exist on shard 0 only. On other shards the catalog is
+/// empty and its mutations fail with [`Error::NotLeader`]. All times are monotonic.
+pub struct Node {
+    shard: Shard,
+    replicas: Replicas,
+    metadata: Option<Metadata>,
+    /// The catalog of the other shards.
+    empty: Catalog,
+    disk: DiskHealth,
+}
+
+impl Node {
+    /// Takes over a recovered store. The shards of a server may open in any order.
+    pub fn open(options: Options, store: Store, now: Time) -> Result<Self, OpenError> {
+        assert!(options.shard < options.shards, "the shard index is out of range");
+        let mut shard = Shard::new(options, store, now);
+        let metadata =
+            (shard.options.shard == 0).then(|| Metadata::open(&mut shard)).transpose()?;
+        let replicas = Replicas::new(&shard);
+        Ok(Self { shard, metadata, replicas, empty: Catalog::default(), disk: DiskHealth::Ok })
+    }
+
+    /// The store, for its operations, completions and statistics. The node ends its turns.
+    pub fn store(&mut self) -> &mut Store {
+        &mut self.shard.store
+    }
+
+    /// Handles a frame from another shard or server. Malformed and foreign frames are dropped.
+    pub fn handle_frame(&mut self, now: Time, frame: Bytes) {
+        let Some((envelope, body)) = Envelope::parse(&frame) else { return };
+        let shard = &mut self.shard;
+        let is_own = envelope.boot == shard.options.boot_id;
+        let is_member = envelope.cluster != 0 && envelope.cluster == shard.view.cluster;
+        match (envelope.kind, &mut self.metadata) {
+            (Kind::Raft, _) if is_member => shard.groups.handle_frame(now, body),
+            (Kind::Heartbeat, Some(metadata)) if shard.options.clustered => {
+                metadata.handle_heartbeat(shard, now, &body)
+            }
+            (Kind::Control, _) if is_member && shard.inbox.len() < INBOX_MAX => {
+                shard.inbox.push_back((Kind::Control, body))
+            }
+            (Kind::Local, None) if is_own => shard.inbox.push_back((Kind::Local, body)),
+            (Kind::Control, _) if is_own => shard.inbox.push_back((Kind::Control, body)),
+            (Kind::Raft | Kind::Heartbeat | Kind::Control | Kind::Local, _) => {}
+        }
+    }
+
+    /// Runs timers, and applies what the input of this turn allows.
+    pub fn poll(&mut self, now: Time) {
+        self.begin(now);
+        self.shard.groups.poll(now);
+        self.react();
+    }
+
+    /// Proposes this turn's mutations, and ends the store's turn.
+    pub fn end_turn(&mut self, now: Time) {
+        self.begin(now);
+        for partition in self.shard.store.take_dirty() {
+            self.shard.groups.on_dirty(partition);
+        }
+        self.shard.groups.end_turn(now);
+        self.react();
+        self.shard.store.end_turn(now);
+        self.take_store_events();
+    }
+
+    /// The next event.
+    pub fn poll_event(&mut self) -> Option<Event> {
+        self.shard.events.pop()
+    }
+
+    /// Appends the frames to send.
+    pub fn take_frames(&mut self, frames: &mut Vec<Frame>) {
+        self.shard.take_frames(frames);
+    }
+
+    /// When the next turn is due, the store's included. In the past if work is left over.
+    pub fn next_deadline(&self) -> Option<Time> {
+        let has_changes =
+            self.table().and_then(Table::partition).is_some_and(Partition::has_changes);
+        let deadlines = [
+            (self.shard.has_work() || (has_changes && self.shard.groups.is_serving(METADATA)))
+                .then_some(Time::ZERO),
+            self.shard.groups.next_deadline(),
+            self.shard.store.next_deadline(),
+            self.replicas.next_deadline(),
+            self.metadata.as_ref().and_then(|metadata| metadata.next_deadline(&self.shard)),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Whether every local group that needs no peer serves. That takes a few turns and no timer; a
+    /// standalone server should wait for it on all shards before it accepts clients.
+    pub fn is_recovered(&self) -> bool {
+        self.shard.options.clustered || !self.shard.is_writable() || self.replicas.is_recovered()
+    }
+
+    /// Transfers all leaderships away and stops campaigning, as in lame duck mode.
+    pub fn resign(&mut self) {
+        self.shard.groups.shut_down();
+    }
+
+    /// Whether the transfers that `resign` began have ended.
+    pub fn has_resigned(&self) -> bool {
+        self.shard.groups.is_shut_down()
+    }
+
+    /// The node id, once [`Event::Identified`] has been emitted.
+    pub fn id(&self) -> Option<NodeId> {
+        self.shard.id()
+    }
+
+    /// Whether this server belongs to a cluster that has had an assignment.
+    pub fn has_history(&self) -> bool {
+        self.metadata.as_ref().is_some_and(Metadata::has_history)
+    }
+
+    /// Reports the mesh, whenever it changes. A peer that drops out is taken to be offline at once.
+    pub fn set_topology(&mut self, now: Time, topology: Topology) {
+        self.shard.now = now;
+        if let Some(metadata) = &mut self.metadata {
+            metadata.set_topology(&mut self.shard, topology);
+        }
+    }
+
+    /// Reports a reloaded configuration.
+    pub fn set_profile(&mut self, profile: Profile) {
+        self.shard.options.profile = profile;
+        self.metadata.iter_mut().for_each(Metadata::wake);
+    }
+
+    /// Reports what this server uses.
+    pub fn set_usage(&mut self, usage: Usage) {
+        if let Some(metadata) = &mut self.metadata {
+            metadata.set_usage(usage);
+        }
+    }
+
+    /// Reports whether the transport from this shard to a server is backlogged.
+    pub fn set_backlogged(&mut self, node: NodeId, backlogged: bool) {
+        self.shard.groups.set_backlogged(node, backlogged);
+    }
+
+    fn begin(&mut self, now: Time) {
+        self.shard.now = now;
+        self.shard.remove_doomed();
+        self.take_store_events();
+    }
+
+    fn take_store_events(&mut self) {
+        let shard = &mut self.shard;
+        for partition in shard.store.take_ready() {
+            shard.groups.on_loaded(partition);
+            if let Some(group) = self.replicas.group_of(partition) {
+                shard.events.push(Event::Ready(group));
+            }
+        }
+        let disk = shard.disk_health();
+        if std::mem::replace(&mut self.disk, disk) != disk {
+            shard.groups.set_disk_health(disk);
+            self.metadata.iter_mut().for_each(Metadata::wake);
+        }
+    }
+
+    /// Acts on what the groups have done. The steps in between may start and stop groups, so their
+    /// events are taken after each, before they can be mistaken for those of a successor.
+    fn react(&mut self) {
+        self.take_group_events();
+        let leader = self.shard.view.leader;
+        if let Some(metadata) = &mut self.metadata {
+            metadata.poll(&mut self.shard);
+        }
+        self.take_group_events();
+        for _ in 0..MESSAGES_PER_TURN {
+            let Some((kind, body)) = self.shard.inbox.pop_front() else { break };
+            self.handle_message(kind, &body);
+        }
+        if self.shard.view.leader != leader {
+            self.replicas.reports.resend();
+        }
+        self.replicas.poll(&mut self.shard);
+        self.take_group_events();
+    }
+
+    fn take_group_events(&mut self) {
+        while let Some(event) = self.shard.groups.poll_event() {
+            match &mut self.metadata {
+                Some(metadata) if group_of(&event) == Some(METADATA) => {
+                    metadata.handle_event(&mut self.shard, &event)
+                }
+                Some(_) | None => self.replicas.handle_event(&mut self.shard, &event),
+            }
+        }
+    }
+
+    fn handle_message(&mut self, kind: Kind, body: &[u8]) {
+        let shard = &mut self.shard;
+        if kind == Kind::Local {
+            match catalog::decode(body) {
+                Some(Local::View(view)) => shard.set_view(view),
+                Some(Local::Update(update)) => self.replicas.on_update(update),
+                Some(Local::Connected(node, shards)) => shard.groups.set_node(node, shards),
+                Some(Local::Disconnected(node)) => shard.groups.on_disconnect(node),
+                None => {}
+            }
+            return;
+        }
+        match (catalog::decode(body), &mut self.metadata) {
+            (Some(Control::Probes(from, probes)), _) => {
+                self.replicas.handle_probes(shard, from, probes)
+            }
+            (Some(Control::Reports(reports)), Some(metadata)) => {
+                metadata.handle_reports(shard, reports)
+            }
+            (Some(Control::Reports(_)) | None, _) => {}
+        }
+    }
+
+    fn table(&self) -> Option<&Table> {
+        self.metadata.as_ref().map(|metadata| &metadata.table)
+    }
+}
+
+impl std::fmt::Debug for Node {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Node").field("address", &self.shard.address()).finish_non_exhaustive()
+    }
+}
+
+fn group_of(event: &group::Event) -> Option<group::GroupId> {
+    match event {
+        group::Event::Serving(group)
+        | group::Event::Stopped(group)
+        | group::Event::Draining(group)
+        | group::Event::Committed(group)
+        | group::Event::Applied(group)
+        | group::Event::SpaceChanged(group)
+        | group::Event::ReadConfirmed(group, _)
+        | group::Event::LeaderChanged(group, _)
+        | group::Event::TargetReached(group)
+        | group::Event::QuorumLost(group)
+        | group::Event::DataLost(group)
+        | group::Event::Failed(group, _) => Some(*group),
+        group::Event::Message(..) => None,
+    }
+}
+
+const MESSAGES_PER_TURN: usize = 4;
+/// Further control messages from other servers are dropped. They will be repeated.
+const INBOX_MAX: usize = 256;

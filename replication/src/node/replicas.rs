@@ -1,0 +1,354 @@
+//! Reconciles the replicas of one shard with its committed assignments.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use ring::Time;
+use storage::{Partition, PartitionId};
+
+use super::launch::{self, Run};
+use super::reports::Reports;
+use super::shard::Shard;
+use super::{Event, StopReason, Unhealthy};
+use crate::catalog::{Assignment, Loss, Replica, Seed, Stage, is_managed, shard_of};
+use crate::group::{self, Address, GroupId, Member, ReplicaId, Target};
+use crate::protocol::{Control, FeedState, Kind, Position, Report, Update};
+
+/// The assignments that mention this shard.
+#[derive(Debug)]
+pub(super) struct Replicas {
+    entries: BTreeMap<GroupId, Entry>,
+    /// Assignments to reconcile; `None` for a deleted one.
+    incoming: BTreeMap<GroupId, Option<Rc<Assignment>>>,
+    feed: FeedState,
+    /// Whether the shard has been in line with a current catalog since it started.
+    has_synced: bool,
+    /// The groups of the running replicas.
+    running: BTreeMap<PartitionId, GroupId>,
+    /// Groups with a replica in [`Run::Waiting`].
+    waiting: BTreeSet<GroupId>,
+    /// Groups that need no peer and do not serve yet.
+    starting: BTreeSet<GroupId>,
+    /// Stored partitions that no assignment mentions.
+    unclaimed: BTreeSet<u64>,
+    needs_sweep: bool,
+    pub(super) reports: Reports,
+}
+
+#[derive(Debug)]
+struct Entry {
+    assignment: Rc<Assignment>,
+    /// `None` if the shard only keeps the data of a lost replica.
+    replica: Option<(Member, Run)>,
+}
+
+impl Replicas {
+    pub(super) fn new(shard: &Shard) -> Self {
+        let stored = shard.store.partitions().into_iter().map(|partition| partition.id().0);
+        Self {
+            entries: BTreeMap::new(),
+            incoming: BTreeMap::new(),
+            feed: FeedState::default(),
+            has_synced: false,
+            running: BTreeMap::new(),
+            waiting: BTreeSet::new(),
+            starting: BTreeSet::new(),
+            unclaimed: stored.filter(|id| is_managed(*id)).collect(),
+            needs_sweep: false,
+            reports: Reports::default(),
+        }
+    }
+
+    pub(super) fn on_update(&mut self, update: Update) {
+        self.incoming
+            .extend(update.changes.into_iter().map(|(group, it)| (group, it.map(Rc::new))));
+        self.feed = update.state;
+        self.needs_sweep = self.feed.is_complete;
+        if self.feed.is_current {
+            for group in std::mem::take(&mut self.waiting) {
+                let assignment = self.entries.get(&group).map(|it| Rc::clone(&it.assignment));
+                self.incoming.entry(group).or_insert(assignment);
+            }
+        }
+    }
+
+    pub(super) fn poll(&mut self, shard: &mut Shard) {
+        for _ in 0..CHANGES_PER_TURN {
+            let Some((group, assignment)) = self.incoming.pop_first() else { break };
+            self.reconcile(shard, group, assignment);
+        }
+        if self.needs_sweep && self.incoming.is_empty() {
+            self.sweep(shard);
+        }
+        self.reports.poll(shard);
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        let has_work = self.needs_sweep || !self.incoming.is_empty();
+        if has_work { Some(Time::ZERO) } else { self.reports.next_deadline() }
+    }
+
+    pub(super) fn handle_event(&mut self, shard: &mut Shard, event: &group::Event) {
+        let event = match *event {
+            group::Event::Serving(group) => {
+                self.starting.remove(&group);
+
+                Event::Serving(group)
+            }
+            group::Event::Stopped(group) => {
+                self.report(shard, group);
+                Event::Stopped(group, StopReason::LeadershipLost)
+            }
+            group::Event::Draining(group) => Event::Draining(group),
+            group::Event::Committed(group) => Event::Committed(group),
+            group::Event::ReadConfirmed(group, read) => Event::ReadConfirmed(group, read),
+            group::Event::LeaderChanged(group, leader) => {
+                Event::LeaderChanged(group, leader.map(|member| member.node))
+            }
+            group::Event::SpaceChanged(group) => Event::SpaceChanged(group),
+            group::Event::QuorumLost(group) => Event::QuorumLost(group),
+            group::Event::TargetReached(group) => return self.report(shard, group),
+            group::Event::Failed(group, failure) => return self.on_failure(shard, group, failure),
+            group::Event::DataLost(group) => {
+                let Some(assignment) = self.get(group) else { return };
+                return tracing::error!(
+                    "JetStream stream {assignment} has lost messages that no replica has"
+                );
+            }
+            group::Event::Applied(_) | group::Event::Message(..) => return,
+        };
+        shard.events.push(event);
+    }
+
+    /// Responds for the replicas whose state is known. Silence means that it is not.
+    pub(super) fn handle_probes(
+        &self,
+        shard: &mut Shard,
+        from: Address,
+        probes: Vec<(GroupId, ReplicaId)>,
+    ) {
+        let respond =
+            |(group, id)| Some((group, Report::Position(id, self.position(shard, group, id)?)));
+        let reports: Vec<_> = probes.into_iter().filter_map(respond).collect();
+        if !reports.is_empty() {
+            shard.send(from, Kind::Control, &Control::Reports(reports));
+        }
+    }
+
+    pub(super) fn get(&self, group: GroupId) -> Option<&Rc<Assignment>> {
+        self.entries.get(&group).filter(|it| it.replica.is_some()).map(|it| &it.assignment)
+    }
+
+    pub(super) fn assignments(&self) -> impl Iterator<Item = &Rc<Assignment>> {
+        self.entries.values().filter(|it| it.replica.is_some()).map(|it| &it.assignment)
+    }
+
+    pub(super) fn partition(&self, group: GroupId) -> Option<&Partition> {
+        match &self.entries.get(&group)?.replica.as_ref()?.1 {
+            Run::Running(partition) => Some(partition),
+            Run::Waiting | Run::Lost(_) => None,
+        }
+    }
+
+    pub(super) fn group_of(&self, partition: PartitionId) -> Option<GroupId> {
+        self.running.get(&partition).copied()
+    }
+
+    pub(super) fn has_synced(&self) -> bool {
+        self.has_synced
+    }
+
+    pub(super) fn is_recovered(&self) -> bool {
+        self.feed.is_recovered && self.incoming.is_empty() && self.starting.is_empty()
+    }
+
+    pub(super) fn health(&self, shard: &Shard, group: GroupId) -> Result<(), Unhealthy> {
+        let replica = self.entries.get(&group).and_then(|it| it.replica.as_ref());
+        let (Some((member, run)), Some(assignment)) = (replica, self.get(group)) else {
+            return Err(Unhealthy::Behind);
+        };
+        let status = match run {
+            Run::Running(_) => shard.groups.status(group).ok_or(Unhealthy::Behind)?,
+            Run::Waiting => return Err(Unhealthy::Behind),
+            Run::Lost(_) => return Err(Unhealthy::Lost),
+        };
+        // A rolling restart relies on a healthy replica being one that counts toward the quorum.
+        let votes = status.voters[0].contains(&member.replica) && status.voters[1].is_empty();
+        match assignment.replica(member.replica).map(|replica| replica.stage) {
+            Some(Stage::Leaving) => Ok(()),
+            Some(_) | None if status.leader.is_none() => Err(Unhealthy::NoLeader),
+            Some(Stage::Joining) if !votes => Err(Unhealthy::Behind),
+            Some(_) | None => status.current.then_some(()).ok_or(Unhealthy::Behind),
+        }
+    }
+
+    fn reconcile(&mut self, shard: &mut Shard, group: GroupId, new: Option<Rc<Assignment>>) {
+        let old = self.entries.remove(&group);
+        let old_claims = old.iter().flat_map(|it| it.assignment.members());
+        self.unclaimed.extend(old_claims.filter(|it| is_local(shard, it)).map(|it| it.partition));
+        let has_new_definition = old
+            .as_ref()
+            .zip(new.as_ref())
+            .is_some_and(|(old, new)| old.assignment.version != new.version);
+        let current = old.and_then(|it| it.replica);
+        let Some(assignment) = new else {
+            self.stop(shard, group, current, StopReason::Deleted);
+            return self.reports.clear(group);
+        };
+        let replica = self.transition(shard, &assignment, current);
+        let mut claims = assignment.members().filter(|member| is_local(shard, member)).peekable();
+        if claims.peek().is_some() {
+            claims.for_each(|member| _ = self.unclaimed.remove(&member.partition));
+            self.entries.insert(group, Entry { assignment: Rc::clone(&assignment), replica });
+        }
+        let voters: Vec<_> = assignment.target().map(|replica| replica.member).collect();
+        if !voters.is_empty() {
+            let target = Target { version: assignment.revision, voters, learners: Vec::new() };
+            shard.groups.set_target(group, target);
+        }
+        if has_new_definition {
+            shard.events.push(Event::DefinitionChanged(group));
+        }
+        self.report(shard, group);
+    }
+
+    /// Turns the current replica into the assigned one.
+    fn transition(
+        &mut self,
+        shard: &mut Shard,
+        assignment: &Assignment,
+        current: Option<(Member, Run)>,
+    ) -> Option<(Member, Run)> {
+        let group = assignment.group;
+        let wanted =
+            assignment.replica_on(shard.view.node).filter(|it| is_local(shard, &it.member));
+        let is_survivor = |member: Member| assignment.seed == Seed::Survivor(member.replica);
+        match (current, wanted.map(|replica| replica.member)) {
+            (Some((old, run @ (Run::Running(_) | Run::Lost(_)))), Some(new)) if old == new => {
+                Some((new, run))
+            }
+            (Some((old, run @ Run::Running(_))), Some(new))
+                if old.partition == new.partition && is_survivor(new) =>
+            {
+                shard.groups.force(group, new.replica, assignment.epoch);
+                Some((new, run))
+            }
+            (current, _) => {
+                self.stop(shard, group, current, StopReason::LeadershipLost);
+                wanted.map(|replica| (replica.member, self.start(shard, assignment, replica)))
+            }
+        }
+    }
+
+    fn start(&mut self, shard: &mut Shard, assignment: &Assignment, replica: &Replica) -> Run {
+        let run = launch::launch(shard, &self.feed, assignment, replica);
+        match &run {
+            Run::Running(partition) => {
+                self.running.insert(partition.id(), assignment.group);
+                if assignment.replicas.len() == 1 {
+                    self.starting.insert(assignment.group);
+                }
+            }
+            Run::Waiting => _ = self.waiting.insert(assignment.group),
+            Run::Lost(_) if !assignment.spec.durable => {}
+            Run::Lost(_) => tracing::warn!("JetStream replica of {assignment} has lost state"),
+        }
+        run
+    }
+
+    fn stop(
+        &mut self,
+        shard: &mut Shard,
+        group: GroupId,
+        replica: Option<(Member, Run)>,
+        reason: StopReason,
+    ) {
+        self.waiting.remove(&group);
+        self.starting.remove(&group);
+        let Some((_, Run::Running(partition))) = replica else { return };
+        if shard.events.is_serving(group) {
+            shard.events.push(Event::Stopped(group, reason));
+        }
+        shard.groups.remove(group);
+        self.running.remove(&partition.id());
+        if !partition.is_durable() {
+            shard.remove_later(partition.id().0);
+        }
+    }
+
+    fn on_failure(&mut self, shard: &mut Shard, group: GroupId, failure: group::Failure) {
+        let Some(entry) = self.entries.get_mut(&group) else { return };
+        let Some((member, run)) = entry.replica.take() else { return };
+        tracing::error!("JetStream replica of {} has stopped: {failure}", entry.assignment);
+        let loss = if entry.assignment.spec.durable { Loss::Damaged } else { Loss::Wiped };
+        entry.replica = Some((member, Run::Lost(loss)));
+        self.stop(shard, group, Some((member, run)), StopReason::LeadershipLost);
+        self.report(shard, group);
+    }
+
+    /// Derives what the controller has yet to learn about a group.
+    fn report(&mut self, shard: &Shard, group: GroupId) {
+        match self.entries.get(&group).and_then(|entry| entry.news(shard)) {
+            Some((report, is_urgent)) => self.reports.set(group, report, is_urgent),
+            None => self.reports.clear(group),
+        }
+    }
+
+    fn position(&self, shard: &Shard, group: GroupId, id: ReplicaId) -> Option<Option<Position>> {
+        let Entry { assignment, replica: local } = self.entries.get(&group)?;
+        let replica = assignment.replica(id).filter(|it| is_local(shard, &it.member))?;
+        match local {
+            Some((member, Run::Running(_))) if *member == replica.member => {
+                Some(launch::running_position(shard, assignment))
+            }
+            Some(_) | None => (replica.loss == Some(Loss::Damaged))
+                .then(|| launch::stored_position(shard, replica.member)),
+        }
+    }
+
+    /// Deletes the partitions whose removal has committed, and keeps those that the catalog has
+    /// never heard of.
+    fn sweep(&mut self, shard: &mut Shard) {
+        self.needs_sweep = false;
+        let ids = &self.feed.ids;
+        let removed: Vec<_> =
+            self.unclaimed.iter().copied().filter(|id| ids.is_allocated(*id)).collect();
+        for partition in removed {
+            self.unclaimed.remove(&partition);
+            if shard.store.partition(PartitionId(partition)).is_some_and(|it| it.is_durable()) {
+                shard.remove_later(partition);
+            }
+        }
+        if self.feed.is_current {
+            self.has_synced = true;
+            for partition in std::mem::take(&mut self.unclaimed) {
+                tracing::warn!(
+                    "JetStream keeps partition {partition:016x}, which the catalog does not know"
+                );
+            }
+        }
+    }
+}
+
+impl Entry {
+    /// The report that this replica owes, and whether it is urgent.
+    fn news(&self, shard: &Shard) -> Option<(Report, bool)> {
+        let (assignment, (member, run)) = (&self.assignment, self.replica.as_ref()?);
+        if let Run::Lost(loss) = run {
+            return Some((Report::Lost(member.replica, *loss), true));
+        }
+        let is_urgent = assignment.is_reconfiguring();
+        let is_unformed = assignment.spec.durable && !assignment.is_formed;
+        let has_reached =
+            (is_urgent || is_unformed) && shard.groups.has_reached_target(assignment.group);
+        let report = Report::Reached { epoch: assignment.epoch, revision: assignment.revision };
+        has_reached.then_some((report, is_urgent))
+    }
+}
+
+fn is_local(shard: &Shard, member: &Member) -> bool {
+    member.node == shard.view.node
+        && shard_of(member.partition, shard.options.shards) == shard.options.shard
+}
+
+const CHANGES_PER_TURN: usize = 128;

@@ -1,0 +1,225 @@
+//! A server's persistent identity and its replica of the metadata group.
+
+use storage::{LogMark, Partition, PartitionId};
+
+use super::OpenError;
+use super::launch;
+use super::shard::Shard;
+use crate::bootstrap::{Identity, Step};
+use crate::catalog::{self, FORMAT, Table, is_managed};
+use crate::group::{self, GroupId, Groups, Member, NodeId, ReplicaId};
+use crate::protocol::{self, Membership, View};
+
+/// The metadata group. The catalog never allocates this id.
+pub(super) const METADATA: GroupId = GroupId(0);
+
+/// This server's place in its cluster.
+pub(super) struct Seat {
+    identity: Identity,
+    /// A partition without a group, whose hard state is the identity. It shares the WAL with the
+    /// metadata replica, so the identity is durable before anything that is done under it.
+    record: Partition,
+    /// Covers the last change of the identity.
+    mark: LogMark,
+    rng: fastrand::Rng,
+}
+
+impl Seat {
+    pub(super) fn open(shard: &mut Shard, table: &mut Table) -> Result<Self, OpenError> {
+        let stored = shard.store.partition(IDENTITY);
+        let state = stored.as_ref().map(Partition::hard_state).unwrap_or_default();
+        if let Some(format) = state.first().filter(|format| **format > FORMAT) {
+            return Err(OpenError::Format(u32::from(*format)));
+        }
+        let mut rng = fastrand::Rng::with_seed(shard.options.seed ^ shard.options.boot_id);
+        let fresh = || Identity { node: NodeId(rng.u64(1..)), ..Identity::default() };
+        let identity: Identity = catalog::decode(&state).unwrap_or_else(fresh);
+        let metadata = identity.membership.map(|membership| membership.metadata.partition);
+        let partition = metadata.and_then(|id| shard.store.partition(PartitionId(id)));
+        let partition = partition.filter(|it| it.applied() > 0 || Groups::identity(it).is_some());
+        let ids: Vec<_> = shard.store.partitions().iter().map(|it| it.id().0).collect();
+        let has_streams = identity.is_bound || ids.iter().any(|id| is_managed(*id));
+        if !shard.options.clustered && partition.is_none() && has_streams {
+            return Err(OpenError::CatalogLost);
+        }
+        let is_obsolete = |id: &u64| !is_managed(*id) && *id != IDENTITY.0 && Some(*id) != metadata;
+        ids.into_iter().filter(is_obsolete).for_each(|id| shard.remove_later(id));
+
+        shard.set_view(View { node: identity.node, ..View::default() });
+        let record = stored.unwrap_or_else(|| shard.store.create(IDENTITY));
+        let mut seat = Self { identity, record, mark: LogMark::default(), rng };
+        seat.resume(shard, table, partition);
+        seat.persist();
+        Ok(seat)
+    }
+
+    pub(super) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Whether the identity may be announced. Peers discard their metadata for a higher epoch, so
+    /// a crash must not take that back.
+    pub(super) fn is_durable(&self) -> bool {
+        self.record.durable_mark() >= self.mark
+    }
+
+    pub(super) fn seed(&mut self) -> u64 {
+        self.rng.u64(..)
+    }
+
+    pub(super) fn bind(&mut self) {
+        self.identity.is_bound = true;
+        // The catalog says the same, so nothing has to wait for this write.
+        self.record.set_hard_state(protocol::encode(&self.identity));
+    }
+
+    pub(super) fn take_step(&mut self, shard: &mut Shard, table: &mut Table, step: Step) {
+        match step {
+            Step::Found => {
+                let cluster = self.rng.u64(1..);
+                self.start_empty(shard, table, cluster, 0, true);
+            }
+            Step::Join { cluster, epoch, is_bound } => {
+                self.identity.is_bound = is_bound;
+                self.start_empty(shard, table, cluster, epoch, false);
+            }
+            Step::Leave { is_dissolved } => {
+                let dissolved = self.discard(shard).filter(|_| is_dissolved);
+                let list = &mut self.identity.dissolved;
+                list.extend(dissolved.map(|membership| membership.cluster));
+                list.drain(..list.len().saturating_sub(DISSOLVED_MAX));
+                self.persist();
+                table.clear();
+            }
+        }
+    }
+
+    /// Replaces the metadata replica by an empty one with a new id.
+    pub(super) fn rejoin(&mut self, shard: &mut Shard, table: &mut Table) {
+        if let Some(Membership { cluster, epoch, .. }) = self.identity.membership {
+            self.start_empty(shard, table, cluster, epoch, false);
+        }
+    }
+
+    /// Makes the running metadata replica the only voter of a new epoch.
+    pub(super) fn rescue(&mut self, shard: &mut Shard) {
+        if let Some(membership) = self.raise_epoch() {
+            shard.groups.force(METADATA, membership.metadata.replica, membership.epoch);
+        }
+    }
+
+    fn resume(&mut self, shard: &mut Shard, table: &mut Table, partition: Option<Partition>) {
+        let (Some(membership), Some(partition)) = (self.identity.membership, partition) else {
+            return self.rejoin(shard, table);
+        };
+        let stored = Groups::identity(&partition);
+        let has_started = if stored.is_some_and(|stored| stored.epoch < membership.epoch) {
+            launch::force(shard, raft_identity(membership), &partition)
+        } else if !partition.is_damaged()
+            && stored.is_some()
+            && start(shard, membership, &partition)
+        {
+            true
+        } else if !shard.options.clustered && is_alone(&partition) {
+            tracing::error!("JetStream metadata is damaged: its latest changes may be lost");
+            let raised = self.raise_epoch().expect("it has a membership");
+            launch::force(shard, raft_identity(raised), &partition)
+        } else {
+            tracing::warn!("JetStream metadata is damaged, and will be fetched from the leader");
+            self.renew(shard, membership, &partition)
+        };
+        if has_started {
+            partition.clear_damage();
+            shard.groups.watch(METADATA);
+            table.attach(Some(partition));
+        } else {
+            self.rejoin(shard, table);
+        }
+    }
+
+    /// Continues under a new replica id. The old catalog stays readable until a snapshot arrives.
+    fn renew(
+        &mut self,
+        shard: &mut Shard,
+        mut membership: Membership,
+        partition: &Partition,
+    ) -> bool {
+        membership.metadata.replica = ReplicaId(self.rng.u64(1..));
+        self.identity.membership = Some(membership);
+        self.persist();
+        start(shard, membership, partition)
+    }
+
+    fn start_empty(
+        &mut self,
+        shard: &mut Shard,
+        table: &mut Table,
+        cluster: u64,
+        epoch: u64,
+        is_founder: bool,
+    ) {
+        self.discard(shard);
+        // Series 0 and slot 0: not managed by the catalog, and on shard 0.
+        let id = u64::from(self.rng.u32(1..)) << 16;
+        let replica = ReplicaId(self.rng.u64(1..));
+        let metadata = Member { replica, node: self.identity.node, partition: id };
+        let membership = Membership { cluster, epoch, metadata };
+        self.identity.membership = Some(membership);
+        self.persist();
+        let partition = shard.store.create(PartitionId(id));
+        let config = launch::config(
+            raft_identity(membership),
+            Vec::from_iter(is_founder.then_some(metadata)),
+        );
+        shard.groups.start(config, partition.clone()).expect("an empty partition is valid");
+        shard.groups.watch(METADATA);
+        table.attach(Some(partition));
+    }
+
+    fn discard(&mut self, shard: &mut Shard) -> Option<Membership> {
+        let membership = self.identity.membership.take()?;
+        shard.groups.remove(METADATA);
+        shard.remove_later(membership.metadata.partition);
+        Some(membership)
+    }
+
+    /// The low bits are random, so that concurrent rescues on two servers have one winner.
+    fn raise_epoch(&mut self) -> Option<Membership> {
+        let membership = self.identity.membership.as_mut()?;
+        membership.epoch = (membership.epoch | 0xffff).saturating_add(u64::from(self.rng.u16(1..)));
+        membership.metadata.replica = ReplicaId(self.rng.u64(1..));
+        self.persist();
+        self.identity.membership
+    }
+
+    fn persist(&mut self) {
+        let state = protocol::encode(&self.identity);
+        if state != self.record.hard_state() {
+            self.record.set_hard_state(state);
+            self.mark = self.record.log_mark();
+        }
+    }
+}
+
+fn raft_identity(membership: Membership) -> group::Identity {
+    group::Identity {
+        group: METADATA,
+        replica: membership.metadata.replica,
+        epoch: membership.epoch,
+    }
+}
+
+fn start(shard: &mut Shard, membership: Membership, partition: &Partition) -> bool {
+    let config = launch::config(raft_identity(membership), Vec::new());
+    shard.groups.start(config, partition.clone()).is_ok()
+}
+
+/// Whether a metadata partition has registered at most one server.
+fn is_alone(partition: &Partition) -> bool {
+    let mut servers = 0;
+    partition.for_each(catalog::SERVER_PREFIX, &mut |_, _| servers += 1);
+    servers <= 1
+}
+
+const IDENTITY: PartitionId = PartitionId(0);
+const DISSOLVED_MAX: usize = 8;

@@ -1,0 +1,193 @@
+//! What the parts of a node share: the store, the groups and the queues to the host.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use ring::Time;
+use serde::Serialize;
+use storage::{Health, PartitionId, Store};
+
+use super::{Destination, Event, Frame, Options};
+use crate::group::{Address, Config, DiskHealth, GroupId, Groups, NodeId};
+use crate::protocol::{self, Envelope, Kind, Local, View};
+
+/// The resources of one shard.
+pub(super) struct Shard {
+    pub(super) options: Options,
+    pub(super) store: Store,
+    /// Empty until the node id is known.
+    pub(super) groups: Groups,
+    pub(super) view: View,
+    pub(super) now: Time,
+    pub(super) events: Events,
+    /// Frames to this very shard, and local frames that wait for `poll`.
+    pub(super) inbox: VecDeque<(Kind, Bytes)>,
+    frames: Vec<Frame>,
+    raft_frames: Vec<(Address, Bytes)>,
+    /// Partitions to remove once the host has seen that they have stopped.
+    doomed: Vec<PartitionId>,
+}
+
+impl Shard {
+    pub(super) fn new(options: Options, store: Store, now: Time) -> Self {
+        Self {
+            groups: new_groups(&options, NodeId::default(), now),
+            options,
+            store,
+            view: View::default(),
+            now,
+            events: Events::default(),
+            inbox: VecDeque::new(),
+            frames: Vec::new(),
+            raft_frames: Vec::new(),
+            doomed: Vec::new(),
+        }
+    }
+
+    pub(super) fn id(&self) -> Option<NodeId> {
+        Some(self.view.node).filter(|node| *node != NodeId::default())
+    }
+
+    pub(super) fn address(&self) -> Address {
+        Address { node: self.view.node, shard: self.options.shard }
+    }
+
+    pub(super) fn set_view(&mut self, view: View) {
+        if view.node != self.view.node {
+            self.groups = new_groups(&self.options, view.node, self.now);
+            self.events.push(Event::Identified(view.node));
+        }
+        self.view = view;
+    }
+
+    pub(super) fn disk_health(&self) -> DiskHealth {
+        match self.store.health() {
+            Health::Ok => DiskHealth::Ok,
+            Health::Congested => DiskHealth::Congested,
+            Health::Full => DiskHealth::Full,
+            Health::Failed(_) => DiskHealth::Failed,
+        }
+    }
+
+    pub(super) fn is_writable(&self) -> bool {
+        self.disk_health() <= DiskHealth::Congested
+    }
+
+    pub(super) fn remove_later(&mut self, partition: u64) {
+        self.doomed.push(PartitionId(partition));
+    }
+
+    pub(super) fn remove_doomed(&mut self) {
+        for partition in self.doomed.drain(..) {
+            self.store.remove(partition);
+        }
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        !self.inbox.is_empty() || !self.doomed.is_empty()
+    }
+
+    pub(super) fn send(&mut self, to: Address, kind: Kind, message: &impl Serialize) {
+        let body = protocol::encode(message);
+        if to == self.address() {
+            self.inbox.push_back((kind, body));
+        } else if to.node == self.view.node {
+            // The address may be a peer's input.
+            if to.shard < self.options.shards {
+                self.push_frame(Destination::Local(to.shard), kind, body);
+            }
+        } else if self.options.clustered {
+            self.push_frame(Destination::Remote(to), kind, body);
+        }
+    }
+
+    pub(super) fn send_to_other_shards(&mut self, message: &Local) {
+        let body = protocol::encode(message);
+        for shard in 1..self.options.shards {
+            self.push_frame(Destination::Local(shard), Kind::Local, body.clone());
+        }
+    }
+
+    pub(super) fn push_frame(&mut self, to: Destination, kind: Kind, body: Bytes) {
+        let envelope = Envelope { kind, cluster: self.view.cluster, boot: self.options.boot_id };
+        self.frames.push(Frame { to, header: envelope.encode(), body });
+    }
+
+    pub(super) fn take_frames(&mut self, frames: &mut Vec<Frame>) {
+        frames.append(&mut self.frames);
+        self.groups.take_frames(&mut self.raft_frames);
+        let header = Envelope { kind: Kind::Raft, cluster: self.view.cluster, boot: 0 }.encode();
+        for (to, body) in self.raft_frames.drain(..) {
+            // Another member on this server is a lost one.
+            if self.options.clustered && to.node != self.view.node {
+                frames.push(Frame { to: Destination::Remote(to), header, body });
+            }
+        }
+    }
+}
+
+fn new_groups(options: &Options, node: NodeId, now: Time) -> Groups {
+    let config = Config {
+        address: Address { node, shard: options.shard },
+        shards: options.shards,
+        boot_id: options.boot_id,
+        seed: options.seed,
+        limits: options.limits.clone(),
+    };
+    Groups::new(config, now)
+}
+
+/// The events for the host. A leadership that is over before the host hears of it is left out, so
+/// the host never starts to serve a partition that it must not touch.
+#[derive(Debug, Default)]
+pub(super) struct Events {
+    queue: VecDeque<Event>,
+    /// The groups whose last queued transition is `Serving`.
+    serving: BTreeSet<GroupId>,
+    /// The groups whose last delivered transition is `Serving`.
+    announced: BTreeSet<GroupId>,
+}
+
+impl Events {
+    pub(super) fn push(&mut self, event: Event) {
+        if let Event::Serving(group) = event {
+            self.serving.insert(group);
+        } else if let Event::Stopped(group, _) = event {
+            self.serving.remove(&group);
+        }
+        self.queue.push_back(event);
+    }
+
+    pub(super) fn is_serving(&self, group: GroupId) -> bool {
+        self.serving.contains(&group)
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Event> {
+        while let Some(event) = self.queue.pop_front() {
+            let applies = match event {
+                Event::Serving(group) => self.is_serving(group) && self.announced.insert(group),
+                Event::Stopped(group, _) => self.announced.remove(&group),
+                Event::Draining(group) | Event::DefinitionChanged(group) => {
+                    self.is_serving(group) && self.announced.contains(&group)
+                }
+                Event::Committed(group)
+                | Event::ReadConfirmed(group, _)
+                | Event::SpaceChanged(group) => self.announced.contains(&group),
+                Event::Identified(_)
+                | Event::Ready(_)
+                | Event::LeaderChanged(..)
+                | Event::QuorumLost(_)
+                | Event::MetadataServing
+                | Event::MetadataStopped
+                | Event::MetadataLeaderChanged(_)
+                | Event::CatalogCommitted(_)
+                | Event::CatalogReadConfirmed(_)
+                | Event::AssignmentChanged(_) => true,
+            };
+            if applies {
+                return Some(event);
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,132 @@
+//! The queries of a node.
+
+use std::rc::Rc;
+
+use storage::{Partition, Ticket};
+
+#[cfg(doc)]
+use super::Event;
+use super::metadata::Metadata;
+use super::seat::METADATA;
+use super::{Node, ServerStatus, Unhealthy};
+use crate::catalog::{Assignment, Catalog, Table, shard_of};
+use crate::group::{GroupId, NodeId, Status};
+
+impl Node {
+    /// The committed assignments that have a replica on this shard.
+    pub fn hosted_groups(&self) -> impl Iterator<Item = &Rc<Assignment>> {
+        self.replicas.assignments()
+    }
+
+    /// The committed assignment of a group that has a replica on this shard.
+    pub fn hosted(&self, group: GroupId) -> Option<&Rc<Assignment>> {
+        self.replicas.get(group)
+    }
+
+    /// The partition of a hosted replica, leader or not. Mutate it only while the group serves.
+    pub fn partition(&self, group: GroupId) -> Option<&Partition> {
+        self.replicas.partition(group)
+    }
+
+    /// The Raft state of a hosted replica.
+    pub fn status(&self, group: GroupId) -> Option<Status> {
+        self.shard.groups.status(group)
+    }
+
+    /// The name of a registered server. Available on every shard.
+    pub fn server_name(&self, node: NodeId) -> Option<&str> {
+        let mut servers = self.shard.view.servers.iter();
+        let name = servers.find(|(id, _)| *id == node).map(|(_, name)| name.as_str());
+        if self.id() == Some(node) { Some(&self.shard.options.profile.name) } else { name }
+    }
+
+    /// Whether the host should hold back writes to the group until [`Event::Committed`].
+    pub fn is_congested(&self, group: GroupId) -> bool {
+        self.shard.groups.is_congested(group)
+    }
+
+    /// Whether the leader's disk, or one that its quorum needs, is full. The host should then refuse
+    /// everything but removals.
+    pub fn is_full(&self, group: GroupId) -> bool {
+        self.shard.groups.is_full(group)
+    }
+
+    /// The health of this shard's store and, on shard 0, of the server's membership.
+    pub fn health(&self) -> Result<(), Unhealthy> {
+        if !self.shard.is_writable() {
+            return Err(Unhealthy::Storage);
+        }
+        self.metadata.as_ref().map_or(Ok(()), |metadata| metadata.health(&self.shard))?;
+        self.replicas.has_synced().then_some(()).ok_or(Unhealthy::MetadataBehind)
+    }
+
+    /// The health of a hosted replica.
+    pub fn group_health(&self, group: GroupId) -> Result<(), Unhealthy> {
+        self.replicas.health(&self.shard, group)
+    }
+
+    /// The local replica of the catalog.
+    pub fn catalog(&self) -> &Catalog {
+        self.table().map_or(&self.empty, Table::catalog)
+    }
+
+    /// The shard of `node` that hosts its replica of a group.
+    pub fn shard_of(&self, group: GroupId, node: NodeId) -> Option<u32> {
+        let replica = self.catalog().get(group)?.replica_on(node)?;
+        let shards = if self.id() == Some(node) {
+            self.shard.options.shards
+        } else {
+            self.catalog().server(node)?.shards
+        };
+        Some(shard_of(replica.member.partition, shards))
+    }
+
+    /// The members of the cluster.
+    pub fn servers(&self) -> Vec<ServerStatus<'_>> {
+        let Some(Metadata { peers, usage, .. }) = &self.metadata else { return Vec::new() };
+        let status = self.metadata_status();
+        let (commit, voters) = status.map(|it| (it.commit, it.voters.concat())).unwrap_or_default();
+        let servers = self.catalog().servers().map(|server| {
+            let (peer, heartbeat) = (peers.get(server.id), peers.heartbeat(server.id));
+            let is_own = self.id() == Some(server.id);
+            let applied =
+                peer.map_or(if is_own { commit } else { 0 }, |it| it.heartbeat.progress.applied);
+            let heard_at = peer.map(|it| it.heard_at).or_else(|| is_own.then_some(self.shard.now));
+            ServerStatus {
+                server,
+                online: heartbeat.is_some(),
+                silence: heard_at.map(|time| self.shard.now.since(time)),
+                voter: voters.contains(&server.metadata.replica),
+                current: heartbeat.is_some_and(|heartbeat| heartbeat.is_current),
+                lag: commit.saturating_sub(applied),
+                report: if is_own { &usage.report } else { peer.map_or(&[], |it| &it.report) },
+            }
+        });
+        servers.collect()
+    }
+
+    /// The metadata leader, if one is known.
+    pub fn metadata_leader(&self) -> Option<NodeId> {
+        self.shard.view.leader
+    }
+
+    /// Whether this node is between [`Event::MetadataServing`] and [`Event::MetadataStopped`].
+    pub fn is_metadata_leader(&self) -> bool {
+        self.metadata.as_ref().is_some_and(Metadata::is_leader)
+    }
+
+    /// The Raft state of the local metadata replica.
+    pub fn metadata_status(&self) -> Option<Status> {
+        self.shard.groups.status(METADATA)
+    }
+
+    /// Covers every catalog mutation so far.
+    pub fn catalog_ticket(&self) -> Ticket {
+        self.table().map(Table::ticket).unwrap_or_default()
+    }
+
+    /// Whether a ticket of the current leadership has committed.
+    pub fn is_committed(&self, ticket: Ticket) -> bool {
+        self.table().is_some_and(|table| ticket <= table.committed_ticket())
+    }
+}

@@ -1,0 +1,221 @@
+//! How clusters form, and what must never start a second history.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::cluster::Cluster;
+use super::{durable, seconds};
+use crate::Unhealthy;
+use crate::sim::for_each_seed;
+
+const ALL: Option<&[usize]> = Some(&[0, 1, 2]);
+
+fn voters(cluster: &Cluster) -> usize {
+    let leader = cluster.node(cluster.metadata_leader().unwrap());
+    leader.servers().iter().filter(|server| server.voter).count()
+}
+
+#[test]
+fn new_cluster_is_ready_within_half_a_second() {
+    for count in [2, 3, 5, 7, 15] {
+        let mut cluster = Cluster::started(count as u64, count);
+        assert!(cluster.now.nanos() < 500_000_000, "{count} servers took {:?}", cluster.now);
+        assert_eq!(voters(&cluster), count.min(5));
+        cluster.create("S", &durable(count.min(5)));
+    }
+}
+
+#[test]
+fn servers_with_one_seed_converge_in_any_start_order() {
+    for_each_seed(8, |seed| {
+        let mut cluster = Cluster::new(seed, 5, Some(&[4]));
+        let mut order = [0, 1, 2, 3, 4];
+        cluster.rng.shuffle(&mut order);
+        for server in order {
+            cluster.start(server);
+            let pause = cluster.rng.u64(..300).saturating_sub(100);
+            cluster.run_for(Duration::from_millis(pause));
+        }
+        cluster.settle();
+        let group = cluster.create("S", &durable(5));
+        cluster.kill(4);
+        cluster.fill(group);
+    });
+}
+
+#[test]
+fn wiped_majority_starts_no_history_and_waits_for_the_operator() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(3));
+    cluster.settle();
+    cluster.kill_all();
+    (0..2).for_each(|server| cluster.wipe(server));
+    (0..2).for_each(|server| cluster.start(server));
+    cluster.run_for(seconds(15));
+    assert_eq!(cluster.metadata_leader(), None);
+    cluster.start(2);
+    cluster.run_for(seconds(5));
+    assert_eq!(cluster.node(2).health(), Err(Unhealthy::MajorityLost));
+    cluster.node_mut(2).rescue().unwrap();
+    cluster.run_for(seconds(2));
+    cluster.mutate(|node| node.force(group)).unwrap();
+    cluster.settle();
+    assert_eq!(cluster.holders(group), [0, 1, 2]);
+}
+
+#[test]
+fn servers_without_a_node_count_as_present() {
+    let mut cluster = Cluster::new(0, 1, Some(&[0]));
+    cluster.others = 2;
+    cluster.start(0);
+    cluster.create("S", &durable(1));
+}
+
+#[test]
+fn wiped_server_alone_starts_no_history() {
+    for routes in [ALL, Some(&[0])] {
+        let mut cluster = Cluster::new(1, 3, routes);
+        cluster.start_all();
+        let group = cluster.create("S", &durable(3));
+        cluster.kill_all();
+        cluster.wipe(0);
+        for _ in 0..2 {
+            cluster.restart(0);
+            cluster.run_for(seconds(6));
+            assert_eq!(cluster.node(0).health(), Err(Unhealthy::NoMetadataLeader));
+        }
+        cluster.start_all();
+        cluster.settle();
+        assert_eq!(cluster.holders(group), [0, 1, 2]);
+    }
+}
+
+#[test]
+fn wiped_and_stale_server_wait_for_the_one_with_everything() {
+    for_each_seed(3, |seed| {
+        let mut cluster = Cluster::started(seed, 3);
+        let group = cluster.create("S", &durable(3));
+        cluster.kill(2);
+        cluster.fill(group);
+        cluster.kill(1);
+        cluster.wipe(0);
+        [0, 2].into_iter().for_each(|server| cluster.start(server));
+        cluster.run_for(seconds(15));
+        assert_eq!((cluster.metadata_leader(), cluster.leader(group)), (None, None));
+        cluster.start(1);
+        cluster.settle();
+    });
+}
+
+#[test]
+fn standalone_server_grows_into_a_cluster_in_any_order() {
+    for_each_seed(6, |seed| {
+        let mut cluster = Cluster::new(seed, 3, ALL);
+        cluster.servers[0].routes = None;
+        cluster.start(0);
+        let group = cluster.create("S", &durable(1));
+        if seed % 3 != 0 {
+            (1..3).for_each(|server| cluster.start(server));
+            cluster.run_for(Duration::from_millis(if seed % 3 == 1 { 8000 } else { 3000 + seed }));
+        }
+        cluster.kill(0);
+        cluster.servers[0].routes = Some(vec![0, 1, 2]);
+        cluster.start_all();
+        cluster.settle();
+        cluster.update(group, &durable(3)).unwrap();
+        cluster.settle();
+        assert_eq!(cluster.holders(group), [0, 1, 2]);
+    });
+}
+
+#[test]
+fn unused_standalone_stores_form_one_cluster() {
+    for_each_seed(3, |seed| {
+        let mut cluster = Cluster::new(seed, 3, None);
+        cluster.start_all();
+        cluster.run_for(seconds(1));
+        cluster.kill_all();
+        cluster.servers.iter_mut().for_each(|server| server.routes = Some(vec![0, 1, 2]));
+        cluster.start(0);
+        cluster.run_for(seconds(5));
+        assert_eq!(cluster.metadata_leader(), None);
+        cluster.start_all();
+        cluster.settle();
+        cluster.create("S", &durable(3));
+    });
+}
+
+#[test]
+fn clusters_with_data_never_merge() {
+    let mut cluster = Cluster::started(0, 2);
+    let group = cluster.create("S", &durable(2));
+    let stranger = cluster.add(None);
+    cluster.start(stranger);
+    cluster.run_for(seconds(1));
+    let create = |node: &mut crate::Node| node.create(super::cluster::request("T", &durable(1)));
+    assert_eq!(cluster.submit(stranger, |node| create(node).map(|it| it.1)), Ok(true));
+    cluster.servers[stranger].routes = Some(vec![0]);
+    cluster.restart(stranger);
+    cluster.run_for(seconds(5));
+    assert!(matches!(cluster.node(stranger).health(), Err(Unhealthy::Conflict(_))));
+    assert!(cluster.node(stranger).catalog().find("A", "T").is_some());
+    assert_eq!((cluster.node(0).health(), cluster.node(0).servers().len()), (Ok(()), 2));
+    cluster.fill(group);
+}
+
+#[test]
+fn member_started_standalone_does_not_fork() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(3));
+    cluster.kill_all();
+    let routes = cluster.servers[1].routes.take();
+    cluster.start(1);
+    cluster.run_for(seconds(5));
+    assert!(cluster.servers[1].shards.iter().all(|host| host.node.is_recovered()));
+    assert_eq!(cluster.node(1).health(), Err(Unhealthy::Detached));
+    assert_eq!((cluster.metadata_leader(), cluster.leader(group)), (None, None));
+    cluster.kill(1);
+    cluster.servers[1].routes = routes;
+    cluster.start_all();
+    cluster.settle();
+}
+
+#[test]
+fn server_below_the_cluster_level_is_not_admitted() {
+    let mut cluster = Cluster::started(0, 3);
+    cluster.create("S", &durable(3));
+    for server in 0..3 {
+        assert_eq!(cluster.node(0).catalog().level(), 0);
+        cluster.servers[server].profile.level = 1;
+        cluster.restart(server);
+        cluster.settle();
+    }
+    assert_eq!(cluster.node(0).catalog().level(), 1);
+    let old = cluster.add(ALL);
+    cluster.start(old);
+    cluster.run_for(seconds(3));
+    assert!(cluster.node(old).health().is_err());
+    assert_eq!(cluster.node(0).servers().len(), 3);
+}
+
+#[test]
+fn malformed_frames_are_dropped() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(3));
+    let mut frames = Vec::new();
+    let now = cluster.now + seconds(1);
+    cluster.node_mut(0).poll(now);
+    cluster.node_mut(0).take_frames(&mut frames);
+    cluster.now = now;
+    let valid = frames[0].to_bytes();
+    for _ in 0..2000 {
+        let mut frame = valid[..cluster.rng.usize(2..=crate::FRAME_HEADER_BYTES)].to_vec();
+        frame[1] = cluster.rng.u8(..5);
+        frame.push(1);
+        frame.extend((0..cluster.rng.usize(..40)).map(|_| cluster.rng.u8(..) & cluster.rng.u8(..)));
+        cluster.servers[1].shards[0].inbox.push(Bytes::from(frame));
+    }
+    cluster.fill(group);
+    cluster.settle();
+}

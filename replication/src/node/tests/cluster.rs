@@ -1,0 +1,428 @@
+//! Simulated servers, their mesh, and what a client or an operator can do to them.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ring::Time;
+use storage::Ticket;
+
+use super::model::Model;
+use super::seconds;
+use super::server::Server;
+use crate::catalog::is_managed;
+use crate::sim::{Drive, Network};
+use crate::{
+    Address, Assignment, Create, Destination, Error, Frame, GroupId, Node, NodeId, Spec, Topology,
+};
+
+pub(super) struct Cluster {
+    pub(super) servers: Vec<Server>,
+    pub(super) network: Network,
+    pub(super) model: Model,
+    pub(super) rng: fastrand::Rng,
+    pub(super) now: Time,
+    /// Connected servers that run no node, as every server sees them.
+    pub(super) others: usize,
+    /// A server whose shard 0 receives nothing, so that its catalog goes stale.
+    pub(super) deaf: Option<usize>,
+    links: BTreeSet<(usize, usize)>,
+    mutations: u64,
+}
+
+impl Cluster {
+    /// Servers that are not started yet.
+    pub(super) fn new(seed: u64, count: usize, routes: Option<&[usize]>) -> Self {
+        let mut cluster = Self {
+            servers: Vec::new(),
+            network: Network::new(seed),
+            model: Model::default(),
+            rng: fastrand::Rng::with_seed(seed),
+            now: Time::from_nanos(1),
+            others: 0,
+            deaf: None,
+            links: BTreeSet::new(),
+            mutations: 0,
+        };
+        (0..count).for_each(|_| _ = cluster.add(routes));
+        cluster
+    }
+
+    /// A healthy cluster in which everybody has routes to everybody.
+    pub(super) fn started(seed: u64, count: usize) -> Self {
+        let mut cluster = Self::new(seed, count, Some(&Vec::from_iter(0..count)));
+        cluster.start_all();
+        cluster.settle();
+        cluster
+    }
+
+    pub(super) fn add(&mut self, routes: Option<&[usize]>) -> usize {
+        let index = self.servers.len();
+        self.servers.push(Server::new(index, routes.map(<[usize]>::to_vec), self.rng.u64(..)));
+        index
+    }
+
+    pub(super) fn start(&mut self, server: usize) {
+        self.servers[server].boot(self.rng.u64(1..), self.now).unwrap();
+        self.connect();
+    }
+
+    pub(super) fn start_all(&mut self) {
+        for server in 0..self.servers.len() {
+            if !self.servers[server].is_up() {
+                self.start(server);
+            }
+        }
+    }
+
+    pub(super) fn kill(&mut self, server: usize) {
+        let loses_power = self.rng.bool();
+        self.servers[server].crash(loses_power);
+        self.connect();
+    }
+
+    pub(super) fn kill_all(&mut self) {
+        self.up().into_iter().for_each(|server| self.kill(server));
+    }
+
+    pub(super) fn restart(&mut self, server: usize) {
+        self.kill(server);
+        self.start(server);
+    }
+
+    /// Kills a server and empties its disk.
+    pub(super) fn wipe(&mut self, server: usize) {
+        self.kill(server);
+        self.servers[server].drive = Drive::new(self.rng.u64(..));
+    }
+
+    /// Drops the frames between two sides, while their connections stay open.
+    pub(super) fn partition(&mut self, side: &[usize]) {
+        for other in (0..self.servers.len()).filter(|other| !side.contains(other)) {
+            for server in side {
+                self.network.cut(host(*server), host(other));
+                self.network.cut(host(other), host(*server));
+            }
+        }
+    }
+
+    pub(super) fn up(&self) -> Vec<usize> {
+        (0..self.servers.len()).filter(|server| self.servers[*server].is_up()).collect()
+    }
+
+    pub(super) fn node(&self, server: usize) -> &Node {
+        &self.servers[server].shards[0].node
+    }
+
+    pub(super) fn node_mut(&mut self, server: usize) -> &mut Node {
+        let host = &mut self.servers[server].shards[0];
+        host.is_touched = true;
+        &mut host.node
+    }
+
+    pub(super) fn id(&self, server: usize) -> NodeId {
+        self.node(server).id().unwrap()
+    }
+
+    pub(super) fn metadata_leader(&self) -> Option<usize> {
+        let leaders = self.up().into_iter().filter(|it| self.node(*it).is_metadata_leader());
+        leaders.max_by_key(|it| {
+            self.node(*it).metadata_status().map(|it| (it.identity.epoch, it.term))
+        })
+    }
+
+    pub(super) fn leader(&self, group: GroupId) -> Option<usize> {
+        let serves =
+            |server: &Server| server.shards.iter().any(|it| it.serving.contains_key(&group));
+        self.servers.iter().position(serves)
+    }
+
+    pub(super) fn assignment(&self, group: GroupId) -> Rc<Assignment> {
+        Rc::clone(self.node(self.metadata_leader().unwrap()).catalog().get(group).unwrap())
+    }
+
+    /// The servers that host a replica of the group.
+    pub(super) fn holders(&self, group: GroupId) -> Vec<usize> {
+        let holds =
+            |it: &usize| self.servers[*it].shards.iter().any(|it| it.node.hosted(group).is_some());
+        self.up().into_iter().filter(holds).collect()
+    }
+
+    pub(super) fn run_for(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        while self.step(end) {}
+    }
+
+    /// Runs until `condition` returns `Ok`, and fails with its last error if that takes a minute.
+    #[track_caller]
+    pub(super) fn wait<T>(
+        &mut self,
+        mut condition: impl FnMut(&mut Self) -> Result<T, String>,
+    ) -> T {
+        let end = self.now + seconds(60);
+        loop {
+            match condition(self) {
+                Ok(value) => return value,
+                Err(reason) => assert!(self.now < end, "stuck: {reason}\n{}", self.describe()),
+            }
+            self.run_for(Duration::from_millis(10));
+        }
+    }
+
+    /// Submits a catalog mutation to one server. Returns whether it is known to have committed.
+    pub(super) fn submit(
+        &mut self,
+        server: usize,
+        mutate: impl FnOnce(&mut Node) -> Result<Ticket, Error>,
+    ) -> Result<bool, Error> {
+        let ticket = mutate(self.node_mut(server))?;
+        if self.node(server).is_committed(ticket) {
+            return Ok(true);
+        }
+        self.mutations += 1;
+        self.servers[server].shards[0].mutations.push((ticket, self.mutations));
+        let end = self.now + seconds(3);
+        while !self.servers[server].outcomes.contains_key(&self.mutations) && self.step(end) {}
+        Ok(self.servers[server].outcomes.remove(&self.mutations) == Some(true))
+    }
+
+    /// Runs a mutation on the metadata leader, until it is refused or has committed.
+    #[track_caller]
+    pub(super) fn mutate(
+        &mut self,
+        mutate: impl Fn(&mut Node) -> Result<Ticket, Error>,
+    ) -> Result<(), Error> {
+        self.wait(|cluster| {
+            let leader = cluster.metadata_leader().ok_or("no metadata leader")?;
+            match cluster.submit(leader, &mutate) {
+                Ok(true) => Ok(Ok(())),
+                Ok(false) | Err(Error::NotLeader) => Err("not committed".into()),
+                Err(error) => Ok(Err(error)),
+            }
+        })
+    }
+
+    #[track_caller]
+    pub(super) fn try_create(&mut self, name: &str, spec: &Spec) -> Result<GroupId, Error> {
+        self.mutate(|node| node.create(request(name, spec)).map(|(_, ticket)| ticket))?;
+        let catalog = self.node(self.metadata_leader().unwrap()).catalog();
+        let group = catalog.find("A", name).unwrap().group;
+        self.model.on_created(group, name.into());
+        Ok(group)
+    }
+
+    /// Creates a stream with a few acknowledged messages.
+    #[track_caller]
+    pub(super) fn create(&mut self, name: &str, spec: &Spec) -> GroupId {
+        let group = self.try_create(name, spec).unwrap();
+        self.fill(group);
+        group
+    }
+
+    #[track_caller]
+    pub(super) fn update(&mut self, group: GroupId, spec: &Spec) -> Result<(), Error> {
+        self.mutate(|node| node.update(group, format!("{spec:?}").into(), spec.clone()))
+    }
+
+    /// Writes one message on every shard that believes that it leads the group.
+    pub(super) fn write(&mut self, group: GroupId) {
+        for host in self.servers.iter_mut().flat_map(|server| &mut server.shards) {
+            host.write(group, &mut self.model);
+        }
+    }
+
+    /// Writes until a few more messages are acknowledged.
+    #[track_caller]
+    pub(super) fn fill(&mut self, group: GroupId) {
+        let mut last = self.model.acknowledged(group);
+        let mut count = 0;
+        self.wait(|cluster| {
+            let now = cluster.model.acknowledged(group);
+            count += usize::from(std::mem::replace(&mut last, now) != now);
+            if count >= 3 {
+                return Ok(());
+            }
+            cluster.write(group);
+            Err(format!("{group:x?} acknowledges nothing"))
+        });
+    }
+
+    /// Waits until the running servers have converged, and checks them against the model.
+    #[track_caller]
+    pub(super) fn settle(&mut self) {
+        self.wait(|cluster| cluster.convergence());
+        let leader = self.metadata_leader().unwrap();
+        let catalog = self.servers[leader].shards[0].node.catalog();
+        for (group, name) in &self.model.streams {
+            assert_eq!(catalog.find("A", name).map(|it| it.group), Some(*group), "{name} is lost");
+        }
+        assert!(self.model.deleted.iter().all(|group| catalog.get(*group).is_none()));
+        for host in self.servers.iter().flat_map(|server| &server.shards) {
+            let versions = host.node.catalog().assignments().map(|it| (it.group, it.version));
+            assert_eq!(host.versions, versions.collect(), "a change was not announced");
+            for assignment in host.node.hosted_groups() {
+                let partition = host.node.partition(assignment.group).unwrap();
+                self.model.check(assignment.group, assignment.epoch, partition);
+            }
+        }
+    }
+
+    /// The partitions of streams on a server's disk.
+    pub(super) fn stored(&mut self, server: usize) -> usize {
+        let stored =
+            self.servers[server].shards.iter_mut().flat_map(|it| it.node.store().partitions());
+        stored.filter(|it| it.is_durable() && is_managed(it.id().0)).count()
+    }
+
+    fn convergence(&self) -> Result<(), String> {
+        let catalog = self.node(self.metadata_leader().ok_or("no metadata leader")?).catalog();
+        for server in self.up() {
+            for host in &self.servers[server].shards {
+                host.node.health().map_err(|error| format!("server {server}: {error}"))?;
+                let is_stale = |it: &&Rc<Assignment>| catalog.get(it.group) != Some(it);
+                if let Some(stale) = host.node.hosted_groups().find(is_stale) {
+                    return Err(format!("server {server} hosts an old version of {stale}"));
+                }
+            }
+            let local = self.node(server).catalog();
+            if !local.assignments().eq(catalog.assignments())
+                || !local.servers().eq(catalog.servers())
+            {
+                return Err(format!("the catalog of server {server} differs"));
+            }
+        }
+        catalog
+            .assignments()
+            .try_for_each(|it| self.group_convergence(it).map_err(|why| format!("{why}: {it:x?}")))
+    }
+
+    fn group_convergence(&self, assignment: &Assignment) -> Result<(), String> {
+        let group = assignment.group;
+        if assignment.is_reconfiguring() || self.leader(group).is_none() {
+            return Err("reconfiguring or without a leader".into());
+        }
+        let mut last_seqs = BTreeSet::new();
+        for server in
+            self.up().into_iter().filter(|it| assignment.replica_on(self.id(*it)).is_some())
+        {
+            let shard = self.node(server).shard_of(group, self.id(server)).unwrap();
+            let host = &self.servers[server].shards[shard as usize];
+            host.node.group_health(group).map_err(|error| format!("server {server}: {error}"))?;
+            let (status, partition) =
+                (host.node.status(group).unwrap(), host.node.partition(group).unwrap());
+            let members: BTreeSet<_> = status.members.iter().map(|it| it.member).collect();
+            if members != assignment.replicas.iter().map(|it| it.member).collect()
+                || partition.has_uncommitted()
+            {
+                return Err(format!("server {server} has other members or uncommitted changes"));
+            }
+            last_seqs.insert(partition.totals().last_seq);
+        }
+        (last_seqs.len() == 1).then_some(()).ok_or_else(|| "the replicas differ".into())
+    }
+
+    fn describe(&self) -> String {
+        let hosts = self
+            .up()
+            .into_iter()
+            .flat_map(|it| self.servers[it].shards.iter().map(move |host| (it, host)));
+        let lines = hosts.flat_map(|(server, host)| {
+            let groups = host.node.hosted_groups().filter_map(|it| host.node.status(it.group));
+            groups.chain(host.node.metadata_status()).map(move |it| {
+                let (id, role, term, voters) = (it.identity, it.role, it.term, it.voters);
+                format!(
+                    "{server}: {id:x?} {role:?} term {term} {}/{} {voters:x?}\n",
+                    it.applied, it.last_index
+                )
+            })
+        });
+        lines.collect()
+    }
+
+    /// Advances to the next thing that happens. Returns false if that is after `end`.
+    fn step(&mut self, end: Time) -> bool {
+        let servers = self.servers.iter().filter_map(Server::next_deadline);
+        let Some(next) = servers
+            .chain(self.network.next_deadline())
+            .min()
+            .filter(|it| *it <= end && self.now < end)
+        else {
+            self.now = self.now.max(end);
+            return false;
+        };
+        self.now = next.max(self.now + TURN);
+        while let Some((_, to, frame)) = self.network.receive(self.now) {
+            let server = &mut self.servers[usize::try_from(to.node.0).unwrap()];
+            if let Some(host) = server.shards.get_mut(to.shard as usize) {
+                host.inbox.push(frame);
+            }
+        }
+        for server in self.up() {
+            for frame in self.servers[server].turn(self.now, &mut self.model) {
+                self.route(server, &frame);
+            }
+        }
+        true
+    }
+
+    fn route(&mut self, from: usize, frame: &Frame) {
+        for (_, to) in self.links.range((from, 0)..(from + 1, 0)) {
+            let shard = match frame.to {
+                Destination::Remote(address) if address.node == self.id(*to) => address.shard,
+                Destination::Broadcast => 0,
+                Destination::Remote(_) | Destination::Local(_) => continue,
+            };
+            if shard == 0 && self.deaf == Some(*to) {
+                continue;
+            }
+            self.network.send(
+                self.now,
+                host(from),
+                Address { node: host(*to), shard },
+                frame.to_bytes(),
+            );
+        }
+    }
+
+    /// Connects servers along their routes, and then to whom those are connected to.
+    fn connect(&mut self) {
+        let up: Vec<_> =
+            self.up().into_iter().filter(|it| self.servers[*it].routes.is_some()).collect();
+        self.links.retain(|(a, b)| up.contains(a) && up.contains(b));
+        for _ in 0..up.len().min(4) {
+            for (a, b) in up.iter().flat_map(|a| up.iter().map(move |b| (*a, *b))) {
+                let is_route = self.servers[a].routes.iter().flatten().any(|it| *it == b);
+                let is_gossip = up
+                    .iter()
+                    .any(|via| self.links.contains(&(a, *via)) && self.links.contains(&(*via, b)));
+                if a != b && (is_route || is_gossip) {
+                    self.links.extend([(a, b), (b, a)]);
+                }
+            }
+        }
+        for a in up {
+            let connected: Vec<_> = self.links.range((a, 0)..(a + 1, 0)).map(|(_, b)| *b).collect();
+            let peers = connected.iter().map(|it| self.servers[*it].profile.name.clone()).collect();
+            let server = &mut self.servers[a];
+            server
+                .discovered
+                .extend(connected.iter().chain(server.routes.iter().flatten()).chain([&a]));
+            let absent = server.discovered.len() - connected.len() - 1;
+            let (now, others) = (self.now, self.others);
+            self.node_mut(a)
+                .set_topology(now, Topology { peers, others, absent, inhibited: false });
+        }
+    }
+}
+
+pub(super) fn request(name: &str, spec: &Spec) -> Create {
+    Create { namespace: "A".into(), name: name.into(), spec: spec.clone(), ..Create::default() }
+}
+
+/// The network addresses machines, which keep their address when they are wiped.
+pub(super) fn host(server: usize) -> NodeId {
+    NodeId(server as u64)
+}
+
+/// The least time that a turn takes.
+const TURN: Duration = Duration::from_micros(50);

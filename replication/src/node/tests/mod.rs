@@ -1,0 +1,31 @@
+//! Whole servers with several shards in a deterministic simulation.
+
+mod bootstrap;
+mod cluster;
+mod membership;
+mod model;
+mod placement;
+mod random;
+mod recovery;
+mod server;
+mod standalone;
+
+use std::time::Duration;
+
+use crate::Spec;
+
+fn durable(replicas: usize) -> Spec {
+    Spec { replicas, durable: true, ..Spec::default() }
+}
+
+fn volatile(replicas: usize) -> Spec {
+    Spec { replicas, ..Spec::default() }
+}
+
+fn tagged(spec: Spec, tags: &[&str]) -> Spec {
+    Spec { tags: tags.iter().map(|tag| (*tag).to_owned()).collect(), ..spec }
+}
+
+fn seconds(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}

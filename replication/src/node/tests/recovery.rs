@@ -1,0 +1,250 @@
+//! Servers and replicas that lose their state.
+
+use std::time::Duration;
+
+use super::cluster::{Cluster, request};
+use super::{durable, seconds, tagged, volatile};
+use crate::sim::for_each_seed;
+use crate::{DataLoss, Error};
+
+impl Cluster {
+    /// Flips a bit in the WAL copy of a message that was acknowledged a while ago.
+    pub(super) fn damage_wal(&mut self, server: usize, value: u64) {
+        let disk = &self.servers[server].drive.disk;
+        for (path, _) in
+            disk.files().into_iter().filter(|(path, _)| path.to_string_lossy().contains("wal"))
+        {
+            if let Some(at) =
+                disk.content(&path).windows(8).position(|it| it == value.to_le_bytes())
+            {
+                return disk.damage(&path, at);
+            }
+        }
+        panic!("no WAL file has the message");
+    }
+}
+
+/// A value that no header resembles.
+const MARKER: u64 = 0x5ca1_ab1e_0000_0000;
+
+#[test]
+fn each_server_is_wiped_in_turn() {
+    for count in [2, 3] {
+        for_each_seed(3, |seed| {
+            let mut cluster = Cluster::started(seed, count);
+            let groups =
+                [cluster.create("F", &durable(count)), cluster.create("M", &volatile(count))];
+            for server in 0..count {
+                cluster.wipe(server);
+                cluster.start(server);
+                cluster.settle();
+                groups.into_iter().for_each(|group| cluster.fill(group));
+            }
+            assert_eq!(cluster.node(0).servers().len(), count);
+            assert!(groups.iter().all(|it| cluster.assignment(*it).data_loss.is_none()));
+        });
+    }
+}
+
+#[test]
+fn unreplicated_stream_of_a_wiped_server_restarts_empty_and_says_so() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &tagged(durable(1), &["n1"]));
+    cluster.kill(1);
+    let original = std::mem::replace(&mut cluster.servers[1].drive, crate::sim::Drive::new(1));
+    cluster.model.allow_loss(group);
+    cluster.start(1);
+    cluster.settle();
+    assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Emptied));
+    // If the volume was merely not mounted, its data must not be deleted.
+    cluster.kill(1);
+    cluster.servers[1].drive = original;
+    cluster.start(1);
+    cluster.settle();
+    cluster.run_for(seconds(1));
+    assert_eq!(cluster.stored(1), 2);
+}
+
+#[test]
+fn volatile_stream_survives_on_any_one_replica() {
+    for_each_seed(4, |seed| {
+        let mut cluster = Cluster::started(seed, 3);
+        let group = cluster.create("M", &volatile(3));
+        for restarted in [&[0][..], &[1], &[0, 1], &[1, 2]] {
+            cluster.fill(group);
+            cluster.settle();
+            restarted.iter().for_each(|server| cluster.restart(*server));
+            cluster.settle();
+        }
+        cluster.model.allow_loss(group);
+        cluster.kill_all();
+        cluster.start_all();
+        cluster.settle();
+        assert_eq!(cluster.model.acknowledged(group), 0);
+        cluster.fill(group);
+    });
+}
+
+#[test]
+fn volatile_stream_does_not_wait_forever_for_an_offline_replica() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("M", &volatile(3));
+    cluster.model.allow_loss(group);
+    cluster.kill_all();
+    (0..2).for_each(|server| cluster.start(server));
+    cluster.fill(group);
+}
+
+#[test]
+fn restarted_volatile_replicas_do_not_found_their_group_again() {
+    let mut cluster = Cluster::started(0, 5);
+    let group = cluster.create("M", &volatile(3));
+    cluster.settle();
+    // Two replicas restart where no controller can tell them that they are lost.
+    let restarted = cluster.holders(group)[..2].to_vec();
+    cluster.partition(&restarted);
+    restarted.iter().for_each(|server| cluster.restart(*server));
+    cluster.run_for(seconds(5));
+    assert_eq!(cluster.leader(group), None);
+    cluster.network.heal();
+    cluster.settle();
+}
+
+#[test]
+fn survivor_of_two_may_crash_while_it_takes_over() {
+    for_each_seed(16, |seed| {
+        let mut cluster = Cluster::started(seed, 2);
+        cluster.create("S", &durable(2));
+        cluster.settle();
+        cluster.servers[1].drive.is_stalled = true;
+        cluster.wipe(0);
+        cluster.start(0);
+        cluster.run_for(Duration::from_millis(300));
+        cluster.servers[1].drive.is_stalled = false;
+        cluster.run_for(Duration::from_micros(seed % 16 * 500));
+        cluster.restart(1);
+        cluster.settle();
+    });
+}
+
+#[test]
+fn power_loss_during_creation_leaves_a_usable_stream() {
+    for_each_seed(12, |seed| {
+        let mut cluster = Cluster::started(seed, 3);
+        let group = cluster.try_create("S", &durable(3)).unwrap();
+        cluster.run_for(Duration::from_micros(seed % 12 * 400));
+        cluster.kill_all();
+        cluster.start_all();
+        cluster.fill(group);
+        cluster.settle();
+        assert_eq!(cluster.assignment(group).data_loss, None);
+    });
+}
+
+#[test]
+fn streams_start_and_serve_without_the_metadata_quorum() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &tagged(durable(1), &["n0"]));
+    cluster.kill_all();
+    cluster.start(0);
+    cluster.fill(group);
+    assert_eq!(cluster.metadata_leader(), None);
+}
+
+#[test]
+fn isolated_leader_acknowledges_no_creation() {
+    let mut cluster = Cluster::started(0, 3);
+    let leader = cluster.metadata_leader().unwrap();
+    cluster.partition(&[leader]);
+    let create = |node: &mut crate::Node| node.create(request("S", &durable(3))).map(|it| it.1);
+    assert_eq!(cluster.submit(leader, create), Ok(false));
+    assert!(cluster.node(leader).catalog().find("A", "S").is_none());
+    cluster.create("S", &volatile(1));
+    cluster.network.heal();
+    cluster.settle();
+}
+
+#[test]
+fn durable_stream_without_an_intact_majority_waits_for_the_operator() {
+    let mut cluster = Cluster::started(0, 5);
+    let group = cluster.create("S", &durable(3));
+    cluster.settle();
+    for server in cluster.holders(group).into_iter().skip(1) {
+        cluster.wipe(server);
+    }
+    cluster.start_all();
+    cluster.run_for(seconds(15));
+    assert_eq!(cluster.leader(group), None);
+    cluster.mutate(|node| node.force(group)).unwrap();
+    cluster.settle();
+    assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
+}
+
+#[test]
+fn survivor_is_rescued_and_the_old_majority_rejoins_it() {
+    for_each_seed(3, |seed| {
+        let mut cluster = Cluster::started(seed, 3);
+        let group = cluster.create("S", &durable(3));
+        cluster.settle();
+        assert_eq!(cluster.node_mut(0).rescue(), Err(Error::HasLeader));
+        // The survivor misses a stream.
+        cluster.kill(0);
+        let missed = cluster.create("T", &tagged(durable(1), &["n1"]));
+        cluster.model.streams.remove(&missed);
+        let lost = [cluster.id(1), cluster.id(2)];
+        cluster.kill_all();
+        cluster.start(0);
+        cluster.run_for(seconds(1));
+        cluster.node_mut(0).rescue().unwrap();
+        for id in lost {
+            cluster.mutate(|node| node.remove_server(id)).unwrap();
+        }
+        cluster.fill(group);
+        cluster.start_all();
+        cluster.run_for(seconds(1));
+        cluster.settle();
+        cluster.run_for(seconds(1));
+        assert_eq!(cluster.holders(group), [0, 1, 2]);
+        assert_eq!(cluster.stored(1), 3, "the abandoned and the unknown partition are kept");
+    });
+}
+
+#[test]
+fn damaged_replica_rejoins_under_a_new_id() {
+    for_each_seed(4, |seed| {
+        let mut cluster = Cluster::started(seed, 3);
+        cluster.model.next_value = MARKER;
+        let group = cluster.create("S", &durable(3));
+        cluster.fill(group);
+        let before = cluster.assignment(group).replica_on(cluster.id(0)).unwrap().member;
+        cluster.kill(2);
+        cluster.fill(group);
+        cluster.kill_all();
+        cluster.damage_wal(0, MARKER + 2);
+        [0, 2].into_iter().for_each(|server| cluster.start(server));
+        cluster.run_for(seconds(10));
+        assert_eq!(cluster.leader(group), None);
+        cluster.start(1);
+        cluster.settle();
+        assert_ne!(cluster.assignment(group).replica_on(cluster.id(0)).unwrap().member, before);
+    });
+}
+
+#[test]
+fn damaged_standalone_server_serves_what_is_left() {
+    for_each_seed(4, |seed| {
+        let mut cluster = Cluster::new(seed, 1, None);
+        cluster.start(0);
+        let group = cluster.create("S", &durable(1));
+        cluster.run_for(seconds(5));
+        cluster.model.next_value = MARKER;
+        (0..2).for_each(|_| cluster.fill(group));
+        cluster.kill(0);
+        cluster.damage_wal(0, MARKER + 2);
+        cluster.model.allow_loss(group);
+        cluster.start(0);
+        cluster.settle();
+        cluster.fill(group);
+        assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
+    });
+}

@@ -1,0 +1,264 @@
+//! Options, events, errors and status reports of a node.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use storage::Ticket;
+
+use crate::catalog::{Profile, Server, Spec};
+use crate::group::{Address, GroupId, Limits, NodeId};
+use crate::placement::PlacementError;
+
+/// The settings of one shard's node. All but `shard` and `seed` are the same on every shard.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// This shard. Shard 0 has the catalog.
+    pub shard: u32,
+    /// The number of shards.
+    pub shards: u32,
+    /// Random for every start of the process.
+    pub boot_id: u64,
+    /// Seeds the node id, the cluster id and the election timeouts.
+    pub seed: u64,
+    /// False for a standalone server, which has no peers and no timers.
+    pub clustered: bool,
+    /// What the server declares about itself.
+    pub profile: Profile,
+    /// Resource limits of the shard's groups.
+    pub limits: Limits,
+}
+
+/// The host's view of the mesh, which decides when an empty server may found a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Topology {
+    /// The names of the connected servers that run a node of this domain.
+    pub peers: Vec<String>,
+    /// The number of connected servers that do not.
+    pub others: usize,
+    /// The number of configured or discovered servers that are not connected.
+    pub absent: usize,
+    /// Never found a cluster, because the streams are stored elsewhere. Joining is allowed.
+    pub inhibited: bool,
+}
+
+/// Where a frame goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Destination {
+    /// Another shard of this server. These frames must arrive, and in order.
+    Local(u32),
+    /// A shard of another server. Frames may be lost, but not reordered.
+    Remote(Address),
+    /// Shard 0 of every other server of the domain. Frames may be lost.
+    Broadcast,
+}
+
+/// The length of [`Frame::header`].
+pub const FRAME_HEADER_BYTES: usize = 18;
+
+/// A message for another node, whose [`handle_frame`](super::Node::handle_frame) takes the header
+/// followed by the body. The two are separate so that the host copies the body only once.
+#[derive(Clone, Debug)]
+pub struct Frame {
+    /// Its destination.
+    pub to: Destination,
+    /// The format version and the cluster id.
+    pub header: [u8; FRAME_HEADER_BYTES],
+    /// About 512 KiB at most for another server.
+    pub body: Bytes,
+}
+
+impl Frame {
+    /// The header and the body in one buffer.
+    pub fn to_bytes(&self) -> Bytes {
+        [&self.header[..], &self.body].concat().into()
+    }
+}
+
+/// What the host must react to. Handle all events before mutating a partition or the catalog.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The node id is known. Receive frames for it and this shard from now on.
+    Identified(NodeId),
+    /// This shard leads the group, and the host may mutate its
+    /// [`partition`](super::Node::partition). See also [`hosted`](super::Node::hosted).
+    Serving(GroupId),
+    /// Accept no new requests, so that the pending ones commit. `Stopped` follows.
+    Draining(GroupId),
+    /// Stop mutating the partition and drop withheld responses. The partition is intact until the
+    /// next call of `poll` or `end_turn`.
+    Stopped(GroupId, StopReason),
+    /// A serving group has a new version of its definition.
+    DefinitionChanged(GroupId),
+    /// The committed ticket of a serving partition has advanced. An unreplicated volatile partition
+    /// commits every mutation at once, without this event.
+    Committed(GroupId),
+    /// [`Node::is_full`](super::Node::is_full) has changed for a serving group.
+    SpaceChanged(GroupId),
+    /// Reads of a hosted partition that were pending may be retried.
+    Ready(GroupId),
+    /// Read barriers up to this number are confirmed.
+    ReadConfirmed(GroupId, u64),
+    /// A hosted replica has learned of a new leader, or that there is none.
+    LeaderChanged(GroupId, Option<NodeId>),
+    /// A hosted replica has had no leader for several seconds. Once per outage.
+    QuorumLost(GroupId),
+    /// Shard 0: this server leads the metadata group and accepts catalog mutations.
+    MetadataServing,
+    /// Shard 0: it no longer does. Tickets and barriers are void: drop withheld responses.
+    MetadataStopped,
+    /// Shard 0: the metadata group has a new leader, or none.
+    MetadataLeaderChanged(Option<NodeId>),
+    /// Shard 0: catalog mutations up to this ticket have committed.
+    CatalogCommitted(Ticket),
+    /// Shard 0: catalog read barriers up to this number are confirmed.
+    CatalogReadConfirmed(u64),
+    /// Shard 0: [`Catalog::get`](crate::Catalog::get) has a different result for this group, through
+    /// recovery, replication, the leader's own uncommitted mutation or its rollback.
+    AssignmentChanged(GroupId),
+}
+
+/// Why a group stopped serving on this shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopReason {
+    /// Another replica leads, or none does.
+    LeadershipLost,
+    /// Its deletion has committed.
+    Deleted,
+}
+
+/// A request to create an assignment.
+#[derive(Clone, Debug, Default)]
+pub struct Create {
+    /// The scope of the name.
+    pub namespace: String,
+    /// Unique in the namespace.
+    pub name: String,
+    /// Opaque.
+    pub definition: Vec<u8>,
+    /// Resources and constraints.
+    pub spec: Spec,
+    /// The cluster to try first if `spec` names none: that of the client.
+    pub preferred_cluster: Option<String>,
+}
+
+/// Why an operation was refused. It has changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// This node does not lead the metadata group, or the group in question.
+    #[error("not the leader")]
+    NotLeader,
+    /// The name is taken.
+    #[error("the name is already in use")]
+    Exists,
+    /// There is no such assignment.
+    #[error("not found")]
+    NotFound,
+    /// The server is not a member of the cluster, or of the group in question.
+    #[error("the server is not a member")]
+    NotMember,
+    /// No servers satisfy the specification.
+    #[error(transparent)]
+    Placement(#[from] PlacementError),
+    /// A requested reconfiguration is still in progress.
+    #[error("a reconfiguration is in progress")]
+    Reconfiguring,
+    /// There is no reconfiguration to cancel.
+    #[error("no reconfiguration is in progress")]
+    NotReconfiguring,
+    /// No other voter, or not the preferred one, is reachable.
+    #[error("no suitable replica can take over")]
+    NoSuccessor,
+    /// The operation would leave the metadata group without a quorum.
+    #[error("the remaining servers would have no quorum")]
+    NoQuorum,
+    /// A rescue was requested although there is a leader.
+    #[error("the group has a leader")]
+    HasLeader,
+    /// The store is full or has failed.
+    #[error("the store accepts no writes")]
+    Storage,
+    /// The request makes no sense.
+    #[error("{0}")]
+    Invalid(&'static str),
+}
+
+/// Why a node cannot open.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OpenError {
+    /// The store was written by a later version.
+    #[error("the store has metadata format {0}, which this version cannot read")]
+    Format(u32),
+    /// The store of a standalone server has streams, but no readable catalog.
+    #[error("the store has streams, but its catalog is missing or damaged")]
+    CatalogLost,
+}
+
+/// Why a node or one of its replicas is not healthy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unhealthy {
+    /// The server has not joined a cluster, or knows no metadata leader.
+    #[error("no contact with a metadata leader")]
+    NoMetadataLeader,
+    /// A majority of the metadata voters has come back without its replicas.
+    #[error(
+        "a majority of the servers has lost its metadata: rescue it from a server that has not"
+    )]
+    MajorityLost,
+    /// The local catalog lags, or does not list this server yet.
+    #[error("not current with the metadata leader")]
+    MetadataBehind,
+    /// An operator removed this server.
+    #[error("this server was removed from the cluster")]
+    Removed,
+    /// The store belongs to a cluster, but the server runs standalone.
+    #[error("the store belongs to a cluster: restore the cluster configuration, or rescue it")]
+    Detached,
+    /// The named server has data of another cluster, which has more servers.
+    #[error("server '{0}' belongs to another cluster, and both have data")]
+    Conflict(String),
+    /// The catalog has records that this version cannot read.
+    #[error("the catalog has a newer format")]
+    Format,
+    /// The shard's store is full, stalled or has failed.
+    #[error("the store accepts no writes")]
+    Storage,
+    /// The replica knows no leader.
+    #[error("the group has no leader")]
+    NoLeader,
+    /// The replica is starting, catching up or being repaired.
+    #[error("the replica is catching up")]
+    Behind,
+    /// The replica has lost state and awaits its replacement.
+    #[error("the replica has lost its state")]
+    Lost,
+}
+
+/// A member of the cluster, as shard 0 of any server sees it.
+#[derive(Clone, Debug)]
+pub struct ServerStatus<'a> {
+    /// Its record.
+    pub server: &'a Server,
+    /// Whether its heartbeats arrive. True for this server.
+    pub online: bool,
+    /// The time since its last heartbeat; `None` if there was none.
+    pub silence: Option<Duration>,
+    /// Whether it votes in the metadata group.
+    pub voter: bool,
+    /// Whether it is online and reports a current catalog.
+    pub current: bool,
+    /// The committed metadata entries that it lacked at its last heartbeat.
+    pub lag: u64,
+    /// Its last [`Usage::report`]; empty if there was none.
+    pub report: &'a [u8],
+}
+
+/// What a server uses, over all its shards.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Bytes stored on disk. Placement counts the larger of this and the reservations.
+    pub store_bytes: u64,
+    /// Bytes stored in memory, likewise.
+    pub memory_bytes: u64,
+    /// Opaque, up to 256 KiB. Every server receives it within a second of a change.
+    pub report: Bytes,
+}

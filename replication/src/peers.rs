@@ -1,0 +1,182 @@
+//! The servers that are heard from, and whether they are online.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ring::Time;
+
+use crate::group::NodeId;
+use crate::node::Topology;
+use crate::protocol::Heartbeat;
+
+/// The last heartbeat of every server, this one included, and the host's view of the mesh.
+#[derive(Debug)]
+pub(crate) struct Peers {
+    own: Heartbeat,
+    peers: BTreeMap<NodeId, Peer>,
+    topology: Topology,
+    topology_changed_at: Time,
+    started_at: Time,
+    /// Increases with every change that the controller may have to act upon.
+    version: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Peer {
+    pub(crate) heartbeat: Heartbeat,
+    pub(crate) report: Bytes,
+    pub(crate) heard_at: Time,
+    pub(crate) is_online: bool,
+    /// It has missed a heartbeat.
+    is_suspect: bool,
+    /// A late heartbeat of this boot must not undo the restart.
+    previous_boot: Option<u64>,
+}
+
+impl Peers {
+    pub(crate) fn new(own: Heartbeat, now: Time) -> Self {
+        let (peers, topology) = Default::default();
+        Self { own, peers, topology, topology_changed_at: now, started_at: now, version: 0 }
+    }
+
+    pub(crate) fn own(&self) -> &Heartbeat {
+        &self.own
+    }
+
+    /// Returns whether more than the progress has changed.
+    pub(crate) fn set_own(&mut self, own: Heartbeat) -> bool {
+        self.own.progress = own.progress;
+        let has_changed = self.own != own;
+        self.own = own;
+        self.version += u64::from(has_changed);
+        has_changed
+    }
+
+    /// Returns whether the sender has just come online or restarted.
+    pub(crate) fn on_heartbeat(
+        &mut self,
+        now: Time,
+        heartbeat: Heartbeat,
+        report: Option<Bytes>,
+    ) -> bool {
+        let node = heartbeat.node;
+        if node == self.own.node || (self.peers.len() >= PEERS_MAX && self.get(node).is_none()) {
+            return false;
+        }
+        let peer = self.peers.entry(node).or_insert_with(|| Peer {
+            heartbeat: heartbeat.clone(),
+            report: Bytes::new(),
+            heard_at: now,
+            is_online: false,
+            is_suspect: false,
+            previous_boot: None,
+        });
+        if peer.previous_boot == Some(heartbeat.boot) {
+            return false;
+        }
+        let has_restarted = peer.heartbeat.boot != heartbeat.boot;
+        if has_restarted {
+            peer.previous_boot = Some(peer.heartbeat.boot);
+        }
+        let is_new = has_restarted || !peer.is_online;
+        peer.heartbeat.progress = heartbeat.progress;
+        self.version += u64::from(is_new || peer.heartbeat != heartbeat);
+        (peer.heartbeat, peer.heard_at, peer.is_online) = (heartbeat, now, true);
+        peer.is_suspect = false;
+        if let Some(report) = report {
+            peer.report = report;
+        }
+        is_new
+    }
+
+    /// Returns the servers whose connection has closed.
+    pub(crate) fn set_topology(&mut self, now: Time, topology: Topology) -> Vec<NodeId> {
+        let old = std::mem::replace(&mut self.topology, topology);
+        if old != self.topology {
+            self.topology_changed_at = now;
+            self.version += 1;
+        }
+        let mut disconnected = Vec::new();
+        for (node, peer) in &mut self.peers {
+            let name = &peer.heartbeat.profile.name;
+            if peer.is_online && old.peers.contains(name) && !self.topology.peers.contains(name) {
+                peer.is_online = false;
+                disconnected.push(*node);
+            }
+        }
+        disconnected
+    }
+
+    /// Marks silent servers as offline, and eventually forgets them.
+    pub(crate) fn expire(&mut self, now: Time) {
+        for peer in self.peers.values_mut() {
+            peer.is_suspect = now.since(peer.heard_at) >= SUSPECT_AFTER;
+            if peer.is_online && now.since(peer.heard_at) >= OFFLINE_AFTER {
+                peer.is_online = false;
+                self.version += 1;
+            }
+        }
+        self.peers.retain(|_, peer| now.since(peer.heard_at) < FORGET_AFTER);
+    }
+
+    pub(crate) fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub(crate) fn topology(&self) -> &Topology {
+        &self.topology
+    }
+
+    /// How long the topology has been unchanged.
+    pub(crate) fn stable_for(&self, now: Time) -> Duration {
+        now.since(self.topology_changed_at)
+    }
+
+    pub(crate) fn get(&self, node: NodeId) -> Option<&Peer> {
+        self.peers.get(&node)
+    }
+
+    /// The heartbeats of the other servers that are online.
+    pub(crate) fn online(&self) -> impl Iterator<Item = &Heartbeat> {
+        self.peers.values().filter(|peer| peer.is_online).map(|peer| &peer.heartbeat)
+    }
+
+    /// The heartbeat of a server that is online, which may be this one.
+    pub(crate) fn heartbeat(&self, node: NodeId) -> Option<&Heartbeat> {
+        let peer = self.get(node).filter(|peer| peer.is_online).map(|peer| &peer.heartbeat);
+        peer.or_else(|| (node == self.own.node).then_some(&self.own))
+    }
+
+    pub(crate) fn is_online(&self, node: NodeId) -> bool {
+        self.heartbeat(node).is_some()
+    }
+
+    pub(crate) fn is_writable(&self, node: NodeId) -> bool {
+        self.heartbeat(node).is_some_and(|heartbeat| heartbeat.is_writable)
+    }
+
+    /// Whether a server is a poor choice for new work, although it may be online.
+    pub(crate) fn is_suspect(&self, node: NodeId) -> bool {
+        !self.is_writable(node) || self.get(node).is_some_and(|peer| peer.is_suspect)
+    }
+
+    /// For how long a server is known to have been silent; zero if it is online.
+    pub(crate) fn offline_for(&self, node: NodeId, now: Time) -> Duration {
+        match self.is_online(node) {
+            true => Duration::ZERO,
+            false => now.since(self.get(node).map_or(self.started_at, |peer| peer.heard_at)),
+        }
+    }
+
+    /// The bytes that a server stores on disk and in memory.
+    pub(crate) fn used_bytes(&self, node: NodeId) -> (u64, u64) {
+        let progress = self.heartbeat(node).map(|it| it.progress).unwrap_or_default();
+        (progress.store_bytes, progress.memory_bytes)
+    }
+}
+
+const SUSPECT_AFTER: Duration = Duration::from_millis(750);
+const OFFLINE_AFTER: Duration = Duration::from_secs(2);
+const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
+const PEERS_MAX: usize = 4096;

@@ -1,0 +1,205 @@
+//! Chooses the servers of a group.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use crate::catalog::{Catalog, Server, ServerState, Spec};
+use crate::group::NodeId;
+use crate::peers::Peers;
+
+/// The inputs of a placement decision.
+#[derive(Clone, Copy)]
+pub(crate) struct Placement<'a> {
+    pub(crate) catalog: &'a Catalog,
+    pub(crate) peers: &'a Peers,
+    pub(crate) spec: &'a Spec,
+    /// Servers that must not be chosen.
+    pub(crate) excluded: &'a [NodeId],
+}
+
+impl Placement<'_> {
+    /// Extends `kept` to `count` servers of `cluster`. As in nats-server, offline servers are
+    /// chosen last, and only while a majority is online.
+    pub(crate) fn select(
+        &self,
+        cluster: &str,
+        kept: &[NodeId],
+        count: usize,
+    ) -> Result<Vec<NodeId>, PlacementError> {
+        let mut error = PlacementError::default();
+        let mut candidates: Vec<&Server> = (self.catalog.servers())
+            .filter(|it| it.state == ServerState::Active && it.profile.cluster == cluster)
+            .filter(|it| !kept.contains(&it.id) && !self.excluded.contains(&it.id))
+            .filter(|it| self.matches_tags(it, &mut error) && self.has_capacity(it, &mut error))
+            .collect();
+        candidates.sort_by_key(|server| self.rank(server));
+        let mut chosen = kept.to_vec();
+        for server in candidates {
+            if chosen.len() >= count {
+                break;
+            } else if self.is_unique(server, &chosen) {
+                chosen.push(server.id);
+            } else {
+                error.not_unique = true;
+            }
+        }
+        if chosen.len() < count {
+            return Err(error);
+        }
+        let online = chosen[kept.len()..].iter().filter(|node| self.peers.is_online(**node));
+        if kept.len() + online.count() <= count / 2 {
+            return Err(PlacementError { offline: true, ..error });
+        }
+        Ok(chosen)
+    }
+
+    /// Places a whole group in the required cluster, or else in the first that can take it,
+    /// starting with `preferred`. The first server is the one that should lead.
+    pub(crate) fn select_anywhere(
+        &self,
+        preferred: &str,
+    ) -> Result<(String, Vec<NodeId>), PlacementError> {
+        let first = self.spec.cluster.as_deref().unwrap_or(preferred);
+        let others: BTreeSet<&str> = (self.catalog.servers())
+            .map(|server| server.profile.cluster.as_str())
+            .filter(|cluster| self.spec.cluster.is_none() && *cluster != first)
+            .collect();
+        let mut error = PlacementError::default();
+        for cluster in [first].into_iter().chain(others) {
+            match self.select(cluster, &[], self.spec.replicas) {
+                Ok(mut nodes) => {
+                    let leaders = |node: NodeId| self.catalog.load(node).leaders;
+                    nodes.sort_by_key(|node| (self.peers.is_suspect(*node), leaders(*node)));
+                    return Ok((cluster.to_owned(), nodes));
+                }
+                Err(other) => error.merge(other),
+            }
+        }
+        Err(error)
+    }
+
+    pub(crate) fn matches_tags(&self, server: &Server, error: &mut PlacementError) -> bool {
+        let has = |tag: &str| server.profile.tags.iter().any(|it| it.eq_ignore_ascii_case(tag));
+        if has(EXCLUDE_TAG) {
+            error.excluded = true;
+            return false;
+        }
+        for tag in &self.spec.tags {
+            match tag.strip_prefix('!') {
+                Some(tag) if has(tag) => error.excluded_tags.insert(tag.to_owned()),
+                None if !has(tag) => error.missing_tags.insert(tag.clone()),
+                Some(_) | None => continue,
+            };
+            return false;
+        }
+        true
+    }
+
+    /// The bytes that are neither reserved nor used.
+    pub(crate) fn available_bytes(&self, server: &Server) -> u64 {
+        let load = self.catalog.load(server.id);
+        let (store, memory) = self.peers.used_bytes(server.id);
+        match self.spec.durable {
+            true => server.profile.store_bytes_max.saturating_sub(load.store_bytes.max(store)),
+            false => server.profile.memory_bytes_max.saturating_sub(load.memory_bytes.max(memory)),
+        }
+    }
+
+    fn has_capacity(&self, server: &Server, error: &mut PlacementError) -> bool {
+        let limit = server.profile.ha_assets_max;
+        if self.spec.reserved_bytes > self.available_bytes(server) {
+            error.no_storage = true;
+            false
+        } else if self.spec.replicas > 1
+            && (1..=self.catalog.load(server.id).ha_assets).contains(&limit)
+        {
+            error.ha_assets = true;
+            false
+        } else {
+            true
+        }
+    }
+
+    /// Lower is better. Usage arrives late, so a burst of requests is spread by replica count.
+    fn rank(&self, server: &Server) -> impl Ord + use<> {
+        let (load, available) = (self.catalog.load(server.id), self.available_bytes(server));
+        let ha_assets = if self.spec.replicas > 1 { load.ha_assets } else { 0 };
+        let is_unusable = (!self.peers.is_online(server.id), self.peers.is_suspect(server.id));
+        (is_unusable, available == 0, ha_assets, load.replicas, u64::MAX - available)
+    }
+
+    fn is_unique(&self, server: &Server, chosen: &[NodeId]) -> bool {
+        let prefix = self.peers.own().profile.unique_tag.to_ascii_lowercase();
+        let value = |tags: &[String]| {
+            tags.iter().map(|tag| tag.to_ascii_lowercase()).find(|tag| tag.starts_with(&prefix))
+        };
+        // A request for one value of the tag overrides the rule.
+        if prefix.is_empty() || value(&self.spec.tags).is_some() {
+            return true;
+        }
+        let own = value(&server.profile.tags);
+        let mut others = chosen.iter().filter_map(|node| self.catalog.server(*node));
+        own.is_some() && others.all(|other| value(&other.profile.tags) != own)
+    }
+}
+
+/// A server with this tag takes no replicas.
+const EXCLUDE_TAG: &str = "!jetstream";
+
+/// Why no servers were found. It displays as the description of nats-server's error 10005.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PlacementError {
+    /// A server is offline.
+    pub offline: bool,
+    /// A server has the tag `!jetstream`.
+    pub excluded: bool,
+    /// A server lacks the space.
+    pub no_storage: bool,
+    /// A server lacks the unique tag, or shares its value with a chosen one.
+    pub not_unique: bool,
+    /// A server has reached `max_ha_assets`.
+    pub ha_assets: bool,
+    /// Required tags that a server lacks.
+    pub missing_tags: BTreeSet<String>,
+    /// Excluded tags that a server has.
+    pub excluded_tags: BTreeSet<String>,
+}
+
+impl PlacementError {
+    fn merge(&mut self, other: Self) {
+        self.offline |= other.offline;
+        self.excluded |= other.excluded;
+        self.no_storage |= other.no_storage;
+        self.not_unique |= other.not_unique;
+        self.ha_assets |= other.ha_assets;
+        self.missing_tags.extend(other.missing_tags);
+        self.excluded_tags.extend(other.excluded_tags);
+    }
+}
+
+impl fmt::Display for PlacementError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("no suitable peers for placement")?;
+        let reasons = [
+            (self.offline, "peer offline"),
+            (self.excluded, "exclude tag set"),
+            (self.no_storage, "insufficient storage"),
+            (self.not_unique, "server tag not unique"),
+            (self.ha_assets, "miscellaneous issue"),
+        ];
+        for (_, reason) in reasons.iter().filter(|(applies, _)| *applies) {
+            write!(f, ", {reason}")?;
+        }
+        for (reason, tags) in
+            [("not matched", &self.missing_tags), ("excluded", &self.excluded_tags)]
+        {
+            if !tags.is_empty() {
+                let tags: Vec<_> = tags.iter().map(|tag| format!("'{tag}'")).collect();
+                write!(f, ", tags {reason} [{}]", tags.join(", "))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl std::error::Error for PlacementError {}

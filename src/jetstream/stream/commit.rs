@@ -1,0 +1,125 @@
+//! When a stream's changes become visible: after their commit, or at once with
+//! `persist_mode: async`.
+
+use storage::{Health, Ticket};
+
+use super::Stream;
+use super::config::PersistMode;
+use crate::jetstream::bus::MessageBus;
+use crate::jetstream::core::{Core, Event};
+use crate::jetstream::outbox::{Gate, Outbox};
+use crate::jetstream::quotas::{Permit, Resource};
+
+/// The output of a stream that waits for a commit, and the quota that this takes.
+pub(crate) struct Commits {
+    pub(crate) outbox: Outbox,
+    /// Responses that also wait for erased messages to leave the disk. They delay no others.
+    pub(crate) erasures: Outbox,
+    /// The response that ends a restore. It waits until the catalog has revealed or deleted the
+    /// stream.
+    pub(crate) after_restore: Outbox,
+    /// The last read barrier requested, and the last one confirmed.
+    read_requested: u64,
+    read_confirmed: u64,
+    /// Covers the last removal of a message.
+    pub(crate) removed_at: Ticket,
+    /// The current operation has erased a message.
+    pub(crate) has_erased: bool,
+    /// Commits need the reserve of a replica's full disk, which is for removals.
+    pub(crate) is_full: bool,
+    held_bytes: Permit,
+    uncommitted_bytes: Permit,
+}
+
+impl Commits {
+    pub(crate) fn new(account: &Permit) -> Self {
+        Self {
+            outbox: Outbox::default(),
+            erasures: Outbox::default(),
+            after_restore: Outbox::default(),
+            read_requested: 0,
+            read_confirmed: 0,
+            removed_at: Ticket::default(),
+            has_erased: false,
+            is_full: false,
+            held_bytes: account.sibling(Resource::HeldReplyBytes),
+            uncommitted_bytes: account.sibling(Resource::UncommittedBytes),
+        }
+    }
+
+    pub(crate) fn confirm_read(&mut self, number: u64) {
+        self.read_confirmed = self.read_confirmed.max(number);
+    }
+}
+
+impl Stream {
+    /// Changes up to this ticket may be revealed.
+    pub(crate) fn visible_ticket(&self) -> Ticket {
+        match self.config.persist_mode {
+            PersistMode::Default => self.messages.committed_ticket(),
+            PersistMode::Async => Ticket(u64::MAX),
+        }
+    }
+
+    /// Whether a message may be revealed.
+    pub(crate) fn is_visible(&self, seq: u64) -> bool {
+        self.config.persist_mode == PersistMode::Async || seq <= self.messages.committed_seq()
+    }
+
+    /// Ends an operation: holds its staged output, and sends what has committed.
+    pub(crate) fn settle(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        let (is_read, has_erased) =
+            (std::mem::take(&mut core.is_read), std::mem::take(&mut self.commits.has_erased));
+        let reached =
+            Gate { ticket: self.visible_ticket(), read_barrier: self.commits.read_confirmed };
+        self.commits.outbox.send(reached, bus);
+        if !core.staged.is_empty() {
+            let gate =
+                Gate { ticket: self.messages.ticket(), read_barrier: self.barrier(core, is_read) };
+            let commits = &mut self.commits;
+            if has_erased {
+                commits.erasures.append(&mut core.staged, gate);
+            } else if commits.outbox.is_empty() && gate.is_open(reached) {
+                core.staged.send_all(bus);
+            } else {
+                commits.outbox.append(&mut core.staged, gate);
+            }
+        }
+        if !self.commits.erasures.is_empty() && !self.messages.has_pending_erasure() {
+            self.commits.erasures.send(reached, bus);
+        }
+        self.charge_uncommitted(core);
+    }
+
+    /// The read barrier for output that only reveals state, or 0 if it needs none.
+    fn barrier(&mut self, core: &mut Core, is_read: bool) -> u64 {
+        // An entry that is proposed from now on confirms the leader by committing.
+        if !is_read || !core.options.is_replicated || self.is_reader || self.messages.has_changes()
+        {
+            return 0;
+        }
+        let number = core.read_barrier;
+        if std::mem::replace(&mut self.commits.read_requested, number) != number {
+            core.events.push(Event::ReadBarrier { group: self.group, number });
+        }
+        number
+    }
+
+    /// Whether nothing will commit any more, because the disk has failed.
+    pub(crate) fn has_failed(&self, core: &Core) -> bool {
+        matches!(core.health, Health::Failed(_)) && self.messages.is_durable()
+    }
+
+    fn charge_uncommitted(&mut self, core: &Core) {
+        let mut uncommitted = self.messages.uncommitted_bytes();
+        if self.has_failed(core) {
+            // The account must not be blocked for ever.
+            self.commits.outbox.clear();
+            self.commits.erasures.clear();
+            uncommitted = 0;
+        }
+        let commits = &mut self.commits;
+        commits.held_bytes.resize(commits.outbox.memory_size() + commits.erasures.memory_size());
+        commits.uncommitted_bytes.resize(usize::try_from(uncommitted).unwrap_or(usize::MAX / 2));
+    }
+}

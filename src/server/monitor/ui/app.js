@@ -1,0 +1,178 @@
+// Polls the monitoring endpoints. Those that scan a table are polled less often as it grows, so that
+// an open dashboard does not affect the latency that it shows.
+
+import { Chart, LOGARITHMIC, quantilesBetween } from "./charts.js";
+import {
+  bytes, count, duration, element, parseDuration, show, showEmpty, showGraph, showTable,
+} from "./view.js";
+
+const TIMEOUT_MS = 4000;
+const ROWS_MAX = 8;
+const STREAMS_MAX = 50;
+const CONSUMERS_PER_STREAM_MAX = 5;
+// Beyond this many consumers on the server, their details are not requested.
+const CONSUMERS_MAX = 5000;
+
+const latency = new Chart("latency", ["p50", "p99", "p99.9"], duration, LOGARITHMIC);
+const rates = new Chart("rates", ["in", "out"], count);
+const stage = document.getElementById("stage");
+stage.addEventListener("change", () => latency.clear());
+
+// The previous responses, from which rates are computed.
+const last = { varz: null, stages: new Map(), connections: new Map(), p99: NaN };
+
+async function get(path) {
+  const response = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), cache: "no-store" });
+  // An unhealthy server explains itself in the body.
+  if (!response.ok && path !== "healthz") throw new Error(`${path}: ${response.status}`);
+  return response.json();
+}
+
+// Runs `update` while the page is visible. It may return the seconds until the next run.
+async function poll(update) {
+  for (;;) {
+    const seconds = document.hidden ? 1 : await update().catch((error) => console.warn(error));
+    await new Promise((resolve) => setTimeout(resolve, 1000 * (seconds ?? 1)));
+  }
+}
+
+// The rate of a counter between two samples with a `now`; null after a restart.
+function rate(before, after, field) {
+  const seconds = (Date.parse(after.now) - Date.parse(before?.now)) / 1000;
+  return seconds > 0 && after[field] >= before[field] ? (after[field] - before[field]) / seconds : null;
+}
+
+async function updateHealth() {
+  const health = await get("healthz").catch(() => null);
+  const isOk = health?.status === "ok";
+  const text = isOk ? "healthy" : (health?.error ?? health?.status ?? "server unreachable");
+  show("health", element("span", { class: isOk ? "good" : "bad" }, `● ${text}`));
+  document.body.classList.toggle("stale", health === null);
+}
+
+async function updateTotals() {
+  const varz = await get("varz");
+  const [inbound, outbound] = ["in_msgs", "out_msgs"].map((field) => rate(last.varz, varz, field));
+  last.varz = varz;
+  rates.push(Date.parse(varz.now), [inbound, outbound]);
+  document.title = `${varz.server_name} · Ringmesh`;
+  const cluster = varz.cluster?.name && `cluster ${varz.cluster.name}`;
+  const facts = [varz.server_name.slice(0, 32), cluster, `${varz.ringmesh} on ${varz.io}`, `up ${varz.uptime}`];
+  show("server", facts.filter(Boolean).join(" · "));
+  const totals = {
+    "Delivery p99": duration(last.p99),
+    "Messages in": `${count(inbound ?? NaN)}/s`,
+    "Messages out": `${count(outbound ?? NaN)}/s`,
+    Connections: count(varz.connections),
+    "Slow consumers": count(varz.slow_consumers),
+    Memory: bytes(varz.mem),
+  };
+  const card = ([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value));
+  show("totals", ...Object.entries(totals).map(card));
+}
+
+async function updateLatency() {
+  const latencyz = await get("latencyz?buckets=1");
+  const stages = new Map(latencyz.stages.map((it) => [it.stage, it.buckets ?? []]));
+  const quantiles = (name, which) => {
+    const now = stages.get(name) ?? [];
+    return quantilesBetween(last.stages.get(name) ?? now, now, which);
+  };
+  latency.push(Date.parse(latencyz.now), quantiles(stage.value, [0.5, 0.99, 0.999]));
+  last.p99 = quantiles("delivery", [0.99])[0] ?? NaN;
+  last.stages = stages;
+}
+
+async function updateCluster() {
+  const routez = await get("routez");
+  const peers = (routez.mesh ?? []).map((peer) => {
+    const routes = routez.routes.filter((route) => route.remote_id === peer.id);
+    const rtts = routes.map((route) => parseDuration(route.rtt)).filter(Number.isFinite);
+    const rtt = duration(Math.max(...rtts));
+    const label = peer.missing > 0 ? `${peer.missing} of ${peer.expected} missing` : rtt;
+    return { name: peer.name || peer.url, label, isBroken: peer.missing > 0 };
+  });
+  if (peers.length === 0) return showEmpty("cluster", "This server has no peers.");
+  showGraph("cluster", routez.server_name, peers.sort((a, b) => a.name.localeCompare(b.name)));
+}
+
+function describe(connection) {
+  return `${connection.name || `${connection.ip}:${connection.port}`} (${connection.cid})`;
+}
+
+async function updateConnections() {
+  const found = new Map();
+  let total = 0;
+  for (const sort of ["msgs_from", "msgs_to", "pending"]) {
+    const connz = await get(`connz?auth=1&limit=${4 * ROWS_MAX}&sort=${sort}`);
+    connz.connections.forEach((it) => found.set(it.cid, { ...it, now: connz.now }));
+    total = connz.total;
+    if (connz.connections.length === total) break;
+  }
+  const all = [...found.values()].map((it) => {
+    const [sent, received] = ["in_msgs", "out_msgs"].map((field) => rate(last.connections.get(it.cid), it, field));
+    return { ...it, sent, received, nanos: parseDuration(it.rtt) };
+  });
+  last.connections = found;
+  const top = (order) => all.sort(order).slice(0, ROWS_MAX);
+  const busiest = top((a, b) => b.sent + b.received - a.sent - a.received || a.cid - b.cid).map((it) => [
+    describe(it), it.account ?? "$G", count(it.sent ?? NaN), count(it.received ?? NaN), count(it.subscriptions),
+  ]);
+  showTable("busiest", ["client", "account", ">published/s", ">received/s", ">subscriptions"], busiest, "No connections.");
+  const slowest = top((a, b) => b.pending_bytes - a.pending_bytes || (b.nanos || 0) - (a.nanos || 0)).map((it) => [
+    describe(it), it.account ?? "$G", [bytes(it.pending_bytes), it.pending_bytes >= 1 << 20 ? "bad" : ""], duration(it.nanos),
+  ]);
+  showTable("slowest", ["client", "account", ">pending", ">round trip"], slowest, "No connections.");
+  return Math.max(2, total / 500);
+}
+
+async function updateIncidents() {
+  const { incidents } = await get("slowz");
+  const rows = incidents.map((it) => [
+    new Date(it.time).toLocaleTimeString([], { hourCycle: "h23" }),
+    it.type === "stall" ? "stall" : ["closed", "bad"],
+    describe(it),
+    it.account ?? "",
+    it.cause,
+    it.subjects.map((subject) => subject.subject).join(", "),
+    bytes(it.pending_bytes),
+  ]);
+  const headings = ["time", "event", "client", "account", "bottleneck", "subjects", ">pending"];
+  showTable("incidents", headings, rows, "None since the server started.");
+}
+
+function replicaState({ leader, replicas = [] } = {}) {
+  if (!leader) return replicas.length ? ["no leader", "bad"] : "–";
+  // Only the leader knows the progress of the other replicas.
+  const behind = leader === last.varz?.server_name ? replicas.filter((it) => !it.current) : [];
+  const problems = behind.map((it) => `${it.name} ${it.offline ? "offline" : `lags ${count(it.lag ?? 0)}`}`);
+  return [[`R${replicas.length + 1}, leader ${leader}`, ...problems].join(", "), behind.length ? "bad" : "good"];
+}
+
+function streamRows(account, stream) {
+  const lag = (consumer) => consumer.num_pending + consumer.num_ack_pending;
+  const consumers = (stream.consumer_detail ?? []).sort((a, b) => lag(b) - lag(a));
+  const name = account.name === "$G" ? stream.name : `${account.name} / ${stream.name}`;
+  const nested = (it) => Object.assign([it.name, "", "", count(it.num_pending), count(it.num_ack_pending), ""], { nested: true });
+  return [
+    [name, count(stream.state.messages), bytes(stream.state.bytes), "", "", replicaState(stream.cluster)],
+    ...consumers.slice(0, CONSUMERS_PER_STREAM_MAX).map(nested),
+  ];
+}
+
+async function updateStreams() {
+  const totals = await get("jsz");
+  if (totals.disabled) {
+    showEmpty("streams", "JetStream is not enabled.");
+    return 10;
+  }
+  const hasDetails = totals.consumers <= CONSUMERS_MAX;
+  const jsz = await get(`jsz?accounts=1&streams=1&consumers=${+hasDetails}`);
+  const streams = (jsz.account_details ?? []).flatMap((it) => (it.stream_detail ?? []).map((stream) => [it, stream]));
+  streams.sort(([, a], [, b]) => b.state.bytes - a.state.bytes);
+  const rows = streams.slice(0, STREAMS_MAX).flatMap(([account, stream]) => streamRows(account, stream));
+  showTable("streams", ["stream, consumer", ">messages", ">size", ">lag", ">unacked", "replicas"], rows, "No streams.");
+  return Math.max(2, (totals.streams + hasDetails * totals.consumers) / 100);
+}
+
+[updateHealth, updateLatency, updateTotals, updateCluster, updateConnections, updateIncidents, updateStreams].forEach(poll);

@@ -1,0 +1,80 @@
+//! Checkpoints: the protocol between the store and its partitions.
+//!
+//! 1. On the shard, the store asks each changed partition for a [`Capture`].
+//! 2. The partition syncs its segments. The store holds the capture until that is done, its index
+//!    has committed and the WAL is durable. A capture that waits for a quorum delays no other.
+//! 3. A job writes the subject index, and appends its root and the [`Edit`]s to the manifest.
+//! 4. On the shard, [`Participant::end_checkpoint`] reports the outcome.
+//!
+//! A partition has at most one capture at a time.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// What the manifest holds for a partition: the result of all its edits. By convention the first
+/// byte of a key names the module that owns it.
+pub(crate) type Image = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A change to an [`Image`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Edit {
+    Put(Vec<u8>, Vec<u8>),
+    /// Appends to a value, creating it.
+    Extend(Vec<u8>, Vec<u8>),
+    Delete(Vec<u8>),
+    DeletePrefix(Vec<u8>),
+}
+
+/// A durable partition, as the store sees it.
+pub(crate) trait Participant {
+    /// The changes since the last published checkpoint, without copying bulk data. `None` means
+    /// not now: the state is between two indexes.
+    fn capture(&self) -> Option<Capture>;
+
+    /// What the capture waits for.
+    fn capture_status(&self) -> CaptureStatus;
+
+    /// Further edits of a ready capture, which were unknown until its index committed.
+    fn late_edits(&self) -> Vec<Edit>;
+
+    /// Ends the capture, unless `Log::cancel_capture` did. If it was not published, the next
+    /// capture must include its changes again.
+    fn end_checkpoint(&self, is_published: bool);
+
+    /// Does a bounded amount of background work. The store calls it when the partition is ready.
+    fn poll(&self);
+
+    /// The partition's removal is durable: delete its files and index rows.
+    fn destroy(&self);
+}
+
+/// The state of a partition at one index.
+#[derive(Default)]
+pub(crate) struct Capture {
+    pub(crate) index: u64,
+    pub(crate) edits: Vec<Edit>,
+    /// The subject index's frozen changes.
+    pub(crate) subjects: Option<Box<dyn Any>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CaptureStatus {
+    /// Its index has not committed.
+    Uncommitted,
+    /// It has committed, and its segments are being synced.
+    Syncing,
+    Ready,
+}
+
+impl Edit {
+    pub(crate) fn apply(self, image: &mut Image) {
+        match self {
+            Self::Put(key, value) => drop(image.insert(key, value)),
+            Self::Extend(key, bytes) => image.entry(key).or_default().extend(bytes),
+            Self::Delete(key) => drop(image.remove(&key)),
+            Self::DeletePrefix(prefix) => image.retain(|key, _| !key.starts_with(&prefix)),
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! The storage directory of a server: its layout, and changes of the shard count.
+//!
+//! ```text
+//! layout-<generation>-<shards>      which shard directories are current
+//! shards/<generation>-<shard>/      manifest, WAL, subject index, reserve
+//! segments/                         the segments of all shards
+//! ```
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use ring::Op;
+use ring::file::Disk;
+
+use crate::error::{Error, Result};
+use crate::frame::{Codec, FileKind};
+use crate::io::{Fs, Io};
+use crate::manifest::{Manifest, ShardState};
+use crate::wal::{self, Location, Log, Recovered, RecoveredLog, Wal};
+use crate::{Options, PartitionId};
+
+const SHARDS: &str = "shards";
+const LAYOUT: &str = "layout-";
+
+/// An open storage directory, from which each shard opens its [`Store`](crate::Store).
+///
+/// The caller makes sure that no other process uses the directory.
+#[derive(Clone, Debug)]
+pub struct Directory {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) options: Options,
+    pub(crate) codec: Codec,
+    layout: Layout,
+    /// What recovery found while it moved partitions between shards.
+    pub(crate) damage: Vec<Error>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Layout {
+    generation: u64,
+    shards: usize,
+}
+
+impl PartitionId {
+    /// The shard that a durable partition belongs to: its low 16 bits, modulo the shard count.
+    #[must_use]
+    pub const fn shard(self, shards: usize) -> usize {
+        (self.0 & 0xffff) as usize % shards
+    }
+}
+
+impl Directory {
+    /// Opens or creates the directory for `shards` shards, and blocks meanwhile. If it had another
+    /// count, every partition moves to its [shard](PartitionId::shard), atomically across a crash.
+    ///
+    /// # Errors
+    /// If the directory has another format or key, a manifest is lost, or the disk fails.
+    pub fn open(disk: Arc<dyn Disk>, options: Options, shards: usize) -> Result<Self> {
+        let fs = Fs::new(disk.clone());
+        let found = read_layout(&fs, &options.directory)?;
+        let layout = found.unwrap_or(Layout { generation: 0, shards: 0 });
+        let codec = Codec::new(options.encryption.as_ref());
+        let mut directory = Self { disk, options, codec, layout, damage: Vec::new() };
+        if found.is_none() {
+            directory.check_unused(&fs)?;
+            directory.create(&fs)?;
+        }
+        // After a process crash the layout may not be durable yet.
+        fs.sync_directory(&directory.options.directory)?;
+        directory.remove_other_generations(&fs)?;
+        if layout.shards != shards {
+            directory.reshard(&fs, shards)?;
+            directory.remove_other_generations(&fs)?;
+        }
+        Ok(directory)
+    }
+
+    /// The shard count of an existing directory, for tools that must not change it.
+    ///
+    /// # Errors
+    /// If the directory has another format, or cannot be read.
+    pub fn shard_count(disk: Arc<dyn Disk>, path: &Path) -> Result<Option<usize>> {
+        Ok(read_layout(&Fs::new(disk), path)?.map(|layout| layout.shards))
+    }
+
+    /// Finds a shard that has lost both copies of its manifest, and so cannot be opened. It changes
+    /// nothing.
+    ///
+    /// # Errors
+    /// If the directory has another format or key, or cannot be read.
+    pub fn find_lost_manifest(disk: Arc<dyn Disk>, options: &Options) -> Result<Option<PathBuf>> {
+        let (fs, codec) = (Fs::new(disk), Codec::new(options.encryption.as_ref()));
+        if read_layout(&fs, &options.directory)?.is_none() {
+            return Ok(None);
+        }
+        for path in shard_directories(&fs, &options.directory)? {
+            if Manifest::inspect(&fs, &codec, &path, &mut Vec::new())?.is_none() {
+                return Ok(Some(path));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The number of shards.
+    #[must_use]
+    pub const fn shards(&self) -> usize {
+        self.layout.shards
+    }
+
+    pub(crate) fn shard_directory(&self, shard: usize) -> PathBuf {
+        self.options.directory.join(SHARDS).join(self.layout.name_of(shard))
+    }
+
+    /// Loads a shard's manifest and replays its WAL.
+    pub(crate) fn recover(&self, fs: &Fs, path: &Path) -> Result<(Manifest, Recovered)> {
+        let manifest = Manifest::open(fs, &self.codec, path, self.options.manifest_bytes_min)?;
+        let current = Location::new(path, manifest.shard().wal_id).directory;
+        for name in fs.list_directories(path)? {
+            if name.starts_with("wal-") && path.join(&name) != current {
+                fs.remove_directory(&path.join(name))?;
+            }
+        }
+        let recovered = wal::recover(fs, &self.codec, &self.options, &manifest)?;
+        Ok((manifest, recovered))
+    }
+
+    /// Writes `logs` to a new WAL in `path`, and then a manifest that refers to it. It succeeds
+    /// `previous`, if there is one.
+    pub(crate) fn rebuild(
+        &self,
+        path: &Path,
+        previous: Option<&Manifest>,
+        logs: &[&RecoveredLog],
+    ) -> Result<()> {
+        let io = Io::new(self.disk.clone());
+        let salt = previous.map_or_else(
+            || u64::from(crc32c::crc32c(path.as_os_str().as_encoded_bytes())),
+            |it| it.shard().wal_id,
+        );
+        let mut wal_id = fastrand::Rng::with_seed(self.options.seed ^ salt).u64(..);
+        wal_id += u64::from(wal_id == salt);
+        let wal = Wal::create(&io, &self.codec, &self.options, path, wal_id, 1)?;
+        let start = wal.cursor_of(1);
+        let partitions: BTreeMap<_, _> = logs
+            .iter()
+            .map(|log| (log.id, (Log::transplant(&wal, log), log.image.clone())))
+            .collect();
+        drain(&io, &wal)?;
+        let shard = ShardState {
+            wal_id,
+            start,
+            last_file: wal.last_file(),
+            subjects_root: previous.map(|it| it.shard().subjects_root.clone()).unwrap_or_default(),
+            needs_scrub: false,
+        };
+        io.fs().sync_directory(path)?;
+        let sequence = previous.map_or(0, |it| it.sequence() + 1);
+        Manifest::create(io.fs(), &self.codec, path, sequence, shard, partitions)
+    }
+
+    fn create(&self, fs: &Fs) -> Result<()> {
+        let root = &self.options.directory;
+        fs.replace(&root.join(SHARDS).join("README"), README.into())?;
+        // The caller may just have created them. Those that cannot be opened are older.
+        for ancestor in root.ancestors().skip(1) {
+            let _ = fs.sync_directory(ancestor);
+        }
+        Ok(())
+    }
+
+    fn reshard(&mut self, fs: &Fs, shards: usize) -> Result<()> {
+        let mut logs = Vec::new();
+        for shard in 0..self.layout.shards {
+            let (_, recovered) = self.recover(fs, &self.shard_directory(shard))?;
+            self.damage.extend(recovered.damage);
+            logs.extend(recovered.logs.into_values());
+        }
+        self.layout = Layout { generation: self.layout.generation + 1, shards };
+        let root = &self.options.directory;
+        for shard in 0..shards {
+            let own: Vec<_> = logs.iter().filter(|log| log.id.shard(shards) == shard).collect();
+            self.rebuild(&self.shard_directory(shard), None, &own)?;
+        }
+        fs.sync_directory(&root.join(SHARDS))?;
+        fs.replace(
+            &root.join(self.layout.file_name()),
+            FileKind::Layout.header(self.layout.generation).to_vec(),
+        )
+    }
+
+    /// Removes what an earlier or an interrupted change of the shard count left.
+    fn remove_other_generations(&self, fs: &Fs) -> Result<()> {
+        let root = &self.options.directory;
+        let current: Vec<_> =
+            (0..self.layout.shards).map(|shard| self.layout.name_of(shard)).collect();
+        let mut layouts = fs.list(root)?;
+        layouts.retain(|name| name.starts_with(LAYOUT) && *name != self.layout.file_name());
+        let mut directories = fs.list_directories(&root.join(SHARDS))?;
+        directories.retain(|name| !current.contains(name));
+        if layouts.is_empty() && directories.is_empty() {
+            return Ok(());
+        }
+        layouts.iter().try_for_each(|name| fs.remove(&root.join(name)))?;
+        directories
+            .iter()
+            .try_for_each(|name| fs.remove_directory(&root.join(SHARDS).join(name)))?;
+        fs.sync_directory(&root.join(SHARDS))
+    }
+
+    /// Without a layout, shard directories must be those of an interrupted first start.
+    fn check_unused(&self, fs: &Fs) -> Result<()> {
+        let root = &self.options.directory;
+        for name in fs.list_directories(&root.join(SHARDS))? {
+            let is_used = match self.recover(fs, &root.join(SHARDS).join(name)) {
+                Ok((_, recovered)) => !recovered.logs.is_empty(),
+                Err(error) if error.is_not_found() => false,
+                Err(error) => return Err(error),
+            };
+            if is_used {
+                return Err(Error::corruption(root, 0, "the layout file is missing"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Layout {
+    fn parse(name: &str) -> Option<Self> {
+        let (generation, shards) = name.strip_prefix(LAYOUT)?.split_once('-')?;
+        Some(Self { generation: generation.parse().ok()?, shards: shards.parse().ok()? })
+    }
+
+    fn file_name(self) -> String {
+        format!("{LAYOUT}{}-{}", self.generation, self.shards)
+    }
+
+    fn name_of(self, shard: usize) -> String {
+        format!("{}-{shard}", self.generation)
+    }
+}
+
+/// The current shard directories of an existing store.
+pub(crate) fn shard_directories(fs: &Fs, root: &Path) -> Result<Vec<PathBuf>> {
+    let layout = read_layout(fs, root)?;
+    let layout = layout.ok_or_else(|| Error::io(root, "find a store", ring::Errno::NO_FILE))?;
+    Ok((0..layout.shards).map(|shard| root.join(SHARDS).join(layout.name_of(shard))).collect())
+}
+
+/// The layout is in the file's name, so corruption of its contents loses nothing.
+fn read_layout(fs: &Fs, root: &Path) -> Result<Option<Layout>> {
+    let sibling = root.parent().map(|parent| parent.join("journal"));
+    for path in [root.to_owned(), root.join("journal")].into_iter().chain(sibling) {
+        if fs.list(&path)?.iter().any(|name| name.ends_with(".journal")) {
+            return Err(Error::UnsupportedVersion { path });
+        }
+    }
+    let Some(layout) = fs.list(root)?.iter().filter_map(|name| Layout::parse(name)).max() else {
+        return Ok(None);
+    };
+    let path = root.join(layout.file_name());
+    match FileKind::Layout.parse_header(&path, &fs.read(&path)?) {
+        Err(error @ Error::UnsupportedVersion { .. }) => Err(error),
+        Ok(_) | Err(_) => Ok(Some(layout)),
+    }
+}
+
+/// Blocks until all records are durable and confirmed.
+fn drain(io: &Io, wal: &Wal) -> Result<()> {
+    let mut ops = Vec::new();
+    loop {
+        wal.flush();
+        wal.confirm();
+        io.take_ops(&mut ops);
+        if let Some(error) = io.take_errors().into_iter().next() {
+            return Err(error);
+        }
+        if ops.is_empty() {
+            return Ok(());
+        }
+        for (token, op) in ops.drain(..) {
+            let Op::File(op) = op else { unreachable!("only file operations are queued") };
+            io.complete(token, io.fs().disk().run(op));
+        }
+        wal.poll(|_| {});
+    }
+}
+
+const README: &str =
+    "Ringmesh's write-ahead logs and manifests. Removing a file here loses data.\n";

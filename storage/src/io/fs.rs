@@ -1,0 +1,194 @@
+//! Blocking file access with typed errors, for jobs and recovery.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use ring::file::{Access, Disk, Preallocation};
+use ring::{Errno, FileOp, FileOutcome, OwnedFile};
+
+use crate::error::{Error, Result};
+
+/// A disk. Its methods block, and it may be used from any thread.
+#[derive(Clone, Debug)]
+pub(crate) struct Fs(Arc<Shared>);
+
+/// An open file, which closes when the last clone is dropped. Its methods block.
+#[derive(Clone, Debug)]
+pub(crate) struct File(Arc<Handle>);
+
+#[derive(Debug)]
+struct Shared {
+    disk: Arc<dyn Disk>,
+    /// Files that a worker is to close, since closing an unlinked file frees its blocks, which is
+    /// slow. With `None` a file closes at once.
+    closing: Mutex<Option<Vec<OwnedFile>>>,
+}
+
+#[derive(Debug)]
+struct Handle {
+    fs: Fs,
+    path: PathBuf,
+    id: ring::File,
+    owned: Option<OwnedFile>,
+}
+
+impl Fs {
+    pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
+        Self(Arc::new(Shared { disk, closing: Mutex::new(None) }))
+    }
+
+    /// Opens an existing file for reading and writing, and returns its size.
+    pub(crate) fn open(&self, path: &Path, access: Access) -> Result<(File, u64)> {
+        self.opened(path, "open", self.0.disk.run(FileOp::Open { path: path.into(), access }))
+    }
+
+    /// Creates or empties a file, and creates its directories. None of that is durable.
+    pub(crate) fn create(&self, path: &Path, access: Access) -> Result<File> {
+        let outcome = self.0.disk.run(FileOp::CreateEmpty { path: path.into(), access });
+        Ok(self.opened(path, "create", outcome)?.0)
+    }
+
+    /// Durably creates a file of zeros, which must not exist yet.
+    pub(crate) fn preallocate(
+        &self,
+        path: &Path,
+        size: u64,
+        preallocation: Preallocation,
+        access: Access,
+    ) -> Result<File> {
+        let outcome =
+            self.0.disk.run(FileOp::Create { path: path.into(), size, preallocation, access });
+        Ok(self.opened(path, "create", outcome)?.0)
+    }
+
+    /// Reads a whole file.
+    pub(crate) fn read(&self, path: &Path) -> Result<Vec<u8>> {
+        let (file, size) = self.open(path, Access::Cached)?;
+        file.read(0, usize::try_from(size).unwrap_or(usize::MAX))
+    }
+
+    /// Atomically and durably creates or replaces a small file.
+    pub(crate) fn replace(&self, path: &Path, bytes: Vec<u8>) -> Result<()> {
+        self.run(path, "write", FileOp::Replace { path: path.into(), bytes })
+    }
+
+    /// Renames a file within its directory.
+    pub(crate) fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        self.run(from, "rename", FileOp::Rename { from: from.into(), to: to.into() })
+    }
+
+    /// Removes a file if it exists.
+    pub(crate) fn remove(&self, path: &Path) -> Result<()> {
+        unless_missing(self.run(path, "remove", FileOp::Remove { path: path.into() }))
+    }
+
+    /// Removes a directory with its contents if it exists.
+    pub(crate) fn remove_directory(&self, path: &Path) -> Result<()> {
+        unless_missing(self.run(path, "remove", FileOp::RemoveDirectory { path: path.into() }))
+    }
+
+    /// Makes the entries in a directory durable, but not its own entry in its parent.
+    pub(crate) fn sync_directory(&self, path: &Path) -> Result<()> {
+        let outcome = self.0.disk.run(FileOp::SyncDirectory { path: path.into() });
+        outcome.error().map_or(Ok(()), |errno| Err(Error::fsync(path, errno)))
+    }
+
+    /// The sorted file names in a directory; empty if it does not exist.
+    pub(crate) fn list(&self, path: &Path) -> Result<Vec<String>> {
+        self.0.disk.list(path).map_err(|error| list_error(path, &error))
+    }
+
+    /// The sorted names of the subdirectories.
+    pub(crate) fn list_directories(&self, path: &Path) -> Result<Vec<String>> {
+        self.0.disk.list_directories(path).map_err(|error| list_error(path, &error))
+    }
+
+    pub(crate) fn free_space(&self, path: &Path) -> Result<u64> {
+        self.0.disk.free_space(path).map_err(|errno| Error::io(path, "stat", errno))
+    }
+
+    pub(crate) fn disk(&self) -> &Arc<dyn Disk> {
+        &self.0.disk
+    }
+
+    pub(super) fn opened(
+        &self,
+        path: &Path,
+        operation: &'static str,
+        outcome: FileOutcome,
+    ) -> Result<(File, u64)> {
+        let FileOutcome::Opened { result } = outcome else {
+            unreachable!("the outcome of an open")
+        };
+        let (owned, size) = result.map_err(|errno| Error::io(path, operation, errno))?;
+        let handle =
+            Handle { fs: self.clone(), path: path.into(), id: owned.id(), owned: Some(owned) };
+        Ok((File(Arc::new(handle)), size))
+    }
+
+    pub(super) fn closing(&self) -> MutexGuard<'_, Option<Vec<OwnedFile>>> {
+        self.0.closing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn run(&self, path: &Path, operation: &'static str, op: FileOp) -> Result<()> {
+        self.0.disk.run(op).error().map_or(Ok(()), |errno| Err(Error::io(path, operation, errno)))
+    }
+}
+
+impl File {
+    /// The path by which it was opened.
+    pub(crate) fn path(&self) -> &Path {
+        &self.0.path
+    }
+
+    pub(crate) fn id(&self) -> ring::File {
+        self.0.id
+    }
+
+    /// Reads `len` bytes, or fewer at the end of the file.
+    pub(crate) fn read(&self, at: u64, len: usize) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; len];
+        let count = self.read_into(at, &mut bytes)?;
+        bytes.truncate(count);
+        Ok(bytes)
+    }
+
+    /// Fills `bytes`, or reads up to the end of the file, and returns the count.
+    pub(crate) fn read_into(&self, at: u64, bytes: &mut [u8]) -> Result<usize> {
+        let result = self.0.fs.disk().read_at(self.id(), at, bytes);
+        result.map_err(|errno| Error::io(self.path(), "read", errno))
+    }
+
+    pub(crate) fn write(&self, at: u64, bytes: &[u8]) -> Result<()> {
+        let result = self.0.fs.disk().write_at(self.id(), at, bytes);
+        result.map_err(|errno| Error::io(self.path(), "write", errno))
+    }
+
+    pub(crate) fn truncate(&self, size: u64) -> Result<()> {
+        self.0.fs.run(self.path(), "truncate", FileOp::Truncate { file: self.id(), size })
+    }
+
+    /// `fdatasync`. Never retry it after an error.
+    pub(crate) fn sync(&self) -> Result<()> {
+        let outcome = self.0.fs.disk().run(FileOp::Flush { file: self.id() });
+        outcome.error().map_or(Ok(()), |errno| Err(Error::fsync(self.path(), errno)))
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        let Some(file) = self.owned.take() else { return };
+        if let Some(closing) = &mut *self.fs.closing() {
+            return closing.push(file);
+        }
+        self.fs.disk().run(FileOp::Close { file });
+    }
+}
+
+fn unless_missing(result: Result<()>) -> Result<()> {
+    result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+}
+
+fn list_error(path: &Path, error: &std::io::Error) -> Error {
+    Error::io(path, "list", error.raw_os_error().map_or(Errno::IO, Errno))
+}

@@ -1,0 +1,395 @@
+//! The manifest: the last checkpoint of each partition of a shard, and where the WAL starts.
+//!
+//! It is a series of transactions, one frame each, of which the first holds the whole state. Two
+//! copies are written one after the other, so a crash tears at most one, and corruption of either
+//! loses nothing. A transaction is published once the first copy has it.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use crate::PartitionId;
+use crate::checkpoint::{Edit, Image};
+use crate::error::{Error, Result};
+use crate::frame::{Codec, FILE_HEADER, FileKind, FrameError, Place, Sealer};
+use crate::io::{Access, File, Fs};
+use crate::wal::{Cursor, LogState};
+
+const COPIES: [&str; 2] = ["manifest-a", "manifest-b"];
+const TEMPORARY: &str = "manifest-new";
+/// The frame kind of a transaction.
+const TRANSACTION: u8 = 1;
+
+/// Its methods block.
+pub(crate) struct Manifest {
+    directory: PathBuf,
+    codec: Codec,
+    contents: Contents,
+    /// `None` for a copy that is out of date.
+    copies: [Option<Copy>; 2],
+    bytes_min: u64,
+    was_outdated: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ShardState {
+    pub(crate) wal_id: u64,
+    pub(crate) start: Cursor,
+    /// The last WAL file that existed.
+    pub(crate) last_file: u64,
+    pub(crate) subjects_root: Vec<u8>,
+    /// The WAL or the manifest may hold an erased body.
+    pub(crate) needs_scrub: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Update {
+    Partition(PartitionId, LogState, Vec<Edit>),
+    Remove(PartitionId),
+}
+
+/// A partition's image, which its log reads and the checkpoint's job changes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SharedImage(Arc<Mutex<Image>>);
+
+struct Contents {
+    /// The number of transactions so far.
+    sequence: u64,
+    shard: ShardState,
+    partitions: BTreeMap<PartitionId, (LogState, SharedImage)>,
+}
+
+struct Copy {
+    file: File,
+    id: u64,
+    sealer: Sealer,
+    len: u64,
+    /// The length after its first transaction.
+    base_len: u64,
+}
+
+/// A copy as it was found.
+struct Loaded {
+    contents: Contents,
+    copy: Copy,
+    has_invalid_tail: bool,
+    is_outdated: bool,
+}
+
+impl Manifest {
+    /// Writes a new manifest, replacing any other in the directory.
+    pub(crate) fn create(
+        fs: &Fs,
+        codec: &Codec,
+        directory: &Path,
+        sequence: u64,
+        shard: ShardState,
+        partitions: BTreeMap<PartitionId, (LogState, SharedImage)>,
+    ) -> Result<()> {
+        let mut manifest = Self {
+            directory: directory.into(),
+            codec: codec.clone(),
+            contents: Contents { sequence, shard, partitions },
+            copies: [None, None],
+            bytes_min: 0,
+            was_outdated: false,
+        };
+        manifest.rewrite(fs, &[0, 1])
+    }
+
+    /// Loads the newer copy, and repairs the other.
+    pub(crate) fn open(fs: &Fs, codec: &Codec, directory: &Path, bytes_min: u64) -> Result<Self> {
+        fs.remove(&directory.join(TEMPORARY))?;
+        let loaded = COPIES.map(|name| load(fs, codec, &directory.join(name)));
+        let newest = choose(&loaded)?;
+        let sequences = loaded.each_ref().map(|it| it.as_ref().ok().map(|it| it.contents.sequence));
+        let was_outdated = loaded.iter().flatten().any(|it| it.is_outdated);
+        let (mut contents, mut copies, mut is_clean) =
+            (None, [None, None], sequences[0] == sequences[1]);
+        for (index, loaded) in loaded.into_iter().enumerate() {
+            let Some(loaded) = loaded.ok().filter(|_| sequences[index] == sequences[newest]) else {
+                continue;
+            };
+            if loaded.has_invalid_tail {
+                loaded.copy.file.truncate(loaded.copy.len)?;
+            }
+            // After a process crash it may only be in the page cache.
+            loaded.copy.file.sync()?;
+            is_clean &= !loaded.has_invalid_tail;
+            (contents, copies[index]) = (Some(loaded.contents), Some(loaded.copy));
+        }
+        fs.sync_directory(directory)?;
+        let contents = contents.expect("the newest copy was loaded");
+        let mut manifest = Self {
+            directory: directory.into(),
+            codec: codec.clone(),
+            contents,
+            copies,
+            bytes_min,
+            was_outdated,
+        };
+        if !is_clean || was_outdated {
+            unless_full(manifest.rewrite(fs, &[1 - newest, newest]))?;
+        }
+        Ok(manifest)
+    }
+
+    /// Loads the newer copy for reading only, if one is usable. Adds what is damaged to `errors`.
+    pub(crate) fn inspect(
+        fs: &Fs,
+        codec: &Codec,
+        directory: &Path,
+        errors: &mut Vec<Error>,
+    ) -> Result<Option<Self>> {
+        let loaded = COPIES.map(|name| load(fs, codec, &directory.join(name)));
+        let newest = match choose(&loaded) {
+            Err(error) if !matches!(error, Error::Corruption { .. }) && !error.is_not_found() => {
+                return Err(error);
+            }
+            newest => newest.ok(),
+        };
+        // Only the last transaction can be torn, and only in one copy.
+        let sequence = loaded.iter().flatten().map(|it| it.contents.sequence).max().unwrap_or(0);
+        errors.extend(loaded.iter().filter_map(|copy| {
+            match copy {
+                Err(error) => Some(error.clone()),
+                Ok(it) => (it.has_invalid_tail
+                    && (newest.is_none() || it.contents.sequence + 1 < sequence))
+                    .then(|| FrameError::Invalid.at(it.copy.file.path(), it.copy.len)),
+            }
+        }));
+        Ok(newest.and_then(|index| loaded.into_iter().nth(index)?.ok()).map(|loaded| Self {
+            directory: directory.into(),
+            codec: codec.clone(),
+            contents: loaded.contents,
+            copies: [None, None],
+            bytes_min: 0,
+            was_outdated: loaded.is_outdated,
+        }))
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    pub(crate) const fn sequence(&self) -> u64 {
+        self.contents.sequence
+    }
+
+    pub(crate) const fn shard(&self) -> &ShardState {
+        &self.contents.shard
+    }
+
+    /// Whether it was found with an old key, or unencrypted although there is a key.
+    pub(crate) const fn was_outdated(&self) -> bool {
+        self.was_outdated
+    }
+
+    pub(crate) fn partitions(
+        &self,
+    ) -> impl Iterator<Item = (PartitionId, &LogState, &SharedImage)> {
+        self.contents.partitions.iter().map(|(id, (state, image))| (*id, state, image))
+    }
+
+    /// Publishes a transaction. `images` has those of partitions that may be new. After `DiskFull`
+    /// nothing was published; after any other error that is unknown.
+    pub(crate) fn commit(
+        &mut self,
+        shard: ShardState,
+        updates: Vec<Update>,
+        images: &BTreeMap<PartitionId, SharedImage>,
+    ) -> Result<()> {
+        let mut payload = encode(Vec::new(), &(self.contents.sequence + 1, &shard));
+        for update in &updates {
+            payload = encode(payload, update);
+        }
+        let mut is_published = false;
+        for slot in &mut self.copies {
+            let Some(copy) = slot else { continue };
+            match copy.append(&payload) {
+                Ok(()) => is_published = true,
+                Err(error) if error.is_disk_full() && is_published => *slot = None,
+                Err(error) => return Err(error),
+            }
+        }
+        assert!(is_published, "one copy is always current");
+        self.contents.sequence += 1;
+        self.contents.shard = shard;
+        for update in updates {
+            self.contents.apply(update, images);
+        }
+        Ok(())
+    }
+
+    /// Rewrites the copies that are out of date or have doubled, or all of them. Returns false if
+    /// the disk is too full for that.
+    pub(crate) fn compact(&mut self, fs: &Fs, is_forced: bool) -> Result<bool> {
+        let is_due = |index: &usize| {
+            self.copies[*index]
+                .as_ref()
+                .is_none_or(|copy| is_forced || copy.len > (2 * copy.base_len).max(self.bytes_min))
+        };
+        let due: Vec<_> = (0..COPIES.len()).filter(is_due).collect();
+        if due.is_empty() { Ok(true) } else { unless_full(self.rewrite(fs, &due)) }
+    }
+
+    fn rewrite(&mut self, fs: &Fs, copies: &[usize]) -> Result<()> {
+        let (payload, temporary) = (self.contents.encode(), self.directory.join(TEMPORARY));
+        for &index in copies {
+            let path = self.directory.join(COPIES[index]);
+            let id = self.contents.shard.wal_id ^ (self.contents.sequence << 1 | index as u64);
+            let written = Copy::create(fs, &self.codec, &temporary, id, &payload);
+            let copy = written.and_then(|copy| fs.rename(&temporary, &path).map(|()| copy));
+            let copy = copy.inspect_err(|_| drop(fs.remove(&temporary)))?;
+            fs.sync_directory(&self.directory)?;
+            self.copies[index] = Some(Copy { file: fs.open(&path, Access::Cached)?.0, ..copy });
+        }
+        Ok(())
+    }
+}
+
+impl SharedImage {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Image> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Contents {
+    fn apply(&mut self, update: Update, images: &BTreeMap<PartitionId, SharedImage>) {
+        match update {
+            Update::Remove(id) => drop(self.partitions.remove(&id)),
+            Update::Partition(id, state, edits) => {
+                let new = || (LogState::default(), images.get(&id).cloned().unwrap_or_default());
+                let partition = self.partitions.entry(id).or_insert_with(new);
+                partition.0 = state;
+                let mut image = partition.1.lock();
+                for edit in edits {
+                    edit.apply(&mut image);
+                }
+            }
+        }
+    }
+
+    /// A transaction that creates this state.
+    fn encode(&self) -> Vec<u8> {
+        let mut payload = encode(Vec::new(), &(self.sequence, &self.shard));
+        for (id, (state, image)) in &self.partitions {
+            let edits = image
+                .lock()
+                .iter()
+                .map(|(key, value)| Edit::Put(key.clone(), value.clone()))
+                .collect();
+            payload = encode(payload, &Update::Partition(*id, state.clone(), edits));
+        }
+        payload
+    }
+
+    /// Applies an encoded transaction to `contents`, or starts from it.
+    fn decode(contents: Option<Self>, payload: &[u8]) -> Result<Self, postcard::Error> {
+        let ((sequence, shard), mut rest) = postcard::take_from_bytes(payload)?;
+        let partitions = contents.map(|it| it.partitions).unwrap_or_default();
+        let mut contents = Self { sequence, shard, partitions };
+        while !rest.is_empty() {
+            let update;
+            (update, rest) = postcard::take_from_bytes(rest)?;
+            contents.apply(update, &BTreeMap::new());
+        }
+        Ok(contents)
+    }
+}
+
+impl Copy {
+    fn create(fs: &Fs, codec: &Codec, path: &Path, id: u64, payload: &[u8]) -> Result<Self> {
+        let file = fs.create(path, Access::Cached)?;
+        file.write(0, &FileKind::Manifest.header(id))?;
+        let mut copy =
+            Self { file, id, sealer: codec.sealer(), len: FILE_HEADER as u64, base_len: 0 };
+        copy.append(payload)?;
+        copy.base_len = copy.len;
+        Ok(copy)
+    }
+
+    fn append(&mut self, payload: &[u8]) -> Result<()> {
+        let mut frame = Vec::new();
+        self.sealer.append(
+            &mut frame,
+            TRANSACTION,
+            Place { file: self.id, offset: self.len },
+            payload,
+        );
+        if let Err(error) = self.file.write(self.len, &frame) {
+            self.file.truncate(self.len)?;
+            self.file.sync()?;
+            return Err(error);
+        }
+        self.file.sync()?;
+        self.len += frame.len() as u64;
+        Ok(())
+    }
+}
+
+fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
+    let (file, size) = fs.open(path, Access::Cached)?;
+    let mut bytes = file.read(0, usize::try_from(size).unwrap_or(usize::MAX))?;
+    let id = FileKind::Manifest.parse_header(path, &bytes)?;
+    let (mut contents, mut at, mut base_len, mut is_outdated) = (None, FILE_HEADER, None, false);
+    while at < bytes.len() {
+        let (rest, offset) = (&mut bytes[at..], at as u64);
+        let frame = match codec.open(Place { file: id, offset }, rest) {
+            Ok(frame) => frame,
+            Err(FrameError::Invalid) => break,
+            Err(error) => return Err(error.at(path, offset)),
+        };
+        let decoded = Contents::decode(contents, &rest[frame.payload]);
+        contents =
+            Some(decoded.map_err(|_| Error::corruption(path, offset, "malformed transaction"))?);
+        is_outdated |= frame.is_outdated;
+        at += frame.len;
+        base_len.get_or_insert(at as u64);
+    }
+    let contents = contents.ok_or_else(|| FrameError::Invalid.at(path, at as u64))?;
+    let copy =
+        Copy { file, id, sealer: codec.sealer(), len: at as u64, base_len: base_len.unwrap_or(0) };
+    Ok(Loaded { contents, copy, has_invalid_tail: at < bytes.len(), is_outdated })
+}
+
+/// The index of the newest copy, unless a published transaction may be lost.
+fn choose(loaded: &[Result<Loaded>; 2]) -> Result<usize> {
+    for error in loaded.iter().filter_map(|it| it.as_ref().err()) {
+        if matches!(error, Error::UnsupportedVersion { .. } | Error::WrongKey { .. }) {
+            return Err(error.clone());
+        }
+        tracing::warn!("A copy of the manifest is unusable: {error}");
+    }
+    let newest = usize::from(loaded[1].as_ref().is_ok_and(|b| {
+        loaded[0].as_ref().ok().is_none_or(|a| b.contents.sequence > a.contents.sequence)
+    }));
+    let chosen = loaded[newest].as_ref().map_err(Error::clone)?;
+    // A torn copy is at most one transaction behind an intact one. Two invalid tails at the same
+    // transaction cannot both be torn.
+    let is_other_invalid = loaded[1 - newest].as_ref().is_ok_and(|other| {
+        other.has_invalid_tail && other.contents.sequence == chosen.contents.sequence
+    });
+    if chosen.has_invalid_tail && is_other_invalid {
+        return Err(Error::corruption(
+            chosen.copy.file.path(),
+            chosen.copy.len,
+            "both copies of the manifest are corrupt",
+        ));
+    }
+    Ok(newest)
+}
+
+fn encode(payload: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
+    postcard::to_extend(value, payload).expect("encoding into memory cannot fail")
+}
+
+/// Whether it succeeded, with a full disk as the only other acceptable outcome.
+fn unless_full(result: Result<()>) -> Result<bool> {
+    match result {
+        Err(error) if error.is_disk_full() => Ok(false),
+        result => result.map(|()| true),
+    }
+}

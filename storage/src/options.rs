@@ -1,0 +1,114 @@
+//! The configuration of a storage directory.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use ring::file::{Access, Durable};
+
+use crate::Encryption;
+
+/// Sizes and timeouts. Budgets are per shard.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// A dedicated directory, created if it is missing.
+    pub directory: PathBuf,
+    /// A random number, from which the ids of new files derive.
+    pub seed: u64,
+    /// Encryption at rest.
+    pub encryption: Option<Encryption>,
+    /// The WAL's I/O mode. [`Access::Direct`] falls back to buffered I/O where it is unsupported.
+    pub wal_access: Access,
+    /// How a WAL write becomes durable.
+    pub wal_durable: Durable,
+    /// The size of a WAL file under light load, a multiple of the page size.
+    pub wal_file_bytes_min: u64,
+    /// The size of a WAL file under heavy load, a multiple of the page size.
+    pub wal_file_bytes_max: u64,
+    /// The largest WAL block: a multiple of the page size, up to 1 MiB.
+    pub wal_block_bytes: usize,
+    /// The log entries that stay in memory.
+    pub entry_cache_bytes: u64,
+    /// The WAL growth that starts a checkpoint. Three times as much is congestion.
+    pub checkpoint_bytes: u64,
+    /// The longest time that a change waits for a checkpoint.
+    pub checkpoint_interval: Duration,
+    /// The time without writes after which the store is idle.
+    pub idle_timeout: Duration,
+    /// The size below which the manifest is not rewritten.
+    pub manifest_bytes_min: u64,
+    /// The space kept back so that removals can be checkpointed on a full disk.
+    pub reserve_bytes: u64,
+    /// The size at which a segment is sealed.
+    pub segment_bytes: u64,
+    /// The size at which a batch of messages is closed.
+    pub batch_bytes: usize,
+    /// The budget of each cache: batches, footers, subject state.
+    pub cache_bytes: u64,
+    /// The budget of subject index changes that await a checkpoint. Half of it starts one.
+    pub subject_overlay_bytes: u64,
+    /// The limit on open segment files.
+    pub open_files_max: usize,
+    /// The time from the start until the scrubber's first pass. It is short, because damage from a
+    /// crash must be repaired before a rolling restart reaches the other replicas.
+    pub scrub_delay: Duration,
+    /// The time between the starts of the scrubber's passes.
+    pub scrub_interval: Duration,
+    /// The scrubber's rate. It reads faster if a pass would otherwise exceed the interval.
+    pub scrub_bytes_per_second: u64,
+    /// The size from which the bodies of an unreplicated entry bypass the WAL.
+    pub direct_write_bytes_min: usize,
+}
+
+impl Options {
+    /// The production defaults.
+    #[must_use]
+    pub const fn new(directory: PathBuf, seed: u64) -> Self {
+        Self {
+            directory,
+            seed,
+            encryption: None,
+            wal_access: Access::Cached,
+            wal_durable: Durable::Flushed,
+            wal_file_bytes_min: 256 << 10,
+            wal_file_bytes_max: 16 << 20,
+            wal_block_bytes: 1 << 20,
+            entry_cache_bytes: 16 << 20,
+            checkpoint_bytes: 64 << 20,
+            checkpoint_interval: Duration::from_secs(60),
+            idle_timeout: Duration::from_millis(100),
+            manifest_bytes_min: 256 << 10,
+            reserve_bytes: 1 << 20,
+            segment_bytes: 64 << 20,
+            batch_bytes: 16 << 10,
+            cache_bytes: 32 << 20,
+            subject_overlay_bytes: 64 << 20,
+            open_files_max: 1024,
+            scrub_delay: Duration::from_secs(1),
+            scrub_interval: Duration::from_secs(7 * 24 * 3600),
+            scrub_bytes_per_second: 2 << 20,
+            direct_write_bytes_min: 128 << 10,
+        }
+    }
+
+    /// Tiny sizes, with which a short simulation rotates, evicts and checkpoints often.
+    #[must_use]
+    pub fn tiny(directory: PathBuf, seed: u64) -> Self {
+        Self {
+            wal_file_bytes_min: 32 << 10,
+            wal_file_bytes_max: 64 << 10,
+            wal_block_bytes: 8 << 10,
+            entry_cache_bytes: 4 << 10,
+            checkpoint_bytes: 128 << 10,
+            checkpoint_interval: Duration::from_secs(2),
+            manifest_bytes_min: 8 << 10,
+            reserve_bytes: 64 << 10,
+            segment_bytes: 8 << 10,
+            batch_bytes: 512,
+            cache_bytes: 16 << 10,
+            subject_overlay_bytes: 64 << 10,
+            open_files_max: 4,
+            direct_write_bytes_min: 2 << 10,
+            ..Self::new(directory, seed)
+        }
+    }
+}

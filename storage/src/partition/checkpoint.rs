@@ -1,0 +1,223 @@
+//! A durable partition's checkpoints: capturing one, and returning to the last.
+//!
+//! A capture takes the leader's speculative state, which costs no copy. The store publishes it only
+//! once its index has committed.
+
+use std::cell::{Cell, RefCell};
+use std::path::Path;
+use std::rc::Rc;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::delta::{Delta, load_values};
+use super::durable::Durable;
+use super::effect::Changes;
+use super::messages::Messages;
+use super::state::State;
+use super::{Annotation, Partition, Signals};
+use crate::checkpoint::{Capture, CaptureStatus, Edit, Image, Participant};
+use crate::error::{Error, Result};
+use crate::segments::{self, SegmentStore};
+use crate::subjects::SubjectStore;
+use crate::wal::Log;
+
+/// Keys of the manifest. The table has its own prefix.
+const ANNOTATION: &[u8] = b"a";
+const SCALARS: &[u8] = b"p";
+const SEGMENTS: &[u8] = b"s";
+
+/// What a partition keeps of a capture until its checkpoint ends.
+pub(super) struct Captured {
+    index: u64,
+    segments: segments::Checkpoint,
+    delta: Delta,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Scalars {
+    erasures: u64,
+    importing: Option<u64>,
+    consistent_from: u64,
+    subjects_stamp: u64,
+}
+
+impl Partition {
+    /// The partition as of its last checkpoint. An empty image makes a new one.
+    pub(crate) fn durable(
+        log: Log,
+        segments: &mut SegmentStore,
+        subjects: &SubjectStore,
+        signals: &Signals,
+        image: &Image,
+    ) -> Result<Self> {
+        let (id, scalars) = (log.id(), parse::<Scalars>(image, SCALARS)?);
+        let durable = Durable {
+            segments: segments.open(id, segments_state(image))?,
+            subjects: subjects.index(id, scalars.subjects_stamp),
+            subject_store: subjects.clone(),
+            losses: Cell::new(0),
+            last_reference: Cell::new(log.last_index()),
+            captured: None,
+            is_reopening: false,
+            log: log.clone(),
+        };
+        let mut state = State::new(id, Messages::Durable(Box::new(durable)));
+        state.signals = signals.clone();
+        let (index, term, data) = parse::<(u64, u64, Vec<u8>)>(image, ANNOTATION)?;
+        state.history.annotate(Annotation { index, term, data: data.into() });
+        state.load(log.checkpoint_index(), &scalars, image);
+        // Its first poll resumes background work.
+        signals.mark_ready(id);
+        Ok(Self(Rc::new(RefCell::new(state))))
+    }
+}
+
+impl Participant for Partition {
+    fn capture(&self) -> Option<Capture> {
+        let state = &mut *self.state_mut();
+        let durable = state.messages.durable_mut();
+        if !state.changes.is_empty() || state.cursor.is_some() || durable.is_reopening {
+            return None;
+        }
+        let index = state.history.applied;
+        let segments = durable.segments.checkpoint(durable.has_references_after(index));
+        durable.absorb_losses();
+        let subjects = durable.subjects.freeze();
+        let scalars = Scalars {
+            erasures: state.erasures,
+            importing: state.importing,
+            consistent_from: state.consistent_from,
+            subjects_stamp: subjects.stamp(),
+        };
+        let delta = state.table.delta.replace(Delta::default()).unwrap_or_default();
+        let mut edits = delta.edits(state.table.values());
+        edits.push(put(SCALARS, &scalars));
+        edits.push(Edit::Put(SEGMENTS.to_vec(), segments.state().to_vec()));
+        durable.captured = Some(Captured { index, segments, delta });
+        Some(Capture { index, edits, subjects: Some(Box::new(subjects)) })
+    }
+
+    fn capture_status(&self) -> CaptureStatus {
+        let state = self.state();
+        let captured = state.messages.durable().captured.as_ref().expect("a capture in progress");
+        if captured.index > state.history.committed.index {
+            CaptureStatus::Uncommitted
+        } else if captured.segments.is_durable() {
+            CaptureStatus::Ready
+        } else {
+            CaptureStatus::Syncing
+        }
+    }
+
+    fn late_edits(&self) -> Vec<Edit> {
+        let state = self.state();
+        let captured = state.messages.durable().captured.as_ref().expect("a capture in progress");
+        let Annotation { index, term, data } = state.history.annotation_at(captured.index);
+        vec![put(ANNOTATION, &(index, term, &*data))]
+    }
+
+    fn end_checkpoint(&self, is_published: bool) {
+        let state = &mut *self.state_mut();
+        state.end_capture(is_published);
+        if state.messages.durable().is_reopening {
+            state.reopen();
+        }
+        state.signals.mark_ready(state.id);
+    }
+
+    fn poll(&self) {
+        let state = self.state();
+        if state.messages.durable().poll() {
+            state.signals.mark_ready(state.id);
+        }
+    }
+
+    fn destroy(&self) {
+        let state = &mut *self.state_mut();
+        state.generation += 1;
+        let durable = state.messages.durable_mut();
+        durable.captured = None;
+        durable.segments.destroy();
+        durable.subjects.destroy();
+    }
+}
+
+impl State {
+    /// Rolls a durable partition back, after the table's undo log has been applied.
+    pub(super) fn roll_back_durable(&mut self) {
+        let committed = self.history.committed;
+        // Changes to the table alone are undone in place, so that its watchers never see it regress.
+        let is_undone = self.messages_ticket <= committed.ticket;
+        let durable = self.messages.durable();
+        let captured = durable.captured.as_ref().map(|captured| captured.index);
+        if is_undone && captured.is_none_or(|index| index <= committed.index) {
+            return self.commit_all(committed.index);
+        }
+        if !durable.log.cancel_capture() {
+            self.messages.durable_mut().is_reopening = true;
+            self.consistent_from = self.consistent_from.max(committed.index);
+            self.commit_all(captured.expect("a capture is being written"));
+            self.history.committed.last_seq = committed.last_seq;
+            return;
+        }
+        self.end_capture(false);
+        if is_undone { self.commit_all(committed.index) } else { self.reopen() }
+    }
+
+    pub(super) fn end_capture(&mut self, is_published: bool) {
+        let durable = self.messages.durable_mut();
+        let Some(captured) = durable.captured.take() else { return };
+        if is_published {
+            durable.segments.finish_checkpoint(&captured.segments);
+            self.history.checkpoint = Some(captured.index);
+        } else {
+            self.table.delta.get_or_insert_default().merge(captured.delta);
+            durable.log.mark_changed();
+        }
+    }
+
+    /// Returns to the last checkpoint.
+    fn reopen(&mut self) {
+        let consistent_from = self.consistent_from.max(self.history.committed.index);
+        let log = self.messages.durable().log.clone();
+        let index = log.checkpoint_index();
+        log.with_image(|image| {
+            let durable = self.messages.durable_mut();
+            durable.is_reopening = false;
+            durable.segments.take_losses();
+            durable.segments.rollback(segments_state(image));
+            durable.subjects.rollback();
+            let scalars = parse(image, SCALARS).expect("it was parsed or written before");
+            self.load(index, &Scalars { consistent_from, ..scalars }, image);
+        });
+        self.generation += 1;
+        self.signals.mark_ready(self.id);
+    }
+
+    fn load(&mut self, index: u64, scalars: &Scalars, image: &Image) {
+        self.signals.discard(self.table.replace(load_values(image)));
+        self.table.delta = Some(Delta::default());
+        (self.settings, self.erasures) =
+            (self.messages.durable().segments.settings(), scalars.erasures);
+        (self.importing, self.consistent_from) = (scalars.importing, scalars.consistent_from);
+        self.changes = Changes::default();
+        self.history.checkpoint = Some(index);
+        self.history.reset(self.mark(index));
+    }
+}
+
+pub(crate) fn segments_state(image: &Image) -> &[u8] {
+    image.get(SEGMENTS).map_or(&[], Vec::as_slice)
+}
+
+fn put(key: &[u8], value: &impl Serialize) -> Edit {
+    Edit::Put(key.to_vec(), postcard::to_stdvec(value).expect("plain data serializes"))
+}
+
+fn parse<T: DeserializeOwned + Default>(image: &Image, key: &[u8]) -> Result<T> {
+    let value = image.get(key).map(|bytes| postcard::from_bytes(bytes)).transpose();
+    let corruption =
+        |error: postcard::Error| Error::corruption(Path::new("manifest"), 0, error.to_string());
+    Ok(value.map_err(corruption)?.unwrap_or_default())
+}

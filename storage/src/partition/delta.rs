@@ -1,0 +1,73 @@
+//! The keys of a table that the next checkpoint must write.
+
+use std::collections::BTreeMap;
+
+use super::table::{Key, Values};
+use crate::checkpoint::{Edit, Image};
+
+/// The first byte of the table's keys in the manifest.
+const TABLE: u8 = b't';
+
+/// The changes to a table since a capture.
+#[derive(Debug, Default)]
+pub(super) struct Delta {
+    keys: BTreeMap<Key, Change>,
+    is_replaced: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Change {
+    /// The capture does not have the key, so deleting it again leaves nothing to write.
+    Created,
+    Overwritten,
+    /// The capture has a prefix of this length.
+    Extended(usize),
+}
+
+impl Delta {
+    pub(super) fn replaced() -> Self {
+        Self { keys: BTreeMap::new(), is_replaced: true }
+    }
+
+    pub(super) fn on_set(&mut self, key: &Key, existed: bool, exists: bool) {
+        let first = if existed { Change::Overwritten } else { Change::Created };
+        match self.keys.entry(Key::clone(key)).or_insert(first) {
+            Change::Created if exists => {}
+            Change::Created => drop(self.keys.remove(key)),
+            change @ (Change::Overwritten | Change::Extended(_)) => *change = Change::Overwritten,
+        }
+    }
+
+    pub(super) fn on_extend(&mut self, key: &Key, len_before: Option<usize>) {
+        let first = len_before.map_or(Change::Created, Change::Extended);
+        self.keys.entry(Key::clone(key)).or_insert(first);
+    }
+
+    /// Includes the changes of an earlier capture that was not published.
+    pub(super) fn merge(&mut self, earlier: Self) {
+        self.is_replaced |= earlier.is_replaced;
+        self.keys.extend(earlier.keys.into_keys().map(|key| (key, Change::Overwritten)));
+    }
+
+    pub(super) fn edits(&self, values: &Values) -> Vec<Edit> {
+        let name = |key: &[u8]| [&[TABLE], key].concat();
+        if self.is_replaced {
+            let puts = values.iter().map(|(key, value)| Edit::Put(name(key), value.clone()));
+            return std::iter::once(Edit::DeletePrefix(vec![TABLE])).chain(puts).collect();
+        }
+        let edits = self.keys.iter().map(|(key, change)| match (values.get(key), change) {
+            (None, _) => Edit::Delete(name(key)),
+            (Some(value), Change::Extended(len)) => Edit::Extend(name(key), value[*len..].to_vec()),
+            (Some(value), Change::Created | Change::Overwritten) => {
+                Edit::Put(name(key), value.clone())
+            }
+        });
+        edits.collect()
+    }
+}
+
+/// The table of a checkpoint.
+pub(super) fn load_values(image: &Image) -> Values {
+    let table = image.range(vec![TABLE]..vec![TABLE + 1]);
+    table.map(|(key, value)| (key[1..].into(), value.clone())).collect()
+}

@@ -1,0 +1,119 @@
+//! Direct writes: the bulk data of an unreplicated entry is written only to the segments.
+//!
+//! ```text
+//! entry = DIRECT | reference (byte string) | effects, whose appends have only a sequence and time
+//! ```
+//!
+//! The log holds such an entry back until its batches are durable. Only recovery applies it, by
+//! reading them and appending their messages again.
+
+use bytes::Bytes;
+
+use super::InvalidEntry;
+use super::codec::{Reader, encode_bytes};
+use super::durable::Durable;
+use super::effect::{Effect, Previous, VERSION};
+use crate::error::Error;
+use crate::segments::{Reference, Referenced, Verified, Verifier};
+use crate::types::{Lost, Message, PartitionId};
+
+/// The first byte of an entry that refers to segments.
+pub(super) const DIRECT: u8 = 0x80 | VERSION;
+
+/// An entry whose reference has been resolved.
+#[derive(Debug)]
+pub(super) struct Expanded {
+    pub(super) index: u64,
+    pub(super) data: Bytes,
+    /// The messages whose batches are corrupt. The entry skips them.
+    pub(super) lost: Vec<Lost>,
+}
+
+impl Durable {
+    /// Replaces the messages of entry `index` with a reference, if that is worth a second fsync.
+    pub(super) fn write_directly(&self, index: u64, entry: &[u8]) -> Option<Bytes> {
+        let bytes_min = self.segments.direct_write_bytes_min()?;
+        if entry.len() < bytes_min {
+            return None;
+        }
+        let (first, effects) = strip(entry)?;
+        let saved = entry.len().checked_sub(effects.len()).filter(|saved| *saved >= bytes_min)?;
+        let (reference, mark) = self.segments.reference(first)?;
+        self.log.gate(index, mark, saved as u64);
+        self.last_reference.set(index);
+        let mut direct = vec![DIRECT];
+        encode_bytes(&mut direct, &reference.encode());
+        direct.extend_from_slice(&effects);
+        Some(direct.into())
+    }
+
+    /// Reads the messages of a direct entry, blocking. Returns `None` if the store has failed.
+    pub(super) fn expand(
+        &self,
+        index: u64,
+        entry: &[u8],
+    ) -> Result<Option<Expanded>, InvalidEntry> {
+        let (reference, input) = parse(entry).ok_or(InvalidEntry("invalid reference"))?;
+        let referenced = self.segments.read_reference(&reference);
+        referenced.map(|referenced| expand(index, input, &referenced)).transpose()
+    }
+
+    /// Whether the log may have an entry with a reference after `applied`.
+    pub(super) fn has_references_after(&self, applied: u64) -> bool {
+        applied < self.last_reference.get().min(self.log.last_index())
+    }
+}
+
+/// Checks the batches that a log entry refers to, if it is a direct one.
+pub(crate) fn verify_entry(
+    verifier: &Verifier,
+    id: PartitionId,
+    entry: &[u8],
+) -> Result<Verified, Error> {
+    let Some((reference, input)) = parse(entry) else { return Ok(Verified::default()) };
+    let referenced = verifier.read_reference(id, &reference)?;
+    let lost = expand(0, input, &referenced).map(|expanded| expanded.lost).unwrap_or_default();
+    Ok(Verified { errors: referenced.errors, lost })
+}
+
+/// The reference of a direct entry, and its effects.
+fn parse(entry: &[u8]) -> Option<(Reference, Reader<'_>)> {
+    let mut input = Reader(entry.strip_prefix(&[DIRECT])?);
+    Some((Reference::parse(input.bytes(entry.len()).ok()?)?, input))
+}
+
+/// The first sequence that an entry appends, and its effects without subjects and bodies.
+fn strip(entry: &[u8]) -> Option<(u64, Vec<u8>)> {
+    let (mut input, mut out, mut first) = (Reader(&entry[1..]), Vec::new(), None);
+    let (mut parsed, mut encoded) = (Previous::default(), Previous::default());
+    while !input.0.is_empty() {
+        let mut effect = Effect::parse(&mut input, &mut parsed).ok()?;
+        if let Effect::Append(message) = &mut effect {
+            first.get_or_insert(message.seq);
+            *message = Message { subject: &[], body: &[], header_len: 0, expires: 0, ..*message };
+        }
+        effect.encode(&mut encoded, &mut out);
+    }
+    Some((first?, out))
+}
+
+fn expand(index: u64, mut input: Reader<'_>, from: &Referenced) -> Result<Expanded, InvalidEntry> {
+    let (mut messages, mut out) = (from.messages().peekable(), vec![VERSION]);
+    let (mut parsed, mut encoded) = (Previous::default(), Previous::default());
+    let mut lost: Vec<Lost> = Vec::new();
+    while !input.0.is_empty() {
+        let mut effect = Effect::parse(&mut input, &mut parsed)?;
+        if let Effect::Append(Message { seq, time, .. }) = effect {
+            while messages.next_if(|message| message.seq < seq).is_some() {}
+            let found = messages.next_if(|message| (message.seq, message.time) == (seq, time));
+            effect = found.map_or(Effect::Skip(seq), Effect::Append);
+            match lost.last_mut().filter(|range| range.last + 1 == seq) {
+                _ if found.is_some() => {}
+                Some(range) => range.last = seq,
+                None => lost.push(Lost { first: seq, last: seq, bytes: 0 }),
+            }
+        }
+        effect.encode(&mut encoded, &mut out);
+    }
+    Ok(Expanded { index, data: out.into(), lost })
+}

@@ -1,0 +1,152 @@
+//! The messages of a durable partition: its segments, kept in step with its subject index.
+
+use std::cell::Cell;
+use std::ops::Bound;
+
+use super::checkpoint::Captured;
+use crate::segments::Segments;
+use crate::subjects::{DurableIndex, SubjectStore};
+use crate::types::{Message, Meta, Pending, Scan, SubjectState, Visit, blocking, is_blocking};
+use crate::wal::Log;
+
+/// Messages indexed per step of a rebuild.
+const REBUILD_STEP: usize = 2048;
+
+pub(super) struct Durable {
+    pub(super) log: Log,
+    pub(super) segments: Segments,
+    pub(super) subjects: DurableIndex,
+    pub(super) subject_store: SubjectStore,
+    /// The number of ranges dropped since the start.
+    pub(super) losses: Cell<u64>,
+    /// No later entry of the log refers to segments.
+    pub(super) last_reference: Cell<u64>,
+    /// The checkpoint in progress.
+    pub(super) captured: Option<Captured>,
+    /// A rollback waits for the end of that checkpoint.
+    pub(super) is_reopening: bool,
+}
+
+impl Durable {
+    #[inline]
+    pub(super) fn append(&self, message: &Message<'_>) {
+        self.segments.append(*message);
+        self.subjects.insert(message.subject, message.seq);
+    }
+
+    pub(super) fn remove(&self, seq: u64, is_erasure: bool) -> Option<Meta> {
+        if is_erasure {
+            let meta = self.segments.erase(seq)?;
+            self.subjects.erase(&meta.subject, seq);
+            self.log.erase();
+            return Some(meta);
+        }
+        self.segments.remove(seq).inspect(|meta| self.subjects.remove(&meta.subject, seq))
+    }
+
+    /// Stores those of the ascending messages that are lost. The others were removed meanwhile.
+    pub(super) fn restore(&self, mut messages: Vec<Message<'_>>) {
+        self.absorb_losses();
+        let lost = self.segments.lost();
+        messages.retain(|message| {
+            let range = lost.get(lost.partition_point(|range| range.last < message.seq));
+            range.is_some_and(|range| range.first <= message.seq)
+        });
+        if messages.is_empty() {
+            return;
+        }
+        self.segments.insert(&messages);
+        // Inserting reads neighbouring batches. A loss found there may span the new messages, so it
+        // must reach the subject index before they do, and may have taken some of them.
+        messages.retain(|message| blocking(|| self.segments.contains(message.seq)));
+        self.absorb_losses();
+        for message in &messages {
+            self.segments.clear_lost(message.seq, message.seq);
+            self.subjects.insert(message.subject, message.seq);
+        }
+    }
+
+    /// Removes from the subject index what the segments have dropped as corrupt.
+    pub(super) fn absorb_losses(&self) {
+        for lost in self.segments.take_losses() {
+            self.subjects.drop_range(lost.first, lost.last);
+            self.losses.update(|count| count + 1);
+            self.log.mark_changed();
+        }
+    }
+
+    /// Reads the subject index. A blocking read must first finish a rebuild, and may start one.
+    pub(super) fn read_subjects<T>(
+        &self,
+        mut read: impl FnMut(&DurableIndex) -> Result<T, Pending>,
+    ) -> Result<T, Pending> {
+        loop {
+            self.absorb_losses();
+            let result = read(&self.subjects);
+            if result.is_ok() || !is_blocking() || self.subjects.rebuild_from().is_none() {
+                return result;
+            }
+            while self.rebuild_some() {}
+        }
+    }
+
+    pub(super) fn visit_subjects(
+        &self,
+        from: Bound<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
+    ) -> Result<(), Pending> {
+        if !is_blocking() {
+            return self.read_subjects(|index| index.subjects(from, visit));
+        }
+        // A rebuild may interrupt it, and no subject must be visited twice.
+        let mut from = from.map(<[u8]>::to_vec);
+        self.read_subjects(|index| {
+            index.subjects(from.clone().as_ref().map(Vec::as_slice), &mut |subject, state| {
+                let next = visit(subject, state);
+                from = match &next {
+                    Visit::Seek(to) if **to > *subject => Bound::Included(to.clone()),
+                    Visit::Seek(_) | Visit::Next | Visit::Stop => Bound::Excluded(subject.to_vec()),
+                };
+                next
+            })
+        })
+    }
+
+    /// Does a bounded amount of background work. Returns whether more can be done at once.
+    pub(super) fn poll(&self) -> bool {
+        self.absorb_losses();
+        self.log.open_gates();
+        self.subjects.poll();
+        let has_more = !self.subject_store.is_congested() && self.rebuild_some();
+        // These change the state without an entry. The end of a checkpoint polls again.
+        let has_changed = self.segments.needs_checkpoint()
+            || self.subjects.has_changes()
+            || self.subjects.rebuild_from().is_some();
+        if has_changed && self.captured.is_none() {
+            self.log.mark_changed();
+            if self.segments.has_pending_erasure() && self.segments.needs_checkpoint() {
+                self.log.request_checkpoint();
+            }
+        }
+        has_more
+    }
+
+    fn rebuild_some(&self) -> bool {
+        self.absorb_losses();
+        let Some(from) = self.subjects.rebuild_from() else { return false };
+        let scan = self.segments.scan(from, REBUILD_STEP, &mut |seq, subject| {
+            self.subjects.rebuild(subject, seq);
+            false
+        });
+        if scan == Scan::End {
+            self.subjects.finish_rebuild();
+        }
+        matches!(scan, Scan::Paused(_))
+    }
+}
+
+impl std::fmt::Debug for Durable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Durable").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,219 @@
+//! The encoding of log entries: a version byte, then the effects of one turn.
+//!
+//! Effects are results, not commands, so applying them reads no clock and makes no decision.
+
+use bytes::Bytes;
+
+use super::Settings;
+use super::codec::{ParseError, Reader, encode_bytes, encode_varint};
+use crate::types::{Message, SEQ_MAX};
+
+/// The first byte of entries, snapshot requests and snapshots.
+pub(super) const VERSION: u8 = 1;
+pub(super) const SUBJECT_BYTES_MAX: usize = u16::MAX as usize;
+/// 64 MiB of payload, and room for the caller's framing.
+pub(super) const BODY_BYTES_MAX: usize = 65 << 20;
+pub(super) const KEY_BYTES_MAX: usize = 1 << 20;
+pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;
+
+const APPEND: u8 = 1;
+const REMOVE: u8 = 2;
+const ERASE: u8 = 3;
+const CLEAR: u8 = 4;
+const SKIP: u8 = 5;
+const CONFIGURE: u8 = 6;
+const PUT: u8 = 7;
+const EXTEND: u8 = 8;
+const DELETE: u8 = 9;
+
+/// One change to a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Effect<'a> {
+    Append(Message<'a>),
+    /// Removes whatever exists in an inclusive range.
+    Remove(u64, u64),
+    Erase(u64),
+    Clear,
+    Skip(u64),
+    Configure(Settings),
+    Put(&'a [u8], &'a [u8]),
+    Extend(&'a [u8], &'a [u8]),
+    Delete(&'a [u8]),
+}
+
+/// The previous append of the same entry. Sequences and times are encoded relative to it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Previous {
+    seq: u64,
+    time: u64,
+}
+
+impl<'a> Effect<'a> {
+    #[inline]
+    pub(super) fn encode(&self, previous: &mut Previous, out: &mut Vec<u8>) {
+        match *self {
+            Self::Append(message) => encode_append(&message, previous, out),
+            Self::Remove(first, last) => {
+                out.push(REMOVE);
+                encode_range(out, first, last);
+            }
+            Self::Erase(seq) => {
+                out.push(ERASE);
+                encode_varint(out, seq);
+            }
+            Self::Clear => out.push(CLEAR),
+            Self::Skip(seq) => {
+                out.push(SKIP);
+                encode_varint(out, seq);
+            }
+            Self::Configure(settings) => {
+                out.extend([CONFIGURE, settings.compress.into()]);
+                let hint = settings.retained_bytes_hint;
+                encode_varint(out, hint.map_or(0, |bytes| bytes.saturating_add(1)));
+            }
+            Self::Put(key, bytes) | Self::Extend(key, bytes) => {
+                out.push(if matches!(self, Self::Put(..)) { PUT } else { EXTEND });
+                encode_bytes(out, key);
+                encode_bytes(out, bytes);
+            }
+            Self::Delete(key) => {
+                out.push(DELETE);
+                encode_bytes(out, key);
+            }
+        }
+    }
+
+    pub(super) fn parse(
+        input: &mut Reader<'a>,
+        previous: &mut Previous,
+    ) -> Result<Self, ParseError> {
+        Ok(match input.byte()? {
+            APPEND => Self::Append(parse_append(input, previous)?),
+            REMOVE => {
+                let (first, last) = parse_range(input)?;
+                Self::Remove(first, last)
+            }
+            ERASE => Self::Erase(parse_seq(input)?),
+            CLEAR => Self::Clear,
+            SKIP => Self::Skip(parse_seq(input)?),
+            CONFIGURE => Self::Configure(Settings {
+                compress: input.byte()? != 0,
+                retained_bytes_hint: input.varint()?.checked_sub(1),
+            }),
+            PUT => Self::Put(input.bytes(KEY_BYTES_MAX)?, input.bytes(VALUE_BYTES_MAX)?),
+            EXTEND => Self::Extend(input.bytes(KEY_BYTES_MAX)?, input.bytes(VALUE_BYTES_MAX)?),
+            DELETE => Self::Delete(input.bytes(KEY_BYTES_MAX)?),
+            _ => return Err(ParseError::Invalid("unknown effect")),
+        })
+    }
+}
+
+#[inline]
+fn encode_append(message: &Message<'_>, previous: &mut Previous, out: &mut Vec<u8>) {
+    out.reserve(64 + message.subject.len() + message.body.len());
+    out.extend([APPEND, message.flags]);
+    encode_varint(out, message.seq.wrapping_sub(previous.seq));
+    encode_varint(out, message.time.wrapping_sub(previous.time));
+    encode_varint(out, message.header_len.into());
+    encode_varint(out, message.expires);
+    encode_bytes(out, message.subject);
+    encode_bytes(out, message.body);
+    *previous = Previous { seq: message.seq, time: message.time };
+}
+
+fn parse_append<'a>(
+    input: &mut Reader<'a>,
+    previous: &mut Previous,
+) -> Result<Message<'a>, ParseError> {
+    let flags = input.byte()?;
+    let seq = previous.seq.wrapping_add(input.varint()?);
+    let time = previous.time.wrapping_add(input.varint()?);
+    let (header_len, expires) = (input.varint()?, input.varint()?);
+    let (subject, body) = (input.bytes(SUBJECT_BYTES_MAX)?, input.bytes(BODY_BYTES_MAX)?);
+    let header_len = u32::try_from(header_len).ok().filter(|len| *len as usize <= body.len());
+    let header_len = header_len.ok_or(ParseError::Invalid("headers longer than the body"))?;
+    if !(1..=SEQ_MAX).contains(&seq) {
+        return Err(OUT_OF_RANGE);
+    }
+    *previous = Previous { seq, time };
+    Ok(Message { seq, time, subject, header_len, expires, flags, body })
+}
+
+const OUT_OF_RANGE: ParseError = ParseError::Invalid("sequence out of range");
+
+pub(super) fn parse_seq(input: &mut Reader<'_>) -> Result<u64, ParseError> {
+    Some(input.varint()?).filter(|seq| *seq <= SEQ_MAX).ok_or(OUT_OF_RANGE)
+}
+
+pub(super) fn encode_range(out: &mut Vec<u8>, first: u64, last: u64) {
+    encode_varint(out, first);
+    encode_varint(out, last - first);
+}
+
+/// A non-empty, inclusive range of valid sequences.
+pub(super) fn parse_range(input: &mut Reader<'_>) -> Result<(u64, u64), ParseError> {
+    let first = input.varint()?;
+    let last = first.saturating_add(input.varint()?);
+    if first == 0 || last > SEQ_MAX {
+        return Err(OUT_OF_RANGE);
+    }
+    Ok((first, last))
+}
+
+/// The entry that the leader is building.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    encoded: Vec<u8>,
+    previous: Previous,
+    /// Consecutive removals that are not encoded yet. A removal commutes with all later effects,
+    /// so the range can stay open across them: a stream at its limit logs one range per turn.
+    removed: Option<(u64, u64)>,
+    /// The size of the last entry, to allocate the next one only once.
+    size_hint: usize,
+}
+
+impl Changes {
+    pub(super) fn is_empty(&self) -> bool {
+        self.encoded.is_empty()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.encoded.len()
+    }
+
+    #[inline]
+    pub(super) fn push(&mut self, effect: Effect<'_>) {
+        if self.encoded.is_empty() {
+            self.encoded.reserve(self.size_hint + 64);
+            self.encoded.push(VERSION);
+        }
+        let Effect::Remove(first, last) = effect else {
+            return effect.encode(&mut self.previous, &mut self.encoded);
+        };
+        match &mut self.removed {
+            Some((_, end)) if *end + 1 == first => *end = last,
+            Some((start, _)) if last + 1 == *start => *start = first,
+            Some(_) | None => {
+                self.close_range();
+                self.removed = Some((first, last));
+            }
+        }
+    }
+
+    fn close_range(&mut self) {
+        if let Some((first, last)) = self.removed.take() {
+            Effect::Remove(first, last).encode(&mut self.previous, &mut self.encoded);
+        }
+    }
+
+    pub(super) fn take(&mut self) -> Bytes {
+        self.close_range();
+        let size_hint = self.encoded.len().min(1 << 20);
+        let mut entry = std::mem::replace(self, Self { size_hint, ..Self::default() }).encoded;
+        // Entries are cached and accounted by their length.
+        if entry.capacity() > 2 * entry.len() + 64 {
+            entry.shrink_to_fit();
+        }
+        entry.into()
+    }
+}

@@ -1,0 +1,262 @@
+//! The sending side of snapshots and repairs.
+//!
+//! An export pins nothing. Committed messages never change, so it reads them from the live state.
+//! That state may be ahead in removals, which the receiver can safely apply a second time.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::codec::encode_varint;
+use super::effect::{Effect, Previous};
+use super::state::State;
+use super::table::{Key, View};
+use super::transfer::{Header, Record, Request};
+use super::{Annotation, InvalidEntry, Partition, Ticket};
+use crate::types::{Lost, Message, Pending};
+
+/// Keys, messages and gaps visited per poll.
+const STEPS_MAX: usize = 8192;
+/// Blocks that may wait for a commit, so that a busy stream sends more than one per round trip.
+const WAITING_MAX: usize = 4;
+
+/// The sending side of a snapshot transfer or a repair. Drop it to cancel.
+#[derive(Debug)]
+pub struct Export {
+    partition: Partition,
+    /// `None` if this replica cannot serve the request.
+    generation: Option<u64>,
+    header: Header,
+    receiver_erasures: u64,
+    /// The table, and its last key sent.
+    table: Option<(View, Option<Key>)>,
+    spans: VecDeque<Span>,
+    has_ended: bool,
+    /// Records that are not in a block yet.
+    encoded: Vec<u8>,
+    previous: Previous,
+    body: Vec<u8>,
+    /// Encoded records, and the removal that must commit before they leave.
+    blocks: VecDeque<(Ticket, Bytes)>,
+    chunk_number: u64,
+}
+
+/// The result of [`Export::poll`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Exported {
+    /// The next chunk, for [`Import::apply`](super::Import::apply).
+    Chunk(Bytes),
+    /// The last chunk.
+    Last(Bytes),
+    /// Poll again when the partition is ready or its commit index has advanced.
+    Pending,
+    /// The partition was rolled back, replaced or removed, or is behind the receiver. Start over.
+    Aborted,
+}
+
+/// An inclusive range of sequences that remains to be sent.
+#[derive(Clone, Copy, Debug)]
+struct Span {
+    first: u64,
+    last: u64,
+    /// Otherwise the receiver has the messages, and needs only the gaps.
+    with_messages: bool,
+}
+
+impl Partition {
+    /// Starts to send what an [`Import::request`](super::Import::request) asks for, as of
+    /// [`committed`](Self::committed).
+    ///
+    /// # Errors
+    /// If the request is malformed.
+    pub fn export(&self, request: &[u8]) -> Result<Export, InvalidEntry> {
+        let request = Request::parse(request)?;
+        let state = &mut *self.state_mut();
+        let mark = state.committed();
+        let is_ahead = mark.index >= request.index && mark.last_seq >= request.last_seq;
+        let header = Header {
+            is_snapshot: request.is_snapshot,
+            index: mark.index,
+            last_seq: mark.last_seq,
+            last_time: mark.last_time,
+            erasures: mark.erasures,
+            annotation: state.history.annotation(),
+        };
+        let (mut encoded, mut previous) = (Vec::new(), Previous::default());
+        Record::Header(header.clone()).encode(&mut previous, &mut encoded);
+        if request.is_snapshot {
+            Effect::Configure(mark.settings).encode(&mut previous, &mut encoded);
+        }
+        Ok(Export {
+            partition: self.clone(),
+            generation: (is_ahead && state.importing.is_none() && !state.is_reopening())
+                .then_some(state.generation),
+            header,
+            receiver_erasures: request.erasures,
+            table: request.is_snapshot.then(|| (state.table.view(), None)),
+            spans: plan(&request, mark.last_seq),
+            has_ended: false,
+            encoded,
+            previous,
+            body: Vec::new(),
+            blocks: VecDeque::new(),
+            chunk_number: 0,
+        })
+    }
+}
+
+fn plan(request: &Request, last_seq: u64) -> VecDeque<Span> {
+    let tail = request.is_snapshot.then_some((request.last_seq + 1, last_seq));
+    let (mut spans, mut next) = (VecDeque::new(), 1);
+    for (first, last) in request.lost.iter().copied().chain(tail) {
+        if request.is_snapshot {
+            spans.push_back(Span { first: next, last: first - 1, with_messages: false });
+        }
+        spans.push_back(Span { first, last, with_messages: true });
+        next = last + 1;
+    }
+    spans.retain(|span| span.first <= span.last);
+    spans
+}
+
+impl Export {
+    /// The index of the snapshot: the sender's commit index when the export began.
+    pub fn index(&self) -> u64 {
+        self.header.index
+    }
+
+    /// The annotation in force at [`index`](Self::index).
+    pub fn annotation(&self) -> Annotation {
+        self.header.annotation.clone()
+    }
+
+    /// The next chunk, of about `max_bytes` at most; a larger message spans chunks. A chunk is
+    /// returned only once the state that it was read from has committed.
+    pub fn poll(&mut self, max_bytes: usize) -> Exported {
+        let (partition, max_bytes) = (self.partition.clone(), max_bytes.max(1));
+        let state = partition.state();
+        if self.generation != Some(state.generation) {
+            return Exported::Aborted;
+        }
+        let committed = state.committed().ticket;
+        let is_waiting = self.blocks.front().is_none_or(|(ticket, _)| *ticket > committed);
+        if is_waiting && !self.has_ended && self.blocks.len() < WAITING_MAX {
+            let is_pending = self.fill(&state, max_bytes).is_err();
+            // An empty chunk keeps the transfer going while nothing differs.
+            if !(is_pending && self.encoded.is_empty()) {
+                let block = std::mem::take(&mut self.encoded).into();
+                self.blocks.push_back((state.removal_ticket, block));
+            }
+        }
+        let Some((_, block)) = self.blocks.front_mut().filter(|it| it.0 <= committed) else {
+            return Exported::Pending;
+        };
+        let mut chunk = Vec::with_capacity(10 + block.len().min(max_bytes));
+        encode_varint(&mut chunk, self.chunk_number);
+        chunk.extend_from_slice(&block.split_to(block.len().min(max_bytes)));
+        self.chunk_number += 1;
+        if block.is_empty() {
+            self.blocks.pop_front();
+        }
+        if self.has_ended && self.blocks.is_empty() {
+            self.generation = None;
+            return Exported::Last(chunk.into());
+        }
+        Exported::Chunk(chunk.into())
+    }
+
+    fn fill(&mut self, state: &State, max_bytes: usize) -> Result<(), Pending> {
+        for _ in 0..STEPS_MAX {
+            // Stop early, so that most blocks fit one chunk.
+            if self.encoded.len() >= max_bytes - max_bytes / 8 {
+                break;
+            }
+            if self.table.is_some() {
+                self.export_key(state);
+            } else if let Some(span) = self.spans.front().copied() {
+                self.spans[0].first = self.export_from(state, span)?;
+                if self.spans[0].first > span.last {
+                    self.spans.pop_front();
+                }
+            } else {
+                self.push(&Record::End(state.removals_index()));
+                self.has_ended = true;
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn export_key(&mut self, state: &State) {
+        let Some((view, after)) = &mut self.table else { return };
+        *after = state.table.visit_next(view, after.as_deref(), |key, value| {
+            if let Some(value) = value {
+                Effect::Put(key, value).encode(&mut self.previous, &mut self.encoded);
+            }
+        });
+        if after.is_none() {
+            self.table = None;
+        }
+    }
+
+    /// Exports the message or the gap at the start of a span. Returns the sequence after it.
+    fn export_from(&mut self, state: &State, span: Span) -> Result<u64, Pending> {
+        let next = state.messages.next_seq(span.first)?.unwrap_or(u64::MAX);
+        if next > span.first {
+            return Ok(self.export_gap(state, Span { last: span.last.min(next - 1), ..span }));
+        }
+        if !span.with_messages {
+            return Ok(state.messages.dense_until(next) + 1);
+        }
+        // If either read finds the message corrupt, the next step sees it as a lost range.
+        let Some(meta) = state.messages.get(next)? else { return Ok(next) };
+        if !state.messages.read_body(next, &mut self.body)? {
+            return Ok(next);
+        }
+        let message = Message {
+            seq: next,
+            time: meta.time,
+            subject: &meta.subject,
+            header_len: meta.header_len,
+            expires: meta.expires,
+            flags: meta.flags,
+            body: &self.body,
+        };
+        Effect::Append(message).encode(&mut self.previous, &mut self.encoded);
+        Ok(next + 1)
+    }
+
+    /// What this replica has lost may still exist, so the receiver must not remove it.
+    fn export_gap(&mut self, state: &State, gap: Span) -> u64 {
+        let first = gap.first;
+        let lost = state.messages.lost().into_iter().find(|lost| lost.last >= first);
+        if let Some(lost) = lost.filter(|lost| lost.first <= first) {
+            let last = lost.last.min(gap.last);
+            if gap.with_messages {
+                let bytes = if lost.first == first { lost.bytes } else { 0 };
+                self.push(&Record::Lost(Lost { first, last, bytes }));
+            }
+            return last + 1;
+        }
+        let last = lost.map_or(gap.last, |lost| gap.last.min(lost.first - 1));
+        let is_erasure = state.erasures != self.receiver_erasures;
+        self.push(&Record::Absent { first, last, is_erasure });
+        last + 1
+    }
+
+    fn push(&mut self, record: &Record<'_>) {
+        record.encode(&mut self.previous, &mut self.encoded);
+    }
+}
+
+impl State {
+    /// The index up to which the messages may reflect removals.
+    fn removals_index(&self) -> u64 {
+        let index = if self.removal_ticket <= self.committed().ticket {
+            self.history.committed.index
+        } else {
+            self.history.applied + u64::from(!self.changes.is_empty())
+        };
+        index.max(self.consistent_from).max(self.cursor.map_or(0, |cursor| cursor.index))
+    }
+}

@@ -1,0 +1,319 @@
+//! The receiving side of snapshots and repairs.
+
+use bytes::Bytes;
+
+use super::codec::{ParseError, Reader};
+use super::effect::{Effect, Previous};
+use super::replicate::EFFECT_COST;
+use super::state::State;
+use super::table::Values;
+use super::transfer::{Header, RANGES_MAX, Record, Request};
+use super::{Applied, InvalidEntry, Partition};
+use crate::types::Message;
+
+/// The receiving side of a snapshot transfer or a repair. Dropping it keeps what has arrived.
+#[derive(Debug)]
+pub struct Import {
+    partition: Partition,
+    /// `None` once it is complete or has failed.
+    generation: Option<u64>,
+    request: Request,
+    losses: u64,
+    /// The number of the chunk that is being consumed, or else is next.
+    chunk_number: u64,
+    is_buffered: bool,
+    /// One chunk at most, after the start of one record.
+    buffer: Vec<u8>,
+    offset: usize,
+    previous: Previous,
+    header: Option<Header>,
+    table: Values,
+}
+
+/// The progress of [`Import::apply`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Imported {
+    /// The chunk is consumed. Continue with the next one.
+    Chunk,
+    /// The budget is spent. Call again with the same chunk.
+    More,
+    /// Call again with the same chunk when the partition is ready.
+    Pending,
+    /// The transfer is complete. After a snapshot, `applied()` and `annotation()` are those of the
+    /// export, and the log is empty and continues from there. That is durable when
+    /// `durable_mark()` reaches the current `log_mark()`.
+    Complete,
+}
+
+impl Partition {
+    /// Starts to receive a snapshot, after a rollback if necessary. It cancels earlier imports and
+    /// all exports.
+    pub fn begin_snapshot(&self) -> Import {
+        {
+            let state = &mut *self.state_mut();
+            state.roll_back();
+            state.generation += 1;
+        }
+        Import::new(self, true)
+    }
+
+    /// Starts to receive the lost ranges, if there are any. Entries may be applied meanwhile.
+    pub fn begin_repair(&self) -> Option<Import> {
+        Some(Import::new(self, false)).filter(|import| !import.request.lost.is_empty())
+    }
+
+    /// Whether a snapshot is partly installed, even before a restart. Until another one completes,
+    /// the replica must not apply entries, campaign or serve.
+    pub fn is_importing(&self) -> bool {
+        self.state().importing.is_some()
+    }
+
+    /// False while importing, and until the entries whose removals an import included are applied.
+    pub fn is_consistent(&self) -> bool {
+        let state = self.state();
+        state.importing.is_none()
+            && !state.is_reopening()
+            && state.history.applied >= state.consistent_from
+    }
+}
+
+impl Import {
+    fn new(partition: &Partition, is_snapshot: bool) -> Self {
+        let state = partition.state();
+        let partial = state.cursor.map(|cursor| cursor.index).max(state.importing);
+        let lost = state.messages.lost();
+        let request = Request {
+            is_snapshot,
+            index: state.history.applied.max(partial.unwrap_or(0)),
+            last_seq: state.messages.totals().last_seq,
+            erasures: state.history.committed.erasures,
+            lost: lost.iter().take(RANGES_MAX).map(|lost| (lost.first, lost.last)).collect(),
+        };
+        Self {
+            partition: partition.clone(),
+            generation: Some(state.generation),
+            request,
+            losses: state.losses(),
+            chunk_number: 0,
+            is_buffered: false,
+            buffer: Vec::new(),
+            offset: 0,
+            previous: Previous::default(),
+            header: None,
+            table: Values::new(),
+        }
+    }
+
+    /// What this replica has and lacks, for [`Partition::export`] on the sender. It is small.
+    pub fn request(&self) -> Bytes {
+        self.request.encode()
+    }
+
+    /// Installs the next chunk of one export, charging `budget` like [`Partition::apply`].
+    ///
+    /// # Errors
+    /// If the chunk is malformed or out of order, or the import was cancelled. Begin again: only
+    /// what is still missing will be sent.
+    pub fn apply(&mut self, chunk: &Bytes, budget: &mut u64) -> Result<Imported, InvalidEntry> {
+        let partition = self.partition.clone();
+        let state = &mut *partition.state_mut();
+        // A new loss may cover a message that was removed after the sender read it.
+        let is_stale = !self.request.is_snapshot && self.losses != state.losses();
+        if self.generation != Some(state.generation) || is_stale {
+            return Err(InvalidEntry("the import was cancelled"));
+        }
+        if state.is_reopening() {
+            return Ok(Imported::Pending);
+        }
+        let result = self.consume(state, chunk, budget);
+        state.messages.mark_changed();
+        if matches!(result, Err(_) | Ok(Imported::Complete)) {
+            self.generation = None;
+        }
+        result
+    }
+
+    fn consume(
+        &mut self,
+        state: &mut State,
+        chunk: &[u8],
+        budget: &mut u64,
+    ) -> Result<Imported, InvalidEntry> {
+        let mut chunk = Reader(chunk);
+        if chunk.varint()? != self.chunk_number {
+            return Err(InvalidEntry("chunk out of order"));
+        }
+        let mut buffer = std::mem::take(&mut self.buffer);
+        if !std::mem::replace(&mut self.is_buffered, true) {
+            buffer.extend_from_slice(chunk.0);
+        }
+        let mut restored = Vec::new();
+        let progress = self.install_all(state, &buffer, &mut restored, budget)?;
+        state.restore(restored);
+        if progress == Imported::Chunk {
+            buffer.drain(..self.offset);
+            (self.offset, self.is_buffered) = (0, false);
+            self.chunk_number += 1;
+        }
+        self.buffer = buffer;
+        Ok(progress)
+    }
+
+    /// Messages of lost ranges are collected in `restored`, to be written together.
+    fn install_all<'a>(
+        &mut self,
+        state: &mut State,
+        buffer: &'a [u8],
+        restored: &mut Vec<Message<'a>>,
+        budget: &mut u64,
+    ) -> Result<Imported, InvalidEntry> {
+        loop {
+            let mut input = Reader(&buffer[self.offset..]);
+            let record = match Record::parse(&mut input, &mut self.previous) {
+                Ok(record) => record,
+                Err(ParseError::Truncated) => return Ok(Imported::Chunk),
+                Err(error) => return Err(error.into()),
+            };
+            match self.install(state, record, restored, budget)? {
+                Imported::Chunk => {}
+                other => return Ok(other),
+            }
+            let end = buffer.len() - input.0.len();
+            *budget = budget.saturating_sub(EFFECT_COST + (end - self.offset) as u64);
+            self.offset = end;
+            if *budget == 0 && !input.0.is_empty() {
+                return Ok(Imported::More);
+            }
+        }
+    }
+
+    /// Returns [`Imported::Chunk`] to continue with the next record.
+    fn install<'a>(
+        &mut self,
+        state: &mut State,
+        record: Record<'a>,
+        restored: &mut Vec<Message<'a>>,
+        budget: &mut u64,
+    ) -> Result<Imported, InvalidEntry> {
+        let is_snapshot = self.request.is_snapshot;
+        let last_seq = state.messages.totals().last_seq;
+        let seq_max = match (&self.header, record.clone()) {
+            (None, Record::Header(header)) => return self.begin(state, header),
+            (None, _) => return Err(InvalidEntry("missing header")),
+            (Some(header), _) if is_snapshot => header.last_seq,
+            (Some(_), _) => self.request.last_seq,
+        };
+        match record {
+            Record::Effect(Effect::Append(message)) if message.seq <= last_seq => {
+                if restored.last().is_some_and(|before| before.seq >= message.seq) {
+                    return Err(InvalidEntry("sequences do not ascend"));
+                }
+                restored.push(message);
+            }
+            Record::Effect(Effect::Append(message)) if message.seq <= seq_max => {
+                state.messages.append(&message);
+            }
+            Record::Effect(Effect::Put(key, value)) if is_snapshot => {
+                self.table.insert(key.into(), value.to_vec());
+            }
+            Record::Effect(effect @ Effect::Configure(_)) if is_snapshot => {
+                state.perform(effect, None)
+            }
+            Record::Absent { first, last, is_erasure } if last <= seq_max => {
+                return Ok(state.install_gap(first, last, is_erasure, budget));
+            }
+            Record::Lost(lost) if lost.last <= last_seq => {}
+            Record::Lost(lost) if lost.first > last_seq && lost.last <= seq_max => {
+                state.messages.skip_to(lost.last);
+                state.messages.mark_lost(lost);
+            }
+            Record::End(index) => return self.finish(state, index),
+            Record::Header(_) | Record::Effect(_) | Record::Absent { .. } | Record::Lost(_) => {
+                return Err(InvalidEntry("unexpected record"));
+            }
+        }
+        Ok(Imported::Chunk)
+    }
+
+    fn begin(&mut self, state: &mut State, header: Header) -> Result<Imported, InvalidEntry> {
+        if header.is_snapshot != self.request.is_snapshot || header.index < self.request.index {
+            return Err(InvalidEntry("the export does not match the request"));
+        }
+        if header.is_snapshot {
+            // Entries may have been applied since the request. The snapshot must include them.
+            let index = state.cursor.map_or(state.history.applied, |cursor| cursor.index);
+            let is_ahead =
+                header.index >= index && header.last_seq >= state.messages.totals().last_seq;
+            if !is_ahead || state.has_uncommitted() || header.annotation.index > header.index {
+                return Err(InvalidEntry("the snapshot is stale"));
+            }
+            (state.importing, state.cursor) = (Some(header.index), None);
+            state.generation += 1;
+            self.generation = Some(state.generation);
+        }
+        self.header = Some(header);
+        Ok(Imported::Chunk)
+    }
+
+    fn finish(&mut self, state: &mut State, removals_index: u64) -> Result<Imported, InvalidEntry> {
+        state.consistent_from = state.consistent_from.max(removals_index);
+        let Some(header) = self.header.take().filter(|header| header.is_snapshot) else {
+            return Ok(Imported::Complete);
+        };
+        if state.messages.totals().last_seq != header.last_seq {
+            return Err(InvalidEntry("the snapshot is incomplete"));
+        }
+        state.messages.set_last_time(header.last_time);
+        let old = state.table.replace(std::mem::take(&mut self.table));
+        state.signals.discard(old);
+        (state.erasures, state.importing) = (header.erasures, None);
+        state.commit_all(header.index);
+        if let Some(log) = state.messages.as_durable().map(|durable| durable.log.clone()) {
+            // An earlier capture may have the same index, and would be taken for the snapshot.
+            if log.cancel_capture() {
+                state.end_capture(false);
+            }
+            log.reset(header.index, header.annotation.term);
+            if header.erasures != self.request.erasures {
+                // The old log's entries were kept until now, and may hold an erased message.
+                log.erase();
+            }
+        }
+        state.history.annotate(header.annotation);
+        Ok(Imported::Complete)
+    }
+}
+
+impl State {
+    fn losses(&self) -> u64 {
+        let durable = self.messages.as_durable().inspect(|durable| durable.absorb_losses());
+        durable.map_or(0, |durable| durable.losses.get())
+    }
+
+    fn restore(&self, messages: Vec<Message<'_>>) {
+        if let (false, Some(durable)) = (messages.is_empty(), self.messages.as_durable()) {
+            durable.restore(messages);
+        }
+    }
+
+    fn install_gap(
+        &mut self,
+        first: u64,
+        last: u64,
+        is_erasure: bool,
+        budget: &mut u64,
+    ) -> Imported {
+        let totals = self.messages.totals();
+        if first == 1 && last >= totals.last_seq && totals.messages > 0 && !is_erasure {
+            self.perform(Effect::Clear, None);
+        }
+        match self.remove_range(first, last, is_erasure, budget) {
+            Applied::Done => {
+                self.messages.skip_to(last);
+                Imported::Chunk
+            }
+            Applied::More => Imported::More,
+            Applied::Pending => Imported::Pending,
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! A durable partition's log, in its shard's WAL.
+
+use std::cell::Ref;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::Partition;
+use crate::types::{Entry, LogMark, Lost, Pending};
+use crate::wal::Log;
+
+impl Partition {
+    /// Appends consecutive entries to the log, replacing those from the first one's index on.
+    /// Durable partitions only, like the other log methods.
+    pub fn append_entries(&self, entries: &[Entry]) {
+        self.log().append(entries);
+    }
+
+    /// Persists an opaque state, in order with the entries.
+    pub fn set_hard_state(&self, state: Bytes) {
+        self.log().set_hard_state(state);
+    }
+
+    /// The last state set; empty at first.
+    pub fn hard_state(&self) -> Bytes {
+        self.log().hard_state()
+    }
+
+    /// The first index that the log retains; `last_index() + 1` if it is empty.
+    pub fn first_index(&self) -> u64 {
+        self.log().first_index()
+    }
+
+    /// The last index of the log.
+    pub fn last_index(&self) -> u64 {
+        self.log().last_index()
+    }
+
+    /// The term of an entry, for `first_index() - 1..=last_index()`.
+    pub fn term(&self, index: u64) -> Option<u64> {
+        self.log().term(index)
+    }
+
+    /// A prefix of the retained entries in `range`: at least one, and then up to `max_bytes`.
+    pub fn entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, Pending> {
+        self.log().entries(range, max_bytes)
+    }
+
+    /// Covers all entries, hard states and snapshots so far.
+    pub fn log_mark(&self) -> LogMark {
+        self.log().mark()
+    }
+
+    /// Writes up to this mark are durable. `Store::take_ready` names the partition when it
+    /// advances.
+    pub fn durable_mark(&self) -> LogMark {
+        self.log().durable_mark()
+    }
+
+    /// Whether damage to the WAL may have taken entries or hard states that were durable. It
+    /// persists until [`clear_damage`](Self::clear_damage). False for a volatile partition.
+    pub fn is_damaged(&self) -> bool {
+        self.is_durable() && self.log().is_damaged()
+    }
+
+    /// Declares that the caller has dealt with the damage.
+    pub fn clear_damage(&self) {
+        self.log().clear_damage();
+    }
+
+    /// Clears the damage on a serving leader that has no peer to recover from. It skips the
+    /// sequences that the lost entries may have used, and reports them as [`lost`](Self::lost).
+    pub fn accept_damage(&self) {
+        let (before, at_risk) = (self.totals().last_seq, self.log().sequences_at_risk());
+        self.skip_to(before.saturating_add(at_risk));
+        let last = self.totals().last_seq;
+        if last > before {
+            self.state_mut().messages.mark_lost(Lost { first: before + 1, last, bytes: 0 });
+        }
+        self.clear_damage();
+    }
+
+    fn log(&self) -> Ref<'_, Log> {
+        Ref::map(self.state(), |state| &state.messages.durable().log)
+    }
+}

@@ -1,0 +1,278 @@
+//! A partition's messages and subject index, wherever they are kept.
+
+use std::ops::Bound;
+
+use super::durable::Durable;
+use super::signals::Signals;
+use super::volatile::Volatile;
+use super::{Settings, Ticket};
+use crate::types::{Lost, Message, Meta, Pending, Scan, SubjectState, Totals, Visit};
+
+/// The read methods are documented on [`Partition`](super::Partition).
+#[derive(Debug)]
+pub(super) enum Messages {
+    Volatile(Box<Volatile>),
+    Durable(Box<Durable>),
+}
+
+impl Messages {
+    #[inline]
+    pub(super) fn is_durable(&self) -> bool {
+        matches!(self, Self::Durable(_))
+    }
+
+    #[inline]
+    pub(super) fn as_durable(&self) -> Option<&Durable> {
+        match self {
+            Self::Volatile(_) => None,
+            Self::Durable(it) => Some(it),
+        }
+    }
+
+    pub(super) fn durable(&self) -> &Durable {
+        self.as_durable().expect("a durable partition")
+    }
+
+    pub(super) fn durable_mut(&mut self) -> &mut Durable {
+        let Self::Durable(it) = self else { panic!("a durable partition") };
+        it
+    }
+
+    /// Includes a durable partition in the next checkpoint.
+    #[inline]
+    pub(super) fn mark_changed(&self) {
+        if let Self::Durable(it) = self {
+            it.log.mark_changed();
+        }
+    }
+
+    #[inline]
+    pub(super) fn totals(&self) -> Totals {
+        match self {
+            Self::Volatile(it) => it.live.totals,
+            Self::Durable(it) => it.segments.totals(),
+        }
+    }
+
+    pub(super) fn get(&self, seq: u64) -> Result<Option<Meta>, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.chunks.get(seq).map(|slot| it.live.meta((seq, slot)))),
+            Self::Durable(it) => it.segments.get(seq),
+        }
+    }
+
+    pub(super) fn next_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.chunks.next(seq).map(|found| it.live.meta(found))),
+            Self::Durable(it) => it.segments.next_from(seq),
+        }
+    }
+
+    pub(super) fn prev_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.chunks.prev(seq).map(|found| it.live.meta(found))),
+            Self::Durable(it) => it.segments.prev_from(seq),
+        }
+    }
+
+    pub(super) fn next_seq(&self, seq: u64) -> Result<Option<u64>, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.chunks.next(seq).map(|(seq, _)| seq)),
+            Self::Durable(it) => it.segments.next_seq(seq),
+        }
+    }
+
+    /// A sequence up to which all from the live `seq` on are live too, found in constant time.
+    pub(super) fn dense_until(&self, seq: u64) -> u64 {
+        match self {
+            Self::Volatile(it) => it.live.chunks.dense_until(seq),
+            Self::Durable(it) => it.segments.dense_until(seq),
+        }
+    }
+
+    pub(super) fn contains(&self, seq: u64) -> Result<bool, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.chunks.get(seq).is_some()),
+            Self::Durable(it) => it.segments.contains(seq),
+        }
+    }
+
+    pub(super) fn count_from(&self, seq: u64) -> Result<u64, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.count_from(seq)),
+            Self::Durable(it) => it.segments.count_from(seq),
+        }
+    }
+
+    pub(super) fn nth_newest(&self, n: u64) -> Result<Option<u64>, Pending> {
+        if !(1..=self.totals().messages).contains(&n) {
+            return Ok(None);
+        }
+        match self {
+            Self::Volatile(it) => Ok(it.live.chunks.nth_newest(n)),
+            Self::Durable(it) => it.segments.nth_newest(n - 1),
+        }
+    }
+
+    pub(super) fn first_at(&self, time: u64) -> Result<u64, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.first_at(time)),
+            Self::Durable(it) => it.segments.first_at(time),
+        }
+    }
+
+    pub(super) fn read_body(&self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Pending> {
+        out.clear();
+        match self {
+            Self::Volatile(it) => {
+                Ok(it.live.chunks.get(seq).map(|slot| out.extend_from_slice(&slot.body)).is_some())
+            }
+            Self::Durable(it) => it.segments.read_body(seq, out),
+        }
+    }
+
+    pub(super) fn scan(
+        &self,
+        from: u64,
+        limit: usize,
+        matches: &mut dyn FnMut(u64, &[u8]) -> bool,
+    ) -> Scan {
+        match self {
+            Self::Volatile(it) => it.live.scan(from, limit, matches),
+            Self::Durable(it) => it.segments.scan(from, limit, matches),
+        }
+    }
+
+    pub(super) fn subject(&self, subject: &[u8]) -> Result<Option<SubjectState>, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.subjects.subject(subject)),
+            Self::Durable(it) => it.read_subjects(|index| index.subject(subject)),
+        }
+    }
+
+    pub(super) fn subject_count(&self) -> Result<u64, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.subjects.subject_count()),
+            Self::Durable(it) => it.read_subjects(|index| index.subject_count()),
+        }
+    }
+
+    pub(super) fn subject_next(&self, subject: &[u8], seq: u64) -> Result<Option<u64>, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.subjects.subject_next(subject, seq)),
+            Self::Durable(it) => it.read_subjects(|index| index.subject_next(subject, seq)),
+        }
+    }
+
+    pub(super) fn subject_prev(&self, subject: &[u8], seq: u64) -> Result<Option<u64>, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.subjects.subject_prev(subject, seq)),
+            Self::Durable(it) => it.read_subjects(|index| index.subject_prev(subject, seq)),
+        }
+    }
+
+    pub(super) fn subject_count_from(&self, subject: &[u8], seq: u64) -> Result<u64, Pending> {
+        match self {
+            Self::Volatile(it) => Ok(it.live.subjects.subject_count_from(subject, seq)),
+            Self::Durable(it) => it.read_subjects(|index| index.subject_count_from(subject, seq)),
+        }
+    }
+
+    pub(super) fn subjects(
+        &self,
+        from: Bound<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
+    ) -> Result<(), Pending> {
+        match self {
+            Self::Volatile(it) => it.live.subjects.subjects(from, visit),
+            Self::Durable(it) => return it.visit_subjects(from, visit),
+        }
+        Ok(())
+    }
+
+    pub(super) fn lost(&self) -> Vec<Lost> {
+        match self {
+            Self::Volatile(_) => Vec::new(),
+            Self::Durable(it) => it.segments.lost(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn append(&mut self, message: &Message<'_>) {
+        match self {
+            Self::Volatile(it) => it.append(message),
+            Self::Durable(it) => it.append(message),
+        }
+    }
+
+    pub(super) fn remove(
+        &mut self,
+        seq: u64,
+        is_erasure: bool,
+        undo: Option<Ticket>,
+    ) -> Option<Meta> {
+        match self {
+            Self::Volatile(it) => it.remove(seq, undo),
+            Self::Durable(it) => it.remove(seq, is_erasure),
+        }
+    }
+
+    pub(super) fn clear(&mut self, undo: Option<Ticket>, signals: &Signals) {
+        match self {
+            Self::Volatile(it) => it.clear(undo, signals),
+            Self::Durable(it) => {
+                it.segments.clear();
+                it.subjects.clear();
+            }
+        }
+    }
+
+    pub(super) fn skip_to(&mut self, seq: u64) {
+        match self {
+            Self::Volatile(it) => it.live.totals.last_seq = it.live.totals.last_seq.max(seq),
+            Self::Durable(it) => it.segments.skip_to(seq),
+        }
+    }
+
+    /// Sets the time of the last append, whose message a snapshot may no longer include.
+    pub(super) fn set_last_time(&mut self, time: u64) {
+        match self {
+            Self::Volatile(it) => it.live.totals.last_time = time,
+            Self::Durable(it) => it.segments.set_last_time(time),
+        }
+    }
+
+    pub(super) fn configure(&mut self, settings: Settings) {
+        if let Self::Durable(it) = self {
+            it.segments.configure(settings);
+        }
+    }
+
+    pub(super) fn mark_lost(&mut self, lost: Lost) {
+        if let Self::Durable(it) = self {
+            it.segments.mark_lost(lost);
+        }
+    }
+
+    /// Records that an inclusive range holds no lost messages.
+    pub(super) fn clear_lost(&mut self, first: u64, last: u64) {
+        if let Self::Durable(it) = self {
+            it.segments.clear_lost(first, last);
+        }
+    }
+
+    /// Drops the undo records up to `ticket`.
+    pub(super) fn commit(&mut self, ticket: Ticket, signals: &Signals) {
+        if let Self::Volatile(it) = self {
+            it.commit(ticket, signals);
+        }
+    }
+
+    /// Hands the memory to the shard, which frees it incrementally.
+    pub(super) fn discard(&mut self, signals: &Signals) {
+        if let Self::Volatile(it) = self {
+            it.clear(None, signals);
+            it.commit(Ticket(u64::MAX), signals);
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The partition: messages, a subject index and a table, as a replicated state machine.
+//!
+//! The leader mutates its partition directly. The partition records the effects, and once per turn
+//! they become one log entry. A [`Ticket`] tells the caller when a mutation has committed and may
+//! be revealed. Followers and recovery apply committed entries only. Checkpoints and snapshots hold
+//! committed state only. A deposed leader rolls back.
+
+mod checkpoint;
+mod chunks;
+mod codec;
+mod delta;
+mod direct;
+mod durable;
+mod effect;
+mod export;
+mod history;
+mod import;
+mod log;
+mod messages;
+mod read;
+mod replicate;
+mod signals;
+mod state;
+mod table;
+#[cfg(test)]
+mod tests;
+mod transfer;
+mod volatile;
+mod write;
+
+use std::cell::{Ref, RefCell, RefMut};
+use std::fmt;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+pub(crate) use self::checkpoint::segments_state;
+pub(crate) use self::direct::verify_entry;
+pub use self::export::{Export, Exported};
+pub use self::import::{Import, Imported};
+use self::messages::Messages;
+pub(crate) use self::signals::Signals;
+use self::state::State;
+use crate::types::PartitionId;
+
+/// A handle to a partition. Callbacks must not reenter it.
+#[derive(Clone)]
+pub struct Partition(Rc<RefCell<State>>);
+
+impl Partition {
+    /// An empty, unreplicated partition in memory. `Store::attach` it to have it named by
+    /// `take_dirty`.
+    pub fn volatile(id: PartitionId) -> Self {
+        Self(Rc::new(RefCell::new(State::new(id, Messages::Volatile(Box::default())))))
+    }
+
+    /// The identity of this replica.
+    pub fn id(&self) -> PartitionId {
+        self.state().id
+    }
+
+    /// Whether it is on disk.
+    pub fn is_durable(&self) -> bool {
+        self.state().messages.is_durable()
+    }
+
+    /// Reports changes and garbage to a shard from now on.
+    pub(crate) fn attach(&self, signals: &Signals) {
+        let state = &mut *self.state_mut();
+        if !state.changes.is_empty() {
+            signals.mark_dirty(state.id);
+        }
+        state.signals = signals.clone();
+    }
+
+    #[inline]
+    fn state(&self) -> Ref<'_, State> {
+        self.0.borrow()
+    }
+
+    #[inline]
+    fn state_mut(&self) -> RefMut<'_, State> {
+        self.0.borrow_mut()
+    }
+}
+
+impl fmt::Debug for Partition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Partition").field(&self.0.try_borrow().map(|state| state.id.0)).finish()
+    }
+}
+
+/// A position in a partition's history of mutations; see [`Partition::ticket`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ticket(pub u64);
+
+/// How a durable partition stores its messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// Compress new batches.
+    pub compress: bool,
+    /// About how many bytes the partition will hold at most. It sizes the segments.
+    pub retained_bytes_hint: Option<u64>,
+}
+
+/// What replication stores with checkpoints and snapshots.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Annotation {
+    /// The index from which it holds, until the next annotation.
+    pub index: u64,
+    /// The term of the entries from `index` on.
+    pub term: u64,
+    /// Opaque: the membership.
+    pub data: Bytes,
+}
+
+/// The progress of [`Partition::apply`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Applied {
+    /// The entry is applied and committed.
+    Done,
+    /// The budget is spent. Call again with the same entry.
+    More,
+    /// Call again with the same entry when the partition is ready.
+    Pending,
+}
+
+/// An entry, a request or a chunk is malformed or contradicts the partition's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid replication data: {0}")]
+pub struct InvalidEntry(pub &'static str);

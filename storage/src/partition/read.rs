@@ -1,0 +1,143 @@
+//! Reading messages, subjects and the table.
+//!
+//! Reads never block: on a cache miss they start the I/O and return [`Pending`]. They see
+//! uncommitted changes.
+
+use std::ops::Bound;
+
+use super::Partition;
+use crate::types::{Lost, Meta, Pending, Scan, SubjectState, Totals, Visit};
+
+impl Partition {
+    /// The counters.
+    pub fn totals(&self) -> Totals {
+        self.state().messages.totals()
+    }
+
+    /// The message with this sequence.
+    pub fn get(&self, seq: u64) -> Result<Option<Meta>, Pending> {
+        self.state().messages.get(seq)
+    }
+
+    /// The first message at or after `seq`.
+    pub fn next_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
+        self.state().messages.next_from(seq)
+    }
+
+    /// The last message at or before `seq`.
+    pub fn prev_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
+        self.state().messages.prev_from(seq)
+    }
+
+    /// The first live sequence at or after `seq`.
+    pub fn next_seq(&self, seq: u64) -> Result<Option<u64>, Pending> {
+        self.state().messages.next_seq(seq)
+    }
+
+    /// Whether the message exists.
+    pub fn contains(&self, seq: u64) -> Result<bool, Pending> {
+        self.state().messages.contains(seq)
+    }
+
+    /// The number of messages at or after `seq`.
+    pub fn count_from(&self, seq: u64) -> Result<u64, Pending> {
+        self.state().messages.count_from(seq)
+    }
+
+    /// The sequence of the `n`-th newest message, counting from 1.
+    pub fn nth_newest(&self, n: u64) -> Result<Option<u64>, Pending> {
+        self.state().messages.nth_newest(n)
+    }
+
+    /// The first message at or after `time`, or `last_seq + 1`.
+    pub fn first_at(&self, time: u64) -> Result<u64, Pending> {
+        self.state().messages.first_at(time)
+    }
+
+    /// Replaces `out` with the body. Returns false if the message is absent or lost.
+    pub fn read_body(&self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Pending> {
+        self.state().messages.read_body(seq, out)
+    }
+
+    /// The first of at most `limit` messages from `from` on whose sequence and subject match.
+    pub fn scan(
+        &self,
+        from: u64,
+        limit: usize,
+        matches: &mut dyn FnMut(u64, &[u8]) -> bool,
+    ) -> Scan {
+        self.state().messages.scan(from, limit, matches)
+    }
+
+    /// The state of a subject that has messages.
+    pub fn subject(&self, subject: &[u8]) -> Result<Option<SubjectState>, Pending> {
+        self.state().messages.subject(subject)
+    }
+
+    /// The number of subjects that have messages.
+    pub fn subject_count(&self) -> Result<u64, Pending> {
+        self.state().messages.subject_count()
+    }
+
+    /// The subject's first sequence at or after `seq`.
+    pub fn subject_next(&self, subject: &[u8], seq: u64) -> Result<Option<u64>, Pending> {
+        self.state().messages.subject_next(subject, seq)
+    }
+
+    /// The subject's last sequence at or before `seq`.
+    pub fn subject_prev(&self, subject: &[u8], seq: u64) -> Result<Option<u64>, Pending> {
+        self.state().messages.subject_prev(subject, seq)
+    }
+
+    /// The number of the subject's messages at or after `seq`.
+    pub fn subject_count_from(&self, subject: &[u8], seq: u64) -> Result<u64, Pending> {
+        self.state().messages.subject_count_from(subject, seq)
+    }
+
+    /// Visits subjects in byte order. It may visit some and then be pending.
+    pub fn subjects(
+        &self,
+        from: Bound<&[u8]>,
+        visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
+    ) -> Result<(), Pending> {
+        self.state().messages.subjects(from, visit)
+    }
+
+    /// The ranges dropped because of corruption, in order. They persist until repaired or cleared.
+    pub fn lost(&self) -> Vec<Lost> {
+        self.state().messages.lost()
+    }
+
+    /// A copy of a value.
+    pub fn value(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.state().table.value(key).map(<[u8]>::to_vec)
+    }
+
+    /// Visits the keys with this prefix, and their values, in byte order.
+    pub fn for_each(&self, prefix: &[u8], visit: &mut dyn FnMut(&[u8], &[u8])) {
+        self.state().table.for_each(prefix, visit);
+    }
+
+    /// Copies of at most `limit` entries whose keys have this prefix and are above `after`.
+    #[must_use]
+    pub fn values_after(
+        &self,
+        prefix: &[u8],
+        after: &[u8],
+        limit: usize,
+    ) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let state = self.state();
+        let entries = state.table.after(prefix, after).take(limit);
+        entries.map(|(key, value)| (key.to_vec(), value.clone())).collect()
+    }
+
+    /// Reports keys with this prefix in `take_changed_keys`.
+    pub fn watch(&self, prefix: &[u8]) {
+        self.state_mut().table.watch(prefix);
+    }
+
+    /// The watched keys that `apply`, an import or a rollback changed, in byte order.
+    pub fn take_changed_keys(&self) -> Vec<Box<[u8]>> {
+        self.state_mut().table.take_changed_keys()
+    }
+}

@@ -1,0 +1,330 @@
+//! The partition as a state machine: proposing, applying, committing and rolling back entries.
+
+use bytes::Bytes;
+
+use super::codec::Reader;
+use super::direct::DIRECT;
+use super::effect::{Effect, Previous, VERSION};
+use super::messages::Messages;
+use super::state::State;
+use super::{Annotation, Applied, InvalidEntry, Partition, Ticket};
+use crate::types::Pending;
+
+/// What an effect or a removed message costs, in addition to its bytes.
+pub(super) const EFFECT_COST: u64 = 128;
+
+/// How far an entry is applied.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cursor {
+    pub(super) index: u64,
+    offset: usize,
+    previous: Previous,
+}
+
+impl Partition {
+    /// Covers every mutation so far.
+    pub fn ticket(&self) -> Ticket {
+        self.state().ticket
+    }
+
+    /// Mutations up to this ticket are committed. Discard all tickets before a rollback.
+    pub fn committed_ticket(&self) -> Ticket {
+        self.state().committed().ticket
+    }
+
+    /// Messages up to this sequence are committed.
+    pub fn committed_seq(&self) -> u64 {
+        self.state().committed().last_seq
+    }
+
+    /// The encoded size of the mutations that are not committed.
+    pub fn uncommitted_bytes(&self) -> u64 {
+        let state = self.state();
+        state.history.proposed_bytes + state.changes.len() as u64
+    }
+
+    /// Whether [`take_changes`](Self::take_changes) would return an entry.
+    pub fn has_changes(&self) -> bool {
+        !self.state().changes.is_empty()
+    }
+
+    /// The effects since the last call, never empty. If there are any, the state now has `index`,
+    /// which must be above [`applied`](Self::applied).
+    pub fn take_changes(&self, index: u64) -> Option<Bytes> {
+        let state = &mut *self.state_mut();
+        if state.changes.is_empty() {
+            return None;
+        }
+        let entry = state.changes.take();
+        state.history.propose(state.mark(index), entry.len() as u64);
+        state.messages.mark_changed();
+        let durable = state.messages.as_durable().filter(|_| !state.is_replicated);
+        Some(durable.and_then(|durable| durable.write_directly(index, &entry)).unwrap_or(entry))
+    }
+
+    /// False, the default, means that this is the only member. A volatile partition then commits
+    /// everything at once and records nothing, and the entries of a durable one may refer to its
+    /// files. A member added later therefore needs a snapshot.
+    pub fn set_replicated(&self, is_replicated: bool) {
+        let state = &mut *self.state_mut();
+        let was_recording = state.is_recording();
+        state.is_replicated = is_replicated;
+        if state.is_recording() != was_recording && state.cursor.is_none() {
+            state.generation += u64::from(was_recording);
+            state.commit_all(state.history.applied);
+        }
+    }
+
+    /// Applies a committed entry, charging one unit per byte and 128 per effect to `budget`. Every
+    /// call makes progress. An index up to [`applied`](Self::applied) is ignored.
+    ///
+    /// Empty `data` (a no-op or a membership change) only advances the index, and commits the
+    /// entries before it. It is allowed on a leader too.
+    ///
+    /// # Errors
+    /// If the entry is malformed or does not fit the state, which it may have changed in part; or
+    /// if the partition has uncommitted changes or is importing.
+    pub fn apply(
+        &self,
+        index: u64,
+        data: &Bytes,
+        budget: &mut u64,
+    ) -> Result<Applied, InvalidEntry> {
+        self.state_mut().apply(index, data, budget)
+    }
+
+    /// Whether the state is between two indexes: an entry is partly applied, or a rollback waits
+    /// for a checkpoint that is being written.
+    pub fn is_applying(&self) -> bool {
+        let state = self.state();
+        state.cursor.is_some() || state.is_reopening()
+    }
+
+    /// Commits the leader's own changes up to `index`, which is clamped to
+    /// [`applied`](Self::applied).
+    pub fn commit(&self, index: u64) {
+        let state = &mut *self.state_mut();
+        state.history.commit(index);
+        state.trim_undo();
+    }
+
+    /// The index of the last entry applied or taken.
+    pub fn applied(&self) -> u64 {
+        self.state().history.applied
+    }
+
+    /// The index up to which the state is committed, at most [`applied`](Self::applied).
+    pub fn committed(&self) -> u64 {
+        self.state().history.committed.index
+    }
+
+    /// Whether [`rollback`](Self::rollback) would change anything.
+    pub fn has_uncommitted(&self) -> bool {
+        self.state().has_uncommitted()
+    }
+
+    /// Discards uncommitted changes. Returns the index that the state now has, which for a durable
+    /// partition may be below the commit index: apply the entries after it again.
+    ///
+    /// If that is the index of a checkpoint that is still being written, `apply` is pending until
+    /// it ends. Should the write fail, [`applied`](Self::applied) drops to the checkpoint before.
+    pub fn rollback(&self) -> u64 {
+        let state = &mut *self.state_mut();
+        state.roll_back();
+        state.history.applied
+    }
+
+    /// Sets the term and membership from `index` on. Call it in the turn that commits `index`, at
+    /// least whenever one of them changes. Index 0 sets the initial membership.
+    pub fn set_annotation(&self, index: u64, term: u64, data: Bytes) {
+        let state = &mut *self.state_mut();
+        state.history.annotate(Annotation { index, term, data });
+        state.messages.mark_changed();
+    }
+
+    /// The annotation in force at [`committed`](Self::committed).
+    pub fn annotation(&self) -> Annotation {
+        self.state().history.annotation()
+    }
+}
+
+impl State {
+    pub(super) fn has_uncommitted(&self) -> bool {
+        !self.changes.is_empty() || self.history.has_proposals()
+    }
+
+    pub(super) fn roll_back(&mut self) {
+        if !self.has_uncommitted() {
+            return;
+        }
+        let committed = self.history.committed;
+        self.generation += 1;
+        self.table.roll_back();
+        (self.settings, self.erasures) = (committed.settings, committed.erasures);
+        match &mut self.messages {
+            Messages::Volatile(it) => {
+                it.roll_back(committed.last_seq, committed.last_time, &self.signals);
+                self.commit_all(committed.index);
+            }
+            Messages::Durable(_) => self.roll_back_durable(),
+        }
+    }
+
+    fn apply(
+        &mut self,
+        index: u64,
+        data: &[u8],
+        budget: &mut u64,
+    ) -> Result<Applied, InvalidEntry> {
+        if self.is_reopening() {
+            return Ok(Applied::Pending);
+        }
+        if index <= self.history.applied {
+            return Ok(Applied::Done);
+        }
+        if self.importing.is_some() || self.cursor.is_some_and(|cursor| cursor.index != index) {
+            return Err(InvalidEntry("a snapshot or another entry is incomplete"));
+        }
+        if self.messages.is_durable() && index != self.history.applied + 1 {
+            return Err(InvalidEntry("an entry is missing"));
+        }
+        match data.first() {
+            None => {
+                self.history.applied = index;
+                self.history.commit(index);
+                self.messages.mark_changed();
+                self.trim_undo();
+                return Ok(Applied::Done);
+            }
+            Some(&(VERSION | DIRECT)) if self.has_uncommitted() => {
+                return Err(InvalidEntry("the partition has uncommitted changes"));
+            }
+            Some(&VERSION) => {}
+            Some(&DIRECT) => return self.apply_direct(index, data, budget),
+            Some(_) => return Err(InvalidEntry("unknown version")),
+        }
+        let applied = self.apply_effects(index, data, budget)?;
+        if applied == Applied::Done {
+            self.commit_all(index);
+        }
+        Ok(applied)
+    }
+
+    fn apply_direct(
+        &mut self,
+        index: u64,
+        data: &[u8],
+        budget: &mut u64,
+    ) -> Result<Applied, InvalidEntry> {
+        let durable = self.messages.as_durable().ok_or(InvalidEntry("there are no segments"))?;
+        let resumed = self.expanded.take().filter(|it| it.index == index && self.cursor.is_some());
+        let Some(expanded) =
+            resumed.map_or_else(|| durable.expand(index, data), |it| Ok(Some(it)))?
+        else {
+            return Ok(Applied::Pending);
+        };
+        let applied = self.apply(index, &expanded.data, budget)?;
+        if applied != Applied::Done {
+            self.expanded = Some(expanded);
+            return Ok(applied);
+        }
+        for lost in expanded.lost {
+            tracing::error!("Messages {} to {} are corrupt, and lost", lost.first, lost.last);
+            self.messages.mark_lost(lost);
+        }
+        Ok(applied)
+    }
+
+    fn apply_effects(
+        &mut self,
+        index: u64,
+        data: &[u8],
+        budget: &mut u64,
+    ) -> Result<Applied, InvalidEntry> {
+        let start = Cursor { index, offset: 1, previous: Previous::default() };
+        let mut cursor = *self.cursor.get_or_insert(start);
+        let mut input = Reader(data.get(cursor.offset..).ok_or(InvalidEntry("the entry changed"))?);
+        while !input.0.is_empty() {
+            let effect = Effect::parse(&mut input, &mut cursor.previous)?;
+            match self.apply_effect(effect, budget)? {
+                Applied::Done => {}
+                unfinished => return Ok(unfinished),
+            }
+            let end = data.len() - input.0.len();
+            *budget = budget.saturating_sub(EFFECT_COST + (end - cursor.offset) as u64);
+            cursor.offset = end;
+            self.cursor = Some(cursor);
+            if *budget == 0 && !input.0.is_empty() {
+                return Ok(Applied::More);
+            }
+        }
+        Ok(Applied::Done)
+    }
+
+    /// Only removals can be unfinished, and repeating them is harmless.
+    fn apply_effect(
+        &mut self,
+        effect: Effect<'_>,
+        budget: &mut u64,
+    ) -> Result<Applied, InvalidEntry> {
+        let last_seq = self.messages.totals().last_seq;
+        match effect {
+            Effect::Append(message) if message.seq <= last_seq => {
+                return Err(InvalidEntry("sequences do not ascend"));
+            }
+            Effect::Remove(_, last) | Effect::Erase(last) if last > last_seq => {
+                return Err(InvalidEntry("removal beyond the last sequence"));
+            }
+            Effect::Remove(first, last) => return Ok(self.remove_range(first, last, false, budget)),
+            Effect::Erase(seq) => {
+                let applied = self.remove_range(seq, seq, true, budget);
+                self.erasures += u64::from(applied == Applied::Done);
+                return Ok(applied);
+            }
+            // The undo record keeps a partly applied entry out of views of the table.
+            Effect::Put(key, _) | Effect::Extend(key, _) | Effect::Delete(key) => {
+                self.table.report(key);
+                self.ticket.0 += 1;
+                self.perform(effect, Some(self.ticket));
+            }
+            Effect::Append(_) | Effect::Clear | Effect::Skip(_) | Effect::Configure(_) => {
+                self.perform(effect, None);
+            }
+        }
+        Ok(Applied::Done)
+    }
+
+    /// Removes the messages of an inclusive range, which is known to be committed.
+    pub(super) fn remove_range(
+        &mut self,
+        first: u64,
+        last: u64,
+        is_erasure: bool,
+        budget: &mut u64,
+    ) -> Applied {
+        let mut from = first;
+        while from <= last {
+            let seq = match self.messages.next_seq(from) {
+                Ok(Some(seq)) if seq <= last => seq,
+                Ok(_) => break,
+                Err(Pending) => return Applied::Pending,
+            };
+            if *budget == 0 && from > first {
+                return Applied::More;
+            }
+            if self.messages.is_durable() && self.messages.get(seq).is_err() {
+                return Applied::Pending;
+            }
+            self.messages.remove(seq, is_erasure, None);
+            *budget = budget.saturating_sub(EFFECT_COST);
+            from = seq + 1;
+        }
+        if let (true, Some(durable)) = (is_erasure, self.messages.as_durable()) {
+            // The log may hold a message that the segments never had.
+            durable.log.erase();
+        }
+        // Otherwise a repair that is under way could bring the messages back.
+        self.messages.clear_lost(first, last);
+        Applied::Done
+    }
+}

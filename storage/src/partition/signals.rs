@@ -1,0 +1,74 @@
+//! What partitions report to their shard.
+
+use std::cell::RefCell;
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt::Debug;
+use std::rc::Rc;
+
+use crate::types::PartitionId;
+
+/// A structure that is too large to drop in one turn.
+pub(crate) trait Garbage: Debug {
+    /// Frees a bounded part. Returns whether more remains.
+    fn free_some(&mut self) -> bool;
+}
+
+/// A handle that the partitions of one shard share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Signals(Rc<Queues>);
+
+#[derive(Debug, Default)]
+struct Queues {
+    is_detached: bool,
+    dirty: RefCell<BTreeSet<PartitionId>>,
+    ready: RefCell<BTreeSet<PartitionId>>,
+    garbage: RefCell<VecDeque<Box<dyn Garbage>>>,
+}
+
+impl Signals {
+    /// For a partition without a shard: garbage is freed at once.
+    pub(super) fn detached() -> Self {
+        Self(Rc::new(Queues { is_detached: true, ..Queues::default() }))
+    }
+
+    pub(crate) fn mark_dirty(&self, id: PartitionId) {
+        self.0.dirty.borrow_mut().insert(id);
+    }
+
+    pub(crate) fn mark_ready(&self, id: PartitionId) {
+        self.0.ready.borrow_mut().insert(id);
+    }
+
+    /// The partitions that have begun a new entry since the last call.
+    pub(crate) fn take_dirty(&self) -> Vec<PartitionId> {
+        self.0.dirty.take().into_iter().collect()
+    }
+
+    pub(crate) fn take_ready(&self) -> Vec<PartitionId> {
+        self.0.ready.take().into_iter().collect()
+    }
+
+    pub(crate) fn has_ready(&self) -> bool {
+        !self.0.ready.borrow().is_empty()
+    }
+
+    /// Frees the first part now, so that small structures never queue up.
+    pub(crate) fn discard(&self, mut garbage: impl Garbage + 'static) {
+        if !self.0.is_detached && garbage.free_some() {
+            self.0.garbage.borrow_mut().push_back(Box::new(garbage));
+        }
+    }
+
+    pub(crate) fn has_garbage(&self) -> bool {
+        !self.0.garbage.borrow().is_empty()
+    }
+
+    /// Frees a bounded amount of discarded memory. Returns whether more remains.
+    pub(crate) fn free_some(&self) -> bool {
+        let mut garbage = self.0.garbage.borrow_mut();
+        if garbage.front_mut().is_some_and(|first| !first.free_some()) {
+            garbage.pop_front();
+        }
+        !garbage.is_empty()
+    }
+}

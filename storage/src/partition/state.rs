@@ -1,0 +1,181 @@
+//! The state behind a [`Partition`](super::Partition) handle, and how effects change it.
+
+use super::direct::Expanded;
+use super::effect::{Changes, Effect};
+use super::history::{History, Mark};
+use super::messages::Messages;
+use super::replicate::Cursor;
+use super::signals::Signals;
+use super::table::Table;
+use super::{Settings, Ticket};
+use crate::types::{Meta, PartitionId};
+
+#[derive(Debug)]
+pub(super) struct State {
+    pub(super) id: PartitionId,
+    pub(super) messages: Messages,
+    pub(super) table: Table,
+    pub(super) settings: Settings,
+    /// The number of erasures ever. It tells an export whether the receiver has missed one.
+    pub(super) erasures: u64,
+    pub(super) history: History,
+    pub(super) changes: Changes,
+    /// The progress of an entry that is partly applied.
+    pub(super) cursor: Option<Cursor>,
+    /// That entry with its messages, if it refers to segments.
+    pub(super) expanded: Option<Expanded>,
+    pub(super) is_replicated: bool,
+    /// The last mutation.
+    pub(super) ticket: Ticket,
+    /// The leader's last mutation of messages.
+    pub(super) messages_ticket: Ticket,
+    /// The leader's last removal.
+    pub(super) removal_ticket: Ticket,
+    /// Changes when the state is replaced, which cancels exports and imports.
+    pub(super) generation: u64,
+    /// The index of a snapshot that is partly installed.
+    pub(super) importing: Option<u64>,
+    /// An import included removals up to this index.
+    pub(super) consistent_from: u64,
+    pub(super) signals: Signals,
+}
+
+impl State {
+    pub(super) fn new(id: PartitionId, messages: Messages) -> Self {
+        Self {
+            id,
+            messages,
+            table: Table::default(),
+            settings: Settings::default(),
+            erasures: 0,
+            history: History::default(),
+            changes: Changes::default(),
+            cursor: None,
+            expanded: None,
+            is_replicated: false,
+            ticket: Ticket(0),
+            messages_ticket: Ticket(0),
+            removal_ticket: Ticket(0),
+            generation: 0,
+            importing: None,
+            consistent_from: 0,
+            signals: Signals::detached(),
+        }
+    }
+
+    /// Whether mutations become entries. Otherwise they commit at once.
+    #[inline]
+    pub(super) fn is_recording(&self) -> bool {
+        self.is_replicated || self.messages.is_durable()
+    }
+
+    /// The ticket of the next mutation, if it may have to be undone.
+    pub(super) fn undo_ticket(&self) -> Option<Ticket> {
+        self.is_recording().then_some(Ticket(self.ticket.0 + 1))
+    }
+
+    /// The current scalar state, as that of `index`.
+    pub(super) fn mark(&self, index: u64) -> Mark {
+        let totals = self.messages.totals();
+        Mark {
+            index,
+            ticket: self.ticket,
+            last_seq: totals.last_seq,
+            last_time: totals.last_time,
+            settings: self.settings,
+            erasures: self.erasures,
+        }
+    }
+
+    /// The scalar state of everything committed.
+    pub(super) fn committed(&self) -> Mark {
+        if self.is_recording() {
+            self.history.committed
+        } else {
+            self.mark(self.history.committed.index)
+        }
+    }
+
+    /// Performs and records a mutation of the leader, other than a removal.
+    #[inline]
+    pub(super) fn mutate(&mut self, effect: Effect<'_>) {
+        self.perform(effect, self.undo_ticket());
+        self.record(effect);
+    }
+
+    /// Performs and records a removal by the leader.
+    pub(super) fn remove(&mut self, seq: u64, is_erasure: bool) -> Option<Meta> {
+        let meta = self.messages.remove(seq, is_erasure, self.undo_ticket())?;
+        self.erasures += u64::from(is_erasure);
+        self.record(if is_erasure { Effect::Erase(seq) } else { Effect::Remove(seq, seq) });
+        Some(meta)
+    }
+
+    #[inline]
+    fn record(&mut self, effect: Effect<'_>) {
+        assert!(self.cursor.is_none() && self.importing.is_none(), "only a leader mutates");
+        self.ticket.0 += 1;
+        if !self.is_recording() {
+            return;
+        }
+        match effect {
+            Effect::Remove(..) | Effect::Erase(_) | Effect::Clear => {
+                (self.messages_ticket, self.removal_ticket) = (self.ticket, self.ticket);
+            }
+            Effect::Append(_) | Effect::Skip(_) | Effect::Configure(_) => {
+                self.messages_ticket = self.ticket;
+            }
+            Effect::Put(..) | Effect::Extend(..) | Effect::Delete(_) => {}
+        }
+        if self.changes.is_empty() {
+            self.signals.mark_dirty(self.id);
+        }
+        self.changes.push(effect);
+    }
+
+    /// Performs a valid effect that needs no read.
+    #[inline]
+    pub(super) fn perform(&mut self, effect: Effect<'_>, undo: Option<Ticket>) {
+        match effect {
+            Effect::Append(message) => self.messages.append(&message),
+            Effect::Remove(..) | Effect::Erase(_) => unreachable!("removals read first"),
+            Effect::Clear => self.messages.clear(undo, &self.signals),
+            Effect::Skip(seq) => self.messages.skip_to(seq),
+            Effect::Configure(settings) => {
+                self.settings = settings;
+                self.messages.configure(settings);
+            }
+            Effect::Put(key, value) => self.table.set(key, Some(value), undo),
+            Effect::Extend(key, bytes) => self.table.extend(key, bytes, undo),
+            Effect::Delete(key) => self.table.set(key, None, undo),
+        }
+    }
+
+    /// Whether a rollback is waiting to take effect, so that the state must not be used.
+    pub(super) fn is_reopening(&self) -> bool {
+        self.messages.as_durable().is_some_and(|durable| durable.is_reopening)
+    }
+
+    /// Drops the undo records of what has committed.
+    pub(super) fn trim_undo(&mut self) {
+        let ticket = self.history.committed.ticket;
+        self.table.commit(ticket);
+        self.messages.commit(ticket, &self.signals);
+    }
+
+    /// Declares the current state to be the committed state at `index`.
+    pub(super) fn commit_all(&mut self, index: u64) {
+        self.changes = Changes::default();
+        (self.cursor, self.expanded) = (None, None);
+        self.history.reset(self.mark(index));
+        self.messages.mark_changed();
+        self.trim_undo();
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        self.signals.discard(std::mem::take(&mut self.table).into_values());
+        self.messages.discard(&self.signals);
+    }
+}

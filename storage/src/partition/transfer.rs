@@ -1,0 +1,159 @@
+//! The wire format of snapshots and repairs.
+//!
+//! The receiver sends a [`Request`]. The sender responds with a stream of [`Record`]s, cut into
+//! numbered chunks at arbitrary offsets: a header, the table, messages and gaps in sequence order,
+//! and an end. A repair has no table.
+
+use bytes::Bytes;
+
+use super::codec::{ParseError, Reader, encode_bytes, encode_varint};
+use super::effect::{Effect, Previous, VERSION, encode_range, parse_range, parse_seq};
+use super::{Annotation, InvalidEntry};
+use crate::types::Lost;
+
+/// Lost ranges per request. Later repairs take care of the rest.
+pub(super) const RANGES_MAX: usize = 1024;
+const ANNOTATION_BYTES_MAX: usize = 1 << 20;
+
+const HEADER: u8 = 0x80;
+const ABSENT: u8 = 0x81;
+const LOST: u8 = 0x82;
+const END: u8 = 0x83;
+
+/// What the receiver has and lacks.
+#[derive(Clone, Debug)]
+pub(super) struct Request {
+    pub(super) is_snapshot: bool,
+    /// The sender must have committed at least this much.
+    pub(super) index: u64,
+    pub(super) last_seq: u64,
+    pub(super) erasures: u64,
+    /// Inclusive, ascending and disjoint.
+    pub(super) lost: Vec<(u64, u64)>,
+}
+
+impl Request {
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = vec![VERSION, self.is_snapshot.into()];
+        [self.index, self.last_seq, self.erasures].iter().for_each(|n| encode_varint(&mut out, *n));
+        self.lost.iter().for_each(|(first, last)| encode_range(&mut out, *first, *last));
+        out.into()
+    }
+
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, InvalidEntry> {
+        let mut input = Reader(bytes);
+        if input.byte()? != VERSION {
+            return Err(InvalidEntry("unknown version"));
+        }
+        let (is_snapshot, index) = (input.byte()? != 0, input.varint()?);
+        let (last_seq, erasures) = (parse_seq(&mut input)?, input.varint()?);
+        let mut lost = Vec::<(u64, u64)>::new();
+        while !input.0.is_empty() {
+            let (first, last) = parse_range(&mut input)?;
+            let ascends = lost.last().is_none_or(|before| before.1 < first);
+            if !ascends || last > last_seq || lost.len() == RANGES_MAX {
+                return Err(InvalidEntry("invalid lost ranges"));
+            }
+            lost.push((first, last));
+        }
+        Ok(Self { is_snapshot, index, last_seq, erasures, lost })
+    }
+}
+
+/// The sender's committed state when the export began.
+#[derive(Clone, Debug)]
+pub(super) struct Header {
+    pub(super) is_snapshot: bool,
+    pub(super) index: u64,
+    pub(super) last_seq: u64,
+    pub(super) last_time: u64,
+    pub(super) erasures: u64,
+    pub(super) annotation: Annotation,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Record<'a> {
+    Header(Header),
+    /// The settings, a value of the table or a message.
+    Effect(Effect<'a>),
+    /// An inclusive range without messages. If the receiver has missed an erasure, it cannot tell
+    /// which removal that was, so it erases them all.
+    Absent {
+        first: u64,
+        last: u64,
+        is_erasure: bool,
+    },
+    /// A range that the receiver lacks and the sender has lost.
+    Lost(Lost),
+    /// The records include removals up to this index.
+    End(u64),
+}
+
+impl<'a> Record<'a> {
+    pub(super) fn encode(&self, previous: &mut Previous, out: &mut Vec<u8>) {
+        match self {
+            Self::Header(it) => {
+                out.extend([HEADER, VERSION, it.is_snapshot.into()]);
+                let Annotation { index, term, data } = &it.annotation;
+                for number in [it.index, it.last_seq, it.last_time, it.erasures, *index, *term] {
+                    encode_varint(out, number);
+                }
+                encode_bytes(out, data);
+            }
+            Self::Effect(effect) => effect.encode(previous, out),
+            Self::Absent { first, last, is_erasure } => {
+                out.extend([ABSENT, (*is_erasure).into()]);
+                encode_range(out, *first, *last);
+            }
+            Self::Lost(lost) => {
+                out.push(LOST);
+                encode_range(out, lost.first, lost.last);
+                encode_varint(out, lost.bytes);
+            }
+            Self::End(index) => {
+                out.push(END);
+                encode_varint(out, *index);
+            }
+        }
+    }
+
+    pub(super) fn parse(
+        input: &mut Reader<'a>,
+        previous: &mut Previous,
+    ) -> Result<Self, ParseError> {
+        if input.0.first().is_some_and(|tag| *tag < HEADER) {
+            return Effect::parse(input, previous).map(Self::Effect);
+        }
+        Ok(match input.byte()? {
+            HEADER => Self::Header(parse_header(input)?),
+            ABSENT => {
+                let (is_erasure, (first, last)) = (input.byte()? != 0, parse_range(input)?);
+                Self::Absent { first, last, is_erasure }
+            }
+            LOST => {
+                let (first, last) = parse_range(input)?;
+                Self::Lost(Lost { first, last, bytes: input.varint()? })
+            }
+            END => Self::End(input.varint()?),
+            _ => return Err(ParseError::Invalid("unknown record")),
+        })
+    }
+}
+
+fn parse_header(input: &mut Reader<'_>) -> Result<Header, ParseError> {
+    if input.byte()? != VERSION {
+        return Err(ParseError::Invalid("unknown version"));
+    }
+    Ok(Header {
+        is_snapshot: input.byte()? != 0,
+        index: input.varint()?,
+        last_seq: parse_seq(input)?,
+        last_time: input.varint()?,
+        erasures: input.varint()?,
+        annotation: Annotation {
+            index: input.varint()?,
+            term: input.varint()?,
+            data: Bytes::copy_from_slice(input.bytes(ANNOTATION_BYTES_MAX)?),
+        },
+    })
+}

@@ -1,0 +1,75 @@
+//! The leader's mutations. They take effect at once, and become part of the next entry.
+
+use super::effect::{BODY_BYTES_MAX, Effect, KEY_BYTES_MAX, SUBJECT_BYTES_MAX, VALUE_BYTES_MAX};
+use super::{Partition, Settings};
+use crate::types::{Message, Meta, SEQ_MAX};
+
+impl Partition {
+    /// Appends a message.
+    pub fn append(&self, message: Message<'_>) {
+        let state = &mut *self.state_mut();
+        // Followers would reject the entry.
+        assert!(state.messages.totals().last_seq < message.seq && message.seq <= SEQ_MAX);
+        assert!(message.subject.len() <= SUBJECT_BYTES_MAX && message.body.len() <= BODY_BYTES_MAX);
+        assert!(message.header_len as usize <= message.body.len());
+        state.mutate(Effect::Append(message));
+    }
+
+    /// Removes a message. It blocks unless `get` has just succeeded.
+    pub fn remove(&self, seq: u64) -> Option<Meta> {
+        self.state_mut().remove(seq, false)
+    }
+
+    /// Like `remove`, and also overwrites the message on disk.
+    pub fn erase(&self, seq: u64) -> Option<Meta> {
+        self.state_mut().remove(seq, true)
+    }
+
+    /// Removes all messages in constant time, keeping the last sequence.
+    pub fn clear(&self) {
+        self.state_mut().mutate(Effect::Clear);
+    }
+
+    /// Raises the last sequence, to at most 2^63.
+    pub fn skip_to(&self, last_seq: u64) {
+        let last_seq = last_seq.min(1 << 63);
+        if last_seq > self.totals().last_seq {
+            self.state_mut().mutate(Effect::Skip(last_seq));
+        }
+    }
+
+    /// Whether a file, the WAL included, may still hold an erased body.
+    pub fn has_pending_erasure(&self) -> bool {
+        let state = self.state();
+        state
+            .messages
+            .as_durable()
+            .is_some_and(|it| it.log.has_pending_erasure() || it.segments.has_pending_erasure())
+    }
+
+    /// Changes the settings.
+    pub fn configure(&self, settings: Settings) {
+        if settings != self.state().settings {
+            self.state_mut().mutate(Effect::Configure(settings));
+        }
+    }
+
+    /// Sets a value of the table.
+    pub fn put(&self, key: &[u8], value: &[u8]) {
+        assert!(key.len() <= KEY_BYTES_MAX && value.len() <= VALUE_BYTES_MAX);
+        self.state_mut().mutate(Effect::Put(key, value));
+    }
+
+    /// Appends to a value, creating it if necessary.
+    pub fn extend(&self, key: &[u8], bytes: &[u8]) {
+        assert!(key.len() <= KEY_BYTES_MAX && bytes.len() <= VALUE_BYTES_MAX);
+        self.state_mut().mutate(Effect::Extend(key, bytes));
+    }
+
+    /// Deletes a value.
+    pub fn delete(&self, key: &[u8]) {
+        if self.state().table.value(key).is_some() {
+            self.state_mut().mutate(Effect::Delete(key));
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Batches: runs of messages, stored as a frame of metadata followed by a frame of bodies.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Message, Meta};
+
+/// A batch under construction.
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    pub(super) records: Arc<Records>,
+    pub(super) bodies: Vec<u8>,
+}
+
+/// The metadata of a batch's messages, in ascending order of sequence.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Records {
+    list: Vec<Record>,
+    subjects: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Record {
+    pub(super) seq: u64,
+    pub(super) time: u64,
+    expires: u64,
+    subject_start: u32,
+    body_start: u32,
+    body_len: u32,
+    header_len: u32,
+    subject_len: u16,
+    flags: u8,
+}
+
+/// A [`Record`] on disk. Sequence and time are differences from the previous record.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    seq: u64,
+    time: u64,
+    subject_len: u16,
+    body_len: u32,
+    header_len: u32,
+    expires: u64,
+    flags: u8,
+}
+
+/// What a set of messages contributes to the totals.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Usage {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+    pub(super) with_headers: u64,
+}
+
+impl Batch {
+    pub(super) fn is_empty(&self) -> bool {
+        self.records.list.is_empty()
+    }
+
+    /// The approximate size on disk, uncompressed.
+    pub(super) fn len(&self) -> usize {
+        self.bodies.len() + self.records.subjects.len() + self.records.list.len() * RECORD_BYTES
+    }
+
+    /// Whether `message` belongs in this batch. A large message gets a batch of its own, so that
+    /// reading its neighbours does not read it.
+    pub(super) fn has_capacity(&self, message: &Message<'_>, limit: usize) -> bool {
+        self.is_empty()
+            || self.len() + message.subject.len() + message.body.len() <= limit
+                && self.records.list.len() < MESSAGES_MAX
+    }
+
+    pub(super) fn push(&mut self, message: &Message<'_>) -> Usage {
+        let records = Arc::make_mut(&mut self.records);
+        let record = Record {
+            seq: message.seq,
+            time: message.time,
+            expires: message.expires,
+            subject_start: to_u32(records.subjects.len()),
+            body_start: to_u32(self.bodies.len()),
+            body_len: to_u32(message.body.len()),
+            header_len: message.header_len,
+            subject_len: message.subject.len().try_into().expect("a subject is below 64 KiB"),
+            flags: message.flags,
+        };
+        records.list.push(record);
+        records.subjects.extend_from_slice(message.subject);
+        self.bodies.extend_from_slice(message.body);
+        record.usage()
+    }
+
+    /// Empties the batch, keeping its buffers.
+    pub(super) fn clear(&mut self) {
+        let records = Arc::make_mut(&mut self.records);
+        records.list.clear();
+        records.subjects.clear();
+        self.bodies.clear();
+    }
+
+    /// An empty batch with buffers for as much as this one holds.
+    pub(super) fn successor(&self) -> Self {
+        let list = Vec::with_capacity(self.records.list.len());
+        let subjects = Vec::with_capacity(self.records.subjects.len());
+        let bodies = Vec::with_capacity(self.bodies.len());
+        Self { records: Arc::new(Records { list, subjects }), bodies }
+    }
+
+    pub(super) fn messages(&self) -> impl Iterator<Item = Message<'_>> {
+        self.records.messages(&self.bodies)
+    }
+}
+
+impl Records {
+    pub(super) fn all(&self) -> &[Record] {
+        &self.list
+    }
+
+    /// The records from `seq` on.
+    pub(super) fn starting_at(&self, seq: u64) -> &[Record] {
+        let first = self.list.first().map_or(0, |record| record.seq);
+        let guess = usize::try_from(seq.saturating_sub(first)).unwrap_or(usize::MAX);
+        if self.list.get(guess).is_some_and(|record| record.seq == seq) {
+            return &self.list[guess..];
+        }
+        &self.list[self.list.partition_point(|record| record.seq < seq)..]
+    }
+
+    pub(super) fn find(&self, seq: u64) -> Option<&Record> {
+        self.starting_at(seq).first().filter(|record| record.seq == seq)
+    }
+
+    pub(super) fn subject(&self, record: &Record) -> &[u8] {
+        &self.subjects[record.subject_start as usize..][..record.subject_len.into()]
+    }
+
+    pub(super) fn meta(&self, record: &Record) -> Meta {
+        let Record { seq, time, expires, body_len, header_len, flags, .. } = *record;
+        let subject = self.subject(record).into();
+        Meta { seq, time, subject, header_len, body_len, expires, flags }
+    }
+
+    /// `bodies` must have the length [`bodies_len`](Self::bodies_len).
+    pub(super) fn messages<'a>(&'a self, bodies: &'a [u8]) -> impl Iterator<Item = Message<'a>> {
+        self.list.iter().map(|record| {
+            let Record { seq, time, expires, header_len, flags, .. } = *record;
+            let (subject, body) = (self.subject(record), &bodies[record.body()]);
+            Message { seq, time, subject, header_len, expires, flags, body }
+        })
+    }
+
+    pub(super) fn bodies_len(&self) -> usize {
+        self.list.last().map_or(0, |record| record.body().end)
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        let with_headers = self.list.iter().filter(|record| record.header_len > 0).count() as u64;
+        let bytes = (self.subjects.len() + self.bodies_len()) as u64;
+        Usage { messages: self.list.len() as u64, bytes, with_headers }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.list.capacity() * size_of::<Record>() + self.subjects.capacity()
+    }
+
+    /// The count, the records, and then all subjects.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::with_capacity(self.list.len() * 2 * RECORD_BYTES + self.subjects.len());
+        out = encode(&self.list.len(), out);
+        let mut previous = (0, 0);
+        for record in &self.list {
+            let Record { subject_len, body_len, header_len, expires, flags, .. } = *record;
+            let (seq, time) = (record.seq - previous.0, record.time.wrapping_sub(previous.1));
+            let stored = Stored { seq, time, subject_len, body_len, header_len, expires, flags };
+            out = encode(&stored, out);
+            previous = (record.seq, record.time);
+        }
+        out.extend_from_slice(&self.subjects);
+        out
+    }
+
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let (count, mut rest) = postcard::take_from_bytes::<usize>(bytes).ok()?;
+        let mut list = Vec::with_capacity(count.min(rest.len()));
+        let (mut seq, mut time, mut subject_start, mut body_start) = (0_u64, 0_u64, 0_u32, 0_u32);
+        for _ in 0..count {
+            let stored: Stored;
+            (stored, rest) = postcard::take_from_bytes(rest).ok()?;
+            let Stored { subject_len, body_len, header_len, expires, flags, .. } = stored;
+            (seq, time) = (seq.checked_add(stored.seq)?, time.wrapping_add(stored.time));
+            list.push(Record {
+                seq,
+                time,
+                expires,
+                subject_start,
+                body_start,
+                body_len,
+                header_len,
+                subject_len,
+                flags,
+            });
+            subject_start = subject_start.checked_add(subject_len.into())?;
+            body_start = body_start.checked_add(body_len)?;
+        }
+        (rest.len() == subject_start as usize).then(|| Self { list, subjects: rest.to_vec() })
+    }
+}
+
+impl Record {
+    /// The position of its body among the batch's bodies.
+    pub(super) const fn body(&self) -> Range<usize> {
+        self.body_start as usize..self.body_start as usize + self.body_len as usize
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        let bytes = u64::from(self.subject_len) + u64::from(self.body_len);
+        Usage { messages: 1, bytes, with_headers: (self.header_len > 0).into() }
+    }
+}
+
+impl Usage {
+    /// The approximate size on disk, uncompressed.
+    pub(super) const fn weight(self) -> u64 {
+        self.bytes + self.messages * RECORD_BYTES as u64
+    }
+}
+
+impl std::ops::AddAssign for Usage {
+    fn add_assign(&mut self, other: Self) {
+        self.messages += other.messages;
+        self.bytes += other.bytes;
+        self.with_headers += other.with_headers;
+    }
+}
+
+impl std::ops::SubAssign for Usage {
+    fn sub_assign(&mut self, other: Self) {
+        self.messages -= other.messages;
+        self.bytes -= other.bytes;
+        self.with_headers -= other.with_headers;
+    }
+}
+
+/// Appends the postcard encoding of `value`.
+pub(super) fn encode(value: &impl Serialize, out: Vec<u8>) -> Vec<u8> {
+    postcard::to_extend(value, out).expect("a vector has no size limit")
+}
+
+pub(super) fn to_u32(len: usize) -> u32 {
+    u32::try_from(len).expect("a batch is below 4 GiB")
+}
+
+/// The typical size of a stored record.
+const RECORD_BYTES: usize = 8;
+/// With the limit on a segment's batches, this bounds the size of its bitmap.
+const MESSAGES_MAX: usize = 512;

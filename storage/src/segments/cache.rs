@@ -1,0 +1,154 @@
+//! A shard's caches of what is stored in segment files.
+//!
+//! A read may need a directory, a bitmap and a batch, which arrive in different turns. So that it
+//! always makes progress, a cache may exceed its budget for entries that were used since the
+//! oldest load in flight began.
+
+use std::collections::VecDeque;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use foldhash::fast::FixedState;
+use hashlink::{LinkedHashMap, LruCache};
+use roaring::RoaringTreemap;
+
+use super::batch::Records;
+use super::directory::{Directory, Entry};
+use super::load::Run;
+use crate::PartitionId;
+
+/// A segment's key, and an offset in its file.
+pub(super) type Key = (u64, u64);
+
+pub(super) struct Caches {
+    pub(super) directories: Cache<Directory>,
+    pub(super) bitmaps: Cache<RoaringTreemap>,
+    pub(super) records: Cache<Records>,
+    pub(super) bodies: Cache<Vec<u8>>,
+    /// Sequential readers, by the last sequence of the batch that they are reading.
+    pub(super) runs: LruCache<(PartitionId, u64), Run, FixedState>,
+    /// The loads in flight, with the turn in which they began.
+    leases: VecDeque<(u64, Weak<()>)>,
+    /// For each recent turn, the turn in which the oldest load in flight began.
+    floors: [u64; GRACE_TURNS],
+}
+
+/// Protects the entries that are in use from eviction, until it is dropped.
+pub(super) struct Lease(#[expect(dead_code, reason = "only its lifetime matters")] Rc<()>);
+
+pub(super) struct Cache<T> {
+    slots: LinkedHashMap<Key, Slot<T>, FixedState>,
+    weigh: fn(&T) -> usize,
+    bytes: u64,
+    budget: u64,
+    turn: u64,
+}
+
+struct Slot<T> {
+    value: Arc<T>,
+    bytes: u64,
+    used: u64,
+}
+
+impl Caches {
+    pub(super) fn new(budget: u64) -> Self {
+        Self {
+            directories: Cache::new(budget / 4, |it| it.capacity() * size_of::<Entry>()),
+            bitmaps: Cache::new(budget / 4, RoaringTreemap::serialized_size),
+            records: Cache::new(budget / 2, Records::heap_bytes),
+            bodies: Cache::new(budget, Vec::capacity),
+            runs: LruCache::with_hasher(RUNS_MAX, FixedState::default()),
+            leases: VecDeque::new(),
+            floors: [0; GRACE_TURNS],
+        }
+    }
+
+    pub(super) fn lease(&mut self) -> Lease {
+        let lease = Rc::new(());
+        self.leases.push_back((self.records.turn, Rc::downgrade(&lease)));
+        Lease(lease)
+    }
+
+    pub(super) fn end_turn(&mut self) {
+        while self.leases.front().is_some_and(|(_, lease)| lease.strong_count() == 0) {
+            self.leases.pop_front();
+        }
+        self.floors.rotate_left(1);
+        self.floors[GRACE_TURNS - 1] = self.leases.front().map_or(self.records.turn, |it| it.0);
+        let floor = self.floors[0];
+        self.directories.end_turn(floor);
+        self.bitmaps.end_turn(floor);
+        self.records.end_turn(floor);
+        self.bodies.end_turn(floor);
+    }
+
+    /// Enforces the hard limits within a turn, which may be long during recovery.
+    pub(super) fn shrink(&mut self) {
+        self.directories.shrink(u64::MAX);
+        self.bitmaps.shrink(u64::MAX);
+        self.records.shrink(u64::MAX);
+        self.bodies.shrink(u64::MAX);
+    }
+
+    pub(super) const fn bytes(&self) -> u64 {
+        self.directories.bytes + self.bitmaps.bytes + self.records.bytes + self.bodies.bytes
+    }
+}
+
+impl<T> Cache<T> {
+    fn new(budget: u64, weigh: fn(&T) -> usize) -> Self {
+        let slots = LinkedHashMap::with_hasher(FixedState::default());
+        Self { slots, weigh, bytes: 0, budget, turn: 0 }
+    }
+
+    pub(super) fn get(&mut self, key: Key) -> Option<Arc<T>> {
+        let slot = self.slots.to_back(&key)?;
+        slot.used = self.turn;
+        Some(slot.value.clone())
+    }
+
+    pub(super) fn contains(&self, key: Key) -> bool {
+        self.slots.contains_key(&key)
+    }
+
+    pub(super) fn insert(&mut self, key: Key, value: Arc<T>) {
+        let bytes = ((self.weigh)(&value) + SLOT_BYTES) as u64;
+        let replaced = self.slots.insert(key, Slot { value, bytes, used: self.turn });
+        self.bytes = self.bytes + bytes - replaced.map_or(0, |slot| slot.bytes);
+    }
+
+    /// Inserts a value that was just written, unless that would exceed the hard limit.
+    pub(super) fn offer(&mut self, key: Key, value: Arc<T>) {
+        if self.bytes + (self.weigh)(&value) as u64 <= self.limit() {
+            self.insert(key, value);
+        }
+    }
+
+    fn end_turn(&mut self, floor: u64) {
+        self.evict(self.budget, floor);
+        self.shrink(self.turn.saturating_sub(GRACE_TURNS as u64));
+        self.turn += 1;
+    }
+
+    fn shrink(&mut self, used_before: u64) {
+        self.evict(self.limit(), used_before);
+    }
+
+    fn evict(&mut self, bytes_max: u64, used_before: u64) {
+        while self.bytes > bytes_max && self.slots.front().is_some_and(|it| it.1.used < used_before)
+        {
+            self.bytes -= self.slots.pop_front().map_or(0, |(_, slot)| slot.bytes);
+        }
+    }
+
+    /// Beyond this, only entries used in the last few turns are protected.
+    const fn limit(&self) -> u64 {
+        self.budget * 2
+    }
+}
+
+/// The turns that a reader has to retry after its load has completed.
+const GRACE_TURNS: usize = 3;
+/// The overhead of an entry.
+const SLOT_BYTES: usize = 160;
+const RUNS_MAX: usize = 1024;

@@ -1,0 +1,302 @@
+//! Checkpoints of the segment list, reopening from one, and the release of obsolete files.
+//!
+//! Invariant: a file is unlinked only when neither the last finished checkpoint, nor one in
+//! progress, nor a log entry that recovery would apply can name it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::batch::{Batch, Records, encode};
+use super::directory::{encode_directory, parse_directory};
+use super::format::Extent;
+use super::live::{encode_bitmap, parse_bitmap};
+use super::segment::{Part, Phase, Segment, Summary};
+use super::state::State;
+use super::writer::{Removal, SyncMark};
+use crate::{Lost, Settings};
+
+/// The segments of a partition at one moment. Dropping it abandons the checkpoint.
+#[derive(Debug)]
+pub(crate) struct Checkpoint {
+    state: Vec<u8>,
+    mark: SyncMark,
+    /// Files that became obsolete before this epoch can go once it has finished.
+    releases_before: Option<u64>,
+}
+
+/// A file that is not in the segment list.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Obsolete {
+    pub(super) removal: Removal,
+    /// Its valid length, if known.
+    pub(super) len: u64,
+    pub(super) epoch: u64,
+}
+
+/// A decoded checkpoint.
+#[derive(Debug, Default)]
+pub(super) struct Image {
+    header: Header,
+    pub(super) segments: Vec<Segment>,
+    tail: Batch,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Header {
+    last_seq: u64,
+    last_time: u64,
+    compress: bool,
+    retained_bytes_hint: Option<u64>,
+    lost: Vec<Lost>,
+    is_erasing: bool,
+    /// Obsolete files that must be overwritten.
+    wipes: Vec<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredImage {
+    header: Header,
+    segments: Vec<StoredSegment>,
+    /// The records and bodies of the live messages of a small open batch.
+    tail: (Vec<u8>, Vec<u8>),
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredSegment {
+    summary: Summary,
+    directory: StoredPart,
+    bitmap: Option<StoredPart>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum StoredPart {
+    Inline(Vec<u8>),
+    InFile(Extent),
+}
+
+impl Checkpoint {
+    /// What the manifest must store.
+    pub(crate) fn state(&self) -> &[u8] {
+        &self.state
+    }
+
+    /// Whether everything that the state refers to is durable.
+    pub(crate) fn is_durable(&self) -> bool {
+        self.mark.is_durable()
+    }
+}
+
+impl State {
+    pub(super) fn checkpoint(&mut self, keep_references: bool) -> Checkpoint {
+        let tail = self.take_tail();
+        (0..self.segments.len()).for_each(|index| self.write_bitmap(index));
+        let segments: Vec<_> = self.segments.iter_mut().filter_map(|it| store(it, &tail)).collect();
+        let mark = self.writer.sync(segments.iter().map(|segment| segment.summary.file));
+        let tail = (tail.records.encode(), tail.bodies);
+        let state = encode(&StoredImage { header: self.header(), segments, tail }, Vec::new());
+        self.epoch += 1;
+        self.needs_checkpoint = false;
+        self.shared.checkpoint_debt.update(|debt| debt - self.debt);
+        self.debt = 0;
+        Checkpoint { state, mark, releases_before: (!keep_references).then_some(self.epoch) }
+    }
+
+    pub(super) fn finish_checkpoint(&mut self, checkpoint: &Checkpoint) {
+        debug_assert!(checkpoint.is_durable());
+        self.shared.request_compaction(self.id);
+        self.shared.schedule(self.id);
+        // Otherwise the entries that are yet to be applied bring about the next checkpoint.
+        let Some(before) = checkpoint.releases_before else { return };
+        for obsolete in self.obsolete.extract_if(.., |obsolete| obsolete.epoch < before) {
+            self.writer.remove(obsolete.removal);
+        }
+        self.needs_checkpoint |= !self.obsolete.is_empty();
+        for index in 0..self.segments.len() {
+            let segment = &mut self.segments[index];
+            let Phase::Recovered { epoch } = segment.phase else { continue };
+            self.needs_checkpoint = true;
+            if epoch < before {
+                segment.phase = Phase::Sealed;
+                self.writer.truncate(segment.summary.file, segment.summary.len);
+                self.write_footer(index);
+            }
+        }
+    }
+
+    /// Replaces the state. `files` are those found at startup.
+    pub(super) fn restore(&mut self, image: Image, files: &[u64]) {
+        let Image { header, segments, tail } = image;
+        self.clear();
+        self.is_erasing |= header.is_erasing;
+        let mut obsolete: BTreeMap<_, _> =
+            self.obsolete.drain(..).map(|it| (it.removal.file, it)).collect();
+        for file in files {
+            let needs_wipe = header.wipes.contains(file);
+            let removal = Removal { file: *file, needs_wipe, blocks_erasure: header.is_erasing };
+            obsolete.insert(*file, Obsolete { removal, len: 0, epoch: self.epoch });
+        }
+        for segment in segments {
+            let known_len = obsolete.remove(&segment.summary.file).map_or(0, |it| it.len);
+            self.adopt(segment, known_len);
+        }
+        self.obsolete.extend(obsolete.into_values());
+        self.last_seq = 0;
+        tail.messages().for_each(|message| self.append(&message));
+        let Header { compress, retained_bytes_hint, .. } = header;
+        self.settings = Settings { compress, retained_bytes_hint };
+        (self.last_seq, self.last_time, self.lost) =
+            (header.last_seq, header.last_time, header.lost);
+        self.retired_seq = self.last_seq;
+        self.new_losses.clear();
+        self.needs_checkpoint = !self.obsolete.is_empty()
+            || self.segments.iter().any(|it| matches!(it.phase, Phase::Recovered { .. }));
+        self.shared.request_compaction(self.id);
+        self.shared.schedule(self.id);
+    }
+
+    /// Removes all files, which nothing names any more.
+    pub(super) fn destroy(&mut self) {
+        self.clear();
+        self.writer.cancel_all();
+        self.obsolete.drain(..).for_each(|obsolete| self.writer.remove(obsolete.removal));
+        self.shared.checkpoint_debt.update(|debt| debt - self.debt);
+        (self.debt, self.is_destroyed) = (0, true);
+        self.shared.schedule(self.id);
+    }
+
+    fn adopt(&mut self, mut segment: Segment, known_len: u64) {
+        self.shared.reserve_number(segment.summary.file);
+        segment.key = self.shared.next_number();
+        if segment.phase == Phase::Sealed {
+            // A later checkpoint that is being written may refer to what was appended since.
+            segment.summary.len = segment.summary.len.max(known_len);
+        } else {
+            segment.phase = Phase::Recovered { epoch: self.epoch };
+        }
+        self.usage += segment.summary.usage;
+        self.segments.push_back(segment);
+    }
+
+    fn header(&self) -> Header {
+        let removals = self.obsolete.iter().map(|it| &it.removal).chain(self.writer.removals());
+        Header {
+            last_seq: self.last_seq,
+            last_time: self.last_time,
+            compress: self.settings.compress,
+            retained_bytes_hint: self.settings.retained_bytes_hint,
+            lost: self.lost.clone(),
+            is_erasing: self.is_erasing,
+            wipes: removals.filter(|it| it.needs_wipe).map(|it| it.file).collect(),
+        }
+    }
+
+    /// The live messages of the open batch if they are few, so that a quiet partition costs no
+    /// fsync. Otherwise writes the batch.
+    fn take_tail(&mut self) -> Batch {
+        let mut tail = Batch::default();
+        let Some(index) = self.segments.len().checked_sub(1).filter(|_| self.has_active()) else {
+            return tail;
+        };
+        let live = self.live_set(index).expect("the live set of the active segment is resident");
+        for message in self.open.messages().filter(|message| live.contains(message.seq)) {
+            tail.push(&message);
+        }
+        if self.is_sparse(index) {
+            self.seal(index);
+        } else if tail.len() > self.shared.options.batch_bytes / 4 {
+            self.close_batch(Batch::default());
+        }
+        if self.open.is_empty() { Batch::default() } else { tail }
+    }
+
+    /// Moves a sealed segment's changed bitmap to its file, unless it is tiny.
+    fn write_bitmap(&mut self, index: usize) {
+        let segment = &mut self.segments[index];
+        let Some(Part::Resident(bitmap)) = &mut segment.bitmap else { return };
+        let compact = Arc::make_mut(bitmap);
+        compact.remove_range(..segment.summary.first);
+        compact.optimize();
+        if segment.phase == Phase::Sealed && bitmap.serialized_size() > INLINE_BITMAP_BYTES_MAX {
+            let extent = self.writer.append(&mut segment.summary, |it| it.bitmap(bitmap));
+            let mut caches = self.shared.caches.borrow_mut();
+            caches.bitmaps.offer((segment.key, extent.offset), bitmap.clone());
+            segment.bitmap = Some(Part::Stored(extent));
+        }
+    }
+}
+
+impl Image {
+    /// An empty `bytes` is a new partition.
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        if bytes.is_empty() {
+            return Some(Self::default());
+        }
+        let StoredImage { header, segments, tail } = postcard::from_bytes(bytes).ok()?;
+        let segments = segments.into_iter().map(load).collect::<Option<_>>()?;
+        let (records, bodies) = (Arc::new(Records::parse(&tail.0)?), tail.1);
+        let is_valid = records.bodies_len() == bodies.len();
+        is_valid.then_some(Self { header, segments, tail: Batch { records, bodies } })
+    }
+
+    pub(super) fn lost(&self) -> &[Lost] {
+        &self.header.lost
+    }
+}
+
+/// Describes what a segment has in its file, or returns `None` if nothing there is live.
+fn store(segment: &mut Segment, tail: &Batch) -> Option<StoredSegment> {
+    let mut stored = segment.clone();
+    if let (Phase::Active, Part::Resident(directory)) = (segment.phase, &segment.directory) {
+        stored.summary.usage -= tail.records.usage();
+        let last = directory.last().filter(|_| stored.summary.usage.messages > 0)?;
+        (stored.summary.last, stored.summary.last_time) = (last.last, last.last_time);
+        if let Some(Part::Resident(bitmap)) = stored.bitmap.take() {
+            stored.set_live(stored.live_set(Some(bitmap)).to_bitmap());
+        }
+    }
+    segment.is_referenced = true;
+    Some(StoredSegment {
+        summary: stored.summary,
+        directory: StoredPart::new(&stored.directory, |it| encode_directory(it)),
+        bitmap: stored.bitmap.map(|bitmap| StoredPart::new(&bitmap, encode_bitmap)),
+    })
+}
+
+fn load(StoredSegment { summary, directory, bitmap }: StoredSegment) -> Option<Segment> {
+    let phase = match directory {
+        StoredPart::Inline(_) => Phase::Recovered { epoch: 0 },
+        StoredPart::InFile(_) => Phase::Sealed,
+    };
+    let directory = directory.load(parse_directory)?;
+    let bitmap = bitmap.map_or(Some(None), |bitmap| bitmap.load(parse_bitmap).map(Some))?;
+    Some(Segment {
+        key: 0,
+        summary,
+        phase,
+        directory,
+        bitmap,
+        is_referenced: true,
+        is_damaged: false,
+    })
+}
+
+impl StoredPart {
+    fn new<T>(part: &Part<T>, encode: fn(&T) -> Vec<u8>) -> Self {
+        match part {
+            Part::Resident(value) => Self::Inline(encode(value)),
+            Part::Stored(extent) => Self::InFile(*extent),
+        }
+    }
+
+    fn load<T>(self, parse: fn(&[u8]) -> Option<T>) -> Option<Part<T>> {
+        Some(match self {
+            Self::Inline(bytes) => Part::Resident(Arc::new(parse(&bytes)?)),
+            Self::InFile(extent) => Part::Stored(extent),
+        })
+    }
+}
+
+/// A smaller bitmap stays in the segment list, where it costs no fsync.
+const INLINE_BITMAP_BYTES_MAX: usize = if cfg!(test) { 40 } else { 128 };

@@ -1,0 +1,278 @@
+//! Compaction: a job copies the live messages of adjacent segments to a new file.
+//!
+//! Messages may be removed meanwhile. Live sets are by sequence, so the new segment simply takes
+//! those that its inputs have when the job ends.
+
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ring::Time;
+use roaring::RoaringTreemap;
+
+use super::batch::{Batch, Usage};
+use super::directory::Directory;
+use super::format::{Appender, Extent};
+use super::load::Miss;
+use super::reader::Reader;
+use super::segment::{Part, Phase, Segment, Summary};
+use super::state::State;
+use super::writer::Removal;
+use crate::error::Result;
+use crate::io::{File, Queue, Task};
+
+/// The compaction state of a partition.
+#[derive(Default)]
+pub(super) struct Compaction {
+    running: Option<Running>,
+    retry_at: Option<Time>,
+}
+
+struct Running {
+    /// The keys of the inputs.
+    inputs: Vec<u64>,
+    output: Segment,
+    task: Task<(Summary, Extent)>,
+    /// The output is complete, and waits for the inputs' bitmaps to load.
+    is_written: bool,
+    /// An input has gained messages.
+    is_stale: bool,
+    _permit: Rc<()>,
+}
+
+/// The new file, as the job writes it.
+struct Output {
+    reader: Reader,
+    file: File,
+    summary: Summary,
+    directory: Directory,
+    batch: Batch,
+    buffer: Vec<u8>,
+    compress: bool,
+}
+
+impl Compaction {
+    pub(super) fn on_erase(&mut self, key: u64) {
+        if let Some(running) = self.running.as_mut().filter(|it| it.inputs.contains(&key)) {
+            let summary = &mut running.output.summary;
+            (summary.needs_rewrite, summary.needs_wipe) = (true, true);
+        }
+    }
+
+    /// Discards the job in progress, because messages were inserted.
+    pub(super) fn invalidate(&mut self) {
+        self.running.iter_mut().for_each(|running| running.is_stale = true);
+    }
+
+    pub(super) fn holds_erased(&self) -> bool {
+        self.running.as_ref().is_some_and(|running| running.output.summary.needs_wipe)
+    }
+}
+
+impl State {
+    /// Starts a job if one is worthwhile. It holds `permit` until it ends.
+    pub(super) fn start_compaction(&mut self, permit: &Rc<()>) {
+        let is_waiting = self.compaction.running.is_some() || self.compaction.retry_at.is_some();
+        let Some(range) = self.plan().filter(|_| !is_waiting) else { return };
+        let segments: Vec<_> = self.segments.range(range).cloned().collect();
+        let inputs = segments.iter().map(|segment| segment.key).collect();
+        let output = self.new_segment(segments[0].summary.first, Phase::Sealed);
+        let sources: Vec<_> =
+            segments.into_iter().map(|it| (self.writer.reader(it.summary.file), it)).collect();
+        let (reader, summary) = (self.writer.reader(output.summary.file), output.summary);
+        let (compress, limit) = (self.settings.compress, self.batch_limit());
+        let task = self.io.spawn(Queue::Long, move |_| {
+            let mut output = Output::create(reader, summary, compress)?;
+            sources.iter().try_for_each(|(reader, segment)| output.copy(reader, segment, limit))?;
+            output.finish()
+        });
+        let (is_written, is_stale, _permit) = (false, false, permit.clone());
+        self.compaction.running =
+            Some(Running { inputs, output, task, is_written, is_stale, _permit });
+        self.shared.schedule(self.id);
+    }
+
+    /// Returns whether work remains.
+    pub(super) fn poll_compaction(&mut self) -> bool {
+        let Some(mut running) = self.compaction.running.take() else {
+            if self.compaction.retry_at.is_some()
+                && self.shared.is_due(&mut self.compaction.retry_at)
+            {
+                self.shared.request_compaction(self.id);
+            }
+            return self.compaction.retry_at.is_some() && !self.is_destroyed;
+        };
+        match running.task.take() {
+            Some(Ok((summary, footer))) => {
+                let Summary { needs_rewrite, needs_wipe, .. } = running.output.summary;
+                running.output.summary = Summary { needs_rewrite, needs_wipe, ..summary };
+                (running.output.directory, running.is_written) = (Part::Stored(footer), true);
+            }
+            Some(Err(error)) => {
+                self.on_compaction_error(&running, &error);
+                return true;
+            }
+            None => {}
+        }
+        match running.is_written.then(|| self.install(&running)) {
+            Some(Ok(())) => {
+                self.shared.request_compaction(self.id);
+                return false;
+            }
+            Some(Err(miss)) => self.request(miss),
+            None => {}
+        }
+        self.compaction.running = Some(running);
+        true
+    }
+
+    /// Whether less than half of a segment is live, and rewriting it is worth the I/O.
+    pub(super) fn is_sparse(&self, index: usize) -> bool {
+        let segment = &self.segments[index];
+        let (live, len) = (segment.summary.live_bytes(), segment.summary.len);
+        // A segment that is consumed from the front will soon be dropped as a whole.
+        let factor = if index == 0 && segment.bitmap.is_none() { 16 } else { 2 };
+        live * factor < len && len - live > self.small_bytes() / 4
+    }
+
+    /// The segments to compact next.
+    fn plan(&self) -> Option<Range<usize>> {
+        let (count, small) = (self.segments.len(), self.small_bytes());
+        let summary = |index: usize| &self.segments[index].summary;
+        let is_eligible = |index: usize| {
+            self.segments.get(index).is_some_and(|it| it.phase != Phase::Active && !it.is_damaged)
+        };
+        let is_small = |index: usize| is_eligible(index) && summary(index).len < small / 2;
+        let is_due = |index: usize| {
+            summary(index).needs_rewrite
+                || summary(index).fingerprint != self.shared.files.codec.fingerprint()
+                || self.is_sparse(index)
+                || is_small(index) && is_small(index + 1)
+        };
+        let eligible = || (0..count).filter(|index| is_eligible(*index));
+        let urgent = eligible().find(|index| summary(*index).needs_wipe);
+        let seed = urgent.or_else(|| eligible().find(|index| is_due(*index)))?;
+        let (mut range, mut bytes) = (seed..seed + 1, summary(seed).live_bytes());
+        let target = self.segment_target().max(small);
+        // Absorbing a neighbour that is no larger at most doubles the work.
+        let absorbs = |index: usize, bytes: u64| {
+            let live = is_eligible(index).then(|| summary(index).live_bytes())?;
+            ((is_due(index) || live <= bytes.max(small)) && bytes + live <= target).then_some(live)
+        };
+        while range.len() < INPUTS_MAX {
+            if let Some(live) = absorbs(range.end, bytes) {
+                (range.end, bytes) = (range.end + 1, bytes + live);
+            } else if let Some(live) = absorbs(range.start.wrapping_sub(1), bytes) {
+                (range.start, bytes) = (range.start - 1, bytes + live);
+            } else {
+                break;
+            }
+        }
+        Some(range)
+    }
+
+    fn small_bytes(&self) -> u64 {
+        (self.shared.options.segment_bytes / 128).max(self.shared.options.batch_bytes as u64 * 4)
+    }
+
+    /// Replaces the inputs that remain with the output.
+    fn install(&mut self, running: &Running) -> Result<(), Miss> {
+        let indexes = self.inputs(running);
+        let (false, Some(&start)) = (running.is_stale, indexes.first()) else {
+            self.discard(running);
+            return Ok(());
+        };
+        let mut output = running.output.clone();
+        let (mut bitmap, mut usage) = (RoaringTreemap::new(), Usage::default());
+        for index in &indexes {
+            bitmap |= self.live_set(*index)?.to_bitmap();
+            usage += self.segments[*index].summary.usage;
+        }
+        output.summary.usage = usage;
+        output.set_live(bitmap);
+        indexes.iter().for_each(|_| self.drop_segment(start));
+        self.segments.insert(start, output);
+        self.needs_checkpoint = true;
+        self.io.wake();
+        Ok(())
+    }
+
+    fn on_compaction_error(&mut self, running: &Running, error: &crate::Error) {
+        self.discard(running);
+        self.compaction.retry_at = Some(self.io.now() + RETRY_DELAY);
+        if !error.is_disk_full() {
+            // The salvage finds out whether an input is at fault.
+            self.inputs(running).into_iter().for_each(|index| self.mark_damaged(index));
+        }
+    }
+
+    /// The indexes of the inputs that still exist.
+    fn inputs(&self, running: &Running) -> Vec<usize> {
+        let is_input = |index: &usize| running.inputs.contains(&self.segments[*index].key);
+        (0..self.segments.len()).filter(is_input).collect()
+    }
+
+    fn discard(&mut self, running: &Running) {
+        let Summary { file, needs_wipe, .. } = running.output.summary;
+        self.writer.remove(Removal { file, needs_wipe, blocks_erasure: needs_wipe });
+    }
+}
+
+impl Output {
+    fn create(reader: Reader, summary: Summary, compress: bool) -> Result<Self> {
+        let file = reader.files.open_or_create(reader.partition, reader.file)?;
+        let (directory, batch, buffer) = Default::default();
+        Ok(Self { reader, file, summary, directory, batch, buffer, compress })
+    }
+
+    fn copy(&mut self, reader: &Reader, segment: &Segment, limit: usize) -> Result<()> {
+        let live = reader.live_set(segment)?;
+        let mut entries = reader.directory(segment)?.to_vec();
+        entries.retain(|entry| live.next(entry.first).is_some_and(|seq| seq <= entry.last));
+        reader.batches(&entries, true, |batch| {
+            for message in batch.messages().filter(|message| live.contains(message.seq)) {
+                if !self.batch.has_capacity(&message, limit) {
+                    self.close_batch();
+                }
+                self.batch.push(&message);
+                (self.summary.last, self.summary.last_time) = (message.seq, message.time);
+            }
+            if self.buffer.len() >= WRITE_BYTES { self.write() } else { Ok(()) }
+        })
+    }
+
+    fn finish(mut self) -> Result<(Summary, Extent)> {
+        if !self.batch.is_empty() {
+            self.close_batch();
+        }
+        let directory = std::mem::take(&mut self.directory);
+        let footer = self.appender().footer(&directory);
+        self.write()?;
+        self.file.sync()?;
+        self.reader.files.sync_directory()?;
+        Ok((self.summary, footer))
+    }
+
+    fn close_batch(&mut self) {
+        let (mut batch, compress) = (std::mem::take(&mut self.batch), self.compress);
+        let entry = self.appender().batch(&batch, compress);
+        self.directory.push(entry);
+        batch.clear();
+        self.batch = batch;
+    }
+
+    fn write(&mut self) -> Result<()> {
+        self.file.write(self.summary.len - self.buffer.len() as u64, &self.buffer)?;
+        self.buffer.clear();
+        Ok(())
+    }
+
+    fn appender(&mut self) -> Appender<'_> {
+        let (sealer, partition) = (&self.reader.files.sealer, self.reader.partition);
+        Appender { sealer, partition, summary: &mut self.summary, out: &mut self.buffer }
+    }
+}
+
+const INPUTS_MAX: usize = 64;
+const WRITE_BYTES: usize = 1 << 20;
+const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -1,0 +1,106 @@
+//! Direct writes: a log entry refers to batches in segment files instead of holding their bodies.
+//!
+//! The batches are synced before the entry is logged. A torn write therefore never leaves a
+//! reference behind, and a reference that cannot be read is corruption of durable data.
+
+use serde::{Deserialize, Serialize};
+
+use super::batch::{Batch, encode};
+use super::directory::position;
+use super::files::to_usize;
+use super::reader::{Loaded, Reader};
+use super::salvage::find_batch;
+use super::state::State;
+use super::writer::SyncMark;
+use crate::error::{Error, Result};
+
+/// The location of consecutive batches. Their frames are bound to their file and offset, and no
+/// offset is written twice, so their checksums also validate the reference.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Reference(Vec<Span>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Span {
+    file: u64,
+    offset: u64,
+    len: u64,
+}
+
+/// The intact batches of a [`Reference`].
+#[derive(Debug, Default)]
+pub(crate) struct Referenced {
+    batches: Vec<Loaded>,
+    /// The first corruption in each file.
+    pub(crate) errors: Vec<Error>,
+}
+
+impl State {
+    pub(super) fn reference(&mut self, first: u64) -> Option<(Reference, SyncMark)> {
+        if first <= self.retired_seq {
+            return None;
+        }
+        self.close_batch(Batch::default());
+        let (start, mut spans) = (self.position(first), Vec::new());
+        for index in start..self.segments.len() {
+            let directory = self.directory(index).ok()?;
+            let entries = &directory[position(&directory, first)..];
+            let (offset, end) = (entries.first()?.offset, entries.last()?.end());
+            spans.push(Span { file: self.segments[index].summary.file, offset, len: end - offset });
+        }
+        let reference = Some(Reference(spans)).filter(Reference::is_bounded)?;
+        self.segments.range_mut(start..).for_each(|segment| segment.is_referenced = true);
+        self.add_debt(reference.0.iter().map(|span| span.len).sum());
+        let mark = self.writer.sync(reference.0.iter().map(|span| span.file));
+        Some((reference, mark))
+    }
+
+    pub(super) fn read_reference(&mut self, reference: &Reference) -> Result<Referenced> {
+        self.io.blocking();
+        reference.read(|file| self.writer.reader(file))
+    }
+}
+
+impl Reference {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        encode(self, Vec::new())
+    }
+
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
+        postcard::from_bytes(bytes).ok().filter(Self::is_bounded)
+    }
+
+    pub(super) fn read(&self, mut reader_of: impl FnMut(u64) -> Reader) -> Result<Referenced> {
+        let mut referenced = Referenced::default();
+        for span in &self.0 {
+            let (reader, mut error) = (reader_of(span.file), None);
+            let (mut bytes, mut at) = (reader.read(span.offset, span.len)?, 0);
+            while at < bytes.len() {
+                let offset = span.offset + at as u64;
+                if let Some((entry, batch)) = find_batch(&reader, offset, &mut bytes[at..])? {
+                    referenced.batches.push(batch);
+                    at += to_usize(entry.len(true));
+                } else {
+                    error.get_or_insert_with(|| reader.malformed(offset));
+                    at += 1;
+                }
+            }
+            referenced.errors.extend(error);
+        }
+        Ok(referenced)
+    }
+
+    fn is_bounded(&self) -> bool {
+        self.0.iter().map(|span| span.len).fold(0, u64::saturating_add) <= BYTES_MAX
+            && self.0.iter().all(|span| span.offset <= u64::from(u32::MAX))
+    }
+}
+
+impl Referenced {
+    /// The messages in ascending order. The first batch may start with those of earlier entries.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = crate::Message<'_>> {
+        self.batches.iter().flat_map(Loaded::messages)
+    }
+}
+
+/// The most that one entry refers to.
+const BYTES_MAX: u64 = 256 << 20;

@@ -1,0 +1,78 @@
+//! The directory of a segment's batches, which is stored in its footer.
+
+use super::batch::encode;
+
+/// The batches of a segment. Their sequence ranges are disjoint and ascending.
+pub(super) type Directory = Vec<Entry>;
+
+/// The location of a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) first: u64,
+    pub(super) last: u64,
+    pub(super) last_time: u64,
+    pub(super) offset: u64,
+    /// The length of the metadata frame.
+    pub(super) records_len: u32,
+    /// The length of the frame of bodies, which follows it.
+    pub(super) bodies_len: u32,
+}
+
+impl Entry {
+    /// The bytes to read for the metadata, with or without the bodies.
+    pub(super) fn len(&self, with_bodies: bool) -> u64 {
+        u64::from(self.records_len) + if with_bodies { self.bodies_len.into() } else { 0 }
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.offset + self.len(true)
+    }
+}
+
+/// The index of the first batch that ends at or after `seq`.
+pub(super) fn position(directory: &[Entry], seq: u64) -> usize {
+    directory.partition_point(|entry| entry.last < seq)
+}
+
+/// Encodes each entry relative to the previous one, in about 11 bytes.
+pub(super) fn encode_directory(directory: &[Entry]) -> Vec<u8> {
+    let (mut out, mut previous) = (Vec::with_capacity(directory.len() * 12), ORIGIN);
+    for entry in directory {
+        let stored: Stored = (
+            entry.first - previous.last,
+            entry.last - entry.first,
+            entry.last_time.wrapping_sub(previous.last_time),
+            entry.offset.wrapping_sub(previous.end()),
+            entry.records_len,
+            entry.bodies_len,
+        );
+        (out, previous) = (encode(&stored, out), *entry);
+    }
+    out
+}
+
+pub(super) fn parse_directory(mut bytes: &[u8]) -> Option<Directory> {
+    let (mut directory, mut previous) = (Vec::new(), ORIGIN);
+    while !bytes.is_empty() {
+        let stored: Stored;
+        (stored, bytes) = postcard::take_from_bytes(bytes).ok()?;
+        let (gap, span, time, offset, records_len, bodies_len) = stored;
+        let first = previous.last.checked_add(gap)?;
+        previous = Entry {
+            first,
+            last: first.checked_add(span)?,
+            last_time: previous.last_time.wrapping_add(time),
+            offset: previous.end().wrapping_add(offset),
+            records_len,
+            bodies_len,
+        };
+        directory.push(previous);
+    }
+    directory.shrink_to_fit();
+    Some(directory)
+}
+
+type Stored = (u64, u64, u64, u64, u32, u32);
+
+const ORIGIN: Entry =
+    Entry { first: 0, last: 0, last_time: 0, offset: 0, records_len: 0, bodies_len: 0 };

@@ -1,0 +1,118 @@
+//! The names of segment files, and a cache of their descriptors. All methods block.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use hashlink::LruCache;
+
+use crate::error::Result;
+use crate::frame::{Codec, Sealer};
+use crate::io::{Access, File, Fs};
+use crate::{Options, PartitionId};
+
+/// A shard's access to the segment directory, shared with its jobs.
+#[derive(Debug)]
+pub(super) struct Files {
+    pub(super) fs: Fs,
+    pub(super) codec: Codec,
+    pub(super) sealer: Sealer,
+    directory: PathBuf,
+    open: Mutex<LruCache<(PartitionId, u64), File>>,
+}
+
+impl Files {
+    pub(super) fn new(fs: Fs, codec: Codec, options: &Options) -> Self {
+        let open = Mutex::new(LruCache::new(options.open_files_max));
+        Self { fs, sealer: codec.sealer(), codec, directory: options.directory.join(NAME), open }
+    }
+
+    pub(super) fn path(&self, partition: PartitionId, file: u64) -> PathBuf {
+        self.directory.join(format!("{:016x}-{file:010}.seg", partition.0))
+    }
+
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// The file numbers of all partitions, those of other shards included.
+    pub(super) fn list(&self) -> Result<BTreeMap<PartitionId, Vec<u64>>> {
+        let mut files = BTreeMap::<_, Vec<_>>::new();
+        for (partition, file) in self.fs.list(&self.directory)?.iter().filter_map(|it| parse(it)) {
+            files.entry(partition).or_default().push(file);
+        }
+        Ok(files)
+    }
+
+    /// Returns `None` if the file does not exist.
+    pub(super) fn open(&self, partition: PartitionId, file: u64) -> Result<Option<File>> {
+        // Opening under the lock keeps a concurrent removal from leaving a descriptor behind.
+        let mut open = self.lock();
+        if let Some(handle) = open.get(&(partition, file)) {
+            return Ok(Some(handle.clone()));
+        }
+        let handle = self.open_uncached(partition, file)?.map(|(handle, _)| handle);
+        if let Some(handle) = &handle {
+            open.insert((partition, file), handle.clone());
+        }
+        Ok(handle)
+    }
+
+    pub(super) fn open_or_create(&self, partition: PartitionId, file: u64) -> Result<File> {
+        if let Some(handle) = self.open(partition, file)? {
+            return Ok(handle);
+        }
+        let handle = self.fs.create(&self.path(partition, file), Access::Random)?;
+        self.lock().insert((partition, file), handle.clone());
+        Ok(handle)
+    }
+
+    /// The size of a file; 0 if it does not exist.
+    pub(super) fn size(&self, partition: PartitionId, file: u64) -> Result<u64> {
+        Ok(self.open_uncached(partition, file)?.map_or(0, |(_, size)| size))
+    }
+
+    pub(super) fn remove(&self, partition: PartitionId, file: u64) -> Result<()> {
+        let result = self.fs.remove(&self.path(partition, file));
+        self.lock().remove(&(partition, file));
+        result
+    }
+
+    /// Durably overwrites a file with zeros.
+    pub(super) fn wipe(&self, partition: PartitionId, file: u64) -> Result<()> {
+        let Some((handle, size)) = self.open_uncached(partition, file)? else { return Ok(()) };
+        let zeros = vec![0; to_usize(size).min(1 << 20)];
+        for offset in (0..size).step_by(1 << 20) {
+            handle.write(offset, &zeros[..zeros.len().min(to_usize(size - offset))])?;
+        }
+        handle.sync()
+    }
+
+    /// Makes the directory's entries durable, and its own entry, which the first file creates.
+    pub(super) fn sync_directory(&self) -> Result<()> {
+        self.fs.sync_directory(&self.directory)?;
+        self.directory.parent().map_or(Ok(()), |parent| self.fs.sync_directory(parent))
+    }
+
+    fn open_uncached(&self, partition: PartitionId, file: u64) -> Result<Option<(File, u64)>> {
+        match self.fs.open(&self.path(partition, file), Access::Random) {
+            Err(error) if error.is_not_found() => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, LruCache<(PartitionId, u64), File>> {
+        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(super) fn to_usize(len: u64) -> usize {
+    usize::try_from(len).unwrap_or(usize::MAX)
+}
+
+fn parse(name: &str) -> Option<(PartitionId, u64)> {
+    let (partition, file) = name.strip_suffix(".seg")?.split_once('-')?;
+    Some((PartitionId(u64::from_str_radix(partition, 16).ok()?), file.parse().ok()?))
+}
+
+const NAME: &str = "segments";

@@ -1,0 +1,115 @@
+//! The frames of a segment file.
+//!
+//! ```text
+//! file  = header | (batch | footer | bitmap bitmap)*
+//! batch = records frame | bodies frame
+//! ```
+//!
+//! A file only grows, and the checkpoint says which footer and bitmap are current.
+
+use std::borrow::Cow;
+
+use roaring::RoaringTreemap;
+use serde::{Deserialize, Serialize};
+
+use super::batch::{Batch, to_u32};
+use super::directory::{Entry, encode_directory};
+use super::live::encode_bitmap;
+use super::segment::Summary;
+use crate::PartitionId;
+use crate::frame::{FileKind, Place, Sealer};
+
+/// A range of bytes in a segment file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Extent {
+    pub(super) offset: u64,
+    pub(super) len: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(super) enum Kind {
+    Records = 1,
+    Bodies = 2,
+    Footer = 3,
+    Bitmap = 4,
+}
+
+/// Set in a frame's kind if its payload is a Snappy block.
+pub(super) const COMPRESSED: u8 = 0x80;
+
+/// Encodes the bytes that follow the valid length of a file, and updates the summary.
+pub(super) struct Appender<'a> {
+    pub(super) sealer: &'a Sealer,
+    pub(super) partition: PartitionId,
+    pub(super) summary: &'a mut Summary,
+    pub(super) out: &'a mut Vec<u8>,
+}
+
+impl Extent {
+    /// The extent of the same length that follows it.
+    pub(super) fn next(self) -> Self {
+        Self { offset: self.offset + u64::from(self.len), ..self }
+    }
+}
+
+impl Appender<'_> {
+    /// `batch` must not be empty.
+    pub(super) fn batch(&mut self, batch: &Batch, compress: bool) -> Entry {
+        let records = self.frame(Kind::Records, &batch.records.encode(), compress);
+        let bodies = self.frame(Kind::Bodies, &batch.bodies, compress);
+        let all = batch.records.all();
+        let (first, last) = (all[0], all[all.len() - 1]);
+        let entry = Entry {
+            first: first.seq,
+            last: last.seq,
+            last_time: last.time,
+            offset: records.offset,
+            records_len: records.len,
+            bodies_len: bodies.len,
+        };
+        self.summary.stored_weight += batch.len() as u64;
+        self.summary.stored_bytes += entry.len(true);
+        entry
+    }
+
+    pub(super) fn footer(&mut self, directory: &[Entry]) -> Extent {
+        self.frame(Kind::Footer, &encode_directory(directory), false)
+    }
+
+    /// Writes two copies, because nothing can rebuild a bitmap. Returns the first.
+    pub(super) fn bitmap(&mut self, bitmap: &RoaringTreemap) -> Extent {
+        let bytes = encode_bitmap(bitmap);
+        let first = self.frame(Kind::Bitmap, &bytes, false);
+        self.frame(Kind::Bitmap, &bytes, false);
+        first
+    }
+
+    fn frame(&mut self, kind: Kind, payload: &[u8], compress: bool) -> Extent {
+        let file = file_id(self.partition, self.summary.file);
+        if self.summary.len == 0 {
+            let header = FileKind::Segment.header(file);
+            self.out.extend_from_slice(&header);
+            self.summary.len = header.len() as u64;
+        }
+        let (kind, payload) = match compress.then(|| compressed(payload)).flatten() {
+            Some(compressed) => (kind as u8 | COMPRESSED, Cow::Owned(compressed)),
+            None => (kind as u8, Cow::Borrowed(payload)),
+        };
+        let (start, offset) = (self.out.len(), self.summary.len);
+        self.sealer.append(self.out, kind, Place { file, offset }, &payload);
+        let len = to_u32(self.out.len() - start);
+        self.summary.len += u64::from(len);
+        Extent { offset, len }
+    }
+}
+
+/// The id that binds frames to their file.
+pub(super) const fn file_id(partition: PartitionId, file: u64) -> u64 {
+    partition.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ file
+}
+
+fn compressed(payload: &[u8]) -> Option<Vec<u8>> {
+    let compressed = snap::raw::Encoder::new().compress_vec(payload).ok()?;
+    (compressed.len() < payload.len()).then_some(compressed)
+}

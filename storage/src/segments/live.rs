@@ -1,0 +1,93 @@
+//! The set of a segment's sequences that have not been removed.
+
+use std::sync::Arc;
+
+use roaring::RoaringTreemap;
+
+/// The live sequences of a segment.
+#[derive(Clone, Debug)]
+pub(super) struct LiveSet {
+    /// The lowest live sequence.
+    pub(super) first: u64,
+    /// No live sequence is higher.
+    pub(super) last: u64,
+    /// `None` if the whole range is live. Members below `first` do not count, so that removal from
+    /// the front leaves a stored bitmap valid.
+    pub(super) bitmap: Option<Arc<RoaringTreemap>>,
+}
+
+impl LiveSet {
+    pub(super) fn contains(&self, seq: u64) -> bool {
+        (self.first..=self.last).contains(&seq)
+            && self.bitmap.as_ref().is_none_or(|bitmap| bitmap.contains(seq))
+    }
+
+    /// The lowest member at or above `seq`.
+    pub(super) fn next(&self, seq: u64) -> Option<u64> {
+        let seq = seq.max(self.first);
+        let next = self.bitmap.as_ref().map_or(Some(seq), |bitmap| next(bitmap, seq));
+        next.filter(|next| *next <= self.last)
+    }
+
+    /// The highest member at or below `seq`.
+    pub(super) fn previous(&self, seq: u64) -> Option<u64> {
+        let seq = seq.min(self.last);
+        let previous = self.bitmap.as_ref().map_or(Some(seq), |bitmap| previous(bitmap, seq));
+        previous.filter(|previous| *previous >= self.first)
+    }
+
+    /// The number of members from `seq`, which is within the range.
+    pub(super) fn count_from(&self, seq: u64) -> u64 {
+        let count = |bitmap: &Arc<RoaringTreemap>| bitmap.len() - bitmap.rank(seq - 1);
+        self.bitmap.as_ref().map_or(self.last - seq + 1, count)
+    }
+
+    /// The member that has `n` higher ones. There must be more than `n` members.
+    pub(super) fn nth_highest(&self, n: u64) -> Option<u64> {
+        let select = |bitmap: &Arc<RoaringTreemap>| bitmap.select(bitmap.len() - 1 - n);
+        self.bitmap.as_ref().map_or(Some(self.last - n), select)
+    }
+
+    /// Exactly the members.
+    pub(super) fn to_bitmap(&self) -> RoaringTreemap {
+        let mut bitmap = self.bitmap.as_deref().cloned().unwrap_or_default();
+        if self.bitmap.is_none() {
+            bitmap.insert_range(self.first..=self.last);
+        }
+        bitmap.remove_range(..self.first);
+        bitmap.remove_range(self.last + 1..);
+        bitmap
+    }
+}
+
+pub(super) fn next(bitmap: &RoaringTreemap, seq: u64) -> Option<u64> {
+    let (high, low) = split(seq);
+    bitmap.bitmaps().filter(|(key, _)| *key >= high).find_map(|(key, part)| {
+        let from = if key == high { low } else { 0 };
+        let found = if part.contains(from) { from } else { part.range(from..).next()? };
+        Some(u64::from(key) << 32 | u64::from(found))
+    })
+}
+
+pub(super) fn previous(bitmap: &RoaringTreemap, seq: u64) -> Option<u64> {
+    let (high, low) = split(seq);
+    bitmap.bitmaps().rev().filter(|(key, _)| *key <= high).find_map(|(key, part)| {
+        let found = part.range(..=if key == high { low } else { u32::MAX }).next_back()?;
+        Some(u64::from(key) << 32 | u64::from(found))
+    })
+}
+
+pub(super) fn encode_bitmap(bitmap: &RoaringTreemap) -> Vec<u8> {
+    let mut out = Vec::with_capacity(bitmap.serialized_size());
+    bitmap.serialize_into(&mut out).expect("a vector has no size limit");
+    out
+}
+
+pub(super) fn parse_bitmap(bytes: &[u8]) -> Option<RoaringTreemap> {
+    RoaringTreemap::deserialize_from(bytes).ok()
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "the low half")]
+const fn split(seq: u64) -> (u32, u32) {
+    ((seq >> 32) as u32, seq as u32)
+}

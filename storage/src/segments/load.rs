@@ -1,0 +1,322 @@
+//! Access to directories, bitmaps and batches through the caches: misses, loads and read-ahead.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use roaring::RoaringTreemap;
+
+use super::batch::Records;
+use super::cache::Lease;
+use super::directory::{Directory, Entry, position};
+use super::files::to_usize;
+use super::format::Extent;
+use super::live::LiveSet;
+use super::reader::{Loaded, Reader};
+use super::segment::{Part, Phase};
+use super::state::State;
+use crate::error::Result;
+use crate::io::{Queue, Task};
+
+/// What a lookup lacks.
+#[derive(Debug)]
+pub(super) struct Miss {
+    /// The index of the segment.
+    index: usize,
+    /// `None` if the segment must be salvaged.
+    request: Option<Request>,
+}
+
+/// The loads of a partition.
+#[derive(Default)]
+pub(super) struct Loads {
+    in_flight: Vec<Load>,
+    /// The last sequence of the batch that was used last, and whether its bodies were.
+    cursor: (u64, bool),
+}
+
+/// A reader that goes through consecutive batches.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Run {
+    batches: usize,
+    /// The batches since it last read a body.
+    since_body: usize,
+    /// Batches up to this sequence have been requested.
+    ahead: u64,
+}
+
+#[derive(Clone, Debug)]
+enum Request {
+    Footer(Extent),
+    Bitmap(Extent),
+    Batches { entries: Vec<Entry>, with_bodies: bool },
+}
+
+enum Response {
+    Footer(u64, Directory),
+    Bitmap(u64, RoaringTreemap),
+    Batches(Vec<Loaded>),
+}
+
+struct Load {
+    key: u64,
+    request: Request,
+    task: Task<Response>,
+    _lease: Lease,
+}
+
+/// The metadata of a batch, and its bodies if they were requested and it is not the open batch.
+type CachedBatch = (Arc<Records>, Option<Arc<Vec<u8>>>);
+
+impl State {
+    pub(super) fn live_set(&self, index: usize) -> Result<LiveSet, Miss> {
+        let segment = &self.segments[index];
+        if segment.is_damaged {
+            return Err(Miss::damaged(index));
+        }
+        Ok(segment.live_set(match &segment.bitmap {
+            None => None,
+            Some(Part::Resident(bitmap)) => Some(bitmap.clone()),
+            Some(Part::Stored(extent)) => {
+                let cached =
+                    self.shared.caches.borrow_mut().bitmaps.get((segment.key, extent.offset));
+                Some(cached.ok_or(Miss { index, request: Some(Request::Bitmap(*extent)) })?)
+            }
+        }))
+    }
+
+    pub(super) fn directory(&self, index: usize) -> Result<Arc<Directory>, Miss> {
+        let segment = &self.segments[index];
+        match &segment.directory {
+            _ if segment.is_damaged => Err(Miss::damaged(index)),
+            Part::Resident(directory) => Ok(directory.clone()),
+            Part::Stored(extent) => {
+                let mut caches = self.shared.caches.borrow_mut();
+                let cached = caches.directories.get((segment.key, extent.offset));
+                cached.ok_or(Miss { index, request: Some(Request::Footer(*extent)) })
+            }
+        }
+    }
+
+    pub(super) fn records(&mut self, index: usize, seq: u64) -> Result<Arc<Records>, Miss> {
+        Ok(self.batch(index, seq, false)?.0)
+    }
+
+    /// The batch of a segment that holds `seq`.
+    pub(super) fn batch(
+        &mut self,
+        index: usize,
+        seq: u64,
+        wants_bodies: bool,
+    ) -> Result<CachedBatch, Miss> {
+        let (key, phase) = (self.segments[index].key, self.segments[index].phase);
+        if phase == Phase::Active && self.open.records.all().first().is_some_and(|it| it.seq <= seq)
+        {
+            return Ok((self.open.records.clone(), None));
+        }
+        let directory = self.directory(index)?;
+        let at = position(&directory, seq);
+        let entry = *directory.get(at).ok_or_else(|| Miss::damaged(index))?;
+        if ![(entry.last, true), (entry.last, wants_bodies)].contains(&self.loads.cursor) {
+            self.loads.cursor = (entry.last, wants_bodies);
+            self.read_ahead(index, &directory, at, wants_bodies);
+        }
+        let mut caches = self.shared.caches.borrow_mut();
+        let records = caches.records.get((key, entry.offset));
+        let bodies = wants_bodies.then(|| caches.bodies.get((key, entry.offset))).flatten();
+        if let Some(records) = records.filter(|_| bodies.is_some() == wants_bodies) {
+            return Ok((records, bodies));
+        }
+        // Small bodies cost less than the second read that is likely to follow.
+        let with_bodies =
+            wants_bodies || entry.bodies_len as usize <= self.shared.options.batch_bytes;
+        Err(Miss { index, request: Some(Request::Batches { entries: vec![entry], with_bodies }) })
+    }
+
+    /// Starts the load that resolves a miss, unless it is in flight.
+    pub(super) fn request(&mut self, Miss { index, request }: Miss) {
+        let Some(request) = request else { return self.mark_damaged(index) };
+        let (key, file) = (self.segments[index].key, self.segments[index].summary.file);
+        let in_flight = &self.loads.in_flight;
+        if in_flight.len() >= LOADS_MAX
+            || in_flight.iter().any(|load| load.key == key && load.request.covers(&request))
+        {
+            return;
+        }
+        let (reader, copy) = (self.writer.reader(file), request.clone());
+        let task = self.io.spawn(Queue::Short, move |_| copy.run(&reader));
+        self.shared.loading_bytes.update(|bytes| bytes + request.len());
+        let lease = self.shared.caches.borrow_mut().lease();
+        self.loads.in_flight.push(Load { key, request, task, _lease: lease });
+        self.shared.schedule(self.id);
+    }
+
+    /// Resolves a miss synchronously. An error means that the disk has failed.
+    pub(super) fn resolve(&mut self, Miss { index, request }: Miss) -> Result<()> {
+        self.io.blocking();
+        let Some(request) = request else { return self.salvage_now(index) };
+        let (key, file) = (self.segments[index].key, self.segments[index].summary.file);
+        let response = request.run(&self.writer.reader(file));
+        self.on_loaded(key, response);
+        Ok(())
+    }
+
+    pub(super) fn has_completed_loads(&self) -> bool {
+        self.loads.in_flight.iter().any(|load| load.task.is_done())
+    }
+
+    /// Caches what has been loaded.
+    pub(super) fn poll_loads(&mut self) {
+        let done = self.loads.in_flight.extract_if(.., |load| load.task.is_done());
+        let done: Vec<_> = done.collect();
+        for load in &done {
+            self.shared.loading_bytes.update(|bytes| bytes - load.request.len());
+            self.on_loaded(load.key, load.task.take().expect("it is done"));
+        }
+    }
+
+    fn on_loaded(&mut self, key: u64, response: Result<Response>) {
+        let Ok(response) = response else {
+            // The salvage repeats the read, and tells corruption from a passing error.
+            return self.position_of(key).into_iter().for_each(|index| self.mark_damaged(index));
+        };
+        let mut caches = self.shared.caches.borrow_mut();
+        match response {
+            Response::Footer(offset, it) => caches.directories.insert((key, offset), Arc::new(it)),
+            Response::Bitmap(offset, it) => caches.bitmaps.insert((key, offset), Arc::new(it)),
+            Response::Batches(batches) => {
+                for Loaded { offset, records, bodies } in batches {
+                    caches.records.insert((key, offset), Arc::new(records));
+                    if let Some(bodies) = bodies {
+                        caches.bodies.insert((key, offset), Arc::new(bodies));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Keeps a growing window of batches loaded ahead of a sequential reader. The kernel's
+    /// read-ahead is off, because it would multiply the cost of random reads.
+    fn read_ahead(&mut self, index: usize, directory: &[Entry], at: usize, wants_bodies: bool) {
+        let mut run = self.continue_run(index, directory, at, wants_bodies);
+        let with_bodies = run.since_body < SKIPPED_BATCHES_MAX;
+        let budget = self.shared.options.cache_bytes;
+        // What a batch takes in the cache, which for a compressed one is more than on disk.
+        let cost = directory[at].len(with_bodies).max(self.batch_limit() as u64);
+        let window = (run.batches * 2).min(to_usize(budget / 8 / cost).max(2));
+        let start = position(directory, run.ahead + 1).max(at);
+        let is_due = run.batches >= RUN_BATCHES_MIN && start - at <= window / 2;
+        if is_due && self.shared.loading_bytes.get() < budget / 2 {
+            let mut bytes = 0;
+            let fits = |entry: &&Entry| {
+                let fits = bytes < budget / 8;
+                bytes += entry.len(with_bodies);
+                fits
+            };
+            let count = directory[start..].iter().take(window / 2 + 1).take_while(fits).count();
+            let entries = &directory[start..start + count];
+            run.ahead = entries.last().map_or(run.ahead, |entry| entry.last);
+            self.prefetch(index, entries, with_bodies);
+            if start + count == directory.len() && index + 1 < self.segments.len() {
+                let misses = [self.directory(index + 1).err(), self.live_set(index + 1).err()];
+                misses.into_iter().flatten().for_each(|miss| self.request(miss));
+            }
+        }
+        self.shared.caches.borrow_mut().runs.insert((self.id, directory[at].last), run);
+    }
+
+    /// Takes the run that has reached the batch `at` or one shortly before it, or starts one.
+    fn continue_run(
+        &self,
+        index: usize,
+        directory: &[Entry],
+        at: usize,
+        wants_bodies: bool,
+    ) -> Run {
+        let runs = &mut self.shared.caches.borrow_mut().runs;
+        let recent = directory[..=at].iter().rev().map(|entry| entry.last);
+        let before = index.checked_sub(1).map(|index| self.segments[index].summary.last);
+        let mut recent = recent.chain(before).take(SKIPPED_BATCHES_MAX).enumerate();
+        let found = recent.find_map(|(step, last)| Some((step, runs.remove(&(self.id, last))?)));
+        let new = Run { batches: 1, since_body: SKIPPED_BATCHES_MAX, ahead: 0 };
+        let (step, mut run) = found.unwrap_or((0, new));
+        run.batches += step.min(1);
+        run.since_body += step;
+        if wants_bodies {
+            run.ahead = if run.since_body < SKIPPED_BATCHES_MAX { run.ahead } else { 0 };
+            run.since_body = 0;
+        }
+        run
+    }
+
+    fn prefetch(&mut self, index: usize, entries: &[Entry], with_bodies: bool) {
+        let (key, caches) = (self.segments[index].key, self.shared.caches.borrow());
+        let is_missing = |entry: &&Entry| {
+            !caches.records.contains((key, entry.offset))
+                || with_bodies && !caches.bodies.contains((key, entry.offset))
+        };
+        let entries: Vec<_> = entries.iter().filter(is_missing).copied().collect();
+        drop(caches);
+        if !entries.is_empty() {
+            self.request(Miss { index, request: Some(Request::Batches { entries, with_bodies }) });
+        }
+    }
+}
+
+impl Miss {
+    pub(super) const fn damaged(index: usize) -> Self {
+        Self { index, request: None }
+    }
+}
+
+impl Loads {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+}
+
+impl Request {
+    fn run(&self, reader: &Reader) -> Result<Response> {
+        Ok(match self {
+            Self::Footer(extent) => Response::Footer(extent.offset, reader.footer(*extent)?),
+            Self::Bitmap(extent) => Response::Bitmap(extent.offset, reader.bitmap(*extent)?),
+            Self::Batches { entries, with_bodies } => {
+                let mut batches = Vec::with_capacity(entries.len());
+                reader.batches(entries, *with_bodies, |batch| {
+                    batches.push(batch);
+                    Ok(())
+                })?;
+                Response::Batches(batches)
+            }
+        })
+    }
+
+    /// Whether `other` should wait for this request. If that is in vain, it is repeated.
+    fn covers(&self, other: &Self) -> bool {
+        let span = |entries: &[Entry]| -> RangeInclusive<u64> {
+            entries[0].first..=entries[entries.len() - 1].first
+        };
+        match (self, other) {
+            (Self::Footer(_), Self::Footer(_)) | (Self::Bitmap(_), Self::Bitmap(_)) => true,
+            (Self::Batches { entries, .. }, Self::Batches { entries: others, .. }) => {
+                matches!(others[..], [other] if span(entries).contains(&other.first))
+            }
+            (Self::Footer(_) | Self::Bitmap(_) | Self::Batches { .. }, _) => false,
+        }
+    }
+
+    fn len(&self) -> u64 {
+        match self {
+            Self::Footer(extent) | Self::Bitmap(extent) => extent.len.into(),
+            Self::Batches { entries, with_bodies } => {
+                entries.iter().map(|entry| entry.len(*with_bodies)).sum()
+            }
+        }
+    }
+}
+
+/// Further misses wait for one of these to complete.
+const LOADS_MAX: usize = 64;
+/// Read-ahead starts with this batch of a run.
+const RUN_BATCHES_MIN: usize = 3;
+/// A reader is sequential if it skips fewer batches.
+const SKIPPED_BATCHES_MAX: usize = 4;

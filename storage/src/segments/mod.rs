@@ -1,0 +1,274 @@
+//! The messages of a durable partition, by sequence, in segment files.
+//!
+//! Only the segment list is resident. Directories, bitmaps and batches are loaded into the shard's
+//! caches on demand. Writes are asynchronous, and durable once a [`Checkpoint`] says so; until then
+//! the WAL protects them. The file format is in `docs/storage.md`.
+
+mod batch;
+mod cache;
+mod checkpoint;
+mod compaction;
+mod direct;
+mod directory;
+mod files;
+mod format;
+mod live;
+mod load;
+mod query;
+mod reader;
+mod repair;
+mod salvage;
+mod scrub;
+mod segment;
+mod state;
+mod store;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+pub(crate) use self::checkpoint::Checkpoint;
+use self::checkpoint::Image;
+pub(crate) use self::direct::{Reference, Referenced};
+use self::load::Miss;
+pub(crate) use self::scrub::{Verified, Verifier};
+use self::state::State;
+pub(crate) use self::store::SegmentStore;
+pub(crate) use self::writer::SyncMark;
+use crate::error::{Error, Result};
+use crate::types::is_blocking;
+use crate::{Lost, Message, Meta, Pending, Scan, Settings, Totals};
+
+/// The messages of one partition. The methods that [`Partition`](crate::Partition) also has behave
+/// like those.
+///
+/// Any read or removal may find corruption and drop messages; see [`Self::take_losses`].
+#[derive(Clone)]
+pub(crate) struct Segments(Rc<RefCell<State>>);
+
+impl Segments {
+    pub(crate) fn totals(&self) -> Totals {
+        self.0.borrow().totals()
+    }
+
+    pub(crate) fn get(&self, seq: u64) -> Result<Option<Meta>, Pending> {
+        self.read(|state| state.meta(state.locate(seq)?.map(|(index, _)| (index, seq))))
+    }
+
+    pub(crate) fn next_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
+        self.read(|state| state.meta(state.next(seq)?))
+    }
+
+    pub(crate) fn prev_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
+        self.read(|state| state.meta(state.previous(seq)?))
+    }
+
+    pub(crate) fn next_seq(&self, seq: u64) -> Result<Option<u64>, Pending> {
+        self.read(|state| Ok(state.next(seq)?.map(|(_, seq)| seq)))
+    }
+
+    /// A sequence up to which all from the live `seq` on are live too. It needs no I/O.
+    pub(crate) fn dense_until(&self, seq: u64) -> u64 {
+        self.0.borrow().dense_until(seq)
+    }
+
+    pub(crate) fn contains(&self, seq: u64) -> Result<bool, Pending> {
+        self.read(|state| Ok(state.locate(seq)?.is_some()))
+    }
+
+    pub(crate) fn count_from(&self, seq: u64) -> Result<u64, Pending> {
+        self.read(|state| state.count_from(seq))
+    }
+
+    /// The newest message is number 0.
+    pub(crate) fn nth_newest(&self, n: u64) -> Result<Option<u64>, Pending> {
+        self.read(|state| state.nth_newest(n))
+    }
+
+    pub(crate) fn first_at(&self, time: u64) -> Result<u64, Pending> {
+        let first = self.read(|state| state.first_at(time).map(Some))?;
+        Ok(first.unwrap_or_else(|| self.totals().last_seq + 1))
+    }
+
+    pub(crate) fn read_body(&self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Pending> {
+        self.read(|state| state.read_body(seq, out))
+    }
+
+    pub(crate) fn scan(
+        &self,
+        mut from: u64,
+        mut limit: usize,
+        matches: &mut dyn FnMut(u64, &[u8]) -> bool,
+    ) -> Scan {
+        let scan = self.read(|state| state.scan(&mut from, &mut limit, matches).map(Some));
+        scan.map_or(Scan::Pending(from), |scan| scan.unwrap_or(Scan::End))
+    }
+
+    pub(crate) fn append(&self, message: Message<'_>) {
+        self.0.borrow_mut().append(&message);
+    }
+
+    pub(crate) fn remove(&self, seq: u64) -> Option<Meta> {
+        self.run_blocking(|state| state.remove(seq, false))
+    }
+
+    pub(crate) fn erase(&self, seq: u64) -> Option<Meta> {
+        self.run_blocking(|state| state.remove(seq, true))
+    }
+
+    pub(crate) fn clear(&self) {
+        let mut state = self.0.borrow_mut();
+        state.clear();
+        state.lost.clear();
+    }
+
+    pub(crate) fn skip_to(&self, last_seq: u64) {
+        let mut state = self.0.borrow_mut();
+        state.last_seq = state.last_seq.max(last_seq);
+    }
+
+    /// Sets `Totals::last_time`, after an import whose last message had been removed.
+    pub(crate) fn set_last_time(&self, time: u64) {
+        self.0.borrow_mut().last_time = time;
+    }
+
+    pub(crate) fn configure(&self, settings: Settings) {
+        self.0.borrow_mut().settings = settings;
+    }
+
+    pub(crate) fn settings(&self) -> Settings {
+        self.0.borrow().settings
+    }
+
+    /// Whether a segment file may still hold an erased message. It takes checkpoints to end that:
+    /// take one without delay whenever this and [`needs_checkpoint`](Self::needs_checkpoint) hold.
+    pub(crate) fn has_pending_erasure(&self) -> bool {
+        self.0.borrow().is_erasing
+    }
+
+    /// Inserts ascending messages at or below the last sequence, and skips those that exist.
+    pub(crate) fn insert(&self, mut messages: &[Message<'_>]) {
+        while !messages.is_empty() {
+            let count = self.run_blocking(|state| state.insert_some(messages).map(Some));
+            messages = &messages[count.unwrap_or(messages.len())..];
+        }
+        self.0.borrow_mut().finish_insert();
+    }
+
+    pub(crate) fn lost(&self) -> Vec<Lost> {
+        self.0.borrow().lost.clone()
+    }
+
+    /// Records a loss without removing anything.
+    pub(crate) fn mark_lost(&self, lost: Lost) {
+        self.0.borrow_mut().mark_lost(lost);
+    }
+
+    pub(crate) fn clear_lost(&self, first: u64, last: u64) {
+        self.0.borrow_mut().clear_lost(first, last);
+    }
+
+    /// The ranges that were dropped as corrupt since the last call. They hold no live message, and
+    /// the totals exclude them already. A new one makes the partition ready.
+    pub(crate) fn take_losses(&self) -> Vec<Lost> {
+        std::mem::take(&mut self.0.borrow_mut().new_losses)
+    }
+
+    /// Captures the state, and starts to make what it refers to durable.
+    ///
+    /// `keep_references` must be set if the log has unapplied entries with a [`Reference`].
+    pub(crate) fn checkpoint(&self, keep_references: bool) -> Checkpoint {
+        self.0.borrow_mut().checkpoint(keep_references)
+    }
+
+    /// Releases the files that only earlier checkpoints named. The manifest must be durable.
+    pub(crate) fn finish_checkpoint(&self, checkpoint: &Checkpoint) {
+        self.0.borrow_mut().finish_checkpoint(checkpoint);
+    }
+
+    /// Whether a checkpoint would persist a compaction or a loss, or release files.
+    pub(crate) fn needs_checkpoint(&self) -> bool {
+        self.0.borrow().needs_checkpoint
+    }
+
+    /// Returns to the state of the last finished checkpoint, or of one that is in progress.
+    pub(crate) fn rollback(&self, state: &[u8]) {
+        let image = Image::parse(state).expect("the state of a checkpoint is valid");
+        self.0.borrow_mut().restore(image, &[]);
+    }
+
+    /// Removes all files. Neither the manifest nor the WAL may name the partition any more.
+    pub(crate) fn destroy(&self) {
+        self.0.borrow_mut().destroy();
+    }
+
+    /// The size from which an entry should use a [`reference`](Self::reference), if it may. It is
+    /// lower while the entry would wait for a sync anyway.
+    pub(crate) fn direct_write_bytes_min(&self) -> Option<usize> {
+        let state = self.0.borrow();
+        let divisor = if state.writer.is_syncing() { 8 } else { 1 };
+        let bytes = state.shared.options.direct_write_bytes_min / divisor;
+        state.shared.allows_direct_writes.get().then_some(bytes)
+    }
+
+    /// Starts to sync the messages from `first` on, and returns their location for a log entry,
+    /// which must not be logged before the mark is durable. Returns `None` if some of them are in
+    /// no file any more.
+    pub(crate) fn reference(&self, first: u64) -> Option<(Reference, SyncMark)> {
+        self.0.borrow_mut().reference(first)
+    }
+
+    /// Reads the batches of a reference, blocking. Corrupt ones are left out. Returns `None` if
+    /// the disk has failed, and with it the store.
+    pub(crate) fn read_reference(&self, reference: &Reference) -> Option<Referenced> {
+        let mut state = self.0.borrow_mut();
+        state.read_reference(reference).map_err(|error| state.io.report(error)).ok()
+    }
+
+    fn read<T: Default>(
+        &self,
+        mut read: impl FnMut(&mut State) -> Result<T, Miss>,
+    ) -> Result<T, Pending> {
+        if is_blocking() {
+            return Ok(self.run_blocking(read));
+        }
+        let mut state = self.0.borrow_mut();
+        loop {
+            match read(&mut state) {
+                Ok(value) => return Ok(value),
+                Err(miss) if !state.has_completed_loads() => {
+                    state.request(miss);
+                    return Err(Pending);
+                }
+                Err(_) => state.poll_loads(),
+            }
+        }
+    }
+
+    /// If the disk fails, this fails the store, so that nothing based on the result commits.
+    fn run_blocking<T: Default>(&self, mut run: impl FnMut(&mut State) -> Result<T, Miss>) -> T {
+        let mut state = self.0.borrow_mut();
+        let mut is_first_miss = true;
+        loop {
+            let miss = match run(&mut state) {
+                Ok(value) => return value,
+                Err(miss) => miss,
+            };
+            if std::mem::take(&mut is_first_miss) {
+                state.shared.caches.borrow_mut().shrink();
+            }
+            if state.has_completed_loads() {
+                state.poll_loads();
+            } else if let Err(error) = state.resolve(miss) {
+                state.io.report(error);
+                return T::default();
+            }
+        }
+    }
+}
+
+fn invalid_state(files: &files::Files) -> Error {
+    Error::corruption(files.directory(), 0, "invalid segment list")
+}

@@ -1,0 +1,126 @@
+//! Lookups by sequence and time. They do no I/O: a [`Miss`] says what to load before a retry.
+
+use super::live::LiveSet;
+use super::load::Miss;
+use super::segment::Segment;
+use super::state::State;
+use crate::{Meta, Scan};
+
+impl State {
+    /// The segment that holds `seq`, if it is live.
+    pub(super) fn locate(&self, seq: u64) -> Result<Option<(usize, LiveSet)>, Miss> {
+        let index = self.position(seq);
+        if self.segments.get(index).is_none_or(|segment| seq < segment.summary.first) {
+            return Ok(None);
+        }
+        let live = self.live_set(index)?;
+        Ok(live.contains(seq).then_some((index, live)))
+    }
+
+    /// The lowest live sequence at or above `seq`, with the index of its segment.
+    pub(super) fn next(&self, seq: u64) -> Result<Option<(usize, u64)>, Miss> {
+        for index in self.position(seq)..self.segments.len() {
+            let first = self.segments[index].summary.first;
+            if seq <= first {
+                return Ok(Some((index, first)));
+            }
+            if let Some(next) = self.live_set(index)?.next(seq) {
+                return Ok(Some((index, next)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The highest live sequence at or below `seq`, with the index of its segment.
+    pub(super) fn previous(&self, seq: u64) -> Result<Option<(usize, u64)>, Miss> {
+        let end = self.segments.partition_point(|segment| segment.summary.first <= seq);
+        let Some(index) = end.checked_sub(1) else { return Ok(None) };
+        Ok(self.live_set(index)?.previous(seq).map(|previous| (index, previous)))
+    }
+
+    /// The end of the segment of the live `seq` if that has no gaps, and otherwise `seq`.
+    pub(super) fn dense_until(&self, seq: u64) -> u64 {
+        let segment = self.segments.get(self.position(seq));
+        segment.filter(|it| it.summary.is_dense()).map_or(seq, |it| it.summary.last)
+    }
+
+    pub(super) fn meta(&mut self, found: Option<(usize, u64)>) -> Result<Option<Meta>, Miss> {
+        let Some((index, seq)) = found else { return Ok(None) };
+        let records = self.records(index, seq)?;
+        Ok(Some(records.meta(records.find(seq).ok_or_else(|| Miss::damaged(index))?)))
+    }
+
+    pub(super) fn read_body(&mut self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Miss> {
+        let Some((index, _)) = self.locate(seq)? else { return Ok(false) };
+        let (records, bodies) = self.batch(index, seq, true)?;
+        let body = records.find(seq).ok_or_else(|| Miss::damaged(index))?.body();
+        out.clear();
+        out.extend_from_slice(&bodies.as_deref().unwrap_or(&self.open.bodies)[body]);
+        Ok(true)
+    }
+
+    pub(super) fn count_from(&self, seq: u64) -> Result<u64, Miss> {
+        let index = self.position(seq);
+        let Some(segment) = self.segments.get(index) else { return Ok(0) };
+        let count = |segment: &Segment| segment.summary.usage.messages;
+        let later = if index < self.segments.len() / 2 {
+            self.usage.messages - self.segments.range(..=index).map(count).sum::<u64>()
+        } else {
+            self.segments.range(index + 1..).map(count).sum()
+        };
+        if seq <= segment.summary.first {
+            return Ok(later + count(segment));
+        }
+        Ok(later + self.live_set(index)?.count_from(seq))
+    }
+
+    pub(super) fn nth_newest(&self, mut n: u64) -> Result<Option<u64>, Miss> {
+        for (index, segment) in self.segments.iter().enumerate().rev() {
+            if n < segment.summary.usage.messages {
+                return Ok(self.live_set(index)?.nth_highest(n));
+            }
+            n -= segment.summary.usage.messages;
+        }
+        Ok(None)
+    }
+
+    pub(super) fn first_at(&mut self, time: u64) -> Result<u64, Miss> {
+        let index = self.segments.partition_point(|segment| segment.summary.last_time < time);
+        let Some(segment) = self.segments.get(index) else { return Ok(self.last_seq + 1) };
+        let (directory, end) = (self.directory(index)?, segment.summary.last + 1);
+        let records = match directory.get(directory.partition_point(|it| it.last_time < time)) {
+            Some(entry) => Some(self.records(index, entry.first)?),
+            None => (index + 1 == self.segments.len()).then(|| self.open.records.clone()),
+        };
+        let found = records.and_then(|it| it.all().iter().find(|it| it.time >= time).copied());
+        let next = self.next(found.map_or(end, |record| record.seq))?;
+        Ok(next.map_or(self.last_seq + 1, |(_, seq)| seq))
+    }
+
+    /// Advances `from` and reduces `limit` as it goes, so that a retry continues after a miss.
+    pub(super) fn scan(
+        &mut self,
+        from: &mut u64,
+        limit: &mut usize,
+        matches: &mut dyn FnMut(u64, &[u8]) -> bool,
+    ) -> Result<Scan, Miss> {
+        while let Some((index, seq)) = self.next(*from)? {
+            *from = seq;
+            if *limit == 0 {
+                return Ok(Scan::Paused(seq));
+            }
+            let (live, records) = (self.live_set(index)?, self.records(index, seq)?);
+            records.find(seq).ok_or_else(|| Miss::damaged(index))?;
+            for record in records.starting_at(seq).iter().filter(|it| live.contains(it.seq)) {
+                if *limit == 0 {
+                    return Ok(Scan::Paused(record.seq));
+                }
+                if matches(record.seq, records.subject(record)) {
+                    return Ok(Scan::Found(records.meta(record)));
+                }
+                (*from, *limit) = (record.seq + 1, *limit - 1);
+            }
+        }
+        Ok(Scan::End)
+    }
+}

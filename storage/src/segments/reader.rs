@@ -1,0 +1,187 @@
+//! Blocking, verified reads of a segment file.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use roaring::RoaringTreemap;
+
+use super::batch::Records;
+use super::directory::{Directory, Entry, parse_directory};
+use super::files::{Files, to_usize};
+use super::format::{COMPRESSED, Extent, Kind, file_id};
+use super::live::{LiveSet, parse_bitmap};
+use super::segment::{Part, Segment};
+use crate::PartitionId;
+use crate::error::{Error, Result};
+use crate::frame::{FILE_HEADER, FileKind, Place};
+
+/// A segment file as it will be once the writes queued so far have completed.
+#[derive(Clone, Debug)]
+pub(super) struct Reader {
+    pub(super) files: Arc<Files>,
+    pub(super) partition: PartitionId,
+    pub(super) file: u64,
+    /// The queued writes, oldest first, with their offsets.
+    pub(super) queued: Vec<(u64, Bytes)>,
+}
+
+/// A batch that was read.
+#[derive(Debug)]
+pub(super) struct Loaded {
+    pub(super) offset: u64,
+    pub(super) records: Records,
+    pub(super) bodies: Option<Vec<u8>>,
+}
+
+impl Reader {
+    pub(super) fn directory(&self, segment: &Segment) -> Result<Arc<Directory>> {
+        match &segment.directory {
+            Part::Resident(directory) => Ok(directory.clone()),
+            Part::Stored(extent) => self.footer(*extent).map(Arc::new),
+        }
+    }
+
+    pub(super) fn live_set(&self, segment: &Segment) -> Result<LiveSet> {
+        Ok(segment.live_set(match &segment.bitmap {
+            None => None,
+            Some(Part::Resident(bitmap)) => Some(bitmap.clone()),
+            Some(Part::Stored(extent)) => Some(Arc::new(self.bitmap(*extent)?)),
+        }))
+    }
+
+    pub(super) fn footer(&self, extent: Extent) -> Result<Directory> {
+        self.parse(Kind::Footer, extent, parse_directory)
+    }
+
+    /// Reads the first intact copy.
+    pub(super) fn bitmap(&self, extent: Extent) -> Result<RoaringTreemap> {
+        let first = self.parse(Kind::Bitmap, extent, parse_bitmap);
+        first.or_else(|error| match self.parse(Kind::Bitmap, extent.next(), parse_bitmap) {
+            // An I/O error may pass, so it must not be hidden by corruption of the other copy.
+            Err(Error::Corruption { .. }) => Err(error),
+            second => second,
+        })
+    }
+
+    /// Verifies both copies of a stored bitmap.
+    pub(super) fn bitmap_copies(&self, segment: &Segment) -> Result<()> {
+        let Some(Part::Stored(extent)) = segment.bitmap else { return Ok(()) };
+        self.parse(Kind::Bitmap, extent, parse_bitmap)?;
+        self.parse(Kind::Bitmap, extent.next(), parse_bitmap).map(drop)
+    }
+
+    pub(super) fn header(&self) -> Result<()> {
+        let header = self.read(0, FILE_HEADER as u64)?;
+        FileKind::Segment.parse_header(&self.files.path(self.partition, self.file), &header)?;
+        Ok(())
+    }
+
+    /// Reads batches in order, with one system call for adjacent ones.
+    pub(super) fn batches(
+        &self,
+        mut entries: &[Entry],
+        with_bodies: bool,
+        mut visit: impl FnMut(Loaded) -> Result<()>,
+    ) -> Result<()> {
+        let end = |entry: &Entry| entry.offset + entry.len(with_bodies);
+        while let Some(first) = entries.first() {
+            let is_close = |pair: &&[Entry]| {
+                // What lies between batches may be a sector that cannot be read.
+                pair[0].end() == pair[1].offset
+                    && pair[1].offset - end(&pair[0]) <= GAP_BYTES_MAX
+                    && end(&pair[1]) - first.offset <= READ_BYTES_MAX
+            };
+            let group;
+            (group, entries) =
+                entries.split_at(1 + entries.windows(2).take_while(is_close).count());
+            let mut bytes = self.read(first.offset, end(&group[group.len() - 1]) - first.offset)?;
+            for entry in group {
+                let bytes = &mut bytes[to_usize(entry.offset - first.offset)..];
+                visit(self.batch(entry, with_bodies, bytes)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Decodes the batch at the start of `bytes`.
+    pub(super) fn batch(
+        &self,
+        entry: &Entry,
+        with_bodies: bool,
+        bytes: &mut [u8],
+    ) -> Result<Loaded> {
+        let (records, rest) = bytes.split_at_mut(entry.records_len as usize);
+        let records = Records::parse(&self.open(Kind::Records, entry.offset, records)?);
+        let records = records.ok_or_else(|| self.malformed(entry.offset))?;
+        let offset = entry.offset + entry.len(false);
+        let bodies = with_bodies.then(|| self.open(Kind::Bodies, offset, rest)).transpose()?;
+        if bodies.as_ref().is_some_and(|bodies| bodies.len() != records.bodies_len()) {
+            return Err(self.malformed(offset));
+        }
+        Ok(Loaded { offset: entry.offset, records, bodies: bodies.map(Cow::into_owned) })
+    }
+
+    /// Bytes that are missing read as zeros, so a truncated or missing file fails its checksums.
+    pub(super) fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; to_usize(len)];
+        if let Some(file) = self.files.open(self.partition, self.file)? {
+            file.read_into(offset, &mut bytes)?;
+        }
+        for (at, queued) in &self.queued {
+            let (start, end) = (offset.max(*at), (offset + len).min(at + queued.len() as u64));
+            if start < end {
+                bytes[to_usize(start - offset)..to_usize(end - offset)]
+                    .copy_from_slice(&queued[to_usize(start - at)..to_usize(end - at)]);
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// The size of the file, which may exceed the segment's valid length.
+    pub(super) fn size(&self) -> Result<u64> {
+        let ends = self.queued.iter().map(|(offset, bytes)| offset + bytes.len() as u64);
+        Ok(ends.fold(self.files.size(self.partition, self.file)?, u64::max))
+    }
+
+    /// Verifies the frame at the start of `bytes`, and returns its payload.
+    pub(super) fn open<'a>(
+        &self,
+        kind: Kind,
+        offset: u64,
+        bytes: &'a mut [u8],
+    ) -> Result<Cow<'a, [u8]>> {
+        let place = Place { file: file_id(self.partition, self.file), offset };
+        let frame = self.files.codec.open(place, bytes);
+        let frame =
+            frame.map_err(|error| error.at(&self.files.path(self.partition, self.file), offset))?;
+        let payload = &bytes[frame.payload];
+        if frame.kind == kind as u8 {
+            return Ok(Cow::Borrowed(payload));
+        }
+        let is_compressed = frame.kind == kind as u8 | COMPRESSED;
+        let plain = is_compressed.then(|| snap::raw::Decoder::new().decompress_vec(payload).ok());
+        plain.flatten().map(Cow::Owned).ok_or_else(|| self.malformed(offset))
+    }
+
+    pub(super) fn malformed(&self, offset: u64) -> Error {
+        Error::corruption(&self.files.path(self.partition, self.file), offset, "malformed frame")
+    }
+
+    fn parse<T>(&self, kind: Kind, extent: Extent, parse: fn(&[u8]) -> Option<T>) -> Result<T> {
+        let mut bytes = self.read(extent.offset, extent.len.into())?;
+        let payload = self.open(kind, extent.offset, &mut bytes)?;
+        parse(&payload).ok_or_else(|| self.malformed(extent.offset))
+    }
+}
+
+impl Loaded {
+    /// The messages of a batch that was read with its bodies.
+    pub(super) fn messages(&self) -> impl Iterator<Item = crate::Message<'_>> {
+        self.records.messages(self.bodies.as_deref().expect("the bodies were read"))
+    }
+}
+
+/// Reading smaller bodies that are not needed is cheaper than another request.
+const GAP_BYTES_MAX: u64 = 16 << 10;
+const READ_BYTES_MAX: u64 = 1 << 20;

@@ -1,0 +1,150 @@
+//! The record of lost ranges, and the insertion of their messages from another replica.
+//!
+//! Inserted batches are appended to the file of the segment that they belong in, and take their
+//! place in its directory.
+
+use std::sync::Arc;
+
+use roaring::RoaringTreemap;
+
+use super::batch::{Batch, Usage};
+use super::directory::position;
+use super::load::Miss;
+use super::segment::{Part, Phase};
+use super::state::State;
+use crate::{Lost, Message};
+
+impl State {
+    /// Records a loss, merging it with the ranges that it touches.
+    pub(super) fn mark_lost(&mut self, mut lost: Lost) {
+        let start = self.lost.partition_point(|other| other.last + 1 < lost.first);
+        let end = self.lost.partition_point(|other| other.first <= lost.last + 1);
+        for other in self.lost.drain(start..end) {
+            let is_repeated = other.first <= lost.first && lost.last <= other.last;
+            lost.bytes = other.bytes.saturating_add(if is_repeated { 0 } else { lost.bytes });
+            (lost.first, lost.last) = (lost.first.min(other.first), lost.last.max(other.last));
+        }
+        self.lost.insert(start, lost);
+        self.needs_checkpoint = true;
+    }
+
+    /// Forgets the losses within a range.
+    pub(super) fn clear_lost(&mut self, first: u64, last: u64) {
+        let at = self.lost.partition_point(|lost| lost.last < first);
+        if self.lost.get(at).is_none_or(|lost| lost.first > last) {
+            return;
+        }
+        for lost in std::mem::take(&mut self.lost) {
+            let below = Lost { last: lost.last.min(first.saturating_sub(1)), ..lost };
+            let bytes = if below.first <= below.last { 0 } else { lost.bytes };
+            let above = Lost { first: lost.first.max(last.saturating_add(1)), bytes, ..lost };
+            self.lost.extend([below, above].into_iter().filter(|part| part.first <= part.last));
+        }
+        self.needs_checkpoint = true;
+    }
+
+    /// Inserts the first messages, and returns how many. [`finish_insert`] must follow.
+    ///
+    /// [`finish_insert`]: Self::finish_insert
+    pub(super) fn insert_some(&mut self, messages: &[Message<'_>]) -> Result<usize, Miss> {
+        let seq = messages[0].seq;
+        assert!(seq <= self.last_seq, "only appends extend a partition");
+        if self.locate(seq)?.is_some() {
+            return Ok(1);
+        }
+        let (index, is_new) = self.insertion_point(seq);
+        let next = self.segments.get(index + usize::from(!is_new));
+        let end = next.map_or(u64::MAX, |segment| segment.summary.first);
+        let messages = &messages[..messages.partition_point(|message| message.seq < end)];
+        if !is_new {
+            return self.insert_into(index, messages);
+        }
+        let segment = self.new_segment(seq, Phase::Sealed);
+        self.segments.insert(index, segment);
+        self.splice(index, 0..0, messages.iter().copied(), RoaringTreemap::new());
+        Ok(messages.len())
+    }
+
+    pub(super) fn finish_insert(&mut self) {
+        (0..self.segments.len()).for_each(|index| self.write_footer(index));
+        self.compaction.invalidate();
+        self.retired_seq = self.last_seq;
+        self.needs_checkpoint = true;
+    }
+
+    /// The index of the segment for `seq`, and whether it must be created there.
+    fn insertion_point(&mut self, seq: u64) -> (usize, bool) {
+        let next = self.segments.partition_point(|segment| segment.summary.first <= seq);
+        let Some(index) = next.checked_sub(1) else { return (0, true) };
+        self.seal(index);
+        let segment = &self.segments[index];
+        let has_capacity =
+            segment.phase == Phase::Sealed && segment.summary.len < self.segment_target();
+        if seq <= segment.summary.last || has_capacity { (index, false) } else { (next, true) }
+    }
+
+    /// Inserts the messages that belong in one batch, or between two.
+    fn insert_into(&mut self, index: usize, messages: &[Message<'_>]) -> Result<usize, Miss> {
+        let (live, directory) = (self.live_set(index)?, self.directory(index)?);
+        let (seq, at) = (messages[0].seq, position(&directory, messages[0].seq));
+        let covering = directory.get(at).filter(|entry| entry.first <= seq);
+        let old = covering.map(|_| self.batch(index, seq, true)).transpose()?;
+        let following = directory.get(at).map_or(u64::MAX, |entry| entry.first);
+        let end = covering.map_or(following, |entry| entry.last + 1);
+        let messages = &messages[..messages.partition_point(|message| message.seq < end)];
+        self.end_recovery(index);
+        let mut merged: Vec<_> =
+            messages.iter().filter(|it| !live.contains(it.seq)).copied().collect();
+        if let Some((records, Some(bodies))) = &old {
+            merged.extend(records.messages(bodies).filter(|message| live.contains(message.seq)));
+            merged.sort_by_key(|message| message.seq);
+        }
+        let replaced = at..at + usize::from(old.is_some());
+        self.segments[index].directory = Part::Resident(Arc::clone(&directory));
+        self.splice(index, replaced, merged.into_iter(), live.to_bitmap());
+        Ok(messages.len())
+    }
+
+    /// Makes a recovered segment writable, without touching what log entries may refer to.
+    fn end_recovery(&mut self, index: usize) {
+        let segment = &mut self.segments[index];
+        if matches!(segment.phase, Phase::Recovered { .. }) {
+            let size = self.writer.reader(segment.summary.file).size();
+            let size_max = self.shared.options.segment_bytes + OVERSHOOT_BYTES_MAX;
+            segment.summary.len = segment.summary.len.max(size.unwrap_or(size_max));
+            (segment.phase, segment.summary.needs_rewrite) = (Phase::Sealed, true);
+        }
+    }
+
+    /// Replaces entries of a resident directory with batches of `messages`.
+    fn splice<'a>(
+        &mut self,
+        index: usize,
+        replaced: std::ops::Range<usize>,
+        messages: impl Iterator<Item = Message<'a>>,
+        mut live: RoaringTreemap,
+    ) {
+        let (limit, compress) = (self.batch_limit(), self.settings.compress);
+        let (segment, mut messages) = (&mut self.segments[index], messages.peekable());
+        let (mut entries, mut added) = (Vec::new(), Usage::default());
+        while messages.peek().is_some() {
+            let mut batch = Batch::default();
+            while let Some(message) = messages.next_if(|it| batch.has_capacity(it, limit)) {
+                let usage = batch.push(&message);
+                added += if live.insert(message.seq) { usage } else { Usage::default() };
+            }
+            entries.push(self.writer.append(&mut segment.summary, |it| it.batch(&batch, compress)));
+        }
+        if let Some(entry) = entries.last().filter(|entry| entry.last > segment.summary.last) {
+            (segment.summary.last, segment.summary.last_time) = (entry.last, entry.last_time);
+        }
+        segment.directory_mut().splice(replaced, entries);
+        segment.summary.usage += added;
+        segment.set_live(live);
+        self.usage += added;
+        self.add_debt(added.weight());
+    }
+}
+
+/// The batches of a segment end within one message of its size limit.
+const OVERSHOOT_BYTES_MAX: u64 = 65 << 20;

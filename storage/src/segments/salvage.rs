@@ -1,0 +1,269 @@
+//! Salvage: after a failed read, a job checks the whole segment and keeps what is intact.
+//!
+//! Nothing is removed from a damaged segment meanwhile, so the job's recount is exact. It needs no
+//! free space: the file stays, and gets a new footer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ring::{Errno, Time};
+use roaring::RoaringTreemap;
+
+use super::batch::{Usage, to_u32};
+use super::directory::{Directory, Entry};
+use super::files::to_usize;
+use super::format::{COMPRESSED, Kind};
+use super::live::{self, LiveSet};
+use super::reader::{Loaded, Reader};
+use super::segment::{Part, Segment};
+use super::state::State;
+use crate::Lost;
+use crate::error::{Error, Result};
+use crate::frame::frame_len;
+use crate::io::{Queue, Task};
+
+/// The salvage state of a partition.
+#[derive(Default)]
+pub(super) struct Salvage {
+    /// The segment's key and its job.
+    running: Option<(u64, Task<Salvaged>)>,
+    /// A segment may be damaged.
+    is_needed: bool,
+    retry_at: Option<Time>,
+}
+
+/// The intact part of a segment.
+#[derive(Debug, Default)]
+pub(super) struct Salvaged {
+    /// The batches that have live messages.
+    directory: Directory,
+    live: RoaringTreemap,
+    usage: Usage,
+    stored_weight: u64,
+    pub(super) lost: Vec<Lost>,
+    /// The first corruption found, if any.
+    pub(super) error: Option<Error>,
+}
+
+/// A salvage in progress.
+struct Inspection<'a> {
+    reader: &'a Reader,
+    segment: &'a Segment,
+    found: Salvaged,
+}
+
+impl State {
+    pub(super) fn mark_damaged(&mut self, index: usize) {
+        self.seal(index);
+        self.segments[index].is_damaged = true;
+        self.salvage.is_needed = true;
+        self.shared.schedule(self.id);
+    }
+
+    pub(super) fn salvage_now(&mut self, index: usize) -> Result<()> {
+        self.mark_damaged(index);
+        let segment = &self.segments[index];
+        let salvaged = inspect(&self.writer.reader(segment.summary.file), segment)?;
+        // The result of a job would be out of date by the time it arrives.
+        self.salvage.running = None;
+        self.on_salvaged(index, salvaged);
+        Ok(())
+    }
+
+    /// Returns whether work remains.
+    pub(super) fn poll_salvage(&mut self) -> bool {
+        if let Some((key, task)) = &self.salvage.running {
+            let Some(result) = task.take() else { return true };
+            let index = self.position_of(*key);
+            self.salvage.running = None;
+            match (index, result) {
+                (Some(index), Ok(salvaged)) => self.on_salvaged(index, salvaged),
+                (Some(_), Err(error)) => self.on_salvage_error(error),
+                // Readers may be waiting for it.
+                (None, _) => self.io.wake(),
+            }
+        }
+        if self.salvage.is_needed && self.shared.is_due(&mut self.salvage.retry_at) {
+            let damaged = self.segments.iter().find(|segment| segment.is_damaged).cloned();
+            self.salvage.is_needed = damaged.is_some();
+            self.salvage.running = damaged.map(|segment| {
+                let reader = self.writer.reader(segment.summary.file);
+                (segment.key, self.io.spawn(Queue::Long, move |_| inspect(&reader, &segment)))
+            });
+            if !self.salvage.is_needed {
+                self.io.wake();
+            }
+        }
+        self.salvage.is_needed
+    }
+
+    fn on_salvage_error(&mut self, error: Error) {
+        self.salvage.retry_at = Some(self.io.now() + RETRY_DELAY);
+        if matches!(error, Error::WrongKey { .. }) {
+            self.io.report(error);
+        } else {
+            tracing::warn!("{error}");
+        }
+    }
+
+    fn on_salvaged(&mut self, index: usize, salvaged: Salvaged) {
+        let Salvaged { directory, live, usage, stored_weight, lost, error } = salvaged;
+        self.io.wake();
+        let segment = &mut self.segments[index];
+        segment.is_damaged = false;
+        let Some(error) = error else { return };
+        let count = segment.summary.usage.messages - usage.messages;
+        tracing::error!("{error}; {count} messages are lost");
+        self.usage -= segment.summary.usage;
+        self.usage += usage;
+        self.retired_seq = self.retired_seq.max(segment.summary.last);
+        if usage.messages == 0 {
+            self.drop_segment(index);
+        } else {
+            let summary = &mut segment.summary;
+            (summary.usage, summary.stored_weight) = (usage, stored_weight);
+            summary.stored_bytes = directory.iter().map(|entry| entry.len(true)).sum();
+            // The corrupt bytes should not stay on the disk for ever.
+            summary.needs_rewrite = true;
+            segment.directory = Part::Resident(Arc::new(directory));
+            segment.set_live(live);
+            self.write_footer(index);
+        }
+        lost.iter().for_each(|lost| self.mark_lost(*lost));
+        self.new_losses.extend(lost);
+        self.needs_checkpoint = true;
+    }
+}
+
+/// Reads a whole segment. An error means that the disk cannot be read, or the key is wrong.
+pub(super) fn inspect(reader: &Reader, segment: &Segment) -> Result<Salvaged> {
+    let mut inspection = Inspection { reader, segment, found: Salvaged::default() };
+    inspection.attempt(|| reader.header())?;
+    let Some(live) = inspection.attempt(|| reader.live_set(segment))? else {
+        // Without the bitmap, removed messages would reappear.
+        let summary = &segment.summary;
+        let lost = Lost { first: summary.first, last: summary.last, bytes: summary.usage.bytes };
+        return Ok(Salvaged { lost: vec![lost], ..inspection.found });
+    };
+    inspection.attempt(|| reader.bitmap_copies(segment))?;
+    let directory = match inspection.attempt(|| reader.directory(segment))? {
+        Some(directory) => directory,
+        None => Arc::new(inspection.rebuild_directory()?),
+    };
+    for entry in directory.iter() {
+        inspection.check_batch(entry, &live)?;
+    }
+    Ok(inspection.finish(&live))
+}
+
+impl Inspection<'_> {
+    /// Returns `None` if the data is corrupt. An I/O error counts as corruption only if it repeats
+    /// while other parts of the file can be read, so that an outage of the disk drops nothing.
+    fn attempt<T>(&mut self, read: impl Fn() -> Result<T>) -> Result<Option<T>> {
+        for attempt in 1.. {
+            let error = match read() {
+                Ok(value) => return Ok(Some(value)),
+                Err(error) => error,
+            };
+            if matches!(error, Error::Io { errno: Errno::IO, .. }) {
+                let last = self.segment.summary.len.saturating_sub(1);
+                self.reader.read(0, 1).or_else(|_| self.reader.read(last, 1))?;
+                if attempt < READ_ATTEMPTS {
+                    continue;
+                }
+            } else if !matches!(error, Error::Corruption { .. }) {
+                return Err(error);
+            }
+            self.found.error.get_or_insert(error);
+            break;
+        }
+        Ok(None)
+    }
+
+    fn check_batch(&mut self, entry: &Entry, live: &LiveSet) -> Result<()> {
+        let reader = self.reader;
+        let read = || reader.batch(entry, true, &mut reader.read(entry.offset, entry.len(true))?);
+        let Some(batch) = self.attempt(read)? else { return Ok(()) };
+        let (before, found) = (self.found.usage.messages, &mut self.found);
+        for record in batch.records.all().iter().filter(|record| live.contains(record.seq)) {
+            found.live.insert(record.seq);
+            found.usage += record.usage();
+        }
+        if self.found.usage.messages > before {
+            self.found.directory.push(*entry);
+            self.found.stored_weight += batch.records.usage().weight();
+        }
+        Ok(())
+    }
+
+    fn rebuild_directory(&mut self) -> Result<Directory> {
+        let (reader, len) = (self.reader, self.segment.summary.len);
+        let mut bytes = Vec::new();
+        for offset in (0..len).step_by(SCAN_BYTES) {
+            let len = (len - offset).min(SCAN_BYTES as u64);
+            let piece = self.attempt(|| reader.read(offset, len))?;
+            bytes.extend(piece.unwrap_or_else(|| vec![0; to_usize(len)]));
+        }
+        let (mut directory, mut at) = (Directory::new(), 0);
+        while at < bytes.len() {
+            let Some((entry, _)) = find_batch(reader, at as u64, &mut bytes[at..])? else {
+                at += 1;
+                continue;
+            };
+            // A repair appends batches that replace those they overlap.
+            let start = directory.partition_point(|other| other.last < entry.first);
+            let end = directory.partition_point(|other| other.first <= entry.last);
+            directory.splice(start..end, [entry]);
+            at += to_usize(entry.len(true));
+        }
+        Ok(directory)
+    }
+
+    /// Groups the live sequences that were not found into ranges without a survivor.
+    fn finish(mut self, live: &LiveSet) -> Salvaged {
+        let missing = live.to_bitmap() - &self.found.live;
+        let mut bytes = self.segment.summary.usage.bytes.saturating_sub(self.found.usage.bytes);
+        let (mut count, mut next) = (missing.len(), missing.min());
+        while let Some(first) = next {
+            let end = live::next(&self.found.live, first).unwrap_or(u64::MAX);
+            let last = live::previous(&missing, end).expect("`first` is missing");
+            let messages = missing.range_cardinality(first..=last);
+            let share = bytes * messages / count;
+            self.found.lost.push(Lost { first, last, bytes: share });
+            (bytes, count, next) = (bytes - share, count - messages, live::next(&missing, end));
+            self.found.error.get_or_insert_with(|| self.reader.malformed(0));
+        }
+        self.found
+    }
+}
+
+/// The intact batch at the start of `bytes`, if there is one. Fails only if the key is wrong.
+pub(super) fn find_batch(
+    reader: &Reader,
+    offset: u64,
+    bytes: &mut [u8],
+) -> Result<Option<(Entry, Loaded)>> {
+    let Some(mut entry) = plausible_batch(offset, bytes) else { return Ok(None) };
+    let batch = match reader.batch(&entry, true, bytes) {
+        Err(Error::Corruption { .. }) => return Ok(None),
+        result => result?,
+    };
+    let Some((first, last)) = batch.records.all().first().zip(batch.records.all().last()) else {
+        return Ok(None);
+    };
+    (entry.first, entry.last, entry.last_time) = (first.seq, last.seq, last.time);
+    Ok(Some((entry, batch)))
+}
+
+fn plausible_batch(offset: u64, bytes: &[u8]) -> Option<Entry> {
+    let records_len = frame_len(bytes).filter(|len| *len <= RECORDS_BYTES_MAX)?;
+    let bodies = bytes.get(records_len..).filter(|_| bytes[4] & !COMPRESSED == Kind::Records as u8);
+    let (records_len, bodies_len) = (to_u32(records_len), to_u32(frame_len(bodies?)?));
+    Some(Entry { first: 0, last: 0, last_time: 0, offset, records_len, bodies_len })
+}
+
+const READ_ATTEMPTS: u32 = 8;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const SCAN_BYTES: usize = 16 << 10;
+/// No metadata frame is longer, which bounds the cost of a false match.
+const RECORDS_BYTES_MAX: usize = 1 << 20;

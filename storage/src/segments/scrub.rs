@@ -1,0 +1,221 @@
+//! The scrubber, which reads every segment now and then, and the offline check.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ring::Time;
+
+use super::checkpoint::Image;
+use super::directory::position;
+use super::files::Files;
+use super::reader::Reader;
+use super::salvage::inspect;
+use super::segment::Segment;
+use super::store::Shared;
+use super::{Reference, Referenced, Segments};
+use crate::error::{Error, Result};
+use crate::frame::Codec;
+use crate::io::{Fs, Queue, Task};
+use crate::{Lost, Options, PartitionId};
+
+/// A shard's scrubber. It verifies a small piece at a time, at a steady rate.
+#[derive(Default)]
+pub(super) struct Scrubber {
+    /// When the next step is due; `None` before the first turn.
+    due: Option<Time>,
+    pass: Option<Pass>,
+    /// The segment's key and its job.
+    running: Option<(u64, Task<Step>)>,
+    has_started: bool,
+    pub(super) verified_bytes: u64,
+}
+
+struct Pass {
+    /// When the following pass starts.
+    next_pass: Time,
+    bytes_per_second: u64,
+    partition: PartitionId,
+    seq: u64,
+}
+
+struct Step {
+    next_seq: u64,
+    bytes: u64,
+}
+
+/// Checks the segments of a store that is not running.
+pub(crate) struct Verifier(Arc<Files>);
+
+/// The result of checking the segments of one partition.
+#[derive(Debug, Default)]
+pub(crate) struct Verified {
+    /// The first corruption in each damaged file.
+    pub(crate) errors: Vec<Error>,
+    /// The messages that cannot be read, those of earlier losses included.
+    pub(crate) lost: Vec<Lost>,
+}
+
+type Partitions = BTreeMap<PartitionId, Segments>;
+
+impl Scrubber {
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.due.filter(|_| self.running.is_none())
+    }
+
+    pub(super) fn poll(&mut self, shared: &Shared, partitions: &Partitions) {
+        let now = shared.io.now();
+        if let (Some((key, task)), Some(pass)) = (&self.running, &mut self.pass) {
+            let Some(result) = task.take() else { return };
+            let bytes = pass.on_step(partitions, *key, result);
+            self.verified_bytes += bytes;
+            let pause = Duration::from_micros(bytes * 1_000_000 / pass.bytes_per_second);
+            (self.running, self.due) = (None, Some(now + pause.max(PAUSE_MIN)));
+        }
+        if *self.due.get_or_insert_with(|| now + shared.options.scrub_delay) > now {
+            return;
+        }
+        let mut pass = self.pass.take().unwrap_or_else(|| self.begin_pass(shared, partitions));
+        self.running = pass.start_step(shared, partitions);
+        if self.running.is_some() {
+            self.pass = Some(pass);
+        } else {
+            self.due = Some(pass.next_pass.max(now + PAUSE_MIN));
+        }
+    }
+
+    /// The first pass starts at a random segment and is followed by a full one, so that a server
+    /// that restarts often still verifies everything.
+    fn begin_pass(&mut self, shared: &Shared, partitions: &Partitions) -> Pass {
+        let (options, now) = (&shared.options, shared.io.now());
+        let (mut bytes, mut starts) = (0, Vec::new());
+        for (id, segments) in partitions {
+            for segment in &segments.0.borrow().segments {
+                bytes += segment.summary.len;
+                starts.push((*id, segment.summary.first));
+            }
+        }
+        let needed = bytes / options.scrub_interval.as_secs().max(1);
+        let bytes_per_second = needed.max(options.scrub_bytes_per_second).max(1);
+        let is_first = !std::mem::replace(&mut self.has_started, true);
+        let start = fastrand::Rng::with_seed(options.seed).choice(starts).filter(|_| is_first);
+        let next_pass = if start.is_some() { now } else { now + options.scrub_interval };
+        let (partition, seq) = start.unwrap_or((PartitionId(0), 0));
+        Pass { next_pass, bytes_per_second, partition, seq }
+    }
+}
+
+impl Pass {
+    /// Returns `None` at the end of the pass.
+    fn start_step(
+        &mut self,
+        shared: &Shared,
+        partitions: &Partitions,
+    ) -> Option<(u64, Task<Step>)> {
+        for (id, segments) in partitions.range(self.partition..) {
+            if *id != self.partition {
+                (self.partition, self.seq) = (*id, 0);
+            }
+            let mut state = segments.0.borrow_mut();
+            let segment = state.segments.get(state.position(self.seq));
+            let Some(segment) = segment.filter(|it| it.summary.len > 0).cloned() else { continue };
+            let (key, seq, reader) =
+                (segment.key, self.seq, state.writer.reader(segment.summary.file));
+            // After an error the salvage covers the rest of the segment.
+            self.seq = segment.summary.last + 1;
+            return Some((
+                key,
+                shared.io.spawn(Queue::Long, move |_| verify(&reader, &segment, seq)),
+            ));
+        }
+        None
+    }
+
+    /// Returns the bytes that were verified.
+    fn on_step(&mut self, partitions: &Partitions, key: u64, result: Result<Step>) -> u64 {
+        if let Ok(step) = result {
+            self.seq = step.next_seq;
+            return step.bytes;
+        }
+        if let Some(segments) = partitions.get(&self.partition) {
+            let mut state = segments.0.borrow_mut();
+            state.position_of(key).into_iter().for_each(|index| state.mark_damaged(index));
+        }
+        0
+    }
+}
+
+impl Verifier {
+    pub(crate) fn new(fs: Fs, codec: Codec, options: &Options) -> Self {
+        Self(Arc::new(Files::new(fs, codec, options)))
+    }
+
+    /// The bytes that [`verify`](Self::verify) will report for a checkpoint's state.
+    pub(crate) fn bytes(state: &[u8]) -> u64 {
+        let segments = Image::parse(state).unwrap_or_default().segments;
+        segments.iter().map(|segment| segment.summary.len).sum()
+    }
+
+    /// Reads everything that a checkpoint's state refers to, and changes nothing.
+    pub(crate) fn verify(
+        &self,
+        partition: PartitionId,
+        state: &[u8],
+        on_progress: &mut dyn FnMut(u64),
+    ) -> Result<Verified> {
+        let image = Image::parse(state).ok_or_else(|| super::invalid_state(&self.0))?;
+        let mut verified = Verified { errors: Vec::new(), lost: image.lost().to_vec() };
+        for segment in &image.segments {
+            let reader = self.reader(partition, segment.summary.file);
+            if verify_all(&reader, segment).is_err() {
+                let salvaged = inspect(&reader, segment)?;
+                verified.errors.extend(salvaged.error);
+                verified.lost.extend(salvaged.lost);
+            }
+            on_progress(segment.summary.len);
+        }
+        verified.lost.sort_by_key(|lost| lost.first);
+        Ok(verified)
+    }
+
+    pub(crate) fn read_reference(
+        &self,
+        id: PartitionId,
+        reference: &Reference,
+    ) -> Result<Referenced> {
+        reference.read(|file| self.reader(id, file))
+    }
+
+    fn reader(&self, partition: PartitionId, file: u64) -> Reader {
+        Reader { files: self.0.clone(), partition, file, queued: Vec::new() }
+    }
+}
+
+fn verify_all(reader: &Reader, segment: &Segment) -> Result<()> {
+    let mut seq = 0;
+    while seq <= segment.summary.last {
+        seq = verify(reader, segment, seq)?.next_seq;
+    }
+    Ok(())
+}
+
+/// Verifies some batches from `seq` on, and with the first of them the rest of the file.
+fn verify(reader: &Reader, segment: &Segment, seq: u64) -> Result<Step> {
+    if seq <= segment.summary.first {
+        reader.header()?;
+        reader.bitmap_copies(segment)?;
+    }
+    let directory = reader.directory(segment)?;
+    let rest = &directory[position(&directory, seq.max(segment.summary.first))..];
+    let (mut count, mut bytes) = (0, 0);
+    while count < rest.len() && bytes < STEP_BYTES {
+        (count, bytes) = (count + 1, bytes + rest[count].len(true));
+    }
+    reader.batches(&rest[..count], true, |_| Ok(()))?;
+    let next_seq = rest.get(count).map_or(segment.summary.last + 1, |entry| entry.first);
+    Ok(Step { next_seq, bytes })
+}
+
+const STEP_BYTES: u64 = 1 << 20;
+/// Bounds the rate of steps over tiny segments.
+const PAUSE_MIN: Duration = Duration::from_millis(10);

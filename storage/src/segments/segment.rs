@@ -1,0 +1,120 @@
+//! An entry of the segment list, the only state that is resident for every segment.
+
+use std::sync::Arc;
+
+use roaring::RoaringTreemap;
+use serde::{Deserialize, Serialize};
+
+use super::batch::Usage;
+use super::directory::Directory;
+use super::format::Extent;
+use super::live::LiveSet;
+
+/// A segment. It has at least one live message, and its range overlaps no other segment's.
+#[derive(Clone, Debug)]
+pub(super) struct Segment {
+    /// Identifies it in the caches. Unlike the file number, it changes in a rollback.
+    pub(super) key: u64,
+    pub(super) summary: Summary,
+    pub(super) phase: Phase,
+    pub(super) directory: Part<Directory>,
+    /// `None` if every sequence in the range is live.
+    pub(super) bitmap: Option<Part<RoaringTreemap>>,
+    /// A checkpoint or a log entry may name the file.
+    pub(super) is_referenced: bool,
+    /// A read failed. Reads and removals wait until the segment has been salvaged.
+    pub(super) is_damaged: bool,
+}
+
+/// The counters of a segment, as a checkpoint stores them.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Summary {
+    pub(super) file: u64,
+    /// The valid length of the file, including queued writes. With 0 there is no file.
+    pub(super) len: u64,
+    /// The lowest live sequence.
+    pub(super) first: u64,
+    /// The highest sequence stored, which may have been removed.
+    pub(super) last: u64,
+    pub(super) last_time: u64,
+    /// The live messages.
+    pub(super) usage: Usage,
+    /// The [weight](Usage::weight) of all messages in the file, removed ones included.
+    pub(super) stored_weight: u64,
+    /// The bytes that their batches take in the file.
+    pub(super) stored_bytes: u64,
+    /// The fingerprint of the encryption key.
+    pub(super) fingerprint: u64,
+    /// It must be rewritten, however much of it is live.
+    pub(super) needs_rewrite: bool,
+    /// The file holds an erased message, and must be overwritten before it is unlinked.
+    pub(super) needs_wipe: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The last segment, which takes appends. Its range includes the open batch.
+    Active,
+    /// It was active in the checkpoint that was opened. Log entries may refer to bytes beyond its
+    /// valid length, so nothing is written to it until a checkpoint after `epoch` has finished.
+    Recovered {
+        epoch: u64,
+    },
+    Sealed,
+}
+
+/// A directory or a bitmap.
+#[derive(Clone, Debug)]
+pub(super) enum Part<T> {
+    /// It is not in the file, or has changed since it was written.
+    Resident(Arc<T>),
+    Stored(Extent),
+}
+
+impl Segment {
+    /// An empty segment, which must get a message at once.
+    pub(super) fn new(key: u64, summary: Summary, phase: Phase) -> Self {
+        let directory = Part::Resident(Arc::default());
+        Self {
+            key,
+            summary,
+            phase,
+            directory,
+            bitmap: None,
+            is_referenced: false,
+            is_damaged: false,
+        }
+    }
+
+    pub(super) const fn live_set(&self, bitmap: Option<Arc<RoaringTreemap>>) -> LiveSet {
+        LiveSet { first: self.summary.first, last: self.summary.last, bitmap }
+    }
+
+    /// Replaces the live sequences, after the summary's `usage` and `last` have been updated.
+    pub(super) fn set_live(&mut self, bitmap: RoaringTreemap) {
+        debug_assert_eq!(bitmap.len(), self.summary.usage.messages);
+        self.summary.first = bitmap.min().expect("a segment has a live message");
+        self.bitmap = (!self.summary.is_dense()).then(|| Part::Resident(Arc::new(bitmap)));
+    }
+
+    /// The directory of a segment that has no footer.
+    pub(super) fn directory_mut(&mut self) -> &mut Directory {
+        let Part::Resident(directory) = &mut self.directory else {
+            unreachable!("the directory is resident")
+        };
+        Arc::make_mut(directory)
+    }
+}
+
+impl Summary {
+    pub(super) const fn is_dense(&self) -> bool {
+        self.usage.messages == self.last - self.first + 1
+    }
+
+    /// An estimate of the file's length after compaction.
+    pub(super) fn live_bytes(&self) -> u64 {
+        let live = u128::from(self.usage.weight().min(self.stored_weight));
+        let bytes = u128::from(self.stored_bytes) * live / u128::from(self.stored_weight.max(1));
+        u64::try_from(bytes).expect("at most the stored bytes")
+    }
+}

@@ -1,0 +1,316 @@
+//! The state of a partition's segments, and its mutations.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use roaring::RoaringTreemap;
+
+use super::batch::{Batch, Usage};
+use super::checkpoint::Obsolete;
+use super::compaction::Compaction;
+use super::live::LiveSet;
+use super::load::{Loads, Miss};
+use super::salvage::Salvage;
+use super::segment::{Part, Phase, Segment, Summary};
+use super::store::Shared;
+use super::writer::{Removal, Writer};
+use crate::io::Io;
+use crate::{Lost, Message, Meta, PartitionId, Settings, Totals};
+
+pub(super) struct State {
+    pub(super) shared: Rc<Shared>,
+    pub(super) io: Io,
+    pub(super) id: PartitionId,
+    pub(super) settings: Settings,
+    /// In ascending order of sequence.
+    pub(super) segments: VecDeque<Segment>,
+    /// The newest messages of the active segment.
+    pub(super) open: Batch,
+    pub(super) usage: Usage,
+    pub(super) last_seq: u64,
+    pub(super) last_time: u64,
+    /// Disjoint and ascending.
+    pub(super) lost: Vec<Lost>,
+    /// Losses that the owner has not taken yet.
+    pub(super) new_losses: Vec<Lost>,
+    /// The highest sequence of any segment that was dropped.
+    pub(super) retired_seq: u64,
+    /// A file may still hold an erased message.
+    pub(super) is_erasing: bool,
+    /// The number of checkpoints that have begun.
+    pub(super) epoch: u64,
+    /// Files that only checkpoints or log entries still need.
+    pub(super) obsolete: Vec<Obsolete>,
+    /// Something changed since the last checkpoint that no log entry accounts for.
+    pub(super) needs_checkpoint: bool,
+    /// This partition's share of [`Shared::checkpoint_debt`].
+    pub(super) debt: u64,
+    pub(super) is_destroyed: bool,
+    pub(super) writer: Writer,
+    pub(super) loads: Loads,
+    pub(super) compaction: Compaction,
+    pub(super) salvage: Salvage,
+}
+
+impl State {
+    pub(super) fn new(shared: Rc<Shared>, id: PartitionId) -> Self {
+        Self {
+            io: shared.io.for_partition(id),
+            writer: Writer::new(shared.clone(), id),
+            shared,
+            id,
+            settings: Settings::default(),
+            segments: VecDeque::new(),
+            open: Batch::default(),
+            usage: Usage::default(),
+            last_seq: 0,
+            last_time: 0,
+            lost: Vec::new(),
+            new_losses: Vec::new(),
+            retired_seq: 0,
+            is_erasing: false,
+            epoch: 0,
+            obsolete: Vec::new(),
+            needs_checkpoint: false,
+            debt: 0,
+            is_destroyed: false,
+            loads: Loads::default(),
+            compaction: Compaction::default(),
+            salvage: Salvage::default(),
+        }
+    }
+
+    pub(super) fn totals(&self) -> Totals {
+        let Usage { messages, bytes, with_headers } = self.usage;
+        let first_seq = self.segments.front().map_or(0, |segment| segment.summary.first);
+        let Self { last_seq, last_time, .. } = *self;
+        Totals { messages, bytes, with_headers, first_seq, last_seq, last_time }
+    }
+
+    pub(super) fn append(&mut self, message: &Message<'_>) {
+        assert!(message.seq > self.last_seq, "sequences ascend");
+        let limit = self.batch_limit();
+        if !self.open.has_capacity(message, limit) {
+            let next = self.open.successor();
+            self.close_batch(next);
+        }
+        if !self.has_active() {
+            let segment = self.new_segment(message.seq, Phase::Active);
+            self.segments.push_back(segment);
+        }
+        let usage = self.open.push(message);
+        let segment = self.segments.back_mut().expect("there is an active segment");
+        if segment.bitmap.is_none() && message.seq > segment.summary.last + 1 {
+            segment.bitmap = Some(Part::Resident(Arc::new(segment.live_set(None).to_bitmap())));
+        }
+        if let Some(Part::Resident(bitmap)) = &mut segment.bitmap {
+            Arc::make_mut(bitmap).insert(message.seq);
+        }
+        (segment.summary.last, segment.summary.last_time) = (message.seq, message.time);
+        segment.summary.usage += usage;
+        self.usage += usage;
+        (self.last_seq, self.last_time) = (message.seq, message.time);
+        if self.open.len() >= limit {
+            self.close_batch(Batch::default());
+        }
+    }
+
+    pub(super) fn remove(&mut self, seq: u64, is_erasure: bool) -> Result<Option<Meta>, Miss> {
+        let Some((index, live)) = self.locate(seq)? else { return Ok(None) };
+        let records = self.records(index, seq)?;
+        let record = records.find(seq).ok_or_else(|| Miss::damaged(index))?;
+        let (meta, usage) = (records.meta(record), record.usage());
+        drop(records);
+        self.usage -= usage;
+        self.segments[index].summary.usage -= usage;
+        if is_erasure {
+            self.on_erase(index);
+        }
+        if self.segments[index].summary.usage.messages == 0 {
+            self.drop_segment(index);
+        } else {
+            self.remove_live(index, live, seq);
+            if is_erasure {
+                self.seal(index);
+            }
+        }
+        Ok(Some(meta))
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.open = Batch::default();
+        self.usage = Usage::default();
+        for segment in std::mem::take(&mut self.segments) {
+            self.retire(&segment);
+        }
+    }
+
+    /// Handles completions and starts jobs. Returns whether work remains.
+    pub(super) fn poll(&mut self) -> bool {
+        self.poll_loads();
+        let is_salvaging = self.poll_salvage();
+        let is_compacting = self.poll_compaction();
+        let is_writing = self.writer.poll();
+        if self.is_erasing && !self.holds_erased() {
+            (self.is_erasing, self.needs_checkpoint) = (false, true);
+            self.io.wake();
+        }
+        is_salvaging || is_compacting || is_writing || !self.loads.is_empty()
+    }
+
+    /// Writes the open batch, and continues with `next`.
+    pub(super) fn close_batch(&mut self, next: Batch) {
+        let batch = std::mem::replace(&mut self.open, next);
+        if batch.is_empty() {
+            return;
+        }
+        let (index, target) = (self.segments.len() - 1, self.segment_target());
+        let (segment, compress) = (&mut self.segments[index], self.settings.compress);
+        let entry = self.writer.append(&mut segment.summary, |it| it.batch(&batch, compress));
+        let mut caches = self.shared.caches.borrow_mut();
+        caches.records.offer((segment.key, entry.offset), batch.records);
+        caches.bodies.offer((segment.key, entry.offset), Arc::new(batch.bodies));
+        drop(caches);
+        segment.directory_mut().push(entry);
+        if segment.summary.len >= target || segment.directory_mut().len() >= BATCHES_MAX {
+            self.seal(index);
+        }
+    }
+
+    /// Ends the appends to a segment, if it is the active one.
+    pub(super) fn seal(&mut self, index: usize) {
+        if self.segments[index].phase == Phase::Active {
+            self.close_batch(Batch::default());
+            self.segments[index].phase = Phase::Sealed;
+            self.write_footer(index);
+        }
+    }
+
+    /// Moves the directory of a sealed segment to its file, if it is resident.
+    pub(super) fn write_footer(&mut self, index: usize) {
+        let segment = &mut self.segments[index];
+        let (Phase::Sealed, Part::Resident(directory)) = (segment.phase, &segment.directory) else {
+            return;
+        };
+        let extent = self.writer.append(&mut segment.summary, |it| it.footer(directory));
+        let mut caches = self.shared.caches.borrow_mut();
+        caches.directories.offer((segment.key, extent.offset), directory.clone());
+        segment.directory = Part::Stored(extent);
+    }
+
+    /// An empty segment whose first message will be `seq`.
+    pub(super) fn new_segment(&self, seq: u64, phase: Phase) -> Segment {
+        let (file, fingerprint) =
+            (self.shared.next_number(), self.shared.files.codec.fingerprint());
+        let summary =
+            Summary { file, first: seq, last: seq - 1, fingerprint, ..Summary::default() };
+        Segment::new(self.shared.next_number(), summary, phase)
+    }
+
+    pub(super) fn drop_segment(&mut self, index: usize) {
+        let segment = self.segments.remove(index).expect("the index is valid");
+        if segment.phase == Phase::Active {
+            self.open.clear();
+        }
+        self.retire(&segment);
+    }
+
+    /// Disposes of the file of a segment that has left the list.
+    pub(super) fn retire(&mut self, segment: &Segment) {
+        let Summary { file, len, last, needs_wipe, .. } = segment.summary;
+        self.retired_seq = self.retired_seq.max(last);
+        if len == 0 {
+            return;
+        }
+        self.writer.cancel(file);
+        let removal = Removal { file, needs_wipe, blocks_erasure: self.is_erasing };
+        if segment.is_referenced {
+            self.obsolete.push(Obsolete { removal, len, epoch: self.epoch });
+            self.needs_checkpoint = true;
+        } else {
+            self.writer.remove(removal);
+        }
+    }
+
+    pub(super) fn has_active(&self) -> bool {
+        self.segments.back().is_some_and(|segment| segment.phase == Phase::Active)
+    }
+
+    /// The index of the first segment that ends at or after `seq`.
+    pub(super) fn position(&self, seq: u64) -> usize {
+        self.segments.partition_point(|segment| segment.summary.last < seq)
+    }
+
+    pub(super) fn position_of(&self, key: u64) -> Option<usize> {
+        self.segments.iter().position(|segment| segment.key == key)
+    }
+
+    /// Compression gains from larger batches, which still take few bytes to read.
+    pub(super) fn batch_limit(&self) -> usize {
+        self.shared.options.batch_bytes * if self.settings.compress { 4 } else { 1 }
+    }
+
+    /// The size at which to seal. Removed messages at the front stay until their whole segment is
+    /// dead, so it is a fraction of the partition's size.
+    pub(super) fn segment_target(&self) -> u64 {
+        let max = self.shared.options.segment_bytes;
+        let target = (self.usage.weight() / 4).clamp(max / 16, max);
+        self.settings
+            .retained_bytes_hint
+            .map_or(target, |hint| target.min((hint / 4).max(max / 128)))
+    }
+
+    pub(super) fn add_debt(&mut self, bytes: u64) {
+        self.debt += bytes;
+        self.shared.checkpoint_debt.update(|debt| debt + bytes);
+    }
+
+    /// Removes `seq` from the live set of a segment, whose usage excludes it already.
+    fn remove_live(&mut self, index: usize, live: LiveSet, seq: u64) {
+        let segment = &mut self.segments[index];
+        if seq == live.first {
+            segment.summary.first = live.next(seq + 1).expect("a live message remains");
+            if segment.summary.is_dense() {
+                segment.bitmap = None;
+            }
+        } else if let Some(Part::Resident(bitmap)) = &mut segment.bitmap {
+            drop(live);
+            Arc::make_mut(bitmap).remove(seq);
+            self.add_debt(BITMAP_DEBT * 2);
+        } else {
+            let mut bitmap: RoaringTreemap = live.to_bitmap();
+            bitmap.remove(seq);
+            let bytes = bitmap.serialized_size() as u64;
+            segment.set_live(bitmap);
+            self.add_debt(BITMAP_DEBT * bytes);
+        }
+    }
+
+    fn on_erase(&mut self, index: usize) {
+        let segment = &mut self.segments[index];
+        (segment.summary.needs_rewrite, segment.summary.needs_wipe) = (true, true);
+        self.is_erasing = true;
+        self.compaction.on_erase(segment.key);
+        self.obsolete.iter_mut().for_each(|it| it.removal.blocks_erasure = true);
+        self.writer.on_erase();
+        self.shared.request_compaction(self.id);
+        self.shared.schedule(self.id);
+    }
+
+    fn holds_erased(&self) -> bool {
+        // The bytes beyond the valid length of a recovered segment may hold a copy.
+        let is_suspect = |segment: &Segment| {
+            segment.summary.needs_wipe || matches!(segment.phase, Phase::Recovered { .. })
+        };
+        self.compaction.holds_erased()
+            || self.writer.blocks_erasure()
+            || self.obsolete.iter().any(|it| it.removal.blocks_erasure)
+            || self.segments.iter().any(is_suspect)
+    }
+}
+
+/// Bounds the directory, which is resident while the segment is active.
+const BATCHES_MAX: usize = 4096;
+/// A byte of a changed bitmap is pinned in memory, so it counts as so many bytes of the WAL.
+const BITMAP_DEBT: u64 = 8;

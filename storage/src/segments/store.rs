@@ -1,0 +1,216 @@
+//! What the partitions of a shard share: caches, budgets and the scheduling of background work.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ring::Time;
+
+use super::Segments;
+use super::cache::Caches;
+use super::checkpoint::Image;
+use super::files::Files;
+use super::scrub::Scrubber;
+use super::state::State;
+use crate::error::Result;
+use crate::frame::Codec;
+use crate::io::Io;
+use crate::{Options, PartitionId};
+
+/// The segments of all partitions of a shard.
+pub(crate) struct SegmentStore {
+    shared: Rc<Shared>,
+    partitions: BTreeMap<PartitionId, Segments>,
+    /// The files found at startup whose partition has not been opened.
+    unclaimed: BTreeMap<PartitionId, Vec<u64>>,
+    /// Held by the one compaction that may run, so that checkpoints never queue behind many.
+    compaction_permit: Rc<()>,
+    /// Partitions take turns at compaction.
+    last_compacted: PartitionId,
+    scrubber: Scrubber,
+}
+
+pub(super) struct Shared {
+    pub(super) io: Io,
+    pub(super) options: Options,
+    pub(super) files: Arc<Files>,
+    pub(super) caches: RefCell<Caches>,
+    /// Bytes that are too few to write yet.
+    pub(super) buffered_bytes: Cell<u64>,
+    pub(super) queued_bytes: Cell<u64>,
+    pub(super) loading_bytes: Cell<u64>,
+    /// See [`SegmentStore::checkpoint_debt`].
+    pub(super) checkpoint_debt: Cell<u64>,
+    pub(super) allows_direct_writes: Cell<bool>,
+    last_number: Cell<u64>,
+    /// The partitions to poll at the end of the turn.
+    scheduled: RefCell<BTreeSet<PartitionId>>,
+    /// One of them has work to start.
+    has_work: Cell<bool>,
+    compaction_requests: RefCell<BTreeSet<PartitionId>>,
+    /// The earliest retry.
+    deadline: Cell<Option<Time>>,
+}
+
+impl SegmentStore {
+    /// Lists the segment directory, blocking.
+    pub(crate) fn new(io: &Io, codec: Codec, options: &Options) -> Result<Self> {
+        let files = Arc::new(Files::new(io.fs().clone(), codec, options));
+        let unclaimed = files.list()?;
+        let shared = Shared {
+            io: io.clone(),
+            options: options.clone(),
+            files,
+            caches: RefCell::new(Caches::new(options.cache_bytes)),
+            buffered_bytes: Cell::new(0),
+            queued_bytes: Cell::new(0),
+            loading_bytes: Cell::new(0),
+            checkpoint_debt: Cell::new(0),
+            allows_direct_writes: Cell::new(false),
+            last_number: Cell::new(unclaimed.values().flatten().copied().max().unwrap_or(0)),
+            scheduled: RefCell::default(),
+            has_work: Cell::new(false),
+            compaction_requests: RefCell::default(),
+            deadline: Cell::new(None),
+        };
+        Ok(Self {
+            shared: Rc::new(shared),
+            partitions: BTreeMap::new(),
+            unclaimed,
+            compaction_permit: Rc::new(()),
+            last_compacted: PartitionId(0),
+            scrubber: Scrubber::default(),
+        })
+    }
+
+    /// Opens a partition from the state of a checkpoint, or a new one from no bytes. Does no I/O.
+    pub(crate) fn open(&mut self, id: PartitionId, state: &[u8]) -> Result<Segments> {
+        let image = Image::parse(state).ok_or_else(|| super::invalid_state(&self.shared.files))?;
+        let mut state = State::new(self.shared.clone(), id);
+        state.restore(image, &self.unclaimed.remove(&id).unwrap_or_default());
+        let segments = Segments(Rc::new(RefCell::new(state)));
+        if let Some(destroyed) = self.partitions.insert(id, segments.clone()) {
+            // Its remaining files are orphans, which the next start removes.
+            debug_assert!(destroyed.0.borrow().is_destroyed, "{id:?} is already open");
+        }
+        Ok(segments)
+    }
+
+    /// Removes the files of this shard's partitions that were not opened. Call it after recovery.
+    pub(crate) fn remove_orphans(&mut self, is_owned: impl Fn(PartitionId) -> bool) {
+        let orphans: Vec<_> = self.unclaimed.keys().copied().filter(|id| is_owned(*id)).collect();
+        for id in orphans {
+            self.open(id, &[]).expect("the empty state is valid").destroy();
+        }
+        self.unclaimed.clear();
+    }
+
+    /// Whether a segment has another key than the current one.
+    pub(crate) fn is_outdated(&self) -> bool {
+        let current = self.shared.files.codec.fingerprint();
+        self.partitions.values().any(|partition| {
+            partition.0.borrow().segments.iter().any(|it| it.summary.fingerprint != current)
+        })
+    }
+
+    /// Handles completions and starts jobs. Call it after the turn's mutations and checkpoints.
+    pub(crate) fn end_turn(&mut self) {
+        self.shared.deadline.set(None);
+        self.scrubber.poll(&self.shared, &self.partitions);
+        if self.shared.buffered_bytes.get() > self.shared.options.cache_bytes / 2 {
+            self.partitions.values().for_each(|segments| segments.0.borrow_mut().writer.flush());
+        }
+        self.poll();
+        self.start_compaction();
+        self.shared.caches.borrow_mut().end_turn();
+    }
+
+    /// Handles completions and starts writes. It may be called at any time.
+    pub(crate) fn poll(&mut self) {
+        let mut scheduled = self.shared.scheduled.take();
+        scheduled.retain(|id| {
+            let Some(segments) = self.partitions.get(id) else { return false };
+            let is_busy = segments.0.borrow_mut().poll();
+            if !is_busy && segments.0.borrow().is_destroyed {
+                self.partitions.remove(id);
+            }
+            is_busy
+        });
+        // Polling a partition starts all that it schedules.
+        self.shared.scheduled.replace(scheduled);
+        self.shared.has_work.set(false);
+    }
+
+    /// When [`end_turn`](Self::end_turn) must be called even if nothing completes.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        let now = self.shared.has_work.get().then(|| self.shared.io.now());
+        let scrub = self.scrubber.deadline().filter(|_| !self.partitions.is_empty());
+        [now, self.shared.deadline.get(), scrub].into_iter().flatten().min()
+    }
+
+    /// The bytes that wait to be written. The owner must apply backpressure to bound them.
+    pub(crate) fn unflushed_bytes(&self) -> u64 {
+        self.shared.buffered_bytes.get() + self.shared.queued_bytes.get()
+    }
+
+    /// Bytes to count like WAL growth: direct writes, which recovery would replay, and changed
+    /// bitmaps, which stay in memory until the next checkpoint.
+    pub(crate) fn checkpoint_debt(&self) -> u64 {
+        self.shared.checkpoint_debt.get()
+    }
+
+    pub(crate) fn allow_direct_writes(&self, is_allowed: bool) {
+        self.shared.allows_direct_writes.set(is_allowed);
+    }
+
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        self.shared.caches.borrow().bytes()
+    }
+
+    pub(crate) const fn scrubbed_bytes(&self) -> u64 {
+        self.scrubber.verified_bytes
+    }
+
+    fn start_compaction(&mut self) {
+        while Rc::strong_count(&self.compaction_permit) == 1 {
+            let mut requests = self.shared.compaction_requests.borrow_mut();
+            let next = requests.range(self.last_compacted..).find(|id| **id != self.last_compacted);
+            let Some(id) = next.or_else(|| requests.first()).copied() else { return };
+            requests.remove(&id);
+            drop(requests);
+            self.last_compacted = id;
+            if let Some(segments) = self.partitions.get(&id) {
+                segments.0.borrow_mut().start_compaction(&self.compaction_permit);
+            }
+        }
+    }
+}
+
+impl Shared {
+    /// A new file number or cache key.
+    pub(super) fn next_number(&self) -> u64 {
+        self.last_number.update(|number| number + 1);
+        self.last_number.get()
+    }
+
+    pub(super) fn reserve_number(&self, number: u64) {
+        self.last_number.update(|last| last.max(number));
+    }
+
+    pub(super) fn schedule(&self, id: PartitionId) {
+        self.scheduled.borrow_mut().insert(id);
+        self.has_work.set(true);
+    }
+
+    pub(super) fn request_compaction(&self, id: PartitionId) {
+        self.compaction_requests.borrow_mut().insert(id);
+    }
+
+    /// Whether a retry may run. If so it clears the time, and otherwise it requests a turn then.
+    pub(super) fn is_due(&self, retry_at: &mut Option<Time>) -> bool {
+        *retry_at = retry_at.filter(|at| *at > self.io.now());
+        self.deadline.update(|deadline| deadline.into_iter().chain(*retry_at).min());
+        retry_at.is_none()
+    }
+}

@@ -1,0 +1,128 @@
+//! Bytes read, written and stored, with the production sizes.
+
+use super::{Shard, body, message};
+use crate::{Options, Scan, Settings};
+
+fn shard() -> Shard {
+    Shard::new(Options::new("/store".into(), 1))
+}
+
+fn cold(count: u64, len: usize) -> Shard {
+    let mut shard = shard();
+    shard.fill(count, len);
+    shard.checkpoint();
+    let before = shard.disk.counts().read_bytes;
+    let shard = shard.lose_power();
+    assert_eq!(shard.disk.counts().read_bytes, before, "the start reads no segment");
+    shard
+}
+
+#[test]
+fn cold_get_reads_a_footer_and_one_batch() {
+    let mut shard = cold(50_000, 128);
+    for seq in [7, 20_000, 31_000, 49_000] {
+        let before = shard.disk.counts().read_bytes;
+        assert!(shard.wait(|it| it.get(seq)).is_some());
+        assert_eq!(shard.body(seq), Some(body(seq, 128)));
+        assert!(shard.disk.counts().read_bytes - before < 24 << 10);
+    }
+}
+
+#[test]
+fn small_store_is_scrubbed_within_seconds_of_its_start() {
+    let mut shard = cold(8000, 128);
+    shard.disk.damage(&shard.files()[0].0, 200);
+    shard.sleep(std::time::Duration::from_secs(3));
+    assert_eq!(shard.segments.take_losses().len(), 1);
+}
+
+#[test]
+fn replay_reads_each_byte_once_and_rarely_waits() {
+    for (count, len) in [(8000, 1024), (100, 128 << 10)] {
+        let mut shard = cold(count, len);
+        let (before, mut waits) = (shard.disk.counts().read_bytes, 0);
+        for seq in 1..=count {
+            waits += u64::from(shard.segments.next_from(seq).is_err());
+            waits += u64::from(shard.segments.read_body(seq, &mut Vec::new()).is_err());
+            assert_eq!(shard.body(seq), Some(body(seq, len)));
+            shard.settle();
+        }
+        let read = shard.disk.counts().read_bytes - before;
+        assert!(read * 10 < count * len as u64 * 11, "{read} bytes for {count} x {len}");
+        assert!(waits < 20, "{waits} waits for {count} x {len}");
+    }
+}
+
+#[test]
+fn scans_and_removals_do_not_read_large_bodies() {
+    let mut shard = cold(100, 64 << 10);
+    let before = shard.disk.counts().read_bytes;
+    let scan = crate::blocking(|| Ok(shard.segments.scan(1, 1000, &mut |_, _| false)));
+    assert_eq!(scan, Scan::End);
+    assert!((1..=100).all(|seq| shard.segments.remove(seq).is_some()));
+    shard.settle();
+    assert!(shard.disk.counts().read_bytes - before < 64 << 10);
+}
+
+#[test]
+fn quiet_partition_needs_no_file() {
+    let mut shard = shard();
+    shard.fill(10, 100);
+    let before = shard.disk.counts();
+    shard.checkpoint();
+    assert_eq!(shard.disk.counts(), before);
+    assert_eq!(shard.lose_power().body(10), Some(body(10, 100)));
+}
+
+#[test]
+fn segments_that_die_between_checkpoints_are_never_synced() {
+    let mut shard = shard();
+    shard.segments.configure(Settings { compress: false, retained_bytes_hint: Some(2 << 20) });
+    let before = shard.disk.counts().syncs;
+    for seq in 1..=10_000 {
+        shard.fill(1, 1024);
+        shard.segments.remove(seq - seq.min(2000));
+    }
+    shard.settle();
+    assert_eq!(shard.disk.counts().syncs, before);
+    assert!(shard.disk_use() < 3 << 20);
+}
+
+#[test]
+fn compaction_makes_disk_use_follow_the_data() {
+    let mut shard = Shard::tiny();
+    shard.fill(5000, 100);
+    shard.checkpoint();
+    (1..=5000).filter(|seq| seq % 50 != 0).for_each(|seq| drop(shard.segments.remove(seq)));
+    shard.quiesce();
+    assert!(shard.disk_use() < 2 * shard.segments.totals().bytes, "{:?}", shard.files());
+    assert!(shard.files().len() < 16, "{:?}", shard.files());
+    assert_eq!(shard.lose_power().body(2500), Some(body(2500, 100)));
+}
+
+#[test]
+fn caches_stay_within_their_budget() {
+    let mut shard = Shard::tiny();
+    shard.fill(5000, 100);
+    for seq in 1..=5000 {
+        shard.body(seq);
+        shard.settle();
+        assert!(shard.store.cached_bytes() <= 4 * shard.options.cache_bytes);
+    }
+}
+
+#[test]
+fn compression_shrinks_json() {
+    let (mut shard, mut rng) = (shard(), fastrand::Rng::with_seed(1));
+    shard.segments.configure(Settings { compress: true, retained_bytes_hint: None });
+    for seq in 1..=500 {
+        let reading = |_| {
+            let (sensor, value) = (rng.u32(..100), f64::from(rng.u32(..400)) / 10.0);
+            format!(r#"{{"sensor": "a{sensor}", "temperature": {value}, "unit": "C"}}, "#)
+        };
+        let body: String = (0..32).map(reading).collect();
+        shard.segments.append(message(seq, body.as_bytes()));
+    }
+    shard.checkpoint();
+    assert!(shard.disk_use() * 7 < shard.segments.totals().bytes);
+}

@@ -1,0 +1,374 @@
+//! The queue of a partition's writes, syncs and unlinks.
+//!
+//! Writes run in order, in one job at a time, and stay queued until they have succeeded. Readers
+//! find them here meanwhile, and a full disk loses nothing.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ring::{Errno, Time};
+
+use super::files::Files;
+use super::format::Appender;
+use super::reader::Reader;
+use super::segment::Summary;
+use super::store::Shared;
+use crate::PartitionId;
+use crate::error::{Error, Result};
+use crate::io::{Fs, Io, Queue, Task};
+
+pub(super) struct Writer {
+    shared: Rc<Shared>,
+    io: Io,
+    partition: PartitionId,
+    /// Contiguous bytes that are not worth a write yet.
+    buffer: Buffer,
+    /// Operations with their ascending ids.
+    queue: VecDeque<(u64, Op)>,
+    last_id: u64,
+    /// The id of the last sync. Somebody waits for everything up to it.
+    last_sync: u64,
+    /// The id of the last operation that succeeded.
+    completed: Rc<Cell<u64>>,
+    /// Files with changes after the last sync, and whether their directory entry is one of them.
+    unsynced: BTreeMap<u64, bool>,
+    writing: Option<Task<Progress>>,
+    retry_at: Option<Time>,
+    has_failed: bool,
+    removals: VecDeque<Removal>,
+    /// The job for so many of the first removals.
+    removing: Option<(usize, Task<()>)>,
+}
+
+/// Tells when a sync has completed.
+#[derive(Clone, Debug)]
+pub(crate) struct SyncMark {
+    id: u64,
+    completed: Rc<Cell<u64>>,
+}
+
+/// A file to unlink.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Removal {
+    pub(super) file: u64,
+    /// Overwrite it first.
+    pub(super) needs_wipe: bool,
+    /// It may hold a copy of an erased message.
+    pub(super) blocks_erasure: bool,
+}
+
+#[derive(Default)]
+struct Buffer {
+    file: u64,
+    offset: u64,
+    bytes: Vec<u8>,
+    /// The length of the previous buffer, which predicts that of the next.
+    capacity_hint: usize,
+}
+
+#[derive(Clone, Debug)]
+enum Op {
+    Write { file: u64, offset: u64, bytes: Bytes },
+    Truncate { file: u64, len: u64 },
+    Sync { files: Vec<u64>, with_directory: bool },
+}
+
+/// The id of the last operation that succeeded, and the error of the next.
+type Progress = (u64, Option<Error>);
+
+impl Writer {
+    pub(super) fn new(shared: Rc<Shared>, partition: PartitionId) -> Self {
+        Self {
+            io: shared.io.for_partition(partition),
+            shared,
+            partition,
+            buffer: Buffer::default(),
+            queue: VecDeque::new(),
+            last_id: 0,
+            last_sync: 0,
+            completed: Rc::default(),
+            unsynced: BTreeMap::new(),
+            writing: None,
+            retry_at: None,
+            has_failed: false,
+            removals: VecDeque::new(),
+            removing: None,
+        }
+    }
+
+    /// Appends the frames that `encode` produces to a segment's file.
+    pub(super) fn append<T>(
+        &mut self,
+        summary: &mut Summary,
+        encode: impl FnOnce(&mut Appender<'_>) -> T,
+    ) -> T {
+        let (file, start) = (summary.file, summary.len);
+        let Buffer { file: buffered, offset, bytes, .. } = &self.buffer;
+        if bytes.is_empty() || (*buffered, offset + bytes.len() as u64) != (file, start) {
+            self.flush();
+            (self.buffer.file, self.buffer.offset) = (file, start);
+            self.buffer.bytes.reserve(std::mem::take(&mut self.buffer.capacity_hint));
+        }
+        *self.unsynced.entry(file).or_default() |= start == 0;
+        let (sealer, partition) = (&self.shared.files.sealer, self.partition);
+        let out = &mut self.buffer.bytes;
+        let result = encode(&mut Appender { sealer, partition, summary, out });
+        self.shared.buffered_bytes.update(|bytes| bytes + summary.len - start);
+        if self.buffer.bytes.len() >= WRITE_BYTES_MAX {
+            self.flush();
+        } else if self.is_worth_writing() {
+            self.shared.schedule(partition);
+        }
+        result
+    }
+
+    /// Queues the buffered bytes.
+    pub(super) fn flush(&mut self) {
+        if self.buffer.bytes.is_empty() {
+            return;
+        }
+        let hint = if self.is_worth_writing() { self.buffer.bytes.len() } else { 0 };
+        let Buffer { file, offset, bytes, .. } = std::mem::take(&mut self.buffer);
+        self.buffer.capacity_hint = hint.min(WRITE_BYTES_MAX * 9 / 8);
+        self.shared.buffered_bytes.update(|buffered| buffered - bytes.len() as u64);
+        self.push(Op::Write { file, offset, bytes: bytes.into() });
+    }
+
+    pub(super) fn truncate(&mut self, file: u64, len: u64) {
+        self.flush();
+        self.unsynced.entry(file).or_default();
+        self.push(Op::Truncate { file, len });
+    }
+
+    /// Makes everything that was appended to `files` durable.
+    pub(super) fn sync(&mut self, files: impl Iterator<Item = u64>) -> SyncMark {
+        let unsynced: Vec<_> = files.filter_map(|it| self.unsynced.remove_entry(&it)).collect();
+        if !unsynced.is_empty() {
+            self.flush();
+            let with_directory = unsynced.iter().any(|(_, is_new)| *is_new);
+            let files = unsynced.into_iter().map(|(file, _)| file).collect();
+            self.push(Op::Sync { files, with_directory });
+            self.last_sync = self.last_id;
+        }
+        SyncMark { id: self.last_sync, completed: self.completed.clone() }
+    }
+
+    pub(super) fn is_syncing(&self) -> bool {
+        self.completed.get() < self.last_sync
+    }
+
+    /// Drops the writes to a file that no sync waits for.
+    pub(super) fn cancel(&mut self, file: u64) {
+        if self.unsynced.remove(&file).is_none() {
+            return;
+        }
+        if self.buffer.file == file {
+            self.flush();
+        }
+        let last_sync = self.last_sync;
+        self.retain(|id, op| id <= last_sync || op.file() != Some(file));
+    }
+
+    /// Drops all writes, of a partition that is being destroyed.
+    pub(super) fn cancel_all(&mut self) {
+        self.flush();
+        self.retain(|_, _| false);
+        self.unsynced.clear();
+    }
+
+    /// Unlinks a file that has been [cancelled](Self::cancel), and that no sync needs any more.
+    pub(super) fn remove(&mut self, removal: Removal) {
+        self.retain(|_, op| op.file() != Some(removal.file));
+        self.removals.push_back(removal);
+        self.shared.schedule(self.partition);
+    }
+
+    pub(super) fn reader(&mut self, file: u64) -> Reader {
+        if self.buffer.file == file {
+            self.flush();
+        }
+        let queued = self.queue.iter().filter_map(|(_, op)| match op {
+            Op::Write { offset, bytes, .. } if op.file() == Some(file) => {
+                Some((*offset, bytes.clone()))
+            }
+            Op::Write { .. } | Op::Truncate { .. } | Op::Sync { .. } => None,
+        });
+        let (files, partition) = (self.shared.files.clone(), self.partition);
+        Reader { files, partition, file, queued: queued.collect() }
+    }
+
+    /// Any file that awaits its removal may hold a message that was just erased.
+    pub(super) fn on_erase(&mut self) {
+        self.removals.iter_mut().for_each(|removal| removal.blocks_erasure = true);
+    }
+
+    pub(super) fn blocks_erasure(&self) -> bool {
+        self.removals.iter().any(|removal| removal.blocks_erasure)
+            || self.queue.iter().any(|(_, op)| matches!(op, Op::Truncate { .. }))
+    }
+
+    pub(super) fn removals(&self) -> impl Iterator<Item = &Removal> {
+        self.removals.iter()
+    }
+
+    /// Handles completions and starts jobs. Returns whether work remains.
+    pub(super) fn poll(&mut self) -> bool {
+        if let Some(progress) = self.writing.as_ref().and_then(Task::take) {
+            self.on_written(progress.unwrap_or_else(|error| (self.completed.get(), Some(error))));
+        }
+        if let Some((count, task)) = &self.removing
+            && let Some(result) = task.take()
+        {
+            self.removals.drain(..*count);
+            (self.removing, self.retry_at) = (None, None);
+            result.unwrap_or_else(|error| self.io.report(error));
+            self.io.wake();
+        }
+        // A write in flight could create a file again after its removal.
+        if self.writing.is_none() {
+            self.start_removing();
+            self.start_writing();
+        }
+        self.writing.is_some()
+            || !self.removals.is_empty()
+            || !self.queue.is_empty() && !self.has_failed
+    }
+
+    fn start_writing(&mut self) {
+        if self.is_worth_writing() {
+            self.flush();
+        }
+        if self.queue.is_empty() || self.has_failed || !self.shared.is_due(&mut self.retry_at) {
+            return;
+        }
+        let ops: Vec<_> = self.queue.iter().take(OPS_PER_JOB_MAX).cloned().collect();
+        let (files, partition) = (self.shared.files.clone(), self.partition);
+        let completed = self.completed.get();
+        let job = move |_: &Fs| write(&files, partition, &ops, completed);
+        self.writing = Some(self.io.spawn(Queue::Write, job));
+    }
+
+    fn on_written(&mut self, (completed, error): Progress) {
+        self.writing = None;
+        if self.is_syncing() {
+            self.io.wake();
+        }
+        self.completed.set(completed);
+        self.retain(|id, _| id > completed);
+        let Some(error) = error else { return };
+        self.retry_at = Some(self.io.now() + RETRY_DELAY);
+        if matches!(error, Error::Io { errno, .. } if TOO_MANY_FILES.contains(&errno)) {
+            return tracing::warn!("{error}");
+        }
+        self.has_failed = !error.is_disk_full();
+        self.io.report(error);
+    }
+
+    fn start_removing(&mut self) {
+        if self.removing.is_some() || self.removals.is_empty() {
+            return;
+        }
+        let removals: Vec<_> = self.removals.iter().take(OPS_PER_JOB_MAX).copied().collect();
+        let (files, partition, count) = (self.shared.files.clone(), self.partition, removals.len());
+        let task = self.io.spawn(Queue::Long, move |_| remove(&files, partition, &removals));
+        self.removing = Some((count, task));
+    }
+
+    fn is_worth_writing(&self) -> bool {
+        self.buffer.bytes.len() >= self.shared.options.batch_bytes * BATCHES_PER_WRITE_MIN
+    }
+
+    fn push(&mut self, op: Op) {
+        self.last_id += 1;
+        self.shared.queued_bytes.update(|bytes| bytes + op.len());
+        self.queue.push_back((self.last_id, op));
+        self.shared.schedule(self.partition);
+    }
+
+    fn retain(&mut self, keep: impl Fn(u64, &Op) -> bool) {
+        self.queue.retain(|(id, op)| {
+            let is_kept = keep(*id, op);
+            self.shared.queued_bytes.update(|bytes| bytes - if is_kept { 0 } else { op.len() });
+            is_kept
+        });
+    }
+}
+
+impl SyncMark {
+    pub(crate) fn is_durable(&self) -> bool {
+        self.completed.get() >= self.id
+    }
+}
+
+impl Op {
+    const fn file(&self) -> Option<u64> {
+        match self {
+            Self::Write { file, .. } | Self::Truncate { file, .. } => Some(*file),
+            Self::Sync { .. } => None,
+        }
+    }
+
+    fn len(&self) -> u64 {
+        if let Self::Write { bytes, .. } = self { bytes.len() as u64 } else { 0 }
+    }
+}
+
+/// Runs operations up to the first error. All their syncs are combined into one at the end.
+fn write(
+    files: &Files,
+    partition: PartitionId,
+    ops: &[(u64, Op)],
+    mut completed: u64,
+) -> Result<Progress> {
+    let open = |file: &u64| files.open_or_create(partition, *file);
+    let (mut unsynced, mut has_new_file, mut error) = (BTreeSet::new(), false, None);
+    for (id, op) in ops {
+        let result = match op {
+            Op::Write { file, offset, bytes } => open(file).and_then(|it| it.write(*offset, bytes)),
+            Op::Truncate { file, len } => open(file).and_then(|it| it.truncate(*len)),
+            Op::Sync { files, with_directory } => {
+                unsynced.extend(files);
+                has_new_file |= with_directory;
+                Ok(())
+            }
+        };
+        error = result.err();
+        if error.is_some() {
+            break;
+        }
+        completed = *id;
+    }
+    unsynced.iter().try_for_each(|file| open(file)?.sync())?;
+    if has_new_file {
+        files.sync_directory()?;
+    }
+    Ok((completed, error))
+}
+
+fn remove(files: &Files, partition: PartitionId, removals: &[Removal]) -> Result<()> {
+    for removal in removals {
+        // Overwriting needs space on a copy-on-write file system, and achieves nothing there.
+        if removal.needs_wipe
+            && let Err(error) = files.wipe(partition, removal.file)
+            && !error.is_disk_full()
+        {
+            return Err(error);
+        }
+        files.remove(partition, removal.file)?;
+    }
+    let must_persist = removals.iter().any(|removal| removal.blocks_erasure);
+    match must_persist.then(|| files.sync_directory()) {
+        Some(Err(error)) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+const BATCHES_PER_WRITE_MIN: usize = 8;
+const WRITE_BYTES_MAX: usize = 1 << 20;
+const OPS_PER_JOB_MAX: usize = 64;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// `ENFILE` and `EMFILE`, which pass.
+const TOO_MANY_FILES: [Errno; 2] = [Errno(23), Errno(24)];

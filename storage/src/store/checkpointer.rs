@@ -1,0 +1,415 @@
+//! Runs one checkpoint at a time, by the protocol in [`crate::checkpoint`].
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use ring::Time;
+
+use super::{Member, Members};
+use crate::PartitionId;
+use crate::checkpoint::{Capture, CaptureStatus, Participant};
+use crate::error::Result;
+use crate::io::{Fs, Io, Queue, Task};
+use crate::manifest::{Manifest, ShardState, SharedImage, Update};
+use crate::subjects::{Frozen, SubjectStore, Writer, Written};
+use crate::wal::{LogState, Wal};
+
+/// The partitions that each phase handles in one turn.
+const PARTITIONS_PER_TURN: usize = 128;
+/// How long a checkpoint waits for a capture to commit. The next one takes it otherwise.
+const COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
+
+pub(super) struct Checkpointer {
+    io: Io,
+    wal: Wal,
+    subjects: SubjectStore,
+    /// Only the job locks it.
+    manifest: Arc<Mutex<Manifest>>,
+    /// What the manifest has.
+    pub(super) shard: ShardState,
+    phase: Phase,
+    captures: BTreeMap<PartitionId, Capture>,
+    /// Partitions whose removal the manifest does not have yet.
+    removed: Vec<Member>,
+    /// The manifest may hold an erased body.
+    pub(super) needs_rewrite: bool,
+}
+
+/// What the store knows and a checkpoint must respect.
+#[derive(Clone, Copy)]
+pub(super) struct Conditions {
+    pub(super) is_full: bool,
+    pub(super) is_scrubbing: bool,
+    /// No more entries will commit.
+    pub(super) is_closing: bool,
+}
+
+/// The result of a checkpoint.
+pub(super) struct Report {
+    pub(super) is_published: bool,
+    /// Partitions whose erasures it published.
+    pub(super) erased: Vec<PartitionId>,
+    /// The bytes of entries that it does not cover.
+    pub(super) needed_bytes: u64,
+    /// Some partition's state at the start was left out.
+    pub(super) is_partial: bool,
+}
+
+enum Phase {
+    Idle,
+    Collecting(Collection),
+    Assembling(Box<Assembly>),
+    Writing(Task<(Written, bool)>, Box<Publication>),
+    Finishing(Box<Publication>),
+}
+
+struct Collection {
+    /// Partitions to capture, and those that could not be captured at the first attempt.
+    uncaptured: VecDeque<PartitionId>,
+    refused: Vec<PartitionId>,
+    /// Captures to wait for.
+    awaited: VecDeque<PartitionId>,
+    deadline: Time,
+    is_partial: bool,
+}
+
+/// A transaction that is being put together.
+struct Assembly {
+    remaining: Vec<PartitionId>,
+    /// The first record that recovery needs after it.
+    first_needed: u64,
+    updates: Vec<Update>,
+    images: BTreeMap<PartitionId, SharedImage>,
+    frozen: Vec<Frozen>,
+    publication: Publication,
+}
+
+struct Publication {
+    shard: ShardState,
+    /// The partitions in the transaction, and whether with a capture.
+    members: Vec<(Member, LogState, bool)>,
+    removed: Vec<Member>,
+    report: Report,
+}
+
+/// The part of a checkpoint that runs off the shard.
+struct Transaction {
+    shard: ShardState,
+    updates: Vec<Update>,
+    images: BTreeMap<PartitionId, SharedImage>,
+    needs_rewrite: bool,
+}
+
+impl Checkpointer {
+    pub(super) fn new(io: &Io, wal: &Wal, subjects: &SubjectStore, manifest: Manifest) -> Self {
+        Self {
+            io: io.clone(),
+            wal: wal.clone(),
+            subjects: subjects.clone(),
+            shard: manifest.shard().clone(),
+            needs_rewrite: manifest.shard().needs_scrub,
+            manifest: Arc::new(Mutex::new(manifest)),
+            phase: Phase::Idle,
+            captures: BTreeMap::new(),
+            removed: Vec::new(),
+        }
+    }
+
+    pub(super) const fn is_running(&self) -> bool {
+        !matches!(self.phase, Phase::Idle)
+    }
+
+    pub(super) fn begin(&mut self) {
+        self.phase = Phase::Collecting(Collection {
+            uncaptured: self.wal.active().into(),
+            refused: Vec::new(),
+            awaited: VecDeque::new(),
+            deadline: self.io.now() + COMMIT_TIMEOUT,
+            is_partial: false,
+        });
+    }
+
+    /// The next checkpoint removes the partition from the manifest, and then destroys its data.
+    pub(super) fn remove(&mut self, member: Member) {
+        if self.captures.remove(&member.log.id()).is_some() && member.log.holds_capture() {
+            member.abandon_capture();
+        }
+        self.removed.push(member);
+        self.wal.set_checkpoint_requested(true);
+    }
+
+    /// Advances the checkpoint, and returns its report at the end.
+    pub(super) fn poll(&mut self, members: &Members, conditions: Conditions) -> Option<Report> {
+        loop {
+            self.phase = match std::mem::replace(&mut self.phase, Phase::Idle) {
+                Phase::Idle => return None,
+                Phase::Collecting(mut collection) => {
+                    if !self.collect(&mut collection, members, conditions) {
+                        self.phase = Phase::Collecting(collection);
+                        return None;
+                    }
+                    Phase::Assembling(Box::new(Assembly::new(
+                        &self.wal,
+                        &self.shard,
+                        collection.is_partial,
+                    )))
+                }
+                Phase::Assembling(mut assembly) => {
+                    if !self.assemble(&mut assembly, members, conditions.is_full) {
+                        self.phase = Phase::Assembling(assembly);
+                        return None;
+                    }
+                    self.write(*assembly, members, conditions.is_scrubbing)
+                }
+                Phase::Writing(task, mut publication) => {
+                    let Some(result) = task.take() else {
+                        self.phase = Phase::Writing(task, publication);
+                        return None;
+                    };
+                    self.on_written(&mut publication, result);
+                    Phase::Finishing(publication)
+                }
+                Phase::Finishing(mut publication) => {
+                    if !publication.finish() {
+                        self.phase = Phase::Finishing(publication);
+                        return None;
+                    }
+                    return Some(publication.report);
+                }
+            };
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        match &self.phase {
+            Phase::Collecting(collection) if !collection.uncaptured.is_empty() => Some(Time::ZERO),
+            Phase::Collecting(collection) => {
+                Some(collection.deadline).filter(|at| *at > self.io.now())
+            }
+            Phase::Writing(task, _) => task.is_done().then_some(Time::ZERO),
+            Phase::Assembling(_) | Phase::Finishing(_) => Some(Time::ZERO),
+            Phase::Idle => None,
+        }
+    }
+
+    /// Captures partitions and waits for them. Returns whether that is complete.
+    fn collect(
+        &mut self,
+        collection: &mut Collection,
+        members: &Members,
+        conditions: Conditions,
+    ) -> bool {
+        let is_late = conditions.is_closing || self.io.now() >= collection.deadline;
+        let mut attempts = std::mem::take(&mut collection.refused);
+        attempts.extend(
+            collection.uncaptured.drain(..collection.uncaptured.len().min(PARTITIONS_PER_TURN)),
+        );
+        for id in attempts {
+            let Some(member) = members.get(&id) else { continue };
+            collection.is_partial |= member.log.holds_capture();
+            if !member.log.wants_capture() {
+                continue;
+            }
+            if let Some(capture) = member.partition.capture() {
+                member.log.on_captured();
+                self.captures.insert(id, capture);
+                collection.awaited.push_back(id);
+            } else {
+                collection.refused.push(id);
+            }
+        }
+        // Looking only at the first keeps the cost of a turn independent of their number.
+        while let Some(id) = collection.awaited.front() {
+            let is_awaited = members.get(id).is_some_and(|member| match self.status(member) {
+                None | Some(CaptureStatus::Ready) => false,
+                Some(CaptureStatus::Uncommitted) => {
+                    !is_late
+                        || (conditions.is_closing && !conditions.is_full && !self.wal.is_durable())
+                }
+                Some(CaptureStatus::Syncing) => !(is_late && conditions.is_full),
+            });
+            if is_awaited {
+                return false;
+            }
+            collection.awaited.pop_front();
+        }
+        let is_complete = collection.uncaptured.is_empty()
+            && (is_late || collection.refused.is_empty())
+            && (conditions.is_full || !self.wal.is_renewing());
+        collection.is_partial |= is_complete && !collection.refused.is_empty();
+        is_complete
+    }
+
+    /// What a partition's capture waits for, if it has one that may still be published.
+    fn status(&self, member: &Member) -> Option<CaptureStatus> {
+        let index = self.captures.get(&member.log.id())?.index;
+        if !member.log.holds_capture() || member.log.is_superseded(index) {
+            return None;
+        }
+        let status = member.partition.capture_status();
+        Some(if member.log.can_publish(index) { status } else { CaptureStatus::Uncommitted })
+    }
+
+    /// Takes a partition's capture if it is ready, and drops it if it never will be.
+    fn take_ready(&mut self, member: &Member, is_full: bool) -> Option<Capture> {
+        let id = member.log.id();
+        match self.status(member) {
+            Some(CaptureStatus::Ready) => return self.captures.remove(&id),
+            Some(CaptureStatus::Uncommitted) => {}
+            Some(CaptureStatus::Syncing) if !is_full => {}
+            // On a full disk, a later capture may have less to write.
+            Some(CaptureStatus::Syncing) | None => {
+                if self.captures.remove(&id).is_some() && member.log.holds_capture() {
+                    member.abandon_capture();
+                }
+            }
+        }
+        None
+    }
+
+    /// Adds some partitions to the transaction. Returns whether it has all of them.
+    fn assemble(&mut self, assembly: &mut Assembly, members: &Members, is_full: bool) -> bool {
+        let rest = assembly.remaining.len().saturating_sub(PARTITIONS_PER_TURN);
+        for member in assembly.remaining.split_off(rest).iter().filter_map(|id| members.get(id)) {
+            assembly.add(member, self.take_ready(member, is_full));
+        }
+        assembly.remaining.is_empty()
+    }
+
+    /// Starts the job, unless there is nothing to write.
+    fn write(&mut self, assembly: Assembly, members: &Members, is_scrubbing: bool) -> Phase {
+        let Assembly { first_needed, mut updates, images, frozen, mut publication, .. } = assembly;
+        publication.removed = std::mem::take(&mut self.removed);
+        for id in publication.removed.iter().map(|member| member.log.id()) {
+            // A new partition with the same id must come after the removal.
+            let position = if members.contains_key(&id) { 0 } else { updates.len() };
+            updates.insert(position, Update::Remove(id));
+        }
+        self.needs_rewrite |= !publication.report.erased.is_empty();
+        let (shard, needs_rewrite) = (&mut publication.shard, self.needs_rewrite);
+        (shard.start, shard.last_file) = (self.wal.cursor_of(first_needed), self.wal.last_file());
+        shard.needs_scrub = is_scrubbing || needs_rewrite;
+        if updates.is_empty()
+            && *shard == self.shard
+            && !needs_rewrite
+            && !self.subjects.has_garbage()
+        {
+            return Phase::Finishing(Box::new(publication));
+        }
+        let transaction = Transaction { shard: shard.clone(), updates, images, needs_rewrite };
+        let (manifest, writer) = (self.manifest.clone(), self.subjects.begin_checkpoint(frozen));
+        let task = self.io.spawn(Queue::Long, move |fs| {
+            transaction.run(
+                fs,
+                writer,
+                &mut manifest.lock().unwrap_or_else(PoisonError::into_inner),
+            )
+        });
+        Phase::Writing(task, Box::new(publication))
+    }
+
+    fn on_written(&mut self, publication: &mut Publication, result: Result<(Written, bool)>) {
+        match result {
+            Ok((written, is_compacted)) => {
+                self.shard =
+                    ShardState { subjects_root: written.root().to_vec(), ..publication.shard };
+                self.needs_rewrite &= !is_compacted;
+                self.subjects.finish_checkpoint(written);
+            }
+            Err(error) => {
+                self.io.report(error);
+                self.removed.append(&mut publication.removed);
+                publication.report.is_published = false;
+                publication.report.erased.clear();
+            }
+        }
+    }
+
+    /// Whether a removal waits for a checkpoint.
+    pub(super) const fn has_removals(&self) -> bool {
+        !self.removed.is_empty()
+    }
+}
+
+impl Assembly {
+    fn new(wal: &Wal, shard: &ShardState, is_partial: bool) -> Self {
+        let report = Report { is_published: true, erased: Vec::new(), needed_bytes: 0, is_partial };
+        Self {
+            remaining: wal.active(),
+            first_needed: wal.durable_record() + 1,
+            updates: Vec::new(),
+            images: BTreeMap::new(),
+            frozen: Vec::new(),
+            publication: Publication {
+                shard: shard.clone(),
+                members: Vec::new(),
+                removed: Vec::new(),
+                report,
+            },
+        }
+    }
+
+    fn add(&mut self, member: &Member, capture: Option<Capture>) {
+        let (id, has_capture, report) =
+            (member.log.id(), capture.is_some(), &mut self.publication.report);
+        report.is_partial |= !has_capture && member.log.holds_capture();
+        if has_capture && member.log.has_captured_erasure() {
+            report.erased.push(id);
+        }
+        let log = member.log.begin_publication(capture.as_ref().map(|it| it.index));
+        report.needed_bytes += log.needed_bytes;
+        self.first_needed = self.first_needed.min(log.first_needed);
+        let Some(state) = log.state else { return };
+        let Capture { mut edits, subjects, .. } = capture.unwrap_or_default();
+        if has_capture {
+            edits.extend(member.partition.late_edits());
+        }
+        self.frozen.extend(subjects.map(|it| *it.downcast::<Frozen>().expect("a frozen index")));
+        self.updates.push(Update::Partition(id, state.clone(), edits));
+        self.images.insert(id, member.log.image());
+        self.publication.members.push((member.clone(), state, has_capture));
+    }
+}
+
+impl Publication {
+    /// Reports the outcome to some partitions. Returns whether all have it.
+    fn finish(&mut self) -> bool {
+        let is_published = self.report.is_published;
+        for _ in 0..PARTITIONS_PER_TURN {
+            if let Some((member, state, has_capture)) = self.members.pop() {
+                member.log.end_publication(is_published.then_some(&state));
+                if has_capture {
+                    member.partition.end_checkpoint(is_published);
+                }
+            } else if let Some(member) = self.removed.pop() {
+                member.partition.destroy();
+            } else {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+impl Transaction {
+    /// Also returns whether the manifest was rewritten where that was due.
+    fn run(
+        mut self,
+        fs: &Fs,
+        subjects: Writer,
+        manifest: &mut Manifest,
+    ) -> Result<(Written, bool)> {
+        let written = subjects.run(fs)?;
+        self.shard.subjects_root = written.root().to_vec();
+        manifest.commit(self.shard, self.updates, &self.images)?;
+        Ok((written, manifest.compact(fs, self.needs_rewrite)?))
+    }
+}
+
+impl Member {
+    fn abandon_capture(&self) {
+        self.log.abandon_capture();
+        self.partition.end_checkpoint(false);
+    }
+}

@@ -1,0 +1,194 @@
+//! The part of a store that needs a disk.
+
+use std::collections::BTreeSet;
+
+use ring::Time;
+
+use super::checkpointer::Checkpointer;
+use super::rotation::Rotation;
+use super::schedule::Schedule;
+use super::space::Space;
+use super::{Health, Member, Members};
+use crate::error::{Error, Result};
+use crate::io::Io;
+use crate::manifest::Manifest;
+use crate::partition::Signals;
+use crate::segments::SegmentStore;
+use crate::subjects::SubjectStore;
+use crate::wal::{Log, Recovered, Wal};
+use crate::{Directory, Options, Partition, PartitionId};
+
+pub(super) struct Durable {
+    pub(super) io: Io,
+    pub(super) options: Options,
+    pub(super) wal: Wal,
+    pub(super) segments: SegmentStore,
+    pub(super) subjects: SubjectStore,
+    pub(super) checkpointer: Checkpointer,
+    pub(super) schedule: Schedule,
+    pub(super) rotation: Rotation,
+    pub(super) space: Space,
+    pub(super) members: Members,
+    /// Partitions to name in `take_ready` that need no poll.
+    pub(super) ready: BTreeSet<PartitionId>,
+    pub(super) damage: Vec<Error>,
+    pub(super) failure: Option<Error>,
+}
+
+impl Durable {
+    pub(super) fn open(
+        directory: &Directory,
+        shard: usize,
+        now: Time,
+        signals: &Signals,
+    ) -> Result<Self> {
+        let (io, path) = (Io::new(directory.disk.clone()), directory.shard_directory(shard));
+        io.set_now(now);
+        let (codec, options) = (&directory.codec, &directory.options);
+        let (manifest, mut recovered, damage) = recover(directory, shard)?;
+        let needs_scrub =
+            manifest.shard().needs_scrub || manifest.was_outdated() || recovered.is_outdated;
+        let wal = Wal::resume(&io, codec, options, &mut recovered)?;
+        let subjects =
+            SubjectStore::open(&io, codec, options, &path, &manifest.shard().subjects_root);
+        let mut store = Self {
+            segments: SegmentStore::new(&io, codec.clone(), options)?,
+            checkpointer: Checkpointer::new(&io, &wal, &subjects, manifest),
+            schedule: Schedule::default(),
+            rotation: Rotation::Done,
+            space: Space::open(&io, options, &path, directory.shards())?,
+            options: options.clone(),
+            members: Members::new(),
+            ready: BTreeSet::new(),
+            failure: None,
+            io,
+            wal,
+            subjects,
+            damage,
+        };
+        store.open_partitions(recovered, signals)?;
+        let shards = directory.shards();
+        store.segments.remove_orphans(move |id: PartitionId| id.shard(shards) == shard);
+        if needs_scrub {
+            store.resume_scrub();
+        }
+        if options.encryption.is_some()
+            && (needs_scrub || store.subjects.is_outdated() || store.segments.is_outdated())
+        {
+            store.rotation = Rotation::Rewriting(now);
+        }
+        Ok(store)
+    }
+
+    fn open_partitions(&mut self, recovered: Recovered, signals: &Signals) -> Result<()> {
+        for log in recovered.removed {
+            let log = Log::resume(&self.wal, log);
+            log.forget();
+            let member = self.open_member(log, signals)?;
+            self.checkpointer.remove(member);
+        }
+        for (id, log) in recovered.logs {
+            let member = self.open_member(Log::resume(&self.wal, log), signals)?;
+            self.members.insert(id, member);
+            // Its subject index may have to be rebuilt.
+            signals.mark_ready(id);
+        }
+        Ok(())
+    }
+
+    pub(super) fn open_member(&mut self, log: Log, signals: &Signals) -> Result<Member> {
+        let partition = log.with_image(|image| {
+            Partition::durable(log.clone(), &mut self.segments, &self.subjects, signals, image)
+        })?;
+        Ok(Member { partition, log })
+    }
+
+    pub(super) fn end_turn(&mut self) {
+        self.handle_errors();
+        if self.failure.is_none() {
+            self.space.poll(self.wal.appended_bytes(), self.unflushed_bytes());
+            self.wal.limit_file_size(self.space.checkpoint_bytes() / 4);
+            // On a full disk, a direct write that is stuck would hold up the removals behind it.
+            let has_space = self.space.checkpoint_bytes() >= self.options.checkpoint_bytes / 4;
+            self.segments.allow_direct_writes(has_space && !self.is_full());
+            self.wal.poll_files();
+            self.maintain();
+            self.advance_rotation();
+            self.segments.end_turn();
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        if self.io.has_output() || self.wal.can_write() {
+            return Some(Time::ZERO);
+        }
+        if self.failure.is_some() {
+            return None;
+        }
+        let retry = self.wal.retry_at().filter(|at| *at > self.io.now());
+        let maintenance = self.next_maintenance().into_iter().chain(self.rotation_deadline()).min();
+        [maintenance, self.space.next_deadline(), self.segments.next_deadline(), retry]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    pub(super) fn health(&self) -> Health {
+        if let Some(error) = &self.failure {
+            return Health::Failed(error.clone());
+        }
+        if self.is_full() {
+            return Health::Full;
+        }
+        let is_congested = self.is_backlogged()
+            || self.available_bytes() == 0
+            || self.subjects.is_congested()
+            || self.wal.queued_bytes() >= self.space.checkpoint_bytes()
+            || self.segments.unflushed_bytes() >= 2 * self.options.cache_bytes;
+        if is_congested { Health::Congested } else { Health::Ok }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.space.is_full || self.wal.retry_at().is_some()
+    }
+
+    pub(super) fn available_bytes(&self) -> u64 {
+        self.space.available(self.wal.appended_bytes(), self.unflushed_bytes())
+    }
+
+    fn unflushed_bytes(&self) -> u64 {
+        self.wal.queued_bytes() + self.segments.unflushed_bytes()
+    }
+
+    pub(super) fn handle_errors(&mut self) {
+        for error in self.io.take_errors() {
+            if error.is_disk_full() {
+                if !self.space.is_full {
+                    tracing::warn!("Storage rejects writes: {error}");
+                }
+                self.space.on_disk_full();
+            } else if self.failure.is_none() {
+                tracing::error!("Storage has failed, and needs a restart: {error}");
+                self.wal.fail();
+                self.failure = Some(error);
+            }
+        }
+    }
+}
+
+/// Recovers a shard. A damaged WAL is replaced by one with what could be saved.
+fn recover(directory: &Directory, shard: usize) -> Result<(Manifest, Recovered, Vec<Error>)> {
+    let (fs, path) = (crate::io::Fs::new(directory.disk.clone()), directory.shard_directory(shard));
+    let (mut manifest, mut recovered) = directory.recover(&fs, &path)?;
+    let mut damage = directory.damage.clone();
+    if !recovered.damage.is_empty() {
+        damage.append(&mut recovered.damage);
+        directory.rebuild(&path, Some(&manifest), &recovered.logs.values().collect::<Vec<_>>())?;
+        drop(recovered);
+        (manifest, recovered) = directory.recover(&fs, &path)?;
+    }
+    match recovered.damage.pop() {
+        Some(error) => Err(error),
+        None => Ok((manifest, recovered, damage)),
+    }
+}

@@ -1,0 +1,334 @@
+//! A shard's store: its durable partitions, and the WAL and checkpoints that they share.
+
+mod checkpointer;
+mod durable;
+mod rotation;
+mod schedule;
+mod space;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use ring::{FileOutcome, Op, RegisteredPool, Time, Token};
+
+use self::durable::Durable;
+use crate::checkpoint::Participant;
+use crate::error::{Error, Result};
+use crate::partition::Signals;
+use crate::wal::{Log, WriteStats};
+use crate::{Directory, Partition, PartitionId};
+
+/// The storage of one shard. It is sans-io.
+///
+/// In each turn, pass completions to [`complete`](Self::complete), serve
+/// [`take_ready`](Self::take_ready) and [`take_dirty`](Self::take_dirty), call
+/// [`end_turn`](Self::end_turn), and submit [`take_ops`](Self::take_ops).
+pub struct Store {
+    signals: Signals,
+    ready: BTreeSet<PartitionId>,
+    durable: Option<Box<Durable>>,
+}
+
+/// Whether a store should be given more data. Removals are always accepted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Health {
+    /// It should.
+    Ok,
+    /// Writers must pause until the disk catches up.
+    Congested,
+    /// New data must be rejected until space is freed.
+    Full,
+    /// Nothing becomes durable any more, until a restart.
+    Failed(Error),
+}
+
+/// The counters of a store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stats {
+    /// Durable partitions.
+    pub partitions: usize,
+    /// WAL writes, with their fsync latency.
+    pub wal_writes: WriteStats,
+    /// The bytes of the WAL's files.
+    pub wal_file_bytes: u64,
+    /// The WAL bytes that a recovery would replay.
+    pub wal_replay_bytes: u64,
+    /// Completed checkpoints.
+    pub checkpoints: u64,
+    /// Reads that stalled the shard.
+    pub blocking_reads: u64,
+    /// The memory of the segment caches and the subject index.
+    pub cache_bytes: u64,
+    /// How often the subject index was unreadable and had to be rebuilt.
+    pub index_failures: u64,
+    /// The free bytes of the file system, as last measured.
+    pub free_bytes: u64,
+    /// The memory of the caches of segment data.
+    pub segment_cache_bytes: u64,
+    /// The bytes that the scrubber has verified.
+    pub scrubbed_bytes: u64,
+}
+
+#[derive(Clone)]
+struct Member {
+    partition: Partition,
+    log: Log,
+}
+
+type Members = BTreeMap<PartitionId, Member>;
+
+impl Store {
+    /// Recovers a shard's partitions, and blocks meanwhile. Each is at its last checkpoint, and its
+    /// log has the later entries.
+    ///
+    /// # Errors
+    /// If the files have another format or key, both copies of the manifest are lost, or the disk
+    /// fails. A damaged WAL is no error; see [`damage`](Self::damage).
+    pub fn open(directory: &Directory, shard: usize, now: Time) -> Result<Self> {
+        let signals = Signals::default();
+        let durable = Durable::open(directory, shard, now, &signals)?;
+        Ok(Self { signals, ready: BTreeSet::new(), durable: Some(Box::new(durable)) })
+    }
+
+    /// A store for volatile partitions only.
+    #[must_use]
+    pub fn without_disk() -> Self {
+        Self { signals: Signals::default(), ready: BTreeSet::new(), durable: None }
+    }
+
+    /// Whether it can [`create`](Self::create) durable partitions.
+    #[must_use]
+    pub const fn has_disk(&self) -> bool {
+        self.durable.is_some()
+    }
+
+    /// The durable partitions, by id.
+    #[must_use]
+    pub fn partitions(&self) -> Vec<Partition> {
+        self.durable
+            .iter()
+            .flat_map(|it| it.members.values())
+            .map(|it| it.partition.clone())
+            .collect()
+    }
+
+    /// A durable partition.
+    #[must_use]
+    pub fn partition(&self, id: PartitionId) -> Option<Partition> {
+        Some(self.durable.as_ref()?.members.get(&id)?.partition.clone())
+    }
+
+    /// Creates an empty durable partition. It survives a crash once its log mark is durable.
+    ///
+    /// # Panics
+    /// If it exists, or the store has no disk.
+    pub fn create(&mut self, id: PartitionId) -> Partition {
+        let durable = self.durable.as_mut().expect("a durable partition needs a disk");
+        assert!(!durable.members.contains_key(&id), "{id:?} exists");
+        let member = durable.open_member(Log::create(&durable.wal, id), &self.signals);
+        let member = member.expect("an empty image is valid");
+        durable.members.entry(id).or_insert(member).partition.clone()
+    }
+
+    /// Removes a durable partition, if it exists. That survives a crash once the store
+    /// [is durable](Self::is_durable), and the next checkpoint frees its space.
+    pub fn remove(&mut self, id: PartitionId) {
+        if let Some(durable) = &mut self.durable
+            && let Some(member) = durable.members.remove(&id)
+        {
+            member.log.remove();
+            durable.checkpointer.remove(member);
+        }
+    }
+
+    /// Makes a volatile partition report to this store.
+    pub fn attach(&self, partition: &Partition) {
+        partition.attach(&self.signals);
+    }
+
+    /// The partitions that have changes to take.
+    pub fn take_dirty(&mut self) -> Vec<PartitionId> {
+        self.signals.take_dirty()
+    }
+
+    /// The partitions whose pending reads may now succeed, or whose durable mark has advanced.
+    pub fn take_ready(&mut self) -> Vec<PartitionId> {
+        self.poll_partitions();
+        std::mem::take(&mut self.ready).into_iter().collect()
+    }
+
+    /// Does a bounded amount of background work. Call it after taking the partitions' changes.
+    pub fn end_turn(&mut self, now: Time) {
+        self.signals.free_some();
+        if let Some(durable) = &self.durable {
+            durable.io.set_now(now);
+        }
+        self.poll_partitions();
+        if let Some(durable) = &mut self.durable {
+            durable.end_turn();
+        }
+    }
+
+    /// Appends the file operations to submit. Their tokens have the index
+    /// [`TOKEN_INDEX`](crate::TOKEN_INDEX).
+    pub fn take_ops(&mut self, now: Time, ops: &mut Vec<(Token, Op)>) {
+        if let Some(durable) = &mut self.durable {
+            durable.io.set_now(now);
+            durable.wal.flush();
+            durable.handle_errors();
+            durable.io.take_ops(ops);
+        }
+    }
+
+    /// Handles the completion of an operation from [`take_ops`](Self::take_ops).
+    pub fn complete(&mut self, token: Token, outcome: FileOutcome) {
+        if let Some(durable) = &mut self.durable {
+            durable.io.complete(token, outcome);
+            durable.wal.poll(|id| self.ready.extend([id]));
+            durable.handle_errors();
+        }
+    }
+
+    /// When the next turn is due at the latest; in the past if there is work now.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Time> {
+        let has_ready =
+            !self.ready.is_empty() || self.durable.as_ref().is_some_and(|it| !it.ready.is_empty());
+        if has_ready { Some(Time::ZERO) } else { self.next_work() }
+    }
+
+    /// Whether no operation is in flight and none is due. After [`shut_down`](Self::shut_down) it
+    /// means that the store may be dropped.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.durable.as_ref().is_none_or(|it| {
+            let is_settled =
+                !it.checkpointer.is_running() && it.wal.is_durable() && !it.is_checkpoint_due();
+            it.io.is_idle()
+                && (is_settled || it.failure.is_some() || (it.is_full() && !it.is_checkpoint_due()))
+        })
+    }
+
+    /// Whether all creations and removals so far are durable, and all log writes other than those
+    /// that wait for a snapshot or a direct write.
+    #[must_use]
+    pub fn is_durable(&self) -> bool {
+        self.durable.as_ref().is_none_or(|it| it.wal.is_durable())
+    }
+
+    /// Whether the store should be given more data.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        self.durable.as_ref().map_or(Health::Ok, |it| it.health())
+    }
+
+    /// The size of the largest message that fits on the disk, where it may be written twice. The
+    /// caller must reject a larger one, which would stall the WAL.
+    #[must_use]
+    pub fn message_bytes_max(&self) -> u64 {
+        self.durable.as_ref().map_or(u64::MAX, |it| it.space.free / 2)
+    }
+
+    /// The damage that recovery found in the WAL. The partitions that it may affect say so in
+    /// [`Partition::is_damaged`], also after further restarts.
+    #[must_use]
+    pub fn damage(&self) -> &[Error] {
+        self.durable.as_ref().map_or(&[], |it| &it.damage)
+    }
+
+    /// The counters.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        self.durable.as_ref().map_or_else(Stats::default, |it| Stats {
+            partitions: it.members.len(),
+            wal_writes: it.wal.stats(),
+            wal_file_bytes: it.wal.footprint(),
+            wal_replay_bytes: it.wal.bytes_since(it.checkpointer.shard.start),
+            checkpoints: it.schedule.checkpoints,
+            index_failures: it.subjects.failures(),
+            cache_bytes: it.segments.cached_bytes() + it.subjects.memory_bytes(),
+            blocking_reads: it.io.blocking_reads(),
+            free_bytes: it.space.free,
+            segment_cache_bytes: it.segments.cached_bytes(),
+            scrubbed_bytes: it.segments.scrubbed_bytes(),
+        })
+    }
+
+    /// Lets large WAL blocks be written from the ring's registered memory.
+    pub fn set_registered_pool(&mut self, pool: RegisteredPool) {
+        if let Some(durable) = &self.durable {
+            durable.wal.set_registered_pool(pool);
+        }
+    }
+
+    /// Whether everything stored has the current key, so that the store opens without the previous.
+    #[must_use]
+    pub fn has_current_key(&self) -> bool {
+        self.durable.as_ref().is_none_or(|durable| durable.rotation == rotation::Rotation::Done)
+    }
+
+    /// Starts a checkpoint as soon as possible.
+    pub fn request_checkpoint(&mut self) {
+        if let Some(durable) = &self.durable {
+            durable.wal.set_checkpoint_requested(true);
+        }
+    }
+
+    /// Starts a last checkpoint, so that the next start replays nothing. Keep driving the store
+    /// until it [is idle](Self::is_idle).
+    pub fn shut_down(&mut self) {
+        if let Some(durable) = &mut self.durable {
+            durable.close();
+        }
+    }
+
+    /// Runs turns at the time `now`, with blocking file operations, until nothing is left to do.
+    pub fn run_blocking(&mut self, now: Time) {
+        let mut ops = Vec::new();
+        loop {
+            self.end_turn(now);
+            self.take_ops(now, &mut ops);
+            if ops.is_empty() && self.next_work().is_none_or(|at| at > now) {
+                return;
+            }
+            let Some(disk) = self.durable.as_ref().map(|it| it.io.fs().disk().clone()) else {
+                continue;
+            };
+            for (token, op) in ops.drain(..) {
+                let Op::File(op) = op else { unreachable!("only file operations are queued") };
+                self.complete(token, disk.run(op));
+            }
+        }
+    }
+
+    fn next_work(&self) -> Option<Time> {
+        if self.signals.has_ready() || self.signals.has_garbage() {
+            return Some(Time::ZERO);
+        }
+        self.durable.as_ref()?.next_deadline()
+    }
+
+    /// Lets the partitions that were signalled do their background work.
+    fn poll_partitions(&mut self) {
+        let mut signalled = self.signals.take_ready();
+        if let Some(durable) = &mut self.durable {
+            durable.segments.poll();
+            signalled.extend(durable.io.take_ready());
+            signalled.sort_unstable();
+            signalled.dedup();
+            for member in signalled.iter().filter_map(|id| durable.members.get(id)) {
+                member.partition.poll();
+            }
+            self.ready.append(&mut durable.ready);
+        }
+        self.ready.extend(signalled);
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Store").field(&self.stats()).finish()
+    }
+}

@@ -1,0 +1,49 @@
+//! Detects when a previous encryption key is no longer needed.
+
+use std::time::Duration;
+
+use ring::Time;
+
+use super::durable::Durable;
+
+/// How often the segments are checked while they are being rewritten.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rotation {
+    /// Some files may have another key or none. They are checked again at this time.
+    Rewriting(Time),
+    /// None in use does, but the manifest may name some until this many checkpoints have completed.
+    Publishing(u64),
+    Done,
+}
+
+impl Durable {
+    pub(super) fn advance_rotation(&mut self) {
+        let (now, completed) = (self.io.now(), self.schedule.checkpoints);
+        self.rotation = match self.rotation {
+            Rotation::Rewriting(due) if due <= now && self.has_outdated_files() => {
+                Rotation::Rewriting(now + CHECK_INTERVAL)
+            }
+            Rotation::Rewriting(due) if due <= now => {
+                Rotation::Publishing(completed + 1 + u64::from(self.checkpointer.is_running()))
+            }
+            Rotation::Publishing(needed) if completed >= needed => Rotation::Done,
+            unchanged => unchanged,
+        };
+        if matches!(self.rotation, Rotation::Publishing(_)) && !self.checkpointer.is_running() {
+            self.wal.set_checkpoint_requested(true);
+        }
+    }
+
+    fn has_outdated_files(&self) -> bool {
+        if self.subjects.is_outdated() && !self.checkpointer.is_running() {
+            self.wal.set_checkpoint_requested(true);
+        }
+        self.schedule.is_scrubbing() || self.subjects.is_outdated() || self.segments.is_outdated()
+    }
+
+    pub(super) const fn rotation_deadline(&self) -> Option<Time> {
+        if let Rotation::Rewriting(due) = self.rotation { Some(due) } else { None }
+    }
+}

@@ -1,0 +1,335 @@
+//! When to checkpoint, and what follows: recycling the WAL, relocating old entries, and scrubbing
+//! erased ones.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use ring::Time;
+
+use super::checkpointer::{Conditions, Report};
+use super::durable::Durable;
+use crate::wal::Log;
+use crate::{PartitionId, Pending};
+
+/// The pause after a checkpoint that left work undone.
+const BACKOFF: Duration = Duration::from_millis(100);
+/// After this many idle timeouts, even a small change is checkpointed.
+const LONG_IDLE: u32 = 10;
+/// The steps of relocation in one turn, and the WAL queue at which it pauses.
+const RELOCATIONS_PER_TURN: usize = 64;
+const RELOCATION_QUEUE_BYTES: u64 = 1 << 20;
+
+#[derive(Default)]
+pub(super) struct Schedule {
+    /// The WAL's counters when the last checkpoint began.
+    began: Counters,
+    /// When a change was first seen that no checkpoint has.
+    changed_at: Option<Time>,
+    not_before: Option<Time>,
+    appended_bytes: u64,
+    appended_at: Option<Time>,
+    idleness: Idleness,
+    /// The running checkpoint is not for load, so it keeps no files for later.
+    is_quiet: bool,
+    /// The entries that the last checkpoint did not cover.
+    needed_bytes: u64,
+    relocation: Option<Relocation>,
+    /// The WAL is being shrunk, which may take one relocation.
+    is_shrinking: bool,
+    /// The partitions whose erasures the current renewal of the WAL completes, and the next.
+    scrubbing: Option<BTreeSet<PartitionId>>,
+    unscrubbed: BTreeSet<PartitionId>,
+    /// The last record that may be a relocated copy of an erased entry.
+    unscrubbed_record: u64,
+    pub(super) is_closing: bool,
+    pub(super) checkpoints: u64,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Counters {
+    sealed_bytes: u64,
+    changes: u64,
+    record: u64,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Idleness {
+    #[default]
+    Busy,
+    Short,
+    Long,
+}
+
+struct Relocation {
+    /// Logs, and the index at which each continues.
+    logs: VecDeque<(Log, u64)>,
+    before: u64,
+    /// The first log waits for a read.
+    is_blocked: bool,
+    last_record: u64,
+    /// A checkpoint follows at once.
+    is_urgent: bool,
+}
+
+impl Schedule {
+    pub(super) const fn is_scrubbing(&self) -> bool {
+        self.scrubbing.is_some()
+    }
+}
+
+impl Durable {
+    /// Advances checkpoints and the work around them.
+    pub(super) fn maintain(&mut self) {
+        self.track_idleness();
+        self.relocate();
+        if !self.checkpointer.is_running() && self.is_checkpoint_due() {
+            self.begin_checkpoint();
+        }
+        let conditions = Conditions {
+            is_full: self.is_full(),
+            is_scrubbing: self.schedule.scrubbing.is_some(),
+            is_closing: self.schedule.is_closing,
+        };
+        if let Some(report) = self.checkpointer.poll(&self.members, conditions) {
+            self.on_checkpoint(report);
+        }
+        self.finish_scrub();
+    }
+
+    pub(super) fn next_maintenance(&self) -> Option<Time> {
+        let schedule = &self.schedule;
+        let idle = match schedule.idleness {
+            Idleness::Busy => Some(self.options.idle_timeout),
+            Idleness::Short => Some(self.options.idle_timeout * LONG_IDLE),
+            Idleness::Long => None,
+        };
+        let idle = idle.map(|timeout| schedule.appended_at.map_or(Time::ZERO, |at| at + timeout));
+        let checkpoint = if self.checkpointer.is_running() {
+            self.checkpointer.next_deadline()
+        } else {
+            self.checkpoint_due_at()
+        };
+        let can_relocate = |it: &Relocation| {
+            !it.logs.is_empty()
+                && !it.is_blocked
+                && self.wal.queued_bytes() < RELOCATION_QUEUE_BYTES
+        };
+        let relocation =
+            schedule.relocation.as_ref().is_some_and(can_relocate).then_some(Time::ZERO);
+        [idle, checkpoint, relocation].into_iter().flatten().min()
+    }
+
+    /// Whether recovery would have too much to replay. Entries that wait for a quorum do not count:
+    /// pausing other partitions would not help.
+    pub(super) fn is_backlogged(&self) -> bool {
+        let replayed = self
+            .wal
+            .bytes_since(self.checkpointer.shard.start)
+            .saturating_sub(self.schedule.needed_bytes);
+        replayed + self.segments.checkpoint_debt() >= 3 * self.space.checkpoint_bytes()
+    }
+
+    /// Starts a scrub after a restart. Until it ends, any partition may have a pending erasure.
+    pub(super) fn resume_scrub(&mut self) {
+        self.members.values().for_each(|member| member.log.on_scrub_resumed());
+        self.schedule.unscrubbed.extend(self.members.keys());
+        self.begin_scrub();
+    }
+
+    /// Starts to destroy all present WAL files.
+    fn begin_scrub(&mut self) {
+        self.schedule.scrubbing = Some(std::mem::take(&mut self.schedule.unscrubbed));
+        self.wal.renew();
+        self.wal.set_checkpoint_requested(true);
+    }
+
+    /// Checkpoints, after moving to small WAL files if the present ones are large.
+    pub(super) fn shrink(&mut self) {
+        let is_large = self.wal.footprint() > 4 * self.options.wal_file_bytes_min;
+        if is_large && self.schedule.scrubbing.is_none() && !self.is_full() {
+            self.wal.renew();
+            self.schedule.is_shrinking = true;
+        }
+        self.wal.set_checkpoint_requested(true);
+    }
+
+    pub(super) fn close(&mut self) {
+        (self.schedule.is_closing, self.schedule.not_before) = (true, None);
+        self.shrink();
+    }
+
+    fn track_idleness(&mut self) {
+        let (now, schedule) = (self.io.now(), &mut self.schedule);
+        if self.wal.changes() != schedule.began.changes {
+            schedule.changed_at.get_or_insert(now);
+        }
+        if self.wal.appended_bytes() != schedule.appended_bytes {
+            (schedule.appended_bytes, schedule.appended_at) = (self.wal.appended_bytes(), None);
+            schedule.idleness = Idleness::Busy;
+        }
+        let idle = now.since(*schedule.appended_at.get_or_insert(now));
+        if schedule.idleness == Idleness::Busy && idle >= self.options.idle_timeout {
+            schedule.idleness = Idleness::Short;
+            if self.wal.footprint() + self.segments.checkpoint_debt()
+                > self.options.wal_file_bytes_max / 2
+            {
+                self.shrink();
+            }
+        } else if schedule.idleness == Idleness::Short
+            && idle >= self.options.idle_timeout * LONG_IDLE
+        {
+            schedule.idleness = Idleness::Long;
+            self.wal.free_memory();
+            self.shrink();
+        }
+        if self.schedule.idleness != Idleness::Busy || self.schedule.is_closing {
+            self.wal.confirm();
+        }
+    }
+
+    pub(super) fn is_checkpoint_due(&self) -> bool {
+        self.checkpoint_due_at().is_some_and(|at| at <= self.io.now())
+    }
+
+    fn checkpoint_due_at(&self) -> Option<Time> {
+        let schedule = &self.schedule;
+        let is_urgent = self.wal.is_checkpoint_requested()
+            || self.is_loaded()
+            || (schedule.changed_at.is_some() && self.is_full());
+        let due = if is_urgent {
+            Time::ZERO
+        } else {
+            schedule.changed_at? + self.options.checkpoint_interval
+        };
+        Some(due.max(schedule.not_before.unwrap_or(Time::ZERO)))
+    }
+
+    fn is_loaded(&self) -> bool {
+        let growth = self.wal.sealed_bytes() - self.schedule.began.sealed_bytes
+            + self.segments.checkpoint_debt();
+        growth >= self.space.checkpoint_bytes()
+            || self.subjects.wants_checkpoint()
+            || self.is_backlogged()
+    }
+
+    fn begin_checkpoint(&mut self) {
+        let is_periodic = !self.is_loaded() && !self.wal.is_checkpoint_requested();
+        let schedule = &mut self.schedule;
+        schedule.is_quiet =
+            is_periodic || schedule.idleness != Idleness::Busy || schedule.is_closing;
+        schedule.began = Counters {
+            sealed_bytes: self.wal.sealed_bytes(),
+            changes: self.wal.changes(),
+            record: self.wal.next_record(),
+        };
+        (schedule.changed_at, schedule.not_before) = (None, None);
+        self.wal.set_checkpoint_requested(false);
+        self.checkpointer.begin();
+    }
+
+    fn on_checkpoint(&mut self, report: Report) {
+        let (now, start, limit) =
+            (self.io.now(), self.checkpointer.shard.start, self.space.checkpoint_bytes());
+        if report.is_published {
+            self.schedule.checkpoints += 1;
+            self.schedule.needed_bytes = report.needed_bytes;
+        }
+        let retained = if self.schedule.is_quiet || self.is_full() { 0 } else { limit / 2 };
+        self.wal.release(start, retained, if self.is_full() { limit } else { 3 * retained });
+        let logs: Vec<_> = self
+            .wal
+            .active()
+            .iter()
+            .filter_map(|id| Some(self.members.get(id)?.log.clone()))
+            .collect();
+        let has_changes = logs.iter().fold(false, |has_changes, log| log.trim() | has_changes);
+        if has_changes || !report.is_published || self.subjects.has_garbage() {
+            self.schedule.changed_at.get_or_insert(now);
+        }
+        let is_unserved = logs.iter().any(Log::is_urgent)
+            || self.checkpointer.has_removals()
+            || self.checkpointer.needs_rewrite;
+        if is_unserved && !self.schedule.is_closing {
+            self.wal.set_checkpoint_requested(true);
+        }
+        let is_stuck =
+            report.is_partial || !report.is_published || self.is_full() || self.is_backlogged();
+        let is_final_due = self.schedule.is_closing && self.wal.is_checkpoint_requested();
+        if is_stuck && !is_final_due {
+            self.schedule.not_before = Some(now + BACKOFF);
+        }
+        self.plan_relocation(logs);
+        if !report.erased.is_empty() {
+            self.schedule.unscrubbed.extend(report.erased);
+            self.schedule.unscrubbed_record = self.wal.next_record() - 1;
+        }
+    }
+
+    /// Copies old entries forward if they keep many more bytes of the WAL alive than their own.
+    fn plan_relocation(&mut self, logs: Vec<Log>) {
+        let start = self.checkpointer.shard.start;
+        let is_renewing = self.wal.is_before_renewal(start);
+        let is_shrinking = std::mem::take(&mut self.schedule.is_shrinking) && is_renewing;
+        let is_forced = (is_renewing && self.schedule.scrubbing.is_some()) || self.is_backlogged();
+        let slack = if is_shrinking {
+            self.options.wal_file_bytes_min
+        } else {
+            self.space.checkpoint_bytes() / 2
+        };
+        let is_wasteful = self.wal.pinned_bytes(start) > 2 * self.schedule.needed_bytes + slack;
+        if let Some(running) = &mut self.schedule.relocation {
+            running.is_urgent |= is_forced || is_shrinking;
+        } else if (is_forced || is_wasteful) && !self.schedule.is_closing {
+            self.schedule.relocation = Some(Relocation {
+                logs: logs.into_iter().map(|log| (log, 0)).collect(),
+                before: if is_renewing {
+                    self.wal.next_record()
+                } else {
+                    self.schedule.began.record
+                },
+                is_blocked: false,
+                last_record: 0,
+                is_urgent: is_forced || is_shrinking,
+            });
+        }
+    }
+
+    fn relocate(&mut self) {
+        let Some(relocation) = &mut self.schedule.relocation else { return };
+        relocation.is_blocked = false;
+        for _ in 0..RELOCATIONS_PER_TURN {
+            let Some((log, from)) = relocation.logs.front_mut() else { break };
+            if relocation.is_blocked || self.wal.queued_bytes() >= RELOCATION_QUEUE_BYTES {
+                return;
+            }
+            match log.relocate(*from, relocation.before) {
+                Ok(Some(next)) => *from = next,
+                Ok(None) => drop(relocation.logs.pop_front()),
+                Err(Pending) => relocation.is_blocked = true,
+            }
+            relocation.last_record = self.wal.next_record() - 1;
+        }
+        if relocation.logs.is_empty() && self.wal.durable_record() >= relocation.last_record {
+            if relocation.is_urgent {
+                self.wal.set_checkpoint_requested(true);
+            }
+            self.schedule.relocation = None;
+        }
+    }
+
+    fn finish_scrub(&mut self) {
+        let is_done = self.wal.is_renewed() && !self.checkpointer.needs_rewrite;
+        for id in self.schedule.scrubbing.take_if(|_| is_done).into_iter().flatten() {
+            if let Some(member) =
+                self.members.get(&id).filter(|_| !self.schedule.unscrubbed.contains(&id))
+            {
+                member.log.on_scrubbed();
+                self.ready.insert(id);
+            }
+        }
+        let is_written = self.wal.durable_record() >= self.schedule.unscrubbed_record;
+        if self.schedule.scrubbing.is_none() && !self.schedule.unscrubbed.is_empty() && is_written {
+            self.begin_scrub();
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Disk space: when the store is full, and how much of it the WAL may take.
+//!
+//! The store reports `Full` while a margin is still free, because removals need WAL blocks and a
+//! checkpoint before they free anything. If something else takes that margin, a reserve file is
+//! given up in its place.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ring::Time;
+use ring::file::Preallocation;
+
+use crate::Options;
+use crate::error::Result;
+use crate::io::{Access, Fs, Io, Queue, Task};
+use crate::wal::RETRY_INTERVAL;
+
+/// How old the free space may be while the store is written to.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Space {
+    io: Io,
+    reserve: Reserve,
+    shards: u64,
+    checkpoint_bytes: (u64, u64),
+    /// The free bytes at the last probe, and the store's appended bytes then.
+    pub(super) free: u64,
+    appended: u64,
+    probed_at: Time,
+    probe: Option<Task<(u64, bool)>>,
+    has_reserve: bool,
+    /// A write failed for lack of space since the last probe began.
+    is_exhausted: bool,
+    pub(super) is_full: bool,
+}
+
+#[derive(Clone)]
+struct Reserve {
+    directory: PathBuf,
+    bytes: u64,
+}
+
+impl Space {
+    pub(super) fn open(
+        io: &Io,
+        options: &Options,
+        directory: &Path,
+        shards: usize,
+    ) -> Result<Self> {
+        let reserve = Reserve { directory: directory.into(), bytes: options.reserve_bytes };
+        let opened = io.fs().open(&reserve.path(), Access::Cached);
+        let mut space = Self {
+            io: io.clone(),
+            has_reserve: opened.is_ok_and(|(_, size)| size == reserve.bytes),
+            reserve,
+            shards: shards as u64,
+            checkpoint_bytes: (
+                (2 * options.wal_file_bytes_min).min(options.checkpoint_bytes),
+                options.checkpoint_bytes,
+            ),
+            free: io.fs().free_space(directory)?,
+            appended: 0,
+            probed_at: Time::ZERO,
+            probe: None,
+            is_exhausted: false,
+            is_full: false,
+        };
+        space.is_full = space.free < space.margin();
+        Ok(space)
+    }
+
+    /// The WAL growth that starts a checkpoint. A small disk lowers it.
+    pub(super) fn checkpoint_bytes(&self) -> u64 {
+        (self.free / (12 * self.shards)).clamp(self.checkpoint_bytes.0, self.checkpoint_bytes.1)
+    }
+
+    /// An estimate of the bytes that may still be appended. Each is written twice.
+    pub(super) const fn available(&self, appended: u64, unflushed: u64) -> u64 {
+        (self.free.saturating_sub(self.margin() + unflushed) / 2)
+            .saturating_sub(appended - self.appended)
+    }
+
+    pub(super) const fn on_disk_full(&mut self) {
+        (self.is_full, self.is_exhausted) = (true, true);
+    }
+
+    /// Measures the free space again when that is due. `unflushed` bytes are still to be written.
+    pub(super) fn poll(&mut self, appended: u64, unflushed: u64) {
+        if let Some(result) = self.probe.as_ref().and_then(Task::take) {
+            self.probe = None;
+            match result {
+                Ok(probed) => (self.free, self.has_reserve) = probed,
+                Err(error) => self.io.report(error),
+            }
+            // The gap between the two thresholds keeps the state from flapping.
+            let needed =
+                self.margin() + unflushed + if self.is_full { self.reserve.bytes } else { 0 };
+            self.is_full = self.is_exhausted || self.free < needed;
+        }
+        let (written, age) = (appended - self.appended, self.io.now().since(self.probed_at));
+        let is_due = (self.is_exhausted && self.has_reserve)
+            || (self.is_full && age >= RETRY_INTERVAL)
+            || (written > 0
+                && (age >= PROBE_INTERVAL
+                    || written >= self.free.saturating_sub(self.margin()) / (8 * self.shards)));
+        if is_due && self.probe.is_none() {
+            self.start_probe(appended, unflushed);
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        (self.is_full && self.probe.is_none()).then(|| self.probed_at + RETRY_INTERVAL)
+    }
+
+    fn start_probe(&mut self, appended: u64, unflushed: u64) {
+        (self.appended, self.probed_at) = (appended, self.io.now());
+        let (reserve, has_reserve) = (self.reserve.clone(), self.has_reserve);
+        let is_exhausted = std::mem::take(&mut self.is_exhausted);
+        let needed = self.margin() + unflushed + 2 * reserve.bytes;
+        self.probe = Some(self.io.spawn(Queue::Allocation, move |fs| {
+            if is_exhausted {
+                fs.remove(&reserve.path())?;
+                // What it freed is for removals, so it does not count.
+                return Ok((0, false));
+            }
+            let free = fs.free_space(&reserve.directory)?;
+            if has_reserve {
+                return Ok((free, true));
+            }
+            let is_created = free >= needed && reserve.create(fs)?;
+            Ok((free.saturating_sub(reserve.bytes), is_created))
+        }));
+    }
+
+    const fn margin(&self) -> u64 {
+        self.reserve.bytes * self.shards
+    }
+}
+
+impl Reserve {
+    fn path(&self) -> PathBuf {
+        self.directory.join("reserve")
+    }
+
+    fn create(&self, fs: &Fs) -> Result<bool> {
+        fs.remove(&self.path())?;
+        match fs.preallocate(&self.path(), self.bytes, Preallocation::Reserved, Access::Cached) {
+            Err(error) if error.is_disk_full() => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+}

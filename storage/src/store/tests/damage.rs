@@ -1,0 +1,115 @@
+//! Corrupt, truncated and missing files.
+
+use std::time::Duration;
+
+use ring::file::Access;
+
+use super::{A, B, Server};
+use crate::io::Fs;
+use crate::{Error, Health};
+
+/// Five messages in each of two partitions, all only in the WAL, and confirmed.
+fn stopped_server() -> Server {
+    let mut server = Server::with(crate::Options::new("/store".into(), 1), 1);
+    let partitions = [server.create(A), server.create(B)];
+    for number in 1..=5 {
+        for partition in &partitions {
+            server.publish(partition, format!("body {} {number}", partition.id().0).as_bytes());
+        }
+    }
+    server.wait(server.options.idle_timeout);
+    server.lose_power();
+    server
+}
+
+fn fs(server: &Server) -> Fs {
+    Fs::new(std::sync::Arc::new(server.disk.clone()))
+}
+
+#[test]
+fn a_corrupt_block_damages_only_its_partitions_until_that_is_cleared() {
+    for (marker, intact) in [("body 2 3", 2), ("body 2 5", 4)] {
+        let mut server = stopped_server();
+        let (path, at) = server.find(marker.as_bytes()).unwrap();
+        server.disk.damage(&path, at);
+        server.restart();
+        assert!(matches!(server.stores[0].damage(), [Error::Corruption { .. }]), "{marker}");
+        server.restart();
+        let (a, b) = (server.partition(A), server.partition(B));
+        assert_eq!((a.is_damaged(), a.totals().messages), (false, 5));
+        assert_eq!((b.is_damaged(), b.last_index()), (true, intact));
+        b.clear_damage();
+        server.run();
+        server.restart();
+        assert!(server.stores[0].damage().is_empty() && !server.partition(B).is_damaged());
+    }
+}
+
+#[test]
+fn a_missing_or_truncated_file_damages_all_partitions() {
+    for size in [None, Some(0), Some(6 * 4096), Some(6 * 4096 + 10)] {
+        let mut server = stopped_server();
+        let (path, _) = server.find(b"body 1 5").unwrap();
+        match size {
+            None => fs(&server).remove(&path).unwrap(),
+            Some(size) => {
+                fs(&server).open(&path, Access::Cached).unwrap().0.truncate(size).unwrap()
+            }
+        }
+        server.open(1).unwrap();
+        assert!(!server.stores[0].damage().is_empty(), "{size:?}");
+        assert!(server.stores[0].partitions().iter().all(crate::Partition::is_damaged));
+    }
+}
+
+#[test]
+fn the_loss_of_all_later_files_is_noticed() {
+    let mut server = stopped_server();
+    for (path, _) in &server.files(".wal")[1..] {
+        fs(&server).remove(path).unwrap();
+    }
+    server.open(1).unwrap();
+    assert!(server.partition(A).is_damaged());
+}
+
+#[test]
+fn one_copy_of_the_manifest_is_enough_and_none_is_an_error() {
+    let mut server = stopped_server();
+    server.restart();
+    server.shut_down();
+    for (copy, eighth) in [(0, 0), (1, 0), (0, 4), (1, 4), (0, 7), (1, 7)] {
+        server.lose_power();
+        let (path, size) = server.files("manifest").remove(copy);
+        server.disk.damage(&path, usize::try_from(size).unwrap() * eighth / 8);
+        server.restart();
+        assert!(server.stores[0].damage().is_empty());
+        assert_eq!(server.partition(A).totals().messages, 5);
+    }
+    server.lose_power();
+    for (path, size) in server.files("manifest") {
+        server.disk.damage(&path, usize::try_from(size).unwrap() - 1);
+    }
+    assert!(matches!(server.open(1), Err(Error::Corruption { .. })));
+}
+
+#[test]
+fn a_missing_layout_does_not_start_an_empty_store() {
+    let mut server = stopped_server();
+    fs(&server).remove(&server.files("layout")[0].0).unwrap();
+    assert!(matches!(server.open(1), Err(Error::Corruption { .. })));
+}
+
+#[test]
+fn a_failed_write_is_final() {
+    let mut server = Server::new();
+    let partition = server.create(A);
+    server.publish(&partition, b"one");
+    server.disk.set_error_rate(10_000);
+    super::append(&partition, b"two");
+    assert!(!server.commit(&partition));
+    server.disk.set_error_rate(0);
+    server.wait(Duration::from_secs(100));
+    assert!(matches!(server.stores[0].health(), Health::Failed(Error::Io { .. })));
+    assert!(partition.durable_mark() < partition.log_mark());
+    server.shut_down();
+}

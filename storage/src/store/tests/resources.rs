@@ -1,0 +1,146 @@
+//! Bounds on disk space, recovery work and idle activity.
+
+use std::time::Duration;
+
+use super::{A, B, Server, append, entries, propose};
+use crate::{Health, Options, PartitionId};
+
+#[test]
+fn a_partition_without_quorum_does_not_pin_the_wal() {
+    let mut server = Server::new();
+    let (stuck, busy) = (server.create(A), server.create(B));
+    server.publish(&stuck, b"committed");
+    append(&stuck, b"uncommitted");
+    propose(&stuck);
+    let expected = entries(&stuck, 1);
+    for _ in 0..1000 {
+        server.publish(&busy, &[1; 100]);
+        server.wait(Duration::from_millis(10));
+        assert!(server.stores[0].stats().wal_replay_bytes <= 3 * server.options.checkpoint_bytes);
+    }
+    server.lose_power();
+    server.open(1).unwrap();
+    assert_eq!((server.partition(A).applied(), entries(&server.partition(A), 1)), (0, expected));
+    assert!(server.partition(B).applied() > 900);
+}
+
+#[test]
+fn recent_entries_outlive_a_checkpoint_for_lagging_followers() {
+    let mut server = Server::new();
+    let partition = server.create(A);
+    for _ in 0..200 {
+        server.publish(&partition, &[1; 3000]);
+        server.now = server.now + Duration::from_millis(1);
+    }
+    server.stores[0].request_checkpoint();
+    server.run();
+    assert!((10..195).contains(&partition.first_index()), "{}", partition.first_index());
+    entries(&partition, partition.first_index());
+}
+
+#[test]
+fn an_idle_store_shrinks_its_wal_and_then_does_nothing() {
+    let mut server = Server::with(Options::new("/store".into(), 1), 4);
+    assert!(server.bytes("") < 2 << 20);
+    let partition = server.create(A);
+    for seq in 1..=300 {
+        append(&partition, &[1; 100_000]);
+        partition.remove(seq);
+        assert!(server.commit(&partition));
+    }
+    assert!(server.bytes(".wal") > 16 << 20);
+    server.wait(2 * server.options.idle_timeout);
+    assert!(server.bytes(".wal") < 2 << 20, "{:?}", server.files(".wal"));
+    server.wait(Duration::from_secs(200));
+    let before = server.disk.counts();
+    server.wait(Duration::from_secs(1000));
+    assert_eq!(server.disk.counts(), before);
+}
+
+#[test]
+fn a_clean_start_replays_nothing() {
+    let mut server = Server::with(Options::new("/store".into(), 1), 1);
+    let partition = server.create(A);
+    for _ in 0..200 {
+        server.publish(&partition, &[1; 100_000]);
+    }
+    server.shut_down();
+    server.lose_power();
+    let before = server.disk.counts().read_bytes;
+    server.open(1).unwrap();
+    assert_eq!(server.partition(A).totals().messages, 200);
+    assert!(server.disk.counts().read_bytes - before < 1 << 20);
+}
+
+#[test]
+fn a_64_mb_volume_fills_and_recovers_without_a_restart() {
+    let mut server = Server::with(Options::new("/store".into(), 1), 4);
+    server.disk.set_free_space(Some(64_000_000 - server.bytes("")));
+    server.restart();
+    let partitions: Vec<_> = (0..4).map(|id| server.create(PartitionId(id))).collect();
+    for _ in 0..2 {
+        for partition in partitions.iter().cycle() {
+            match server.store(partition.id()).health() {
+                Health::Ok => server.publish(partition, &[1; 50_000]),
+                Health::Congested => {}
+                Health::Full => break,
+                Health::Failed(error) => panic!("{error}"),
+            }
+            server.wait(Duration::from_millis(1));
+        }
+        let stored: u64 = partitions.iter().map(|it| it.totals().bytes).sum();
+        assert!(stored > 40_000_000, "{stored}");
+        for partition in &partitions {
+            partition.clear();
+            assert!(server.commit(partition));
+        }
+        server.wait(Duration::from_secs(1));
+        assert!(server.stores.iter().all(|store| store.health() == Health::Ok));
+    }
+}
+
+#[test]
+fn a_burst_is_paused_before_it_exceeds_the_free_space() {
+    let mut server = Server::new();
+    server.disk.set_free_space(Some(150_000));
+    server.restart();
+    let partition = server.create(A);
+    while server.stores[0].health() == Health::Ok {
+        append(&partition, &[1; 500]);
+        propose(&partition);
+    }
+    assert!(2 * partition.totals().bytes < 150_000 - server.options.reserve_bytes);
+    server.run();
+    assert_eq!(partition.durable_mark(), partition.log_mark());
+}
+
+#[test]
+fn removals_commit_after_another_program_fills_the_disk() {
+    for restarts in [false, true] {
+        let mut server = Server::new();
+        let mut partition = server.create(A);
+        for _ in 0..300 {
+            server.publish(&partition, &[1; 2000]);
+        }
+        server.wait(Duration::from_secs(2));
+        server.disk.set_free_space(Some(0));
+        if restarts {
+            server.restart();
+            partition = server.partition(A);
+        }
+        let mut was_full = false;
+        for seq in 1..=300 {
+            partition.remove(seq);
+            let index = propose(&partition);
+            server.wait(Duration::from_millis(if seq % 10 == 0 { 300 } else { 1 }));
+            if partition.durable_mark() < partition.log_mark() {
+                server.wait(Duration::from_secs(1));
+            }
+            assert_eq!(partition.durable_mark(), partition.log_mark(), "{seq}");
+            partition.commit(index);
+            was_full |= server.stores[0].health() == Health::Full;
+        }
+        server.wait(Duration::from_secs(2));
+        assert_eq!((was_full, server.stores[0].health()), (true, Health::Ok));
+    }
+}

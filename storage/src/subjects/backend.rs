@@ -1,0 +1,254 @@
+//! redb's storage: a file of checksummed and optionally encrypted pages.
+//!
+//! redb's header is not in the file. It is kept in memory and stored in the manifest, so a commit
+//! takes effect with its checkpoint or not at all. redb is copy-on-write: one commit leaves the
+//! pages of its parent intact, so no torn write or failed attempt can damage a published state.
+//!
+//! Page `n` is a frame in slot `n`. Slot 0 has the file header and two *markers*, written
+//! alternately, that name the latest commit that was started and its parent. The pages of any other
+//! commit may have been reused, which their checksums would not reveal.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use redb::{BackendError, StorageBackend};
+
+use crate::error::{Error, Result};
+use crate::frame::{Codec, FILE_HEADER, FileKind, Place, Sealer, u64_at};
+use crate::io::{Access, File, Fs};
+
+#[derive(Debug)]
+pub(super) struct PageFile {
+    file: File,
+    codec: Codec,
+    pub(super) id: u64,
+    pub(super) slot_bytes: usize,
+    /// The number of the latest commit that was started.
+    started: AtomicU64,
+    /// The oldest commit whose pages are intact. A background reader holds the lock.
+    oldest_intact: Mutex<u64>,
+    /// The end of the last page written.
+    size: AtomicU64,
+}
+
+/// One redb instance's view of a file. Clones share it.
+#[derive(Clone, Debug)]
+pub(super) struct Backend {
+    pub(super) file: Arc<PageFile>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug)]
+struct State {
+    header: Vec<u8>,
+    /// The length as redb sees it. The file ends with the last page written.
+    len: u64,
+    /// `None` once it is read-only.
+    sealer: Option<Sealer>,
+    is_closed: bool,
+    /// The first failure, of which redb would keep only the text.
+    error: Option<Error>,
+}
+
+pub(super) const PAGE: usize = 4096;
+const KIND_PAGE: u8 = 1;
+const KIND_MARKER: u8 = 2;
+/// The distance of the markers, which is a sector.
+const MARKER_BYTES: usize = 512;
+/// A read error costs a rebuild, so it should not be a transient one.
+const READ_ATTEMPTS: usize = 3;
+
+impl PageFile {
+    pub(super) fn create(fs: &Fs, path: &Path, codec: &Codec, id: u64) -> Result<Arc<Self>> {
+        let file = fs.create(path, Access::Random)?;
+        file.write(0, &FileKind::Subjects.header(id))?;
+        Ok(Arc::new(Self::new(file, codec, id, PAGE + codec.overhead())))
+    }
+
+    /// Opens a file, and checks that it has the pages of `commit`.
+    pub(super) fn open(
+        fs: &Fs,
+        path: &Path,
+        codec: &Codec,
+        (id, slot_bytes, commit): (u64, usize, u64),
+    ) -> Result<Arc<Self>> {
+        let (file, size) = fs.open(path, Access::Random)?;
+        let this = Self::new(file, codec, id, slot_bytes);
+        let mut bytes = [0; 3 * MARKER_BYTES];
+        this.read(0, &mut bytes)?;
+        FileKind::Subjects.parse_header(path, &bytes[..FILE_HEADER])?;
+        let markers = [MARKER_BYTES, 2 * MARKER_BYTES].into_iter().filter_map(|at| {
+            let frame = codec.open(this.place(at as u64), &mut bytes[at..]).ok()?;
+            let payload = bytes[at..].get(frame.payload).filter(|it| it.len() == 16)?;
+            Some((u64_at(payload, 0), u64_at(payload, 8)))
+        });
+        let latest = markers.max().filter(|(started, parent)| [started, parent].contains(&&commit));
+        let (started, _) =
+            latest.ok_or_else(|| Error::corruption(path, 0, "it does not match the manifest"))?;
+        this.started.store(started, Ordering::Relaxed);
+        this.size.store(size, Ordering::Relaxed);
+        Ok(Arc::new(this))
+    }
+
+    fn new(file: File, codec: &Codec, id: u64, slot_bytes: usize) -> Self {
+        let (started, oldest_intact, size) = Default::default();
+        Self { file, codec: codec.clone(), id, slot_bytes, started, oldest_intact, size }
+    }
+
+    /// Invalidates all commits but `parent`, and returns the number of the next.
+    pub(super) fn start_commit(&self, parent: u64, sealer: &Sealer) -> Result<u64> {
+        *lock(&self.oldest_intact) = parent;
+        let commit = self.started.fetch_add(1, Ordering::Relaxed) + 1;
+        let (at, mut frame) = ((1 + commit % 2) * MARKER_BYTES as u64, Vec::new());
+        let payload = [commit.to_le_bytes(), parent.to_le_bytes()].concat();
+        sealer.append(&mut frame, KIND_MARKER, self.place(at), &payload);
+        self.file.write(at, &frame)?;
+        if parent + 1 != commit {
+            // The abandoned commit may have reached the manifest despite an error.
+            self.sync()?;
+        }
+        Ok(commit)
+    }
+
+    /// Keeps the pages of `commit` from being reused, unless it is too late.
+    pub(super) fn pin(&self, commit: u64) -> Option<MutexGuard<'_, u64>> {
+        Some(lock(&self.oldest_intact)).filter(|oldest| **oldest <= commit)
+    }
+
+    pub(super) fn sync(&self) -> Result<()> {
+        self.file.sync()
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.size.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn corruption(&self, offset: u64, reason: impl ToString) -> Error {
+        Error::corruption(self.file.path(), offset, reason.to_string())
+    }
+
+    /// Every failure is corruption: the remedy for an unreadable page is the same.
+    fn read_pages(&self, offset: u64, out: &mut [u8]) -> Result<()> {
+        let mut at = self.slot_of(offset)?;
+        let mut slots = vec![0; out.len().div_ceil(PAGE) * self.slot_bytes];
+        self.read(at, &mut slots)?;
+        for (page, slot) in out.chunks_mut(PAGE).zip(slots.chunks_mut(self.slot_bytes)) {
+            let frame = self.codec.open(self.place(at), slot).ok();
+            let frame = frame.filter(|it| it.kind == KIND_PAGE && it.payload.len() == PAGE);
+            let frame = frame.ok_or_else(|| self.corruption(at, "checksum mismatch"))?;
+            page.copy_from_slice(&slot[frame.payload][..page.len()]);
+            at += self.slot_bytes as u64;
+        }
+        Ok(())
+    }
+
+    fn write_pages(&self, offset: u64, data: &[u8], sealer: &Sealer) -> Result<()> {
+        assert!(data.len().is_multiple_of(PAGE), "redb writes whole pages");
+        let (start, mut slots) = (self.slot_of(offset)?, Vec::new());
+        for page in data.chunks(PAGE) {
+            let place = self.place(start + slots.len() as u64);
+            sealer.append(&mut slots, KIND_PAGE, place, page);
+        }
+        self.size.fetch_max(start + slots.len() as u64, Ordering::Relaxed);
+        self.file.write(start, &slots)
+    }
+
+    fn read(&self, at: u64, bytes: &mut [u8]) -> Result<()> {
+        let mut result = self.file.read_into(at, bytes);
+        for _ in 1..READ_ATTEMPTS {
+            result = result.or_else(|_| self.file.read_into(at, bytes));
+        }
+        result.map(drop).map_err(|error| self.corruption(at, error))
+    }
+
+    fn slot_of(&self, offset: u64) -> Result<u64> {
+        if !offset.is_multiple_of(PAGE as u64) {
+            return Err(self.corruption(offset, "unaligned page"));
+        }
+        Ok(offset / PAGE as u64 * self.slot_bytes as u64)
+    }
+
+    const fn place(&self, offset: u64) -> Place {
+        Place { file: self.id, offset }
+    }
+}
+
+impl Backend {
+    /// An empty header and length make a new database. Without a sealer it is read-only.
+    pub(super) fn new(
+        file: Arc<PageFile>,
+        header: &[u8],
+        len: u64,
+        sealer: Option<Sealer>,
+    ) -> Self {
+        let state = State { header: header.to_vec(), len, sealer, is_closed: false, error: None };
+        Self { file, state: Arc::new(Mutex::new(state)) }
+    }
+
+    /// Refuses all further I/O. redb commits when it is dropped, by which time the pages that it
+    /// would read may have been reused.
+    pub(super) fn detach(&self) {
+        let mut state = lock(&self.state);
+        (state.sealer, state.is_closed) = (None, true);
+    }
+
+    /// Refuses further writes, and returns the header and the length.
+    pub(super) fn make_read_only(&self) -> (Vec<u8>, u64) {
+        let mut state = lock(&self.state);
+        state.sealer = None;
+        (state.header.clone(), state.len)
+    }
+
+    /// The cause of an error that redb returned.
+    pub(super) fn explain(&self, error: &redb::Error) -> Error {
+        lock(&self.state).error.clone().unwrap_or_else(|| self.file.corruption(0, error))
+    }
+
+    fn record(&self, error: Error) -> BackendError {
+        lock(&self.state).error.get_or_insert_with(|| error.clone());
+        BackendError::Other(Box::new(error))
+    }
+}
+
+impl StorageBackend for Backend {
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(lock(&self.state).len)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        if lock(&self.state).is_closed {
+            return Err(BackendError::Unsupported);
+        }
+        if offset > 0 {
+            return self.file.read_pages(offset, out).map_err(|error| self.record(error));
+        }
+        out.fill(0);
+        out.iter_mut().zip(&lock(&self.state).header).for_each(|(out, byte)| *out = *byte);
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        lock(&self.state).len = len;
+        Ok(())
+    }
+
+    /// Nothing refers to the new pages until the manifest does, so one sync before that suffices.
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        if offset == 0 {
+            assert!(data.len() <= PAGE, "redb writes its header separately");
+            lock(&self.state).header = data.to_vec();
+            return Ok(());
+        }
+        let sealer = lock(&self.state).sealer.clone().ok_or(BackendError::Unsupported)?;
+        self.file.write_pages(offset, data, &sealer).map_err(|error| self.record(error))
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

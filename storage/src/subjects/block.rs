@@ -1,0 +1,256 @@
+//! Blocks: the prefix-compressed subjects of a key range, each with its posting list.
+//!
+//! The blocks of a partition tile the key space, so one block also proves that a subject is absent.
+//! A row's key has the inclusive lower bound, and its value is:
+//!
+//! | field | encoding |
+//! |---|---|
+//! | exclusive upper bound | varint length and bytes; empty in the last block |
+//! | entries | varints for the shared prefix, suffix and value lengths; suffix; value |
+//! | restart points | a `u16` offset for every 16th entry, which shares no prefix |
+//! | their number | `u16` |
+
+use std::cmp::Ordering;
+use std::ops::Range;
+
+use super::key::Key;
+use super::postings::{encode_varint, parse_len, partition_point};
+
+#[derive(Debug)]
+pub(super) struct Block {
+    pub(super) low: Key,
+    bytes: Box<[u8]>,
+    high: Range<usize>,
+    /// The offset of the restart points.
+    restarts: usize,
+}
+
+/// A position in a block.
+#[derive(Debug)]
+pub(super) struct Cursor<'a> {
+    rest: &'a [u8],
+    subject: Vec<u8>,
+    /// `None` at the end.
+    value: Option<&'a [u8]>,
+}
+
+/// Cuts ascending entries into blocks.
+#[derive(Debug)]
+pub(super) struct Builder {
+    current: Encoder,
+    /// The block before `current`, held back so that the last two can be balanced.
+    previous: Option<Encoder>,
+    bytes_max: usize,
+    /// Finished blocks, for the caller to drain.
+    pub(super) blocks: Vec<Block>,
+}
+
+#[derive(Debug, Default)]
+struct Encoder {
+    low: Vec<u8>,
+    entries: Vec<u8>,
+    restarts: Vec<u8>,
+    count: usize,
+    last: Vec<u8>,
+}
+
+/// The bytes of a row that, with redb's overhead, fill one 4 KiB page.
+pub(super) const ROW_BYTES_MAX: usize = 4040;
+const RESTART_INTERVAL: usize = 16;
+
+impl Block {
+    pub(super) fn new(low: &[u8], bytes: Box<[u8]>) -> Self {
+        let mut rest = &bytes[..];
+        let high_len = parse_len(&mut rest);
+        let start = bytes.len() - rest.len();
+        let restarts = bytes.len() - 2 - 2 * read_u16(&bytes, bytes.len() - 2);
+        Self { low: low.into(), high: start..start + high_len, restarts, bytes }
+    }
+
+    /// The only block of an empty index.
+    pub(super) fn empty() -> Self {
+        Encoder::default().finish(None)
+    }
+
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub(super) fn high(&self) -> Option<&[u8]> {
+        (!self.high.is_empty()).then(|| &self.bytes[self.high.clone()])
+    }
+
+    /// Whether `subject` is below the upper bound.
+    pub(super) fn reaches(&self, subject: &[u8]) -> bool {
+        self.high().is_none_or(|high| subject < high)
+    }
+
+    /// The encoded posting list of a subject.
+    pub(super) fn find(&self, subject: &[u8]) -> Option<&[u8]> {
+        let mut rest = self.restart_before(subject);
+        // The prefix that `subject` shares with the previous entry, which is below it.
+        let mut matched = 0;
+        while let Some((shared, suffix, value)) = parse_entry(&mut rest) {
+            match shared.cmp(&matched) {
+                Ordering::Greater => continue,
+                Ordering::Less => return None,
+                Ordering::Equal => {}
+            }
+            let wanted = &subject[matched..];
+            let common = common_prefix(suffix, wanted);
+            match suffix.get(common).cmp(&wanted.get(common)) {
+                Ordering::Less => matched += common,
+                Ordering::Equal => return Some(value),
+                Ordering::Greater => return None,
+            }
+        }
+        None
+    }
+
+    /// A cursor at the first entry at or after `subject`.
+    pub(super) fn seek(&self, subject: &[u8]) -> Cursor<'_> {
+        let mut cursor = Cursor::new(self.restart_before(subject));
+        while cursor.entry().is_some_and(|(found, _)| found < subject) {
+            cursor.advance();
+        }
+        cursor
+    }
+
+    /// The entries from the last restart point at or before `subject`.
+    fn restart_before(&self, subject: &[u8]) -> &[u8] {
+        let entries = &self.bytes[self.high.end..self.restarts];
+        let from = |index: usize| &entries[read_u16(&self.bytes, self.restarts + 2 * index)..];
+        let count = (self.bytes.len() - 2 - self.restarts) / 2;
+        let is_before = |index| parse_entry(&mut from(index)).is_some_and(|it| it.1 <= subject);
+        partition_point(count, is_before).checked_sub(1).map_or(entries, from)
+    }
+}
+
+impl<'a> Cursor<'a> {
+    fn new(entries: &'a [u8]) -> Self {
+        let mut cursor = Self { rest: entries, subject: Vec::new(), value: None };
+        cursor.advance();
+        cursor
+    }
+
+    /// The subject and its encoded posting list.
+    pub(super) fn entry(&self) -> Option<(&[u8], &'a [u8])> {
+        Some((&self.subject, self.value?))
+    }
+
+    pub(super) fn advance(&mut self) {
+        self.value = parse_entry(&mut self.rest).map(|(shared, suffix, value)| {
+            self.subject.truncate(shared);
+            self.subject.extend_from_slice(suffix);
+            value
+        });
+    }
+}
+
+impl Builder {
+    /// Starts a run of blocks at the inclusive bound `low`.
+    pub(super) fn new(low: &[u8]) -> Self {
+        let current = Encoder { low: low.to_vec(), ..Encoder::default() };
+        Self { current, previous: None, bytes_max: ROW_BYTES_MAX, blocks: Vec::new() }
+    }
+
+    pub(super) fn push(&mut self, subject: &[u8], value: &[u8]) {
+        // The subject counts twice, as an estimate of the upper bound.
+        let size = self.current.size() + 2 * subject.len() + value.len();
+        if size > self.bytes_max && self.current.count > 0 {
+            let low = subject[..=common_prefix(&self.current.last, subject)].to_vec();
+            let full = std::mem::replace(&mut self.current, Encoder { low, ..Encoder::default() });
+            self.blocks.extend(self.previous.take().map(|it| it.finish(Some(&full.low))));
+            self.previous = Some(full);
+        }
+        self.current.push(subject, value);
+    }
+
+    /// Whether the run is so short that it should absorb the next block.
+    pub(super) fn is_underfull(&self) -> bool {
+        self.previous.is_none() && self.current.entries.len() < ROW_BYTES_MAX / 4
+    }
+
+    /// Ends the run at the exclusive bound `high`, and returns the remaining blocks.
+    pub(super) fn finish(mut self, high: Option<&[u8]>) -> Vec<Block> {
+        if self.current.size() < ROW_BYTES_MAX / 2
+            && let Some(previous) = self.previous.take_if(|it| it.size() <= ROW_BYTES_MAX)
+        {
+            let first = Encoder { low: previous.low.clone(), ..Encoder::default() };
+            let last = std::mem::replace(&mut self.current, first);
+            self.bytes_max = (previous.size() + last.size()) * 9 / 16;
+            for encoder in [previous, last] {
+                let mut cursor = Cursor::new(&encoder.entries);
+                while let Some((subject, value)) = cursor.entry() {
+                    self.push(subject, value);
+                    if self.previous.is_some() {
+                        self.bytes_max = ROW_BYTES_MAX;
+                    }
+                    cursor.advance();
+                }
+            }
+        }
+        self.blocks.extend(self.previous.map(|it| it.finish(Some(&self.current.low))));
+        self.blocks.push(self.current.finish(high));
+        self.blocks
+    }
+}
+
+impl Encoder {
+    fn size(&self) -> usize {
+        self.low.len() + self.entries.len() + self.restarts.len()
+    }
+
+    fn push(&mut self, subject: &[u8], value: &[u8]) {
+        let shared = if self.count.is_multiple_of(RESTART_INTERVAL) {
+            self.restarts.extend(encode_u16(self.entries.len()));
+            0
+        } else {
+            common_prefix(&self.last, subject)
+        };
+        let suffix = &subject[shared..];
+        for len in [shared, suffix.len(), value.len()] {
+            encode_varint(len as u64, &mut self.entries);
+        }
+        self.entries.extend_from_slice(suffix);
+        self.entries.extend_from_slice(value);
+        self.last.truncate(shared);
+        self.last.extend_from_slice(suffix);
+        self.count += 1;
+    }
+
+    fn finish(self, high: Option<&[u8]>) -> Block {
+        let high = high.unwrap_or_default();
+        let mut bytes = Vec::with_capacity(self.size() + high.len() + 5);
+        encode_varint(high.len() as u64, &mut bytes);
+        for part in [high, &self.entries, &self.restarts, &encode_u16(self.restarts.len() / 2)] {
+            bytes.extend_from_slice(part);
+        }
+        Block::new(&self.low, bytes.into())
+    }
+}
+
+/// Consumes an entry: the length of the shared prefix, the suffix and the value.
+#[inline]
+fn parse_entry<'a>(input: &mut &'a [u8]) -> Option<(usize, &'a [u8], &'a [u8])> {
+    if input.is_empty() {
+        return None;
+    }
+    let (shared, suffix_len, value_len) = (parse_len(input), parse_len(input), parse_len(input));
+    let (suffix, rest) = input.split_at(suffix_len);
+    let (value, rest) = rest.split_at(value_len);
+    *input = rest;
+    Some((shared, suffix, value))
+}
+
+fn common_prefix(a: &[u8], b: &[u8]) -> usize {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+}
+
+fn read_u16(bytes: &[u8], at: usize) -> usize {
+    usize::from(u16::from_le_bytes([bytes[at], bytes[at + 1]]))
+}
+
+fn encode_u16(value: usize) -> [u8; 2] {
+    u16::try_from(value).expect("entries start within the size of a row").to_le_bytes()
+}

@@ -1,0 +1,178 @@
+//! The shard's cache of encoded blocks and pages, with CLOCK eviction.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
+use std::sync::{Arc, Weak};
+
+use super::block::Block;
+use super::key::Key;
+
+/// Identifies the rows of one partition between two checkpoints that change them.
+pub(super) type Version = u64;
+
+/// The address of a row within a partition.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Address {
+    /// The block that covers this subject.
+    Block(Key),
+    /// The page that begins with this sequence.
+    Page(u64),
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Row {
+    Block(Arc<Block>),
+    Page(u64, Arc<[u8]>),
+}
+
+#[derive(Debug)]
+pub(super) struct Cache {
+    versions: BTreeMap<Version, Rows>,
+    /// The eviction order.
+    clock: VecDeque<(Version, Address)>,
+    /// The clock names rows of invalidated versions.
+    is_clock_stale: bool,
+    bytes: usize,
+    bytes_max: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Rows {
+    /// By lower bound.
+    blocks: BTreeMap<Key, Slot<Block>>,
+    pages: BTreeMap<u64, Slot<[u8]>>,
+    /// The block that was found last. An insert usually follows the lookup of its subject.
+    recent: RefCell<Weak<Block>>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Slot<T: ?Sized> {
+    row: Arc<T>,
+    is_referenced: Cell<bool>,
+}
+
+/// The memory of a row besides its bytes.
+const ROW_OVERHEAD: usize = 256;
+/// Rows that stay whatever their size, so that a read that needs several can complete.
+const ROWS_MIN: usize = 16;
+
+impl Row {
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Block(block) => ROW_OVERHEAD + block.bytes().len() + 3 * block.low.heap_bytes(),
+            Self::Page(_, page) => ROW_OVERHEAD + page.len(),
+        }
+    }
+}
+
+impl Cache {
+    pub(super) const fn new(bytes_max: usize) -> Self {
+        Self {
+            versions: BTreeMap::new(),
+            clock: VecDeque::new(),
+            is_clock_stale: false,
+            bytes: 0,
+            bytes_max,
+        }
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn block(&self, version: Version, subject: &[u8]) -> Option<Arc<Block>> {
+        let Rows { blocks, recent, .. } = self.versions.get(&version)?;
+        let covers = |block: &Arc<Block>| *block.low <= *subject && block.reaches(subject);
+        if let Some(block) = recent.borrow().upgrade().filter(covers) {
+            return Some(block);
+        }
+        let up_to = (Bound::Unbounded, Bound::Included(subject));
+        let (_, slot) = blocks.range::<[u8], _>(up_to).next_back()?;
+        let block = slot.row.reaches(subject).then(|| slot.reference())?;
+        recent.replace(Arc::downgrade(&block));
+        Some(block)
+    }
+
+    pub(super) fn page(&self, version: Version, first: u64) -> Option<Arc<[u8]>> {
+        self.versions.get(&version)?.pages.get(&first).map(Slot::reference)
+    }
+
+    /// Accepts rows of a version until it is invalidated.
+    pub(super) fn register(&mut self, version: Version) {
+        self.versions.entry(version).or_default();
+    }
+
+    pub(super) fn insert(&mut self, version: Version, row: Row) {
+        let bytes = row.bytes();
+        self.evict(bytes);
+        let Some(rows) = self.versions.get_mut(&version) else { return };
+        let (is_new, address) = match row {
+            Row::Block(block) => {
+                let low = block.low.clone();
+                (rows.blocks.insert(low.clone(), Slot::new(block)).is_none(), Address::Block(low))
+            }
+            Row::Page(first, page) => {
+                (rows.pages.insert(first, Slot::new(page)).is_none(), Address::Page(first))
+            }
+        };
+        if is_new {
+            rows.bytes += bytes;
+            self.bytes += bytes;
+            self.clock.push_back((version, address));
+        }
+    }
+
+    /// Removes all rows of a version, for a worker to free.
+    pub(super) fn invalidate(&mut self, version: Version) -> Option<Rows> {
+        let rows = self.versions.remove(&version)?;
+        self.bytes -= rows.bytes;
+        self.is_clock_stale |= rows.bytes > 0;
+        Some(rows).filter(|rows| rows.bytes > 0)
+    }
+
+    fn evict(&mut self, incoming: usize) {
+        if std::mem::take(&mut self.is_clock_stale) {
+            self.clock.retain(|(version, _)| self.versions.contains_key(version));
+        }
+        while self.bytes + incoming > self.bytes_max && self.clock.len() > ROWS_MIN {
+            let Some((version, address)) = self.clock.pop_front() else { return };
+            let Some(rows) = self.versions.get_mut(&version) else { continue };
+            let evicted = match &address {
+                Address::Block(low) => take_unreferenced(&mut rows.blocks, low).map(Row::Block),
+                Address::Page(first) => {
+                    take_unreferenced(&mut rows.pages, first).map(|page| Row::Page(*first, page))
+                }
+            };
+            if let Some(row) = evicted {
+                rows.bytes -= row.bytes();
+                self.bytes -= row.bytes();
+            } else {
+                self.clock.push_back((version, address));
+            }
+        }
+    }
+}
+
+impl<T: ?Sized> Slot<T> {
+    const fn new(row: Arc<T>) -> Self {
+        Self { row, is_referenced: Cell::new(true) }
+    }
+
+    fn reference(&self) -> Arc<T> {
+        self.is_referenced.set(true);
+        Arc::clone(&self.row)
+    }
+}
+
+/// Removes a row, unless it was referenced since the last call.
+fn take_unreferenced<K: Ord, T: ?Sized>(
+    slots: &mut BTreeMap<K, Slot<T>>,
+    key: &K,
+) -> Option<Arc<T>> {
+    if slots.get(key)?.is_referenced.replace(false) {
+        return None;
+    }
+    slots.remove(key).map(|slot| slot.row)
+}

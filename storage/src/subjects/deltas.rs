@@ -1,0 +1,98 @@
+//! The changes of one layer, by subject.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map;
+use std::hash::BuildHasher;
+use std::ops::Bound;
+
+use foldhash::fast::FixedState;
+use hashbrown::HashTable;
+use slab::Slab;
+
+use super::key::Key;
+use super::overlay::Delta;
+
+/// An ordered map with a hash index, since a KV put looks its subject up three times.
+#[derive(Debug)]
+pub(super) struct Deltas {
+    entries: Slab<(Key, Delta)>,
+    /// Each slot has its hash, so that growing the table touches no entry.
+    by_hash: HashTable<(u32, u32)>,
+    in_order: BTreeMap<Key, u32>,
+    hasher: FixedState,
+}
+
+/// An iterator in byte order.
+pub(super) struct Iter<'a> {
+    slots: btree_map::Range<'a, Key, u32>,
+    entries: &'a Slab<(Key, Delta)>,
+}
+
+impl Deltas {
+    pub(super) fn new(seed: u64) -> Self {
+        let (entries, by_hash, in_order) = Default::default();
+        Self { entries, by_hash, in_order, hasher: FixedState::with_seed(seed) }
+    }
+
+    /// The estimated memory of an entry, in tables that are two thirds full.
+    pub(super) fn entry_bytes(subject: &Key) -> usize {
+        (size_of::<(Key, Delta)>() + size_of::<Key>() + 16) * 3 / 2 + 2 * subject.heap_bytes()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn get(&self, subject: &[u8]) -> Option<&Delta> {
+        self.slot(subject).map(|slot| &self.entries[slot].1)
+    }
+
+    pub(super) fn get_mut(&mut self, subject: &[u8]) -> Option<&mut Delta> {
+        self.slot(subject).map(|slot| &mut self.entries[slot].1)
+    }
+
+    /// Adds a subject that is not present.
+    pub(super) fn insert(&mut self, subject: Key, delta: Delta) {
+        let hash = self.hash(&subject);
+        let slot = self.entries.insert((subject.clone(), delta));
+        let slot = u32::try_from(slot).expect("a layer has fewer than four billion subjects");
+        self.by_hash.insert_unique(widen(hash), (hash, slot), |(hash, _)| widen(*hash));
+        self.in_order.insert(subject, slot);
+    }
+
+    pub(super) fn remove(&mut self, subject: &[u8]) -> Option<Key> {
+        let slot = self.in_order.remove(subject)?;
+        let hashed = self.by_hash.find_entry(widen(self.hash(subject)), |it| it.1 == slot);
+        hashed.expect("every entry is hashed").remove();
+        Some(self.entries.remove(slot as usize).0)
+    }
+
+    /// The subjects at or after `from`.
+    pub(super) fn iter_from(&self, from: &[u8]) -> Iter<'_> {
+        let slots = self.in_order.range::<[u8], _>((Bound::Included(from), Bound::Unbounded));
+        Iter { slots, entries: &self.entries }
+    }
+
+    fn slot(&self, subject: &[u8]) -> Option<usize> {
+        let hash = self.hash(subject);
+        let matches = |it: &(u32, u32)| it.0 == hash && *self.entries[it.1 as usize].0 == *subject;
+        self.by_hash.find(widen(hash), matches).map(|(_, slot)| *slot as usize)
+    }
+
+    fn hash(&self, subject: &[u8]) -> u32 {
+        (self.hasher.hash_one(subject) >> 32) as u32
+    }
+}
+
+impl<'a> Iterator for Iter<'a> {
+    type Item = (&'a [u8], &'a Delta);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.slots.next().map(|(subject, slot)| (&**subject, &self.entries[*slot as usize].1))
+    }
+}
+
+/// The table uses the lowest and the highest bits.
+fn widen(hash: u32) -> u64 {
+    u64::from(hash) << 32 | u64::from(hash)
+}

@@ -1,0 +1,245 @@
+//! Reads of the database for a shard: through the cache, or else batched into a job.
+//!
+//! One job runs at a time. It takes its requests when it starts, so it has all those of the turn.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use ring::file::Job;
+use ring::{FileOp, FileOutcome};
+
+use super::block::Block;
+use super::cache::{Address, Cache, Row, Version};
+use super::database::Snapshot;
+use crate::error::{Error, Result};
+use crate::io::{Io, Queue};
+use crate::types::{PartitionId, Pending, is_blocking};
+
+pub(super) struct Loader {
+    pub(super) io: Io,
+    pub(super) cache: RefCell<Cache>,
+    /// The state of the last checkpoint, if it has a database.
+    pub(super) snapshot: RefCell<Option<Arc<Snapshot>>>,
+    /// Counts the databases that were given up.
+    pub(super) epoch: Cell<u64>,
+    /// The partitions that have an index.
+    pub(super) partitions: RefCell<BTreeSet<PartitionId>>,
+    queue: Arc<Mutex<VecDeque<Request>>>,
+    /// The requests that are queued or being served.
+    requested: RefCell<BTreeSet<(Version, Address)>>,
+    /// The partitions that found the queue full. They retry after the next job.
+    refused: RefCell<BTreeSet<PartitionId>>,
+    is_running: Cell<bool>,
+    /// What one job may load. It must not evict itself before it is used.
+    job_bytes_max: usize,
+    last_version: Cell<Version>,
+}
+
+/// The rows of one partition as of its last checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Source {
+    pub(super) partition: PartitionId,
+    pub(super) generation: u64,
+    pub(super) version: Version,
+}
+
+struct Request {
+    snapshot: Arc<Snapshot>,
+    epoch: u64,
+    source: Source,
+    address: Address,
+    /// The number of following blocks to read too.
+    read_ahead: usize,
+}
+
+#[derive(Default)]
+struct Response {
+    served: Vec<(Source, Address)>,
+    rows: Vec<(Version, Row)>,
+    bytes: usize,
+    /// With the epoch of its database.
+    error: Option<(u64, Error)>,
+}
+
+/// More outstanding rows than the cache holds would be evicted before they are used.
+const REQUESTS_MAX: usize = 4096;
+/// The requests of one job, which bounds the work of its completion.
+const JOB_REQUESTS_MAX: usize = 1024;
+
+impl Loader {
+    pub(super) fn new(io: Io, cache_bytes: usize, snapshot: Option<Arc<Snapshot>>) -> Rc<Self> {
+        Rc::new(Self {
+            io,
+            cache: RefCell::new(Cache::new(cache_bytes)),
+            snapshot: RefCell::new(snapshot),
+            epoch: Cell::new(0),
+            partitions: RefCell::default(),
+            queue: Arc::default(),
+            requested: RefCell::default(),
+            refused: RefCell::default(),
+            is_running: Cell::new(false),
+            job_bytes_max: cache_bytes / 8,
+            last_version: Cell::new(0),
+        })
+    }
+
+    pub(super) fn register(&self, partition: PartitionId, generation: u64) -> Source {
+        self.last_version.update(|version| version + 1);
+        self.cache.borrow_mut().register(self.last_version.get());
+        Source { partition, generation, version: self.last_version.get() }
+    }
+
+    /// The block that covers `subject`.
+    pub(super) fn block(
+        self: &Rc<Self>,
+        source: Source,
+        subject: &[u8],
+        read_ahead: usize,
+    ) -> Result<Arc<Block>, Pending> {
+        if let Some(block) = self.cache.borrow().block(source.version, subject) {
+            return Ok(block);
+        }
+        match self.load(source, Address::Block(subject.into()), read_ahead)? {
+            Row::Block(block) => Ok(block),
+            Row::Page(..) => unreachable!("the address of a block"),
+        }
+    }
+
+    pub(super) fn page(self: &Rc<Self>, source: Source, first: u64) -> Result<Arc<[u8]>, Pending> {
+        if let Some(page) = self.cache.borrow().page(source.version, first) {
+            return Ok(page);
+        }
+        match self.load(source, Address::Page(first), 0)? {
+            Row::Page(_, page) => Ok(page),
+            Row::Block(_) => unreachable!("the address of a page"),
+        }
+    }
+
+    /// Frees memory on a worker.
+    pub(super) fn free(&self, garbage: impl Send + 'static) {
+        self.io.spawn(Queue::Long, move |_| {
+            drop(garbage);
+            Ok(())
+        });
+    }
+
+    /// Gives up the database. Each index notices the new epoch and starts a rebuild.
+    pub(super) fn discard(&self, error: &Error) {
+        tracing::warn!("Rebuilding the subject index: {error}");
+        self.epoch.update(|epoch| epoch + 1);
+        self.free(self.snapshot.take());
+        self.wake_all();
+    }
+
+    pub(super) fn wake_all(&self) {
+        self.partitions.borrow().iter().for_each(|partition| self.wake(*partition));
+    }
+
+    pub(super) fn wake(&self, partition: PartitionId) {
+        self.io.for_partition(partition).wake();
+    }
+
+    fn load(
+        self: &Rc<Self>,
+        source: Source,
+        address: Address,
+        read_ahead: usize,
+    ) -> Result<Row, Pending> {
+        let snapshot = self.snapshot.borrow().clone().ok_or(Pending)?;
+        if is_blocking() {
+            self.io.blocking();
+            let row = snapshot.read(source.generation, &address).map_err(|error| {
+                self.discard(&error);
+                Pending
+            })?;
+            self.cache.borrow_mut().insert(source.version, row.clone());
+            return Ok(row);
+        }
+        let mut requested = self.requested.borrow_mut();
+        if requested.len() >= REQUESTS_MAX {
+            self.refused.borrow_mut().insert(source.partition);
+        } else if requested.insert((source.version, address.clone())) {
+            let epoch = self.epoch.get();
+            lock(&self.queue).push_back(Request { snapshot, epoch, source, address, read_ahead });
+            self.start_job();
+        }
+        Err(Pending)
+    }
+
+    fn start_job(self: &Rc<Self>) {
+        if self.is_running.replace(true) {
+            return;
+        }
+        let (queue, bytes_max, this) =
+            (self.queue.clone(), self.job_bytes_max, Rc::downgrade(self));
+        let job = Job::new(move |_| serve(&queue, bytes_max));
+        self.io.submit(FileOp::Job { queue: Queue::Short, job }, move |outcome| {
+            let FileOutcome::Job { result } = outcome else { unreachable!("the outcome of a job") };
+            let response = result.ok().and_then(|output| output.downcast().ok());
+            if let Some(this) = this.upgrade() {
+                this.on_response(*response.unwrap_or_default());
+            }
+            Ok(())
+        });
+    }
+
+    fn on_response(self: &Rc<Self>, response: Response) {
+        for (version, row) in response.rows {
+            self.cache.borrow_mut().insert(version, row);
+        }
+        let mut ready = self.refused.take();
+        for (source, address) in response.served {
+            self.requested.borrow_mut().remove(&(source.version, address));
+            ready.insert(source.partition);
+        }
+        ready.into_iter().for_each(|partition| self.wake(partition));
+        if let Some((_, error)) = response.error.filter(|(epoch, _)| *epoch == self.epoch.get()) {
+            self.discard(&error);
+        }
+        self.is_running.set(false);
+        if !self.requested.borrow().is_empty() {
+            self.start_job();
+        }
+    }
+}
+
+fn serve(queue: &Mutex<VecDeque<Request>>, bytes_max: usize) -> Response {
+    let (mut response, mut loaded) = (Response::default(), Cache::new(usize::MAX));
+    while response.bytes <= bytes_max && response.served.len() < JOB_REQUESTS_MAX {
+        let Some(request) = lock(queue).pop_front() else { break };
+        let read = || response.read(&request, &mut loaded, bytes_max);
+        if let Some(Err(error)) = request.snapshot.pinned(read) {
+            response.error = Some((request.epoch, error));
+        }
+        response.served.push((request.source, request.address));
+    }
+    response
+}
+
+impl Response {
+    /// `loaded` has the rows of this job, since many subjects share a block.
+    fn read(&mut self, request: &Request, loaded: &mut Cache, bytes_max: usize) -> Result<()> {
+        let Source { generation, version, .. } = request.source;
+        let mut address = request.address.clone();
+        loaded.register(version);
+        for _ in 0..=request.read_ahead {
+            if matches!(&address, Address::Block(it) if loaded.block(version, it).is_some()) {
+                break;
+            }
+            let row = request.snapshot.read(generation, &address)?;
+            self.bytes += row.bytes();
+            self.rows.push((version, row.clone()));
+            loaded.insert(version, row.clone());
+            let Row::Block(block) = row else { break };
+            let Some(high) = block.high().filter(|_| self.bytes <= bytes_max) else { break };
+            address = Address::Block(high.into());
+        }
+        Ok(())
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

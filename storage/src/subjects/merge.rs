@@ -1,0 +1,196 @@
+//! Merges a frozen layer into the rows of a partition, in one ordered pass.
+
+use std::iter::Peekable;
+
+use redb::Table;
+
+use super::block::{Block, Builder, ROW_BYTES_MAX};
+use super::database::{Bytes, Record, RedbResult, block_key, page_key, read_block, read_page};
+use super::deltas::Deltas;
+use super::overlay::Delta;
+use super::postings::{Packed, Postings};
+
+/// The rows of one partition in a transaction. It keeps the record's counters up to date.
+pub(super) struct Rows<'a, 't> {
+    pub(super) table: &'a mut Table<'t, Bytes, Bytes>,
+    pub(super) record: &'a mut Record,
+}
+
+/// A posting list that is being rewritten. The buffers are reused.
+#[derive(Default)]
+struct List {
+    /// The first sequence and the length of each finished page.
+    pages: Vec<(u64, u64)>,
+    /// The sequences after them.
+    seqs: Vec<u64>,
+    encoded: Vec<u8>,
+}
+
+/// The sequences that may be inline. Slow subjects thus rewrite a page only now and then.
+const TAIL_MAX: usize = 64;
+/// A page with fewer sequences is merged with a changed neighbour.
+const PAGE_LEN_MIN: usize = 256;
+/// The last page is extended while it has fewer sequences.
+const PAGE_LEN_OPEN: u64 = 1024;
+
+impl Rows<'_, '_> {
+    pub(super) fn merge(&mut self, deltas: &Deltas) -> RedbResult<()> {
+        let mut changes = deltas.iter_from(&[]).filter(|(_, delta)| !delta.is_empty()).peekable();
+        let Some((first, _)) = changes.peek() else { return Ok(()) };
+        let mut block = if self.record.bytes == 0 { Block::empty() } else { self.block(first)? };
+        let (mut out, mut list) = (Builder::new(&block.low), List::default());
+        loop {
+            self.merge_block(&block, &mut changes, &mut out, &mut list)?;
+            let absorbed = block.high().filter(|_| out.is_underfull());
+            let wanted = absorbed.or_else(|| changes.peek().map(|(subject, _)| *subject));
+            let Some(next) = wanted.map(|subject| self.block(subject)).transpose()? else {
+                return self.put_blocks(out.finish(block.high()));
+            };
+            // The first block of a run is overwritten, and the others are cut anew.
+            if block.high() == Some(&next.low) {
+                self.delete(&block_key(self.record.generation, &next.low))?;
+            } else {
+                let run = std::mem::replace(&mut out, Builder::new(&next.low));
+                self.put_blocks(run.finish(block.high()))?;
+            }
+            block = next;
+        }
+    }
+
+    pub(super) fn contains(&self, subject: &[u8]) -> RedbResult<bool> {
+        Ok(self.record.subjects > 0 && self.block(subject)?.find(subject).is_some())
+    }
+
+    fn merge_block<'d>(
+        &mut self,
+        block: &Block,
+        changes: &mut Peekable<impl Iterator<Item = (&'d [u8], &'d Delta)>>,
+        out: &mut Builder,
+        list: &mut List,
+    ) -> RedbResult<()> {
+        let mut cursor = block.seek(&[]);
+        while let Some((subject, delta)) = changes.next_if(|(subject, _)| block.reaches(subject)) {
+            while let Some((other, value)) = cursor.entry().filter(|(other, _)| *other < subject) {
+                out.push(other, value);
+                cursor.advance();
+            }
+            let old = cursor.entry().filter(|(other, _)| *other == subject).map(|(_, value)| value);
+            if old.is_some() {
+                self.record.subjects -= 1;
+                cursor.advance();
+            }
+            self.merge_list(old.map(Postings::parse).unwrap_or_default(), delta, list)?;
+            if !list.encoded.is_empty() {
+                self.record.subjects += 1;
+                out.push(subject, &list.encoded);
+            }
+            self.put_blocks(out.blocks.drain(..))?;
+        }
+        while let Some((subject, value)) = cursor.entry() {
+            out.push(subject, value);
+            cursor.advance();
+        }
+        Ok(())
+    }
+
+    /// Leaves the new list in `list.encoded`, which is empty if no sequence remains.
+    fn merge_list(&mut self, old: Postings<'_>, delta: &Delta, list: &mut List) -> RedbResult<()> {
+        let (mut added, mut removed) =
+            (delta.added.iter().peekable(), delta.removed.iter().peekable());
+        list.pages.clear();
+        list.seqs.clear();
+        for (page, first) in old.firsts.iter().enumerate() {
+            let end = old.first_of(page + 1).unwrap_or(u64::MAX);
+            let is_changed = added.peek().into_iter().chain(removed.peek()).any(|seq| *seq < end);
+            if is_changed || (1..PAGE_LEN_MIN).contains(&list.seqs.len()) {
+                let bytes = self.take_page(first)?;
+                let seqs = Packed::parse(&mut &bytes[..]);
+                merge_seqs(seqs, end, &mut added, &mut removed, &mut list.seqs);
+                self.put_pages(list, ROW_BYTES_MAX)?;
+            } else {
+                self.put_pages(list, 0)?;
+                list.pages.push((first, old.count_before(page + 1) - old.count_before(page)));
+            }
+        }
+        let is_last_page_stored = list.seqs.is_empty();
+        merge_seqs(old.tail, u64::MAX, &mut added, &mut removed, &mut list.seqs);
+        let is_overflowing = is_last_page_stored && list.seqs.len() > TAIL_MAX;
+        let is_needed = |(_, len): &mut (u64, u64)| {
+            list.seqs.is_empty() || (is_overflowing && *len < PAGE_LEN_OPEN)
+        };
+        if let Some((first, _)) = list.pages.pop_if(is_needed) {
+            let bytes = self.take_page(first)?;
+            list.seqs.splice(..0, Packed::parse(&mut &bytes[..]).iter());
+        }
+        if list.seqs.len() > TAIL_MAX {
+            let last = list.seqs.pop();
+            self.put_pages(list, 0)?;
+            list.seqs.extend(last);
+        }
+        list.encoded.clear();
+        if !list.seqs.is_empty() {
+            Postings::encode(&list.pages, &list.seqs, &mut list.encoded);
+        }
+        Ok(())
+    }
+
+    /// Writes pages until at most `keep` sequences are left.
+    fn put_pages(&mut self, list: &mut List, keep: usize) -> RedbResult<()> {
+        let mut rest = &list.seqs[..];
+        while rest.len() > keep {
+            let (page, others) = rest.split_at(Packed::fitting(rest, ROW_BYTES_MAX));
+            list.encoded.clear();
+            Packed::encode(page, &mut list.encoded);
+            self.put(&page_key(self.record.generation, page[0]), &list.encoded)?;
+            list.pages.push((page[0], page.len() as u64));
+            rest = others;
+        }
+        list.seqs.drain(..list.seqs.len() - rest.len());
+        Ok(())
+    }
+
+    pub(super) fn put_blocks(&mut self, blocks: impl IntoIterator<Item = Block>) -> RedbResult<()> {
+        let generation = self.record.generation;
+        blocks.into_iter().try_for_each(|it| self.put(&block_key(generation, &it.low), it.bytes()))
+    }
+
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> RedbResult<()> {
+        let old = self.table.insert(key, value)?.map_or(0, |old| key.len() + old.value().len());
+        self.record.bytes = self.record.bytes + (key.len() + value.len()) as u64 - old as u64;
+        Ok(())
+    }
+
+    fn delete(&mut self, key: &[u8]) -> RedbResult<()> {
+        let old = self.table.remove(key)?.map_or(0, |old| key.len() + old.value().len());
+        self.record.bytes -= old as u64;
+        Ok(())
+    }
+
+    fn block(&self, subject: &[u8]) -> RedbResult<Block> {
+        read_block(self.table, self.record.generation, subject)
+    }
+
+    fn take_page(&mut self, first: u64) -> RedbResult<std::sync::Arc<[u8]>> {
+        let bytes = read_page(self.table, self.record.generation, first)?;
+        self.delete(&page_key(self.record.generation, first))?;
+        Ok(bytes)
+    }
+}
+
+/// Appends `old` with the changes below `end` applied.
+fn merge_seqs(
+    old: Packed<'_>,
+    end: u64,
+    added: &mut Peekable<impl Iterator<Item = u64>>,
+    removed: &mut Peekable<impl Iterator<Item = u64>>,
+    out: &mut Vec<u64>,
+) {
+    for seq in old.iter() {
+        out.extend(std::iter::from_fn(|| added.next_if(|other| *other < seq)));
+        while removed.next_if(|other| *other < seq).is_some() {}
+        if removed.next_if_eq(&seq).is_none() && added.peek() != Some(&seq) {
+            out.push(seq);
+        }
+    }
+    out.extend(std::iter::from_fn(|| added.next_if(|other| *other < end)));
+}

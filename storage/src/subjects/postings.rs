@@ -1,0 +1,173 @@
+//! The encoding of one subject's sequences on disk. All of it is searched in place.
+
+/// Ascending integers in frame-of-reference encoding: their number and the first as varints, then
+/// a width in bytes and the offsets of the others from the first.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Packed<'a> {
+    len: usize,
+    base: u64,
+    width: usize,
+    offsets: &'a [u8],
+}
+
+/// A posting list: the sequences of a subject. The newest are inline, and any others in *pages*,
+/// which are rows of their own. The default is the empty list; a stored one always has a tail.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Postings<'a> {
+    pub(super) tail: Packed<'a>,
+    /// The first sequence of each page, which is also its key.
+    pub(super) firsts: Packed<'a>,
+    /// For each page, the number of sequences up to its end.
+    pub(super) ends: Packed<'a>,
+}
+
+impl<'a> Packed<'a> {
+    /// Consumes one list from `input`.
+    pub(super) fn parse(input: &mut &'a [u8]) -> Self {
+        let (len, base) = (parse_len(input), parse_varint(input));
+        if len == 1 {
+            return Self { len, base, width: 0, offsets: &[] };
+        }
+        let width = usize::from(input[0]);
+        let (offsets, rest) = input[1..].split_at((len - 1) * width);
+        *input = rest;
+        Self { len, base, width, offsets }
+    }
+
+    /// Appends the encoding of `values`, which must not be empty.
+    pub(super) fn encode(values: &[u64], out: &mut Vec<u8>) {
+        encode_varint(values.len() as u64, out);
+        encode_varint(values[0], out);
+        if let [base, .., last] = values {
+            let width = width_of(last - base);
+            out.push(width.to_le_bytes()[0]);
+            for value in &values[1..] {
+                out.extend_from_slice(&(value - base).to_le_bytes()[..width]);
+            }
+        }
+    }
+
+    /// How many of `values` have offsets that fit in `bytes`.
+    pub(super) fn fitting(values: &[u64], bytes: usize) -> usize {
+        partition_point(values.len(), |at| at * width_of(values[at] - values[0]) <= bytes)
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn get(&self, index: usize) -> Option<u64> {
+        (index < self.len).then(|| self.at(index))
+    }
+
+    pub(super) fn at(&self, index: usize) -> u64 {
+        let Some(index) = index.checked_sub(1) else { return self.base };
+        let bytes = &self.offsets[index * self.width..][..self.width];
+        self.base + bytes.iter().rev().fold(0, |sum, byte| sum << 8 | u64::from(*byte))
+    }
+
+    pub(super) fn last(&self) -> Option<u64> {
+        self.get(self.len.wrapping_sub(1))
+    }
+
+    pub(super) fn count_below(&self, value: u64) -> usize {
+        partition_point(self.len, |index| self.at(index) < value)
+    }
+
+    pub(super) fn iter(self) -> impl Iterator<Item = u64> {
+        (0..self.len).map(move |index| self.at(index))
+    }
+}
+
+impl<'a> Postings<'a> {
+    pub(super) fn parse(mut input: &'a [u8]) -> Self {
+        let tail = Packed::parse(&mut input);
+        if input.is_empty() {
+            return Self { tail, ..Self::default() };
+        }
+        Self { tail, firsts: Packed::parse(&mut input), ends: Packed::parse(&mut input) }
+    }
+
+    /// `pages` has the first sequence and the length of each page.
+    pub(super) fn encode(pages: &[(u64, u64)], tail: &[u64], out: &mut Vec<u8>) {
+        Packed::encode(tail, out);
+        if pages.is_empty() {
+            return;
+        }
+        let mut values: Vec<u64> = pages.iter().map(|(first, _)| *first).collect();
+        Packed::encode(&values, out);
+        let mut end = 0;
+        for (value, (_, len)) in values.iter_mut().zip(pages) {
+            end += len;
+            *value = end;
+        }
+        Packed::encode(&values, out);
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.ends.last().unwrap_or(0) + self.tail.len() as u64
+    }
+
+    /// The first sequence of a page. The tail counts as the last page.
+    pub(super) fn first_of(&self, page: usize) -> Option<u64> {
+        self.firsts.get(page).or_else(|| self.tail.get(0).filter(|_| page == self.firsts.len()))
+    }
+
+    /// The number of sequences before a page.
+    pub(super) fn count_before(&self, page: usize) -> u64 {
+        page.checked_sub(1).map_or(0, |previous| self.ends.at(previous))
+    }
+
+    /// The number of pages, the tail included, that begin below `seq`.
+    pub(super) fn pages_below(&self, seq: u64) -> usize {
+        match self.tail.get(0) {
+            Some(first) if first < seq => self.firsts.len() + 1,
+            Some(_) | None => self.firsts.count_below(seq),
+        }
+    }
+}
+
+/// The first index below `len` for which `is_before` is false, or `len`.
+pub(super) fn partition_point(len: usize, is_before: impl Fn(usize) -> bool) -> usize {
+    let (mut low, mut high) = (0, len);
+    while low < high {
+        let middle = low + (high - low) / 2;
+        if is_before(middle) {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    low
+}
+
+const fn width_of(offset: u64) -> usize {
+    (u64::BITS - offset.leading_zeros()).div_ceil(8) as usize
+}
+
+pub(super) fn encode_varint(mut value: u64, out: &mut Vec<u8>) {
+    while value >= 0x80 {
+        out.push(value.to_le_bytes()[0] | 0x80);
+        value >>= 7;
+    }
+    out.push(value.to_le_bytes()[0]);
+}
+
+#[inline]
+fn parse_varint(input: &mut &[u8]) -> u64 {
+    let (mut value, mut shift) = (0, 0);
+    loop {
+        let byte = input[0];
+        *input = &input[1..];
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return value;
+        }
+        shift += 7;
+    }
+}
+
+#[inline]
+pub(super) fn parse_len(input: &mut &[u8]) -> usize {
+    usize::try_from(parse_varint(input)).unwrap_or(usize::MAX)
+}

@@ -1,0 +1,351 @@
+//! Lookups, ordered scans and the subject count of a durable index.
+
+use std::collections::VecDeque;
+use std::iter::Peekable;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::block::Block;
+use super::deltas::{Deltas, Iter};
+use super::key::Key;
+use super::loader::{Loader, Source};
+use super::overlay::FrozenLayer;
+use super::postings::Postings;
+use super::state::State;
+use super::view::{Changes, View};
+use crate::types::{Pending, SubjectState, Visit, blocking, is_blocking};
+
+/// The layers that a read sees.
+#[derive(Clone, Copy)]
+pub(super) struct Stack<'a> {
+    pub(super) loader: &'a Rc<Loader>,
+    /// `None` if no rows on disk are visible.
+    pub(super) source: Option<Source>,
+    /// Oldest first.
+    pub(super) frozen: &'a [FrozenLayer],
+    pub(super) top: Option<&'a Deltas>,
+}
+
+/// An ordered scan.
+struct Scan<'a> {
+    stack: Stack<'a>,
+    /// The rest of each layer, newest first.
+    layers: Vec<Peekable<Iter<'a>>>,
+    /// Everything below it has been passed.
+    position: Vec<u8>,
+    /// The first of the emptied subjects that were passed since the last visit, and their number.
+    emptied: Option<(Key, usize)>,
+}
+
+/// Why a scan leaves a block.
+enum Exit {
+    End,
+    Seek,
+    Stop,
+}
+
+/// The blocks read ahead once a scan has crossed into the next one.
+const READ_AHEAD: usize = 32;
+/// The consecutive emptied subjects after which a scan yields.
+const EMPTIED_MAX: usize = 4096;
+const EMPTY_RANGES_MAX: usize = 8;
+/// Subjects skipped linearly before a seek starts over.
+const STEPS_MAX: usize = 8;
+/// The blind changes that one call for the subject count resolves.
+const COUNTED_MAX: usize = 1024;
+/// After this many attempts, a few remaining changes are resolved with blocking reads. Otherwise a
+/// steady trickle of new subjects would starve the count.
+const COUNT_ATTEMPTS_MAX: u32 = 4;
+const COUNTED_BLOCKING_MAX: usize = 32;
+
+impl<'a> Stack<'a> {
+    pub(super) fn below(
+        loader: &'a Rc<Loader>,
+        source: Option<Source>,
+        frozen: &'a [FrozenLayer],
+    ) -> Self {
+        match frozen.iter().rposition(|layer| layer.clears) {
+            Some(first) => Self { loader, source: None, frozen: &frozen[first..], top: None },
+            None => Self { loader, source, frozen, top: None },
+        }
+    }
+
+    /// Runs `read` on the sequences of a subject.
+    pub(super) fn view<T>(
+        self,
+        subject: &[u8],
+        read: impl FnOnce(&View<'_>) -> Result<T, Pending>,
+    ) -> Result<T, Pending> {
+        let mut changes = Vec::new();
+        for delta in self.layers().filter_map(|layer| layer.get(subject)) {
+            if delta.is_complete() && changes.is_empty() {
+                return self.with_view(None, &[delta.changes()], read);
+            }
+            changes.push(delta.changes());
+            if delta.is_complete() {
+                return self.with_view(None, &changes, read);
+            }
+        }
+        let block = self.source.map(|it| self.loader.block(it, subject, 0)).transpose()?;
+        self.with_view(block.as_ref().and_then(|block| block.find(subject)), &changes, read)
+    }
+
+    /// The number of a subject's sequences, if that needs no read.
+    pub(super) fn cached_count(self, subject: &[u8]) -> Option<u64> {
+        let (mut added, mut removed, mut below) = (0, 0, None);
+        for delta in self.layers().filter_map(|layer| layer.get(subject)) {
+            (added, removed) = (added + delta.added.len(), removed + delta.removed.len());
+            below = delta.below;
+            if below.is_some() {
+                break;
+            }
+        }
+        if let Some(source) = self.source.filter(|_| below.is_none()) {
+            let block = self.loader.cache.borrow().block(source.version, subject)?;
+            below = block.find(subject).map(|value| Postings::parse(value).len());
+        }
+        Some((below.unwrap_or(0) + added).saturating_sub(removed))
+    }
+
+    /// Newest first.
+    fn layers(self) -> impl Iterator<Item = &'a Deltas> {
+        self.top.into_iter().chain(self.frozen.iter().rev().map(|layer| &*layer.deltas))
+    }
+
+    fn with_view<T>(
+        self,
+        base: Option<&[u8]>,
+        changes: &[Changes<'_>],
+        read: impl FnOnce(&View<'_>) -> T,
+    ) -> T {
+        let page = |first| self.loader.page(self.source.ok_or(Pending)?, first);
+        read(&View { base: base.map(Postings::parse).unwrap_or_default(), changes, page: &page })
+    }
+}
+
+impl State {
+    /// Visits the subjects from `from`, inclusive.
+    pub(super) fn scan(
+        &self,
+        from: Vec<u8>,
+        visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
+    ) -> Result<(), Pending> {
+        let mut scan =
+            Scan { stack: self.stack(), layers: Vec::new(), position: from, emptied: None };
+        let result = scan.run(self, visit);
+        if let (Err(Pending), Some((start, _))) = (result, scan.emptied) {
+            let mut ranges = self.empty_ranges.borrow_mut();
+            ranges.retain(|range| range.start != start);
+            ranges.truncate(EMPTY_RANGES_MAX - 1);
+            ranges.push_front(start..scan.position[..].into());
+        }
+        result
+    }
+
+    /// The number of subjects, if all blind changes are resolved.
+    pub(super) fn known_count(&self) -> Option<u64> {
+        let stack = self.stack();
+        let base = stack.source.map_or(0, |_| self.base.subjects);
+        let net = stack.frozen.iter().map(|layer| layer.net_subjects).sum::<i64>();
+        (self.uncounted() == 0).then(|| base.saturating_add_signed(net + self.top.net_subjects))
+    }
+
+    pub(super) fn subject_count(&mut self) -> Result<u64, Pending> {
+        self.count_attempts = self.count_attempts.saturating_add(1);
+        let is_starving =
+            self.count_attempts > COUNT_ATTEMPTS_MAX && self.uncounted() <= COUNTED_BLOCKING_MAX;
+        loop {
+            if let Some(count) = self.known_count() {
+                self.count_attempts = 0;
+                return Ok(count);
+            }
+            if is_starving { blocking(|| Ok(self.resolve_some())) } else { self.resolve_some() }?;
+            if !is_blocking() && self.uncounted() > 0 {
+                self.loader.wake(self.source.partition);
+                return Err(Pending);
+            }
+        }
+    }
+
+    fn uncounted(&self) -> usize {
+        let frozen = self.stack().frozen.iter().map(|layer| layer.uncounted.len());
+        self.top.uncounted.len() + frozen.sum::<usize>()
+    }
+
+    /// Looks up a batch of the subjects that were changed blindly.
+    fn resolve_some(&mut self) -> Result<(), Pending> {
+        let (top, mut budget) = (self.frozen.len(), COUNTED_MAX);
+        let mut result = Ok(());
+        for layer in top - self.stack().frozen.len()..=top {
+            let uncounted = self.uncounted_of(layer);
+            let batch: Vec<Key> = uncounted.drain(..budget.min(uncounted.len())).collect();
+            budget -= batch.len();
+            for subject in batch.into_iter().rev() {
+                match self.stack_below(layer).view(&subject, |view| Ok(view.len())) {
+                    Ok(below) => self.resolve(layer, &subject, below),
+                    Err(Pending) => {
+                        self.uncounted_of(layer).push_front(subject);
+                        result = Err(Pending);
+                    }
+                }
+            }
+        }
+        result
+    }
+
+    fn uncounted_of(&mut self, layer: usize) -> &mut VecDeque<Key> {
+        self.frozen.get_mut(layer).map_or(&mut self.top.uncounted, |it| &mut it.uncounted)
+    }
+
+    fn resolve(&mut self, layer: usize, subject: &[u8], below: u64) {
+        let (deltas, net_subjects) = match self.frozen.get_mut(layer) {
+            None => (&mut self.top.deltas, &mut self.top.net_subjects),
+            Some(frozen) => {
+                let Some(deltas) = Arc::get_mut(&mut frozen.deltas) else {
+                    let delta =
+                        frozen.deltas.get(subject).expect("an uncounted subject has a delta");
+                    frozen.net_subjects += delta.net_subjects(below);
+                    frozen.is_counted_apart = true;
+                    return;
+                };
+                (deltas, &mut frozen.net_subjects)
+            }
+        };
+        let delta = deltas.get_mut(subject).expect("an uncounted subject has a delta");
+        delta.below = Some(below);
+        *net_subjects += delta.net_subjects(below);
+    }
+}
+
+impl<'a> Scan<'a> {
+    fn run(
+        &mut self,
+        state: &State,
+        visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
+    ) -> Result<(), Pending> {
+        let (empty, mut exit) = (Block::empty(), Exit::Seek);
+        loop {
+            let read_ahead = match exit {
+                Exit::Stop => return Ok(()),
+                Exit::End => READ_AHEAD,
+                Exit::Seek => self.seek(state),
+            };
+            let load = |source| self.stack.loader.block(source, &self.position, read_ahead);
+            let block = self.stack.source.map(load).transpose()?;
+            exit = self.run_block(state, block.as_deref().unwrap_or(&empty), visit)?;
+        }
+    }
+
+    /// Positions the layers, beyond any range that is known to be empty. Returns the read-ahead.
+    fn seek(&mut self, state: &State) -> usize {
+        let (ranges, position) = (state.empty_ranges.borrow(), &self.position[..]);
+        let known = ranges.iter().filter(|it| &*it.start <= position && position < &*it.end);
+        if let Some(range) = known.max_by_key(|range| &range.end) {
+            self.position = range.end.to_vec();
+            self.emptied.get_or_insert_with(|| (range.start.clone(), 0));
+        }
+        let layers = self.stack.layers().map(|layer| layer.iter_from(&self.position).peekable());
+        self.layers.clear();
+        self.layers.extend(layers);
+        if self.emptied.is_some() { READ_AHEAD } else { 0 }
+    }
+
+    fn run_block(
+        &mut self,
+        state: &State,
+        block: &Block,
+        visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
+    ) -> Result<Exit, Pending> {
+        let (mut cursor, mut changes) = (block.seek(&self.position), Vec::new());
+        let mut skipped = 0;
+        loop {
+            let changed = self.layers.iter_mut().filter_map(|it| it.peek().map(|it| it.0)).min();
+            let (subject, stored) = match (cursor.entry(), changed) {
+                (Some((stored, value)), changed) if changed.is_none_or(|it| stored <= it) => {
+                    (stored, Some(value))
+                }
+                (_, Some(changed)) if block.reaches(changed) => (changed, None),
+                _ => return Ok(self.leave(block)),
+            };
+            let is_complete = self.take_changes(subject, &mut changes);
+            if subject < &self.position[..] {
+                skipped += 1;
+                if skipped == STEPS_MAX {
+                    return Ok(Exit::Seek);
+                }
+            } else {
+                skipped = 0;
+                let base = stored.filter(|_| !is_complete);
+                match self.stack.with_view(base, &changes, |view| view.state())? {
+                    Some(found) => match self.pass(subject, visit(subject, found)) {
+                        Some(exit) => return Ok(exit),
+                        None if !block.reaches(&self.position) => return Ok(Exit::Seek),
+                        None => {}
+                    },
+                    None if self.pass_emptied(state, subject)? => return Ok(Exit::Seek),
+                    None => {}
+                }
+            }
+            if stored.is_some() {
+                cursor.advance();
+            }
+        }
+    }
+
+    /// Advances the layers that have `subject`. Returns whether the base is irrelevant to it.
+    fn take_changes(&mut self, subject: &[u8], changes: &mut Vec<Changes<'a>>) -> bool {
+        let mut is_complete = false;
+        changes.clear();
+        for layer in &mut self.layers {
+            if let Some((_, delta)) = layer.next_if(|(key, _)| *key == subject)
+                && !is_complete
+            {
+                changes.push(delta.changes());
+                is_complete = delta.is_complete();
+            }
+        }
+        is_complete
+    }
+
+    fn pass(&mut self, subject: &[u8], visit: Visit) -> Option<Exit> {
+        self.emptied = None;
+        match visit {
+            Visit::Stop => return Some(Exit::Stop),
+            Visit::Seek(target) if *target > *subject => self.position = target,
+            Visit::Next | Visit::Seek(_) => self.move_past(subject),
+        }
+        None
+    }
+
+    /// Returns whether the scan has entered a range that is known to be empty.
+    fn pass_emptied(&mut self, state: &State, subject: &[u8]) -> Result<bool, Pending> {
+        let (_, count) = self.emptied.get_or_insert_with(|| (self.position[..].into(), 0));
+        *count += 1;
+        let count = *count;
+        self.move_past(subject);
+        if count >= EMPTIED_MAX && !is_blocking() {
+            state.loader.wake(state.source.partition);
+            return Err(Pending);
+        }
+        let position = &self.position[..];
+        Ok(state
+            .empty_ranges
+            .borrow()
+            .iter()
+            .any(|it| &*it.start <= position && position < &*it.end))
+    }
+
+    fn move_past(&mut self, subject: &[u8]) {
+        self.position.clear();
+        self.position.extend_from_slice(subject);
+        self.position.push(0);
+    }
+
+    fn leave(&mut self, block: &Block) -> Exit {
+        let Some(high) = block.high() else { return Exit::Stop };
+        if *high > *self.position {
+            high.clone_into(&mut self.position);
+        }
+        Exit::End
+    }
+}

@@ -1,0 +1,259 @@
+//! The layers of one partition's durable index, and how checkpoints and rollbacks move them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::database::{Coverage, Record};
+use super::deltas::Deltas;
+use super::key::Key;
+use super::loader::{Loader, Source};
+use super::overlay::{Change, FrozenLayer, Layer};
+use super::read::Stack;
+use super::sweep::Sweep;
+use super::writer::Update;
+use crate::types::PartitionId;
+
+pub(super) struct State {
+    pub(super) loader: Rc<Loader>,
+    /// The size of all overlays of the shard.
+    pub(super) overlay_bytes: Rc<Cell<usize>>,
+    /// For the hash tables, whose keys tenants choose.
+    seed: u64,
+    /// The loader's epoch, as last seen.
+    epoch: u64,
+    /// The last checkpoint.
+    pub(super) base: Record,
+    pub(super) source: Source,
+    /// Oldest first.
+    pub(super) frozen: Vec<FrozenLayer>,
+    /// The coverage of the base with the frozen layers.
+    frozen_coverage: Coverage,
+    pub(super) top: Layer<Deltas>,
+    /// Never `Unknown`.
+    pub(super) coverage: Coverage,
+    pub(super) sweep: Option<Sweep>,
+    /// Ranges that scans found to have only emptied subjects, so that a retry gets further.
+    pub(super) empty_ranges: RefCell<VecDeque<Range<Key>>>,
+    /// Changes with each freeze, and whenever the frozen layers are discarded.
+    pub(super) freezes: u64,
+    /// The consecutive calls for the subject count that were pending.
+    pub(super) count_attempts: u32,
+}
+
+/// The stamp of an empty index, which needs no record.
+pub(super) const STAMP_EMPTY: u64 = 0;
+/// The stamp of an index whose rows are gone. No record has it.
+const STAMP_LOST: u64 = 1;
+/// The size up to which the top layer is replayed onto an abandoned one instead of stacked on it.
+const FOLD_BYTES_MAX: usize = 256 << 10;
+/// The size up to which a layer is freed on the shard.
+const FREE_BYTES_MAX: usize = 16 << 10;
+
+impl State {
+    /// Without a record, the index is rebuilt.
+    pub(super) fn new(
+        loader: &Rc<Loader>,
+        overlay_bytes: &Rc<Cell<usize>>,
+        partition: PartitionId,
+        seed: u64,
+        record: Option<Record>,
+    ) -> Self {
+        let base = record.unwrap_or_else(lost_record);
+        loader.partitions.borrow_mut().insert(partition);
+        let mut state = Self {
+            loader: loader.clone(),
+            overlay_bytes: overlay_bytes.clone(),
+            seed,
+            epoch: loader.epoch.get(),
+            base,
+            source: loader.register(partition, base.generation),
+            frozen: Vec::new(),
+            frozen_coverage: base.coverage,
+            top: Layer::new(overlay_bytes, seed, false),
+            coverage: Coverage::Complete,
+            sweep: None,
+            empty_ranges: RefCell::default(),
+            freezes: 0,
+            count_attempts: 0,
+        };
+        state.rollback();
+        state
+    }
+
+    pub(super) fn is_current(&self) -> bool {
+        self.epoch == self.loader.epoch.get()
+    }
+
+    /// Starts a rebuild if the shard has given up the database that had the base.
+    pub(super) fn refresh(&mut self) {
+        if !self.is_current() {
+            self.epoch = self.loader.epoch.get();
+            if self.base.stamp > STAMP_LOST {
+                self.set_base(None);
+            }
+        }
+    }
+
+    /// All layers and the base.
+    pub(super) fn stack(&self) -> Stack<'_> {
+        let mut stack = self.stack_below(self.frozen.len());
+        if self.top.clears {
+            (stack.frozen, stack.source) = (&[], None);
+        }
+        Stack { top: Some(&self.top.deltas), ..stack }
+    }
+
+    /// The base and the first frozen layers.
+    pub(super) fn stack_below(&self, layer: usize) -> Stack<'_> {
+        let source = Some(self.source).filter(|_| self.base.subjects > 0);
+        Stack::below(&self.loader, source, &self.frozen[..layer])
+    }
+
+    pub(super) fn change(&mut self, change: Change, subject: &[u8], seq: u64) {
+        if matches!(self.coverage, Coverage::Below(end) if seq >= end) {
+            return;
+        }
+        match &mut self.sweep {
+            Some(sweep) => sweep.defer(change, subject, seq),
+            None => self.apply(change, subject, seq),
+        }
+    }
+
+    pub(super) fn apply(&mut self, change: Change, subject: &[u8], seq: u64) {
+        if change == Change::Insert {
+            self.empty_ranges.get_mut().retain(|it| subject < &*it.start || subject >= &*it.end);
+        }
+        let (source, clears) =
+            (Some(self.source).filter(|_| self.base.subjects > 0), self.top.clears);
+        self.top.apply(change, subject, seq, || {
+            if clears {
+                return Some(0);
+            }
+            Stack::below(&self.loader, source, &self.frozen).cached_count(subject)
+        });
+    }
+
+    /// Replaces the top layer with one that hides everything.
+    pub(super) fn clear(&mut self, coverage: Coverage) {
+        let erased = std::mem::take(&mut self.top.erased);
+        self.replace_top(true);
+        (self.top.erased, self.coverage) = (erased, coverage);
+        if coverage != Coverage::Complete {
+            self.loader.wake(self.source.partition);
+        }
+    }
+
+    pub(super) fn rollback(&mut self) {
+        self.drop_frozen();
+        self.freezes += 1;
+        self.replace_top(false);
+        (self.coverage, self.frozen_coverage) = (self.base.coverage, self.base.coverage);
+        match self.coverage {
+            Coverage::Complete => {}
+            Coverage::Below(_) => self.loader.wake(self.source.partition),
+            Coverage::Unknown => self.clear(Coverage::Below(0)),
+        }
+    }
+
+    /// Freezes the top layer, and returns the stamp of that state: `fresh` if it needs a record.
+    pub(super) fn freeze(&mut self, fresh: u64) -> u64 {
+        self.freezes += 1;
+        if !self.top.is_empty() || !self.top.erased.is_empty() {
+            self.fold();
+            let top =
+                std::mem::replace(&mut self.top, Layer::new(&self.overlay_bytes, self.seed, false));
+            self.frozen.push(top.map(Arc::new));
+        }
+        self.frozen_coverage = if self.sweep.is_some() { Coverage::Unknown } else { self.coverage };
+        if self.frozen.is_empty() && self.frozen_coverage == self.base.coverage {
+            self.base.stamp
+        } else if self.frozen_coverage == Coverage::Complete && self.known_count() == Some(0) {
+            STAMP_EMPTY
+        } else {
+            fresh.max(STAMP_LOST + 1)
+        }
+    }
+
+    /// Keeps the layers few when checkpoints fail again and again, as on a full disk.
+    fn fold(&mut self) {
+        if self.top.clears || self.top.charge.bytes() > FOLD_BYTES_MAX {
+            return;
+        }
+        let is_free =
+            |it: &mut FrozenLayer| !it.is_counted_apart && Arc::strong_count(&it.deltas) == 1;
+        let Some(below) = self.frozen.pop_if(is_free) else { return };
+        let below = below.map(|it| Arc::into_inner(it).expect("no job holds the layer"));
+        let top = std::mem::replace(&mut self.top, below);
+        for (subject, delta) in top.deltas.iter_from(&[]) {
+            delta.added.iter().for_each(|seq| self.apply(Change::Insert, subject, seq));
+            delta.removed.iter().for_each(|seq| self.apply(Change::Remove, subject, seq));
+        }
+        top.erased.iter().for_each(|subject| self.top.note_erased(subject));
+    }
+
+    /// What a checkpoint has to write for the frozen layers.
+    pub(super) fn update(&self, stamp: u64) -> Update {
+        let visible = self.stack_below(self.frozen.len()).frozen;
+        Update {
+            partition: self.source.partition.0,
+            stamp,
+            coverage: self.frozen_coverage,
+            clears: self.base.stamp <= STAMP_LOST || visible.iter().any(|layer| layer.clears),
+            layers: visible.iter().map(|layer| layer.deltas.clone()).collect(),
+            erased: self.frozen.iter().flat_map(|layer| &layer.erased).cloned().collect(),
+        }
+    }
+
+    /// Replaces the base and the frozen layers with the result of a checkpoint. Without a record,
+    /// the index is rebuilt.
+    pub(super) fn set_base(&mut self, record: Option<Record>) {
+        self.drop_frozen();
+        self.invalidate_cache();
+        self.base = record.unwrap_or_else(lost_record);
+        self.source = self.loader.register(self.source.partition, self.base.generation);
+        if record.is_none() {
+            self.rollback();
+        }
+    }
+
+    fn replace_top(&mut self, clears: bool) {
+        let top =
+            std::mem::replace(&mut self.top, Layer::new(&self.overlay_bytes, self.seed, clears));
+        self.free(top);
+        self.sweep = None;
+        self.empty_ranges.get_mut().clear();
+    }
+
+    fn drop_frozen(&mut self) {
+        std::mem::take(&mut self.frozen).into_iter().for_each(|layer| self.free(layer));
+    }
+
+    fn free<D: Send + 'static>(&self, layer: Layer<D>) {
+        if layer.charge.bytes() > FREE_BYTES_MAX {
+            self.loader.free(layer.into_garbage());
+        }
+    }
+
+    fn invalidate_cache(&self) {
+        let rows = self.loader.cache.borrow_mut().invalidate(self.source.version);
+        if let Some(rows) = rows {
+            self.loader.free(rows);
+        }
+    }
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        self.drop_frozen();
+        self.replace_top(false);
+        self.invalidate_cache();
+        self.loader.partitions.borrow_mut().remove(&self.source.partition);
+    }
+}
+
+fn lost_record() -> Record {
+    Record { stamp: STAMP_LOST, coverage: Coverage::Unknown, ..Record::default() }
+}

@@ -1,0 +1,247 @@
+//! The subject indexes of a shard, and their part in its checkpoints.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use super::database::{Record, Snapshot, parse_file_name};
+use super::durable::{DurableIndex, Frozen};
+use super::loader::Loader;
+use super::state::{STAMP_EMPTY, State};
+use super::writer::{Writer, Written};
+use crate::error::{Error, Result};
+use crate::frame::Codec;
+use crate::io::{Fs, Io, Queue};
+use crate::options::Options;
+use crate::types::PartitionId;
+
+/// The database, cache and overlay budget that the durable partitions of a shard share.
+///
+/// Its jobs complete through [`Io`] and make partitions ready, so it needs no polling.
+#[derive(Clone)]
+pub(crate) struct SubjectStore(Rc<Shared>);
+
+struct Shared {
+    loader: Rc<Loader>,
+    directory: PathBuf,
+    codec: Codec,
+    random: RefCell<fastrand::Rng>,
+    overlay_bytes: Rc<Cell<usize>>,
+    overlay_bytes_max: usize,
+    /// The number of the next new file.
+    next_file: Cell<u64>,
+    /// The partitions that have a record but no index that uses it.
+    unclaimed: RefCell<BTreeSet<u64>>,
+    in_flight: RefCell<Option<InFlight>>,
+    was_unreadable: bool,
+}
+
+/// The checkpoint that was begun last.
+struct InFlight {
+    epoch: u64,
+    frozen: Vec<Frozen>,
+    unclaimed: BTreeSet<u64>,
+}
+
+impl SubjectStore {
+    /// Opens the database in `directory`, which must exist, at the `root` of the last checkpoint.
+    /// It blocks, and reads a few pages. If that fails, all indexes are rebuilt.
+    pub(crate) fn open(
+        io: &Io,
+        codec: &Codec,
+        options: &Options,
+        directory: &Path,
+        root: &[u8],
+    ) -> Self {
+        let opened = (!root.is_empty()).then(|| Snapshot::open(io.fs(), directory, codec, root));
+        let snapshot = opened.and_then(|opened| {
+            opened.inspect_err(|error| tracing::warn!("Rebuilding the subject index: {error}")).ok()
+        });
+        let current = snapshot.as_ref().map(|it| it.root.file_number);
+        let _ = remove_files(io.fs(), directory, |number| Some(number) != current);
+        let unclaimed = snapshot.iter().flat_map(|it| it.records.keys().copied()).collect();
+        // A seed may repeat across shards and restarts, but stamps and file ids should not.
+        let salt =
+            crc32c::crc32c_append(crc32c::crc32c(root), directory.as_os_str().as_encoded_bytes());
+        let bytes = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
+        Self(Rc::new(Shared {
+            was_unreadable: !root.is_empty() && snapshot.is_none(),
+            loader: Loader::new(io.clone(), bytes(options.cache_bytes), snapshot.map(Arc::new)),
+            directory: directory.to_owned(),
+            codec: codec.clone(),
+            random: RefCell::new(fastrand::Rng::with_seed(options.seed ^ u64::from(salt) << 32)),
+            overlay_bytes: Rc::default(),
+            overlay_bytes_max: bytes(options.subject_overlay_bytes),
+            next_file: Cell::new(current.map_or(1, |number| number + 1)),
+            unclaimed: RefCell::new(unclaimed),
+            in_flight: RefCell::default(),
+        }))
+    }
+
+    /// The index of a partition whose last checkpoint has `stamp`; 0 for a new one. If the database
+    /// does not have that state, the index is rebuilt.
+    ///
+    /// The first checkpoint drops the rows of all partitions that have no index by then.
+    pub(crate) fn index(&self, partition: PartitionId, stamp: u64) -> DurableIndex {
+        let record = self.record(partition, stamp);
+        if record.is_some() && stamp != STAMP_EMPTY {
+            self.0.unclaimed.borrow_mut().remove(&partition.0);
+        }
+        let state =
+            State::new(&self.0.loader, &self.0.overlay_bytes, partition, self.random(), record);
+        DurableIndex { store: self.clone(), state: Rc::new(RefCell::new(state)) }
+    }
+
+    /// Whether the overlays take half their budget.
+    pub(crate) fn wants_checkpoint(&self) -> bool {
+        self.0.overlay_bytes.get() >= self.0.overlay_bytes_max / 2
+    }
+
+    /// Whether a checkpoint has work even if no partition changed: the rows of a removed partition,
+    /// an erased subject or an outdated key. It is not urgent.
+    pub(crate) fn has_garbage(&self) -> bool {
+        self.0.loader.snapshot.borrow().as_ref().is_some_and(|it| {
+            self.0.unclaimed.borrow().iter().any(|partition| it.records.contains_key(partition))
+                || it.root.erasure_age > 0
+                || it.root.fingerprint != self.0.codec.fingerprint()
+        })
+    }
+
+    /// Whether the database has another key than the current one.
+    pub(crate) fn is_outdated(&self) -> bool {
+        let snapshot = self.0.loader.snapshot.borrow();
+        snapshot.as_ref().is_some_and(|it| it.root.fingerprint != self.0.codec.fingerprint())
+    }
+
+    /// Whether the overlays exceed their budget, so that writers and rebuilds must pause. The end
+    /// of the next checkpoint then makes all partitions ready.
+    pub(crate) fn is_congested(&self) -> bool {
+        self.0.overlay_bytes.get() >= self.0.overlay_bytes_max
+    }
+
+    /// How often the database was given up as unreadable, which rebuilds all indexes.
+    pub(crate) fn failures(&self) -> u64 {
+        u64::from(self.0.was_unreadable) + self.0.loader.epoch.get()
+    }
+
+    /// The estimated memory of the overlays and the cache.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        (self.0.overlay_bytes.get() + self.0.loader.cache.borrow().bytes()) as u64
+    }
+
+    /// Prepares the job of a checkpoint. The previous one must have ended, finished or not.
+    pub(crate) fn begin_checkpoint(&self, mut frozen: Vec<Frozen>) -> Writer {
+        let unclaimed = self.0.unclaimed.borrow().clone();
+        let mut writer = Writer {
+            directory: self.0.directory.clone(),
+            codec: self.0.codec.clone(),
+            snapshot: self.0.loader.snapshot.borrow().clone(),
+            new_file: (self.0.next_file.get(), self.random()),
+            dropped: unclaimed.clone(),
+            updates: Vec::new(),
+            drops_erased: false,
+        };
+        frozen.retain(|frozen| add_update(&mut writer, frozen));
+        let records = writer.snapshot.as_ref().map(|it| &it.records);
+        writer.dropped.retain(|partition| records.is_some_and(|it| it.contains_key(partition)));
+        let epoch = self.0.loader.epoch.get();
+        self.0.in_flight.replace(Some(InFlight { epoch, frozen, unclaimed }));
+        writer
+    }
+
+    /// The manifest durably has the root of the checkpoint that was begun last.
+    pub(crate) fn finish_checkpoint(&self, written: Written) {
+        let InFlight { epoch, frozen, unclaimed } =
+            self.0.in_flight.take().expect("a checkpoint was begun");
+        let loader = &self.0.loader;
+        if self.is_congested() {
+            loader.wake_all();
+        }
+        if let Some(error) = written.corruption.as_ref().filter(|_| epoch == loader.epoch.get()) {
+            loader.discard(error);
+        }
+        let new = written.snapshot.as_ref().map(|it| it.root.file_number);
+        let has_new_file = new == Some(self.0.next_file.get()) || written.corruption.is_some();
+        self.0.next_file.update(|number| number + u64::from(has_new_file));
+        let old = if epoch == loader.epoch.get() {
+            loader.snapshot.replace(written.snapshot)
+        } else {
+            written.snapshot
+        };
+        self.retire(old, has_new_file);
+        self.0.unclaimed.borrow_mut().retain(|partition| !unclaimed.contains(partition));
+        for Frozen { state, freezes, stamp } in frozen {
+            let mut state = state.borrow_mut();
+            state.refresh();
+            let record = self.record(state.source.partition, stamp);
+            let is_intact = state.freezes == freezes;
+            state.set_base(record.filter(|_| is_intact));
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn loader(&self) -> &Loader {
+        &self.0.loader
+    }
+
+    pub(super) fn random(&self) -> u64 {
+        self.0.random.borrow_mut().u64(..)
+    }
+
+    pub(super) fn release(&self, partition: PartitionId) {
+        self.0.unclaimed.borrow_mut().insert(partition.0);
+    }
+
+    fn record(&self, partition: PartitionId, stamp: u64) -> Option<Record> {
+        if stamp == STAMP_EMPTY {
+            return Some(Record::default());
+        }
+        let snapshot = self.0.loader.snapshot.borrow();
+        snapshot.as_ref()?.records.get(&partition.0).copied().filter(|it| it.stamp == stamp)
+    }
+
+    /// Closes a replaced snapshot on a worker, and removes the files that are no longer in use.
+    fn retire(&self, old: Option<Arc<Snapshot>>, has_new_file: bool) {
+        let number =
+            |snapshot: &Option<Arc<Snapshot>>| snapshot.as_ref().map(|it| it.root.file_number);
+        let current = number(&self.0.loader.snapshot.borrow());
+        let (is_replaced, next) = (has_new_file || number(&old) != current, self.0.next_file.get());
+        if !is_replaced && old.as_ref().is_none_or(|old| Arc::strong_count(old) > 1) {
+            return;
+        }
+        let directory = self.0.directory.clone();
+        self.0.loader.io.spawn(Queue::Long, move |fs| {
+            drop(old);
+            if is_replaced {
+                remove_files(fs, &directory, |number| number < next && Some(number) != current)?;
+            }
+            Ok(())
+        });
+    }
+}
+
+/// Returns whether the checkpoint changes the index.
+fn add_update(writer: &mut Writer, frozen: &Frozen) -> bool {
+    let mut state = frozen.state.borrow_mut();
+    state.refresh();
+    let is_intact = state.freezes == frozen.freezes;
+    if is_intact && frozen.stamp == state.base.stamp && state.frozen.is_empty() {
+        return false;
+    }
+    let update = state.update(frozen.stamp);
+    if is_intact && frozen.stamp != STAMP_EMPTY {
+        writer.updates.push(update);
+    } else {
+        writer.drops_erased |= !update.erased.is_empty() && state.base.stamp != STAMP_EMPTY;
+        writer.dropped.insert(update.partition);
+    }
+    true
+}
+
+fn remove_files(fs: &Fs, directory: &Path, is_obsolete: impl Fn(u64) -> bool) -> Result<(), Error> {
+    let names = fs.list(directory)?;
+    let mut obsolete = names.iter().filter(|name| parse_file_name(name).is_some_and(&is_obsolete));
+    obsolete.try_for_each(|name| fs.remove(&directory.join(name)))
+}

@@ -1,0 +1,146 @@
+//! The sequences of one subject: its posting list on disk, with the overlay's changes on top.
+//!
+//! Only absent sequences are added and only present ones removed, so the rank of a sequence is a
+//! signed sum over the layers. Everything else follows from ranks, and reads at most a few pages.
+
+use std::sync::Arc;
+
+use super::postings::{Packed, Postings, partition_point};
+use super::sequences::Sequences;
+use crate::types::{Pending, SubjectState};
+
+pub(super) struct View<'a> {
+    pub(super) base: Postings<'a>,
+    /// The added and the removed sequences of each layer, newest first.
+    pub(super) changes: &'a [Changes<'a>],
+    /// Reads the page of `base` that begins with a sequence.
+    pub(super) page: &'a dyn Fn(u64) -> Result<Arc<[u8]>, Pending>,
+}
+
+pub(super) type Changes<'a> = (&'a Sequences, &'a Sequences);
+
+impl View<'_> {
+    pub(super) fn len(&self) -> u64 {
+        self.plus_changes(self.base.len(), Sequences::len)
+    }
+
+    pub(super) fn state(&self) -> Result<Option<SubjectState>, Pending> {
+        let count = self.len();
+        let (first, last) = match self.changes {
+            [] => (self.base.first_of(0), self.base.tail.last()),
+            _ if count == 0 => return Ok(None),
+            [(added, _)] if count == added.len() => (added.first(), added.last()),
+            _ => (self.next_from(0)?, self.prev_from(u64::MAX)?),
+        };
+        Ok(first.zip(last).map(|(first, last)| SubjectState { count, first, last }))
+    }
+
+    pub(super) fn count_from(&self, seq: u64) -> Result<u64, Pending> {
+        Ok(self.len().saturating_sub(self.count_below(seq)?))
+    }
+
+    pub(super) fn next_from(&self, seq: u64) -> Result<Option<u64>, Pending> {
+        let Some(candidate) = self.next_candidate(seq)? else { return Ok(None) };
+        if self.is_live(candidate) {
+            return Ok(Some(candidate));
+        }
+        let rank = self.count_below(candidate)?;
+        if rank >= self.len() {
+            return Ok(None);
+        }
+        // Limits remove the oldest messages, so the answer usually follows the last removal.
+        let removed = self.changes.iter().filter_map(|(_, removed)| removed.last()).max();
+        if let Some(guess) = self.next_candidate(removed.unwrap_or(candidate) + 1)?
+            && self.count_below(guess)? == rank
+        {
+            return Ok(Some(guess));
+        }
+        self.select(rank).map(Some)
+    }
+
+    pub(super) fn prev_from(&self, seq: u64) -> Result<Option<u64>, Pending> {
+        let added = self.changes.iter().filter_map(|(added, _)| added.prev_from(seq)).max();
+        let Some(candidate) = self.base_prev_from(seq)?.max(added) else { return Ok(None) };
+        if self.is_live(candidate) {
+            return Ok(Some(candidate));
+        }
+        self.count_below(candidate)?.checked_sub(1).map(|rank| self.select(rank)).transpose()
+    }
+
+    /// The lowest sequence at or after `seq` in any layer, even if it was removed since.
+    fn next_candidate(&self, seq: u64) -> Result<Option<u64>, Pending> {
+        let added = self.changes.iter().filter_map(|(added, _)| added.next_from(seq));
+        Ok(added.chain(self.base_next_from(seq)?).min())
+    }
+
+    /// The newest layer that mentions a candidate decides.
+    fn is_live(&self, candidate: u64) -> bool {
+        let has = |seqs: &Sequences| seqs.next_from(candidate) == Some(candidate);
+        let newest = self.changes.iter().find(|(added, removed)| has(added) || has(removed));
+        newest.is_none_or(|(_, removed)| !has(removed))
+    }
+
+    /// The sequence that has `rank` others below it.
+    fn select(&self, rank: u64) -> Result<u64, Pending> {
+        // Ranks at page boundaries need no page, so the search reads only one.
+        let is_before = |page| {
+            let first = self.base.first_of(page).unwrap_or(u64::MAX);
+            self.plus_changes(self.base.count_before(page), |it| it.count_below(first)) <= rank
+        };
+        let pages = partition_point(self.base.pages_below(u64::MAX), is_before);
+        let mut low = pages.checked_sub(1).and_then(|page| self.base.first_of(page)).unwrap_or(0);
+        let lasts = self.changes.iter().filter_map(|(added, _)| added.last());
+        let end = lasts.chain(self.base.tail.last()).max().map_or(0, |last| last + 1);
+        let mut high = self.base.first_of(pages).unwrap_or(end);
+        while low + 1 < high {
+            let middle = low + (high - low) / 2;
+            if self.count_below(middle)? <= rank {
+                low = middle;
+            } else {
+                high = middle;
+            }
+        }
+        Ok(low)
+    }
+
+    fn count_below(&self, seq: u64) -> Result<u64, Pending> {
+        let pages = self.base.pages_below(seq);
+        let base = match pages.checked_sub(1) {
+            None => 0,
+            Some(_) if self.base.first_of(pages) == Some(seq) => self.base.count_before(pages),
+            Some(page) => {
+                self.base.count_before(page) + self.read(page, |it| it.count_below(seq))? as u64
+            }
+        };
+        Ok(self.plus_changes(base, |seqs| seqs.count_below(seq)))
+    }
+
+    fn base_next_from(&self, seq: u64) -> Result<Option<u64>, Pending> {
+        let pages = self.base.pages_below(seq);
+        let following = self.base.first_of(pages);
+        match pages.checked_sub(1) {
+            Some(page) if following != Some(seq) => {
+                Ok(self.read(page, |it| it.get(it.count_below(seq)))?.or(following))
+            }
+            Some(_) | None => Ok(following),
+        }
+    }
+
+    fn base_prev_from(&self, seq: u64) -> Result<Option<u64>, Pending> {
+        let end = seq.saturating_add(1);
+        let Some(page) = self.base.pages_below(end).checked_sub(1) else { return Ok(None) };
+        self.read(page, |it| it.get(it.count_below(end) - 1))
+    }
+
+    fn read<T>(&self, page: usize, read: impl FnOnce(Packed<'_>) -> T) -> Result<T, Pending> {
+        let Some(first) = self.base.firsts.get(page) else { return Ok(read(self.base.tail)) };
+        Ok(read(Packed::parse(&mut &(self.page)(first)?[..])))
+    }
+
+    fn plus_changes(&self, base: u64, count: impl Fn(&Sequences) -> u64) -> u64 {
+        let added: u64 = self.changes.iter().map(|(added, _)| count(added)).sum();
+        let removed: u64 = self.changes.iter().map(|(_, removed)| count(removed)).sum();
+        debug_assert!(base + added >= removed, "an absent sequence was removed");
+        (base + added).saturating_sub(removed)
+    }
+}

@@ -1,0 +1,211 @@
+//! The subject index's part of a checkpoint, which runs on a worker.
+//!
+//! Changes are merged in place. Copying the live rows to a new file does all else: it drops the
+//! rows of cleared and removed partitions, returns space, re-encrypts after a key rotation, and
+//! destroys the free pages that still hold an erased subject.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::block::Builder;
+use super::cache::{Address, Row};
+use super::database::{Coverage, Record, Snapshot, Transaction, encode, file_path, page_key};
+use super::deltas::Deltas;
+use super::key::Key;
+use super::merge::Rows;
+use super::postings::Postings;
+use crate::error::{Error, Result};
+use crate::frame::Codec;
+use crate::io::Fs;
+
+/// The input of a checkpoint's job.
+pub(crate) struct Writer {
+    pub(super) directory: PathBuf,
+    pub(super) codec: Codec,
+    pub(super) snapshot: Option<Arc<Snapshot>>,
+    /// The number and id of a new file.
+    pub(super) new_file: (u64, u64),
+    /// The partitions whose rows are to be dropped, before the updates.
+    pub(super) dropped: BTreeSet<u64>,
+    pub(super) updates: Vec<Update>,
+    /// A message was erased from a partition that is now empty.
+    pub(super) drops_erased: bool,
+}
+
+/// The changes to one partition.
+pub(super) struct Update {
+    pub(super) partition: u64,
+    pub(super) stamp: u64,
+    pub(super) coverage: Coverage,
+    pub(super) clears: bool,
+    /// Oldest first.
+    pub(super) layers: Vec<Arc<Deltas>>,
+    pub(super) erased: Vec<Key>,
+}
+
+/// The output of a checkpoint's job. It is durable, but has no effect until the manifest has its
+/// root.
+pub(crate) struct Written {
+    root: Vec<u8>,
+    pub(super) snapshot: Option<Arc<Snapshot>>,
+    /// Why the database was given up. The checkpoint is valid without it.
+    pub(super) corruption: Option<Error>,
+}
+
+/// The size of a record, as far as it matters for the decision to copy.
+const RECORD_BYTES: u64 = 64;
+/// Half-full pages and the two previous commits can take six times the size of the rows.
+const AMPLIFICATION_MAX: u64 = 8;
+const SLACK_BYTES: u64 = 1 << 20;
+/// The copying that an erasure may cause per checkpoint. A larger index waits for more of them.
+const ERASURE_BYTES: u64 = 16 << 20;
+
+impl Writer {
+    /// Writes and syncs the changes. After an error the previous root is still valid.
+    pub(crate) fn run(self, fs: &Fs) -> Result<Written> {
+        match self.write(fs) {
+            Ok(snapshot) => {
+                let root = snapshot.as_ref().map(|it| encode(&it.root)).unwrap_or_default();
+                Ok(Written { root, snapshot, corruption: None })
+            }
+            Err(error @ Error::Corruption { .. }) => {
+                Ok(Written { root: Vec::new(), snapshot: None, corruption: Some(error) })
+            }
+            Err(error) => {
+                let _ = fs.remove(&file_path(&self.directory, self.new_file.0));
+                Err(error)
+            }
+        }
+    }
+
+    fn write(&self, fs: &Fs) -> Result<Option<Arc<Snapshot>>> {
+        let is_kept = |partition| !self.dropped.contains(partition);
+        let old = self.snapshot.as_ref().filter(|it| it.records.keys().any(is_kept));
+        let new = match old {
+            None if self.updates.is_empty() => return Ok(None),
+            None => self.create(fs)?.commit(|it| self.apply(it))?,
+            Some(old) if old.root.fingerprint != self.codec.fingerprint() => {
+                self.create(fs)?.commit(|it| copy(old, it).and_then(|()| self.apply(it)))?
+            }
+            Some(old) if self.is_empty() && old.root.erasure_age == 0 => {
+                return Ok(Some(old.clone()));
+            }
+            Some(old) => self.compact(fs, old.begin(&self.codec)?.commit(|it| self.apply(it))?)?,
+        };
+        new.file().sync()?;
+        Ok(Some(Arc::new(new)))
+    }
+
+    fn is_empty(&self) -> bool {
+        self.updates.is_empty() && self.dropped.is_empty()
+    }
+
+    fn create(&self, fs: &Fs) -> Result<Transaction> {
+        Transaction::create(fs, &self.directory, &self.codec, self.new_file)
+    }
+
+    fn apply(&self, transaction: &mut Transaction) -> Result<()> {
+        let mut has_erased = self.drops_erased;
+        for partition in &self.dropped {
+            let Some(record) = transaction.records.get(partition) else { continue };
+            transaction.root.garbage_bytes += record.bytes;
+            transaction.set_record(*partition, None)?;
+        }
+        for update in &self.updates {
+            has_erased |= update.apply(transaction)?;
+        }
+        let age = &mut transaction.root.erasure_age;
+        *age += u64::from(has_erased || *age > 0);
+        Ok(())
+    }
+
+    /// Copies the database if that is due. It is optional, so a full disk only postpones it.
+    fn compact(&self, fs: &Fs, snapshot: Snapshot) -> Result<Snapshot> {
+        let live: u64 = snapshot.records.values().map(|it| RECORD_BYTES + it.bytes).sum();
+        let is_due = snapshot.root.garbage_bytes > live / 2
+            || snapshot.file().size() > live * AMPLIFICATION_MAX + SLACK_BYTES
+            || snapshot.root.erasure_age * ERASURE_BYTES > live;
+        if !is_due || fs.free_space(&self.directory).is_ok_and(|free| free < 2 * live) {
+            return Ok(snapshot);
+        }
+        match self.create(fs).and_then(|new| new.commit(|it| copy(&snapshot, it))) {
+            Err(error) if error.is_disk_full() => {
+                fs.remove(&file_path(&self.directory, self.new_file.0))?;
+                Ok(snapshot)
+            }
+            result => result,
+        }
+    }
+}
+
+impl Update {
+    /// Returns whether the file may hold an erased subject that is no longer in the index.
+    fn apply(&self, transaction: &mut Transaction) -> Result<bool> {
+        let old = transaction.records.get(&self.partition).copied();
+        let mut record = old.filter(|_| !self.clears).unwrap_or_else(|| {
+            transaction.root.garbage_bytes += old.map_or(0, |old| old.bytes);
+            transaction.root.generation += 1;
+            Record { generation: transaction.root.generation, ..Record::default() }
+        });
+        (record.stamp, record.coverage) = (self.stamp, self.coverage);
+        let has_erased = transaction.with_rows(|table| {
+            let mut rows = Rows { table, record: &mut record };
+            self.layers.iter().try_for_each(|layer| rows.merge(layer))?;
+            for subject in &self.erased {
+                if !rows.contains(subject)? {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        })?;
+        transaction.set_record(self.partition, Some(record))?;
+        Ok(has_erased)
+    }
+}
+
+impl Written {
+    /// What the manifest must store for `SubjectStore::open`; empty without a database.
+    pub(crate) fn root(&self) -> &[u8] {
+        &self.root
+    }
+}
+
+fn copy(from: &Snapshot, to: &mut Transaction) -> Result<()> {
+    to.root.generation = from.root.generation;
+    for (partition, old) in &from.records {
+        let mut record = Record { bytes: 0, ..*old };
+        if old.subjects > 0 {
+            copy_rows(from, to, &mut record)?;
+        }
+        to.set_record(*partition, Some(record))?;
+    }
+    Ok(())
+}
+
+/// Cuts the blocks anew, because their bounds may spell out subjects that are gone.
+fn copy_rows(from: &Snapshot, to: &Transaction, record: &mut Record) -> Result<()> {
+    let generation = record.generation;
+    let (mut out, mut low) = (Builder::new(&[]), Some(Key::from(&[][..])));
+    while let Some(subject) = low {
+        let Row::Block(block) = from.read(generation, &Address::Block(subject))? else {
+            unreachable!("the address of a block")
+        };
+        let mut cursor = block.seek(&[]);
+        while let Some((subject, value)) = cursor.entry() {
+            out.push(subject, value);
+            for first in Postings::parse(value).firsts.iter() {
+                let Row::Page(_, page) = from.read(generation, &Address::Page(first))? else {
+                    unreachable!("the address of a page")
+                };
+                to.with_rows(|table| {
+                    Rows { table, record }.put(&page_key(generation, first), &page)
+                })?;
+            }
+            cursor.advance();
+        }
+        to.with_rows(|table| Rows { table, record }.put_blocks(out.blocks.drain(..)))?;
+        low = block.high().map(Key::from);
+    }
+    to.with_rows(|table| Rows { table, record }.put_blocks(out.finish(None)))
+}

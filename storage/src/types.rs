@@ -1,0 +1,158 @@
+//! The vocabulary that all modules of the crate share.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// The highest sequence. It leaves room for 2^62 appends after a skip to 2^63.
+pub const SEQ_MAX: u64 = 3 << 62;
+
+/// Identifies one replica of a partition on its server. The caller chooses it and never reuses it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct PartitionId(pub u64);
+
+/// The data is being loaded. Retry when `Store::take_ready` names the partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pending;
+
+/// A stored message without its body.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Meta {
+    /// The sequence, from 1.
+    pub seq: u64,
+    /// Nanoseconds since the Unix epoch.
+    pub time: u64,
+    /// The subject.
+    pub subject: Rc<[u8]>,
+    /// The length of the header block at the start of the body.
+    pub header_len: u32,
+    /// The length of the body.
+    pub body_len: u32,
+    /// Opaque; 0 takes no space.
+    pub expires: u64,
+    /// Opaque.
+    pub flags: u8,
+}
+
+/// A message to append.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Message<'a> {
+    /// Above the partition's last sequence, and at most [`SEQ_MAX`].
+    pub seq: u64,
+    /// Nanoseconds since the Unix epoch. Lookups by time assume that it does not decrease.
+    pub time: u64,
+    /// Less than 64 KiB.
+    pub subject: &'a [u8],
+    /// The length of the header block at the start of the body.
+    pub header_len: u32,
+    /// Opaque; 0 takes no space.
+    pub expires: u64,
+    /// Opaque.
+    pub flags: u8,
+    /// Opaque, up to 64 MiB.
+    pub body: &'a [u8],
+}
+
+/// The counters of a partition. They are always resident.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Totals {
+    /// The number of messages.
+    pub messages: u64,
+    /// The sum of their subject and body lengths.
+    pub bytes: u64,
+    /// The number of messages whose `header_len` is not 0.
+    pub with_headers: u64,
+    /// The sequence of the first message, or 0 if there is none.
+    pub first_seq: u64,
+    /// The last sequence that was appended or skipped to.
+    pub last_seq: u64,
+    /// The time of the last message appended, even if it was removed since.
+    pub last_time: u64,
+}
+
+/// The messages of one subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SubjectState {
+    /// Their number, at least 1.
+    pub count: u64,
+    /// The lowest sequence.
+    pub first: u64,
+    /// The highest sequence.
+    pub last: u64,
+}
+
+/// How an iteration over subjects continues.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Visit {
+    /// With the next subject.
+    Next,
+    /// With the first subject at or after this one, which must be above the current one.
+    Seek(Vec<u8>),
+    /// Not at all.
+    Stop,
+}
+
+/// The result of a bounded search for a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Scan {
+    /// The first match.
+    Found(Meta),
+    /// The limit was reached. Nothing below this sequence matches.
+    Paused(u64),
+    /// Data is being loaded. Nothing below this sequence matches.
+    Pending(u64),
+    /// Nothing matches.
+    End,
+}
+
+/// A range of sequences whose messages were dropped because they were corrupt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lost {
+    /// The first sequence.
+    pub first: u64,
+    /// The last sequence, inclusive.
+    pub last: u64,
+    /// The subject and body bytes that were lost, as far as known.
+    pub bytes: u64,
+}
+
+/// An entry of a partition's log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// Its position in the log, from 1.
+    pub index: u64,
+    /// The term of the leader that proposed it.
+    pub term: u64,
+    /// Opaque.
+    pub kind: u8,
+    /// Opaque to the log.
+    pub data: Bytes,
+}
+
+/// A position in the sequence of a partition's log writes, which become durable in order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogMark(pub u64);
+
+thread_local! {
+    static IS_BLOCKING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `read` with synchronous disk reads, so that no partition returns [`Pending`] inside it.
+///
+/// It stalls the shard on a cache miss, so it is the safety net for rare paths only.
+///
+/// # Panics
+/// If `read` returns a `Pending` of its own.
+pub fn blocking<T>(read: impl FnOnce() -> Result<T, Pending>) -> T {
+    let was_blocking = IS_BLOCKING.replace(true);
+    let result = read();
+    IS_BLOCKING.set(was_blocking);
+    result.expect("blocking reads are never pending")
+}
+
+/// Whether the caller runs inside [`blocking`].
+pub(crate) fn is_blocking() -> bool {
+    IS_BLOCKING.get()
+}

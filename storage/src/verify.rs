@@ -1,0 +1,128 @@
+//! The offline check of a storage directory.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use ring::file::Disk;
+use ring::{Errno, FileOp, FileOutcome};
+
+use crate::error::{Error, Result};
+use crate::frame::Codec;
+use crate::io::Fs;
+use crate::manifest::Manifest;
+use crate::segments::{Verified, Verifier};
+use crate::wal::RecoveredLog;
+use crate::{Lost, Options, PartitionId, directory, partition, subjects, wal};
+
+/// What [`verify`] found. The store is intact if `errors` is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verification {
+    /// The number of durable partitions.
+    pub partitions: usize,
+    /// The bytes of the segments that were read.
+    pub segment_bytes: u64,
+    /// The first corruption in each damaged file. Some are repaired without loss at the next start
+    /// or read: a copy of the manifest, the subject index, a footer.
+    pub errors: Vec<Error>,
+    /// The messages that cannot be read, including losses that are already known.
+    pub lost: Vec<(PartitionId, Lost)>,
+    /// The partitions that may have lost log entries.
+    pub damaged_logs: Vec<PartitionId>,
+}
+
+/// Reads every manifest, WAL, subject index and segment of a store that is not running, and
+/// changes nothing. `on_progress` gets the segment bytes done and their total.
+///
+/// # Errors
+/// If the directory is no store, has another format or key, or cannot be read.
+pub fn verify(
+    disk: Arc<dyn Disk>,
+    options: &Options,
+    on_progress: &mut dyn FnMut(u64, u64),
+) -> Result<Verification> {
+    let (fs, codec) = (Fs::new(Arc::new(ReadOnly(disk))), Codec::new(options.encryption.as_ref()));
+    let verifier = Verifier::new(fs.clone(), codec.clone(), options);
+    let (mut result, mut states) = (Verification::default(), Vec::new());
+    for path in directory::shard_directories(&fs, &options.directory)? {
+        for log in result.verify_shard(&fs, &codec, options, &path)? {
+            for entry in log.entries() {
+                result.add(log.id, partition::verify_entry(&verifier, log.id, &entry)?);
+            }
+            result.damaged_logs.extend(log.state.is_damaged.then_some(log.id));
+            states.push((log.id, partition::segments_state(&log.image.lock()).to_vec()));
+        }
+    }
+    let (mut done, total) = (0, states.iter().map(|(_, state)| Verifier::bytes(state)).sum());
+    on_progress(done, total);
+    for (id, state) in &states {
+        let verified = verifier.verify(*id, state, &mut |bytes| {
+            done += bytes;
+            on_progress(done, total);
+        })?;
+        result.add(*id, verified);
+    }
+    result.lost.sort_by_key(|(id, lost)| (*id, lost.first));
+    Ok(Verification { partitions: states.len(), segment_bytes: total, ..result })
+}
+
+impl Verification {
+    fn verify_shard(
+        &mut self,
+        fs: &Fs,
+        codec: &Codec,
+        options: &Options,
+        path: &Path,
+    ) -> Result<Vec<RecoveredLog>> {
+        let Some(manifest) = Manifest::inspect(fs, codec, path, &mut self.errors)? else {
+            return Ok(Vec::new());
+        };
+        self.errors
+            .extend(subjects::verify(fs, path, codec, &manifest.shard().subjects_root).err());
+        let recovered = wal::recover(fs, codec, options, &manifest)?;
+        self.errors.extend(recovered.damage);
+        Ok(recovered.logs.into_values().collect())
+    }
+
+    fn add(&mut self, id: PartitionId, verified: Verified) {
+        self.errors.extend(verified.errors);
+        self.lost.extend(verified.lost.into_iter().map(|lost| (id, lost)));
+    }
+}
+
+/// A disk that refuses changes. Recovery removes obsolete files as it goes, which is skipped.
+#[derive(Debug)]
+struct ReadOnly(Arc<dyn Disk>);
+
+impl Disk for ReadOnly {
+    fn run(&self, op: FileOp) -> FileOutcome {
+        match op {
+            FileOp::Open { .. } | FileOp::Read { .. } | FileOp::Close { .. } => self.0.run(op),
+            FileOp::Remove { .. } => FileOutcome::Done { result: Ok(()) },
+            _ => op.refused(READ_ONLY),
+        }
+    }
+
+    fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
+        self.0.list(directory)
+    }
+
+    fn list_directories(&self, directory: &Path) -> io::Result<Vec<String>> {
+        self.0.list_directories(directory)
+    }
+
+    fn read_at(&self, file: ring::File, at: u64, bytes: &mut [u8]) -> Result<usize, Errno> {
+        self.0.read_at(file, at, bytes)
+    }
+
+    fn write_at(&self, _: ring::File, _: u64, _: &[u8]) -> Result<(), Errno> {
+        Err(READ_ONLY)
+    }
+
+    fn free_space(&self, path: &Path) -> Result<u64, Errno> {
+        self.0.free_space(path)
+    }
+}
+
+/// `EROFS`.
+const READ_ONLY: Errno = Errno(30);

@@ -1,0 +1,130 @@
+//! The format of WAL blocks.
+//!
+//! A block is one frame, padded with zeros to whole pages. Its payload is a [`BlockHeader`] and a
+//! series of parts, each a [`PartHeader`] and data. A record that does not fit continues in the next
+//! block. Headers are encoded with `postcard`.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::PartitionId;
+
+/// The frame kind of a block.
+pub(super) const BLOCK: u8 = 0xb1;
+/// The longest block of this format.
+pub(super) const BLOCK_BYTES_MAX: usize = 1 << 20;
+/// An upper bound on an encoded [`PartHeader`].
+pub(super) const PART_HEADER_MAX: usize = 80;
+/// The most partitions that a block header lists.
+pub(super) const LISTED_MAX: usize = 128;
+/// An upper bound on an encoded [`BlockHeader`].
+pub(super) const BLOCK_HEADER_MAX: usize = 48 + 10 * LISTED_MAX;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct BlockHeader {
+    /// Consecutive.
+    pub(super) number: u64,
+    /// The last block that was durable when this one was sealed. If recovery cannot read that
+    /// block, it is corrupt rather than torn.
+    pub(super) durable: u64,
+    /// The previous block's checksum.
+    pub(super) previous: u32,
+    /// The last file that existed, so that its loss is noticed.
+    pub(super) last_file: u64,
+    /// Random per process, so that a block written after a crash never adopts a stale successor.
+    pub(super) session: u32,
+    /// The partitions with records in the previous block, if known: its loss damages only them.
+    pub(super) previous_partitions: Option<Vec<PartitionId>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Kind {
+    Create,
+    Remove,
+    HardState,
+    /// Replaces the entries from its index on.
+    Entry {
+        index: u64,
+        term: u64,
+        kind: u8,
+    },
+    /// A copy of an entry that frees an old file. It replaces no later entry.
+    Relocated {
+        index: u64,
+        term: u64,
+        kind: u8,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RecordHeader {
+    /// Ascending within the WAL, from 1.
+    pub(super) number: u64,
+    /// The number of the partition's previous record, which shows whether a gap affects it.
+    pub(super) previous: u64,
+    pub(super) partition: PartitionId,
+    pub(super) kind: Kind,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PartHeader {
+    pub(super) record: RecordHeader,
+    /// The bytes of the record's data before, in and after this part.
+    pub(super) before: usize,
+    pub(super) len: usize,
+    pub(super) after: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Record {
+    pub(super) header: RecordHeader,
+    pub(super) data: Bytes,
+}
+
+/// Joins the parts of consecutive blocks into records.
+#[derive(Default)]
+pub(super) struct Assembler {
+    partial: Option<(u64, Vec<u8>)>,
+}
+
+impl Assembler {
+    /// Passes the complete records that `is_wanted` to `emit`. Returns the header of the last
+    /// part, or an error if the parts are malformed.
+    pub(super) fn feed(
+        &mut self,
+        mut parts: &[u8],
+        is_wanted: impl Fn(u64) -> bool,
+        mut emit: impl FnMut(Record),
+    ) -> Result<Option<PartHeader>, postcard::Error> {
+        let mut last = None;
+        while !parts.is_empty() {
+            let (part, rest) = postcard::take_from_bytes::<PartHeader>(parts)?;
+            let data;
+            (data, parts) =
+                rest.split_at_checked(part.len).ok_or(postcard::Error::DeserializeUnexpectedEnd)?;
+            if is_wanted(part.record.number)
+                && let Some(data) = self.join(&part, data)
+            {
+                emit(Record { header: part.record, data });
+            }
+            last = Some(part);
+        }
+        Ok(last)
+    }
+
+    fn join(&mut self, part: &PartHeader, data: &[u8]) -> Option<Bytes> {
+        let number = part.record.number;
+        let mut bytes = match self.partial.take() {
+            _ if part.before == 0 => Vec::with_capacity(part.len + part.after),
+            Some((partial, bytes)) if partial == number && bytes.len() == part.before => bytes,
+            // Its beginning is before the start of the replay, or in a gap.
+            _ => return None,
+        };
+        bytes.extend_from_slice(data);
+        if part.after > 0 {
+            self.partial = Some((number, bytes));
+            return None;
+        }
+        Some(bytes.into())
+    }
+}

@@ -1,0 +1,372 @@
+//! The files of a WAL: their preparation, rotation and recycling.
+//!
+//! A file gets its numbered name only once it is allocated and has a durable header, so a missing
+//! or short file is always damage. The checksums of its blocks cover its number, which invalidates
+//! the old blocks of a recycled file.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ring::file::{PAGE, Preallocation};
+use ring::{Errno, Time};
+
+use crate::Options;
+use crate::error::{Error, Result};
+use crate::frame::{FILE_HEADER, FileKind, Place, u64_at};
+use crate::io::{Access, File, Fs, Io, Pages, Queue, Task};
+
+/// The offset of a file's first block.
+pub(super) const FIRST_BLOCK: u64 = PAGE as u64;
+/// How long to wait after the disk was full.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The files that are prepared ahead of the writer.
+const READY_FILES: usize = 2;
+/// A file that fills faster makes the next ones larger.
+const GROWTH_PERIOD: Duration = Duration::from_secs(2);
+/// The mean block size above which zero-filling costs more than the metadata updates it saves.
+const BULK_BLOCK_BYTES: u64 = 32 << 10;
+const TEMPORARY: &str = "new";
+
+/// The directory of one WAL.
+#[derive(Clone, Debug)]
+pub(crate) struct Location {
+    pub(crate) directory: PathBuf,
+    id: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct WalFile {
+    pub(super) number: u64,
+    pub(super) size: u64,
+    pub(super) file: File,
+    /// A second descriptor for the other write in flight. The kernel reports a writeback error once
+    /// per descriptor, so of two concurrent fsyncs on the same one, the wrong one might fail.
+    pub(super) twin: File,
+}
+
+pub(super) struct Files {
+    io: Io,
+    pub(super) location: Location,
+    access: Access,
+    /// Files that may be read. The last is being written.
+    used: VecDeque<WalFile>,
+    ready: VecDeque<WalFile>,
+    /// Obsolete files to recycle.
+    pool: Vec<WalFile>,
+    preparing: Option<Task<WalFile>>,
+    removing: VecDeque<Task<()>>,
+    /// The last number that is durably in use.
+    pub(super) last_number: u64,
+    /// Files below this number take no more blocks and are not recycled.
+    pub(super) boundary: u64,
+    size: u64,
+    size_min: u64,
+    size_max: u64,
+    /// A lower limit for a small disk.
+    pub(super) size_limit: u64,
+    preallocation: Preallocation,
+    rotated_at: Time,
+    /// Set while the disk is full.
+    pub(super) retry_at: Option<Time>,
+}
+
+impl Location {
+    pub(crate) fn new(shard_directory: &Path, id: u64) -> Self {
+        Self { directory: shard_directory.join(format!("wal-{id:016x}")), id }
+    }
+
+    pub(super) fn path(&self, number: u64) -> PathBuf {
+        self.directory.join(format!("{number:010}.wal"))
+    }
+
+    pub(super) const fn place(&self, number: u64, offset: u64) -> Place {
+        Place { file: self.id.wrapping_add(number), offset }
+    }
+
+    /// Opens the files from `first` on, with the sizes that their headers record, and removes the
+    /// others.
+    pub(super) fn open_from(
+        &self,
+        fs: &Fs,
+        first: u64,
+        access: Access,
+    ) -> Result<Vec<(WalFile, u64)>> {
+        let mut files = Vec::new();
+        for name in fs.list(&self.directory)? {
+            let path = self.directory.join(&name);
+            let number = name.strip_suffix(".wal").and_then(|stem| stem.parse().ok());
+            let Some(number) = number.filter(|number| *number >= first) else {
+                fs.remove(&path)?;
+                continue;
+            };
+            let file = WalFile::open(fs, &path, number, access)?;
+            let recorded = recorded_size(&file.file)?.unwrap_or(file.size);
+            files.push((file, recorded));
+        }
+        Ok(files)
+    }
+
+    /// Durably creates a file.
+    pub(super) fn create(
+        &self,
+        fs: &Fs,
+        number: u64,
+        size: u64,
+        preallocation: Preallocation,
+        access: Access,
+    ) -> Result<WalFile> {
+        let path = self.directory.join(TEMPORARY);
+        let created = allocate(fs, &path, size, preallocation)
+            .and_then(|file| self.install(fs, &file, number, size, access));
+        if created.is_err() {
+            let _ = fs.remove(&path);
+        }
+        created
+    }
+
+    fn install(
+        &self,
+        fs: &Fs,
+        file: &File,
+        number: u64,
+        size: u64,
+        access: Access,
+    ) -> Result<WalFile> {
+        let mut header = Pages::from(&FileKind::Wal.header(self.place(number, 0).file)[..]);
+        header.extend_from_slice(&size.to_le_bytes());
+        header.extend_from_slice(&(!size).to_le_bytes());
+        header.pad();
+        file.write(0, &header)?;
+        file.sync()?;
+        let path = self.path(number);
+        fs.rename(file.path(), &path)?;
+        fs.sync_directory(&self.directory)?;
+        WalFile::open(fs, &path, number, access)
+    }
+}
+
+impl WalFile {
+    fn open(fs: &Fs, path: &Path, number: u64, access: Access) -> Result<Self> {
+        let open = || match fs.open(path, access) {
+            Err(Error::Io { errno: Errno::INVALID, .. }) => fs.open(path, Access::Cached),
+            result => result,
+        };
+        let ((file, size), (twin, _)) = (open()?, open()?);
+        Ok(Self { number, size: size - size % PAGE as u64, file, twin })
+    }
+}
+
+impl Files {
+    /// `used` ends with the file to continue in, and `ready` follows it.
+    pub(super) fn new(
+        io: Io,
+        location: Location,
+        options: &Options,
+        used: Vec<WalFile>,
+        ready: Vec<WalFile>,
+    ) -> Self {
+        let last_number = ready.last().or_else(|| used.last()).expect("a WAL has a file").number;
+        Self {
+            io,
+            location,
+            access: options.wal_access,
+            used: used.into(),
+            ready: ready.into(),
+            pool: Vec::new(),
+            preparing: None,
+            removing: VecDeque::new(),
+            last_number,
+            boundary: 0,
+            size: options.wal_file_bytes_min,
+            size_min: options.wal_file_bytes_min,
+            size_max: options.wal_file_bytes_max,
+            size_limit: u64::MAX,
+            preallocation: Preallocation::Written,
+            rotated_at: Time::ZERO,
+            retry_at: None,
+        }
+    }
+
+    pub(super) fn active(&self) -> &WalFile {
+        self.used.back().expect("a WAL has a file")
+    }
+
+    pub(super) fn file(&self, number: u64) -> Option<&WalFile> {
+        self.used.iter().find(|file| file.number == number)
+    }
+
+    /// The bytes on disk.
+    pub(super) fn footprint(&self) -> u64 {
+        self.used.iter().chain(&self.ready).chain(&self.pool).map(|file| file.size).sum()
+    }
+
+    /// The bytes of the files from `first` on, up to the active one.
+    pub(super) fn bytes_before_active(&self, first: u64) -> u64 {
+        self.used
+            .iter()
+            .rev()
+            .skip(1)
+            .filter(|file| file.number >= first)
+            .map(|file| file.size)
+            .sum()
+    }
+
+    /// Continues in the next file, if one is ready. The active file received `blocks` blocks.
+    pub(super) fn rotate(&mut self, blocks: u64) -> bool {
+        let Some(position) =
+            self.ready.iter().position(|it| it.number >= self.boundary).or_else(|| {
+                // On a full disk an old file is better than none.
+                (self.retry_at.is_some() && !self.ready.is_empty() && blocks > 0).then_some(0)
+            })
+        else {
+            return false;
+        };
+        let (now, filled) = (self.io.now(), self.active().size);
+        if !self.is_renewing() {
+            let is_fast = now.since(self.rotated_at) < GROWTH_PERIOD;
+            self.size = if is_fast { self.size * 4 } else { self.size / 2 }
+                .clamp(self.size_min, self.size_max);
+            let is_bulk = filled / blocks.max(1) >= BULK_BLOCK_BYTES;
+            self.preallocation =
+                if is_bulk { Preallocation::Reserved } else { Preallocation::Written };
+        }
+        self.rotated_at = now;
+        self.used.extend(self.ready.drain(..=position));
+        true
+    }
+
+    /// Moves on to small files that never held a block.
+    pub(super) fn renew(&mut self) {
+        self.boundary = self.last_number + 1 + u64::from(self.preparing.is_some());
+        (self.size, self.preallocation) = (self.size_min, Preallocation::Written);
+        let pool = std::mem::take(&mut self.pool);
+        self.remove(pool);
+    }
+
+    pub(super) fn is_renewing(&self) -> bool {
+        self.active().number < self.boundary
+    }
+
+    /// Gives up the files below `first`, and keeps up to `pool_bytes` of them for recycling.
+    pub(super) fn release(&mut self, first: u64, pool_bytes: u64) {
+        let count = self.used.iter().take_while(|file| file.number < first).count();
+        let mut obsolete = std::mem::take(&mut self.pool);
+        obsolete.extend(self.used.drain(..count));
+        let (size, mut pooled) = (self.next_size(), 0);
+        let is_kept = |file: &mut WalFile| {
+            let fits = file.number >= self.boundary && file.size <= size && file.size > size / 2;
+            pooled += if fits { file.size } else { 0 };
+            fits && pooled <= pool_bytes
+        };
+        self.pool = obsolete.extract_if(.., is_kept).collect();
+        self.remove(obsolete);
+    }
+
+    /// The first file to keep, so that up to `bytes` before the file `start` stay readable.
+    pub(super) fn first_retained(&self, start: u64, bytes: u64) -> u64 {
+        let mut total = 0;
+        let earlier =
+            self.used.iter().rev().filter(|file| (self.boundary..start).contains(&file.number));
+        let retained = earlier.take_while(|file| {
+            total += file.size;
+            total <= bytes
+        });
+        retained.last().map_or(start, |file| file.number)
+    }
+
+    /// Whether no file below the boundary exists any more.
+    pub(super) fn is_renewed(&self) -> bool {
+        self.removing.is_empty()
+            && self.used.front().is_some_and(|file| file.number >= self.boundary)
+    }
+
+    /// Takes the results of jobs, and prepares a file if `is_needed` and too few are ready.
+    pub(super) fn poll(&mut self, is_needed: bool) {
+        while let Some(result) = self.removing.front().and_then(Task::take) {
+            self.removing.pop_front();
+            result.unwrap_or_else(|error| self.io.report(error));
+        }
+        if let Some(result) = self.preparing.as_ref().and_then(Task::take) {
+            self.preparing = None;
+            self.on_prepared(result);
+        }
+        let usable = self.ready.iter().filter(|file| file.number >= self.boundary).count();
+        if !(is_needed || self.is_renewing()) || usable >= READY_FILES {
+            self.retry_at = None;
+        } else if self.preparing.is_none()
+            && (!self.pool.is_empty() || self.retry_at.is_none_or(|at| at <= self.io.now()))
+        {
+            self.prepare();
+        }
+    }
+
+    fn on_prepared(&mut self, result: Result<WalFile>) {
+        match result {
+            Ok(file) => {
+                (self.last_number, self.retry_at) = (file.number, None);
+                self.ready.push_back(file);
+            }
+            Err(error) => {
+                (self.size, self.retry_at) = (self.size_min, Some(self.io.now() + RETRY_INTERVAL));
+                // The number that was in preparation is used again, now for a fresh file.
+                self.boundary = self.boundary.min(self.last_number + 1);
+                self.io.report(error);
+            }
+        }
+    }
+
+    fn prepare(&mut self) {
+        let (location, number, access) = (self.location.clone(), self.last_number + 1, self.access);
+        let (recycled, size, preallocation) =
+            (self.pool.pop(), self.next_size(), self.preallocation);
+        self.preparing = Some(self.io.spawn(Queue::Allocation, move |fs| match recycled {
+            Some(old) => location.install(fs, &old.file, number, old.size, access),
+            None => location.create(fs, number, size, preallocation, access),
+        }));
+    }
+
+    fn next_size(&self) -> u64 {
+        let size = self.size.min(self.size_limit).max(self.size_min);
+        size - size % PAGE as u64
+    }
+
+    fn remove(&mut self, files: Vec<WalFile>) {
+        if files.is_empty() {
+            return;
+        }
+        let directory = self.location.directory.clone();
+        // Not on the allocation queue: freeing blocks is slow.
+        self.removing.push_back(self.io.spawn(Queue::Long, move |fs| {
+            files.iter().try_for_each(|old| fs.remove(old.file.path()))?;
+            fs.sync_directory(&directory)
+        }));
+    }
+}
+
+fn allocate(fs: &Fs, path: &Path, size: u64, preallocation: Preallocation) -> Result<File> {
+    if preallocation == Preallocation::Reserved {
+        return fs.preallocate(path, size, preallocation, Access::Cached);
+    }
+    let file = fs.create(path, Access::Cached)?;
+    // Larger writes make larger folios, which each small fsync would write back whole.
+    let zeros = [0; 4 * PAGE];
+    for at in (0..size).step_by(zeros.len()) {
+        let len = usize::try_from(size - at).map_or(zeros.len(), |left| left.min(zeros.len()));
+        file.write(at, &zeros[..len])?;
+    }
+    Ok(file)
+}
+
+/// The size in a file's header. A corrupt header loses nothing else, so it is no error.
+fn recorded_size(file: &File) -> Result<Option<u64>> {
+    let mut header = Pages::zeroed(PAGE);
+    file.read_into(0, &mut header)?;
+    if let Err(error @ Error::UnsupportedVersion { .. }) =
+        FileKind::Wal.parse_header(file.path(), &header)
+    {
+        return Err(error);
+    }
+    let size = u64_at(&header, FILE_HEADER);
+    Ok((size == !u64_at(&header, FILE_HEADER + 8)).then_some(size))
+}

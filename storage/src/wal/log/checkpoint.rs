@@ -1,0 +1,313 @@
+//! A log's part in checkpoints, snapshots and erasure.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Log, State};
+use crate::checkpoint::Image;
+use crate::manifest::SharedImage;
+
+/// What the manifest holds of a log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LogState {
+    /// The index and term of the last entry that the checkpoint covers.
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    pub(crate) hard_state: Vec<u8>,
+    /// Records up to this one belong to a log that was replaced.
+    pub(crate) since: u64,
+    /// The last record that `hard_state` reflects.
+    pub(crate) last_record: u64,
+    pub(crate) is_damaged: bool,
+    pub(crate) sequences_at_risk: u64,
+}
+
+/// A log's contribution to one checkpoint.
+pub(crate) struct Publication {
+    /// Set if the manifest's state is out of date.
+    pub(crate) state: Option<LogState>,
+    /// The first record that recovery needs after this checkpoint.
+    pub(crate) first_needed: u64,
+    /// The bytes of the entries that it does not cover.
+    pub(crate) needed_bytes: u64,
+}
+
+/// A snapshot that replaces the log once a checkpoint has published it.
+pub(super) struct Reset {
+    index: u64,
+    mark: u64,
+    /// The first record of the old log that recovery needs until then.
+    first_needed: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum CaptureState {
+    #[default]
+    None,
+    Held,
+    Writing {
+        /// The mark of the reset that it publishes.
+        reset: Option<u64>,
+    },
+}
+
+/// The stages that erasures have reached. Several may be under way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Erasure {
+    is_requested: bool,
+    is_captured: bool,
+    /// The checkpoint is published, but the WAL and the manifest still hold the body.
+    is_published: bool,
+}
+
+/// For the partition.
+impl Log {
+    /// The index of the last published checkpoint.
+    pub(crate) fn checkpoint_index(&self) -> u64 {
+        self.0.state.borrow().durable.index
+    }
+
+    /// The last published image. It changes while a capture is being written.
+    pub(crate) fn with_image<T>(&self, read: impl FnOnce(&Image) -> T) -> T {
+        read(&self.0.image.lock())
+    }
+
+    /// Includes the partition in the next checkpoint.
+    pub(crate) fn mark_changed(&self) {
+        let mut state = self.0.state.borrow_mut();
+        state.is_changed = true;
+        self.activate(&mut state);
+    }
+
+    /// Starts a checkpoint that includes the partition as soon as possible.
+    pub(crate) fn request_checkpoint(&self) {
+        self.mark_changed();
+        self.0.wal.set_checkpoint_requested(true);
+    }
+
+    /// Empties the log, because the partition now has the state of `index`. That and all later
+    /// writes are durable only after a checkpoint.
+    pub(crate) fn reset(&self, index: u64, term: u64) {
+        let mut state = self.0.state.borrow_mut();
+        let first_needed = state.first_needed(state.durable.index);
+        state.mark += 1;
+        state.reset = Some(Reset { index, mark: state.mark, first_needed });
+        state.base = (index, term);
+        state.slots.clear();
+        state.deferred.clear();
+        drop(state);
+        self.request_checkpoint();
+    }
+
+    /// Drops the partition's capture for a rollback. Returns false if it is being written.
+    pub(crate) fn cancel_capture(&self) -> bool {
+        let mut state = self.0.state.borrow_mut();
+        if state.capture == CaptureState::Held {
+            state.abandon_capture();
+        }
+        state.capture == CaptureState::None
+    }
+
+    /// Destroys all copies of the entries so far, once a checkpoint covers them.
+    pub(crate) fn erase(&self) {
+        self.0.state.borrow_mut().erasure.is_requested = true;
+        self.request_checkpoint();
+    }
+
+    pub(crate) fn has_pending_erasure(&self) -> bool {
+        self.0.state.borrow().erasure != Erasure::default()
+    }
+
+    /// Whether entries or hard states that were durable may be lost. It survives restarts.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.0.state.borrow().is_damaged()
+    }
+
+    /// An upper bound on the messages in lost entries.
+    pub(crate) fn sequences_at_risk(&self) -> u64 {
+        let state = self.0.state.borrow();
+        if state.is_damaged() { state.durable.sequences_at_risk } else { 0 }
+    }
+
+    /// Clears the damage. That is persisted with the partition's next capture, and so never before
+    /// the changes that repaired it.
+    pub(crate) fn clear_damage(&self) {
+        let mut state = self.0.state.borrow_mut();
+        if state.is_damaged() {
+            state.repair = Repair::Requested;
+            drop(state);
+            self.request_checkpoint();
+        }
+    }
+}
+
+/// The progress of clearing the damage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Repair {
+    #[default]
+    None,
+    Requested,
+    Captured,
+}
+
+/// For the store.
+impl Log {
+    pub(crate) fn image(&self) -> SharedImage {
+        self.0.image.clone()
+    }
+
+    pub(crate) fn wants_capture(&self) -> bool {
+        let state = self.0.state.borrow();
+        state.is_changed && state.capture == CaptureState::None
+    }
+
+    /// Whether a request for a checkpoint is still unserved.
+    pub(crate) fn is_urgent(&self) -> bool {
+        let state = self.0.state.borrow();
+        state.reset.is_some()
+            || state.erasure.is_requested
+            || state.erasure.is_captured
+            || state.repair != Repair::None
+    }
+
+    pub(crate) fn on_captured(&self) {
+        let mut state = self.0.state.borrow_mut();
+        (state.capture, state.is_changed) = (CaptureState::Held, false);
+        state.erasure.is_captured = std::mem::take(&mut state.erasure.is_requested);
+        if state.repair == Repair::Requested {
+            state.repair = Repair::Captured;
+        }
+    }
+
+    pub(crate) fn holds_capture(&self) -> bool {
+        self.0.state.borrow().capture == CaptureState::Held
+    }
+
+    /// Whether a snapshot has replaced the state at `index`.
+    pub(crate) fn is_superseded(&self, index: u64) -> bool {
+        index < self.0.state.borrow().covered_index()
+    }
+
+    /// Whether enough of the log is durable to publish the state at `index`.
+    pub(crate) fn can_publish(&self, index: u64) -> bool {
+        let (mut state, durable) = (self.0.state.borrow_mut(), self.0.wal.durable_record());
+        state.settle(durable);
+        if state.reset.is_some() {
+            return state.unsynced.is_empty() && state.term(index).is_some();
+        }
+        state.is_created()
+            && (index == state.base.0
+                || state.slot(index).is_some_and(|slot| slot.record <= durable))
+    }
+
+    /// Whether publishing the held capture starts the WAL's part of an erasure.
+    pub(crate) fn has_captured_erasure(&self) -> bool {
+        self.0.state.borrow().erasure.is_captured
+    }
+
+    /// Starts to publish the durable hard state, and the held capture if `index` is its index.
+    pub(crate) fn begin_publication(&self, index: Option<u64>) -> Publication {
+        let mut state = self.0.state.borrow_mut();
+        state.settle(self.0.wal.durable_record());
+        let mut next = state.durable.clone();
+        let reset = state.reset.as_ref().filter(|_| index.is_some()).map(|reset| reset.mark);
+        if let Some(index) = index {
+            (next.index, next.term) = (index, state.term(index).expect("`can_publish` holds"));
+            state.capture = CaptureState::Writing { reset };
+            if state.repair == Repair::Captured {
+                (next.is_damaged, next.sequences_at_risk) = (false, 0);
+            }
+        }
+        if reset.is_some() {
+            (next.since, next.hard_state) = (state.last_record, state.hard_state.to_vec());
+        }
+        let first_needed = if reset.is_some() { u64::MAX } else { state.first_needed(next.index) };
+        let needed_bytes = state.slots_after(next.index).map(|slot| slot.len() + 64).sum();
+        let is_due = (state.is_touched || index.is_some()) && state.is_created();
+        state.is_touched = !state.unsynced.is_empty();
+        Publication { state: is_due.then_some(next), first_needed, needed_bytes }
+    }
+
+    /// Ends a publication, with the state that it made durable, if any.
+    pub(crate) fn end_publication(&self, published: Option<&LogState>) {
+        let mut state = self.0.state.borrow_mut();
+        state.is_touched |= published.is_none();
+        let CaptureState::Writing { reset } = state.capture else { return };
+        let Some(published) = published else { return state.abandon_capture() };
+        state.capture = CaptureState::None;
+        state.erasure.is_published |= std::mem::take(&mut state.erasure.is_captured);
+        let durable = &mut state.durable;
+        (durable.index, durable.term, durable.since) =
+            (published.index, published.term, published.since);
+        (durable.is_damaged, durable.sequences_at_risk) =
+            (published.is_damaged, published.sequences_at_risk);
+        if !published.is_damaged {
+            state.repair = Repair::None;
+        }
+        if let Some(mark) = reset {
+            state.durable.hard_state.clone_from(&published.hard_state);
+            (state.durable_mark, state.pin) = (mark, None);
+            state.reset.take_if(|pending| pending.mark == mark);
+            self.release_deferred(&mut state);
+        }
+    }
+
+    /// Drops the held capture.
+    pub(crate) fn abandon_capture(&self) {
+        self.0.state.borrow_mut().abandon_capture();
+    }
+
+    /// A scrub resumes after a restart. The manifest does not say whose erasure it serves.
+    pub(crate) fn on_scrub_resumed(&self) {
+        self.0.state.borrow_mut().erasure.is_published = true;
+    }
+
+    /// No file holds the bodies whose erasure was published.
+    pub(crate) fn on_scrubbed(&self) {
+        self.0.state.borrow_mut().erasure.is_published = false;
+    }
+
+    /// Drops entries whose files are gone, and leaves the active set if nothing remains to do.
+    /// Returns whether a later checkpoint has anything to write.
+    pub(crate) fn trim(&self) -> bool {
+        let mut state = self.0.state.borrow_mut();
+        let needs_files = state.trim(self.0.wal.first_readable());
+        let has_changes =
+            state.is_changed || state.is_touched || state.capture != CaptureState::None;
+        if !needs_files && !has_changes && state.pin.is_none() {
+            state.is_active = false;
+            self.0.wal.0.active.borrow_mut().remove(&self.0.id);
+        }
+        has_changes
+    }
+}
+
+impl State {
+    /// The index up to which a checkpoint or a pending snapshot replaces the entries.
+    pub(super) fn covered_index(&self) -> u64 {
+        self.reset.as_ref().map_or(self.durable.index, |reset| reset.index)
+    }
+
+    fn is_created(&self) -> bool {
+        self.durable.last_record >= self.durable.since
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.durable.is_damaged && self.repair == Repair::None
+    }
+
+    /// The first record that recovery needs with a checkpoint at `index`.
+    fn first_needed(&self, index: u64) -> u64 {
+        let entries = self.slots_after(index).map(|slot| slot.record);
+        let pins = self.pin.map(|(record, _)| record).into_iter();
+        let reset = self.reset.as_ref().map(|reset| reset.first_needed);
+        entries.chain(pins).chain(reset).min().unwrap_or(u64::MAX)
+    }
+
+    fn abandon_capture(&mut self) {
+        (self.capture, self.is_changed) = (CaptureState::None, true);
+        self.erasure.is_requested |= std::mem::take(&mut self.erasure.is_captured);
+        if self.repair == Repair::Captured {
+            self.repair = Repair::Requested;
+        }
+    }
+}

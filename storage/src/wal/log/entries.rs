@@ -1,0 +1,243 @@
+//! The entries of a log: their cache, reading them back, and relocation.
+//!
+//! An entry that was recovered or read back joins the cache's eviction queue only on its first use,
+//! so the retry after a [`Pending`] always succeeds.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::{Rc, Weak};
+
+use bytes::Bytes;
+
+use super::{Log, Shared, State, UNWRITTEN};
+use crate::error::{Error, Result};
+use crate::io::{Queue, Task};
+use crate::types::is_blocking;
+use crate::wal::block::Kind;
+use crate::wal::reader::ReadPlan;
+use crate::{Entry, Pending};
+
+/// The memory of a cached entry besides its data.
+const OVERHEAD_BYTES: u64 = 128;
+/// The bytes and slots that one step of relocation handles.
+const RELOCATION_BYTES: u64 = 1 << 20;
+const RELOCATION_SLOTS: u64 = 4096;
+
+/// An entry and its location.
+pub(in crate::wal) struct Slot {
+    pub(super) term: u64,
+    pub(super) record: u64,
+    data: Option<Bytes>,
+    len: u32,
+    kind: u8,
+    /// It is in the eviction queue.
+    is_enrolled: bool,
+}
+
+/// An element of the eviction queue.
+pub(in crate::wal) struct Cached {
+    log: Weak<Shared>,
+    index: u64,
+    pub(in crate::wal) record: u64,
+    pub(in crate::wal) bytes: u64,
+}
+
+pub(super) struct Read {
+    /// Indexes and their records.
+    wanted: Vec<(u64, u64)>,
+    task: Task<BTreeMap<u64, Bytes>>,
+}
+
+impl Log {
+    /// A prefix of the retained entries in `range`: at least one, and then up to `max_bytes`. It is
+    /// empty if the first is not retained.
+    pub(crate) fn entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, Pending> {
+        let mut state = self.0.state.borrow_mut();
+        self.finish_read(&mut state);
+        if !range.is_empty() && state.slot(range.start).is_some_and(|slot| slot.data.is_none()) {
+            self.start_read(&mut state, range.clone(), max_bytes)?;
+        }
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for index in range {
+            let Some(slot) = state.slot_mut(index) else { break };
+            bytes += slot.len();
+            let Some(data) = slot.data.clone().filter(|_| entries.is_empty() || bytes <= max_bytes)
+            else {
+                break;
+            };
+            entries.push(Entry { index, term: slot.term, kind: slot.kind, data });
+            if !slot.is_enrolled && slot.record != UNWRITTEN {
+                self.enroll(index, slot);
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Appends some entries after the checkpoint again if their records are below `before`,
+    /// starting at index `from`. Returns where to continue, or `None` at the end.
+    pub(crate) fn relocate(&self, from: u64, before: u64) -> Result<Option<u64>, Pending> {
+        let state = self.0.state.borrow();
+        let from = from.max(state.durable.index + 1).max(state.base.0 + 1);
+        let end = (state.last_index() + 1).min(from + RELOCATION_SLOTS);
+        // A deferred write may have replaced entries in memory that the WAL still has.
+        if from >= end || state.is_removed || state.reset.is_some() {
+            return Ok(None);
+        }
+        let is_old = |index: &u64| state.slot(*index).is_some_and(|slot| slot.record < before);
+        let Some(first) = (from..end).find(is_old) else { return Ok(Some(end)) };
+        drop(state);
+        let entries = self.entries(first..end, RELOCATION_BYTES)?;
+        let mut state = self.0.state.borrow_mut();
+        for Entry { index, term, kind, data } in entries.iter().cloned() {
+            if let Some(record) =
+                state.slot(index).map(|slot| slot.record).filter(|it| *it < before)
+            {
+                state.pin(record);
+                self.submit(&mut state, Kind::Relocated { index, term, kind }, data, 0);
+            }
+        }
+        Ok(entries.last().map(|last| last.index + 1))
+    }
+
+    pub(super) fn enroll(&self, index: u64, slot: &mut Slot) {
+        let (wal, bytes) = (&self.0.wal.0, slot.len() + OVERHEAD_BYTES);
+        slot.is_enrolled = true;
+        wal.cached_bytes.update(|cached| cached + bytes);
+        wal.cache.borrow_mut().push_back(Cached {
+            log: Rc::downgrade(&self.0),
+            index,
+            record: slot.record,
+            bytes,
+        });
+    }
+
+    fn start_read(
+        &self,
+        state: &mut State,
+        range: Range<u64>,
+        max_bytes: u64,
+    ) -> Result<(), Pending> {
+        if state.read.is_some() && !is_blocking() {
+            return Err(Pending);
+        }
+        let wal = &self.0.wal.0;
+        let (mut plan, mut wanted, mut bytes) = (ReadPlan::default(), Vec::new(), 0);
+        for index in range {
+            let Some(slot) = state.slot(index).filter(|slot| slot.data.is_none()) else { break };
+            wanted.push((index, slot.record));
+            bytes += slot.len();
+            if !plan.add(&wal.writer.borrow(), slot.record) || bytes >= max_bytes {
+                break;
+            }
+        }
+        if is_blocking() {
+            wal.io.blocking();
+            self.install(state, &wanted, plan.run(&wal.codec));
+            return Ok(());
+        }
+        if wal.writer.borrow().has_failed {
+            return Err(Pending);
+        }
+        let codec = wal.codec.clone();
+        let task = wal.io.for_partition(self.0.id).spawn(Queue::Short, move |_| plan.run(&codec));
+        state.read = Some(Read { wanted, task });
+        Err(Pending)
+    }
+
+    fn finish_read(&self, state: &mut State) {
+        if let Some(result) = state.read.as_ref().and_then(|read| read.task.take())
+            && let Some(read) = state.read.take()
+        {
+            self.install(state, &read.wanted, result);
+        }
+    }
+
+    fn install(
+        &self,
+        state: &mut State,
+        wanted: &[(u64, u64)],
+        mut result: Result<BTreeMap<u64, Bytes>>,
+    ) {
+        for &(index, record) in wanted {
+            let is_covered = index <= state.durable.index;
+            let Some(slot) =
+                state.slot_mut(index).filter(|it| it.record == record && it.data.is_none())
+            else {
+                continue;
+            };
+            slot.data = result.as_mut().ok().and_then(|found| found.remove(&record));
+            if slot.data.is_some() {
+                self.activate(state);
+            } else if is_covered {
+                // Only a lagging follower wanted it, and a snapshot serves as well.
+                state.compact(index);
+            } else {
+                let wal = &self.0.wal.0;
+                let missing = || {
+                    Error::corruption(
+                        &wal.writer.borrow().files.location.directory,
+                        0,
+                        "a log entry is missing",
+                    )
+                };
+                wal.io.report(result.err().unwrap_or_else(missing));
+                return self.0.wal.fail();
+            }
+        }
+    }
+}
+
+impl State {
+    /// Drops the entries up to `index`.
+    fn compact(&mut self, index: u64) {
+        if let (Some(position), Some(term)) = (self.position(index), self.term(index)) {
+            self.slots.drain(..=position);
+            self.base = (index, term);
+        }
+    }
+
+    /// Drops what the checkpoint covers and is neither cached nor readable. Returns whether entries
+    /// remain that depend on the WAL's files.
+    pub(super) fn trim(&mut self, first_readable: u64) -> bool {
+        let covered = self.position(self.durable.index + 1).unwrap_or(0).min(self.slots.len());
+        let is_gone = |slot: &Slot| slot.record < first_readable && !slot.is_enrolled;
+        if let Some(position) = self.slots.range(..covered).rposition(is_gone) {
+            self.compact(self.base.0 + 1 + position as u64);
+        }
+        if self.slots.len() < self.slots.capacity() / 4 {
+            self.slots.shrink_to_fit();
+        }
+        self.last_index() > self.durable.index
+            || self.slots.back().is_some_and(|slot| slot.record >= first_readable)
+    }
+}
+
+impl Slot {
+    pub(in crate::wal) fn new(term: u64, kind: u8, record: u64, data: Bytes) -> Self {
+        let len = u32::try_from(data.len()).expect("an entry is shorter than 4 GiB");
+        Self { term, record, data: Some(data), len, kind, is_enrolled: false }
+    }
+
+    pub(in crate::wal) const fn len(&self) -> u64 {
+        self.len as u64
+    }
+
+    pub(in crate::wal) fn relocated(&self, index: u64) -> Option<(Kind, Bytes)> {
+        Some((Kind::Relocated { index, term: self.term, kind: self.kind }, self.data.clone()?))
+    }
+}
+
+impl Cached {
+    pub(in crate::wal) fn evict(self) {
+        let Some(log) = self.log.upgrade() else { return };
+        let mut state = log.state.borrow_mut();
+        let Some(slot) = state.slot_mut(self.index).filter(|slot| slot.record == self.record)
+        else {
+            return;
+        };
+        (slot.data, slot.is_enrolled) = (None, false);
+        if self.record < log.wal.first_readable() && self.index <= state.durable.index {
+            state.compact(self.index);
+        }
+    }
+}

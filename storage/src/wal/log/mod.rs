@@ -1,0 +1,330 @@
+//! A partition's log and hard state in the shard's WAL.
+
+mod checkpoint;
+mod entries;
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::fmt;
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+pub(crate) use self::checkpoint::LogState;
+use self::checkpoint::{CaptureState, Erasure, Repair, Reset};
+use self::entries::Read;
+pub(super) use self::entries::{Cached, Slot};
+use super::block::{Kind, PART_HEADER_MAX};
+use super::{RecoveredLog, Wal};
+use crate::manifest::SharedImage;
+use crate::segments::SyncMark;
+use crate::{Entry, LogMark, PartitionId};
+
+/// The record number of an entry that is held back.
+const UNWRITTEN: u64 = u64::MAX;
+
+/// A handle to a partition's log.
+#[derive(Clone)]
+pub(crate) struct Log(Rc<Shared>);
+
+struct Shared {
+    id: PartitionId,
+    wal: Wal,
+    image: SharedImage,
+    state: RefCell<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The index and term of the entry before the first slot. It is at most the checkpoint's index,
+    /// unless a reset is pending.
+    base: (u64, u64),
+    slots: VecDeque<Slot>,
+    hard_state: Bytes,
+    last_record: u64,
+    /// The last published checkpoint, with the hard state and last record that are durable.
+    durable: LogState,
+    mark: u64,
+    durable_mark: u64,
+    unsynced: VecDeque<Unsynced>,
+    /// Writes that wait for a reset or a gate, with their marks.
+    deferred: VecDeque<(Kind, Bytes, u64)>,
+    /// Indexes whose entries, and so all later writes, wait for a sync of the segments.
+    gates: VecDeque<(u64, SyncMark)>,
+    reset: Option<Reset>,
+    /// A record that recovery needs until a later one, which supersedes it, is durable.
+    pin: Option<(u64, u64)>,
+    read: Option<Read>,
+    capture: CaptureState,
+    erasure: Erasure,
+    repair: Repair,
+    /// The partition has changed since its last capture.
+    is_changed: bool,
+    /// The manifest's [`LogState`] is out of date.
+    is_touched: bool,
+    is_active: bool,
+    is_removed: bool,
+}
+
+struct Unsynced {
+    record: u64,
+    mark: u64,
+    hard_state: Option<Bytes>,
+}
+
+impl Log {
+    /// Creates a partition's log, which exists once its first mark is durable.
+    pub(crate) fn create(wal: &Wal, id: PartitionId) -> Self {
+        let log = Self::new(wal, id, SharedImage::default(), State::default());
+        let mut state = log.0.state.borrow_mut();
+        log.write(&mut state, Kind::Create, Bytes::new());
+        state.durable.since = state.last_record;
+        drop(state);
+        log
+    }
+
+    /// Continues a log in the WAL that it was recovered from.
+    pub(crate) fn resume(wal: &Wal, recovered: RecoveredLog) -> Self {
+        let state = State {
+            base: (recovered.state.index, recovered.state.term),
+            slots: recovered.slots.into_values().collect(),
+            hard_state: recovered.state.hard_state.clone().into(),
+            last_record: recovered.state.last_record,
+            durable: recovered.state,
+            is_touched: recovered.is_changed,
+            ..State::default()
+        };
+        let log = Self::new(wal, recovered.id, recovered.image, state);
+        if recovered.is_changed {
+            log.activate(&mut log.0.state.borrow_mut());
+        }
+        log
+    }
+
+    /// Writes a log's entries to a new WAL, and returns its state for that WAL's manifest.
+    pub(crate) fn transplant(wal: &Wal, recovered: &RecoveredLog) -> LogState {
+        let mut writer = wal.0.writer.borrow_mut();
+        let mut last_record = 0;
+        for (index, slot) in &recovered.slots {
+            let (kind, data) = slot.relocated(*index).expect("recovery keeps entries in memory");
+            last_record = writer.append(recovered.id, last_record, kind, data);
+        }
+        LogState { since: 0, last_record, ..recovered.state.clone() }
+    }
+
+    fn new(wal: &Wal, id: PartitionId, image: SharedImage, state: State) -> Self {
+        Self(Rc::new(Shared { id, wal: wal.clone(), image, state: RefCell::new(state) }))
+    }
+
+    pub(crate) fn id(&self) -> PartitionId {
+        self.0.id
+    }
+
+    /// Appends consecutive entries, replacing those from the first one's index on.
+    ///
+    /// # Panics
+    /// If they would leave a gap.
+    pub(crate) fn append(&self, entries: &[Entry]) {
+        let mut state = self.0.state.borrow_mut();
+        for &Entry { index, term, kind, ref data } in entries {
+            assert!(index <= state.last_index() + 1, "log entries are consecutive");
+            if index <= state.covered_index() {
+                // It is committed, so it is the entry that the checkpoint covers.
+                continue;
+            }
+            state.truncate(index);
+            state.slots.push_back(Slot::new(term, kind, UNWRITTEN, data.clone()));
+            self.write(&mut state, Kind::Entry { index, term, kind }, data.clone());
+        }
+    }
+
+    /// Persists an opaque state, in order with the entries.
+    pub(crate) fn set_hard_state(&self, hard_state: Bytes) {
+        let mut state = self.0.state.borrow_mut();
+        state.hard_state = hard_state.clone();
+        self.write(&mut state, Kind::HardState, hard_state);
+    }
+
+    pub(crate) fn hard_state(&self) -> Bytes {
+        self.0.state.borrow().hard_state.clone()
+    }
+
+    /// The first index that is retained; `last_index() + 1` if there is none.
+    pub(crate) fn first_index(&self) -> u64 {
+        self.0.state.borrow().base.0 + 1
+    }
+
+    pub(crate) fn last_index(&self) -> u64 {
+        self.0.state.borrow().last_index()
+    }
+
+    /// The term of an entry, for `first_index() - 1..=last_index()`.
+    pub(crate) fn term(&self, index: u64) -> Option<u64> {
+        self.0.state.borrow().term(index)
+    }
+
+    /// Covers all writes so far.
+    pub(crate) fn mark(&self) -> LogMark {
+        LogMark(self.0.state.borrow().mark)
+    }
+
+    /// Writes up to this mark are durable.
+    pub(crate) fn durable_mark(&self) -> LogMark {
+        let mut state = self.0.state.borrow_mut();
+        state.settle(self.0.wal.durable_record());
+        LogMark(state.durable_mark)
+    }
+
+    /// Keeps the entry at `index`, which is yet to be appended, out of the WAL until the `bytes`
+    /// that it refers to are durable.
+    pub(crate) fn gate(&self, index: u64, mark: SyncMark, bytes: u64) {
+        self.0.wal.0.appended_bytes.update(|appended| appended + bytes);
+        self.0.state.borrow_mut().gates.push_back((index, mark));
+    }
+
+    /// Writes the entries whose data has become durable.
+    pub(crate) fn open_gates(&self) {
+        let mut state = self.0.state.borrow_mut();
+        while state.gates.front().is_some_and(|(_, mark)| mark.is_durable()) {
+            state.gates.pop_front();
+        }
+        self.release_deferred(&mut state);
+    }
+
+    /// Removes the partition. Later writes are ignored.
+    pub(crate) fn remove(&self) {
+        let mut state = self.0.state.borrow_mut();
+        let mark = state.mark;
+        self.submit(&mut state, Kind::Remove, Bytes::new(), mark);
+        drop(state);
+        self.forget();
+    }
+
+    /// Takes the log of a removed partition out of checkpoints.
+    pub(crate) fn forget(&self) {
+        let mut state = self.0.state.borrow_mut();
+        state.is_removed = true;
+        state.deferred.clear();
+        self.0.wal.0.active.borrow_mut().remove(&self.0.id);
+    }
+
+    fn write(&self, state: &mut State, kind: Kind, data: Bytes) {
+        if state.is_removed {
+            return;
+        }
+        state.mark += 1;
+        self.0.wal.0.appended_bytes.update(|bytes| bytes + (data.len() + PART_HEADER_MAX) as u64);
+        if state.must_defer(kind) || !state.deferred.is_empty() {
+            state.deferred.push_back((kind, data, state.mark));
+        } else {
+            self.submit(state, kind, data, state.mark);
+        }
+    }
+
+    fn release_deferred(&self, state: &mut State) {
+        while state.deferred.front().is_some_and(|(kind, ..)| !state.must_defer(*kind))
+            && let Some((kind, data, mark)) = state.deferred.pop_front()
+        {
+            self.submit(state, kind, data, mark);
+        }
+    }
+
+    /// Hands a record to the WAL. `mark` is durable with it.
+    fn submit(&self, state: &mut State, kind: Kind, data: Bytes, mark: u64) {
+        let wal = &self.0.wal;
+        let hard_state = (kind == Kind::HardState).then(|| data.clone());
+        let record = wal.0.writer.borrow_mut().append(self.0.id, state.last_record, kind, data);
+        state.settle(wal.durable_record());
+        state.unsynced.push_back(Unsynced { record, mark, hard_state });
+        (state.last_record, state.is_touched) = (record, true);
+        if let Some((_, until @ UNWRITTEN)) = &mut state.pin
+            && state.deferred.is_empty()
+        {
+            *until = record;
+        }
+        if let Kind::Entry { index, term, .. } | Kind::Relocated { index, term, .. } = kind
+            && let Some(slot) = state.slot_mut(index).filter(|slot| slot.term == term)
+        {
+            slot.record = record;
+            self.enroll(index, slot);
+        }
+        self.activate(state);
+    }
+
+    fn activate(&self, state: &mut State) {
+        self.0.wal.0.changes.update(|count| count + 1);
+        if !state.is_active && !state.is_removed {
+            state.is_active = true;
+            self.0.wal.0.active.borrow_mut().insert(self.0.id);
+        }
+    }
+}
+
+impl State {
+    fn must_defer(&self, kind: Kind) -> bool {
+        let is_gated = |index| self.gates.iter().any(|it| it.0 == index && !it.1.is_durable());
+        self.reset.is_some() || matches!(kind, Kind::Entry { index, .. } if is_gated(index))
+    }
+
+    fn last_index(&self) -> u64 {
+        self.base.0 + self.slots.len() as u64
+    }
+
+    fn position(&self, index: u64) -> Option<usize> {
+        usize::try_from(index.checked_sub(self.base.0 + 1)?).ok()
+    }
+
+    fn slot(&self, index: u64) -> Option<&Slot> {
+        self.slots.get(self.position(index)?)
+    }
+
+    fn slot_mut(&mut self, index: u64) -> Option<&mut Slot> {
+        self.position(index).and_then(|position| self.slots.get_mut(position))
+    }
+
+    fn term(&self, index: u64) -> Option<u64> {
+        if index == self.base.0 {
+            Some(self.base.1)
+        } else {
+            self.slot(index).map(|slot| slot.term)
+        }
+    }
+
+    /// The slots after `index`.
+    fn slots_after(&self, index: u64) -> impl Iterator<Item = &Slot> {
+        self.slots.range(self.position(index + 1).unwrap_or(0).min(self.slots.len())..)
+    }
+
+    /// Drops the entries from `index` on. Recovery needs them until the next write is durable.
+    fn truncate(&mut self, index: u64) {
+        if let Some(oldest) = self.slots_after(index - 1).map(|slot| slot.record).min() {
+            self.pin(oldest);
+            self.slots.truncate(self.position(index).unwrap_or(0));
+        }
+    }
+
+    /// Keeps `record` in the WAL until the next write is durable.
+    fn pin(&mut self, record: u64) {
+        self.pin = Some((self.pin.map_or(record, |(pinned, _)| pinned.min(record)), UNWRITTEN));
+    }
+
+    /// Accounts for the records that have become durable.
+    fn settle(&mut self, durable_record: u64) {
+        while self.unsynced.front().is_some_and(|write| write.record <= durable_record) {
+            let Some(write) = self.unsynced.pop_front() else { break };
+            self.durable.last_record = write.record;
+            self.durable_mark = self.durable_mark.max(write.mark);
+            if let Some(hard_state) = write.hard_state {
+                self.durable.hard_state.clear();
+                self.durable.hard_state.extend_from_slice(&hard_state);
+            }
+        }
+        self.pin = self.pin.filter(|(_, until)| *until > durable_record);
+    }
+}
+
+impl fmt::Debug for Log {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Log({})", self.0.id.0)
+    }
+}

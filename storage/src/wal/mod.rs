@@ -1,0 +1,285 @@
+//! The write-ahead log of a shard, which all its durable partitions share.
+//!
+//! Each partition writes through its [`Log`]. The records of one turn form one block, written and
+//! fsynced as soon as fewer than two writes are in flight. A lone publisher never waits for a timer,
+//! and concurrent publishers share an fsync.
+
+mod block;
+mod files;
+mod log;
+mod reader;
+mod replay;
+mod scan;
+mod writer;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
+use std::path::Path;
+use std::rc::Rc;
+
+use ring::file::Preallocation;
+use ring::{RegisteredPool, Time};
+
+use self::files::{FIRST_BLOCK, Files};
+pub(crate) use self::files::{Location, RETRY_INTERVAL};
+use self::log::Cached;
+pub(crate) use self::log::{Log, LogState};
+pub(crate) use self::replay::{Recovered, RecoveredLog, recover};
+pub(crate) use self::writer::Cursor;
+pub use self::writer::WriteStats;
+use self::writer::Writer;
+use crate::error::Result;
+use crate::frame::Codec;
+use crate::io::Io;
+use crate::{Options, PartitionId};
+
+/// A handle to a shard's WAL.
+#[derive(Clone)]
+pub(crate) struct Wal(Rc<Shared>);
+
+struct Shared {
+    io: Io,
+    codec: Codec,
+    writer: RefCell<Writer>,
+    /// The entries in memory, in the order of eviction.
+    cache: RefCell<VecDeque<Cached>>,
+    cached_bytes: Cell<u64>,
+    cache_bytes_max: u64,
+    /// The partitions that the next checkpoint must look at.
+    active: RefCell<BTreeSet<PartitionId>>,
+    is_checkpoint_requested: Cell<bool>,
+    /// Counts changes to partitions and their logs.
+    changes: Cell<u64>,
+    /// The bytes that partitions have appended, without relocation.
+    appended_bytes: Cell<u64>,
+}
+
+impl Wal {
+    /// Creates an empty WAL whose first record has the number `record`.
+    pub(crate) fn create(
+        io: &Io,
+        codec: &Codec,
+        options: &Options,
+        shard_directory: &Path,
+        id: u64,
+        record: u64,
+    ) -> Result<Self> {
+        let location = Location::new(shard_directory, id);
+        let file = location.create(
+            io.fs(),
+            1,
+            options.wal_file_bytes_min,
+            Preallocation::Written,
+            options.wal_access,
+        )?;
+        let files = Files::new(io.clone(), location, options, vec![file], Vec::new());
+        let cursor = Cursor { file: 1, offset: FIRST_BLOCK, block: 1, checksum: 0, record };
+        let writer =
+            Writer::new(io.clone(), options, files, codec.sealer(), cursor, VecDeque::new());
+        Ok(Self::new(io, codec, options, writer))
+    }
+
+    /// Continues a WAL that recovery found undamaged.
+    pub(crate) fn resume(
+        io: &Io,
+        codec: &Codec,
+        options: &Options,
+        recovered: &mut Recovered,
+    ) -> Result<Self> {
+        recovered.sync(io.fs())?;
+        let (mut used, end) = (std::mem::take(&mut recovered.files), recovered.end);
+        let ready = used.split_off(used.partition_point(|file| file.number <= end.file));
+        let files = Files::new(io.clone(), recovered.location.clone(), options, used, ready);
+        let blocks = std::mem::take(&mut recovered.blocks);
+        let is_unconfirmed = blocks.back().is_some_and(|last| last.last_record >= last.at.record);
+        let mut writer = Writer::new(io.clone(), options, files, codec.sealer(), end, blocks);
+        writer.is_unconfirmed = is_unconfirmed;
+        Ok(Self::new(io, codec, options, writer))
+    }
+
+    fn new(io: &Io, codec: &Codec, options: &Options, writer: Writer) -> Self {
+        Self(Rc::new(Shared {
+            io: io.clone(),
+            codec: codec.clone(),
+            writer: RefCell::new(writer),
+            cache: RefCell::default(),
+            cached_bytes: Cell::new(0),
+            cache_bytes_max: options.entry_cache_bytes,
+            active: RefCell::default(),
+            is_checkpoint_requested: Cell::new(false),
+            changes: Cell::new(0),
+            appended_bytes: Cell::new(0),
+        }))
+    }
+
+    /// Submits the queued records. Call it at the end of each turn.
+    pub(crate) fn flush(&self) {
+        self.0.writer.borrow_mut().flush();
+        self.evict(self.0.cache_bytes_max);
+    }
+
+    /// Handles completed writes, and passes the partitions with newly durable records to `wake`.
+    pub(crate) fn poll(&self, wake: impl FnMut(PartitionId)) {
+        self.0.writer.borrow_mut().poll(wake);
+    }
+
+    /// Takes the results of the jobs that prepare and remove files.
+    pub(crate) fn poll_files(&self) {
+        self.0.writer.borrow_mut().poll_files();
+    }
+
+    pub(crate) fn confirm(&self) {
+        self.0.writer.borrow_mut().confirm();
+    }
+
+    pub(crate) fn fail(&self) {
+        self.0.writer.borrow_mut().fail();
+    }
+
+    /// Whether every record is durable.
+    pub(crate) fn is_durable(&self) -> bool {
+        let writer = self.0.writer.borrow();
+        writer.durable_record + 1 == writer.next_record
+    }
+
+    pub(crate) fn durable_record(&self) -> u64 {
+        self.0.writer.borrow().durable_record
+    }
+
+    pub(crate) fn next_record(&self) -> u64 {
+        self.0.writer.borrow().next_record
+    }
+
+    pub(crate) fn can_write(&self) -> bool {
+        self.0.writer.borrow().can_write()
+    }
+
+    /// When to try again, if the disk is full.
+    pub(crate) fn retry_at(&self) -> Option<Time> {
+        self.0.writer.borrow().retry_at()
+    }
+
+    /// Where a replay must start to see the records from `record` on.
+    pub(crate) fn cursor_of(&self, record: u64) -> Cursor {
+        self.0.writer.borrow().cursor_of(record)
+    }
+
+    /// The bytes that a replay from `cursor` would read.
+    pub(crate) fn bytes_since(&self, cursor: Cursor) -> u64 {
+        self.0.writer.borrow().bytes_since(cursor)
+    }
+
+    /// The bytes of all blocks since the start of the replay.
+    pub(crate) fn sealed_bytes(&self) -> u64 {
+        self.0.writer.borrow().sealed_bytes
+    }
+
+    pub(crate) fn queued_bytes(&self) -> u64 {
+        self.0.writer.borrow().queued_bytes
+    }
+
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        self.0.appended_bytes.get()
+    }
+
+    /// The bytes on disk.
+    pub(crate) fn footprint(&self) -> u64 {
+        self.0.writer.borrow().files.footprint()
+    }
+
+    /// The bytes of the full files that a replay from `cursor` needs.
+    pub(crate) fn pinned_bytes(&self, cursor: Cursor) -> u64 {
+        self.0.writer.borrow().files.bytes_before_active(cursor.file)
+    }
+
+    pub(crate) fn last_file(&self) -> u64 {
+        self.0.writer.borrow().files.last_number
+    }
+
+    /// Moves on to small files that never held a block.
+    pub(crate) fn renew(&self) {
+        self.0.writer.borrow_mut().files.renew();
+    }
+
+    pub(crate) fn is_renewing(&self) -> bool {
+        self.0.writer.borrow().files.is_renewing()
+    }
+
+    /// Whether the files from before the last [`renew`](Self::renew) are durably unlinked.
+    pub(crate) fn is_renewed(&self) -> bool {
+        self.0.writer.borrow().files.is_renewed()
+    }
+
+    /// Whether `cursor` is in a file from before the last [`renew`](Self::renew).
+    pub(crate) fn is_before_renewal(&self, cursor: Cursor) -> bool {
+        cursor.file < self.0.writer.borrow().files.boundary
+    }
+
+    /// Gives up the files before `start`, except `retained_bytes` of them for lagging followers.
+    /// Up to `pool_bytes` are kept for recycling.
+    pub(crate) fn release(&self, start: Cursor, retained_bytes: u64, pool_bytes: u64) {
+        let mut writer = self.0.writer.borrow_mut();
+        let first = writer.files.first_retained(start.file, retained_bytes);
+        writer.files.release(first, pool_bytes);
+        let count = writer.blocks.partition_point(|block| block.at.file < first);
+        writer.blocks.drain(..count);
+    }
+
+    /// Limits the size of new files.
+    pub(crate) fn limit_file_size(&self, bytes: u64) {
+        self.0.writer.borrow_mut().files.size_limit = bytes;
+    }
+
+    pub(crate) fn set_registered_pool(&self, pool: RegisteredPool) {
+        self.0.writer.borrow_mut().registered = pool;
+    }
+
+    /// Frees most memory of an idle WAL.
+    pub(crate) fn free_memory(&self) {
+        self.evict(self.0.cache_bytes_max / 4);
+        self.0.cache.borrow_mut().shrink_to_fit();
+        self.0.writer.borrow_mut().free_buffers();
+    }
+
+    pub(crate) fn stats(&self) -> WriteStats {
+        self.0.writer.borrow().stats()
+    }
+
+    /// The partitions that the next checkpoint must look at.
+    pub(crate) fn active(&self) -> Vec<PartitionId> {
+        self.0.active.borrow().iter().copied().collect()
+    }
+
+    /// A counter that grows with each change that a checkpoint would publish.
+    pub(crate) fn changes(&self) -> u64 {
+        self.0.changes.get()
+    }
+
+    pub(crate) fn is_checkpoint_requested(&self) -> bool {
+        self.0.is_checkpoint_requested.get()
+    }
+
+    pub(crate) fn set_checkpoint_requested(&self, is_requested: bool) {
+        self.0.is_checkpoint_requested.set(is_requested);
+    }
+
+    /// The first record that can be read back.
+    fn first_readable(&self) -> u64 {
+        let writer = self.0.writer.borrow();
+        writer.blocks.front().map_or(writer.cursor.record, |block| block.at.record)
+    }
+
+    fn evict(&self, budget: u64) {
+        let durable = self.durable_record();
+        while self.0.cached_bytes.get() > budget {
+            let mut cache = self.0.cache.borrow_mut();
+            if cache.front().is_none_or(|oldest| oldest.record > durable) {
+                return;
+            }
+            let Some(oldest) = cache.pop_front() else { return };
+            drop(cache);
+            self.0.cached_bytes.update(|bytes| bytes - oldest.bytes);
+            oldest.evict();
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Reads records back, in a job.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::block::{Assembler, BlockHeader};
+use super::writer::Writer;
+use crate::error::{Error, Result};
+use crate::frame::{Codec, Place};
+use crate::io::{File, Pages};
+
+/// One read loads further records only while its blocks are smaller than this.
+const READ_BYTES_MAX: usize = 4 << 20;
+
+/// The blocks that hold some durable records.
+#[derive(Default)]
+pub(super) struct ReadPlan {
+    records: Vec<u64>,
+    /// By block number.
+    blocks: BTreeMap<u64, (File, Place, usize)>,
+    bytes: usize,
+}
+
+impl ReadPlan {
+    /// Adds a record, and returns whether the plan has capacity for more.
+    pub(super) fn add(&mut self, writer: &Writer, record: u64) -> bool {
+        self.records.push(record);
+        let first = writer.blocks.partition_point(|block| block.last_record < record);
+        for block in writer.blocks.range(first..) {
+            if let Some(file) = writer.files.file(block.at.file) {
+                let place = writer.files.location.place(block.at.file, block.at.offset);
+                if self
+                    .blocks
+                    .insert(block.at.block, (file.file.clone(), place, block.len))
+                    .is_none()
+                {
+                    self.bytes += block.len;
+                }
+            }
+            if block.last_record > record || block.is_complete {
+                break;
+            }
+        }
+        self.bytes < READ_BYTES_MAX
+    }
+
+    /// The data of the records, by number.
+    pub(super) fn run(mut self, codec: &Codec) -> Result<BTreeMap<u64, Bytes>> {
+        self.records.sort_unstable();
+        let (mut found, mut assembler, mut pages) =
+            (BTreeMap::new(), Assembler::default(), Pages::default());
+        for (file, place, len) in self.blocks.values() {
+            pages.grow(*len);
+            let count = file.read_into(place.offset, &mut pages)?;
+            let frame = codec.open(*place, &mut pages[..count]);
+            let frame = frame.map_err(|error| error.at(file.path(), place.offset))?;
+            let is_wanted = |number| self.records.binary_search(&number).is_ok();
+            postcard::take_from_bytes::<BlockHeader>(&pages[frame.payload])
+                .and_then(|(_, parts)| {
+                    assembler.feed(parts, is_wanted, |record| {
+                        drop(found.insert(record.header.number, record.data))
+                    })
+                })
+                .map_err(|_| Error::corruption(file.path(), place.offset, "malformed block"))?;
+        }
+        Ok(found)
+    }
+}

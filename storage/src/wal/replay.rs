@@ -1,0 +1,262 @@
+//! Recovery: rebuilds the partitions' logs from the manifest and the WAL.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use super::block::{BLOCK_BYTES_MAX, Kind, Record};
+use super::files::{Location, WalFile};
+use super::log::{LogState, Slot};
+use super::scan::{Found, Gap, Scanner};
+use super::writer::{BlockLocation, Cursor};
+use crate::error::{Error, Result};
+use crate::frame::Codec;
+use crate::io::{Fs, Pages};
+use crate::manifest::{Manifest, SharedImage};
+use crate::{Options, PartitionId};
+
+/// No entry encodes a message in fewer bytes.
+const MESSAGE_BYTES_MIN: u64 = 4;
+
+/// A partition's log after the replay, with all entries in memory.
+pub(crate) struct RecoveredLog {
+    pub(crate) id: PartitionId,
+    pub(crate) state: LogState,
+    pub(crate) image: SharedImage,
+    pub(super) slots: BTreeMap<u64, Slot>,
+    /// Its last record in the replay, or 0.
+    seen: u64,
+    /// The bytes of gaps after that record which may have held its records.
+    suspect_bytes: u64,
+    /// Whether it differs from the manifest.
+    pub(crate) is_changed: bool,
+}
+
+pub(crate) struct Recovered {
+    pub(crate) logs: BTreeMap<PartitionId, RecoveredLog>,
+    /// Partitions in the manifest that the WAL removed.
+    pub(crate) removed: Vec<RecoveredLog>,
+    pub(crate) damage: Vec<Error>,
+    /// Some blocks do not have the current key.
+    pub(crate) is_outdated: bool,
+    pub(crate) end: Cursor,
+    pub(super) location: Location,
+    pub(super) files: Vec<WalFile>,
+    pub(super) blocks: VecDeque<BlockLocation>,
+    confirmed: u64,
+}
+
+struct Replay {
+    logs: BTreeMap<PartitionId, RecoveredLog>,
+    removed: Vec<RecoveredLog>,
+    damage: Vec<Error>,
+    first_record: u64,
+}
+
+/// Replays a shard's WAL from the manifest's start position.
+pub(crate) fn recover(
+    fs: &Fs,
+    codec: &Codec,
+    options: &Options,
+    manifest: &Manifest,
+) -> Result<Recovered> {
+    let shard = manifest.shard();
+    let location = Location::new(manifest.directory(), shard.wal_id);
+    let files = location.open_from(fs, shard.start.file, options.wal_access)?;
+    let logs = manifest
+        .partitions()
+        .map(|(id, state, image)| (id, RecoveredLog::new(id, state.clone(), image.clone())));
+    let mut replay = Replay {
+        logs: logs.collect(),
+        removed: Vec::new(),
+        damage: Vec::new(),
+        first_record: shard.start.record,
+    };
+    let mut emit = |found| match found {
+        Found::Record(record) => replay.on_record(record),
+        Found::Gap(gap) => replay.on_gap(gap),
+    };
+    let mut scanner = Scanner::new(&location, codec, shard.start, &mut emit);
+    files.iter().try_for_each(|(file, _)| scanner.scan(file))?;
+    let Scanner { cursor: end, blocks, confirmed, last_file, is_outdated, .. } = scanner;
+    let last_file =
+        last_file.max(shard.last_file).max(files.last().map_or(0, |(file, _)| file.number));
+    if let Some(gap) = missing_tail(&location, &files, end, last_file, options.wal_file_bytes_max) {
+        replay.on_gap(gap);
+    }
+    replay.finish(&location);
+    let Replay { logs, removed, damage, .. } = replay;
+    let files = files.into_iter().map(|(file, _)| file).collect();
+    Ok(Recovered { logs, removed, damage, is_outdated, end, location, files, blocks, confirmed })
+}
+
+/// Looks for missing and truncated files in which the chain may have continued.
+fn missing_tail(
+    location: &Location,
+    files: &[(WalFile, u64)],
+    end: Cursor,
+    last_file: u64,
+    file_bytes_max: u64,
+) -> Option<Gap> {
+    let mut gap: Option<Gap> = None;
+    for number in end.file..=last_file {
+        let offset = if number == end.file { end.offset } else { 0 };
+        let (bytes, reason) = match files.iter().find(|(file, _)| file.number == number) {
+            None => (file_bytes_max, "the WAL file is missing"),
+            Some((file, recorded))
+                if file.size == 0
+                    || (file.size < *recorded
+                        && file.size < offset + 2 * BLOCK_BYTES_MAX as u64) =>
+            {
+                (
+                    if file.size == 0 { file_bytes_max } else { recorded.saturating_sub(offset) },
+                    "the WAL file is truncated",
+                )
+            }
+            Some(_) => continue,
+        };
+        let error = Error::corruption(&location.path(number), offset, reason);
+        gap.get_or_insert(Gap { error, bytes: 0, partitions: None }).bytes += bytes;
+    }
+    gap
+}
+
+impl Recovered {
+    /// Makes the replayed blocks durable. After a process crash they may only be in the page cache,
+    /// and after a failed fsync there even as clean pages, so they are written again.
+    pub(super) fn sync(&self, fs: &Fs) -> Result<()> {
+        for block in self.blocks.iter().filter(|block| block.at.block > self.confirmed) {
+            let Some(WalFile { file, .. }) =
+                self.files.iter().find(|it| it.number == block.at.file)
+            else {
+                continue;
+            };
+            let mut pages = Pages::zeroed(block.len);
+            file.read_into(block.at.offset, &mut pages)?;
+            file.write(block.at.offset, &pages)?;
+            file.sync()?;
+        }
+        fs.sync_directory(&self.location.directory)
+    }
+}
+
+impl Replay {
+    fn on_record(&mut self, record: Record) {
+        let (header, id) = (record.header, record.header.partition);
+        if self.logs.get(&id).is_some_and(|log| header.number <= log.state.since) {
+            return;
+        }
+        match header.kind {
+            Kind::Create => {
+                let state = LogState {
+                    since: header.number,
+                    last_record: header.number,
+                    ..LogState::default()
+                };
+                let log = RecoveredLog {
+                    is_changed: true,
+                    ..RecoveredLog::new(id, state, SharedImage::default())
+                };
+                self.removed.extend(self.logs.insert(id, log));
+            }
+            Kind::Remove => self.removed.extend(self.logs.remove(&id)),
+            Kind::HardState | Kind::Entry { .. } | Kind::Relocated { .. } => {
+                if let Some(log) = self.logs.get_mut(&id) {
+                    log.on_record(record, self.first_record);
+                }
+            }
+        }
+    }
+
+    fn on_gap(&mut self, gap: Gap) {
+        for log in self.logs.values_mut() {
+            if gap.partitions.as_ref().is_none_or(|partitions| partitions.contains(&log.id)) {
+                log.suspect_bytes += gap.bytes.max(1);
+            }
+        }
+        self.damage.push(gap.error);
+    }
+
+    fn finish(&mut self, location: &Location) {
+        for log in self.logs.values_mut() {
+            let consecutive =
+                log.slots.keys().zip(log.state.index + 1..).take_while(|(a, b)| *a == b).count();
+            let dropped = log.slots.split_off(&(log.state.index + 1 + consecutive as u64));
+            log.suspect_bytes += dropped.values().map(|slot| slot.len() + 1).sum::<u64>();
+            if log.suspect_bytes == 0 {
+                continue;
+            }
+            log.state.is_damaged = true;
+            log.state.sequences_at_risk += log.suspect_bytes.div_ceil(MESSAGE_BYTES_MIN);
+            if self.damage.is_empty() {
+                self.damage.push(Error::corruption(
+                    &location.directory,
+                    0,
+                    "log entries are missing",
+                ));
+            }
+        }
+    }
+}
+
+impl RecoveredLog {
+    /// The data of the entries after the checkpoint.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = Bytes> {
+        self.slots.iter().filter_map(|(index, slot)| Some(slot.relocated(*index)?.1))
+    }
+
+    fn new(id: PartitionId, state: LogState, image: SharedImage) -> Self {
+        Self {
+            id,
+            state,
+            image,
+            slots: BTreeMap::new(),
+            seen: 0,
+            suspect_bytes: 0,
+            is_changed: false,
+        }
+    }
+
+    fn on_record(&mut self, Record { header, data }: Record, first_record: u64) {
+        let is_first = self.seen == 0
+            && (header.previous < first_record || header.previous <= self.state.since);
+        if is_first || header.previous == self.seen {
+            // Earlier gaps held none of its records.
+            self.suspect_bytes = 0;
+        } else {
+            // It may depend on a lost record, for example one that replaced entries.
+            self.suspect_bytes += data.len() as u64 + 1;
+            return self.distrust_if_stale(header.previous);
+        }
+        (self.seen, self.is_changed) = (header.number, true);
+        let is_new = header.number > self.state.last_record;
+        self.state.last_record = self.state.last_record.max(header.number);
+        match header.kind {
+            Kind::HardState if is_new => self.state.hard_state = data.to_vec(),
+            Kind::Entry { index, term, kind } => {
+                if self.slots.last_key_value().is_some_and(|(last, _)| *last >= index) {
+                    self.slots.split_off(&index);
+                }
+                self.insert(index, term, kind, header.number, data);
+            }
+            Kind::Relocated { index, term, kind } => {
+                self.insert(index, term, kind, header.number, data)
+            }
+            Kind::HardState | Kind::Create | Kind::Remove => {}
+        }
+    }
+
+    /// The manifest's hard state may commit indexes whose entries a lost record replaced.
+    fn distrust_if_stale(&mut self, lost_record: u64) {
+        if lost_record <= self.state.last_record {
+            self.suspect_bytes +=
+                std::mem::take(&mut self.slots).values().map(Slot::len).sum::<u64>();
+        }
+    }
+
+    fn insert(&mut self, index: u64, term: u64, kind: u8, record: u64, data: Bytes) {
+        if index > self.state.index {
+            self.slots.insert(index, Slot::new(term, kind, record, data));
+        }
+    }
+}

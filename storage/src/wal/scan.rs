@@ -1,0 +1,227 @@
+//! Finds the chain of blocks at recovery, and tells a torn tail from corruption.
+//!
+//! A block that cannot be read is corrupt if a later block says that it was durable. Otherwise it
+//! was in flight at the crash, and nothing in it or after it was acknowledged.
+
+use std::collections::VecDeque;
+
+use ring::file::PAGE;
+
+use super::block::{Assembler, BLOCK, BLOCK_BYTES_MAX, BlockHeader, Record};
+use super::files::{FIRST_BLOCK, Location, WalFile};
+use super::writer::{BlockLocation, Cursor};
+use crate::PartitionId;
+use crate::error::{Error, Result};
+use crate::frame::{Codec, FrameError, frame_checksum, frame_len};
+use crate::io::Pages;
+
+/// The search for further blocks leaves a file after this many bytes without one.
+const SEARCH_BYTES_MAX: u64 = 3 * BLOCK_BYTES_MAX as u64;
+
+/// Durable blocks that cannot be read.
+pub(super) struct Gap {
+    pub(super) error: Error,
+    /// An upper bound on their bytes.
+    pub(super) bytes: u64,
+    /// The partitions that had records in them, if known.
+    pub(super) partitions: Option<Vec<PartitionId>>,
+}
+
+pub(super) enum Found {
+    Record(Record),
+    Gap(Gap),
+}
+
+pub(super) struct Scanner<'a> {
+    location: &'a Location,
+    codec: &'a Codec,
+    emit: &'a mut dyn FnMut(Found),
+    /// The end of the chain.
+    pub(super) cursor: Cursor,
+    pub(super) blocks: VecDeque<BlockLocation>,
+    /// The last block that a later one confirms as durable.
+    pub(super) confirmed: u64,
+    pub(super) last_file: u64,
+    pub(super) is_outdated: bool,
+    /// Valid blocks that do not continue the chain.
+    orphans: Vec<(Block, Vec<u8>)>,
+    assembler: Assembler,
+}
+
+struct Block {
+    header: BlockHeader,
+    file: u64,
+    offset: u64,
+    len: usize,
+    checksum: u32,
+}
+
+/// A part of a file that is read ahead.
+#[derive(Default)]
+struct Window {
+    offset: u64,
+    pages: Pages,
+}
+
+impl<'a> Scanner<'a> {
+    pub(super) fn new(
+        location: &'a Location,
+        codec: &'a Codec,
+        start: Cursor,
+        emit: &'a mut dyn FnMut(Found),
+    ) -> Self {
+        Self {
+            location,
+            codec,
+            emit,
+            cursor: start,
+            blocks: VecDeque::new(),
+            confirmed: start.block - 1,
+            last_file: start.file,
+            is_outdated: false,
+            orphans: Vec::new(),
+            assembler: Assembler::default(),
+        }
+    }
+
+    pub(super) fn scan(&mut self, file: &WalFile) -> Result<()> {
+        let mut offset =
+            if file.number == self.cursor.file { self.cursor.offset } else { FIRST_BLOCK };
+        let (mut window, mut last_valid) = (Window::default(), offset);
+        while offset < file.size && offset - last_valid < SEARCH_BYTES_MAX {
+            if let Some(len) = self.read_block(file, offset, &mut window)? {
+                offset += len as u64;
+                last_valid = offset;
+            } else {
+                offset += PAGE as u64;
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the block at `offset`, and returns its length if there is one.
+    fn read_block(
+        &mut self,
+        file: &WalFile,
+        offset: u64,
+        window: &mut Window,
+    ) -> Result<Option<usize>> {
+        let page = window.read(file, offset, PAGE)?;
+        let Some(len) = frame_len(page).filter(|len| page[4] == BLOCK && *len <= BLOCK_BYTES_MAX)
+        else {
+            return Ok(None);
+        };
+        let len = len.next_multiple_of(PAGE);
+        let bytes = window.read(file, offset, len)?;
+        let frame = match self.codec.open(self.location.place(file.number, offset), bytes) {
+            Ok(frame) => frame,
+            Err(FrameError::Invalid) => return Ok(None),
+            Err(error) => return Err(error.at(file.file.path(), offset)),
+        };
+        self.is_outdated |= frame.is_outdated;
+        let checksum = frame_checksum(bytes);
+        let (header, parts) = postcard::take_from_bytes::<BlockHeader>(&bytes[frame.payload])
+            .map_err(|_| self.malformed(file.number, offset))?;
+        let block = Block { header, file: file.number, offset, len, checksum };
+        if block.follows(self.cursor.block - 1, self.cursor.checksum) {
+            self.orphans.clear();
+            self.accept(&block, parts)?;
+        } else {
+            let is_gap = block.header.durable >= self.cursor.block;
+            self.orphans.push((block, parts.to_vec()));
+            if is_gap {
+                self.skip_gap()?;
+            }
+        }
+        Ok(Some(len))
+    }
+
+    /// Continues with the chain that ends in the last orphan.
+    fn skip_gap(&mut self) -> Result<()> {
+        let orphans = std::mem::take(&mut self.orphans);
+        let is_broken = |pair: &[(Block, Vec<u8>)]| {
+            !pair[1].0.follows(pair[0].0.header.number, pair[0].0.checksum)
+        };
+        let chain = &orphans[orphans.windows(2).rposition(is_broken).map_or(0, |at| at + 1)..];
+        let (first, end) = (&chain[0].0, self.cursor);
+        let count = first.header.number.saturating_sub(end.block);
+        let is_in_file = first.file == end.file;
+        (self.emit)(Found::Gap(Gap {
+            error: Error::corruption(
+                &self.location.path(end.file),
+                end.offset,
+                format!("{count} durable WAL blocks are unreadable"),
+            ),
+            bytes: if is_in_file {
+                first.offset - end.offset
+            } else {
+                count * BLOCK_BYTES_MAX as u64
+            },
+            partitions: first.header.previous_partitions.clone().filter(|_| count == 1),
+        }));
+        chain.iter().try_for_each(|(block, parts)| self.accept(block, parts))
+    }
+
+    fn accept(&mut self, block: &Block, parts: &[u8]) -> Result<()> {
+        let Block { ref header, file, offset, len, checksum } = *block;
+        let last =
+            self.assembler.feed(parts, |_| true, |record| (self.emit)(Found::Record(record)));
+        let last = last.map_err(|_| self.malformed(file, offset))?;
+        let at = Cursor {
+            file,
+            offset,
+            block: header.number,
+            checksum: header.previous,
+            record: self.cursor.record,
+        };
+        let record = last.as_ref().map_or(at.record, |part| part.record.number + 1);
+        let bytes_before = self.blocks.back().map_or(0, |it| it.bytes_before + it.len as u64);
+        let is_complete = last.is_none_or(|part| part.after == 0);
+        self.blocks.push_back(BlockLocation {
+            at,
+            len,
+            bytes_before,
+            last_record: record - 1,
+            is_complete,
+        });
+        self.cursor = Cursor {
+            file,
+            offset: offset + len as u64,
+            block: header.number + 1,
+            checksum,
+            record,
+        };
+        self.confirmed = self.confirmed.max(header.durable);
+        self.last_file = self.last_file.max(header.last_file);
+        Ok(())
+    }
+
+    fn malformed(&self, file: u64, offset: u64) -> Error {
+        Error::corruption(&self.location.path(file), offset, "malformed block")
+    }
+}
+
+impl Block {
+    const fn follows(&self, number: u64, checksum: u32) -> bool {
+        self.header.number == number + 1 && self.header.previous == checksum
+    }
+}
+
+impl Window {
+    /// Up to `len` bytes at `offset`, which never decreases.
+    fn read(&mut self, file: &WalFile, offset: u64, len: usize) -> Result<&mut [u8]> {
+        let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        let (skipped, left) = (to_usize(offset - self.offset), to_usize(file.size - offset));
+        let len = len.min(left);
+        if skipped + len > self.pages.len() {
+            let kept = self.pages.len().saturating_sub(skipped);
+            let from = self.pages.len() - kept;
+            self.pages.copy_within(from.., 0);
+            self.pages.grow(left.min(len + BLOCK_BYTES_MAX));
+            file.file.read_into(offset + kept as u64, &mut self.pages[kept..])?;
+            self.offset = offset;
+        }
+        let from = to_usize(offset - self.offset);
+        Ok(&mut self.pages[from..from + len])
+    }
+}

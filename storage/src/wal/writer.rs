@@ -1,0 +1,433 @@
+//! Group commit: records are queued during a turn, and leave as blocks at its end.
+//!
+//! Invariants: records become durable in order, and at most two blocks are in flight.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ring::file::{Durable, PAGE};
+use ring::{Errno, FileOp, FileOutcome, RegisteredPool, Time};
+use serde::{Deserialize, Serialize};
+
+use super::block::{
+    BLOCK, BLOCK_BYTES_MAX, BLOCK_HEADER_MAX, BlockHeader, Kind, LISTED_MAX, PART_HEADER_MAX,
+    PartHeader, Record, RecordHeader,
+};
+use super::files::{FIRST_BLOCK, Files, RETRY_INTERVAL};
+use crate::error::Error;
+use crate::frame::{FRAME_HEADER, Sealer};
+use crate::io::{File, Io, Pages, Task};
+use crate::{Options, PartitionId};
+
+const WRITES_MAX: usize = 2;
+/// The smallest block that is written from the registered pool.
+const REGISTERED_BYTES_MIN: usize = 64 << 10;
+
+/// A position between blocks, with all that a replay needs to start there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Cursor {
+    pub(crate) file: u64,
+    pub(crate) offset: u64,
+    /// The number of the next block, and the checksum of the previous one.
+    pub(crate) block: u64,
+    pub(crate) checksum: u32,
+    /// The next record to begin.
+    pub(crate) record: u64,
+}
+
+/// A block that was written or replayed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BlockLocation {
+    pub(super) at: Cursor,
+    /// With padding.
+    pub(super) len: usize,
+    /// The bytes of all earlier blocks since the WAL was opened.
+    pub(super) bytes_before: u64,
+    /// The last record that began in it or before.
+    pub(super) last_record: u64,
+    /// Whether that record ends in it.
+    pub(super) is_complete: bool,
+}
+
+/// Counters of WAL writes. Each write includes an fsync.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WriteStats {
+    /// Completed writes.
+    pub count: u64,
+    /// Their bytes, with padding.
+    pub bytes: u64,
+    /// The sum of their latencies.
+    pub latency_total: Duration,
+    /// The highest latency.
+    pub latency_max: Duration,
+    /// When the oldest write in flight was submitted. It shows a stalled disk.
+    pub pending_since: Option<Time>,
+}
+
+pub(super) struct Writer {
+    io: Io,
+    pub(super) files: Files,
+    sealer: Sealer,
+    session: u32,
+    durability: Durable,
+    block_bytes: usize,
+    queue: VecDeque<Record>,
+    /// The bytes of the first queued record that are in earlier blocks.
+    sent: usize,
+    pub(super) queued_bytes: u64,
+    pub(super) next_record: u64,
+    pub(super) durable_record: u64,
+    durable_block: u64,
+    pub(super) cursor: Cursor,
+    pub(super) blocks: VecDeque<BlockLocation>,
+    pub(super) sealed_bytes: u64,
+    blocks_in_file: u64,
+    previous_partitions: Option<Vec<PartitionId>>,
+    in_flight: VecDeque<Write>,
+    /// No later block says that the last one with records is durable.
+    pub(super) is_unconfirmed: bool,
+    /// Whether anything was appended, so that a store that is only read prepares no files.
+    is_in_use: bool,
+    pub(super) has_failed: bool,
+    pub(super) registered: RegisteredPool,
+    spare: Vec<Pages>,
+    stats: WriteStats,
+    /// The submission times of writes that completed since the clock was last read.
+    completed: Vec<Time>,
+}
+
+struct Write {
+    block: u64,
+    /// The last record that is complete with this block.
+    record: u64,
+    partitions: Vec<PartitionId>,
+    file: File,
+    offset: u64,
+    submitted_at: Time,
+    state: WriteState,
+}
+
+enum WriteState {
+    Submitted(Task<(Pages, Result<(), Errno>)>),
+    /// A copy-on-write file system had no space. Writing the block again dirties all its pages, so
+    /// this is not the retry of an fsync.
+    Refused(Pages, Time),
+    Durable,
+}
+
+impl Writer {
+    /// Continues at `cursor`. All before it is durable.
+    pub(super) fn new(
+        io: Io,
+        options: &Options,
+        files: Files,
+        sealer: Sealer,
+        cursor: Cursor,
+        blocks: VecDeque<BlockLocation>,
+    ) -> Self {
+        Self {
+            session: fastrand::Rng::with_seed(options.seed ^ io.now().nanos()).u32(..),
+            io,
+            files,
+            sealer,
+            durability: options.wal_durable,
+            block_bytes: options.wal_block_bytes.min(BLOCK_BYTES_MAX),
+            queue: VecDeque::new(),
+            sent: 0,
+            queued_bytes: 0,
+            next_record: cursor.record,
+            durable_record: cursor.record - 1,
+            durable_block: cursor.block - 1,
+            cursor,
+            sealed_bytes: blocks.back().map_or(0, |last| last.bytes_before + last.len as u64),
+            blocks,
+            blocks_in_file: 0,
+            previous_partitions: None,
+            in_flight: VecDeque::new(),
+            is_unconfirmed: false,
+            is_in_use: false,
+            has_failed: false,
+            registered: RegisteredPool::default(),
+            spare: Vec::new(),
+            stats: WriteStats::default(),
+            completed: Vec::new(),
+        }
+    }
+
+    /// Queues a record and returns its number.
+    pub(super) fn append(
+        &mut self,
+        partition: PartitionId,
+        previous: u64,
+        kind: Kind,
+        data: Bytes,
+    ) -> u64 {
+        let number = self.next_record;
+        self.next_record += 1;
+        self.is_in_use = true;
+        if !self.has_failed {
+            self.queued_bytes += (data.len() + PART_HEADER_MAX) as u64;
+            self.queue.push_back(Record {
+                header: RecordHeader { number, previous, partition, kind },
+                data,
+            });
+        }
+        number
+    }
+
+    /// Submits as many blocks as may be in flight.
+    pub(super) fn flush(&mut self) {
+        self.record_latencies();
+        if self.has_failed {
+            return;
+        }
+        self.poll_files();
+        self.retry_refused();
+        while !self.queue.is_empty() && self.in_flight.len() < WRITES_MAX && self.write_block() {}
+        self.files.poll(self.is_in_use);
+    }
+
+    pub(super) fn poll_files(&mut self) {
+        self.files.poll(self.is_in_use);
+        if self.files.is_renewing() {
+            self.rotate(0);
+        }
+    }
+
+    /// Writes an empty block, after which corruption of the last records no longer looks torn.
+    pub(super) fn confirm(&mut self) {
+        if self.is_unconfirmed && self.is_flushed() && !self.has_failed {
+            self.write_block();
+        }
+        self.is_unconfirmed &= !self.is_flushed();
+    }
+
+    /// Handles completed writes, and passes the partitions with newly durable records to `wake`.
+    pub(super) fn poll(&mut self, mut wake: impl FnMut(PartitionId)) {
+        for index in 0..self.in_flight.len() {
+            if let WriteState::Submitted(task) = &self.in_flight[index].state
+                && let Some(Ok((pages, result))) = task.take()
+            {
+                self.on_written(index, pages, result);
+            }
+        }
+        while self.in_flight.front().is_some_and(|it| matches!(it.state, WriteState::Durable)) {
+            let Some(write) = self.in_flight.pop_front() else { break };
+            (self.durable_block, self.durable_record) = (write.block, write.record);
+            write.partitions.into_iter().for_each(&mut wake);
+        }
+    }
+
+    /// Stops writing for good.
+    pub(super) fn fail(&mut self) {
+        (self.has_failed, self.queued_bytes) = (true, 0);
+        self.queue.clear();
+    }
+
+    pub(super) fn is_flushed(&self) -> bool {
+        self.queue.is_empty() && self.in_flight.is_empty()
+    }
+
+    /// When to try again, if the disk is full.
+    pub(super) fn retry_at(&self) -> Option<Time> {
+        let refused = self.in_flight.iter().filter_map(|write| match write.state {
+            WriteState::Refused(_, at) => Some(at),
+            WriteState::Submitted(_) | WriteState::Durable => None,
+        });
+        refused.chain(self.files.retry_at).min()
+    }
+
+    /// Whether [`flush`](Self::flush) would submit a block.
+    pub(super) fn can_write(&self) -> bool {
+        !self.queue.is_empty()
+            && self.in_flight.len() < WRITES_MAX
+            && self.cursor.offset < self.files.active().size
+    }
+
+    /// Where a replay must start to see the records from `record` on.
+    pub(super) fn cursor_of(&self, record: u64) -> Cursor {
+        let index = self.blocks.partition_point(|block| block.last_record < record);
+        self.blocks.get(index).map_or(self.cursor, |block| block.at)
+    }
+
+    /// The bytes of the blocks from `cursor` on.
+    pub(super) fn bytes_since(&self, cursor: Cursor) -> u64 {
+        let index = self.blocks.partition_point(|block| block.at.block < cursor.block);
+        self.blocks.get(index).map_or(0, |block| self.sealed_bytes - block.bytes_before)
+    }
+
+    pub(super) fn stats(&self) -> WriteStats {
+        WriteStats {
+            pending_since: self.in_flight.front().map(|write| write.submitted_at),
+            ..self.stats
+        }
+    }
+
+    pub(super) fn free_buffers(&mut self) {
+        self.spare = Vec::new();
+        self.queue.shrink_to_fit();
+        self.blocks.shrink_to_fit();
+    }
+
+    fn rotate(&mut self, blocks: u64) -> bool {
+        let has_rotated = self.files.rotate(blocks);
+        if has_rotated {
+            (self.cursor.file, self.cursor.offset) = (self.files.active().number, FIRST_BLOCK);
+            self.blocks_in_file = 0;
+        }
+        has_rotated
+    }
+
+    /// Seals and submits a block, unless no file has space.
+    fn write_block(&mut self) -> bool {
+        if self.cursor.offset >= self.files.active().size
+            && !self.rotate(self.blocks_in_file.max(1))
+        {
+            return false;
+        }
+        let space =
+            usize::try_from(self.files.active().size - self.cursor.offset).unwrap_or(usize::MAX);
+        let (at, capacity) = (self.cursor, space.min(self.block_bytes));
+        let mut pages = self.begin_block(capacity);
+        let partitions = self.fill(&mut pages, capacity - (self.sealer.overhead() - FRAME_HEADER));
+        pages.grow(pages.len() + self.sealer.overhead() - FRAME_HEADER);
+        self.cursor.checksum =
+            self.sealer.seal(&mut pages, BLOCK, self.files.location.place(at.file, at.offset));
+        pages.pad();
+        let (len, last_record) = (pages.len(), self.cursor.record - 1);
+        self.blocks.push_back(BlockLocation {
+            at,
+            len,
+            bytes_before: self.sealed_bytes,
+            last_record,
+            is_complete: self.sent == 0,
+        });
+        self.sealed_bytes += len as u64;
+        self.cursor.offset += len as u64;
+        self.cursor.block += 1;
+        self.blocks_in_file += 1;
+        self.is_unconfirmed = !partitions.is_empty();
+        self.previous_partitions = (partitions.len() <= LISTED_MAX).then(|| partitions.clone());
+        let active = self.files.active();
+        let file = if at.block.is_multiple_of(2) { &active.file } else { &active.twin }.clone();
+        self.in_flight.push_back(Write {
+            block: at.block,
+            record: last_record - u64::from(self.sent > 0),
+            partitions,
+            state: submit(&self.io, &file, at.offset, pages, self.durability),
+            file,
+            offset: at.offset,
+            submitted_at: self.io.now(),
+        });
+        true
+    }
+
+    /// A buffer with the headers of the next block.
+    fn begin_block(&mut self, capacity: usize) -> Pages {
+        let expected = usize::try_from(self.queued_bytes)
+            .map_or(capacity, |queued| capacity.min(queued + PAGE));
+        let registered =
+            (expected >= REGISTERED_BYTES_MIN).then(|| self.registered.allocate(expected).ok());
+        let mut pages =
+            registered.flatten().map(Pages::from).or_else(|| self.spare.pop()).unwrap_or_default();
+        pages.clear();
+        pages.grow(FRAME_HEADER);
+        let header = BlockHeader {
+            number: self.cursor.block,
+            durable: self.durable_block,
+            previous: self.cursor.checksum,
+            last_file: self.files.last_number,
+            session: self.session,
+            previous_partitions: self.previous_partitions.take(),
+        };
+        let mut buffer = [0; BLOCK_HEADER_MAX];
+        pages.extend_from_slice(postcard::to_slice(&header, &mut buffer).expect("the bound holds"));
+        pages
+    }
+
+    /// Moves queued records into the block, and returns their partitions.
+    fn fill(&mut self, pages: &mut Pages, capacity: usize) -> Vec<PartitionId> {
+        let (mut partitions, mut buffer) = (Vec::new(), [0; PART_HEADER_MAX]);
+        while let Some(Record { header, data }) = self.queue.front()
+            && pages.len() + PART_HEADER_MAX < capacity
+        {
+            let (before, rest) = (self.sent, &data[self.sent..]);
+            let len = rest.len().min(capacity - pages.len() - PART_HEADER_MAX);
+            let part = PartHeader { record: *header, before, len, after: rest.len() - len };
+            pages.extend_from_slice(
+                postcard::to_slice(&part, &mut buffer).expect("the bound holds"),
+            );
+            pages.extend_from_slice(&rest[..len]);
+            partitions.push(header.partition);
+            self.cursor.record = header.number + 1;
+            self.queued_bytes -= len as u64;
+            self.sent += len;
+            if part.after == 0 {
+                self.queued_bytes -= PART_HEADER_MAX as u64;
+                self.sent = 0;
+                self.queue.pop_front();
+            }
+        }
+        partitions.sort_unstable();
+        partitions.dedup();
+        partitions
+    }
+
+    fn on_written(&mut self, index: usize, pages: Pages, result: Result<(), Errno>) {
+        let write = &mut self.in_flight[index];
+        let Err(errno) = result else {
+            write.state = WriteState::Durable;
+            self.stats.count += 1;
+            self.stats.bytes += pages.len() as u64;
+            self.completed.push(write.submitted_at);
+            self.spare.extend(Some(pages).filter(|pages| !pages.is_registered()));
+            self.spare.truncate(WRITES_MAX);
+            return;
+        };
+        let error = Error::io(write.file.path(), "write", errno);
+        write.state = WriteState::Refused(pages, self.io.now() + RETRY_INTERVAL);
+        if !error.is_disk_full() {
+            self.fail();
+        }
+        self.io.report(error);
+    }
+
+    fn retry_refused(&mut self) {
+        for write in &mut self.in_flight {
+            if let WriteState::Refused(pages, at) = &mut write.state
+                && *at <= self.io.now()
+            {
+                write.state = submit(
+                    &self.io,
+                    &write.file,
+                    write.offset,
+                    std::mem::take(pages),
+                    self.durability,
+                );
+            }
+        }
+    }
+
+    fn record_latencies(&mut self) {
+        for submitted_at in self.completed.drain(..) {
+            let latency = self.io.now().since(submitted_at);
+            self.stats.latency_total += latency;
+            self.stats.latency_max = self.stats.latency_max.max(latency);
+        }
+    }
+}
+
+fn submit(io: &Io, file: &File, at: u64, bytes: Pages, durable: Durable) -> WriteState {
+    let file = file.clone();
+    WriteState::Submitted(io.submit(
+        FileOp::Write { file: file.id(), at, bytes, durable },
+        move |outcome| {
+            drop(file);
+            let FileOutcome::Written { bytes, result } = outcome else {
+                unreachable!("the outcome of a write")
+            };
+            Ok((bytes, result))
+        },
+    ))
+}

@@ -1,0 +1,28 @@
+//! Counts rare situations, so that a run fails if the schedule stops reaching them.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+pub(crate) const EXPECTED: [&str; 9] = [
+    "power cut",
+    "power cut during recovery",
+    "rollback to a checkpoint",
+    "snapshot",
+    "recovery of a partial snapshot",
+    "repair",
+    "erasure",
+    "full disk",
+    "removal of a partition",
+];
+
+thread_local! {
+    static COUNTS: RefCell<BTreeMap<&'static str, u64>> = RefCell::default();
+}
+
+pub(crate) fn count_if(is_reached: bool, situation: &'static str) {
+    COUNTS.with_borrow_mut(|counts| *counts.entry(situation).or_default() += u64::from(is_reached));
+}
+
+pub(crate) fn take() -> BTreeMap<&'static str, u64> {
+    COUNTS.take()
+}

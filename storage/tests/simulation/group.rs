@@ -1,0 +1,345 @@
+//! A replicated partition. An omniscient stand-in for Raft keeps the true log and its states.
+//!
+//! An entry commits once the leader has it on disk, so every fsync matters. Only a replica that has
+//! all committed entries on disk can become the leader.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use fastrand::Rng;
+use ringmesh_storage::{Applied, Entry, LogMark, Partition, PartitionId, Ticket};
+
+use crate::check::{Check, Tolerance};
+use crate::coverage::count_if;
+use crate::model::Model;
+use crate::server::{PowerCut, Server};
+use crate::transfer::Transfer;
+
+pub(crate) struct Group {
+    pub(crate) id: PartitionId,
+    pub(crate) is_durable: bool,
+    /// Server 0 is its only member, so entries may refer to segments. Server 1 gets only snapshots.
+    pub(crate) is_alone: bool,
+    /// The entries and the states after them, by index. Index 0 is the empty state.
+    pub(crate) log: Vec<(Entry, Model)>,
+    pub(crate) commit: usize,
+    pub(crate) leader: Option<Leader>,
+    pub(crate) replicas: [Replica; 2],
+    pub(crate) transfer: Option<Transfer>,
+    /// Other partitions have had the messages up to here, so erasure does not reach every copy.
+    pub(crate) copied_seq: u64,
+    subjects: u32,
+    term: u64,
+    pub(crate) random: Rng,
+}
+
+pub(crate) struct Leader {
+    pub(crate) server: usize,
+    first_index: usize,
+    /// The speculative state.
+    model: Model,
+    /// The tickets of its uncommitted entries.
+    tickets: VecDeque<(usize, Ticket)>,
+}
+
+#[derive(Default)]
+pub(crate) struct Replica {
+    pub(crate) partition: Option<Partition>,
+    /// Its log equals the true one up to here.
+    pub(crate) matched: usize,
+    /// What it has promised to keep: entries up to an index, and a hard state.
+    pub(crate) durable: (usize, u64),
+    pub(crate) writes: VecDeque<(LogMark, usize, u64)>,
+    pub(crate) hard_state: u64,
+    /// It must not append entries until the snapshot of this mark is durable.
+    pub(crate) snapshot_mark: LogMark,
+    pub(crate) may_lose: bool,
+    /// The end of its log at the last start.
+    recovered_index: u64,
+}
+
+impl Group {
+    pub(crate) fn new(id: PartitionId, is_durable: bool, seed: u64) -> Self {
+        let mut random = Rng::with_seed(seed);
+        Self {
+            id,
+            is_durable,
+            is_alone: is_durable && random.u8(..3) == 0,
+            log: vec![(Entry { index: 0, term: 0, kind: 0, data: Bytes::new() }, Model::default())],
+            commit: 0,
+            copied_seq: 0,
+            leader: None,
+            replicas: Default::default(),
+            transfer: None,
+            subjects: [1, 8, 1000][random.usize(..3)],
+            term: 0,
+            random,
+        }
+    }
+
+    pub(crate) fn partition(&self, at: usize) -> Partition {
+        self.replicas[at].partition.clone().expect("the server is running")
+    }
+
+    pub(crate) fn leads(&self, at: usize) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.server == at)
+    }
+
+    pub(crate) fn is_serving(&self, at: usize) -> bool {
+        let first_index = self.leader.as_ref().map_or(0, |leader| leader.first_index);
+        self.leads(at) && self.partition(at).applied() >= first_index as u64
+    }
+
+    /// Opens or creates the replica after a start, and checks that it has kept its promises.
+    pub(crate) fn recover(&mut self, at: usize, server: &mut Server) -> Result<(), PowerCut> {
+        let is_damaged = server.has_found_damage;
+        let (replica, store) = (&mut self.replicas[at], server.store(self.id));
+        let partition = if self.is_durable {
+            if store.partition(self.id).is_none() && replica.may_lose && is_damaged {
+                replica.durable = (0, 0);
+            }
+            store.partition(self.id).unwrap_or_else(|| store.create(self.id))
+        } else {
+            *replica = Replica::default();
+            let partition = Partition::volatile(self.id);
+            store.attach(&partition);
+            partition
+        };
+        count_if(partition.is_importing(), "recovery of a partial snapshot");
+        partition.set_replicated(!self.is_alone || at == 1);
+        replica.partition = Some(partition.clone());
+        assert!(partition.applied() <= self.commit as u64, "an uncommitted state was persisted");
+        if self.is_durable {
+            self.recover_log(at, &partition, server)?;
+        }
+        self.check(at, server)
+    }
+
+    fn recover_log(
+        &mut self,
+        at: usize,
+        partition: &Partition,
+        server: &mut Server,
+    ) -> Result<(), PowerCut> {
+        let replica = &mut self.replicas[at];
+        if partition.is_damaged() {
+            assert!(replica.may_lose, "the log is damaged");
+            count_if(true, "damaged log");
+            replica.durable = (0, 0);
+            partition.clear_damage();
+        }
+        assert!(partition.first_index() <= partition.applied() + 1, "the log has a gap");
+        replica.recovered_index = partition.last_index();
+        let mut matched = index(partition.applied());
+        while let Some((expected, _)) = self.log.get(matched + 1) {
+            if partition.term(expected.index) != Some(expected.term) {
+                break;
+            }
+            let range = expected.index..expected.index + 1;
+            let entries = server.read(self.id, || partition.entries(range.clone(), 1))?;
+            assert!(entries == [expected.clone()], "entry {} differs", expected.index);
+            matched += 1;
+        }
+        let hard_state = (*partition.hard_state()).try_into().map_or(0, u64::from_le_bytes);
+        assert!(matched >= replica.durable.0, "{matched} of {} entries remain", replica.durable.0);
+        assert!(hard_state >= replica.durable.1, "the hard state was lost");
+        // Raft acts on whatever it recovers, so that has to be durable.
+        (replica.matched, replica.durable) = (matched, (matched, hard_state));
+        (replica.writes, replica.snapshot_mark) = Default::default();
+        Ok(())
+    }
+
+    pub(crate) fn on_crash(&mut self, at: usize) {
+        self.transfer = None;
+        self.leader.take_if(|leader| leader.server == at);
+        self.replicas[at].partition = None;
+    }
+
+    pub(crate) fn depose(&mut self) {
+        let Some(leader) = self.leader.take() else { return };
+        let partition = self.partition(leader.server);
+        let committed = partition.committed();
+        assert!(partition.rollback() <= committed);
+        count_if(partition.applied() < committed, "rollback to a checkpoint");
+        count_if(partition.is_applying(), "rollback during a checkpoint");
+        assert!(partition.committed_ticket() == partition.ticket() || partition.is_applying());
+    }
+
+    /// Elects the replica if it is eligible. Its log becomes the true one.
+    pub(crate) fn elect(&mut self, at: usize) {
+        let (replica, partition) = (&self.replicas[at], self.partition(at));
+        let has_committed = !self.is_durable || replica.durable.0 >= self.commit;
+        let may_lead = at == 0 || !(replica.may_lose || self.is_alone);
+        if self.leader.is_some() || !has_committed || partition.is_importing() || !may_lead {
+            return;
+        }
+        let last = replica.matched.max(self.commit);
+        self.log.truncate(last + 1);
+        for replica in &mut self.replicas {
+            (replica.matched, replica.durable.0) =
+                (replica.matched.min(last), replica.durable.0.min(last));
+            replica.writes.iter_mut().for_each(|write| write.1 = write.1.min(last));
+        }
+        (self.term, self.transfer) = (self.term + 1, None);
+        let model = self.log[last].1.clone();
+        self.push(Bytes::new(), model.clone());
+        self.leader =
+            Some(Leader { server: at, first_index: last + 1, model, tickets: VecDeque::new() });
+    }
+
+    fn push(&mut self, data: Bytes, model: Model) {
+        let (index, kind) = (self.log.len() as u64, self.random.u8(..));
+        self.log.push((Entry { index, term: self.term, kind, data }, model));
+    }
+
+    pub(crate) fn mutate(&mut self, at: usize) {
+        let partition = self.partition(at);
+        let leader = self.leader.as_mut().expect("it is serving");
+        for _ in 0..1 << self.random.u32(..6) {
+            leader.model.mutate(&partition, self.subjects, &mut self.random);
+        }
+    }
+
+    pub(crate) fn propose(&mut self, at: usize) {
+        let partition = self.partition(at);
+        let Some(data) = partition.take_changes(self.log.len() as u64) else { return };
+        let leader = self.leader.as_mut().expect("only a leader has changes");
+        leader.tickets.push_back((self.log.len(), partition.ticket()));
+        let model = leader.model.clone();
+        self.push(data, model);
+        self.append(at);
+    }
+
+    pub(crate) fn accepts_entries(&self, at: usize) -> bool {
+        let partition = self.partition(at);
+        !partition.is_importing()
+            && !self.transfer.as_ref().is_some_and(|it| it.to == at && it.is_snapshot)
+            && (!self.is_durable || partition.durable_mark() >= self.replicas[at].snapshot_mark)
+    }
+
+    /// Appends the entries that the replica lacks, and sometimes changes its hard state.
+    pub(crate) fn append(&mut self, at: usize) {
+        if self.leader.is_none() || !self.accepts_entries(at) || (self.is_alone && at == 1) {
+            return;
+        }
+        let (partition, replica) = (self.partition(at), &mut self.replicas[at]);
+        let entries: Vec<_> =
+            self.log[replica.matched + 1..].iter().map(|it| it.0.clone()).collect();
+        replica.matched += entries.len();
+        if self.is_durable && !entries.is_empty() {
+            partition.append_entries(&entries);
+            if self.random.u8(..4) == 0 {
+                replica.hard_state += 1;
+                partition.set_hard_state(replica.hard_state.to_le_bytes().to_vec().into());
+            }
+            let hard_state = (*partition.hard_state()).try_into().map_or(0, u64::from_le_bytes);
+            replica.writes.push_back((partition.log_mark(), replica.matched, hard_state));
+        }
+    }
+
+    pub(crate) fn acknowledge(&mut self, at: usize) {
+        let (partition, replica) = (self.partition(at), &mut self.replicas[at]);
+        if !self.is_durable {
+            replica.durable.0 = replica.matched;
+        }
+        while replica.writes.front().is_some_and(|write| write.0 <= partition.durable_mark()) {
+            replica.durable = replica.writes.pop_front().map_or((0, 0), |it| (it.1, it.2));
+        }
+    }
+
+    /// Commits some of what the leader has on disk.
+    pub(crate) fn advance_commit(&mut self) {
+        let Some(leader) = &self.leader else { return };
+        let (first, last) =
+            (leader.first_index.max(self.commit), self.replicas[leader.server].durable.0);
+        if first <= last {
+            self.commit = self.random.usize(first..=last).max(self.random.usize(first..=last));
+        }
+    }
+
+    /// Applies committed entries from the replica's own log, while the budget lasts.
+    pub(crate) fn apply(
+        &mut self,
+        at: usize,
+        server: &mut Server,
+        mut budget: u64,
+    ) -> Result<(), PowerCut> {
+        let partition = self.partition(at);
+        while self.accepts_entries(at) && budget > 0 {
+            let next = index(partition.committed()) + 1;
+            if next > self.commit.min(self.replicas[at].matched) {
+                break;
+            }
+            let entry = &self.log[next].0;
+            if self.is_durable {
+                let read =
+                    server.read(self.id, || partition.entries(entry.index..entry.index + 1, 1))?;
+                if index(partition.committed()) + 1 != next {
+                    continue;
+                }
+                assert!(read == [entry.clone()], "entry {next} differs");
+            }
+            partition.set_annotation(entry.index, entry.term, vec![entry.kind].into());
+            match partition.apply(entry.index, &entry.data, &mut budget).expect("a valid entry") {
+                Applied::Done => partition.commit(entry.index),
+                Applied::More => {}
+                Applied::Pending => server.wait_ready(self.id)?,
+            }
+            server.check_power()?;
+        }
+        self.check_tickets(at, &partition);
+        Ok(())
+    }
+
+    fn check_tickets(&mut self, at: usize, partition: &Partition) {
+        let Some(leader) = self.leader.as_mut().filter(|leader| leader.server == at) else {
+            return;
+        };
+        leader.tickets.retain(|(index, ticket)| {
+            let is_committed = *index as u64 <= partition.committed();
+            assert_eq!(*ticket <= partition.committed_ticket(), is_committed);
+            !is_committed
+        });
+    }
+
+    /// Compares the replica with the model, unless it is between two states.
+    pub(crate) fn check(&mut self, at: usize, server: &mut Server) -> Result<(), PowerCut> {
+        let partition = self.partition(at);
+        if partition.is_importing() || partition.is_applying() {
+            return Ok(());
+        }
+        let (entry, committed) = &self.log[index(partition.committed())];
+        let annotation = partition.annotation();
+        assert_eq!((annotation.index, annotation.term), (entry.index, entry.term));
+        assert_eq!(partition.committed_seq(), committed.last_seq);
+        let leader = self.leader.as_ref().filter(|_| self.is_serving(at));
+        let ahead = (!partition.is_consistent()).then(|| &self.log[self.commit].1);
+        let tolerance = Tolerance { ahead, may_lose: self.replicas[at].may_lose };
+        let mut check = Check { server, partition: &partition, random: &mut self.random };
+        check.run(leader.map_or(committed, |leader| &leader.model), tolerance)
+    }
+
+    /// The replica must have no uncommitted changes, which would hold its checkpoint back.
+    pub(crate) fn check_erasures(
+        &mut self,
+        at: usize,
+        server: &mut Server,
+    ) -> Result<(), PowerCut> {
+        let partition = self.partition(at);
+        if partition.is_importing() || partition.is_applying() || partition.has_uncommitted() {
+            return Ok(());
+        }
+        // Unapplied entries that may refer to segment files keep those files.
+        let referring = if self.is_alone { u64::MAX } else { self.replicas[at].recovered_index };
+        if self.is_durable && partition.applied() < referring.min(partition.last_index()) {
+            return Ok(());
+        }
+        let mut model = self.log[index(partition.committed())].1.clone();
+        model.erased.retain(|stored| stored.meta.seq > self.copied_seq);
+        Check { server, partition: &partition, random: &mut self.random }.erasures(&model)
+    }
+}
+
+pub(crate) fn index(index: u64) -> usize {
+    usize::try_from(index).expect("a short log")
+}

@@ -1,0 +1,71 @@
+//! A deterministic simulation of the storage engine against an independent model.
+//!
+//! Two servers with tiny segments and caches replicate a few partitions through power loss, torn
+//! writes, full disks, bit flips, rollbacks, interrupted snapshots and shard count changes.
+//! `STORAGE_SEEDS=5000` sets the number of seeds, and `SEED=7` replays one.
+
+#![expect(clippy::print_stderr, reason = "the test harness shows it after a failure")]
+
+mod check;
+mod coverage;
+mod group;
+mod model;
+mod server;
+mod transfer;
+mod world;
+
+use std::ops::Range;
+use std::panic::catch_unwind;
+use std::path::Path;
+
+use crate::world::World;
+
+type PathFilter = fn(&Path) -> bool;
+
+#[test]
+fn committed_state_survives_every_fault() {
+    let failed: Vec<u64> = seeds().filter(|seed| fails(*seed, |_| false)).take(10).collect();
+    assert!(failed.is_empty(), "replay with SEED=n, for n in {failed:?}");
+    let counts = coverage::take();
+    let is_complete = coverage::EXPECTED.iter().all(|it| counts.get(it) > Some(&0));
+    assert!(is_complete || seeds().count() < 100, "{counts:?}");
+    eprintln!("{counts:?}");
+}
+
+/// Shows that the simulation can fail, and that every class of fsync is needed.
+#[test]
+fn ignoring_any_class_of_fsync_is_detected() {
+    let classes: [(&str, PathFilter); 5] = [
+        ("WAL", |path| class_of(path) == Some("wal")),
+        ("segment", |path| class_of(path) == Some("segment")),
+        ("index", |path| class_of(path) == Some("index")),
+        ("manifest", |path| class_of(path) == Some("manifest")),
+        ("directory", |path| path.ends_with("segments")),
+    ];
+    for (class, is_ignored) in classes {
+        assert!((0..20).any(|seed| fails(seed, is_ignored)), "{class} syncs have no effect");
+    }
+}
+
+fn fails(seed: u64, is_ignored: PathFilter) -> bool {
+    // Shown only if the test fails or runs uncaptured.
+    eprintln!("seed {seed}");
+    catch_unwind(|| World::run(seed, is_ignored)).is_err()
+}
+
+fn seeds() -> Range<u64> {
+    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().expect("a number"));
+    let default = if std::env::var_os("RINGMESH_TEST_FULL").is_some() { 5000 } else { 100 };
+    match (number("SEED"), number("STORAGE_SEEDS")) {
+        (Some(first), count) => first..first + count.unwrap_or(1),
+        (None, count) => 0..count.unwrap_or(default),
+    }
+}
+
+/// The kind of data in a file.
+fn class_of(path: &Path) -> Option<&'static str> {
+    let name = path.file_name()?.to_str()?;
+    let classes =
+        [(".seg", "segment"), ("wal", "wal"), ("manifest", "manifest"), ("subjects", "index")];
+    classes.into_iter().find(|(part, _)| name.contains(part)).map(|(_, class)| class)
+}

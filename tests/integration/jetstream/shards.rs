@@ -1,0 +1,130 @@
+//! Streams on all shards of one server.
+
+use serde_json::json;
+use support::{Broker, Client, Kind};
+
+/// Enough streams to reach every shard. Consecutive clients are on consecutive shards, too.
+const STREAMS: usize = 8;
+const FOUR_SHARDS: Kind = Kind::Ringmesh { shards: 4 };
+
+fn clients(broker: &Broker) -> Vec<Client> {
+    (0..4).map(|_| broker.client()).collect()
+}
+
+fn create(client: &mut Client, name: &str) {
+    client.js_ok(&format!("STREAM.CREATE.{name}"), json!({ "name": name }));
+}
+
+#[test]
+fn streams_and_consumers_survive_changes_of_the_shard_count() {
+    let store = tempfile::tempdir().unwrap();
+    let args = ["-js", "-sd", store.path().to_str().unwrap(), "-m", "-1"];
+    for (round, shards) in (1..).zip([4, 1, 2]) {
+        let mut broker = Broker::start(Kind::Ringmesh { shards }, &args);
+        let mut client = broker.client();
+        for name in (0..STREAMS).map(|it| format!("S{it}")) {
+            if round == 1 {
+                create(&mut client, &name);
+                let config = json!({ "durable_name": "C", "ack_policy": "explicit" });
+                client.js_ok(
+                    &format!("CONSUMER.CREATE.{name}.C"),
+                    json!({ "stream_name": name, "config": config }),
+                );
+            }
+            assert_eq!(client.request(&name, &round.to_string()).json()["seq"], round, "{name}");
+            let pulled = client.request(&format!("$JS.API.CONSUMER.MSG.NEXT.{name}.C"), "1");
+            assert_eq!(pulled.text(), round.to_string(), "{name} with {shards} shards");
+            client.request(&pulled.reply.unwrap(), "+ACK");
+        }
+        let (info, jsz) = (client.js_ok("INFO", ""), broker.monitor("/jsz"));
+        assert_eq!([&info["streams"], &info["consumers"], &jsz["streams"]], [STREAMS; 3]);
+        assert_eq!(
+            (&jsz["messages"], &jsz["storage"]),
+            (&json!(STREAMS * round), &info["storage"])
+        );
+        assert_eq!(client.js_ok("STREAM.LIST", "")["streams"].as_array().unwrap().len(), STREAMS);
+        broker.kill();
+    }
+}
+
+#[test]
+fn responses_follow_the_interest_of_their_stream_on_every_shard() {
+    let broker = Broker::with_config(FOUR_SHARDS, "jetstream { store_dir: {dir} }");
+    let mut clients = clients(&broker);
+    let names: Vec<_> = (0..STREAMS).map(|it| format!("S{it}")).collect();
+    for (at, name) in names.iter().enumerate() {
+        create(&mut clients[at % 3], name);
+        for (seq, client) in (1..).zip(&mut clients) {
+            assert_eq!(client.request(name, "").json()["seq"], seq);
+        }
+    }
+    for (at, name) in names.iter().enumerate() {
+        clients[at % 3].js_ok(&format!("STREAM.DELETE.{name}"), "");
+        assert!(clients.iter_mut().all(|client| client.request(name, "").is_no_responders()));
+    }
+}
+
+#[test]
+fn pipelined_requests_to_one_stream_keep_their_order() {
+    let broker = Broker::with_config(FOUR_SHARDS, "jetstream { store_dir: {dir} }");
+    let mut client = broker.client();
+    create(&mut client, "FIRST");
+    client.subscribe("in");
+    let requests = [
+        ("STREAM.INFO.S", "", Some(10059)),
+        ("STREAM.CREATE.S", r#"{"name":"S"}"#, None),
+        ("CONSUMER.CREATE.S.C", r#"{"stream_name":"S","config":{"durable_name":"C"}}"#, None),
+        ("STREAM.DELETE.S", "", None),
+        ("CONSUMER.INFO.S.C", "", Some(10059)),
+    ];
+    for (call, body, _) in requests {
+        client.publish_with_reply(&format!("$JS.API.{call}"), "in", body);
+    }
+    let errors: Vec<_> =
+        client.messages(5).iter().map(|it| it.json()["error"]["err_code"].as_u64()).collect();
+    assert_eq!(errors, requests.map(|(_, _, error)| error));
+    assert_eq!(client.take_all(), [], "each request has one response");
+}
+
+#[test]
+fn storage_limits_hold_across_shards() {
+    let config = "jetstream { store_dir: {dir}, max_file: 10000 }\n\
+        accounts { A { jetstream { max_file: 3500 }, users: [{ user: a, password: p }] }\n\
+        B { jetstream: enabled, users: [{ user: b, password: p }] } }";
+    let broker = Broker::with_config(FOUR_SHARDS, config);
+    for (user, fitting, error) in [("a", 3, 10002), ("b", 6, 10023)] {
+        let mut client = broker.login(user, "p");
+        for stream in 0..=fitting {
+            let name = format!("S{stream}");
+            create(&mut client, &name);
+            let ack = client.request(&name, &"x".repeat(1000)).json();
+            assert_eq!(
+                ack["error"]["err_code"].as_u64(),
+                (stream == fitting).then_some(error),
+                "{ack}"
+            );
+        }
+    }
+}
+
+#[test]
+fn another_account_reaches_streams_on_every_shard() {
+    let config = r#"jetstream { store_dir: {dir} }
+        accounts {
+          A { jetstream: enabled, users: [{ user: a, password: p }],
+              exports: [{ service: "$JS.API.>", response_type: stream }] }
+          B { users: [{ user: b, password: p }],
+              imports: [{ service: { account: A, subject: "$JS.API.>" } }] }
+        }"#;
+    let broker = Broker::with_config(FOUR_SHARDS, config);
+    let (mut owner, mut guest) = (broker.login("a", "p"), broker.login("b", "p"));
+    for name in (0..4).map(|it| format!("S{it}")) {
+        create(&mut guest, &name);
+        owner.request(&name, &name);
+        guest.js_ok(
+            &format!("CONSUMER.CREATE.{name}.C"),
+            json!({ "stream_name": name, "config": { "name": "C" } }),
+        );
+        assert_eq!(guest.request(&format!("$JS.API.CONSUMER.MSG.NEXT.{name}.C"), "1").text(), name);
+    }
+}

@@ -1,0 +1,99 @@
+"""The server processes of a soak run."""
+import asyncio, contextlib, os, pathlib, signal, socket, subprocess, time, urllib.request
+
+HEALTHY_SECONDS = 120
+
+
+def reserve_port():
+    """A port that the system picks. It stays bound, so that a restarted server gets it again."""
+    holder = socket.socket()
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    return holder
+
+
+class Server:
+    def __init__(self, program, home, name):
+        self.program, self.name, self.process = program, name, None
+        self.store, self.config, self.log = (home / f"{name}{suffix}" for suffix in ("", ".conf", ".log"))
+        self.holders = {kind: reserve_port() for kind in ("client", "monitor", "route", "leaf", "mqtt")}
+        self.ports = {kind: holder.getsockname()[1] for kind, holder in self.holders.items()}
+        self.url = f"nats://{self.address('client')}"
+
+    def address(self, kind):
+        return f"127.0.0.1:{self.ports[kind]}"
+
+    def configure(self, blocks):
+        common = f"server_name: {self.name}\nlisten: {self.address('client')}\nhttp: {self.address('monitor')}\n"
+        self.config.write_text(common + 'max_pending: 8MB\nwrite_deadline: "2s"\n' + blocks)
+
+    def start(self):
+        with self.log.open("a") as log:
+            self.process = subprocess.Popen([self.program, "-c", self.config], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    async def stop(self, is_graceful):
+        process, self.process = self.process, None
+        process.send_signal(signal.SIGTERM if is_graceful else signal.SIGKILL)
+        await asyncio.to_thread(process.wait, HEALTHY_SECONDS)
+
+    def is_healthy(self):
+        with contextlib.suppress(OSError):
+            return urllib.request.urlopen(f"http://{self.address('monitor')}/healthz", timeout=5).status == 200
+
+    def resources(self):
+        """None while the server is down."""
+        with contextlib.suppress(OSError, AttributeError):
+            proc = pathlib.Path(f"/proc/{self.process.pid}")
+            resident = int((proc / "statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            disk = sum(file.stat().st_blocks * 512 for file in self.store.rglob("*"))
+            return {"memory, MB": resident / 1e6, "descriptors": len(os.listdir(proc / "fd")), "disk, MB": disk / 1e6}
+
+
+class Deployment:
+    """A JetStream cluster of three, and a leaf node without JetStream."""
+
+    def __init__(self, program, home):
+        self.members = [Server(program, home, f"n{number}") for number in (1, 2, 3)]
+        self.leaf = Server(program, home, "leaf")
+        self.servers, self.reloads = [*self.members, self.leaf], 0
+
+    def configure(self):
+        urls = lambda kind: ", ".join(f'"nats://{member.address(kind)}"' for member in self.members)
+        changing = f"max_connections: {10_000 + self.reloads}\n"
+        for member in self.members:
+            member.configure(changing + f"""
+                jetstream {{ store_dir: "{member.store}" }}
+                cluster {{ name: soak, listen: {member.address("route")}, routes: [{urls("route")}] }}
+                leafnodes {{ listen: {member.address("leaf")} }}
+                mqtt {{ listen: {member.address("mqtt")}, ack_wait: "3s" }}
+            """)
+        self.leaf.configure(changing + f"leafnodes {{ remotes: [{{ urls: [{urls('leaf')}] }}] }}\n")
+
+    async def start(self):
+        self.configure()
+        for server in self.servers:
+            server.start()
+        await self.wait_until_healthy()
+
+    def reload(self):
+        self.reloads += 1
+        self.configure()
+        for server in self.servers:
+            server.process.send_signal(signal.SIGHUP)
+
+    async def wait_until_healthy(self):
+        deadline = time.monotonic() + HEALTHY_SECONDS
+        for server in self.servers:
+            while not await asyncio.to_thread(server.is_healthy):
+                self.check_alive()
+                assert time.monotonic() < deadline, f"{server.name} is not healthy after {HEALTHY_SECONDS} s"
+                await asyncio.sleep(0.2)
+
+    def check_alive(self):
+        for server in self.servers:
+            assert not server.process or server.process.poll() is None, f"{server.name} exited with {server.process.returncode}"
+
+    def kill(self):
+        for process in filter(None, (server.process for server in self.servers)):
+            process.kill()
+            process.wait()
