@@ -3,6 +3,7 @@
 //! The tables hold only inputs: nats-server provides the expected output.
 
 mod command_lines;
+mod generated;
 mod greeting;
 mod monitoring;
 mod reload;

@@ -1,0 +1,212 @@
+"""Runs random programs on nats-server and on Ringmesh, and shrinks any difference."""
+
+import argparse
+import collections
+import concurrent.futures
+import contextlib
+import itertools
+import os
+import pathlib
+import shlex
+import signal
+import subprocess
+import sys
+import textwrap
+from dataclasses import dataclass
+
+from . import coverage, intended
+from .generator import generate
+from .plan import SEEDS_PER_PLAN, TOPOLOGIES, Plan
+from .runner import Runner, without_frame
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+VERDICTS = ("same", "different", "unstable", "inconclusive")
+
+# Signatures that this worker has shrunk already.
+shrunk = set()
+is_interrupted = False
+
+
+@dataclass
+class Result:
+    verdict: str
+    pairs: set
+    signature: str
+
+
+def main():
+    options = parse_arguments()
+    if stale := intended.undocumented():
+        sys.exit(f"intended differences that docs/differences.md does not list: {stale}")
+    options.reference = options.reference or output_of(ROOT / "scripts/tools", "server")
+    options.ours = options.ours or build()
+    seeds = [
+        seed
+        for seed in options.seeds
+        if Plan.of_seed(seed).topology in (options.topology or TOPOLOGIES)
+    ]
+    batches = [
+        list(batch) for _, batch in itertools.groupby(seeds, lambda seed: seed // SEEDS_PER_PLAN)
+    ]
+    results = {}
+    # Ctrl-C reaches the workers too, which stop their servers and return what they have.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    with concurrent.futures.ProcessPoolExecutor(options.jobs) as pool:
+        futures = [pool.submit(run_batch, batch, options) for batch in batches]
+        for future in concurrent.futures.as_completed(futures):
+            if done := future.result():
+                results |= done
+                plan = Plan.of_seed(min(done))
+                print(f"[{len(results)}/{len(seeds)}] {plan}: {tally(done)}", flush=True)
+    print_summary(results)
+    failing = VERDICTS[1:] if options.strict else ("different",)
+    verdicts = {result.verdict for result in results.values()}
+    return int(
+        len(results) < len(seeds) or "same" not in verdicts or not verdicts.isdisjoint(failing)
+    )
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(prog="scripts/differential", description=__doc__)
+    add = parser.add_argument
+    add(
+        "--seeds",
+        type=parse_ranges,
+        default="0..60",
+        metavar="A..B",
+        help="seeds and ranges, separated by commas; B is excluded (default: 0..60)",
+    )
+    add("--jobs", type=int, default=1, metavar="N", help="deployments to run at once (default: 1)")
+    add(
+        "--ours",
+        metavar="PATH",
+        help="the server under test (default: a build with the quick profile)",
+    )
+    add("--reference", metavar="PATH", help="the oracle (default: nats-server)")
+    add(
+        "--topology", action="append", choices=TOPOLOGIES, help="skip the seeds of other topologies"
+    )
+    add(
+        "--steps",
+        type=parse_ranges,
+        metavar="A,B",
+        help="run only these steps, to replay a shrunk program",
+    )
+    add(
+        "--ignore",
+        action="append",
+        default=[],
+        metavar="REGEX",
+        help="look past differences with a matching path",
+    )
+    add(
+        "--shrink",
+        type=int,
+        default=40,
+        metavar="RUNS",
+        help="the budget for shrinking a difference (default: 40)",
+    )
+    add(
+        "--no-confirm", action="store_true", help="report a difference without reproducing it first"
+    )
+    add("--strict", action="store_true", help="also fail on unstable and inconclusive programs")
+    return parser.parse_args()
+
+
+def parse_ranges(text):
+    bounds = [part.partition("..") for part in text.split(",") if part]
+    return [
+        number
+        for start, _, end in bounds
+        for number in range(int(start), int(end or int(start) + 1))
+    ]
+
+
+def output_of(*command):
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+
+
+def build():
+    subprocess.run(
+        ["cargo", "build", "--profile", "quick", "--bin", "ringmesh"], check=True, cwd=ROOT
+    )
+    return str(ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "quick/ringmesh")
+
+
+def interrupt(*_):
+    """Unwinds a worker once, so that a second signal cannot interrupt its cleanup."""
+    global is_interrupted
+    if not is_interrupted:
+        is_interrupted = True
+        raise KeyboardInterrupt
+
+
+def run_batch(seeds, options):
+    binaries, results = [options.reference, options.ours], {}
+    runner = Runner(Plan.of_seed(seeds[0]), binaries, options.ignore, len(seeds))
+    with contextlib.suppress(KeyboardInterrupt), contextlib.closing(runner):
+        signal.signal(signal.SIGINT, interrupt)
+        for seed in [] if is_interrupted else seeds:
+            results[seed] = run_seed(runner, seed, options)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    return results
+
+
+def run_seed(runner, seed, options):
+    program = [
+        step for step in generate(seed) if options.steps is None or step.number in options.steps
+    ]
+    outcome = runner.run(program)
+    features = [feature for step in outcome.steps for feature in step.features]
+    pairs = coverage.pairs(runner.plan.features + features)
+    if not outcome.differences:
+        if outcome.inconclusive:
+            print_report(seed, "inconclusive", outcome, options)
+        return Result("inconclusive" if outcome.inconclusive else "same", pairs, "")
+    signature = outcome.differences[0].signature
+    # A crash counts even if it does not happen again.
+    is_confirmed = options.no_confirm or "exited with" in signature or runner.confirm(outcome)
+    if is_confirmed and signature not in shrunk and options.steps is None:
+        shrunk.add(signature)
+        outcome = runner.shrink(outcome, options.shrink)
+    verdict = "different" if is_confirmed else "unstable"
+    print_report(seed, verdict, outcome, options)
+    return Result(verdict, pairs, signature)
+
+
+def print_report(seed, verdict, outcome, options):
+    steps = without_frame(outcome.steps)
+    replay = ["scripts/differential", "--ours", options.ours, "--seeds", str(seed)]
+    replay += ["--steps", ",".join(str(step.number) for step in steps)]
+    replay += [word for pattern in options.ignore for word in ("--ignore", pattern)]
+    lines = [
+        *map(str, steps),
+        *map(str, outcome.differences[:6] or [outcome.inconclusive]),
+        f"replay: {shlex.join(replay)}",
+    ]
+    body = textwrap.indent("\n".join(lines), "  ")
+    print(f"\nseed {seed} is {verdict} ({Plan.of_seed(seed)})\n{body}\n", flush=True)
+
+
+def tally(results):
+    counts = collections.Counter(result.verdict for result in results.values())
+    return ", ".join(f"{counts[verdict]} {verdict}" for verdict in VERDICTS if counts[verdict])
+
+
+def print_summary(results):
+    cpu_seconds = sum(os.times()[:4])
+    print(f"\n{len(results)} programs in {cpu_seconds:.0f} CPU-seconds: {tally(results)}")
+    seeds = collections.defaultdict(list)
+    for seed, result in results.items():
+        if result.signature:
+            seeds[result.verdict, result.signature].append(str(seed))
+    for (verdict, signature), group in sorted(seeds.items()):
+        print(f"  {verdict}: {signature}: seeds {','.join(group)}")
+    missing = coverage.POSSIBLE.difference(*(result.pairs for result in results.values()))
+    print(f"pair coverage: {len(coverage.POSSIBLE) - len(missing)} of {len(coverage.POSSIBLE)}")
+    if 0 < len(missing) <= 30:
+        print("  missing:", ", ".join(map("+".join, sorted(missing))))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,216 @@
+"""Runs a program on two deployments in lockstep, and confirms and shrinks a difference."""
+
+import json
+import re
+from dataclasses import dataclass, field
+
+from .deployment import Deployment
+from .generator import Step
+from .intended import is_intended
+from .polling import Stalled, attempts
+from .session import SKIPPED, Session
+
+TENANTS = 16
+ABSENT = "(absent)"
+START, FINISH = Step(-1, "start", {}, ()), Step(99, "finish", {}, ())
+# How long ours may lag once the reference is idle. Too short a time costs only a confirmation run.
+LAG_SECONDS = {"search": 3, "confirm": 8, "shrink": 0.5}
+
+
+@dataclass
+class Difference:
+    path: str
+    reference: object
+    ours: object
+    context: dict = None  # the reference's info of the stream or consumer that differs
+
+    @property
+    def signature(self):
+        """Equal for differences that probably have the same cause."""
+        return re.sub(r"\d+", "N", re.sub(r"(?<=/)[AB]\d? .* on | \{.*", "", self.path))
+
+    def __str__(self):
+        reference, ours = json.dumps(self.reference), json.dumps(self.ours)
+        return f"{self.path}\n  reference: {reference}\n  ours:      {ours}"
+
+
+@dataclass
+class Outcome:
+    steps: list = field(default_factory=list)  # those that ran, up to the first difference
+    differences: list = field(default_factory=list)
+    inconclusive: str = ""  # why the reference gave nothing to compare with
+
+    @property
+    def signatures(self):
+        return {difference.signature for difference in self.differences}
+
+
+class Inconclusive(Exception):
+    pass
+
+
+class Runner:
+    """Owns a deployment of each implementation, and replaces both when tenants run out."""
+
+    def __init__(self, plan, binaries, ignored, programs):
+        self.plan, self.binaries, self.ignored = plan, binaries, ignored
+        self.tenants_next = programs
+        self.deployments, self.tenants = [], []
+
+    def close(self):
+        while self.deployments:
+            self.deployments.pop().close()
+        self.tenants = []
+
+    def deploy(self):
+        self.close()
+        count, self.tenants_next = self.tenants_next, TENANTS
+        for binary in self.binaries:
+            self.deployments.append(Deployment(binary, self.plan, count))
+        both(self.deployments, Deployment.start)
+        both(self.deployments, Deployment.await_ready)
+        self.tenants = list(range(count))
+
+    def run(self, program, purpose="search"):
+        outcome, sessions = Outcome(), []
+        try:
+            if not self.tenants:
+                self.deploy()
+            tenant = self.tenants.pop()
+            sessions = [Session(deployment, tenant) for deployment in self.deployments]
+            self.run_steps(sessions, program, outcome, LAG_SECONDS[purpose])
+            both(sessions, lambda session: session.jetstream.delete_streams())
+        except Inconclusive as reason:
+            outcome.inconclusive = str(reason)
+            self.close()
+        except Stalled as reason:
+            headline, _, detail = str(reason).partition("\n")
+            outcome.differences.append(
+                Difference(f"stalled/{headline}", "continues", detail or "stalls")
+            )
+            self.close()
+        finally:
+            for session in sessions:
+                session.close()
+        return outcome
+
+    def run_steps(self, sessions, program, outcome, lag_seconds):
+        for step in [START, *program, FINISH]:
+            if len(self.plan.servers) > 1 and causes_election(step):
+                lag_seconds = max(lag_seconds, 15)  # elections and reconnects depend on timers
+            outcome.steps.append(step)
+            responses = both(sessions, lambda session: session.execute(step))
+            if responses == [SKIPPED, SKIPPED]:
+                outcome.steps.pop()
+                continue
+            outcome.differences = self.compare(step.action, *responses) or self.converge(
+                sessions, lag_seconds
+            )
+            if outcome.differences:
+                return
+
+    def converge(self, sessions, lag_seconds):
+        """Polls until the reference is idle and both agree. Returns the differences that remain."""
+        for _ in attempts(45 if self.plan.topology == "cluster" else max(8, 3 * lag_seconds)):
+            ((expected, outstanding),) = both(sessions[:1], Session.observe)
+            if not outstanding:
+                break
+        else:
+            raise Inconclusive(f"the reference is still busy with {outstanding}")
+        for attempt, _ in enumerate(attempts(lag_seconds)):
+            if attempt:
+                ((expected, _),) = both(sessions[:1], Session.observe)
+            actual, outstanding = checked(sessions[1], Session.observe)
+            differences = self.compare("", expected, actual)
+            if not differences and not outstanding:
+                break
+        return differences
+
+    def compare(self, path, reference, ours):
+        return [
+            difference
+            for difference in diff(path, reference, ours)
+            if not is_intended(self.plan, difference)
+            and not any(re.search(pattern, difference.path) for pattern in self.ignored)
+        ]
+
+    def confirm(self, outcome):
+        """Whether a difference occurs again twice, in fresh accounts and with a longer timeout."""
+        program = without_frame(outcome.steps)
+        return all(
+            self.run(program, purpose).signatures & outcome.signatures
+            for purpose in ("search", "confirm")
+        )
+
+    def shrink(self, outcome, runs_max):
+        """Removes ever smaller chunks of steps for as long as the same difference remains."""
+        signature, smallest = outcome.differences[0].signature, outcome
+        for keep in candidates(lambda: without_frame(smallest.steps)):
+            if runs_max == 0:
+                break
+            runs_max -= 1
+            candidate = self.run(keep, "shrink")
+            if signature in candidate.signatures:
+                smallest = candidate
+        if smallest is outcome or signature in self.run(without_frame(smallest.steps)).signatures:
+            return smallest
+        return outcome
+
+
+def candidates(current):
+    """Subsequences of `current()`, which may shrink between two of them. The last step stays."""
+    for action in dict.fromkeys(step.action for step in reversed(current()[:-1])):
+        steps = current()
+        if sum(step.action == action for step in steps[:-1]) > 1:
+            yield [step for step in steps[:-1] if step.action != action] + steps[-1:]
+    for size in (4, 1):
+        numbers = [step.number for step in current()[:-1]]
+        for end in range(len(numbers), 0, -size) if len(numbers) > 2 * size - 2 else ():
+            chunk = numbers[max(end - size, 0) : end]
+            yield [step for step in current() if step.number not in chunk]
+
+
+def causes_election(step):
+    is_scaling = "num_replicas" in step.arguments.get("changes", ())
+    return is_scaling or step.action in ("restart", "step_down")
+
+
+def without_frame(steps):
+    return [step for step in steps if step not in (START, FINISH)]
+
+
+def both(sides, action):
+    """Applies `action` to the reference, whose failure proves nothing, and then to ours."""
+    try:
+        first = checked(sides[0], action)
+    except Stalled as reason:
+        raise Inconclusive(f"the reference stalled: {reason}") from None
+    return [first, *(checked(side, action) for side in sides[1:])]
+
+
+def checked(side, action):
+    """Reports a crash instead of its symptom."""
+    try:
+        return action(side)
+    except (Stalled, OSError) as error:
+        if isinstance(side, Session):
+            side.deployment.check_running()
+        raise Stalled(str(error)) from None
+
+
+def diff(path, reference, ours, context=None):
+    if reference == ours:
+        return
+    if path.endswith("/sources") and ABSENT not in (reference, ours):
+        reference, ours = ({each["name"]: each for each in side} for side in (reference, ours))
+    if isinstance(reference, dict) and isinstance(ours, dict):
+        context = reference if "config" in reference else context
+        for name in reference | ours:
+            yield from diff(
+                f"{path}/{name}".lstrip("/"),
+                reference.get(name, ABSENT),
+                ours.get(name, ABSENT),
+                context,
+            )
+        return
+    yield Difference(path, reference, ours, context)
