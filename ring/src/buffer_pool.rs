@@ -20,6 +20,8 @@ pub(crate) struct PoolLayout {
 
 /// For multishot receives.
 pub(crate) const SMALL: PoolLayout = PoolLayout { bytes: RECEIVE_BYTES_MAX, count: 256 };
+/// The small buffers that are in use unless a burst needs more.
+pub(crate) const SMALL_HOT: u16 = 32;
 /// For one-shot bulk receives.
 pub(crate) const LARGE: PoolLayout = PoolLayout { bytes: BULK_RECEIVE_BYTES_MAX, count: 16 };
 
@@ -63,9 +65,9 @@ impl BufferPool {
         unsafe { self.mapping.start.as_ptr().add(offset) }
     }
 
-    /// Prefaults the first page of each buffer, which is all that small receives use.
+    /// Prefaults the first page of each hot buffer, which is all that small receives use.
     fn prefault(&self) {
-        for id in 0..self.layout.count {
+        for id in 0..self.layout.count.min(SMALL_HOT) {
             // SAFETY: inside the mapping; the buffer is not in use yet.
             unsafe { self.address(id).write_volatile(0) };
         }

@@ -29,7 +29,8 @@ pub(super) struct Group {
 }
 
 /// For multishot receives.
-pub(super) const SMALL: Group = Group { number: 0, layout: buffer_pool::SMALL, published_min: 32 };
+pub(super) const SMALL: Group =
+    Group { number: 0, layout: buffer_pool::SMALL, published_min: buffer_pool::SMALL_HOT as usize };
 /// For one-shot bulk receives.
 pub(super) const LARGE: Group = Group { number: 1, layout: buffer_pool::LARGE, published_min: 1 };
 
