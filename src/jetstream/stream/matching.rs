@@ -96,7 +96,8 @@ struct Skip {
 impl Skip {
     /// Whether `subject` matches, and where to continue.
     fn visit(&mut self, filter: &[u8], subject: &[u8]) -> (bool, Visit) {
-        if *subject >= *self.next {
+        // `memcmp` is slow at the dangling address of an empty vector.
+        if self.next.is_empty() || *subject >= *self.next {
             self.passed = 0;
             return (matches(filter, subject, &mut self.next), Visit::Next);
         }

@@ -406,7 +406,9 @@ impl Stream {
     }
 
     pub(crate) fn set_last_msg_id(&mut self, id: Box<[u8]>) {
-        if id != self.last_msg_id {
+        // Even for empty slices, `memcmp` issues a masked load. At the dangling address of an
+        // empty box, that takes a microcode assist of over 100 ns.
+        if id.len() != self.last_msg_id.len() || !id.is_empty() && id != self.last_msg_id {
             self.table().inspect(|table| table.put(&Key::LastMessageId.encode(), &id));
             self.last_msg_id = id;
         }
