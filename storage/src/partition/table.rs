@@ -74,19 +74,25 @@ impl Table {
     }
 
     pub(super) fn extend(&mut self, key: &[u8], bytes: &[u8], undo: Option<Ticket>) {
-        let key = self.preserve(key, true);
-        if let Some(delta) = &mut self.delta {
-            delta.on_extend(&key, self.values.get(&key).map(Vec::len));
+        if !self.views.is_empty() {
+            self.preserve(key, true);
         }
-        let before = if let Some(value) = self.values.get_mut(&key) {
+        // Every delivery and acknowledgement comes here. A range yields the shared key and the
+        // value in one search.
+        let mut from = self.values.range_mut::<[u8], _>((Bound::Included(key), Bound::Unbounded));
+        let (key, len) = if let Some((key, value)) = from.next().filter(|(it, _)| ***it == *key) {
             value.extend_from_slice(bytes);
-            Before::Prefix(value.len() - bytes.len())
+            (Rc::clone(key), Some(value.len() - bytes.len()))
         } else {
+            let key = Key::from(key);
             self.values.insert(Rc::clone(&key), bytes.to_vec());
-            Before::Absent
+            (key, None)
         };
+        if let Some(delta) = &mut self.delta {
+            delta.on_extend(&key, len);
+        }
         if let Some(ticket) = undo {
-            self.undo.push_back((ticket, key, before));
+            self.undo.push_back((ticket, key, len.map_or(Before::Absent, Before::Prefix)));
         }
     }
 

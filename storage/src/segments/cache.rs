@@ -20,11 +20,17 @@ use crate::PartitionId;
 /// A segment's key, and an offset in its file.
 pub(super) type Key = (u64, u64);
 
+/// The metadata of a batch, and its bodies if they were requested and it is not the open batch.
+pub(super) type CachedBatch = (Arc<Records>, Option<Arc<Vec<u8>>>);
+
 pub(super) struct Caches {
     pub(super) directories: Cache<Directory>,
     pub(super) bitmaps: Cache<RoaringTreemap>,
     pub(super) records: Cache<Records>,
     pub(super) bodies: Cache<Vec<u8>>,
+    /// The batch that was used last in this turn, with its segment's key. The next read is likely
+    /// to need it too.
+    pub(super) recent: Option<(u64, CachedBatch)>,
     /// Sequential readers, by the last sequence of the batch that they are reading.
     pub(super) runs: LruCache<(PartitionId, u64), Run, FixedState>,
     /// The loads in flight, with the turn in which they began.
@@ -57,6 +63,7 @@ impl Caches {
             bitmaps: Cache::new(budget / 4, RoaringTreemap::serialized_size),
             records: Cache::new(budget / 2, Records::heap_bytes),
             bodies: Cache::new(budget, Vec::capacity),
+            recent: None,
             runs: LruCache::with_hasher(RUNS_MAX, FixedState::default()),
             leases: VecDeque::new(),
             floors: [0; GRACE_TURNS],
@@ -69,7 +76,16 @@ impl Caches {
         Lease(lease)
     }
 
+    /// The [recent](Self::recent) batch, if it is of this segment and has what is wanted.
+    pub(super) fn recent(&self, key: u64, seq: u64, wants_bodies: bool) -> Option<CachedBatch> {
+        let (_, (records, bodies)) = self.recent.as_ref().filter(|(recent, _)| *recent == key)?;
+        records.find(seq)?;
+        let bodies = if wants_bodies { Some(bodies.clone()?) } else { None };
+        Some((records.clone(), bodies))
+    }
+
     pub(super) fn end_turn(&mut self) {
+        self.recent = None;
         while self.leases.front().is_some_and(|(_, lease)| lease.strong_count() == 0) {
             self.leases.pop_front();
         }

@@ -18,8 +18,11 @@ pub(super) struct Files {
     pub(super) codec: Codec,
     pub(super) sealer: Sealer,
     directory: PathBuf,
-    open: Mutex<LruCache<(PartitionId, u64), File>>,
+    open: Mutex<LruCache<Key, File>>,
 }
+
+/// A partition, a file number, and whether the descriptor has the kernel's read-ahead enabled.
+type Key = (PartitionId, u64, bool);
 
 impl Files {
     pub(super) fn new(fs: Fs, codec: Codec, options: &Options) -> Self {
@@ -45,42 +48,52 @@ impl Files {
     }
 
     /// Returns `None` if the file does not exist.
-    pub(super) fn open(&self, partition: PartitionId, file: u64) -> Result<Option<File>> {
+    pub(super) fn open(
+        &self,
+        partition: PartitionId,
+        file: u64,
+        is_sequential: bool,
+    ) -> Result<Option<File>> {
         // Opening under the lock keeps a concurrent removal from leaving a descriptor behind.
         let mut open = self.lock();
-        if let Some(handle) = open.get(&(partition, file)) {
+        if let Some(handle) = open.get(&(partition, file, is_sequential)) {
             return Ok(Some(handle.clone()));
         }
-        let handle = self.open_uncached(partition, file)?.map(|(handle, _)| handle);
+        let access = if is_sequential { Access::Cached } else { Access::Random };
+        let handle = self.open_uncached(partition, file, access)?.map(|(handle, _)| handle);
         if let Some(handle) = &handle {
-            open.insert((partition, file), handle.clone());
+            open.insert((partition, file, is_sequential), handle.clone());
         }
         Ok(handle)
     }
 
     pub(super) fn open_or_create(&self, partition: PartitionId, file: u64) -> Result<File> {
-        if let Some(handle) = self.open(partition, file)? {
+        if let Some(handle) = self.open(partition, file, false)? {
             return Ok(handle);
         }
         let handle = self.fs.create(&self.path(partition, file), Access::Random)?;
-        self.lock().insert((partition, file), handle.clone());
+        self.lock().insert((partition, file, false), handle.clone());
         Ok(handle)
     }
 
     /// The size of a file; 0 if it does not exist.
     pub(super) fn size(&self, partition: PartitionId, file: u64) -> Result<u64> {
-        Ok(self.open_uncached(partition, file)?.map_or(0, |(_, size)| size))
+        Ok(self.open_uncached(partition, file, Access::Random)?.map_or(0, |(_, size)| size))
     }
 
     pub(super) fn remove(&self, partition: PartitionId, file: u64) -> Result<()> {
         let result = self.fs.remove(&self.path(partition, file));
-        self.lock().remove(&(partition, file));
+        let mut open = self.lock();
+        open.remove(&(partition, file, false));
+        open.remove(&(partition, file, true));
         result
     }
 
     /// Durably overwrites a file with zeros.
     pub(super) fn wipe(&self, partition: PartitionId, file: u64) -> Result<()> {
-        let Some((handle, size)) = self.open_uncached(partition, file)? else { return Ok(()) };
+        let Some((handle, size)) = self.open_uncached(partition, file, Access::Random)? else {
+            return Ok(());
+        };
         let zeros = vec![0; to_usize(size).min(1 << 20)];
         for offset in (0..size).step_by(1 << 20) {
             handle.write(offset, &zeros[..zeros.len().min(to_usize(size - offset))])?;
@@ -94,14 +107,19 @@ impl Files {
         self.directory.parent().map_or(Ok(()), |parent| self.fs.sync_directory(parent))
     }
 
-    fn open_uncached(&self, partition: PartitionId, file: u64) -> Result<Option<(File, u64)>> {
-        match self.fs.open(&self.path(partition, file), Access::Random) {
+    fn open_uncached(
+        &self,
+        partition: PartitionId,
+        file: u64,
+        access: Access,
+    ) -> Result<Option<(File, u64)>> {
+        match self.fs.open(&self.path(partition, file), access) {
             Err(error) if error.is_not_found() => Ok(None),
             result => result.map(Some),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, LruCache<(PartitionId, u64), File>> {
+    fn lock(&self) -> MutexGuard<'_, LruCache<Key, File>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

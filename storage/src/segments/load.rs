@@ -6,7 +6,7 @@ use std::sync::Arc;
 use roaring::RoaringTreemap;
 
 use super::batch::Records;
-use super::cache::Lease;
+use super::cache::{CachedBatch, Lease};
 use super::directory::{Directory, Entry, position};
 use super::files::to_usize;
 use super::format::Extent;
@@ -64,9 +64,6 @@ struct Load {
     _lease: Lease,
 }
 
-/// The metadata of a batch, and its bodies if they were requested and it is not the open batch.
-type CachedBatch = (Arc<Records>, Option<Arc<Vec<u8>>>);
-
 impl State {
     pub(super) fn live_set(&self, index: usize) -> Result<LiveSet, Miss> {
         let segment = &self.segments[index];
@@ -113,6 +110,10 @@ impl State {
         {
             return Ok((self.open.records.clone(), None));
         }
+        let recent = self.shared.caches.borrow().recent(key, seq, wants_bodies);
+        if let Some(batch) = recent.filter(|_| !self.segments[index].is_damaged) {
+            return Ok(batch);
+        }
         let directory = self.directory(index)?;
         let at = position(&directory, seq);
         let entry = *directory.get(at).ok_or_else(|| Miss::damaged(index))?;
@@ -124,6 +125,7 @@ impl State {
         let records = caches.records.get((key, entry.offset));
         let bodies = wants_bodies.then(|| caches.bodies.get((key, entry.offset))).flatten();
         if let Some(records) = records.filter(|_| bodies.is_some() == wants_bodies) {
+            caches.recent = Some((key, (records.clone(), bodies.clone())));
             return Ok((records, bodies));
         }
         // Small bodies cost less than the second read that is likely to follow.
@@ -142,7 +144,8 @@ impl State {
         {
             return;
         }
-        let (reader, copy) = (self.writer.reader(file), request.clone());
+        let (mut reader, copy) = (self.writer.reader(file), request.clone());
+        reader.is_sequential = request.is_sequential(self.shared.options.batch_bytes as u64);
         let task = self.io.spawn(Queue::Short, move |_| copy.run(&reader));
         self.shared.loading_bytes.update(|bytes| bytes + request.len());
         let lease = self.shared.caches.borrow_mut().lease();
@@ -195,7 +198,7 @@ impl State {
     }
 
     /// Keeps a growing window of batches loaded ahead of a sequential reader. The kernel's
-    /// read-ahead is off, because it would multiply the cost of random reads.
+    /// read-ahead would multiply the cost of random reads, so only long runs use it.
     fn read_ahead(&mut self, index: usize, directory: &[Entry], at: usize, wants_bodies: bool) {
         let mut run = self.continue_run(index, directory, at, wants_bodies);
         let with_bodies = run.since_body < SKIPPED_BATCHES_MAX;
@@ -304,6 +307,12 @@ impl Request {
         }
     }
 
+    /// Whether it continues a long run, whose next bytes are likely to be read too.
+    fn is_sequential(&self, batch_bytes: u64) -> bool {
+        matches!(self, Self::Batches { entries, with_bodies: true } if entries.len() > 1)
+            && self.len() >= batch_bytes * SEQUENTIAL_BATCHES_MIN
+    }
+
     fn len(&self) -> u64 {
         match self {
             Self::Footer(extent) | Self::Bitmap(extent) => extent.len.into(),
@@ -318,5 +327,7 @@ impl Request {
 const LOADS_MAX: usize = 64;
 /// Read-ahead starts with this batch of a run.
 const RUN_BATCHES_MIN: usize = 3;
+/// The kernel reads ahead of requests with the size of so many batches.
+const SEQUENTIAL_BATCHES_MIN: u64 = 64;
 /// A reader is sequential if it skips fewer batches.
 const SKIPPED_BATCHES_MAX: usize = 4;

@@ -51,6 +51,7 @@ impl State {
     }
 
     pub(super) fn read_body(&mut self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Miss> {
+        self.cache_credit = self.shared.options.cache_bytes;
         let Some((index, _)) = self.locate(seq)? else { return Ok(false) };
         let (records, bodies) = self.batch(index, seq, true)?;
         let body = records.find(seq).ok_or_else(|| Miss::damaged(index))?.body();

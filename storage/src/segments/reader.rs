@@ -24,6 +24,8 @@ pub(super) struct Reader {
     pub(super) file: u64,
     /// The queued writes, oldest first, with their offsets.
     pub(super) queued: Vec<(u64, Bytes)>,
+    /// Use the kernel's read-ahead, whose large folios take less CPU time per byte.
+    pub(super) is_sequential: bool,
 }
 
 /// A batch that was read.
@@ -125,7 +127,7 @@ impl Reader {
     /// Bytes that are missing read as zeros, so a truncated or missing file fails its checksums.
     pub(super) fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; to_usize(len)];
-        if let Some(file) = self.files.open(self.partition, self.file)? {
+        if let Some(file) = self.files.open(self.partition, self.file, self.is_sequential)? {
             file.read_into(offset, &mut bytes)?;
         }
         for (at, queued) in &self.queued {
@@ -184,4 +186,5 @@ impl Loaded {
 
 /// Reading smaller bodies that are not needed is cheaper than another request.
 const GAP_BYTES_MAX: u64 = 16 << 10;
-const READ_BYTES_MAX: u64 = 1 << 20;
+/// The buffer of a read stays in the CPU cache while it is verified and copied.
+const READ_BYTES_MAX: u64 = 256 << 10;

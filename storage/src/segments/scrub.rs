@@ -187,7 +187,7 @@ impl Verifier {
     }
 
     fn reader(&self, partition: PartitionId, file: u64) -> Reader {
-        Reader { files: self.0.clone(), partition, file, queued: Vec::new() }
+        Reader { files: self.0.clone(), partition, file, queued: Vec::new(), is_sequential: false }
     }
 }
 

@@ -27,6 +27,9 @@ pub(super) struct State {
     pub(super) segments: VecDeque<Segment>,
     /// The newest messages of the active segment.
     pub(super) open: Batch,
+    /// The bytes of new bodies that are still cached. Reading a body renews it, so a partition
+    /// without readers neither evicts the data of others nor writes to cold memory.
+    pub(super) cache_credit: u64,
     pub(super) usage: Usage,
     pub(super) last_seq: u64,
     pub(super) last_time: u64,
@@ -58,6 +61,7 @@ impl State {
         Self {
             io: shared.io.for_partition(id),
             writer: Writer::new(shared.clone(), id),
+            cache_credit: shared.options.cache_bytes.min(CACHE_CREDIT_INITIAL),
             shared,
             id,
             settings: Settings::default(),
@@ -170,7 +174,10 @@ impl State {
         let entry = self.writer.append(&mut segment.summary, |it| it.batch(&batch, compress));
         let mut caches = self.shared.caches.borrow_mut();
         caches.records.offer((segment.key, entry.offset), batch.records);
-        caches.bodies.offer((segment.key, entry.offset), Arc::new(batch.bodies));
+        if self.cache_credit > 0 {
+            self.cache_credit = self.cache_credit.saturating_sub(batch.bodies.len() as u64);
+            caches.bodies.offer((segment.key, entry.offset), Arc::new(batch.bodies));
+        }
         drop(caches);
         segment.directory_mut().push(entry);
         if segment.summary.len >= target || segment.directory_mut().len() >= BATCHES_MAX {
@@ -312,5 +319,6 @@ impl State {
 
 /// Bounds the directory, which is resident while the segment is active.
 const BATCHES_MAX: usize = 4096;
+const CACHE_CREDIT_INITIAL: u64 = 2 << 20;
 /// A byte of a changed bitmap is pinned in memory, so it counts as so many bytes of the WAL.
 const BITMAP_DEBT: u64 = 8;

@@ -197,7 +197,7 @@ impl Writer {
             Op::Write { .. } | Op::Truncate { .. } | Op::Sync { .. } => None,
         });
         let (files, partition) = (self.shared.files.clone(), self.partition);
-        Reader { files, partition, file, queued: queued.collect() }
+        Reader { files, partition, file, queued: queued.collect(), is_sequential: false }
     }
 
     /// Any file that awaits its removal may hold a message that was just erased.

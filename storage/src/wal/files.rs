@@ -26,6 +26,9 @@ const READY_FILES: usize = 2;
 const GROWTH_PERIOD: Duration = Duration::from_secs(2);
 /// The mean block size above which zero-filling costs more than the metadata updates it saves.
 const BULK_BLOCK_BYTES: u64 = 32 << 10;
+/// A zero-filled file is at most this fraction of what the burst has written. The files that are
+/// ready when it ends were filled in vain.
+const ZERO_FILL_DIVISOR: u64 = 4;
 const TEMPORARY: &str = "new";
 
 /// The directory of one WAL.
@@ -67,6 +70,8 @@ pub(super) struct Files {
     pub(super) size_limit: u64,
     preallocation: Preallocation,
     rotated_at: Time,
+    /// The bytes of the files that were filled since the last renewal.
+    filled_bytes: u64,
     /// Set while the disk is full.
     pub(super) retry_at: Option<Time>,
 }
@@ -184,6 +189,7 @@ impl Files {
             size_limit: u64::MAX,
             preallocation: Preallocation::Written,
             rotated_at: Time::ZERO,
+            filled_bytes: 0,
             retry_at: None,
         }
     }
@@ -225,9 +231,11 @@ impl Files {
         let (now, filled) = (self.io.now(), self.active().size);
         if !self.is_renewing() {
             let is_fast = now.since(self.rotated_at) < GROWTH_PERIOD;
-            self.size = if is_fast { self.size * 4 } else { self.size / 2 }
-                .clamp(self.size_min, self.size_max);
             let is_bulk = filled / blocks.max(1) >= BULK_BLOCK_BYTES;
+            self.filled_bytes += filled;
+            let size = if is_fast { self.size * 4 } else { self.size / 2 };
+            let limit = if is_bulk { size } else { self.filled_bytes / ZERO_FILL_DIVISOR };
+            self.size = size.min(limit).clamp(self.size_min, self.size_max);
             self.preallocation =
                 if is_bulk { Preallocation::Reserved } else { Preallocation::Written };
         }
@@ -240,6 +248,7 @@ impl Files {
     pub(super) fn renew(&mut self) {
         self.boundary = self.last_number + 1 + u64::from(self.preparing.is_some());
         (self.size, self.preallocation) = (self.size_min, Preallocation::Written);
+        self.filled_bytes = 0;
         let pool = std::mem::take(&mut self.pool);
         self.remove(pool);
     }
@@ -350,7 +359,7 @@ fn allocate(fs: &Fs, path: &Path, size: u64, preallocation: Preallocation) -> Re
     }
     let file = fs.create(path, Access::Cached)?;
     // Larger writes make larger folios, which each small fsync would write back whole.
-    let zeros = [0; 4 * PAGE];
+    let zeros = [0; PAGE];
     for at in (0..size).step_by(zeros.len()) {
         let len = usize::try_from(size - at).map_or(zeros.len(), |left| left.min(zeros.len()));
         file.write(at, &zeros[..len])?;

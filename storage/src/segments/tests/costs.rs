@@ -126,3 +126,15 @@ fn compression_shrinks_json() {
     shard.checkpoint();
     assert!(shard.disk_use() * 7 < shard.segments.totals().bytes);
 }
+
+#[test]
+fn new_bodies_are_cached_only_while_the_partition_has_readers() {
+    let mut shard = shard();
+    shard.fill(800, 10_000);
+    shard.settle();
+    assert!(shard.store.cached_bytes() < 3 << 20);
+    assert_eq!(shard.body(700), Some(body(700, 10_000)));
+    shard.fill(800, 10_000);
+    shard.settle();
+    assert_eq!(shard.segments.read_body(1500, &mut Vec::new()), Ok(true));
+}

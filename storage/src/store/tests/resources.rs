@@ -144,3 +144,14 @@ fn removals_commit_after_another_program_fills_the_disk() {
         assert_eq!((was_full, server.stores[0].health()), (true, Health::Ok));
     }
 }
+
+#[test]
+fn a_burst_of_small_writes_prepares_little_more_than_it_uses() {
+    let mut server = Server::with(Options::new("/store".into(), 1), 1);
+    let partition = server.create(A);
+    for _ in 0..1000 {
+        partition.put(b"key", &[1; 8000]);
+        assert!(server.commit(&partition));
+    }
+    assert!(server.bytes(".wal") < 2 * 1000 * 8000, "{:?}", server.files(".wal"));
+}
