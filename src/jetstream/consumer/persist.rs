@@ -41,7 +41,7 @@ impl Consumer {
     /// Persists a change that has been applied.
     pub(crate) fn log(&mut self, core: &Core, change: Change) {
         // The interval grows with the state, so checkpoints add a constant cost per change.
-        let changes_max = CHANGES_MIN.max(4 * self.state_len());
+        let changes_max = CHANGES_MIN.max(self.state_len());
         let Some(Persistence { table, progress_key, changes: Some(changes), scratch }) =
             &mut self.persistence
         else {
