@@ -28,14 +28,9 @@ INTENDED = (
         r"^advisories/terminated .*Unacknowledged message was deleted",
     ),
     Intended(
-        "A change of `num_replicas` sends one `STREAM.UPDATED` advisory",
-        r'^advisories/stream_action .*"modify"',
-        lambda plan, it: (
-            plan.topology == "cluster"
-            and is_count(it.ours)
-            and is_count(it.reference)
-            and it.ours < it.reference
-        ),
+        "In a cluster, advisories are not repeated",
+        r'^advisories/(stream_action .*"modify"|consumer_action .*"create")',
+        lambda plan, it: plan.topology == "cluster" and is_less(it.ours, it.reference),
     ),
     Intended(
         "`stream_seq` of a consumer's `delivered` and `ack_floor`",
@@ -44,17 +39,26 @@ INTENDED = (
     Intended(
         "`num_redelivered` includes messages that have reached `max_deliver`",
         r"/num_redelivered$",
-        lambda _, it: it.ours > it.reference and it.context["config"]["max_deliver"] > 0,
+        lambda _, it: is_less(it.reference, it.ours) and it.context["config"]["max_deliver"] > 0,
     ),
     Intended(
         "A purge does not move the `consumer_seq` of the `ack_floor` past them",
         r"^consumers/\w+/ack_floor/consumer_seq$",
-        lambda _, it: it.ours < it.reference and it.context["config"]["max_deliver"] > 0,
+        lambda _, it: is_less(it.ours, it.reference) and it.context["config"]["max_deliver"] > 0,
     ),
     Intended(
         "The `seq` of a source with a filter includes the messages that it skipped",
         r"/sources/\w+/seq$",
         lambda _, it: is_count(it.ours) and "filter_subject" in it.context["config"]["sources"][0],
+    ),
+    Intended(
+        "A consumer that a work queue rejects never counts towards `consumer_count`",
+        r"/state/consumer_count$",
+        lambda plan, it: (
+            plan.topology == "cluster"
+            and it.context["config"]["retention"] == "workqueue"
+            and is_less(it.ours, it.reference)
+        ),
     ),
     Intended(
         "A stream that has never had a message keeps `first_seq` 0",
@@ -98,6 +102,10 @@ LEAF_DENY = "A leaf node's subscribe deny list applies only to messages from the
 def avoids_publish(plan, server, subject):
     """A message that would make all later state differ; see `LEAF_DENY`."""
     return "permissions" in plan.setup and is_leaf(server) and subject == "ev.private"
+
+
+def is_less(left, right):
+    return is_count(left) and is_count(right) and left < right
 
 
 def is_count(value):

@@ -109,7 +109,8 @@ class Session:
         def handle(message):
             self.deliveries[f"{owner} on {subscription.subject}"].append(normalise.message(message))
             if message.payload == "request":
-                client.publish(message.reply, f"response of {owner}")
+                # All responses are equal, because an import passes on only the first to arrive.
+                client.publish(message.reply, "response")
             elif message.reply.startswith("$JS.ACK.") and not subscription.subject.endswith(">"):
                 self.jetstream.on_delivery(message)
 
