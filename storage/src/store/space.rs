@@ -65,7 +65,7 @@ impl Space {
             is_exhausted: false,
             is_full: false,
         };
-        space.is_full = space.free < space.margin();
+        space.is_full = space.available(0, 0) == 0;
         Ok(space)
     }
 
@@ -93,9 +93,9 @@ impl Space {
                 Err(error) => self.io.report(error),
             }
             // The gap between the two thresholds keeps the state from flapping.
-            let needed =
-                self.margin() + unflushed + if self.is_full { self.reserve.bytes } else { 0 };
-            self.is_full = self.is_exhausted || self.free < needed;
+            let needed = unflushed + if self.is_full { self.reserve.bytes } else { 0 };
+            // Writers pause without available bytes, and only a full store probes without writes.
+            self.is_full = self.is_exhausted || self.available(self.appended, needed) == 0;
         }
         let (written, age) = (appended - self.appended, self.io.now().since(self.probed_at));
         let is_due = (self.is_exhausted && self.has_reserve)

@@ -155,3 +155,16 @@ fn a_burst_of_small_writes_prepares_little_more_than_it_uses() {
     }
     assert!(server.bytes(".wal") < 2 * 1000 * 8000, "{:?}", server.files(".wal"));
 }
+
+#[test]
+fn an_idle_store_is_never_congested() {
+    let margin = Server::new().options.reserve_bytes;
+    for free in (margin..3 * margin).step_by(4096) {
+        let mut server = Server::new();
+        server.wait(Duration::from_secs(5));
+        server.disk.set_free_space(Some(free));
+        server.restart();
+        server.wait(Duration::from_secs(5));
+        assert_ne!(server.stores[0].health(), Health::Congested, "{free}");
+    }
+}
