@@ -271,6 +271,12 @@ impl Streams {
             Deferred::Message { message, _permit } => {
                 let is_loaded = self.prefetch(slot, &message).is_ok();
                 let backlog = self.backlogs.streams.entry(slot).or_default();
+                if message.subscription != API_ID
+                    && self.streams[slot as usize].messages.is_rebuilding_index()
+                {
+                    // A publish that proceeded would block the shard for the rest of the rebuild.
+                    backlog.prefetches = backlog.prefetches.min(1);
+                }
                 let is_first_miss = backlog.prefetches == 0;
                 let is_loading = !is_loaded && backlog.prefetches < PREFETCHES_MAX;
                 backlog.prefetches = if is_loading { backlog.prefetches + 1 } else { 0 };

@@ -3,6 +3,8 @@
 //! A consumer delivers a bounded number of messages per turn, and backs off while its subscriber is
 //! slow.
 
+use std::rc::Rc;
+
 use serde::Serialize;
 use storage::Meta;
 
@@ -15,7 +17,7 @@ use crate::base::ids::AccountId;
 use crate::jetstream::bus::{Destination, MessageBus, PublishOutcome, publish};
 use crate::jetstream::core::{Core, MESSAGE_VISITS};
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::bodies::{LoadedMessage, Reader, Wait};
+use crate::jetstream::stream::bodies::{Evicted, LoadedMessage, Reader, Wait};
 use crate::jetstream::stream::headers::{extend_headers, line};
 
 /// Messages that a consumer delivers before yielding.
@@ -39,6 +41,8 @@ struct Next {
     seq: u64,
     deliveries: u32,
     stored: Meta,
+    /// It is no longer in the stream, and so not in `num_pending`.
+    is_evicted: bool,
 }
 
 /// The body of NAK, TERM and max-deliveries advisories, and of the ack metric.
@@ -92,6 +96,8 @@ impl Stream {
                     break;
                 }
             }
+        } else {
+            consumer.evicted = None;
         }
         if !acked.is_empty() {
             // One record covers all deliveries of the turn.
@@ -114,6 +120,7 @@ impl Stream {
         bus: &mut dyn MessageBus,
     ) -> Result<Next, Flow> {
         let consumer = &mut self.consumers[slot];
+        let evicted = consumer.evicted.take().filter(|it| it.meta.seq == consumer.next);
         let pull_index = match &consumer.push {
             Some(push) if !push.is_bound || push.is_stalled() => return Err(Flow::Stop),
             Some(_) => None,
@@ -125,6 +132,9 @@ impl Stream {
         {
             consumer.end_pull(core, bus, self.account, pull_index, "408 Request Timeout");
             return Err(Flow::Continue);
+        }
+        if let Some(evicted) = evicted.filter(|it| consumer.may_deliver(core.now, &it.meta)) {
+            return self.next_evicted(core, slot, pull_index, evicted);
         }
         let Ok(pick) = consumer.pick(&self.messages) else {
             return Err(self.park_consumer(core, slot, Wait::Disk));
@@ -144,13 +154,35 @@ impl Stream {
             return Err(Flow::Stop);
         }
         match self.read_body(core, &stored) {
-            Ok(true) => Ok(Next { pull_index, seq, deliveries, stored }),
+            Ok(true) => Ok(Next { pull_index, seq, deliveries, stored, is_evicted: false }),
             Ok(false) => {
                 self.consumers[slot].skip(seq);
                 Err(Flow::Continue)
             }
-            Err(wait) => Err(self.park_consumer(core, slot, wait)),
+            Err(wait) => {
+                if wait == Wait::Commit {
+                    self.await_commit(seq);
+                }
+                Err(self.park_consumer(core, slot, wait))
+            }
         }
+    }
+
+    /// Selects an evicted message once it has committed.
+    fn next_evicted(
+        &mut self,
+        core: &mut Core,
+        slot: u32,
+        pull_index: Option<usize>,
+        evicted: Rc<Evicted>,
+    ) -> Result<Next, Flow> {
+        let seq = evicted.meta.seq;
+        if !self.is_visible(seq) {
+            self.consumers[slot].evicted = Some(evicted);
+            return Err(self.park_consumer(core, slot, Wait::Commit));
+        }
+        core.body.clone_from(&evicted.body);
+        Ok(Next { pull_index, seq, deliveries: 1, stored: evicted.meta.clone(), is_evicted: true })
     }
 
     /// Parks a consumer once, although it may run again before it is woken.
@@ -168,10 +200,11 @@ impl Stream {
         bus: &mut dyn MessageBus,
         acked: &mut Vec<u64>,
     ) -> Flow {
-        let Next { pull_index, seq, deliveries, stored } = match self.find_next(slot, core, bus) {
-            Ok(next) => next,
-            Err(flow) => return flow,
-        };
+        let Next { pull_index, seq, deliveries, stored, is_evicted } =
+            match self.find_next(slot, core, bus) {
+                Ok(next) => next,
+                Err(flow) => return flow,
+            };
         let (account, name) = (self.account, &*self.config.name);
         let consumer = &mut self.consumers[slot];
         if let Some(pull_index) = pull_index
@@ -186,7 +219,8 @@ impl Stream {
         {
             return consumer.on_no_interest(core, account, self.slot, Some(pull_index));
         }
-        let (reply, size) = consumer.encode_reply(core, seq, &stored, deliveries);
+        let left = consumer.num_pending.saturating_sub(u64::from(deliveries == 1 && !is_evicted));
+        let (reply, size) = consumer.encode_reply(core, &stored, deliveries, left);
         if let Some(pull_index) = pull_index
             && consumer.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
         {
@@ -209,6 +243,7 @@ impl Stream {
         }
         let change = Change::Delivered { seq, deliveries, at: core.now };
         consumer.apply(change);
+        consumer.num_pending = left;
         consumer.update_pace(core.now, stored.time, size);
         if consumer.config.ack_policy == AckPolicy::None {
             acked.push(seq);
@@ -237,18 +272,23 @@ fn headers_size(stored: &Meta) -> usize {
 }
 
 impl Consumer {
+    /// Whether `max_ack_pending` and the pacing allow a first delivery now.
+    fn may_deliver(&self, now: u64, meta: &Meta) -> bool {
+        !self.is_full() && self.listed.is_empty() && self.paced_until(now, meta.time).is_none()
+    }
+
     /// Builds `<ack subject>@<original subject>` in the scratch buffer, which the caller must put
     /// back. Also returns the delivery's size for byte limits.
     fn encode_reply(
         &self,
         core: &mut Core,
-        seq: u64,
         stored: &Meta,
         deliveries: u32,
+        left: u64,
     ) -> (Vec<u8>, u64) {
         let mut reply = std::mem::take(&mut core.scratch);
         reply.clear();
-        self.write_ack_subject(&mut reply, seq, stored, deliveries);
+        self.write_ack_subject(&mut reply, stored, deliveries, left);
         let sent = if self.config.headers_only {
             headers_size(stored)
         } else {

@@ -30,6 +30,7 @@ use self::state::{Pending, Progress};
 use super::core::{Core, Timer};
 use super::json::Stamp;
 use super::quotas::{Permit, Resource};
+use super::stream::bodies::Evicted;
 use super::stream::messages::Messages;
 use super::stream::scan::SEARCH_EFFORT_MAX;
 use crate::base::ids::{AccountId, SubscriptionId};
@@ -75,6 +76,10 @@ pub(crate) struct Consumer {
     /// Unacknowledged messages that reached `max_deliver`.
     exhausted: BTreeSet<u64>,
     pub(crate) num_pending: u64,
+    /// False until `num_pending` has been computed for the first time.
+    is_counted: bool,
+    /// The message at its cursor, which a limit has evicted before it could be delivered.
+    pub(crate) evicted: Option<Rc<Evicted>>,
     /// Waiting pull requests.
     pub(crate) waiting: VecDeque<Pull>,
     pub(crate) pins: Vec<Pin>,
@@ -143,6 +148,8 @@ impl Consumer {
             deliveries: BTreeMap::new(),
             exhausted: BTreeSet::new(),
             num_pending: 0,
+            is_counted: false,
+            evicted: None,
             waiting: VecDeque::new(),
             pins: Vec::new(),
             push: config.is_push().then(Box::default),
@@ -169,6 +176,7 @@ impl Consumer {
     /// Applies a validated configuration, except for its filters.
     fn configure(&mut self, config: ConsumerConfig) {
         self.permit.resize(config.memory_size());
+        self.evicted = None;
         let before = std::mem::replace(&mut *self.config, config);
         if before.rate_limit_bps != self.config.rate_limit_bps {
             // The remaining delay was computed for the old rate.
@@ -213,10 +221,10 @@ impl Consumer {
             || self.listed.contains(&seq)
     }
 
-    /// Handles a new matching message. `is_counted` means that `num_pending` is up to date.
-    pub(crate) fn on_stored(&mut self, seq: u64, is_counted: bool) {
+    /// Handles a new matching message.
+    pub(crate) fn on_stored(&mut self, seq: u64) {
         if seq >= self.next {
-            if is_counted && self.num_pending == 0 {
+            if self.is_counted && self.num_pending == 0 {
                 // Nothing before it matches, which saves a search.
                 self.next = seq;
             }
@@ -244,7 +252,7 @@ impl Consumer {
         }
         self.listed.clear();
         self.charge_start_list();
-        self.num_pending = 0;
+        (self.num_pending, self.evicted) = (0, None);
     }
 
     /// Skips a corrupt message.
@@ -320,24 +328,19 @@ impl Consumer {
         self.num_pending + self.redeliveries.len() as u64
     }
 
-    /// Appends the acknowledgement subject of the next delivery.
+    /// Appends the acknowledgement subject of the next delivery, after which `left` messages remain.
     pub(crate) fn write_ack_subject(
         &self,
         out: &mut Vec<u8>,
-        seq: u64,
         stored: &Meta,
         deliveries: u32,
+        left: u64,
     ) {
         let decimal = crate::proto::encode::decimal;
         out.extend_from_slice(&self.ack_prefix);
         decimal(out, deliveries.into());
-        let is_new = u64::from(deliveries == 1);
-        let numbers = [
-            seq,
-            self.delivered.consumer_seq.saturating_add(1),
-            stored.time,
-            self.num_pending.saturating_sub(is_new),
-        ];
+        let numbers =
+            [stored.seq, self.delivered.consumer_seq.saturating_add(1), stored.time, left];
         for number in numbers {
             out.push(b'.');
             decimal(out, number);

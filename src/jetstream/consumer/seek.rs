@@ -113,6 +113,7 @@ impl Seek {
             Goal::Last(None) | Goal::LastPerSubject | Goal::Start | Goal::Reconcile(_) => 0,
         };
         consumer.num_pending = consumer.listed.len() as u64 + count;
+        consumer.is_counted = true;
         if self.is_new {
             let start = consumer.listed.first().copied().unwrap_or(consumer.next);
             consumer.delivered = SequencePair { stream_seq: start - 1, ..SequencePair::default() };

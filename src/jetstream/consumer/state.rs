@@ -107,7 +107,6 @@ impl Consumer {
         if deliveries == 1 {
             self.advance_past(seq);
             self.delivered.stream_seq = seq;
-            self.num_pending = self.num_pending.saturating_sub(1);
         } else {
             self.deliveries.insert(seq, deliveries);
         }

@@ -7,7 +7,8 @@
 //!
 //! Parked requests count against a per-account quota.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
 
 use storage::{Meta, Pending, Ticket};
 
@@ -43,17 +44,29 @@ impl From<Pending> for Wait {
 
 /// The parked readers of a stream.
 #[derive(Default)]
-pub(crate) struct Readers([Vec<Waiting>; 2]);
+pub(crate) struct Readers {
+    /// By [`Wait`].
+    waiting: [Vec<Waiting>; 2],
+    /// The messages whose commit a consumer has waited for.
+    awaited: BTreeSet<u64>,
+}
+
+/// A message that a limit has removed while a consumer was waiting for its commit. It is still
+/// delivered, or the watcher of a key that changes faster than it commits would receive nothing.
+pub(crate) struct Evicted {
+    pub(crate) meta: Meta,
+    pub(crate) body: Vec<u8>,
+}
 
 impl Readers {
     #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.iter().all(Vec::is_empty)
+        self.waiting.iter().all(Vec::is_empty)
     }
 
     /// Schedules the readers that wait for an event. They may have to wait again.
     pub(crate) fn wake(&mut self, core: &mut Core, event: Wait) {
-        core.ready_readers.extend(std::mem::take(&mut self.0[event as usize]));
+        core.ready_readers.extend(std::mem::take(&mut self.waiting[event as usize]));
     }
 }
 
@@ -105,6 +118,32 @@ impl Stream {
         Ok(is_found && core.body.len() >= meta.header_len as usize + 2)
     }
 
+    /// Records that a consumer waits for the commit of a message.
+    pub(crate) fn await_commit(&mut self, seq: u64) {
+        while self.readers.awaited.first().is_some_and(|first| self.is_visible(*first)) {
+            self.readers.awaited.pop_first();
+        }
+        self.readers.awaited.insert(seq);
+    }
+
+    /// Removes a message to enforce a limit. Consumers that wait for its commit get a copy.
+    pub(super) fn evict(&mut self, core: &mut Core, seq: u64) -> bool {
+        let mut body = Vec::new();
+        let is_copied = self.readers.awaited.remove(&seq)
+            && self.messages.read_body(seq, &mut body) == Ok(true);
+        let Some(meta) = self.take(core, seq) else { return false };
+        if is_copied {
+            let evicted = Rc::new(Evicted { meta, body });
+            let visits = self.consumers.for_each_matching(&evicted.meta.subject, |consumer| {
+                if consumer.next == seq && consumer.has_demand() {
+                    consumer.evicted = Some(Rc::clone(&evicted));
+                }
+            });
+            core.charge(visits + evicted.body.len() / COPIED_BYTES_PER_VISIT);
+        }
+        true
+    }
+
     /// Parks a reader.
     pub(crate) fn park(&mut self, core: &mut Core, wait: Wait, reader: Reader) {
         let size = match &reader {
@@ -115,7 +154,7 @@ impl Stream {
         let permit = size.map(|size| {
             core.quotas.charge(self.account, Resource::ReadBytes, size.max(REQUEST_BYTES_MIN))
         });
-        self.readers.0[wait as usize].push(Waiting { reader, _permit: permit });
+        self.readers.waiting[wait as usize].push(Waiting { reader, _permit: permit });
     }
 }
 

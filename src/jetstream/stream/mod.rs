@@ -357,7 +357,7 @@ impl Stream {
         let flags = if is_marker { MARKER } else { 0 };
         self.messages.append(Message { seq, time, subject, header_len, expires, flags, body });
         let visits = self.consumers.for_each_matching(subject, |consumer| {
-            consumer.on_stored(seq, self.is_complete);
+            consumer.on_stored(seq);
             if consumer.has_demand() {
                 consumer.wake(core, self.slot);
             }

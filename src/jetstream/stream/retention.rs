@@ -22,7 +22,7 @@ impl Stream {
     /// Enforces the limits after a message was stored on `subject`.
     pub(crate) fn enforce(&mut self, core: &mut Core, subject: &[u8]) {
         while let Some(seq) = blocking(|| self.excess_of_subject(subject))
-            && self.take(core, seq).is_some()
+            && self.evict(core, seq)
         {}
         if self.config.discard == Discard::Old && self.is_over_limits(0, 0) {
             if self.tasks.is_running() {
@@ -36,7 +36,7 @@ impl Stream {
 
     /// Removes the oldest messages until `max_msgs` and `max_bytes` hold.
     pub(crate) fn enforce_totals(&mut self, core: &mut Core) {
-        while self.is_over_limits(0, 0) && self.take(core, self.messages.first_seq()).is_some() {}
+        while self.is_over_limits(0, 0) && self.evict(core, self.messages.first_seq()) {}
     }
 
     /// The oldest message of a subject, if it exceeds `max_msgs_per_subject`.

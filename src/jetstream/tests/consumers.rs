@@ -145,3 +145,15 @@ fn messages_longer_than_a_segment_survive_a_restart() {
     let found: Vec<_> = (1..=5).map(|seq| server.process.payload(0, seq).len()).collect();
     assert_eq!(found, [1_500_000, 10, 2_500_000, 1_200_000, 1]);
 }
+
+#[test]
+fn a_delete_marker_at_startup_does_not_move_consumers() {
+    let config = json!({"allow_msg_ttl": true, "subject_delete_marker_ttl": SECOND});
+    let mut server = Server::new(&config);
+    server.consumer("C", &json!({}));
+    server.process.send_with(b"s.expiring", "NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", "");
+    server.publish(["s.a", "s.b"]);
+    server.sim.advance(Duration::from_secs(2));
+    let mut server = server.restart();
+    assert_eq!(server.pull("C", 9), [(2, 1), (3, 1), (4, 1)]);
+}

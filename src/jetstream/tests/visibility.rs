@@ -108,3 +108,53 @@ fn deleted_sequences_are_listed() {
     let info = server.call("STREAM.INFO.S", &json!({"deleted_details": true}));
     assert_eq!(info["state"]["deleted"], json!(deleted));
 }
+
+#[test]
+fn a_key_that_changes_faster_than_it_commits_can_be_watched() {
+    for limit in ["max_msgs_per_subject", "max_msgs"] {
+        let mut server = Server::new(&json!({limit: 1}));
+        server.consumer("C", &json!({"deliver_subject": "in.watch"}));
+        server.process.send("s.a", "");
+        for _ in 0..100 {
+            assert!(server.process.bus.delivered <= committed_seq(&server));
+            server.turn();
+            server.process.send("s.a", "");
+        }
+        assert!(server.process.bus.delivered > 50, "{limit}");
+        server.settle();
+        let deliveries = server.take_sent("in.watch");
+        let seqs: Vec<_> = deliveries.iter().filter_map(Sent::delivery).collect();
+        assert!(seqs.is_sorted_by(|a, b| a.0 < b.0) && seqs.ends_with(&[(101, 1)]), "{seqs:?}");
+        seqs.iter().for_each(|(seq, _)| server.ack("C", *seq, "+ACK"));
+        let info = server.call("CONSUMER.INFO.S.C", &Value::Null);
+        assert_eq!([&info["num_pending"], &info["num_ack_pending"]], [0, 0]);
+    }
+}
+
+fn committed_seq(server: &Server) -> u64 {
+    server.process.jetstream.streams[0].messages.committed_seq()
+}
+
+#[test]
+fn a_publish_waits_for_the_rebuild_of_the_subject_index() {
+    let sim = SimWorld::with(SimOptions::default());
+    let mut server = Server { process: Process::start_tiny(&sim), sim };
+    server.configure("CREATE", &json!({"max_msgs_per_subject": 10_000}));
+    for _ in 0..40 {
+        (0..100).for_each(|_| server.process.send("s.a", &"x".repeat(200)));
+        server.settle();
+    }
+    (0..3).for_each(|_| server.advance(10 * SECOND));
+    let disk = server.process.ring.disk();
+    let (index, _) =
+        disk.files().into_iter().find(|it| it.0.extension() == Some("idx".as_ref())).unwrap();
+    server.process.ring.kill();
+    server.sim.ring_at([10, 0, 0, 1].into()).disk().damage(&index, 0);
+    server.process = Process::start_tiny(&server.sim);
+    let before = server.process.store.stats().blocking_reads;
+    server.process.send("s.a", "");
+    server.settle();
+    assert_eq!(server.response(server.process.last_request()).unwrap()["seq"], 4001);
+    let stats = server.process.store.stats();
+    assert_eq!((stats.index_failures, stats.blocking_reads), (1, before));
+}

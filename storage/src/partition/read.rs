@@ -103,6 +103,11 @@ impl Partition {
         self.state().messages.subjects(from, visit)
     }
 
+    /// Whether reads by subject wait for work that grows with the partition.
+    pub fn is_rebuilding_index(&self) -> bool {
+        self.state().messages.as_durable().is_some_and(|it| it.subjects.is_rebuilding())
+    }
+
     /// The ranges dropped because of corruption, in order. They persist until repaired or cleared.
     pub fn lost(&self) -> Vec<Lost> {
         self.state().messages.lost()

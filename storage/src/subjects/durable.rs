@@ -113,6 +113,11 @@ impl DurableIndex {
         }
     }
 
+    /// Whether a rebuild or a sweep is in progress.
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        self.rebuild_from().is_some() || self.state().sweep.is_some()
+    }
+
     /// Adds the first live message at or after [`rebuild_from`](Self::rebuild_from).
     pub(crate) fn rebuild(&self, subject: &[u8], seq: u64) {
         // Not refreshed: if the rebuild starts over, that happens at the next `rebuild_from`.
