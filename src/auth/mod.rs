@@ -147,6 +147,8 @@ pub struct Identity {
     pub display_name: Box<str>,
     /// The account that it belongs to.
     pub account: AccountId,
+    /// The tags in its JWT.
+    pub tags: Vec<Box<str>>,
     /// The key that has signed its JWT, if it has one.
     pub issuer: Option<Box<str>>,
     /// Its permissions; without, everything is allowed.
@@ -308,6 +310,19 @@ impl Authenticator {
         }
         let delegation = self.delegation.as_ref()?;
         self.is_delegated(delegation, presented, verdict).then_some(delegation.account)
+    }
+
+    /// The account that the resolver must look up before a rejection is final, if any.
+    #[must_use]
+    pub fn account_to_look_up(
+        &self,
+        presented: &Credentials<'_>,
+        verdict: &Verdict,
+    ) -> Option<Box<str>> {
+        let (Rule::Jwts(trust), Verdict::Untrusted(reason)) = (&self.rule, verdict) else {
+            return None;
+        };
+        trust.account_to_look_up(presented.jwt?, reason)
     }
 
     /// Authenticates with a callout-issued JWT whose signature is already verified.

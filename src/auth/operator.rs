@@ -1,7 +1,7 @@
 //! JWT authentication in operator mode: the account signs the user's claims, and the user signs the
 //! nonce.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use nkeys::KeyPair;
 use ring::Time;
 
+use super::account::{Accounts, Discovery};
 use super::callout;
 use super::connect_times;
 use super::nkey::{self, SignatureError};
@@ -23,9 +24,8 @@ use crate::base::subject::is_valid_filter;
 /// The trusted accounts.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Trust {
-    /// By public key.
-    accounts: BTreeMap<Box<str>, (AccountId, Arc<JwtAccount>)>,
-    by_id: BTreeMap<AccountId, Arc<JwtAccount>>,
+    /// Those with a JWT are trusted.
+    accounts: Arc<Accounts>,
     /// Users must be signed with signing keys, not with their accounts' own.
     is_strict: bool,
     /// The only accounts, beside the system account, whose users may log in. Empty for all.
@@ -123,15 +123,25 @@ impl Eq for JwtAccount {}
 
 impl Trust {
     /// Trusts these accounts. With `is_strict`, their identity keys may not sign users.
-    pub fn new(
-        accounts: impl Iterator<Item = (AccountId, Arc<JwtAccount>)>,
-        is_strict: bool,
-    ) -> Self {
-        let by_id: BTreeMap<_, _> = accounts.collect();
-        let named = by_id
-            .iter()
-            .map(|(id, account)| (account.jwt.subject.clone(), (*id, Arc::clone(account))));
-        Self { accounts: named.collect(), by_id, is_strict, ..Self::default() }
+    #[must_use]
+    pub fn new(accounts: Arc<Accounts>, is_strict: bool) -> Self {
+        Self { accounts, is_strict, pinned: BTreeSet::new(), sentinel: None }
+    }
+
+    fn account(&self, id: AccountId) -> Option<&JwtAccount> {
+        (id.index() < self.accounts.len()).then(|| self.accounts.get(id).jwt.as_deref())?
+    }
+
+    /// The account to look up, if a newer JWT of it might admit a user that was rejected.
+    pub(super) fn account_to_look_up(&self, jwt: &str, reason: &JwtRejection) -> Option<Box<str>> {
+        let is_outdated = matches!(reason, JwtRejection::UnknownAccount | JwtRejection::Account(_));
+        if !is_outdated || self.accounts.discovery != Discovery::OnDemand {
+            return None;
+        }
+        let user = Jwt::<User>::decode_again(jwt).ok()?;
+        let key = user.issuer_account();
+        let is_system = key == self.accounts.name(AccountId::SYSTEM);
+        (self.pinned.is_empty() || is_system || self.pinned.contains(key)).then(|| key.into())
     }
 
     /// Admits only users of these accounts and of the system account, unless the set is empty.
@@ -166,7 +176,7 @@ impl Trust {
 
     /// Whether the account's auth callout applies to this user.
     pub(super) fn delegates(&self, identity: &Identity) -> bool {
-        let Some(account) = self.by_id.get(&identity.account) else { return false };
+        let Some(account) = self.account(identity.account) else { return false };
         let exempt = &account.jwt.claims.authorization.auth_users;
         !exempt.is_empty() && !identity.user.as_ref().is_some_and(|user| exempt.contains(user))
     }
@@ -183,8 +193,8 @@ impl Trust {
         credentials: &Credentials<'_>,
         id: AccountId,
     ) -> Recheck {
-        let now = self.by_id.get(&id).filter(|account| self.is_pinned(id, account));
-        let is_same = now.is_some() && now == earlier.by_id.get(&id);
+        let now = self.account(id).filter(|account| self.is_pinned(id, account));
+        let is_same = now.is_some() && now == earlier.account(id);
         if is_same && self.is_strict == earlier.is_strict {
             return Recheck::Unchanged;
         }
@@ -212,9 +222,10 @@ impl Trust {
         .map_err(JwtRejection::Invalid)?;
         let now = seconds(presented.now);
         user.validate(now).map_err(JwtRejection::User)?;
-        let (id, account) =
-            self.accounts.get(user.issuer_account()).ok_or(JwtRejection::UnknownAccount)?;
-        if !self.is_pinned(*id, account) {
+        let id = self.accounts.find(user.issuer_account().as_bytes());
+        let found = id.and_then(|id| Some((id, self.account(id)?)));
+        let (id, account) = found.ok_or(JwtRejection::UnknownAccount)?;
+        if !self.is_pinned(id, account) {
             return Err(JwtRejection::NotPinned);
         }
         let rights = account.rights_of(&user, self.is_strict)?;
@@ -244,9 +255,10 @@ impl Trust {
                 subscriptions: least(rights.subs, limits.subs),
             },
             expiry: Expiry::first(expires_at, account.validity.expires_at),
-            account: *id,
+            account: id,
             user: Some(user.subject),
             display_name: user.name,
+            tags: user.claims.tags,
             issuer: Some(user.issuer),
         })
     }

@@ -80,6 +80,8 @@ counters! {
     unrouted_msgs,
     /// Times internal messages or client events were dropped because their queue was full.
     unheard,
+    /// Logins that `resolver_pinned_accounts` has rejected.
+    pinned_account_fails,
     /// Messages sent to other shards.
     mailbox_out_msgs,
     /// Messages received from other shards.

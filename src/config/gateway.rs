@@ -10,7 +10,7 @@ use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
 use super::syntax::duration::quote;
 use super::syntax::tree::{Node, Position, Value};
-use super::tls::{Side, TlsOptions};
+use super::tls::{Side, TlsOptions, check_mapped_user};
 use super::unsupported;
 
 /// The default port of a gateway URL.
@@ -66,6 +66,8 @@ pub struct GatewayRemote {
     pub name: String,
     /// `url`, or `urls`
     pub urls: Vec<RouteUrl>,
+    /// `tls`: replaces that of the block for connections to this cluster.
+    pub tls: Option<TlsOptions>,
 }
 
 /// Unvalidated gateway settings.
@@ -181,7 +183,8 @@ impl ConfigReader {
             match key.to_lowercase().as_str() {
                 "name" => remote.name = self.gateway_name(value),
                 "url" | "urls" => remote.urls.extend(self.gateway_urls(value)),
-                name => self.unknown(key, name, value, unsupported::GATEWAY_REMOTES),
+                "tls" => remote.tls = self.tls(value, Side::Outbound),
+                name => self.unknown(key, name, value, &[]),
             }
         }
         if self.errors.len() > errors_before {
@@ -255,11 +258,12 @@ impl GatewaySettings {
             Advertise::parse(&text)
                 .map_err(|error| format!("invalid advertise value of {text}, err={error}"))
         };
+        check_mapped_user("gateway", self.tls.as_ref(), self.login.is_some())?;
         let mut remotes: Vec<GatewayRemote> = Vec::with_capacity(self.remotes.len());
         // Skip the local cluster, so that all clusters can share one list.
         for remote in self.remotes.into_iter().filter(|remote| remote.name != self.name) {
             match remotes.iter_mut().find(|known| known.name == remote.name) {
-                Some(known) => known.urls = remote.urls,
+                Some(known) => *known = remote,
                 None => remotes.push(remote),
             }
         }

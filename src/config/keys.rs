@@ -181,6 +181,7 @@ impl ConfigReader {
             "authorization" => self.authorization(node),
             "no_auth_user" => self.set(node, |s| &mut s.no_auth_user),
             "accounts" => self.accounts(node),
+            "default_js_domain" => self.set(node, |s| &mut s.default_js_domain),
             "mappings" | "maps" => self.settings.mappings = self.mappings(node),
             "system_account" | "system" => match &node.value {
                 Value::Text(name) if name == GLOBAL_ACCOUNT => self.errors.push(node.error(

@@ -10,6 +10,7 @@ mod accounts;
 mod authorization;
 mod cluster;
 mod compression;
+mod default_js_domain;
 mod flags;
 mod gateway;
 mod io;
@@ -23,6 +24,7 @@ mod mqtt;
 mod operator;
 mod options;
 mod reload;
+mod resolver;
 mod settings;
 mod signal;
 mod syntax;
@@ -35,12 +37,14 @@ mod websocket;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+pub(crate) use accounts::imports::{Export, Import, Kind as ShareKind};
 pub use accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
 pub use authorization::callout::CalloutOptions;
 pub use authorization::listener::{ListenerAuth, ListenerCredentials};
 pub use cluster::permissions::{RoutePermissions, SubjectRules};
 pub use cluster::route_url::RouteUrl;
 pub use cluster::{ClusterOptions, PING_INTERVAL_MAX, RouteAuthorization};
+pub use default_js_domain::domain_mappings;
 pub use flags::Flags;
 pub use gateway::{GatewayLogin, GatewayOptions, GatewayRemote};
 pub use io::Io;
@@ -49,13 +53,12 @@ pub use leafnodes::remotes::{LeafRemote, RemoteCredentials};
 pub use leafnodes::{LeafWriteOptions, LeafnodeOptions, LeafnodeUser};
 pub use log_format::LogFormat;
 pub use mqtt::MqttOptions;
-pub use operator::{
-    AccountDeletion, AccountDirectory, CheckedAccount, OperatorOptions, ResolvedAccounts,
-};
+pub use operator::{CheckedAccount, OperatorOptions, ResolvedAccounts};
 pub use options::{
     Advertise, Authorization, BusyPoll, Options, Shards, SubBarrier, User, WriteTimeout,
 };
 pub use reload::{Change, ChangedOption, Reloaded, reload};
+pub use resolver::{AccountDeletion, AccountDirectory, Resolver};
 pub use signal::{ServerSignal, SignalRequest, SignalTarget};
 pub use tls::{CertificateFiles, HandshakeFirst, TlsOptions, TlsVersion};
 pub use websocket::WebSocketOptions;

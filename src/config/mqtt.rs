@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::authorization::listener::{ListenerAuth, ListenerAuthSettings};
+use super::default_js_domain::is_domain;
 use super::keys::{ConfigReader, decode, field_warning};
 use super::listen_address::ListenAddress;
 use super::options::Options;
 use super::syntax::tree::{Node, Position, Value};
 use super::tls::{Side, TlsOptions};
-use super::unsupported;
 
 /// Options of the MQTT listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +27,8 @@ pub struct MqttOptions {
     pub max_ack_pending: u16,
     /// `js_api_timeout`: the timeout of JetStream API requests.
     pub api_timeout: Duration,
+    /// `js_domain`: the JetStream domain of the streams; empty for the local one.
+    pub js_domain: String,
     /// `stream_replicas`; `None` is the cluster size, at most three.
     pub stream_replicas: Option<u8>,
     /// `consumer_memory_storage`.
@@ -53,6 +55,7 @@ pub(super) struct MqttSettings {
     ack_wait: Option<i64>,
     max_ack_pending: Option<u16>,
     api_timeout: Option<i64>,
+    js_domain: String,
     stream_replicas: Option<i64>,
     keeps_consumers_in_memory: bool,
     consumer_inactive_threshold: Option<i64>,
@@ -103,6 +106,7 @@ impl ConfigReader {
                     self.errors.push(node.error(text));
                 }
             }
+            "js_domain" => settings.js_domain = self.take(decode(node)).unwrap_or_default(),
             "stream_replicas" => settings.stream_replicas = self.take(decode(node)),
             "consumer_replicas" => {
                 let reason = "consumer replicas setting ignored in this server version";
@@ -122,7 +126,7 @@ impl ConfigReader {
             "downgrade_qos2_subscribe" => {
                 settings.downgrades_qos2 = self.take(decode(node)).unwrap_or_default();
             }
-            name => self.unknown(key, name, node, unsupported::MQTT),
+            name => self.unknown(key, name, node, &[]),
         }
     }
 }
@@ -141,7 +145,11 @@ impl MqttSettings {
     fn validate(self, options: &Options) -> Result<Option<MqttOptions>, String> {
         let Some((host, port)) = self.address.validate(options)? else { return Ok(None) };
         let has_routes = options.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some());
-        if options.jetstream.is_none() && !has_routes {
+        if !is_domain(&self.js_domain) {
+            return Err("mqtt js_domain must be a single subject token".into());
+        }
+        let has_domain = !self.js_domain.is_empty() || !options.default_js_domain.is_empty();
+        if options.jetstream.is_none() && !has_routes && !has_domain {
             return Err("mqtt requires JetStream to be enabled if running in standalone mode: \
                         add jetstream { store_dir }"
                 .into());
@@ -161,6 +169,7 @@ impl MqttSettings {
             ack_wait: positive(self.ack_wait, ACK_WAIT, "ack wait")?,
             max_ack_pending: self.max_ack_pending.filter(|max| *max > 0).unwrap_or(MAX_ACK_PENDING),
             api_timeout: positive(self.api_timeout, API_TIMEOUT, "JS API timeout")?,
+            js_domain: self.js_domain,
             stream_replicas: replicas.map_err(|_| "mqtt stream_replicas must be 5 at most")?,
             keeps_consumers_in_memory: self.keeps_consumers_in_memory,
             consumer_inactive_threshold: positive(threshold, Duration::ZERO, "inactive threshold")?,

@@ -1,22 +1,23 @@
 //! Operator mode: accounts that JWTs define (`operator`, `resolver`, `resolver_preload`).
 //!
 //! JWTs are decoded after all keys are parsed. An account with an invalid JWT is logged and accepts
-//! no users. A preloaded account that uses an unsupported feature fails startup.
+//! no users.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::accounts::AccountOptions;
-use super::accounts::imports::{Export, Import, Kind, link};
+use super::accounts::imports::{Export, Import, Kind, link_some};
 use super::keys::{ConfigReader, decode};
 use super::options::Options;
+use super::resolver::Resolver;
 use super::syntax::duration::quote;
 use super::syntax::parser::Inputs;
 use super::syntax::tree::{ConfigError, Node, Value};
+use super::tls::{Side, TlsOptions};
 use crate::auth::JwtAccount;
-use crate::auth::account::imports::ResponsePolicy;
+use crate::auth::account::imports::{LatencyTracking, ResponsePolicy};
 use crate::auth::account::mapping::{Mapping, WeightedDestination};
 use crate::auth::account::{AccountLimits, MsgTrace, StorageLimits};
 use crate::auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
@@ -29,54 +30,12 @@ pub(super) struct OperatorKeys {
     /// Public keys of operators without their JWTs.
     trusted: Vec<Box<str>>,
     resolver: Option<Resolver>,
+    resolver_tls: Option<TlsOptions>,
     /// Accounts by name.
     preload: Vec<(String, Node)>,
     sentinel: Option<Node>,
     /// `resolver_pinned_accounts`, and where it is set.
     pinned: Option<(Node, BTreeSet<Box<str>>)>,
-}
-
-/// The source of account JWTs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Resolver {
-    /// In `resolver_preload`.
-    Memory,
-    /// In files, which clients of the system account may change.
-    Directory(AccountDirectory),
-}
-
-/// The default sync interval.
-const INTERVAL_DEFAULT: Duration = Duration::from_secs(60);
-/// The default lookup timeout.
-const TIMEOUT_DEFAULT: Duration = Duration::from_millis(1900);
-/// The lower bound for the interval and the timeout.
-const DURATION_MIN: Duration = Duration::from_millis(10);
-
-/// `resolver { type: full }`: a directory of accounts' JWTs.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AccountDirectory {
-    /// `dir`
-    pub path: PathBuf,
-    /// `limit`: how many accounts it may hold.
-    pub accounts_max: Option<usize>,
-    /// `allow_delete` and `hard_delete`
-    pub deletion: AccountDeletion,
-    /// `interval`: how often to sync with other servers.
-    pub interval: Duration,
-    /// `timeout`: the account lookup timeout.
-    pub timeout: Duration,
-}
-
-/// How the resolver handles delete requests.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum AccountDeletion {
-    /// Reject the request.
-    #[default]
-    Refused,
-    /// Rename the JWT file.
-    Soft,
-    /// Remove the JWT file.
-    Hard,
 }
 
 /// Unvalidated operator settings.
@@ -101,8 +60,12 @@ pub struct OperatorOptions {
     pub is_strict: bool,
     /// The public keys that may sign accounts, with the validity period of their operator.
     pub signers: BTreeMap<Box<str>, Validity>,
-    /// The directory of accounts, where there is one.
-    pub directory: Option<AccountDirectory>,
+    /// The source of account JWTs.
+    pub resolver: Resolver,
+    /// `resolver_tls`: for an account server with an `https` URL.
+    pub resolver_tls: Option<TlsOptions>,
+    /// The JWTs of the operators.
+    pub operators: Vec<String>,
     /// The JWTs of `resolver_preload`. Their signatures have been verified.
     pub preload: Vec<String>,
     /// [`ResolvedAccounts::outdated_at`] of the accounts that are in force.
@@ -135,19 +98,20 @@ pub struct ResolvedAccounts {
     pub notices: Vec<String>,
     /// The Unix second at which a token becomes valid or expires, which outdates this result.
     pub outdated_at: Option<i64>,
+    /// The index in `accounts`, by public key.
+    pub positions: BTreeMap<String, usize>,
 }
 
-/// The state of one run of [`OperatorOptions::accounts`].
+/// The state of one run of [`OperatorOptions::update`].
 struct Resolution<'a> {
     operator: &'a OperatorOptions,
-    by_key: BTreeMap<&'a str, &'a CheckedAccount>,
     system_account: &'a str,
     now: i64,
-    result: ResolvedAccounts,
+    result: &'a mut ResolvedAccounts,
 }
 
 impl ConfigReader {
-    /// Parses an operator mode key. Returns `false` for other keys and for unsupported resolvers.
+    /// Parses an operator mode key. Returns `false` for other keys.
     pub(super) fn operator(&mut self, name: &str, node: &Node) -> bool {
         match name {
             "operator" | "operators" | "root" | "roots" | "root_operator" | "root_operators" => {
@@ -170,18 +134,10 @@ impl ConfigReader {
                 let keys = nodes.iter().filter_map(|node| self.take(trusted_key(node)));
                 self.operator.trusted = keys.collect();
             }
-            "resolver" | "account_resolver" | "accounts_resolver" => match &node.value {
-                Value::Text(text) if ["mem", "memory"].contains(&&*text.trim().to_lowercase()) => {
-                    self.operator.resolver = Some(Resolver::Memory);
-                }
-                Value::Map(_) if is_of_type(node, &["mem", "memory"]) => {
-                    self.operator.resolver = Some(Resolver::Memory);
-                }
-                Value::Map(_) if is_of_type(node, &["full"]) => {
-                    self.operator.resolver = self.directory(node).map(Resolver::Directory);
-                }
-                _ => return false,
-            },
+            "resolver" | "account_resolver" | "accounts_resolver" => {
+                self.operator.resolver = self.resolver(node);
+            }
+            "resolver_tls" => self.operator.resolver_tls = self.tls(node, Side::Outbound),
             "default_sentinel" => self.operator.sentinel = Some(node.clone()),
             "resolver_pinned_accounts" => {
                 let nodes = match &node.value {
@@ -205,51 +161,12 @@ impl ConfigReader {
         true
     }
 
-    /// Reads the keys of a full resolver.
-    fn directory(&mut self, block: &Node) -> Option<AccountDirectory> {
-        let (mut path, mut accounts_max) = (String::new(), None);
-        let (mut interval, mut timeout) = (INTERVAL_DEFAULT, TIMEOUT_DEFAULT);
-        let (mut may_delete, mut is_hard) = (false, false);
-        for (key, node) in block.entries() {
-            match key.to_lowercase().as_str() {
-                "type" => {}
-                "dir" => path = self.take(decode(node))?,
-                "limit" => {
-                    let limit: i64 = self.take(decode(node))?;
-                    accounts_max = usize::try_from(limit).ok().filter(|limit| *limit > 0);
-                }
-                "allow_delete" => may_delete = self.take(decode(node))?,
-                "hard_delete" => is_hard = self.take(decode(node))?,
-                name @ ("interval" | "timeout") => {
-                    let time = u64::try_from(self.duration(key, node)?).unwrap_or_default();
-                    let slot = if name == "interval" { &mut interval } else { &mut timeout };
-                    *slot = Duration::from_nanos(time).max(DURATION_MIN);
-                }
-                name => self.unknown(key, name, node, &[]),
-            }
-        }
-        if path.is_empty() {
-            self.errors.push(block.error("dir has no value and needs to point to a directory"));
-            return None;
-        }
-        let deletion = match (may_delete, is_hard) {
-            (true, true) => AccountDeletion::Hard,
-            (true, false) => AccountDeletion::Soft,
-            (false, false) => AccountDeletion::Refused,
-            (false, true) => {
-                self.errors.push(block.error("hard_delete has no effect without delete"));
-                return None;
-            }
-        };
-        Some(AccountDirectory { path: path.into(), accounts_max, deletion, interval, timeout })
-    }
-
     /// Decodes the JWTs, after all keys are parsed.
     pub(super) fn load_jwts(&mut self, inputs: &Inputs<'_>) {
         let keys = std::mem::take(&mut self.operator);
         let sentinel = keys.sentinel.as_ref().and_then(|node| self.take(sentinel(node))).flatten();
-        let operators: Vec<Jwt<Operator>> =
-            keys.operators.iter().filter_map(|node| self.take(operator(node, inputs))).collect();
+        let (operators, texts): (Vec<Jwt<Operator>>, Vec<String>) =
+            keys.operators.iter().filter_map(|node| self.take(operator(node, inputs))).unzip();
         let accounts: Vec<(&Node, Jwt<jwt::Account>)> = keys
             .preload
             .iter()
@@ -261,17 +178,21 @@ impl ConfigReader {
         let is_both = !keys.operators.is_empty() && !keys.trusted.is_empty();
         let conflict = "conflicting options for 'TrustedKeys' and 'TrustedOperators'";
         let named = operators.iter().map(|operator| operator.claims.system_account.to_string());
+        let resolver = keys.resolver.or_else(|| account_server(&operators));
         let mut settings = OperatorSettings {
+            has_resolver: resolver.is_some(),
             options: OperatorOptions {
                 is_strict: operators.iter().any(|it| it.claims.strict_signing_key_usage),
                 signers: signers(&operators)
                     .chain(keys.trusted.into_iter().map(|key| (key, Validity::default())))
                     .collect(),
+                resolver: resolver.unwrap_or_default(),
+                resolver_tls: keys.resolver_tls,
+                operators: texts,
                 sentinel,
                 pinned_accounts: keys.pinned.map(|(_, keys)| keys).unwrap_or_default(),
                 ..OperatorOptions::default()
             },
-            has_resolver: keys.resolver.is_some(),
             error: is_both
                 .then(|| conflict.to_owned())
                 .or_else(|| operators.iter().find_map(version_error)),
@@ -279,22 +200,15 @@ impl ConfigReader {
             notices: operators.iter().flat_map(log_lines).collect(),
             ..OperatorSettings::default()
         };
-        for (node, jwt) in &accounts {
-            let checked = check_support(jwt).map_err(|reason| node.error(reason));
-            self.take(checked);
-        }
         let text = |node: &Node| match &node.value {
             Value::Text(text) => Some(text.clone()),
             _ => None,
         };
         settings.options.preload = accounts.iter().filter_map(|(node, _)| text(node)).collect();
-        if let Some(Resolver::Directory(directory)) = keys.resolver {
-            settings.options.directory = Some(directory);
-        }
         let system = &mut self.settings.system_account;
         *system = system.take().or_else(|| settings.system_accounts.first().cloned());
-        // The full resolver defines the accounts itself when it loads its directory.
-        if settings.options.directory.is_none() {
+        // The other resolvers define the accounts themselves.
+        if settings.options.resolver == Resolver::Memory {
             let jwts = accounts.iter().map(|(_, jwt)| jwt);
             settings.define_accounts(jwts, system.as_deref().unwrap_or_default());
         }
@@ -317,6 +231,13 @@ impl OperatorKeys {
     }
 }
 
+impl CheckedAccount {
+    /// The accounts that it imports from.
+    pub fn exporters(&self) -> impl Iterator<Item = &str> {
+        self.options.jwt.iter().flat_map(|it| &it.jwt.claims.imports).map(|it| &*it.account)
+    }
+}
+
 impl OperatorOptions {
     /// Returns the accounts that the JWTs define at `now`, in Unix seconds.
     pub fn accounts<'a>(
@@ -325,14 +246,26 @@ impl OperatorOptions {
         system_account: &str,
         now: i64,
     ) -> ResolvedAccounts {
-        let by_key = checked.clone().map(|account| (&*account.options.name, account)).collect();
-        let result = ResolvedAccounts::default();
-        let mut resolution = Resolution { operator: self, by_key, system_account, now, result };
-        checked.for_each(|account| resolution.add(account));
-        let mut result = resolution.result;
-        let problems = link(&mut result.accounts).into_iter();
+        let mut resolved = ResolvedAccounts::default();
+        self.update(&mut resolved, checked, system_account, now);
+        resolved
+    }
+
+    /// Adds or replaces accounts without looking at the others, and returns their indices.
+    /// `checked` must include every account that imports from one whose JWT has changed.
+    pub fn update<'a>(
+        &self,
+        result: &mut ResolvedAccounts,
+        checked: impl Iterator<Item = &'a CheckedAccount> + Clone,
+        system_account: &str,
+        now: i64,
+    ) -> Vec<usize> {
+        let mut resolution = Resolution { operator: self, system_account, now, result };
+        let indices: Vec<usize> = checked.clone().map(|it| resolution.insert(it)).collect();
+        checked.zip(&indices).for_each(|(account, index)| resolution.activate(*index, account));
+        let problems = link_some(&mut result.accounts, &result.positions, &indices).into_iter();
         result.notices.extend(problems.map(|(name, text)| format!("Account {name}: {text}")));
-        result
+        indices
     }
 
     /// Checks an account's JWT for [`accounts`](Self::accounts).
@@ -389,13 +322,26 @@ impl OperatorOptions {
 }
 
 impl Resolution<'_> {
-    fn add(&mut self, checked: &CheckedAccount) {
-        let mut account = checked.options.clone();
+    /// Stores an account without its imports. Returns its index.
+    fn insert(&mut self, checked: &CheckedAccount) -> usize {
+        let ResolvedAccounts { accounts, positions, .. } = self.result;
+        let account = checked.options.clone();
+        let index = *positions.entry(account.name.clone()).or_insert(accounts.len());
+        match accounts.get_mut(index) {
+            Some(earlier) => *earlier = account,
+            None => accounts.push(account),
+        }
+        index
+    }
+
+    fn activate(&mut self, index: usize, checked: &CheckedAccount) {
+        let mut account = std::mem::take(&mut self.result.accounts[index]);
         if let Err(reason) = self.enable(&mut account, checked) {
             account.exports.clear();
             self.result.notices.push(format!("Account {} is disabled: {reason}", account.name));
+            account.problem = Some(reason);
         }
-        self.result.accounts.push(account);
+        self.result.accounts[index] = account;
     }
 
     /// Gives an account that is valid now its imports.
@@ -426,9 +372,10 @@ impl Resolution<'_> {
     /// Whether the activation token of a validated import is in force. The exporter controls
     /// that, so a failure disables only the import and not the importing account.
     fn is_activated(&mut self, import: &jwt::Import, token: &Jwt<Activation>) -> bool {
-        let exporter = self.by_key.get(&*import.account).and_then(|it| it.options.jwt.as_ref());
-        let Some(exporter) = exporter.map(|account| &account.jwt) else { return false };
         self.watch(token.validity);
+        let index = self.result.positions.get(&import.account);
+        let exporter = index.and_then(|index| self.result.accounts[*index].jwt.as_ref());
+        let Some(exporter) = exporter.map(|account| &account.jwt) else { return false };
         let revokes = |export: &jwt::Export| {
             export.r#type == import.r#type
                 && export.revocations.contains(token)
@@ -480,6 +427,10 @@ impl OperatorSettings {
         if !named.is_empty() && !named.contains(&options.system_account) {
             return Err("system_account in config and operator JWT must be identical".into());
         }
+        if matches!(self.options.resolver, Resolver::Url(_)) && !self.options.preload.is_empty() {
+            let text = "resolver preloads only available for writeable resolver types";
+            return Err(format!("{text} MEM/DIR/CACHE_DIR"));
+        }
         if let Some(error) = self.error {
             return Err(error);
         }
@@ -489,28 +440,27 @@ impl OperatorSettings {
     }
 }
 
-/// Whether a resolver's block has one of these types.
-fn is_of_type(block: &Node, types: &[&str]) -> bool {
-    let entries = block.entries().into_iter();
-    let mut kinds = entries.filter(|(key, _)| key.eq_ignore_ascii_case("type"));
-    kinds.any(
-        |(_, kind)| matches!(&kind.value, Value::Text(kind) if types.contains(&&*kind.to_lowercase())),
-    )
+/// The default resolver: the account server of the only operator.
+fn account_server(operators: &[Jwt<Operator>]) -> Option<Resolver> {
+    let [operator] = operators else { return None };
+    let base = operator.claims.account_server_url.trim_end_matches('/');
+    Resolver::of_url(&format!("{base}/accounts"))
 }
 
 /// Decodes an operator JWT, given inline or as a path.
-fn operator(node: &Node, inputs: &Inputs<'_>) -> Result<Jwt<Operator>, ConfigError> {
+fn operator(node: &Node, inputs: &Inputs<'_>) -> Result<(Jwt<Operator>, String), ConfigError> {
     let wrong = |reason: &str| node.error(format!("error parsing operator JWT: {reason}"));
     let Value::Text(text) = &node.value else { return Err(wrong("expected a text")) };
-    let jwt = if text.starts_with("eyJ") {
-        Jwt::decode(text)
+    let text = if text.starts_with("eyJ") {
+        text.clone()
     } else {
         let bytes = (inputs.read_file)(text).map_err(|error| wrong(&error))?;
-        Jwt::decode(&String::from_utf8_lossy(&bytes))
+        // The file may also hold the operator's seed.
+        jwt::undecorated(&String::from_utf8_lossy(&bytes)).to_owned()
     };
-    let jwt = jwt.map_err(|error| wrong(&error.to_string()))?;
+    let jwt = Jwt::decode(&text).map_err(|error| wrong(&error.to_string()))?;
     Operator::validate(&jwt).map_err(|error| wrong(error.as_str()))?;
-    Ok(jwt)
+    Ok((jwt, text))
 }
 
 /// Reads the public key of an operator.
@@ -632,27 +582,14 @@ fn version_error(operator: &Jwt<Operator>) -> Option<String> {
     })
 }
 
-/// Rejects an account that uses an unsupported feature.
-fn check_support(jwt: &Jwt<jwt::Account>) -> Result<(), String> {
-    let claims = &jwt.claims;
-    let not_yet = |what: &str, remedy: &str| {
-        let account = if jwt.name.is_empty() { &jwt.subject } else { &jwt.name };
-        format!("{what} of account {} is not supported yet: {remedy}", quote(account))
-    };
-    if claims.exports.iter().any(|export| !export.service_latency.is_null()) {
-        return Err(not_yet("service latency tracking", "remove it, and measure it in clients"));
-    }
-    Ok(())
-}
-
 /// The account without its users and imports.
 fn options_of(jwt: &Jwt<jwt::Account>) -> Result<AccountOptions, String> {
-    check_support(jwt)?;
     let claims = &jwt.claims;
     let is_wrong = |export: &&jwt::Export| !subject::is_valid_filter(export.subject.as_bytes());
     if let Some(export) = claims.exports.iter().find(is_wrong) {
         return Err(format!("invalid subject {} in an export", quote(&export.subject)));
     }
+    claims.exports.iter().try_for_each(|export| latency(export).map(drop))?;
     let mappings = claims.mappings.iter().map(|(source, all)| mapping(source, all));
     let mappings = mappings.collect::<Result<_, _>>();
     let jwt::AccountLimits { jetstream, tiered_limits, .. } = &claims.limits;
@@ -722,12 +659,26 @@ fn export(claims: &jwt::Export) -> Export {
         needs_token: claims.token_req,
         token_position: Some(claims.account_token_position).filter(|position| *position > 0),
         allow_trace: claims.allow_trace,
+        latency: latency(claims).ok().flatten().map(Arc::new),
         responses: ResponsePolicy {
             is_streamed: ["stream", "chunked"].contains(&&*claims.response_type.to_lowercase()),
             threshold: threshold
                 .map_or_else(|| ResponsePolicy::default().threshold, Duration::from_nanos),
         },
     }
+}
+
+/// As in nats-server, only services with single responses are measured.
+fn latency(claims: &jwt::Export) -> Result<Option<LatencyTracking>, String> {
+    let latency = &claims.service_latency;
+    if latency.is_null() {
+        return Ok(None);
+    }
+    let sampling = latency["sampling"].as_i64().filter(|percent| *percent != 0);
+    let tracking = LatencyTracking::new(latency["results"].as_str().unwrap_or_default(), sampling);
+    let tracking = tracking.map_err(|reason| format!("service latency: {reason}"))?;
+    let is_single = ["", "singleton"].contains(&&*claims.response_type.to_lowercase());
+    Ok((is_single && Kind::of(&claims.r#type) == Kind::Service).then_some(tracking))
 }
 
 /// An import with its remote and local subjects.

@@ -23,6 +23,7 @@ use super::leafnodes::{LeafWriteOptions, LeafnodeOptions};
 use super::log_format::LogFormat;
 use super::mqtt::MqttOptions;
 use super::operator::OperatorOptions;
+use super::resolver::Resolver;
 use super::syntax::duration;
 use super::tls::TlsOptions;
 use super::websocket::WebSocketOptions;
@@ -74,6 +75,9 @@ pub struct Options {
     pub operator: Option<OperatorOptions>,
     /// `mappings` of the global account.
     pub mappings: Vec<Mapping>,
+    /// `default_js_domain`, by account name. An empty domain stands for the JetStream without a
+    /// domain on the other side of a leaf node connection.
+    pub default_js_domain: BTreeMap<String, String>,
     /// `no_auth_user`: the user, of any account, for clients without credentials.
     pub no_auth_user: Option<String>,
     /// `system_account`: the account for system events and requests.
@@ -183,11 +187,26 @@ impl Options {
         self.authorization.required() || self.operator.is_some() || self.users().next().is_some()
     }
 
+    /// Whether the resolver may load accounts that the configuration does not have.
+    #[must_use]
+    pub fn may_gain_accounts(&self) -> bool {
+        self.operator.as_ref().is_some_and(|operator| operator.resolver != Resolver::Memory)
+    }
+
     /// Whether a system account exists. `no_system_account` does not remove a configured one.
     #[must_use]
     pub fn has_system_account(&self) -> bool {
         let named = || self.accounts.iter().any(|account| account.name == self.system_account);
         !self.no_system_account || named()
+    }
+
+    /// Whether an account's MQTT state is kept in a JetStream domain other than this server's.
+    #[must_use]
+    pub fn has_remote_mqtt_store(&self, account: &str) -> bool {
+        let Some(mqtt) = &self.mqtt else { return false };
+        let default = self.default_js_domain.get(account).filter(|it| !it.is_empty());
+        let domain = default.unwrap_or(&mqtt.js_domain);
+        !domain.is_empty() && self.jetstream.as_ref().is_none_or(|it| it.domain != *domain)
     }
 
     /// Whether to warn about a plaintext password, even an unused one. Tokens do not count, and an
@@ -264,6 +283,7 @@ impl Default for Options {
             accounts: Vec::new(),
             operator: None,
             mappings: Vec::new(),
+            default_js_domain: BTreeMap::new(),
             no_auth_user: None,
             system_account: SYSTEM_ACCOUNT_DEFAULT.into(),
             no_system_account: false,

@@ -58,6 +58,7 @@ pub(super) struct Settings {
     pub(super) accounts: Vec<AccountOptions>,
     pub(super) operator: Option<OperatorSettings>,
     pub(super) mappings: Vec<Mapping>,
+    pub(super) default_js_domain: Option<BTreeMap<String, String>>,
     pub(super) no_auth_user: Option<String>,
     pub(super) system_account: Option<String>,
     pub(super) no_system_account: Option<bool>,
@@ -165,6 +166,7 @@ impl Settings {
         options.leafnodes = leafnodes.flatten();
         let gateway = gateway.map(|gateway| gateway.into_options(&options)).transpose()?;
         options.gateway = gateway.flatten();
+        validate_resolver(&options)?;
         validate_system_account(system_account.as_deref(), &options)?;
         Ok(options)
     }
@@ -276,6 +278,7 @@ impl Settings {
         options.no_auth_user = non_empty(self.no_auth_user.as_ref());
         options.accounts = self.accounts;
         options.mappings = self.mappings;
+        options.default_js_domain = self.default_js_domain.unwrap_or_default();
         if let Some(name) = non_empty(self.system_account.as_ref()) {
             options.system_account = name;
         }
@@ -327,6 +330,7 @@ fn validate(options: &Options) -> Result<(), String> {
         super::authorization::check_password("client", "", password)?;
     }
     callout::validate(options)?;
+    super::default_js_domain::validate(options)?;
     validate_no_auth_user(options.no_auth_user.as_ref(), options)
 }
 
@@ -348,12 +352,22 @@ pub(super) fn validate_no_auth_user(
     Ok(())
 }
 
+/// A replica must know every account, also one that has no client on its server.
+fn validate_resolver(options: &Options) -> Result<(), String> {
+    let is_on_demand = options.operator.as_ref().is_some_and(|it| it.resolver.is_on_demand());
+    let has_routes = options.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some());
+    if is_on_demand && has_routes && options.jetstream.is_some() {
+        return Err(
+            "clustered JetStream needs all accounts: use a resolver of the type full".into()
+        );
+    }
+    Ok(())
+}
+
 /// Checks that an explicit system account exists.
 fn validate_system_account(named: Option<&str>, options: &Options) -> Result<(), String> {
-    // The full resolver may have the account in its directory, or receive it later.
-    let has_directory = options.operator.as_ref().is_some_and(|it| it.directory.is_some());
     let exists = |name: &str| {
-        (has_directory && crate::auth::jwt::is_public_key(name, &['A']))
+        (options.may_gain_accounts() && crate::auth::jwt::is_public_key(name, &['A']))
             || options.accounts.iter().any(|account| account.name == name)
     };
     match named {

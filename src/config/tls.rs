@@ -35,6 +35,9 @@ pub struct TlsOptions {
     pub pinned_certs: Vec<[u8; 32]>,
     /// `verify_and_map`: map the client certificate to a user.
     pub verify_and_map: bool,
+    /// `verify_cert_and_check_known_urls`: accept servers whose certificate names the host of a
+    /// configured URL.
+    pub checks_known_urls: bool,
     /// `handshake_first`: perform the handshake before sending INFO.
     pub handshake_first: HandshakeFirst,
     /// `connection_rate_limit`: handshakes per second; 0 is unlimited.
@@ -57,6 +60,8 @@ pub(super) enum Side {
     Routes,
     /// Leaf node remotes.
     Hubs,
+    /// Other outbound connections, which always start with the handshake.
+    Outbound,
 }
 
 impl Default for TlsOptions {
@@ -70,12 +75,35 @@ impl Default for TlsOptions {
             min_version: TlsVersion::Tls12,
             pinned_certs: Vec::new(),
             verify_and_map: false,
+            checks_known_urls: false,
             handshake_first: HandshakeFirst::No,
             connection_rate_limit: 0,
             cipher_suites: Vec::new(),
             curve_preferences: Vec::new(),
         }
     }
+}
+
+impl TlsOptions {
+    /// Whether the certificate of a route or gateway replaces its password.
+    #[must_use]
+    pub const fn maps_servers(&self) -> bool {
+        self.verify_and_map || self.checks_known_urls
+    }
+}
+
+/// Rejects `verify_and_map` in a block without a user, which no server could match.
+pub(super) fn check_mapped_user(
+    block: &str,
+    tls: Option<&TlsOptions>,
+    has_user: bool,
+) -> Result<(), String> {
+    if !has_user && tls.is_some_and(|tls| tls.verify_and_map && !tls.checks_known_urls) {
+        return Err(format!(
+            "{block} tls has verify_and_map: name the certificate in authorization {{ user }}"
+        ));
+    }
+    Ok(())
 }
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
@@ -128,8 +156,16 @@ pub(super) fn read(
             "allow_insecure_cipher_suites" => {
                 names.insecure_allowed = boolean("allow_insecure_cipher_suites", value)?;
             }
-            "handshake_first" | "first" | "immediate" if side != Side::Routes => {
+            "handshake_first" | "first" | "immediate"
+                if matches!(side, Side::Clients | Side::Hubs) =>
+            {
                 options.handshake_first = handshake_first(key, value)?;
+            }
+            "verify_and_map" if matches!(side, Side::Clients | Side::Routes) => {
+                options.verify_and_map = boolean("verify_and_map", value)?;
+            }
+            name @ "verify_cert_and_check_known_urls" if side == Side::Routes => {
+                options.checks_known_urls = boolean(name, value)?;
             }
             name if side == Side::Clients && for_clients(&mut options, name, value)? => {}
             name => other(key, name, value)?,
@@ -151,9 +187,6 @@ pub(super) fn read(
 /// Parses a listener-only key. Returns whether `name` is one.
 fn for_clients(options: &mut TlsOptions, name: &str, node: &Node) -> Result<bool, ConfigError> {
     match name {
-        "verify_and_map" => {
-            options.verify_and_map = boolean("verify_and_map", node)?;
-        }
         "connection_rate_limit" => {
             let Value::Integer(rate) = node.value else {
                 let text = "error parsing tls config, 'connection_rate_limit' wrong type";

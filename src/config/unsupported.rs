@@ -67,13 +67,7 @@ fn is_switched_off(node: &Node) -> bool {
 }
 
 pub(super) const TOP_LEVEL: &[Unsupported] = &[
-    not_yet(&["default_js_domain"], "remove it, and name the domain in clients"),
     not_yet_even_if_empty(&["ocsp", "ocsp_cache"], "remove it, and renew certificates in time"),
-    not_yet(
-        &["resolver", "account_resolver", "accounts_resolver"],
-        "use MEMORY with resolver_preload, or the type full with a directory",
-    ),
-    not_yet(&["resolver_tls"], "remove it, and list accounts in resolver_preload"),
     not_yet(
         &["syslog", "remote_syslog"],
         "use log_file, or let the service manager collect standard error",
@@ -92,17 +86,9 @@ pub(super) const USER: &[Unsupported] =
 /// In an account.
 pub(super) const ACCOUNT: &[Unsupported] = &[not_yet(&["nkey"], "list users with passwords")];
 
-/// In the `mqtt` block.
-pub(super) const MQTT: &[Unsupported] =
-    &[not_yet(&["js_domain"], "remove it, MQTT uses the local JetStream domain")];
-
 /// In the `gateway` block.
 pub(super) const GATEWAY: &[Unsupported] =
     &[not_yet(&["write_deadline", "write_timeout"], "remove it, the top-level setting applies")];
-
-/// In `gateways` in the `gateway` block.
-pub(super) const GATEWAY_REMOTES: &[Unsupported] =
-    &[not_yet(&["tls"], "remove it, gateway.tls applies to all remotes")];
 
 /// In `remotes` in the `leafnodes` block.
 pub(super) const LEAF_REMOTES: &[Unsupported] = &[
@@ -140,10 +126,9 @@ pub(super) const ROUTE_AUTHORIZATION: &[Unsupported] =
 
 /// In a `tls` block.
 pub(super) const TLS: &[Unsupported] = &[
-    not_yet(&["verify_and_map"], "use verify, servers log in by name and password"),
     not_yet(
-        &["verify_cert_and_check_known_urls"],
-        "use verify, the names of dialled servers are checked",
+        &["verify_and_map", "verify_cert_and_check_known_urls"],
+        "remove it, it applies only to accepted connections",
     ),
     not_yet(
         &["handshake_first", "first", "immediate"],

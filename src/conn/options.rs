@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::auth::Authenticator;
 use crate::auth::account::Accounts;
+use crate::base::ids::AccountId;
 use crate::jetstream::JetStreamOptions;
 use crate::proto::info::InfoTemplate;
 use crate::routing::outbound::OutboundLimits;
@@ -127,6 +128,25 @@ impl EngineOptions {
     pub fn has_standalone_jetstream(&self) -> bool {
         let is_standalone = |it: &Arc<JetStreamOptions>| !it.is_replicated;
         self.jetstream.as_ref().is_some_and(is_standalone)
+    }
+
+    /// The JetStream domain of an account's MQTT streams; empty for none.
+    #[must_use]
+    pub fn mqtt_domain(&self, account: AccountId) -> &str {
+        let default = self.accounts.get(account).default_js_domain.as_deref();
+        let configured = self.mqtt.as_ref().map(|mqtt| &*mqtt.js_domain);
+        let named = default.into_iter().chain(configured).find(|it| !it.is_empty());
+        named.unwrap_or_else(|| self.own_domain())
+    }
+
+    /// Whether an account's MQTT streams are in another domain than this server.
+    #[must_use]
+    pub fn has_remote_mqtt_store(&self, account: AccountId) -> bool {
+        self.mqtt.is_some() && self.mqtt_domain(account) != self.own_domain()
+    }
+
+    fn own_domain(&self) -> &str {
+        self.jetstream.as_ref().map_or("", |it| &it.domain)
     }
 
     /// The TLS options of the listener that accepts this kind of connection.

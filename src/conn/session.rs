@@ -27,7 +27,7 @@ pub enum Phase {
     Unauthenticated,
     /// A password hash is being verified off the shard.
     Verifying,
-    /// Waiting for the auth callout service.
+    /// Waiting for the auth callout service or the account resolver.
     Callout,
     /// The session has an identity and handles traffic.
     Open(Authenticated),
@@ -73,6 +73,8 @@ pub struct ClientMetadata {
     pub user: Box<str>,
     /// The name in the user JWT.
     pub display_name: Box<str>,
+    /// The tags in the user JWT.
+    pub tags: Vec<Box<str>>,
     /// The issuer of the user JWT.
     pub issuer: Box<str>,
     /// The claimed identity, which may be unverified.
@@ -172,6 +174,8 @@ pub struct Session {
     /// It tunnels MQTT or the leaf protocol through WebSocket, with a certificate that the listener
     /// of that protocol would reject. Such a certificate is not a credential.
     pub has_untrusted_certificate: bool,
+    /// The TLS handshake has preceded INFO.
+    pub is_tls_first: bool,
     /// The permissions of its user, if it has any. Its link's guard enforces them.
     pub permissions: Option<Arc<Permissions>>,
     /// User and account limits, which apply in addition to the server's.
@@ -219,6 +223,7 @@ impl Session {
             is_counted: false,
             is_from_callout: false,
             has_untrusted_certificate: false,
+            is_tls_first: false,
             permissions: None,
             limits: SessionLimits::default(),
             identity_limits: SessionLimits::default(),
@@ -237,7 +242,7 @@ impl Session {
 
     /// Binds the session to an identity. This is the only transition to [`Phase::Open`].
     pub fn open(&mut self, identity: Identity) {
-        let Identity { user, display_name, account, issuer, permissions, limits, expiry } =
+        let Identity { user, display_name, tags, account, issuer, permissions, limits, expiry } =
             identity;
         self.phase = Phase::Open(Authenticated(()));
         (self.account, self.permissions) = (account, permissions);
@@ -248,6 +253,7 @@ impl Session {
         }
         if user.is_some() || self.metadata.is_some() {
             let metadata = self.metadata.get_or_insert_default();
+            metadata.tags = tags;
             (metadata.user, metadata.display_name) = (user.unwrap_or_default(), display_name);
         }
     }

@@ -21,6 +21,8 @@ pub(crate) enum Timer {
     Deferred,
     /// Sweep of pull requests to other accounts.
     ImportedPulls,
+    /// Sweep of service latency measurements.
+    ServiceLatency,
     /// Timeout of a cluster-wide PING barrier.
     Barrier,
     /// TLS handshake timeout.

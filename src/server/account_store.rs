@@ -1,21 +1,25 @@
-//! The full account resolver (`resolver { type: full }`), which `nsc push` updates at runtime.
+//! The account JWTs of the full, cache and URL resolvers, which change at runtime.
 //!
-//! Each account is stored as `<public key>.jwt`. The most recently issued JWT wins.
+//! A directory has each account as `<public key>.jwt`. The most recently issued JWT wins. An
+//! account stays loaded when a cache evicts its file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use ring::file::{Disk as _, FileOp, FileOutcome, LocalDisk};
 use sha2::{Digest as _, Sha256};
 
 use crate::auth::jwt::{self, Jwt};
 use crate::base::files;
-use crate::config::{AccountDeletion, AccountDirectory, CheckedAccount, OperatorOptions, Options};
-use crate::server::events::{ClaimsRequest, ClaimsResponse, ResolverSyncOptions};
+use crate::config::{
+    AccountDeletion, AccountDirectory, CheckedAccount, OperatorOptions, Options, ResolvedAccounts,
+    Resolver,
+};
+use crate::server::events::{ClaimsRequest, ClaimsResponse, ResolverApi, ResolverSyncOptions};
 
 use super::control::wall_clock;
 
@@ -24,10 +28,10 @@ const EXTENSION: &str = "jwt";
 /// The extension after a soft delete.
 const DELETED: &str = "jwt.deleted";
 
-/// A directory of account JWTs and its in-memory copy.
-#[derive(Debug)]
+/// The loaded account JWTs, and their directory.
+#[derive(Debug, Default)]
 pub(super) struct AccountStore {
-    directory: AccountDirectory,
+    resolver: Resolver,
     /// By public key.
     accounts: BTreeMap<Box<str>, Stored>,
     /// Tombstones with the issue time of each deleted JWT, so that a sync cannot restore it.
@@ -37,6 +41,14 @@ pub(super) struct AccountStore {
     expired: BTreeMap<Box<str>, CheckedAccount>,
     /// The log lines of the last resolution, which the next one does not repeat.
     notices: BTreeSet<String>,
+    /// The accounts that import from each account.
+    importers: BTreeMap<Box<str>, BTreeSet<Box<str>>>,
+    /// Accounts that have changed since the last resolution.
+    changed: BTreeSet<Box<str>>,
+    /// The index of each account in the options.
+    positions: BTreeMap<String, usize>,
+    /// The files of a cache with their Unix write times, oldest first.
+    cached: VecDeque<(i64, Box<str>)>,
 }
 
 /// An account JWT: encoded, decoded and checked.
@@ -59,32 +71,103 @@ impl AccountStore {
     /// # Errors
     /// The directory cannot be read or written.
     fn open(operator: &OperatorOptions) -> Result<Option<Self>, String> {
-        let Some(directory) = operator.directory.clone() else { return Ok(None) };
-        let path = &directory.path;
-        let failed = |error: &io::Error| files::open_error(path, error);
-        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|it| failed(&it))?;
-        tracing::info!("Managing all jwt in exclusive directory {}", path.display());
-        let (mut accounts, mut deleted) = (BTreeMap::new(), BTreeMap::new());
-        for entry in fs::read_dir(path).map_err(|it| failed(&it))? {
-            let path = entry.map_err(|it| failed(&it))?.path();
+        if operator.resolver == Resolver::Memory {
+            return Ok(None);
+        }
+        let mut store = Self { resolver: operator.resolver.clone(), ..Self::default() };
+        if let Some(AccountDirectory { path, .. }) = operator.resolver.directory() {
+            store.load(operator, path).map_err(|error| files::open_error(path, &error))?;
+        }
+        for text in &operator.preload {
+            store.preload(operator, text)?;
+        }
+        Ok(Some(store))
+    }
+
+    fn load(&mut self, operator: &OperatorOptions, directory: &Path) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        let is_cache = self.resolver.is_on_demand();
+        let which = if is_cache { "some" } else { "all" };
+        tracing::info!("Managing {which} jwt in exclusive directory {}", directory.display());
+        for entry in fs::read_dir(directory)? {
+            let path = entry?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let Some((account, extension @ (EXTENSION | DELETED))) = name.split_once('.') else {
                 continue;
             };
             match read(operator, &path, account) {
                 Ok(stored) if extension == DELETED => {
-                    deleted.insert(account.into(), stored.jwt.issued_at);
+                    self.deleted.insert(account.into(), stored.jwt.issued_at);
                 }
-                Ok(stored) => drop(accounts.insert(account.into(), stored)),
+                Ok(stored) => {
+                    self.cached.extend(is_cache.then(|| (modified_at(&path), account.into())));
+                    self.insert(stored);
+                }
                 Err(reason) => tracing::error!("{} is not used: {reason}", path.display()),
             }
         }
-        let (expired, notices) = Default::default();
-        let mut store = Self { directory, accounts, deleted, expired, notices };
-        for text in &operator.preload {
-            store.preload(operator, text)?;
+        self.cached.make_contiguous().sort();
+        for account in self.evict() {
+            self.accounts.remove(&account);
         }
-        Ok(Some(store))
+        Ok(())
+    }
+
+    /// Removes the files of a cache that are beyond its `limit` or `ttl`. Returns their accounts.
+    fn evict(&mut self) -> Vec<Box<str>> {
+        let Resolver::Cache(directory) = &self.resolver else { return Vec::new() };
+        let age = |at: i64| Duration::from_secs(u64::try_from(unix_now() - at).unwrap_or(0));
+        let is_stale = |(at, _): &&(i64, _)| directory.ttl.is_some_and(|ttl| age(*at) > ttl);
+        let excess = directory.accounts_max.map_or(0, |max| self.cached.len().saturating_sub(max));
+        let count = self.cached.iter().take_while(is_stale).count().max(excess);
+        let evicted: Vec<_> = self.cached.drain(..count).map(|(_, account)| account).collect();
+        for path in evicted.iter().filter_map(|account| self.path(account)) {
+            remove(&path).unwrap_or_else(|error| tracing::warn!("{error}"));
+        }
+        evicted
+    }
+
+    fn insert(&mut self, stored: Stored) {
+        let account = stored.jwt.subject.clone();
+        let earlier = self.accounts.get(&account).into_iter();
+        for exporter in earlier.flat_map(|it| it.checked.exporters()) {
+            if self
+                .importers
+                .get_mut(exporter)
+                .is_some_and(|it| it.remove(&account) && it.is_empty())
+            {
+                self.importers.remove(exporter);
+            }
+        }
+        for exporter in stored.checked.exporters() {
+            self.importers.entry(exporter.into()).or_default().insert(account.clone());
+        }
+        self.expired.remove(&account);
+        self.changed.insert(account.clone());
+        self.accounts.insert(account, stored);
+    }
+
+    /// Whether the JWT of an account is loaded.
+    pub(super) fn contains(&self, account: &str) -> bool {
+        self.accounts.contains_key(account)
+    }
+
+    /// The encoded JWT of an account.
+    pub(super) fn token(&self, account: &str) -> Option<String> {
+        self.accounts.get(account).map(|stored| jwt::undecorated(&stored.text).to_owned())
+    }
+
+    /// Stores a JWT that a lookup has returned, unless a newer one is loaded or was deleted.
+    ///
+    /// # Errors
+    /// The JWT is invalid, or the write failed.
+    pub(super) fn add_fetched(
+        &mut self,
+        operator: &OperatorOptions,
+        jwt: Jwt<jwt::Account>,
+        text: &str,
+    ) -> Result<(), String> {
+        if self.is_deleted(&jwt) { Ok(()) } else { self.save(operator, jwt, text).map(drop) }
     }
 
     /// Stores a JWT of `resolver_preload`, unless it was deleted since. Invalid claims of one
@@ -103,14 +186,14 @@ impl AccountStore {
         self.deleted.get(&jwt.subject).is_some_and(|at| *at >= jwt.issued_at)
     }
 
-    /// Handles a request. Returns the response and whether any account changed.
+    /// Handles a request. Changes take effect with [`define_changed`](Self::define_changed).
     pub(super) fn handle(
         &mut self,
         operator: &OperatorOptions,
         system_account: &str,
         request: ClaimsRequest,
-    ) -> (ClaimsResponse, bool) {
-        let response = match request {
+    ) -> ClaimsResponse {
+        match request {
             ClaimsRequest::Lookup { account } => {
                 let text = self.accounts.get(&*account).map(|it| it.text.as_bytes().to_vec());
                 ClaimsResponse::Payloads(vec![text.unwrap_or_default()])
@@ -127,32 +210,31 @@ impl AccountStore {
                 ClaimsResponse::Payloads(missing.chain([Vec::new()]).collect())
             }
             ClaimsRequest::Delete { jwt } => {
-                let result = self.delete(operator, system_account, &jwt);
-                let has_changed = result.as_ref().is_ok_and(|count| *count > 0);
-                return (ClaimsResponse::Deleted(result), has_changed);
+                ClaimsResponse::Deleted(self.delete(operator, system_account, &jwt))
             }
             ClaimsRequest::Digest => ClaimsResponse::Payloads(vec![self.digest().to_vec()]),
             ClaimsRequest::Merge { accounts } => {
-                let mut has_changed = false;
                 for packed in &accounts {
-                    match self.merge(operator, packed) {
-                        Ok(is_new) => has_changed |= is_new,
-                        Err(reason) => {
-                            tracing::warn!("Cannot store a synchronized account JWT: {reason}");
-                        }
+                    if let Err(reason) = self.merge(operator, packed) {
+                        tracing::warn!("Cannot store a synchronized account JWT: {reason}");
                     }
                 }
-                return (ClaimsResponse::Payloads(Vec::new()), has_changed);
+                ClaimsResponse::Payloads(Vec::new())
             }
             ClaimsRequest::Update { account, jwt } => {
                 let (subject, result) = self.update(operator, account.as_deref(), &jwt);
-                let has_changed = matches!(result, Ok(true));
-                let result = result.map(|_| "jwt updated");
+                let is_loaded = subject.as_ref().is_some_and(|it| self.contains(it));
+                let is_cache = matches!(self.resolver, Resolver::Cache(_));
+                let result = result.map(|_| match (is_loaded, is_cache) {
+                    (true, false) => "jwt updated",
+                    (true, true) => "jwt updated cache",
+                    (false, false) => "jwt update skipped",
+                    (false, true) => "jwt update cache skipped",
+                });
                 let account = subject.map_or_else(|| "n/a".to_owned(), String::from);
-                return (ClaimsResponse::Updated { account, result }, has_changed);
+                ClaimsResponse::Updated { account, result }
             }
-        };
-        (response, false)
+        }
     }
 
     /// Stores a pushed JWT. Returns its subject and whether it changed the store.
@@ -169,6 +251,10 @@ impl AccountStore {
         let account = jwt.subject.clone();
         if named.is_some_and(|named| named != &*account) {
             return (Some(account), Err("subject does not match jwt content".into()));
+        }
+        let is_in_use = self.contains(&account) || self.expired.contains_key(&account);
+        if self.resolver.is_on_demand() && !is_in_use {
+            return (Some(account), Ok(false));
         }
         (Some(account), self.save(operator, jwt, text))
     }
@@ -199,7 +285,7 @@ impl AccountStore {
         let by = jwt.as_ref().map_or("", |jwt| &*jwt.subject).to_owned();
         let failed = |why: &str| format!("delete accounts request by {by} failed - {why}");
         let jwt = jwt.map_err(|error| failed(&error.to_string()))?;
-        if self.directory.deletion == AccountDeletion::Refused {
+        if self.deletion() == AccountDeletion::Refused {
             return Err(failed("delete must be enabled in server config"));
         }
         let now = unix_now();
@@ -223,55 +309,103 @@ impl AccountStore {
 
     fn delete_one(&mut self, operator: &OperatorOptions, account: &str) -> Result<bool, String> {
         let Some(stored) = self.accounts.get(account) else { return Ok(false) };
-        let path = self.path(account);
-        if self.directory.deletion == AccountDeletion::Soft {
-            write(&path.with_extension(DELETED), &stored.text)?;
+        if let Some(path) = self.path(account) {
+            if self.deletion() == AccountDeletion::Soft {
+                write(&path.with_extension(DELETED), &stored.text)?;
+            }
+            remove(&path)?;
         }
-        if let FileOutcome::Done { result: Err(error) } =
-            LocalDisk.run(FileOp::Remove { path: path.clone() })
-        {
-            return Err(format!("remove {}: {error}", path.display()));
-        }
+        self.cached.retain(|(_, cached)| **cached != *account);
         if let Some((account, Stored { mut jwt, .. })) = self.accounts.remove_entry(account) {
             self.deleted.insert(account.clone(), jwt.issued_at);
             // Clear the signature so that shards see the JWT as changed.
             (jwt.validity.expires_at, jwt.signature) = (Some(1), Box::default());
+            self.changed.insert(account.clone());
             self.expired.insert(account, operator.check_account(&jwt));
         }
         Ok(true)
     }
 
-    /// The timing of synchronization with other servers.
-    pub(super) const fn resolver_sync_options(&self) -> ResolverSyncOptions {
-        let AccountDirectory { interval, timeout, .. } = self.directory;
-        ResolverSyncOptions { interval, timeout }
+    fn deletion(&self) -> AccountDeletion {
+        self.resolver.directory().map_or(AccountDeletion::Refused, |it| it.deletion)
     }
 
-    /// Opens the configured directory, if any, and loads its accounts into `options`.
+    /// The system requests that the resolver serves.
+    pub(super) const fn api(&self) -> ResolverApi {
+        match self.resolver {
+            Resolver::Full(AccountDirectory { interval, timeout, .. }) => {
+                ResolverApi::Full(ResolverSyncOptions { interval, timeout })
+            }
+            Resolver::Cache(_) => ResolverApi::Cache,
+            Resolver::Memory | Resolver::Url(_) => ResolverApi::Updates,
+        }
+    }
+
+    /// Opens the configured resolver, unless it is the memory resolver, and loads its accounts into
+    /// `options`. Accounts that an `earlier` store has looked up stay loaded.
     ///
     /// # Errors
     /// As [`open`](Self::open).
-    pub(super) fn apply(options: &mut Options) -> Result<Option<Self>, String> {
-        let mut store = options.operator.as_ref().map(Self::open).transpose()?.flatten();
-        if let Some(store) = &mut store {
-            store.define_accounts(options);
+    pub(super) fn apply(
+        options: &mut Options,
+        earlier: Option<&Self>,
+    ) -> Result<Option<Self>, String> {
+        let Some(operator) = &options.operator else { return Ok(None) };
+        let Some(mut store) = Self::open(operator)? else { return Ok(None) };
+        if let Some(earlier) = earlier.filter(|it| it.resolver.is_on_demand()) {
+            store.deleted.clone_from(&earlier.deleted);
+            for (account, Stored { jwt, text, .. }) in &earlier.accounts {
+                if store.accounts.get(account).is_none_or(|it| it.jwt.issued_at < jwt.issued_at) {
+                    store.insert(Stored::new(operator, jwt.clone(), text));
+                }
+            }
         }
-        Ok(store)
+        store.define_accounts(options);
+        Ok(Some(store))
+    }
+
+    /// Resolves the accounts that have changed, and those that import from them, in `options`.
+    /// Returns their indices.
+    pub(super) fn define_changed(&mut self, options: &mut Options) -> Vec<usize> {
+        let Some(operator) = &mut options.operator else { return Vec::new() };
+        let changed = std::mem::take(&mut self.changed);
+        let importers = changed.iter().filter_map(|it| self.importers.get(it)).flatten();
+        let importers: BTreeSet<_> = importers.filter(|it| !changed.contains(*it)).collect();
+        // Importers come first, so that a cycle costs the account that has closed it its import.
+        let checked = importers.into_iter().chain(&changed).filter_map(|account| {
+            self.accounts.get(account).map(|it| &it.checked).or_else(|| self.expired.get(account))
+        });
+        let checked: Vec<_> = checked.collect();
+        let mut resolved = ResolvedAccounts {
+            accounts: std::mem::take(&mut options.accounts),
+            positions: std::mem::take(&mut self.positions),
+            outdated_at: operator.outdated_at,
+            notices: Vec::new(),
+        };
+        let system = &options.system_account;
+        let indices = operator.update(&mut resolved, checked.into_iter(), system, unix_now());
+        resolved.notices.iter().for_each(|notice| tracing::warn!("{notice}"));
+        (options.accounts, operator.outdated_at) = (resolved.accounts, resolved.outdated_at);
+        self.positions = resolved.positions;
+        indices
     }
 
     /// Replaces the accounts in `options` with the stored ones, and logs those that are invalid.
     pub(super) fn define_accounts(&mut self, options: &mut Options) {
         let system = &*options.system_account;
         // An unreadable file may hold revocations, so only a missing one is substituted.
-        let is_missing = !self.accounts.contains_key(system) && !self.path(system).exists();
+        let has_file = self.path(system).is_some_and(|path| path.exists());
+        let is_missing = !self.resolver.is_on_demand() && !self.contains(system) && !has_file;
         let operator = options.operator.as_ref().filter(|_| is_missing);
         let bootstrap = operator.and_then(|operator| operator.bootstrap_account(system));
         let stored = self.accounts.values().map(|it| &it.checked);
-        let notices = define(options, stored.chain(self.expired.values()).chain(&bootstrap));
+        let (notices, positions) =
+            define(options, stored.chain(self.expired.values()).chain(&bootstrap));
         for notice in notices.iter().filter(|notice| !self.notices.contains(*notice)) {
             tracing::warn!("{notice}");
         }
-        self.notices = notices.into_iter().collect();
+        (self.notices, self.positions) = (notices.into_iter().collect(), positions);
+        self.changed.clear();
     }
 
     /// Persists a JWT and then caches it, unless it is stale. Returns whether it was stored.
@@ -292,19 +426,27 @@ impl AccountStore {
         if before.is_some_and(is_known) {
             return Ok(false);
         }
-        let is_full = self.directory.accounts_max.is_some_and(|max| self.accounts.len() >= max);
-        if before.is_none() && is_full {
+        if let Resolver::Full(AccountDirectory { accounts_max: Some(max), .. }) = self.resolver
+            && before.is_none()
+            && self.accounts.len() >= max
+        {
             return Err("jwt store is full".into());
         }
         let text = text.trim();
-        write(&self.path(&jwt.subject), text)?;
-        self.expired.remove(&jwt.subject);
-        self.accounts.insert(jwt.subject.clone(), Stored::new(operator, jwt, text));
+        if let Some(path) = self.path(&jwt.subject) {
+            write(&path, text)?;
+        }
+        if matches!(self.resolver, Resolver::Cache(_)) {
+            self.cached.retain(|(_, account)| *account != jwt.subject);
+            self.cached.push_back((unix_now(), jwt.subject.clone()));
+            self.evict();
+        }
+        self.insert(Stored::new(operator, jwt, text));
         Ok(true)
     }
 
-    fn path(&self, account: &str) -> PathBuf {
-        self.directory.path.join(account).with_extension(EXTENSION)
+    fn path(&self, account: &str) -> Option<PathBuf> {
+        Some(self.resolver.directory()?.path.join(account).with_extension(EXTENSION))
     }
 
     /// An order-independent hash of all JWTs.
@@ -323,7 +465,7 @@ pub(super) fn define_preloaded_accounts(options: &mut Options) {
     let Some(operator) = &options.operator else { return };
     let jwts = operator.preload.iter().filter_map(|text| Jwt::decode_again(text).ok());
     let checked: Vec<_> = jwts.map(|jwt| operator.check_account(&jwt)).collect();
-    for notice in define(options, checked.iter()) {
+    for notice in define(options, checked.iter()).0 {
         tracing::warn!("{notice}");
     }
 }
@@ -338,15 +480,16 @@ pub(super) async fn outdated(at: Option<i64>) {
     }
 }
 
-/// Replaces the accounts in `options`. Returns log lines about invalid accounts and imports.
+/// Replaces the accounts in `options`. Returns log lines about invalid accounts and imports, and
+/// the index of each account.
 fn define<'a>(
     options: &mut Options,
     checked: impl Iterator<Item = &'a CheckedAccount> + Clone,
-) -> Vec<String> {
-    let Some(operator) = &mut options.operator else { return Vec::new() };
+) -> (Vec<String>, BTreeMap<String, usize>) {
+    let Some(operator) = &mut options.operator else { return Default::default() };
     let resolved = operator.accounts(checked, &options.system_account, unix_now());
     (options.accounts, operator.outdated_at) = (resolved.accounts, resolved.outdated_at);
-    resolved.notices
+    (resolved.notices, resolved.positions)
 }
 
 fn unix_now() -> i64 {
@@ -360,6 +503,23 @@ fn write(path: &Path, text: &str) -> Result<(), String> {
         }
         _ => Ok(()),
     }
+}
+
+/// A cache may have evicted the file already.
+fn remove(path: &Path) -> Result<(), String> {
+    match LocalDisk.run(FileOp::Remove { path: path.into() }) {
+        FileOutcome::Done { result: Err(error) } if path.exists() => {
+            Err(format!("remove {}: {error}", path.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The Unix second of a file's last write; 0 if it is unknown.
+fn modified_at(path: &Path) -> i64 {
+    let time = fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
+    time.and_then(|it| it.duration_since(UNIX_EPOCH).ok())
+        .map_or(0, |it| it.as_secs().cast_signed())
 }
 
 /// Reads the JWT of an account.
@@ -394,6 +554,50 @@ mod tests {
     }
 
     #[test]
+    fn a_push_resolves_only_its_account_and_the_importers() {
+        let home = tempfile::tempdir().unwrap();
+        let signer = key(KeyPairType::Operator, 1);
+        let exporter = key(KeyPairType::Account, 1).public_key();
+        let with = |number, time, field: &str, entry| {
+            let subject = key(KeyPairType::Account, number).public_key();
+            let limits = json!({"imports": -1, "exports": -1});
+            let claims = json!({"type": "account", "version": 2, "limits": limits, field: [entry]});
+            let iss = signer.public_key();
+            sign(
+                &signer,
+                &header(),
+                &json!({"iss": iss, "sub": subject, "iat": time, "nats": claims}),
+            )
+        };
+        let import = json!({"type": "stream", "subject": "news", "account": exporter});
+        let mut preload: Vec<_> = (3..50).map(|number| account(number, &signer, 1)).collect();
+        preload.push(with(2, 1, "imports", import));
+        let operator = OperatorOptions {
+            signers: [(signer.public_key().into(), jwt::Validity::default())].into(),
+            resolver: Resolver::Full(AccountDirectory {
+                path: home.path().into(),
+                ..AccountDirectory::default()
+            }),
+            preload,
+            ..OperatorOptions::default()
+        };
+        let mut options = Options { operator: Some(operator.clone()), ..Options::default() };
+        let mut store = AccountStore::apply(&mut options, None).unwrap().unwrap();
+        let exporting = with(1, 1, "exports", json!({"type": "stream", "subject": "news"}));
+        for (text, resolved, imports) in
+            [(exporting, 2, 1), (account(7, &signer, 2), 1, 1), (account(1, &signer, 2), 2, 0)]
+        {
+            assert_eq!(store.update(&operator, None, &text).1, Ok(true));
+            assert_eq!(store.define_changed(&mut options).len(), resolved);
+            assert_eq!(options.accounts.iter().flat_map(|it| &it.streams).count(), imports);
+            let mut all = options.clone();
+            AccountStore::apply(&mut all, None).unwrap();
+            assert!(all.accounts.iter().all(|it| options.accounts.contains(it)));
+            assert_eq!(all.accounts.len(), options.accounts.len());
+        }
+    }
+
+    #[test]
     fn persists_only_accounts_of_the_trusted_operator() {
         let home = tempfile::tempdir().unwrap();
         let [ours, theirs] = [1, 2].map(|number| key(KeyPairType::Operator, number));
@@ -404,7 +608,7 @@ mod tests {
         };
         let options = OperatorOptions {
             signers: [(ours.public_key().into(), jwt::Validity::default())].into(),
-            directory: Some(directory.clone()),
+            resolver: Resolver::Full(directory.clone()),
             preload: vec![account(1, &ours, 5)],
             ..OperatorOptions::default()
         };

@@ -15,7 +15,7 @@ use crate::config::{
 /// The authenticator for one connection type.
 pub(super) fn authenticator(
     options: &Options,
-    accounts: &Accounts,
+    accounts: &Arc<Accounts>,
     connection: ConnectionTypes,
 ) -> Authenticator {
     use ConnectionTypes as C;
@@ -48,7 +48,7 @@ pub(super) fn authenticator(
 /// Leaf nodes log in as the users of their block or, if it has none, like clients.
 fn for_leafnodes(
     options: &Options,
-    accounts: &Accounts,
+    accounts: &Arc<Accounts>,
     leafnodes: &LeafnodeOptions,
     tunnel: Option<&ListenerAuth>,
 ) -> Authenticator {
@@ -81,7 +81,7 @@ fn for_leafnodes(
 /// credentials.
 fn for_clients(
     options: &Options,
-    accounts: &Accounts,
+    accounts: &Arc<Accounts>,
     own: Option<&ListenerAuth>,
 ) -> Authenticator {
     let authorization = &options.authorization;
@@ -132,13 +132,9 @@ fn delegation(options: &Options, accounts: &Accounts) -> Option<Delegation> {
 }
 
 /// The accounts whose users log in by JWT.
-fn trust(options: &Options, accounts: &Accounts) -> Trust {
+fn trust(options: &Options, accounts: &Arc<Accounts>) -> Trust {
     let Some(operator) = &options.operator else { return Trust::default() };
-    let with_jwt = options.accounts.iter().filter_map(|account| {
-        let number = accounts.find(account.name.as_bytes())?;
-        Some((number, Arc::clone(account.jwt.as_ref()?)))
-    });
-    Trust::new(with_jwt, operator.is_strict)
+    Trust::new(Arc::clone(accounts), operator.is_strict)
         .with_pinned_accounts(operator.pinned_accounts.clone())
         .with_sentinel(operator.sentinel.clone())
 }

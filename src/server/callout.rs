@@ -23,6 +23,7 @@ use crate::shard::{
     ShardCommand,
 };
 
+use super::account_lookup::Lookups;
 use super::control::{Control, wall_clock};
 
 /// Maximum concurrent signing and verification tasks.
@@ -176,7 +177,12 @@ impl Control {
         })
     }
 
-    async fn call_service(&self, callout: Callout, name: &str, request: CalloutRequest) -> Verdict {
+    async fn call_service(
+        self: &Rc<Self>,
+        callout: Callout,
+        name: &str,
+        request: CalloutRequest,
+    ) -> Verdict {
         let CalloutRequest { account, callout_client, .. } = request;
         let service = callout.account.clone();
         let auth_timeout = self.options().authorization.timeout;
@@ -211,6 +217,9 @@ impl Control {
             verified.map_err(|denial| callout.explain(&denial))
         });
         let verified = verified.await.map_err(|_| FAILED)?;
+        if let Ok(admission) = &verified {
+            Lookups::load_missing(self, &admission.account).await;
+        }
         let verdict = verified.and_then(|admission| self.assigned_account(&service, admission));
         verdict.inspect_err(|reason| tracing::warn!("{reason}"))
     }

@@ -36,6 +36,7 @@ impl Fingerprint {
 fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
     let listeners = [
         options.tls.as_ref(),
+        options.operator.as_ref().and_then(|operator| operator.resolver_tls.as_ref()),
         options.cluster.as_ref().and_then(|cluster| cluster.tls.as_ref()),
         options.gateway.as_ref().and_then(|gateway| gateway.tls.as_ref()),
         options.leafnodes.as_ref().and_then(|leafnodes| leafnodes.tls.as_ref()),
@@ -43,7 +44,8 @@ fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
         options.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref()),
     ];
     let remotes = options.leaf_remotes.iter().map(|remote| remote.tls.as_ref());
-    listeners.into_iter().chain(remotes).flatten()
+    let gateways = options.gateway.iter().flat_map(|it| &it.remotes).map(|it| it.tls.as_ref());
+    listeners.into_iter().chain(remotes).chain(gateways).flatten()
 }
 
 fn paths(tls: &TlsOptions) -> impl Iterator<Item = &String> {

@@ -229,7 +229,9 @@ fn mesh_options(options: &Options, cluster: &ClusterOptions, identity: &Identity
                     .map(|user| auth(user, url.password.as_deref().unwrap_or_default())),
             })
             .collect(),
-        auth: cluster.authorization.as_ref().map(|route| auth(&route.user, &route.password)),
+        // The shard checks certificates, before it passes CONNECT on.
+        auth: (cluster.authorization.as_ref().filter(|_| !cluster.maps_certificates()))
+            .map(|route| auth(&route.user, &route.password)),
         connect_retries: cluster.connect_retries,
         connect_backoff: cluster.connect_backoff,
         pool_size: cluster.pool_size,

@@ -13,12 +13,13 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::auth::account::Accounts;
 use crate::auth::callout::ServerKeys;
+use crate::auth::jwt::{self, Jwt};
 use crate::base::close::CloseReason;
 use crate::base::files::{self, Ports, PortsFile};
 use crate::base::report::{ReportRequest, ServerDetails, ShardReport};
-use crate::config::{self, ChangedOption, Loaded, Options, Reloaded};
+use crate::config::{self, AccountOptions, ChangedOption, Loaded, Options, Reloaded};
 use crate::proto::info::ServerInfo;
-use crate::server::events::{self, ClaimsRequest, QueryResult, ResolverSyncOptions};
+use crate::server::events::{self, ClaimsRequest, QueryResult, ResolverApi};
 use crate::server::logging::Logging;
 use crate::server::mesh::Event;
 use crate::server::monitor::{MeshView, Monitor, Source};
@@ -27,6 +28,7 @@ use crate::shard::{ShardCommand, ShardEvent};
 use crate::transport::tls::TlsAcceptor;
 
 use super::Shared;
+use super::account_lookup::Lookups;
 use super::account_store::{self, AccountStore};
 use super::callout::Callouts;
 use super::certificate_watch::CertificateWatch;
@@ -50,6 +52,7 @@ pub(super) struct Control {
     hubs: LeafRemotes,
     pub(super) gateways: Gateways,
     pub(super) callouts: Callouts,
+    pub(super) lookups: Lookups,
     monitor: OnceCell<Weak<Monitor<Rc<Self>>>>,
     shards: RefCell<Shards>,
     files: Files,
@@ -123,6 +126,7 @@ impl Control {
             SystemEvents::new(&loaded.options, &details, &derived.cluster.name, &derived.accounts);
         let mut random = fastrand::Rng::with_seed(now.nanos());
         let control = Self {
+            lookups: Lookups::new(&identity.info.server_id),
             loaded: RefCell::new(loaded),
             identity,
             derived: RefCell::new(derived),
@@ -234,9 +238,10 @@ impl Control {
     pub(super) async fn run(self: &Rc<Self>, mut channels: Channels, logging: &Logging) {
         let (done, mut lame_duck_done) = mpsc::unbounded_channel();
         self.step_mesh(None);
+        self.lookups.subscribe(self);
         self.start_system_events().await;
         tracing::info!("Server is ready");
-        self.hubs.dial(self);
+        self.hubs.reconcile(self);
         self.dial_gateways();
         let mut certificates = CertificateWatch::new();
         loop {
@@ -283,9 +288,14 @@ impl Control {
                 self.call_out(*request);
                 return Next::Wait;
             }
+            ShardEvent::Account(request) => {
+                Lookups::on_request(self, *request);
+                return Next::Wait;
+            }
             ShardEvent::Deliveries(deliveries) => {
                 let mut deliveries = deliveries.take();
                 self.callouts.take_responses(&mut deliveries);
+                self.lookups.take_responses(&mut deliveries);
                 events::Event::Deliveries(deliveries)
             }
             ShardEvent::Accounts(accounts) => events::Event::Changed(accounts),
@@ -434,27 +444,81 @@ impl Control {
         });
     }
 
-    /// The sync options of the full resolver, if there is one.
-    pub(super) fn resolver_sync_options(&self) -> Option<ResolverSyncOptions> {
-        self.accounts.borrow().as_ref().map(AccountStore::resolver_sync_options)
+    /// The requests that the resolver serves; `None` for the memory resolver.
+    pub(super) fn resolver_api(&self) -> Option<ResolverApi> {
+        self.accounts.borrow().as_ref().map(AccountStore::api)
+    }
+
+    /// Whether the resolver has loaded an account.
+    pub(super) fn has_account_jwt(&self, account: &str) -> bool {
+        self.accounts.borrow().as_ref().is_some_and(|store| store.contains(account))
     }
 
     /// Handles a resolver request. Changes take effect immediately.
     fn handle_claims(self: &Rc<Self>, request: ClaimsRequest) -> QueryResult {
-        let (response, has_changed) = {
+        let response = {
             let (mut store, loaded) = (self.accounts.borrow_mut(), self.loaded.borrow());
             let (Some(store), Some(operator)) = (&mut *store, &loaded.options.operator) else {
                 return QueryResult::Nothing;
             };
             store.handle(operator, &loaded.options.system_account, request)
         };
-        if has_changed {
-            self.resolve_accounts();
+        let changed = self.resolve_changed_accounts();
+        let options = self.options();
+        let failed = changed.iter().flat_map(|index| &options.accounts[*index].imports);
+        for import in failed.filter(|import| !self.has_account_jwt(&import.account)) {
+            Lookups::start(self, &import.account);
         }
         QueryResult::Claims(response)
     }
 
-    /// Rebuilds the accounts because a JWT has changed, expired or become valid.
+    /// Stores accounts that were looked up, and puts them into effect.
+    pub(super) fn add_fetched_accounts(self: &Rc<Self>, fetched: Vec<(Jwt<jwt::Account>, String)>) {
+        if let (Some(store), Some(operator)) =
+            (&mut *self.accounts.borrow_mut(), &self.options().operator)
+        {
+            for (jwt, text) in fetched {
+                let added = store.add_fetched(operator, jwt, &text);
+                added.unwrap_or_else(|reason| tracing::warn!("Account fetch failed: {reason}"));
+            }
+        }
+        self.resolve_changed_accounts();
+    }
+
+    /// Gives an id to an account that another server uses, so that its interest can be kept until
+    /// the account is loaded.
+    pub(super) fn reserve_account(self: &Rc<Self>, name: &str) {
+        if self.derived().accounts.may_discover(name.as_bytes()) {
+            let mut accounts = Accounts::clone(&self.derived().accounts);
+            accounts.add(name, false);
+            self.apply_accounts(accounts, false);
+        }
+    }
+
+    /// Resolves the accounts whose JWTs have changed, and their importers. Returns their indices in
+    /// the options.
+    fn resolve_changed_accounts(self: &Rc<Self>) -> Vec<usize> {
+        let known = self.options().accounts.len();
+        let changed = match &mut *self.accounts.borrow_mut() {
+            Some(store) => store.define_changed(&mut self.loaded.borrow_mut().options),
+            None => Vec::new(),
+        };
+        if changed.is_empty() {
+            return changed;
+        }
+        let options = self.options();
+        let added = options.accounts[known..].iter().map(|account| account.name.clone());
+        let added = added.filter(|name| *name != options.system_account);
+        Arc::make_mut(&mut self.details.borrow_mut()).accounts.extend(added);
+        let accounts = derived::accounts_with(&options, &self.derived().accounts, &changed);
+        match accounts {
+            Ok(accounts) => self.apply_accounts(accounts, true),
+            Err(reason) => tracing::error!("Cannot update accounts: {reason}"),
+        }
+        changed
+    }
+
+    /// Rebuilds the accounts because a JWT has expired or become valid.
     fn resolve_accounts(self: &Rc<Self>) {
         match &mut *self.accounts.borrow_mut() {
             Some(store) => store.define_accounts(&mut self.loaded.borrow_mut().options),
@@ -462,18 +526,16 @@ impl Control {
         }
         let accounts = derived::accounts_after(&self.options(), &self.derived.borrow().accounts);
         match accounts {
-            Ok(accounts) => self.apply_accounts(accounts),
+            Ok(accounts) => self.apply_accounts(accounts, true),
             Err(reason) => tracing::error!("Cannot update accounts: {reason}"),
         }
     }
 
-    /// Distributes the new accounts and reauthenticates clients.
-    fn apply_accounts(self: &Rc<Self>, accounts: Accounts) {
+    /// Distributes the new accounts, and reauthenticates clients if `recheck` is set.
+    fn apply_accounts(self: &Rc<Self>, accounts: Accounts, recheck: bool) {
         let accounts = Arc::new(accounts);
         self.derived.borrow_mut().accounts = Arc::clone(&accounts);
-        Arc::make_mut(&mut self.details.borrow_mut()).accounts =
-            derived::account_names(&self.options());
-        self.broadcast_options(true, false);
+        self.broadcast_options(recheck, false);
         self.step_events(Some(events::Event::Accounts(accounts)));
     }
 
@@ -498,7 +560,7 @@ impl Control {
         let reloaded = config::reload(&self.loaded.borrow()).and_then(|mut reloaded| {
             let options = &mut reloaded.loaded.options;
             let tls = Certificates::read(options)?;
-            let store = AccountStore::apply(options)?;
+            let store = AccountStore::apply(options, self.accounts.borrow().as_ref())?;
             let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
             // Last, because the store has checked its JWTs against the new operators.
             if store.is_some() {
@@ -544,6 +606,7 @@ impl Control {
         self.refresh_details(wall_clock());
         self.broadcast_options(true, changed(ChangedOption::ClientAdvertise));
         self.close_excess(&loaded.options);
+        self.hubs.reconcile(self);
         if let Some(cluster) = &self.cluster {
             self.execute(cluster.reload(wall_clock(), &loaded.options, &self.identity));
         }
@@ -586,6 +649,21 @@ impl Source for Rc<Control> {
 
     fn accounts(&self) -> Arc<Accounts> {
         Arc::clone(&self.derived.borrow().accounts)
+    }
+
+    fn account(&self, name: &str) -> Option<(AccountOptions, Option<String>)> {
+        let options = self.options();
+        let account = options.accounts.iter().find(|account| account.name == name)?.clone();
+        let token = match &*self.accounts.borrow() {
+            Some(store) => store.token(name),
+            None => options.operator.as_ref().and_then(|operator| {
+                let is_its = |text: &&String| {
+                    Jwt::<jwt::Account>::decode_again(text).is_ok_and(|it| *it.subject == *name)
+                };
+                operator.preload.iter().find(is_its).map(|text| jwt::undecorated(text).to_owned())
+            }),
+        };
+        Some((account, token))
     }
 
     fn mesh(&self) -> Option<MeshView> {

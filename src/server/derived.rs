@@ -6,13 +6,16 @@ use std::sync::{Arc, OnceLock};
 use rustix::fs::statvfs;
 
 use crate::auth::ConnectionTypes;
-use crate::auth::account::{self, Accounts};
+use crate::auth::account::mapping::Mapping;
+use crate::auth::account::{self, Accounts, Discovery};
 use crate::auth::callout::ServerKeys;
+use crate::auth::jwt;
 use crate::base::ids::AccountId;
 use crate::base::report::{ClusterSettings, HubSettings, ServerDetails};
 use crate::config::{
-    Advertise, ClusterOptions, HandshakeFirst, LeafRemote, Loaded, Options, RoutePermissions,
-    RouteUrl, SubBarrier, SubjectRules, TlsOptions, WriteTimeout,
+    AccountOptions, Advertise, ClusterOptions, HandshakeFirst, LeafRemote, Loaded, Options,
+    Resolver, RoutePermissions, RouteUrl, SubBarrier, SubjectRules, TlsOptions, WriteTimeout,
+    domain_mappings,
 };
 use crate::conn::route::{RouteOptions, RouteTls, SubjectRule};
 use crate::conn::{ClientLimits, EngineOptions, TraceOptions};
@@ -117,20 +120,25 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
     let mut accounts = before.map_or_else(|| Accounts::new(&options.system_account), Clone::clone);
     // A removed account keeps its id, but its mirrors, sources and schedules must stop.
     let derived = before.into_iter().flat_map(Accounts::iter);
-    for (_, account) in derived.filter(|(id, _)| *id != AccountId::GLOBAL) {
+    for (id, account) in derived.filter(|(id, _)| *id != AccountId::GLOBAL) {
         accounts.add(&account.name, false);
+        accounts.set_jwt(id, None);
     }
+    accounts.discovery = match options.operator.as_ref().map(|it| &it.resolver) {
+        None | Some(Resolver::Memory) => Discovery::Configured,
+        Some(Resolver::Full(_)) => Discovery::Pushed,
+        Some(Resolver::Cache(_) | Resolver::Url(_)) => Discovery::OnDemand,
+    };
     for account in &options.accounts {
-        let id = accounts.add(&account.name, account.jetstream);
-        accounts.limit(id, account.storage, account.tiers.clone());
-        let jwt = account.jwt.as_ref().map(|account| &account.jwt);
-        accounts.set_display_name(id, jwt.map_or("", |jwt| &jwt.name));
-        accounts.set_limits(id, account.limits);
-        accounts.map(id, account.mappings.clone());
-        accounts.trace(id, account.msg_trace.clone());
-        accounts.import(id, account.streams.clone(), account.services.clone());
+        define_account(&mut accounts, options, account);
     }
-    accounts.map(AccountId::GLOBAL, options.mappings.clone());
+    // The control lines of a dedicated route do not name the account.
+    for name in options.cluster.iter().flat_map(|cluster| &cluster.accounts) {
+        if accounts.may_discover(name.as_bytes()) {
+            accounts.add(name, false);
+        }
+    }
+    set_mappings(&mut accounts, options, AccountId::GLOBAL, &options.mappings);
     // Without configured accounts, JetStream is enabled for the global account.
     let only_global = options.accounts.iter().all(|account| account.name == options.system_account);
     let named = options.accounts.iter().any(|account| account.name == account::GLOBAL);
@@ -140,13 +148,57 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
     accounts
 }
 
+fn define_account(accounts: &mut Accounts, options: &Options, account: &AccountOptions) {
+    let id = accounts.add(&account.name, account.jetstream);
+    accounts.limit(id, account.storage, account.tiers.clone());
+    accounts.set_jwt(id, account.jwt.clone());
+    accounts.set_limits(id, account.limits);
+    set_mappings(accounts, options, id, &account.mappings);
+    accounts.trace(id, account.msg_trace.clone());
+    accounts.import(id, account.streams.clone(), account.services.clone());
+}
+
+/// Sets an account's own mappings and, unless it has JetStream, those of its default domain.
+fn set_mappings(accounts: &mut Accounts, options: &Options, id: AccountId, own: &[Mapping]) {
+    let domain = options.default_js_domain.get(accounts.name(id)).map(String::as_str);
+    let has_own = id != AccountId::GLOBAL && accounts.get(id).jetstream;
+    let domain = domain.filter(|it| it.is_empty() || !has_own);
+    let implied = domain.filter(|it| !it.is_empty()).map(domain_mappings).unwrap_or_default();
+    accounts.set_default_js_domain(id, domain);
+    accounts.map(id, [own, &implied].concat());
+}
+
 /// The accounts after a reload.
 ///
 /// # Errors
 /// There are too many new ones.
 pub(super) fn accounts_after(options: &Options, before: &Accounts) -> Result<Accounts, String> {
-    if before.has_capacity_for(options.accounts.iter().map(|account| &*account.name)) {
-        return Ok(accounts(options, Some(before)));
+    check_capacity(before, options.accounts.iter())?;
+    Ok(accounts(options, Some(before)))
+}
+
+/// The accounts after those at some indices of the options have changed.
+///
+/// # Errors
+/// There are too many new ones.
+pub(super) fn accounts_with(
+    options: &Options,
+    before: &Accounts,
+    indices: &[usize],
+) -> Result<Accounts, String> {
+    let changed = indices.iter().map(|index| &options.accounts[*index]);
+    check_capacity(before, changed.clone())?;
+    let mut accounts = before.clone();
+    changed.for_each(|account| define_account(&mut accounts, options, account));
+    Ok(accounts)
+}
+
+fn check_capacity<'a>(
+    accounts: &Accounts,
+    added: impl Iterator<Item = &'a AccountOptions>,
+) -> Result<(), String> {
+    if accounts.has_capacity_for(added.map(|account| &*account.name)) {
+        return Ok(());
     }
     let max = account::IDS_MAX;
     Err(format!(
@@ -280,7 +332,8 @@ fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
             write_deadline: cluster.write_deadline,
         },
         closes_on_deadline: cluster.write_timeout == WriteTimeout::Close,
-        auth_timeout: cluster.authorization.as_ref().map(|_| cluster.auth_timeout),
+        auth_timeout: (cluster.authorization.is_some() || cluster.maps_certificates())
+            .then_some(cluster.auth_timeout),
         ping_interval: cluster.ping_interval,
         ping_max: cluster.ping_max,
         pool_size: cluster.pool_size.unwrap_or(1),
@@ -356,12 +409,17 @@ pub(super) fn monitoring(
             String::new()
         },
         accounts: account_names(options),
+        operators: (options.operator.iter().flat_map(|it| &it.operators))
+            .map(|text| (text.clone(), jwt::raw_claims(text).unwrap_or_default()))
+            .collect(),
+        write_timeout: options.write_timeout.to_string(),
+        domain: options.jetstream.as_ref().map(|it| it.domain.clone()).unwrap_or_default(),
         ..ServerDetails::default()
     }
 }
 
 /// The names of the accounts that exist. The account table also keeps removed ones.
-pub(super) fn account_names(options: &Options) -> Vec<String> {
+fn account_names(options: &Options) -> Vec<String> {
     let system = &options.system_account;
     let others = options.accounts.iter().map(|it| &it.name).filter(|name| *name != system);
     let named = options.has_system_account().then_some(system).into_iter().chain(others);
@@ -402,7 +460,13 @@ fn cluster_settings(
 
 fn hub_settings(remote: &LeafRemote) -> HubSettings {
     let urls = remote.urls.iter().map(RouteUrl::address).collect();
-    HubSettings { account: remote.account.clone(), urls }
+    HubSettings {
+        account: remote.account.clone(),
+        urls,
+        deny_exports: remote.deny_exports.clone(),
+        deny_imports: remote.deny_imports.clone(),
+        tls_timeout: remote.tls.as_ref().map_or(0.0, |tls| tls.timeout.as_secs_f64()),
+    }
 }
 
 /// Seconds that a TLS handshake may take unless configured otherwise.
@@ -411,16 +475,12 @@ pub(super) const TLS_TIMEOUT_DEFAULT: f64 = 2.0;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::AccountOptions;
 
     #[test]
     fn reload_fails_when_account_ids_are_exhausted() {
         let named = |prefix: &str| {
-            let account = |number| {
-                let mut account = AccountOptions::default();
-                account.name = format!("{prefix}{number}");
-                account
-            };
+            let account =
+                |number| AccountOptions { name: format!("{prefix}{number}"), ..Default::default() };
             Options { accounts: (0..40_000).map(account).collect(), ..Options::default() }
         };
         let before = accounts(&named("A"), None);

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use crate::auth::{AuthConfig, AuthMethod, Authenticator, User};
 use crate::base::ids::ShardId;
 use crate::base::report::GatewaySettings;
-use crate::config::{GatewayOptions, Options, RouteUrl};
+use crate::config::{GatewayOptions, Options, RouteUrl, TlsOptions};
 use crate::conn::gateway::{GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster};
 use crate::conn::peer::OutboundTls;
 use crate::conn::route::RouteCommand;
@@ -31,6 +31,7 @@ use super::control::Control;
 use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
 use super::leaf_remotes::{is_reported, resolve};
 use super::listener::address;
+use super::tls::server_names;
 
 /// Delays the first connection so that the local cluster can form.
 const FIRST_DIAL_AFTER: Duration = Duration::from_secs(1);
@@ -226,7 +227,8 @@ impl Control {
             (None, Some(login)) => (login.user.clone(), login.password.clone()),
             (None, None) => Default::default(),
         };
-        let tls = derived.tls.gateways.as_ref();
+        let shared = derived.tls.gateways.as_ref().map(|(_, tls)| tls);
+        let tls = derived.tls.gateway_remotes.get(name).or(shared);
         RemoteCluster {
             name: name.to_owned(),
             is_configured,
@@ -238,10 +240,8 @@ impl Control {
                 gateway: gateway.map(|gateway| gateway.name.clone()).unwrap_or_default(),
                 ..RouteConnect::default()
             },
-            tls: tls.map(|(_, tls)| OutboundTls {
-                name: self.tls_server_name(name, url),
-                ..tls.clone()
-            }),
+            tls: tls
+                .map(|tls| OutboundTls { name: self.tls_server_name(name, url), ..tls.clone() }),
         }
     }
 
@@ -360,7 +360,10 @@ pub(super) fn rules(
         ..GatewayInfo::own()
     };
     let names = || gateway.remotes.iter().map(|remote| remote.name.clone()).collect();
+    let user = gateway.login.as_ref().map(|login| &login.user);
+    let urls = gateway.remotes.iter().flat_map(|remote| &remote.urls);
     Some(Arc::new(GatewayRules {
+        names: gateway.tls.as_ref().and_then(|tls| server_names(tls, user, urls)),
         auth: Arc::new(authenticator(gateway)),
         tls: derived.tls.gateways.as_ref().map(|(tls, _)| Arc::clone(tls)),
         info,
@@ -402,7 +405,8 @@ fn auth_timeout(gateway: &GatewayOptions) -> Duration {
 
 /// The authenticator for inbound gateways.
 fn authenticator(gateway: &GatewayOptions) -> Authenticator {
-    let method = match &gateway.login {
+    let is_mapped = gateway.tls.as_ref().is_some_and(TlsOptions::maps_servers);
+    let method = match gateway.login.as_ref().filter(|_| !is_mapped) {
         Some(login) => AuthMethod::User(User {
             name: login.user.clone(),
             password: login.password.clone(),

@@ -3,7 +3,8 @@
 //! One task per remote resolves an address and has a shard connect to it. After a failure
 //! or a close, it waits and tries the next URL.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -11,16 +12,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
 
 use crate::auth::UserKey;
 use crate::base::ids::ShardId;
+use crate::base::report::ReportRequest;
 use crate::config::{LeafRemote, Options, RemoteCredentials, RouteUrl};
 use crate::conn::leaf::{Hub, HubEvent};
 use crate::conn::peer::OutboundTls;
 use crate::proto::hub_handshake::HubConnect;
+use crate::server::monitor::Source as _;
 use crate::shard::ShardCommand;
 use crate::transport::websocket::upgrade::ClientHandshake;
 
+use super::account_lookup::Lookups;
 use super::control::Control;
 
 /// Maximum jitter, which prevents synchronized reconnects.
@@ -28,35 +33,65 @@ const JITTER_MAX: Duration = Duration::from_secs(1);
 /// Maximum URLs per remote, including discovered ones.
 const URLS_MAX: usize = 128;
 
-/// The event channel of each remote's task, by index.
+/// The connection tasks of the configured remotes.
 #[derive(Default)]
-pub(super) struct LeafRemotes(OnceCell<Vec<mpsc::UnboundedSender<HubEvent>>>);
+pub(super) struct LeafRemotes {
+    /// By an index that is never reused, so that late events of a removed remote are ignored.
+    tasks: RefCell<BTreeMap<usize, Task>>,
+    next_index: Cell<usize>,
+}
+
+struct Task {
+    remote: LeafRemote,
+    shard: ShardId,
+    events: mpsc::UnboundedSender<HubEvent>,
+    handle: AbortHandle,
+}
 
 impl LeafRemotes {
-    /// Starts a connection task for each remote.
-    pub(super) fn dial(&self, control: &Rc<Control>) {
-        let begin = |(index, remote): (usize, LeafRemote)| {
-            let (reports, events) = mpsc::unbounded_channel();
-            let mut random = control.random();
-            let mut urls = remote.urls.clone();
-            if !remote.no_randomize {
-                random.shuffle(&mut urls);
+    /// Disconnects the remotes that are no longer configured, and dials the new ones. A remote
+    /// with changed options is both.
+    pub(super) fn reconcile(&self, control: &Rc<Control>) {
+        let configured = control.options().leaf_remotes.clone();
+        let mut tasks = self.tasks.borrow_mut();
+        tasks.retain(|index, task| {
+            let is_configured = configured.contains(&task.remote);
+            if !is_configured {
+                task.handle.abort();
+                control.send_to(task.shard, ShardCommand::CloseHub { index: *index });
             }
-            let (control, shard) = (Rc::clone(control), control.assign_shard());
-            let dialler = Dialler { control, shard, index, remote, urls, random, events };
-            tokio::task::spawn_local(dialler.run());
-            reports
-        };
-        let remotes = control.options().leaf_remotes.clone().into_iter().enumerate();
-        self.0.get_or_init(|| remotes.map(begin).collect());
+            is_configured
+        });
+        for remote in configured {
+            if !tasks.values().any(|task| task.remote == remote) {
+                let index = self.next_index.replace(self.next_index.get() + 1);
+                tasks.insert(index, Task::spawn(control, index, remote));
+            }
+        }
     }
 
     /// Forwards a connection event to the remote's task.
     pub(super) fn on_event(&self, index: usize, event: HubEvent) {
-        if let Some(reports) = self.0.get().and_then(|all| all.get(index)) {
+        if let Some(task) = self.tasks.borrow().get(&index) {
             // The task exits in lame duck mode.
-            let _ = reports.send(event);
+            let _ = task.events.send(event);
         }
+    }
+}
+
+impl Task {
+    fn spawn(control: &Rc<Control>, index: usize, remote: LeafRemote) -> Self {
+        let (sender, events) = mpsc::unbounded_channel();
+        let mut random = control.random();
+        let mut urls = remote.urls.clone();
+        if !remote.no_randomize {
+            random.shuffle(&mut urls);
+        }
+        let (control, shard) = (Rc::clone(control), control.assign_shard());
+        let dialler =
+            Dialler { control, shard, index, remote: remote.clone(), urls, random, events };
+        let handle = tokio::task::spawn_local(dialler.run()).abort_handle();
+        Self { remote, shard, events: sender, handle }
     }
 }
 
@@ -76,6 +111,9 @@ impl Dialler {
     async fn run(mut self) {
         let (mut dials, mut attempt) = (0, 0);
         let mut is_first = true;
+        // Another shard may still have the connection that this one replaces, which would make
+        // this one a standby.
+        self.control.reports(ReportRequest::default()).await;
         while !self.control.is_lame_duck() {
             let Some(url) = self.urls.first().cloned() else { return };
             self.urls.rotate_left(1);
@@ -108,6 +146,7 @@ impl Dialler {
         };
         let at = url.address();
         tracing::debug!("Trying to connect as leafnode to remote server on {at:?}{shown}");
+        Lookups::load_missing(&self.control, &self.remote.account).await;
         let hub = Arc::new(self.hub(url)?);
         self.control.send_to(self.shard, ShardCommand::DialHub { dial, address, hub });
         match self.events.recv().await {
@@ -127,7 +166,8 @@ impl Dialler {
             (self.control.options(), self.control.derived(), self.control.info());
         let key = self.remote.key.as_ref().map(user_key).transpose()?;
         let jwt = key.as_ref().and_then(UserKey::jwt).map(str::to_owned);
-        let tls = derived.tls.hubs.get(self.index).ok_or("the remote is gone")?;
+        let position = options.leaf_remotes.iter().position(|it| *it == self.remote);
+        let tls = position.and_then(|at| derived.tls.hubs.get(at)).ok_or("the remote is gone")?;
         let account = derived.accounts.find(self.remote.account.as_bytes());
         let is_required = tls.is_required || matches!(url.scheme.as_str(), "tls" | "wss");
         let websocket = url.is_websocket().then(|| ClientHandshake {
@@ -155,7 +195,9 @@ impl Dialler {
                 is_hub: self.remote.is_hub,
                 cluster: derived.cluster.name.clone(),
                 headers: !options.no_header_support,
-                jetstream: options.jetstream.is_some(),
+                // A hub that sees JetStream here keeps MQTT sessions from crossing.
+                jetstream: options.jetstream.is_some()
+                    && !options.has_remote_mqtt_store(&self.remote.account),
                 deny_pub: self.remote.deny_imports.clone(),
                 isolate: self.remote.requests_isolation,
                 remote_account: self.remote.account.clone(),

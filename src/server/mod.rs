@@ -3,6 +3,8 @@
 //! Each shard runs on its own thread. The control plane (signals, monitoring, reloads, lame duck
 //! mode) runs on the calling thread in a single-threaded tokio runtime.
 
+mod account_lookup;
+mod account_server;
 mod account_store;
 mod authenticators;
 mod callout;
@@ -79,7 +81,7 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
         let written = files::write_pid_file(path.as_ref());
         written.map_err(|error| format!("Could not write pidfile: {error}"))?;
     }
-    let accounts = AccountStore::apply(&mut loaded.options)?;
+    let accounts = AccountStore::apply(&mut loaded.options, None)?;
     let monitor = listener::monitor(&loaded.options)?;
     let websockets = listener::websockets(&mut loaded.options)?;
     let leafnodes = listener::leafnodes(&mut loaded.options)?;
@@ -96,6 +98,9 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
         cluster: cluster::info_of(&mesh, &loaded.options, &identity.info.server_name),
         tls: Certificates::read(&loaded.options)?,
     };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| format!("The control thread cannot start: {error}"))?;
+    runtime.block_on(account_lookup::probe(&loaded.options, derived.tls.resolver.as_ref()))?;
     let listeners = Listeners {
         clients: listener,
         routes: routes.map(|(socket, _)| socket),
@@ -109,8 +114,6 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
     warn_of_insecure_routes(&loaded.options);
     callout::warn(&loaded.options);
     files.write_ports(&loaded.options);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("The control thread cannot start: {error}"))?;
     LocalSet::new().block_on(&runtime, async {
         let (control, queries) =
             Control::new(loaded, identity, derived, mesh, accounts, shards, files);

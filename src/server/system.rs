@@ -93,6 +93,7 @@ pub(super) fn metadata_of(details: &ServerDetails, cluster: &str) -> ServerMetad
         host: details.host.clone(),
         version: details.version.clone(),
         cluster: cluster.to_owned(),
+        domain: details.domain.clone(),
         jetstream: details.jetstream,
         tags: details.tags.clone(),
         metadata: details.metadata.clone(),
@@ -108,7 +109,7 @@ impl Control {
         {
             let mut events = system.events.borrow_mut();
             if !system.is_started.replace(true) {
-                events.begin(self.resolver_sync_options(), &mut actions);
+                events.begin(self.resolver_api(), &mut actions);
             }
             match event {
                 Some(event) => events.handle(now, event, &mut actions),
@@ -142,6 +143,9 @@ impl Control {
                         body,
                     };
                     self.send_to_first(ShardCommand::Internal(command));
+                }
+                Action::CloseExcess(account) => {
+                    self.send_to_each(|| ShardCommand::CloseExcess(account));
                 }
                 Action::PeerShutdown { id } => {
                     self.step_mesh(Some(crate::server::mesh::Event::PeerShutdown { id }));

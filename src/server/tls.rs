@@ -1,13 +1,17 @@
 //! Loads the configured certificates and keys.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::certificate_watch::Fingerprint;
-use crate::config::{HandshakeFirst, LeafRemote, Options, TlsOptions, TlsVersion};
+use crate::config::{
+    HandshakeFirst, LeafRemote, Options, Resolver, RouteUrl, TlsOptions, TlsVersion,
+};
 use crate::conn::ClientTls;
 use crate::conn::peer::OutboundTls;
 use crate::conn::route::RouteTls;
+use crate::transport::tls::user::ServerNames;
 use crate::transport::tls::{self, TlsAcceptor, TlsConnector, TlsFileError};
 
 /// Certificates, by kind of connection.
@@ -25,8 +29,12 @@ pub(super) struct Certificates {
     pub(super) leafnodes: Option<Arc<ClientTls>>,
     /// Inbound and outbound gateways.
     pub(super) gateways: Option<(Arc<ClientTls>, OutboundTls)>,
+    /// Outbound gateways with a `tls` block of their own, by cluster name.
+    pub(super) gateway_remotes: BTreeMap<String, OutboundTls>,
     /// Leaf node remotes, in configuration order.
     pub(super) hubs: Vec<OutboundTls>,
+    /// The account server, if it has an `https` URL.
+    pub(super) resolver: Option<TlsConnector>,
     /// HTTPS monitoring, which requests no client certificate.
     pub(super) monitor: Option<TlsAcceptor>,
     /// The files that were read; `None` if there are none.
@@ -51,10 +59,19 @@ impl Certificates {
             mqtt: clients(mqtt, false)?,
             leafnodes: clients(leafnodes, false)?,
             gateways: gateways(options)?,
+            gateway_remotes: gateway_remotes(options)?,
             hubs: options.leaf_remotes.iter().map(hub).collect::<Result<_, _>>()?,
+            resolver: resolver(options)?,
             monitor: monitor(options)?,
         })
     }
+}
+
+fn resolver(options: &Options) -> Result<Option<TlsConnector>, String> {
+    let is_secure = |it: &Resolver| matches!(it, Resolver::Url(url) if url.scheme == "https");
+    let operator = options.operator.as_ref().filter(|it| is_secure(&it.resolver));
+    let tls = operator.map(|it| files(&it.resolver_tls.clone().unwrap_or_default()));
+    tls.map(|tls| TlsConnector::new(&tls).map_err(|error| error.to_string())).transpose()
 }
 
 fn monitor(options: &Options) -> Result<Option<TlsAcceptor>, String> {
@@ -83,8 +100,9 @@ fn clients(tls: Option<&TlsOptions>, is_optional: bool) -> Result<Option<Arc<Cli
 }
 
 fn routes(options: &Options) -> Result<Option<Arc<RouteTls>>, String> {
-    let tls = options.cluster.as_ref().and_then(|cluster| cluster.tls.as_ref());
-    let Some(tls) = tls else { return Ok(None) };
+    let Some(cluster) = &options.cluster else { return Ok(None) };
+    let Some(tls) = &cluster.tls else { return Ok(None) };
+    let user = cluster.authorization.as_ref().map(|it| &it.user);
     let options = for_transport(tls).ok_or("TLS for routes needs cert_file and key_file")?;
     let failed = |error: TlsFileError| error.to_string();
     Ok(Some(Arc::new(RouteTls {
@@ -93,7 +111,44 @@ fn routes(options: &Options) -> Result<Option<Arc<RouteTls>>, String> {
         timeout: tls.timeout,
         not_after: options.not_after(),
         pins: options.pinned_certs,
+        names: server_names(tls, user, cluster.routes.iter()),
     })))
+}
+
+/// The names that the certificates of inbound servers must have, if they replace passwords.
+pub(super) fn server_names<'a>(
+    tls: &TlsOptions,
+    user: Option<&String>,
+    urls: impl Iterator<Item = &'a RouteUrl>,
+) -> Option<ServerNames> {
+    tls.maps_servers().then(|| ServerNames {
+        user: user.filter(|_| tls.verify_and_map).cloned(),
+        hosts: urls.filter(|_| tls.checks_known_urls).map(|url| url.host.clone()).collect(),
+    })
+}
+
+/// The pins of the `gateway` block also apply to a remote that has none.
+fn gateway_remotes(options: &Options) -> Result<BTreeMap<String, OutboundTls>, String> {
+    let Some(gateway) = &options.gateway else { return Ok(BTreeMap::new()) };
+    let mut remotes = BTreeMap::new();
+    for remote in &gateway.remotes {
+        let Some(mut tls) = remote.tls.clone() else { continue };
+        if let Some(shared) = gateway.tls.as_ref().filter(|_| tls.pinned_certs.is_empty()) {
+            tls.pinned_certs.clone_from(&shared.pinned_certs);
+        }
+        remotes.insert(remote.name.clone(), outbound_gateway(&tls)?);
+    }
+    Ok(remotes)
+}
+
+fn outbound_gateway(tls: &TlsOptions) -> Result<OutboundTls, String> {
+    Ok(OutboundTls {
+        connector: Ok(TlsConnector::new(&files(tls)).map_err(|error| error.to_string())?),
+        is_required: true,
+        handshake_first: true,
+        timeout: tls.timeout,
+        name: String::new(),
+    })
 }
 
 /// Gateways use mutual TLS, with the handshake first.
@@ -112,14 +167,7 @@ fn gateways(options: &Options) -> Result<Option<(Arc<ClientTls>, OutboundTls)>, 
         not_after: files.not_after(),
         pins: files.pinned_certs.clone(),
     };
-    let outbound = OutboundTls {
-        connector: Ok(TlsConnector::new(&files).map_err(failed)?),
-        is_required: true,
-        handshake_first: true,
-        timeout: tls.timeout,
-        name: String::new(),
-    };
-    Ok(Some((Arc::new(inbound), outbound)))
+    Ok(Some((Arc::new(inbound), outbound_gateway(tls)?)))
 }
 
 /// TLS for a leaf node remote. Without a `tls` block the system CAs are used, and a failure to load

@@ -280,6 +280,7 @@ impl Engine {
             Timer::Dial => self.on_dial_timeout(token),
             Timer::Deferred => self.try_deferred(),
             Timer::ImportedPulls => self.sweep_pulls(),
+            Timer::ServiceLatency => self.sweep_measurements(),
             Timer::RetainedInterest => conn::route::expire_retained(self),
             Timer::Recheck => self.recheck_next(),
             Timer::Throttled => self.log_throttled(),

@@ -53,8 +53,9 @@ use crate::routing::outbound::LinkTable;
 use crate::routing::router::{Delivered, Router};
 
 pub use auth::callout::{CalloutOutcome, CalloutRefusal, CalloutRequest};
+pub use auth::lookup::AccountRequest;
 pub use control::events::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent};
-pub use control::internal_client::{CALLOUT_RESPONSES, InternalCommand, Scope};
+pub use control::internal_client::{CALLOUT_RESPONSES, InternalCommand, LOOKUP_RESPONSES, Scope};
 pub use control::messages::{ClientCommand, HashRequest, HashWaiter, ShardCommand, Shared};
 pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, HandshakeStepDone};
 
@@ -68,7 +69,7 @@ pub enum ShardEvent {
     Route(RouteEvent),
     /// An event of an outbound leaf node connection.
     Hub {
-        /// The index of the remote in the configuration.
+        /// The [index](crate::conn::leaf::Hub::index) of the remote.
         index: usize,
         /// The event.
         event: HubEvent,
@@ -83,6 +84,8 @@ pub enum ShardEvent {
     Clients(Inbound<ClientEvent>),
     /// An auth callout request, which must get exactly one result.
     Callout(Box<CalloutRequest>),
+    /// A request for an account that is not known yet.
+    Account(Box<AccountRequest>),
     /// Completed message traces.
     Traces(Inbound<MessageTrace>),
 }
@@ -121,6 +124,7 @@ pub struct Engine {
     relays: subscriptions::shard_barrier::Relays,
     imports: accounts::jetstream_import::Imports,
     responses: accounts::responses::PendingResponses,
+    service_latency: accounts::latency::ServiceLatency,
     requests: pipeline::no_responders::Requests,
     jetstream_host: jetstream::host::JetStreamHost,
     traces: pipeline::message_trace::MessageTraces,
@@ -191,6 +195,7 @@ impl Engine {
             relays: subscriptions::shard_barrier::Relays::default(),
             imports: accounts::jetstream_import::Imports::default(),
             responses: accounts::responses::PendingResponses::default(),
+            service_latency: accounts::latency::ServiceLatency::default(),
             requests: pipeline::no_responders::Requests::default(),
             jetstream_host: jetstream::host::JetStreamHost::default(),
             traces: pipeline::message_trace::MessageTraces::default(),

@@ -15,6 +15,7 @@ mod message_tracing;
 mod mqtt;
 mod process;
 mod protocol;
+mod service_latency;
 mod shards;
 mod tls;
 mod websocket;

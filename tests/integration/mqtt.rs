@@ -562,19 +562,6 @@ fn streams_are_those_of_nats_server() {
 }
 
 /// Unsupported options fail startup with their location and a remedy.
-#[test]
-fn unsupported_options_are_rejected_with_their_location() {
-    let home = tempfile::tempdir().unwrap();
-    let path = home.path().join("server.conf");
-    std::fs::write(&path, "jetstream: true\nmqtt { port: 1883\n js_domain: x }\n").unwrap();
-    let output = Kind::Ringmesh { shards: 1 }.run(&["-c", path.to_str().unwrap()], home.path());
-    let shown = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(
-        !output.status.success() && shown.contains(":3:") && shown.contains("remove it"),
-        "{shown}"
-    );
-}
-
 fn leading_wildcards_do_not_match_reserved_topics(kind: Kind) {
     let server = Server::start(kind, "", "");
     let (mut publisher, mut subscriber) = (server.connect("p"), server.connect("s"));

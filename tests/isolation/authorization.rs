@@ -261,7 +261,7 @@ fn mqtt_storage_is_closed_to_every_kind_of_client() {
 #[test]
 fn a_forged_mqtt_session_grants_no_subscription() {
     let broker = Broker::new(&config(JETSTREAM, &json!({"subscribe": ["public"]})));
-    let mut owner = subscriber(&broker, "a", "$MQTT.sess.*");
+    let mut owner = subscriber(&broker, "a", "$MQTT.sess.>");
     mqtt::Client::connect(&broker, &device("twin", "limited")).disconnect();
     let consumer = json!({"durable_name": "x", "deliver_subject": "private"});
     let record = json!({"id": "twin", "subs": {"public": 1}, "cons": {"public": consumer}});

@@ -64,7 +64,7 @@ fn a_backlog_pauses_publishers_on_every_shard_and_loses_nothing() {
 #[test]
 fn a_backlog_pauses_mqtt_publishers() {
     let listeners = "server_name: n\n mqtt { listen: {mqtt} }";
-    let broker = Broker::new(&(config("max_buffered_msgs: 1", "enabled") + listeners));
+    let broker = Broker::new(&(config("max_buffered_size: 1", "enabled") + listeners));
     let options = mqtt::Options { login: Some(("a", "p")), ..mqtt::Options::new("device") };
     let mut device = mqtt::Client::connect(&broker, &options);
     let before = stalls(&broker);

@@ -15,7 +15,7 @@ const LAYERS: &[&[&str]] = &[
     &["base", "base::*"],
     &["proto", "transport"],
     &["auth::jwt", "auth::permissions", "routing::outbound", "routing::sublist"],
-    &["auth::account", "auth"],
+    &["auth"],
     &["routing::router"],
     &["routing::mailbox", "routing"],
     // JetStream: definitions and data structures that know no stream.

@@ -1,5 +1,6 @@
 //! Resolved stream and service imports.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::base::subject::transform::Transform;
@@ -19,6 +20,31 @@ impl Default for ResponsePolicy {
         Self { is_streamed: false, threshold: Duration::from_secs(120) }
     }
 }
+
+/// The latency tracking of a service export.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LatencyTracking {
+    /// The subject of the metrics, in the exporting account.
+    pub results: SubjectBuf,
+    /// The percentage of requests that are measured, 1 to 100. `None` leaves the decision to their
+    /// tracing headers.
+    pub sampling: Option<u8>,
+}
+
+impl LatencyTracking {
+    /// Validates the settings; `sampling` is `None` for `headers`.
+    ///
+    /// # Errors
+    /// The subject or the percentage is invalid.
+    pub fn new(results: &str, sampling: Option<i64>) -> Result<Self, &'static str> {
+        let percent = |it: i64| u8::try_from(it).ok().filter(|it| (1..=100).contains(it));
+        let sampling = sampling.map(|it| percent(it).ok_or(BAD_SAMPLING)).transpose()?;
+        let results = SubjectBuf::new(results).ok().filter(|it| subject::is_valid_literal(it));
+        Ok(Self { results: results.ok_or("invalid publish subject")?, sampling })
+    }
+}
+
+const BAD_SAMPLING: &str = "bad sampling percentage, should be between 1 and 100";
 
 /// A stream import.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +113,8 @@ pub struct ServiceImport {
     pub shares_client_info: bool,
     /// Message traces may cross the account boundary.
     pub allow_trace: bool,
+    /// The export's latency tracking.
+    pub latency: Option<Arc<LatencyTracking>>,
     subject: Box<str>,
     /// From the importing account's subjects to those of the exporter.
     outward: Transform,
@@ -105,6 +133,7 @@ impl ServiceImport {
             subject: subject.into(),
             responses,
             shares_client_info: false,
+            latency: None,
             allow_trace: false,
             outward,
         })
@@ -120,6 +149,12 @@ impl ServiceImport {
     #[must_use]
     pub fn traced(self, allow_trace: bool) -> Self {
         Self { allow_trace, ..self }
+    }
+
+    /// Sets the latency tracking.
+    #[must_use]
+    pub fn measured(self, latency: Option<Arc<LatencyTracking>>) -> Self {
+        Self { latency, ..self }
     }
 
     /// The service's subjects in the exporter's account.

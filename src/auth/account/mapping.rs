@@ -21,6 +21,8 @@ pub struct Mapping {
 /// A weighted destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Destination {
+    /// As configured.
+    subject: Box<str>,
     /// The weight in percent.
     weight: u8,
     /// `None` for messages that keep their subject.
@@ -50,7 +52,11 @@ impl Mapping {
                 return Err(format!("duplicate entry for \"{}\"", one.subject));
             }
             let rule = (one.subject != source).then(|| Transform::new(source, &one.subject));
-            let destination = Destination { weight: one.weight, rule: rule.transpose()? };
+            let destination = Destination {
+                subject: one.subject.as_str().into(),
+                weight: one.weight,
+                rule: rule.transpose()?,
+            };
             let list = lists.entry(&one.cluster).or_default();
             list.push(destination);
             if sum(list) > 100 {
@@ -62,10 +68,10 @@ impl Mapping {
         let has_source = all.iter().any(|one| one.subject == source);
         for list in lists.values_mut().filter(|_| !has_source) {
             let weight = 100 - u8::try_from(sum(list)).unwrap_or(100);
-            list.push(Destination { weight, rule: None });
+            list.push(Destination { subject: source.into(), weight, rule: None });
         }
         let destinations = lists.remove("");
-        let unchanged = || vec![Destination { weight: 100, rule: None }];
+        let unchanged = || vec![Destination { subject: source.into(), weight: 100, rule: None }];
         Ok(Self {
             source: source.into(),
             destinations: destinations.unwrap_or_else(unchanged),
@@ -77,6 +83,18 @@ impl Mapping {
     #[must_use]
     pub fn source(&self) -> &str {
         &self.source
+    }
+
+    /// All destinations that get messages, including the source itself for any remaining weight.
+    pub fn destinations(&self) -> impl Iterator<Item = WeightedDestination> {
+        let scoped = self.by_cluster.iter().map(|(name, list)| (name.as_str(), list));
+        let lists = [("", &self.destinations)].into_iter().chain(scoped);
+        let all = lists.flat_map(|(cluster, list)| list.iter().map(move |it| (cluster, it)));
+        all.filter(|(_, it)| it.weight > 0).map(|(cluster, it)| WeightedDestination {
+            subject: it.subject.to_string(),
+            weight: it.weight,
+            cluster: cluster.to_owned(),
+        })
     }
 
     /// Maps a subject that matches the source. Returns `None` to keep it, or
@@ -95,7 +113,7 @@ impl Mapping {
             [Destination { weight: 100, .. }, ..] => 0,
             [..] => random.u8(..100),
         };
-        for Destination { weight, rule } in destinations {
+        for Destination { weight, rule, .. } in destinations {
             if drawn < *weight {
                 return rule.as_ref().map(|rule| rule.write(subject, random)).transpose();
             }

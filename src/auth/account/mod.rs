@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde::Serialize;
 
-use crate::auth::SessionLimits;
+use crate::auth::jwt::is_public_key;
+use crate::auth::{JwtAccount, SessionLimits};
 use crate::base::ids::AccountId;
 use crate::base::subject::{Name, NameBuf};
 use imports::{ServiceImport, StreamImport};
@@ -34,14 +35,16 @@ pub struct Account {
     /// Its name.
     pub name: Arc<str>,
     wire_name: NameBuf,
-    /// The display name from its JWT, if any.
-    title: Option<Arc<str>>,
+    /// Its JWT, if that admits users at some time.
+    pub jwt: Option<Arc<JwtAccount>>,
     /// JetStream is enabled.
     pub jetstream: bool,
     /// JetStream limits.
     pub storage: StorageLimits,
     /// Limits by replica count. If present, they replace `storage`.
     pub tiers: Tiers,
+    /// Its entry in `default_js_domain`.
+    pub default_js_domain: Option<Box<str>>,
     /// Subject mappings.
     pub mappings: Vec<Mapping>,
     /// Stream imports.
@@ -58,7 +61,20 @@ pub struct Account {
     pub session_limits: SessionLimits,
 }
 
-/// The limits of an account's connections to one server. `None` is unlimited.
+impl Account {
+    /// The display name in its JWT, if any.
+    fn title(&self) -> Option<&str> {
+        self.jwt.as_ref().map(|it| &*it.jwt.name).filter(|name| !name.is_empty())
+    }
+
+    /// Whether the JetStream API without a domain prefix crosses its leaf node connections.
+    #[must_use]
+    pub fn shares_jetstream_api(&self) -> bool {
+        self.default_js_domain.as_deref() == Some("")
+    }
+}
+
+/// The limits of an account's connections. `None` is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AccountLimits {
     /// Client connections.
@@ -78,31 +94,57 @@ pub struct MsgTrace {
     pub sampling: u8,
 }
 
-/// An account's connection limit and its count across all shards.
+/// An account's connection limit, and its counts across all shards and servers.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionQuota {
     max: Option<u32>,
-    taken: Arc<AtomicU32>,
+    counts: Arc<Counts>,
+}
+
+// Relaxed ordering suffices: the counters guard no other data.
+#[derive(Debug, Default)]
+struct Counts {
+    local: AtomicU32,
+    remote_clients: AtomicU32,
+    remote_leafs: AtomicU32,
 }
 
 impl ConnectionQuota {
     /// Counts a new connection. Returns `false` at the limit.
     #[must_use]
     pub fn take(&self) -> bool {
-        let more = |taken| self.max.is_none_or(|max| taken < max).then_some(taken + 1);
-        // Relaxed ordering suffices: the counter guards no other data.
-        self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
+        let max = self.local_max();
+        let more = |taken| max.is_none_or(|max| taken < max).then_some(taken + 1);
+        self.counts.local.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 
-    /// Whether there are more connections than the limit, which has been lowered.
+    /// The part of the limit that other servers have left.
+    fn local_max(&self) -> Option<u32> {
+        Some(self.max?.saturating_sub(self.counts.remote_clients.load(Ordering::Relaxed)))
+    }
+
+    /// Records the account's clients and leaf nodes on all other servers.
+    pub fn set_remote(&self, clients: u32, leafs: u32) {
+        self.counts.remote_clients.store(clients, Ordering::Relaxed);
+        self.counts.remote_leafs.store(leafs, Ordering::Relaxed);
+    }
+
+    /// The account's leaf nodes on all other servers.
+    #[must_use]
+    pub fn remote_leafs(&self) -> u32 {
+        self.counts.remote_leafs.load(Ordering::Relaxed)
+    }
+
+    /// Whether there are more connections than the limit. It has been lowered, or servers have
+    /// admitted clients at the same time.
     #[must_use]
     pub fn is_exceeded(&self) -> bool {
-        self.max.is_some_and(|max| self.taken.load(Ordering::Relaxed) > max)
+        self.local_max().is_some_and(|max| self.counts.local.load(Ordering::Relaxed) > max)
     }
 
     /// Releases a counted connection.
     pub fn leave(&self) {
-        self.taken.fetch_sub(1, Ordering::Relaxed);
+        self.counts.local.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -169,11 +211,25 @@ impl Default for StorageLimits {
     }
 }
 
-/// All accounts, by id and by name.
+/// How a server learns of accounts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Discovery {
+    /// From its configuration.
+    #[default]
+    Configured,
+    /// They are pushed to it.
+    Pushed,
+    /// It looks them up when they are needed.
+    OnDemand,
+}
+
+/// All accounts, by id and by name. A clone shares the accounts that it does not change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accounts {
-    list: Vec<Account>,
-    by_name: BTreeMap<Arc<str>, AccountId>,
+    list: Vec<Arc<Account>>,
+    by_name: Arc<BTreeMap<Arc<str>, AccountId>>,
+    /// Whether there may be further accounts.
+    pub discovery: Discovery,
     /// How many of them have mappings or services.
     with_rules: usize,
 }
@@ -182,7 +238,8 @@ impl Accounts {
     /// The two accounts that every server has.
     #[must_use]
     pub fn new(system: &str) -> Self {
-        let mut accounts = Self { list: Vec::new(), by_name: BTreeMap::new(), with_rules: 0 };
+        let (list, by_name, discovery) = Default::default();
+        let mut accounts = Self { list, by_name, discovery, with_rules: 0 };
         accounts.add(GLOBAL, false);
         accounts.add(system, false);
         accounts
@@ -194,22 +251,23 @@ impl Accounts {
     /// With more than 65,536 accounts: see [`has_capacity_for`](Self::has_capacity_for).
     /// If `name` is not a valid [`Name`].
     pub fn add(&mut self, name: &str, jetstream: bool) -> AccountId {
-        if let Some(id) = self.by_name.get(name) {
-            self.list[id.index()].jetstream = jetstream;
-            return *id;
+        if let Some(id) = self.by_name.get(name).copied() {
+            self.get_mut(id).jetstream = jetstream;
+            return id;
         }
         let id =
             AccountId(u16::try_from(self.list.len()).expect("the account count fits the id type"));
         let wire_name = NameBuf::new(name).expect("configuration and JWTs validate account names");
         let name: Arc<str> = name.into();
-        self.by_name.insert(Arc::clone(&name), id);
-        self.list.push(Account {
+        Arc::make_mut(&mut self.by_name).insert(Arc::clone(&name), id);
+        self.list.push(Arc::new(Account {
             name,
             wire_name,
-            title: None,
+            jwt: None,
             jetstream,
             storage: StorageLimits::NONE,
             tiers: Tiers::new(),
+            default_js_domain: None,
             mappings: Vec::new(),
             streams: Vec::new(),
             services: Vec::new(),
@@ -217,7 +275,7 @@ impl Accounts {
             connections: ConnectionQuota::default(),
             leafs_max: None,
             session_limits: SessionLimits::default(),
-        });
+        }));
         id
     }
 
@@ -229,23 +287,41 @@ impl Accounts {
 
     /// Sets the tracing options.
     pub fn trace(&mut self, id: AccountId, msg_trace: Option<MsgTrace>) {
-        self.list[id.index()].msg_trace = msg_trace;
+        self.get_mut(id).msg_trace = msg_trace;
+    }
+
+    /// Sets the default JetStream domain.
+    pub fn set_default_js_domain(&mut self, id: AccountId, domain: Option<&str>) {
+        self.get_mut(id).default_js_domain = domain.map(Into::into);
     }
 
     /// Sets the JetStream limits.
     pub fn limit(&mut self, id: AccountId, storage: StorageLimits, tiers: Tiers) {
-        let account = &mut self.list[id.index()];
+        let account = self.get_mut(id);
         (account.storage, account.tiers) = (storage, tiers);
     }
 
-    /// Sets the display name; an empty one clears it.
-    pub fn set_display_name(&mut self, id: AccountId, title: &str) {
-        self.list[id.index()].title = (!title.is_empty()).then(|| title.into());
+    /// Sets the JWT.
+    pub fn set_jwt(&mut self, id: AccountId, jwt: Option<Arc<JwtAccount>>) {
+        self.get_mut(id).jwt = jwt;
+    }
+
+    /// Whether `name` has no id yet, but may be that of an account which is loaded later.
+    #[must_use]
+    pub fn may_discover(&self, name: &[u8]) -> bool {
+        self.discovery != Discovery::Configured
+            && self.list.len() < IDS_MAX
+            && self.find(name).is_none()
+            && std::str::from_utf8(name).is_ok_and(|name| is_public_key(name, &['A']))
+    }
+
+    fn get_mut(&mut self, id: AccountId) -> &mut Account {
+        Arc::make_mut(&mut self.list[id.index()])
     }
 
     /// Sets the limits of an account's connections.
     pub fn set_limits(&mut self, id: AccountId, limits: AccountLimits) {
-        let account = &mut self.list[id.index()];
+        let account = self.get_mut(id);
         (account.connections.max, account.leafs_max) = (limits.connections, limits.leafs);
         account.session_limits = limits.session;
     }
@@ -267,7 +343,7 @@ impl Accounts {
 
     fn change_rules(&mut self, id: AccountId, change: impl FnOnce(&mut Account)) {
         let has_rules = |it: &Account| !it.mappings.is_empty() || !it.services.is_empty();
-        let account = &mut self.list[id.index()];
+        let account = Arc::make_mut(&mut self.list[id.index()]);
         self.with_rules -= usize::from(has_rules(account));
         change(account);
         self.with_rules += usize::from(has_rules(account));
@@ -311,19 +387,19 @@ impl Accounts {
     #[must_use]
     pub fn title(&self, id: AccountId) -> &str {
         let account = &self.list[id.index()];
-        account.title.as_ref().unwrap_or(&account.name)
+        account.title().unwrap_or(&account.name)
     }
 
     /// `name` or `name/display name`, for logs.
     #[must_use]
     pub fn label(&self, id: AccountId) -> String {
-        let Account { name, title, .. } = &self.list[id.index()];
-        title.as_ref().map_or_else(|| name.to_string(), |title| format!("{name}/{title}"))
+        let (name, title) = (self.name(id), self.get(id).title());
+        title.map_or_else(|| name.to_owned(), |title| format!("{name}/{title}"))
     }
 
     /// All accounts in id order.
     pub fn iter(&self) -> impl Iterator<Item = (AccountId, &Account)> {
-        (0..).map(AccountId).zip(&self.list)
+        (0..).map(AccountId).zip(self.list.iter().map(Arc::as_ref))
     }
 
     /// How many there are; at least two.

@@ -12,6 +12,8 @@ use super::{Claims, Invalid, Jwt, Revocations, validate};
 pub struct Operator {
     /// Further keys that may sign accounts.
     pub signing_keys: Vec<Box<str>>,
+    /// The base URL of the account server.
+    pub account_server_url: Box<str>,
     /// The key of the system account.
     pub system_account: Box<str>,
     /// The minimum server version.

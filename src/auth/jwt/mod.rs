@@ -185,6 +185,13 @@ pub fn is_public_key(text: &str, prefixes: &[char]) -> bool {
     text.starts_with(prefixes) && KeyPair::from_public_key(text).is_ok()
 }
 
+/// All claims of a verified token, as they were issued.
+#[must_use]
+pub fn raw_claims(text: &str) -> Option<Value> {
+    let body = undecorated(text).split('.').nth(1)?;
+    serde_json::from_slice(&BASE64URL_NOPAD.decode(body.as_bytes()).ok()?).ok()
+}
+
 /// Encodes these claims as a JWT, signed with their issuer's key.
 ///
 /// # Errors
@@ -265,7 +272,8 @@ fn claims_error(error: &serde_json::Error) -> JwtError {
 }
 
 /// Strips the `-----BEGIN` decoration that `nsc` writes.
-fn undecorated(text: &str) -> &str {
+#[must_use]
+pub fn undecorated(text: &str) -> &str {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     match lines.next() {
         Some(first) if first.starts_with("---") => lines.next().unwrap_or_default(),

@@ -90,6 +90,11 @@ impl Validity {
 pub struct Revocations(BTreeMap<Box<str>, i64>);
 
 impl Revocations {
+    /// Each key, or `*`, with the Unix second up to which its tokens are revoked.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
+        self.0.iter().map(|(key, until)| (&**key, *until))
+    }
+
     /// Whether the token is revoked.
     #[must_use]
     pub fn contains<C>(&self, token: &Jwt<C>) -> bool {

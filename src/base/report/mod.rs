@@ -389,6 +389,12 @@ pub struct ServerDetails {
     pub metadata: BTreeMap<String, String>,
     /// `feature_flags`.
     pub feature_flags: BTreeMap<String, bool>,
+    /// The JWTs of the trusted operators, each with its claims.
+    pub operators: Vec<(String, serde_json::Value)>,
+    /// `write_timeout`; empty for the default.
+    pub write_timeout: String,
+    /// The JetStream domain; empty for none.
+    pub domain: String,
     /// The system account's name; empty without one.
     pub system_account: String,
     /// All accounts' names.
@@ -477,6 +483,14 @@ pub struct ConnectionReport {
     pub account_display_name: String,
     /// The issuer of its JWT, if any.
     pub issuer: String,
+    /// The tags in the user JWT.
+    pub tags: Vec<Box<str>>,
+    /// The TLS handshake has preceded INFO.
+    pub is_tls_first: bool,
+    /// A leaf node that receives no interest of other leaf nodes.
+    pub is_isolated: bool,
+    /// A leaf node that is connected by WebSocket.
+    pub is_websocket: bool,
     /// The subscriptions that it had when it closed. Those of open connections are requested
     /// separately.
     pub closed_subscriptions: Vec<SubscriptionReport>,
@@ -497,6 +511,12 @@ impl ConnectionReport {
 /// A leaf node remote, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HubSettings {
+    /// `deny_exports`.
+    pub deny_exports: Vec<String>,
+    /// `deny_imports`.
+    pub deny_imports: Vec<String>,
+    /// Seconds that a TLS handshake may take; zero without a `tls` block.
+    pub tls_timeout: f64,
     /// The local account that is bound to the remote.
     pub account: String,
     /// Where the hub listens.
@@ -556,6 +576,8 @@ pub struct WebSocketSettings {
 /// The MQTT listener, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MqttSettings {
+    /// The JetStream domain of its streams, if configured.
+    pub js_domain: String,
     /// Its host.
     pub host: String,
     /// Its port.

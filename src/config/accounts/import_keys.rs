@@ -1,9 +1,10 @@
 //! The keys of `exports` and `imports` in an account.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::imports::{Export, Import, Kind};
-use crate::auth::account::imports::ResponsePolicy;
+use crate::auth::account::imports::{LatencyTracking, ResponsePolicy};
 use crate::base::subject;
 use crate::config::keys::{ConfigReader, decode};
 use crate::config::syntax::duration::{self, quote};
@@ -63,7 +64,7 @@ fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
     let mut shared: Option<(Kind, String)> = None;
     let (mut accounts, mut token_position, mut responses) =
         (Vec::new(), None, ResponsePolicy::default());
-    let mut allow_trace = false;
+    let (mut allow_trace, mut tracking) = (false, None);
     for (key, value) in node.entries() {
         let name = key.to_lowercase();
         if let Some(directive) = directive_of_services(&name)
@@ -93,16 +94,17 @@ fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
             "threshold" | "response_threshold" | "response_max_time" | "response_time" => {
                 responses.threshold = threshold(value)?;
             }
-            "latency" => {
-                let text = "is not supported yet: remove it, and measure it in clients";
-                return Err(value.error(format!("{} {text}", quote(key))));
-            }
+            "latency" => tracking = Some(Arc::new(latency(value)?)),
             "allow_trace" => allow_trace = decode(value)?,
             _ if value.used => {}
             _ => return Err(value.error(format!("unknown field {}", quote(key)))),
         }
     }
+    if tracking.is_some() && (responses.is_streamed || matches!(shared, Some((Kind::Stream, _)))) {
+        return Err(node.error("Error adding service latency sampling: bad service response type"));
+    }
     let export = |(kind, subject)| Export {
+        latency: tracking,
         kind,
         subject,
         accounts,
@@ -112,6 +114,37 @@ fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
         allow_trace,
     };
     Ok(shared.map(export))
+}
+
+/// Parses `latency`: a subject, or a map with `subject` and `sampling`.
+fn latency(node: &Node) -> Result<LatencyTracking, ConfigError> {
+    let (mut results, mut percent) = (None, Some(100));
+    match &node.value {
+        Value::Text(subject) => results = Some(subject.clone()),
+        Value::Map(_) => {}
+        other => {
+            let text = "Expected latency entry to be a map/struct or string, got";
+            return Err(node.error(format!("{text} {}", other.go_type())));
+        }
+    }
+    for (key, value) in node.entries() {
+        match (key.to_lowercase().as_str(), &value.value) {
+            ("subject", _) => results = Some(decode(value)?),
+            ("sampling", Value::Text(text)) if text.eq_ignore_ascii_case("headers") => {
+                percent = None
+            }
+            ("sampling", Value::Text(text)) => {
+                let failed =
+                    |error| value.error(format!("Failed to parse latency sample: {error}"));
+                percent = Some(text.trim_end_matches('%').parse().map_err(failed)?);
+            }
+            ("sampling", _) => percent = Some(decode(value)?),
+            _ if value.used => {}
+            _ => return Err(value.error(format!("unknown field {}", quote(key)))),
+        }
+    }
+    let results = results.ok_or_else(|| node.error("Latency subject required, but missing"))?;
+    LatencyTracking::new(&results, percent).map_err(|reason| node.error(reason))
 }
 
 /// The name that error messages use for a service-only key.

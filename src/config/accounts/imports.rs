@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::AccountOptions;
-use crate::auth::account::imports::{ResponsePolicy, ServiceImport, StreamImport};
+use crate::auth::account::imports::{LatencyTracking, ResponsePolicy, ServiceImport, StreamImport};
 use crate::base::subject;
 use crate::config::keys::ConfigReader;
 use crate::config::syntax::duration::quote;
@@ -50,6 +50,8 @@ pub(crate) struct Export {
     pub(crate) token_position: Option<usize>,
     /// Response type and threshold. Services only.
     pub(crate) responses: ResponsePolicy,
+    /// `latency` of a service with single responses.
+    pub(crate) latency: Option<Arc<LatencyTracking>>,
     /// `allow_trace` of a service.
     pub(crate) allow_trace: bool,
 }
@@ -95,21 +97,33 @@ impl<'a> AccountIndex<'a> {
 /// Resolves all imports. Returns the errors as (account name, message).
 pub(crate) fn link(accounts: &mut [AccountOptions]) -> Vec<(String, String)> {
     let indices = accounts.iter().enumerate().map(|(index, it)| (it.name.clone(), index)).collect();
-    let indices = &indices;
+    let all: Vec<usize> = (0..accounts.len()).collect();
+    link_some(accounts, &indices, &all)
+}
+
+/// Like [`link`] for the accounts at `selected`. `indices` has the index of every account.
+pub(crate) fn link_some(
+    accounts: &mut [AccountOptions],
+    indices: &BTreeMap<String, usize>,
+    selected: &[usize],
+) -> Vec<(String, String)> {
     let mut problems = Vec::new();
-    for account in &*accounts {
+    for account in selected.iter().map(|index| &accounts[*index]) {
         let known = AccountIndex { accounts, indices };
         let wrong = account.exports.iter().filter_map(|export| export.problem(known));
         problems.extend(wrong.map(|text| (account.name.clone(), text)));
     }
-    for index in 0..accounts.len() {
+    for &index in selected {
         let mut budgets = BTreeMap::new();
         for import in std::mem::take(&mut accounts[index].imports) {
             let budget = budgets.entry(import.account.clone()).or_insert(CYCLE_SEARCH_MAX);
             match import.resolve(AccountIndex { accounts, indices }, &accounts[index], budget) {
                 Ok(Resolved::Stream(stream)) => accounts[index].streams.push(Arc::new(stream)),
                 Ok(Resolved::Service(service)) => accounts[index].services.push(Arc::new(service)),
-                Err(text) => problems.push((accounts[index].name.clone(), text)),
+                Err(text) => {
+                    problems.push((accounts[index].name.clone(), text));
+                    accounts[index].imports.push(import);
+                }
             }
         }
     }
@@ -183,7 +197,7 @@ impl Import {
                 .map_err(|reason| mapped(&subject, &local, &reason)),
             Kind::Service => ServiceImport::new(&exporter.name, &self.subject, &self.local)
                 .map(|service| service.with(export.responses, self.shares_client_info))
-                .map(|service| service.traced(export.allow_trace))
+                .map(|service| service.traced(export.allow_trace).measured(export.latency.clone()))
                 .map(Resolved::Service)
                 .map_err(|reason| mapped(&local, &subject, &reason)),
         }?;

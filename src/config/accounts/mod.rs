@@ -4,7 +4,7 @@
 //! all accounts.
 
 pub(super) mod import_keys;
-pub(super) mod imports;
+pub(crate) mod imports;
 pub(super) mod jetstream;
 pub(super) mod mappings;
 pub(super) mod msg_trace;
@@ -52,9 +52,11 @@ pub struct AccountOptions {
     pub msg_trace: Option<MsgTrace>,
     /// The account JWT, in operator mode.
     pub jwt: Option<Arc<JwtAccount>>,
-    pub(super) exports: Vec<Export>,
-    /// Imports that are not resolved yet.
-    pub(super) imports: Vec<Import>,
+    /// Why its JWT is not in force.
+    pub problem: Option<String>,
+    pub(crate) exports: Vec<Export>,
+    /// Imports that are not resolved yet, or that have failed.
+    pub(crate) imports: Vec<Import>,
 }
 
 /// The account of clients that belong to no other one.

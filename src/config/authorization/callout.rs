@@ -1,7 +1,5 @@
 //! `auth_callout`: delegates authentication to an external service.
 
-use std::fmt;
-
 use nkeys::XKey;
 
 use crate::auth::jwt::is_public_key;
@@ -108,14 +106,4 @@ pub(crate) fn validate(options: &Options) -> Result<(), String> {
     });
     let missing: Vec<_> = missing.collect();
     if missing.is_empty() { Ok(()) } else { Err(missing.join("\n")) }
-}
-
-impl fmt::Display for CalloutOptions {
-    /// The format of nats-server's reload error.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { issuer, account, users, xkey, accounts } = self;
-        let (users, accounts) = (users.join(" "), accounts.join(" "));
-        let xkey = xkey.as_deref().unwrap_or_default();
-        write!(f, "&{{{issuer} {account} [{users}] {xkey} [{accounts}]}}")
-    }
 }

@@ -77,6 +77,14 @@ impl std::fmt::Debug for ClusterOptions {
     }
 }
 
+impl ClusterOptions {
+    /// Whether routes authenticate by certificate instead of by password.
+    #[must_use]
+    pub fn maps_certificates(&self) -> bool {
+        self.tls.as_ref().is_some_and(TlsOptions::maps_servers)
+    }
+}
+
 impl Default for ClusterOptions {
     /// Listens on the default port, with no routes.
     fn default() -> Self {

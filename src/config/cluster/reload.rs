@@ -159,8 +159,7 @@ fn check_added_accounts(
     let exists = |name: &str| {
         [GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT].contains(&name)
             || options.accounts.iter().any(|account| account.name == name)
-            // The full resolver's accounts are loaded later.
-            || options.operator.as_ref().is_some_and(|it| it.directory.is_some())
+            || options.may_gain_accounts()
     };
     let mut added = new.accounts.iter().filter(|name| !old.accounts.contains(name));
     match added.find(|name| !exists(name)) {

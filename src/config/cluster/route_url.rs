@@ -25,7 +25,7 @@ pub struct RouteUrl {
     pub user: Option<String>,
     /// The plaintext password.
     pub password: Option<String>,
-    /// The path; WebSocket only.
+    /// The path; WebSocket and HTTP only.
     pub path: String,
 }
 
@@ -53,7 +53,7 @@ impl RouteUrl {
         let host = host.to_owned();
         let Url { scheme, user, password, path, .. } = url;
         let mut read = Self { scheme, host, port, user, password, path: String::new() };
-        if read.is_websocket() {
+        if read.is_websocket() || read.is_http() {
             read.path = path;
         }
         Ok(read)
@@ -77,6 +77,12 @@ impl RouteUrl {
     #[must_use]
     pub fn is_websocket(&self) -> bool {
         matches!(self.scheme.as_str(), "ws" | "wss")
+    }
+
+    /// Whether it is an HTTP URL.
+    #[must_use]
+    pub fn is_http(&self) -> bool {
+        matches!(self.scheme.as_str(), "http" | "https")
     }
 
     /// Host and port, with brackets around an IPv6 address.

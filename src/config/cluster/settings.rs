@@ -12,7 +12,7 @@ use crate::config::compression::CompressionSettings;
 use crate::config::options::{Advertise, WriteTimeout};
 use crate::config::settings::port_number;
 use crate::config::syntax::duration;
-use crate::config::tls::TlsOptions;
+use crate::config::tls::{TlsOptions, check_mapped_user};
 use crate::transport::Compression;
 
 /// Unvalidated cluster settings.
@@ -188,6 +188,7 @@ impl ClusterSettings {
         options.connect_backoff = self.connect_backoff.unwrap_or(false);
         let (user, password) = (self.user.unwrap_or_default(), self.password.unwrap_or_default());
         crate::config::authorization::check_password("cluster", &user, &password)?;
+        check_mapped_user("cluster", self.tls.as_ref(), !user.is_empty())?;
         options.authorization = (!user.is_empty()).then_some(RouteAuthorization { user, password });
         options.permissions = self.permissions;
         options.tls = self.tls;

@@ -14,7 +14,7 @@ fn parses_auth_callout() {
     let callout = options(&text).unwrap().authorization.callout.unwrap();
     assert_eq!((&*callout.issuer, &*callout.account), (ISSUER, "A"));
     assert_eq!((&*callout.users[1], callout.xkey.as_deref()), ("b", Some(XKEY)));
-    assert_eq!(callout.to_string(), format!("&{{{ISSUER} A [a b] {XKEY} [B]}}"));
+    assert_eq!(callout.accounts, ["B"]);
     let short = format!("authorization {{ auth_hook {{ issuer: {ISSUER}, users: [a] }} }}");
     assert_eq!(options(&short).unwrap().authorization.callout.unwrap().account, "$G");
 }

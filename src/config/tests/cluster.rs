@@ -346,14 +346,9 @@ fn tls_files_must_be_readable() {
 
 #[test]
 fn unsupported_tls_keys_are_rejected() {
-    for key in [
-        "verify_and_map: true",
-        "verify_cert_and_check_known_urls: true",
-        "handshake_first: true",
-        "connection_rate_limit: 5",
-        "ocsp_peer: true",
-        "cert_store: a",
-    ] {
+    for key in
+        ["handshake_first: true", "connection_rate_limit: 5", "ocsp_peer: true", "cert_store: a"]
+    {
         let name = key.split(':').next().unwrap();
         let output = diagnostics(&format!("cluster {{ tls {{ {key} }} }}"));
         let start = format!("x.conf:1:16: \"{name}\" is not supported yet: ");

@@ -35,10 +35,6 @@ fn gateway_errors_have_positions() {
             "x.conf:1:43: a gateway in the list has no name",
         ),
         ("gateway { gateways: [ { name: B } ] }", "x.conf:1:33: gateway \"B\" has no URL"),
-        (
-            "gateway { gateways: [ { name: B, tls { insecure: true } } ] }",
-            "x.conf:1:33: \"tls\" is not supported yet: remove it, gateway.tls applies to all remotes",
-        ),
     ] {
         assert_eq!(diagnostics(text), error, "{text}");
     }

@@ -168,10 +168,6 @@ fn service_errors_match_nats_server() {
             "service: a, threshold: 5",
             "39: Expected response threshold to be a parseable time duration, got int64",
         ),
-        (
-            "service: a, latency: x",
-            "39: \"latency\" is not supported yet: remove it, and measure it in clients",
-        ),
         ("service: a, accounts: [X]", "0: \"X\" account not defined for service export"),
         ("stream: a, service: b", "38: Detected service \"b\" but already saw a stream"),
         ("service: b, stream: a", "39: Detected stream \"a\" but already saw a service"),

@@ -36,7 +36,7 @@ fn mqtt_errors_have_positions() {
     let users = "authorization { users: [ { user: a } ] }";
     for (inside, reason) in [
         ("max_ack_pending: 70000", "invalid value 70000, should in [0..65535] range"),
-        ("js_domain: d", "\"js_domain\" is not supported yet: remove it"),
+        ("stream: d", "unknown field \"stream\""),
     ] {
         let reader = reader(&format!("mqtt {{ port: 1, {inside} }}"));
         let refused = reader.errors[0].to_string();

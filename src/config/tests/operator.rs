@@ -97,7 +97,6 @@ fn options_conflicting_with_operator_mode_are_rejected() {
     let signer = key(KeyPairType::Operator);
     let defaults = || preload(&signer, &json!({}));
     let plain = || operator(&json!({}));
-    let with = |claims: Value| plain() + &preload(&signer, &claims);
     let mut wrong = Vec::new();
     for (text, expected) in [
         (plain(), "operators require an account resolver to be configured"),
@@ -129,19 +128,10 @@ fn options_conflicting_with_operator_mode_are_rejected() {
         (plain() + "default_sentinel: x", "text:2:1: default sentinel JWT not valid"),
         (plain() + "resolver_pinned_accounts: x", "text:2:1: pinned account key \"x\" is not a"),
         (plain() + "resolver_preload { A: b }", "text:2:20: invalid account JWT: "),
-        (plain() + "resolver: URL(\"http://h\")", "text:2:1: \"resolver\" is not supported yet"),
-        (
-            plain() + "resolver { type: cache, dir: d }",
-            "text:2:1: \"resolver\" is not supported yet",
-        ),
         (plain() + "resolver { type: full }", "text:2:1: dir has no value and needs to point to a"),
         (
             plain() + "resolver { type: full, dir: d, hard_delete: true }",
             "text:2:1: hard_delete has no effect without delete",
-        ),
-        (
-            with(json!({"exports": [{"subject": "s", "service_latency": {"sampling": 5}}]})),
-            "text:4:2: service latency tracking of account \"N\" is not supported yet: ",
         ),
     ] {
         let error = load_text(text.as_bytes()).unwrap_err();

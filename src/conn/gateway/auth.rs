@@ -2,7 +2,7 @@
 
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::ConnSlot;
-use crate::conn::peer::reject;
+use crate::conn::peer::{check_certificate_names, reject};
 use crate::conn::{Disconnect, ProtocolState};
 use crate::proto::client::ParseError;
 use crate::proto::connect::Connect;
@@ -22,6 +22,8 @@ pub(super) fn on_connect(
         ctx.log_error(slot, "CONNECT cannot be read");
         return Err(ParseError::BadArguments.into());
     };
+    let names = ctx.options().gateways.as_ref().and_then(|rules| rules.names.as_ref());
+    check_certificate_names(ctx, slot, names)?;
     (connect.verbose, connect.pedantic, connect.protocol) = (false, false, 0);
     let parts = ctx.parts();
     let Some(session) = parts.sessions.get_mut(slot) else { return Ok(()) };

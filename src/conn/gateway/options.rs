@@ -8,6 +8,7 @@ use crate::conn::ClientTls;
 use crate::conn::peer::OutboundTls;
 use crate::proto::gateway_handshake::GatewayInfo;
 use crate::proto::route_info::RouteConnect;
+use crate::transport::tls::user::ServerNames;
 
 /// The options of the gateway listener.
 pub struct GatewayRules {
@@ -15,6 +16,8 @@ pub struct GatewayRules {
     pub auth: Arc<Authenticator>,
     /// The TLS configuration, if TLS is enabled.
     pub tls: Option<Arc<ClientTls>>,
+    /// The names that the certificate of an inbound gateway must have, if any.
+    pub names: Option<ServerNames>,
     /// This server's INFO, with the name of its cluster.
     pub info: GatewayInfo,
     /// The allow list of cluster names; `None` accepts any cluster.

@@ -42,6 +42,11 @@ pub(crate) fn read_operation(
                 Ok(())
             })
         }
+        Step::Op { op: RouteOp::Interest(interest), .. }
+            if !is_inbound && has_joined && ctx.await_account(slot, interest.account) =>
+        {
+            Ok(0)
+        }
         Step::Op { op, line_len } => {
             ctx.trace_line(slot, &bytes[..line_len]);
             on_operation(ctx, slot, &op)?;

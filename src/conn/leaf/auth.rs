@@ -18,7 +18,7 @@ use crate::routing::router::UNNAMED;
 use super::context::LeafContext;
 use super::info::{login_info, write_info};
 use super::interest::register;
-use super::permissions::link_rules;
+use super::permissions::{link_rules, set_jetstream_scope};
 use super::registry::LimitExceeded;
 use super::session::Leaf;
 
@@ -82,7 +82,7 @@ pub(crate) fn on_authenticated(ctx: &mut impl LeafContext, slot: ConnSlot) {
     let cluster = Name::parse(leaf.connect.cluster.as_bytes()).unwrap_or(UNNAMED);
     leaf.cluster = parts.router.origins.acquire((!leaf.connect.is_hub).then_some(cluster));
     leaf.has_joined = true;
-    leaf.has_local_mqtt_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
+    set_jetstream_scope(leaf, parts.options, account);
     let name = parts.router.origins.cluster_name(leaf.cluster);
     let rules = Some(Box::new(link_rules(leaf, account, name)));
     let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;
@@ -145,7 +145,8 @@ fn unmet_min_version(ctx: &impl LeafContext, slot: ConnSlot) -> Option<Version> 
 fn admit(ctx: &mut impl LeafContext, slot: ConnSlot) -> Result<(), LimitExceeded> {
     let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
     let Some(Leaf { connect, .. }) = session.state.leaf() else { return Ok(()) };
-    let (conn, max) = (ctx.conn_id(slot), ctx.options().accounts.get(session.account).leafs_max);
+    let (conn, account) = (ctx.conn_id(slot), ctx.options().accounts.get(session.account));
+    let max = account.leafs_max.map(|max| max.saturating_sub(account.connections.remote_leafs()));
     let earlier = ctx.leaf_registry().of(session.account).add_inbound(conn, connect, max)?;
     if let Some(earlier) = earlier {
         tracing::warn!("{} - Replacing connection from same server", ctx.label(session));

@@ -58,7 +58,10 @@ pub(crate) fn refresh_imports(ctx: &mut impl LeafContext) {
             let services = account.services.iter().map(|service| service.local());
             let mapped = account.mappings.iter().map(|mapping| mapping.source());
             let replies = ctx.options().has_gateways().then_some(GATEWAY_REPLIES);
-            let subjects = services.chain(mapped).chain(replies);
+            // In a cluster the API is an implicit import, without a subscriber in the account.
+            let has_api = account.jetstream && ctx.options().routes.enabled;
+            let api = (has_api && account.shares_jetstream_api()).then_some("$JS.API.>");
+            let subjects = services.chain(mapped).chain(replies).chain(api);
             subjects.filter_map(move |subject| Some((id, FilterBuf::new(subject).ok()?)))
         })
         .collect();

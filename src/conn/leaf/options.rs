@@ -32,7 +32,7 @@ pub struct LeafnodeRules {
 
 /// A leaf node remote: a hub that this server connects to.
 pub struct Hub {
-    /// The index among the configured remotes.
+    /// Identifies the remote to the control plane.
     pub index: usize,
     /// The local account that the connection is bound to.
     pub account: AccountId,

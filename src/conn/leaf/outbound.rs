@@ -34,7 +34,9 @@ use super::context::LeafContext;
 use super::interest::register;
 use super::loop_detection::{LOOP_RECONNECT_DELAY, reject_loop};
 use super::options::Hub;
-use super::permissions::{are_valid, granted_subscriptions, hub_permissions, link_rules};
+use super::permissions::{
+    are_valid, granted_subscriptions, hub_permissions, link_rules, set_jetstream_scope,
+};
 use super::state::HubLink;
 
 /// An event of an outbound leaf node connection, for the control plane.
@@ -269,7 +271,7 @@ fn complete_handshake(
     let Some(leaf) = session.state.leaf_mut() else { return Ok(()) };
     (leaf.cluster, leaf.has_joined) = (cluster, true);
     leaf.granted = granted_subscriptions(&info);
-    leaf.has_local_mqtt_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
+    set_jetstream_scope(leaf, parts.options, account);
     let max_payload = Some(info.max_payload).filter(|max| *max > 0);
     let rules = Some(Box::new(LeafLink {
         is_hub: !acts_as_hub,

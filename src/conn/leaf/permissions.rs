@@ -6,8 +6,8 @@ use crate::auth::permissions::{Lists, Permissions, Rules};
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{self, Name, SharedName};
-use crate::conn::Disconnect;
 use crate::conn::peer::LOOP_PREFIX;
+use crate::conn::{Disconnect, EngineOptions};
 use crate::proto::encode::Violation;
 use crate::proto::hub_handshake::HubInfo;
 use crate::proto::route_info::SubjectRules;
@@ -24,9 +24,17 @@ use super::session::Leaf;
 /// The interest that lets leaf nodes respond to requests from other clusters.
 pub(super) const GATEWAY_REPLIES: &str = "_GR_.>";
 
+/// Decides which JetStream and MQTT subjects stay on this side of a connection.
+pub(super) fn set_jetstream_scope(leaf: &mut Leaf, options: &EngineOptions, account: AccountId) {
+    leaf.shares_jetstream_api = options.accounts.get(account).shares_jetstream_api();
+    leaf.has_local_mqtt_sessions = options.jetstream.is_some()
+        && leaf.connect.jetstream
+        && !options.has_remote_mqtt_store(account);
+}
+
 /// Whether a subject or filter is barred from crossing a leaf node connection.
 pub(crate) fn is_local_only(leaf: &Leaf, account: AccountId, subject: &[u8]) -> bool {
-    is_jetstream_subject(account, subject)
+    (!leaf.shares_jetstream_api && is_jetstream_subject(account, subject))
         || (leaf.has_local_mqtt_sessions && is_mqtt_session_subject(subject))
 }
 
@@ -37,7 +45,8 @@ pub(super) fn link_rules(
     cluster_name: Option<SharedName>,
 ) -> LeafLink {
     let sessions = SESSIONS.iter().filter(|_| leaf.has_local_mqtt_sessions);
-    let denied = jetstream_subjects(account).chain(sessions.copied()).map(str::to_owned);
+    let streams = jetstream_subjects(account).filter(|_| !leaf.shares_jetstream_api);
+    let denied = streams.chain(sessions.copied()).map(str::to_owned);
     LeafLink {
         cluster: leaf.cluster,
         cluster_name,

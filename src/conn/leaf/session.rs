@@ -23,6 +23,8 @@ pub struct Leaf {
     pub is_websocket: bool,
     /// Both sides run JetStream, so each stores its own MQTT sessions.
     pub has_local_mqtt_sessions: bool,
+    /// JetStream subjects without a domain prefix cross this connection.
+    pub shares_jetstream_api: bool,
     /// The compression setting, once negotiated.
     pub compression: Option<Compression>,
     /// Compression starts after the line that was just parsed.

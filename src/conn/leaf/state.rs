@@ -32,6 +32,16 @@ impl Leafs {
         self.hubs.iter().any(|link| link.slot == slot)
     }
 
+    /// The connection of the remote with this [index](Hub::index).
+    pub(crate) fn slot_of_hub(&self, index: usize) -> Option<ConnSlot> {
+        self.hubs.iter().find(|link| link.hub.index == index).map(|link| link.slot)
+    }
+
+    /// The subjects that are advertised without subscribers.
+    pub(crate) fn imports(&self) -> &[(AccountId, FilterBuf)] {
+        &self.imports
+    }
+
     /// The WebSocket upgrade request of an outbound connection, and its key.
     pub(crate) fn upgrade_request(&self, slot: ConnSlot) -> Option<(ClientHandshake, Key)> {
         let link = self.hubs.iter().find(|link| link.slot == slot)?;

@@ -209,8 +209,16 @@ fn load_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
     await_responses(ctx, slot, 1, Continuation::Restore);
     let Some(hash) = mqtt_mut(ctx, slot).map(|mqtt| mqtt.hash.clone()) else { return };
     let reply = begin_request(ctx, slot, Purpose::Step, 0);
-    let body = json!({ "last_by_subj": format!("$MQTT.sess.{hash}") }).to_string();
+    let body = json!({ "last_by_subj": record_subject(ctx, account, &hash) }).to_string();
     request_api(ctx, account, "STREAM.MSG.GET.$MQTT_sess", Some(&reply), &body);
+}
+
+/// The subject of a session's record. As in nats-server, it names the domain if there is one.
+fn record_subject(ctx: &impl MqttContext, account: AccountId, hash: &str) -> String {
+    match ctx.options().mqtt_domain(account) {
+        "" => format!("$MQTT.sess.{hash}"),
+        domain => format!("$MQTT.sess.{domain}.{hash}"),
+    }
 }
 
 /// Handles a response to the pending step, and continues after the last one.
@@ -335,9 +343,9 @@ pub(super) fn save_session(ctx: &mut impl MqttContext, slot: ConnSlot, account: 
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
     // Other servers subscribe to this subject to detect takeovers.
     let reply = reply.replace(".AN.", &format!(".SP.{}.", mqtt.hash));
-    let subject = format!("$MQTT.sess.{}", mqtt.hash);
-    let before = mqtt.record_seq.to_string();
+    let (hash, before) = (mqtt.hash.clone(), mqtt.record_seq.to_string());
     let record = serde_json::to_vec(&mqtt.record).unwrap_or_default();
+    let subject = record_subject(ctx, account, &hash);
     let headers = [("Nats-Expected-Last-Subject-Sequence", &*before)];
     publish_with_headers(ctx, account, &subject, Some(&reply), &headers, &record);
 }

@@ -171,7 +171,7 @@ pub(super) fn begin_request(
     format!("$MQTT.JSA.{}.AN.{}", node_name(ctx,), purpose.token(token, packet))
 }
 
-/// Sends a request to `$JS.API.<call>`.
+/// Sends a request to the JetStream API of the domain that has the account's streams.
 pub(super) fn request_api(
     ctx: &mut impl MqttContext,
     account: AccountId,
@@ -179,11 +179,17 @@ pub(super) fn request_api(
     reply: Option<&str>,
     body: &str,
 ) {
-    let (subject, reply) = (format!("$JS.API.{call}"), reply.map(str::as_bytes));
+    let is_remote = ctx.options().has_remote_mqtt_store(account);
+    let subject = if is_remote {
+        format!("$JS.{}.API.{call}", ctx.options().mqtt_domain(account))
+    } else {
+        format!("$JS.API.{call}")
+    };
+    let reply = reply.map(str::as_bytes);
     let body = [body.as_bytes(), b"\r\n"].concat();
     let Some(message) = internal_message(account, subject.as_bytes(), reply, &body) else { return };
     publish(ctx, &message);
-    if ctx.options().has_standalone_jetstream() {
+    if is_remote || ctx.options().has_standalone_jetstream() {
         return;
     }
     // In a cluster, API requests travel in the system account.

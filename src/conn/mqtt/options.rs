@@ -18,6 +18,8 @@ pub struct MqttRules {
     pub max_ack_pending: u16,
     /// The timeout of JetStream requests.
     pub api_timeout: Duration,
+    /// The JetStream domain of accounts without a default one; empty for the local domain.
+    pub js_domain: String,
     /// The replica count of the streams; `None` chooses it automatically.
     pub replicas: Option<u8>,
     /// Whether consumers use memory storage.

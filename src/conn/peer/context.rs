@@ -31,4 +31,8 @@ pub(crate) trait PeerContext: Context {
 
     /// Starts receiving on a connection. Returns false if it is already receiving.
     fn arm(&mut self, slot: ConnSlot) -> bool;
+
+    /// Pauses a connection until an account that may be loaded later has an id. Returns whether
+    /// it did; the operation must then stay unconsumed.
+    fn await_account(&mut self, slot: ConnSlot, name: Option<&[u8]>) -> bool;
 }

@@ -5,6 +5,8 @@
 //! shard. Changes are sent immediately meanwhile. The peer may therefore see a subscription twice,
 //! or the removal of one that it never received; both are harmless.
 
+use std::collections::BTreeSet;
+
 use std::ops::{Range, RangeInclusive};
 
 use ring::Token;
@@ -24,8 +26,12 @@ pub(crate) struct InterestTables {
     /// The interest of the clients behind this shard's routes, which is advertised to other shards.
     pub(crate) routed: LocalInterest,
     /// All local and remote interest, from which that for leaf nodes and gateways is derived.
-    /// It is maintained only if either is configured.
+    /// It is maintained only once either has been configured.
     pub(crate) total: LocalInterest,
+    /// Earlier options have needed `total`, so it stays maintained.
+    pub(crate) retains_total: bool,
+    /// The ids of internal subscriptions whose interest is not propagated.
+    pub(crate) unannounced: BTreeSet<u32>,
     /// The part of `total` that comes from leaf nodes.
     pub(crate) leafs: LocalInterest,
 }
@@ -35,6 +41,8 @@ impl InterestTables {
         Self {
             local: LocalInterest::new(seed),
             routed: LocalInterest::new(seed),
+            retains_total: false,
+            unannounced: BTreeSet::new(),
             total: LocalInterest::new(seed),
             leafs: LocalInterest::new(seed),
         }

@@ -25,7 +25,9 @@ pub(crate) use interest::{
     InterestSource, InterestTables, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor, touch_shards,
     weight_of,
 };
-pub(crate) use transport::{compress, lift_decompression_limit, new_outbound, reject, start_tls};
+pub(crate) use transport::{
+    check_certificate_names, compress, lift_decompression_limit, new_outbound, reject, start_tls,
+};
 
 /// The hash of a cluster name or server id in a gateway reply prefix.
 pub(crate) fn name_hash(name: &str) -> String {

@@ -10,6 +10,7 @@ use crate::base::ids::ConnSlot;
 use crate::conn::{Context, Disconnect, Session};
 use crate::proto::encode;
 use crate::routing::outbound::{Link, Wire};
+use crate::transport::tls::user::ServerNames;
 use crate::transport::tls::{Tls, TlsConnector};
 use crate::transport::{Compression, Progress, Transport};
 
@@ -105,4 +106,19 @@ pub(crate) fn reject(
 ) -> Disconnect {
     ctx.send(slot, |out| encode::error_text(out, text));
     Disconnect { reason, error: None }
+}
+
+/// Checks that the certificate of an inbound route or gateway has one of the required names.
+pub(crate) fn check_certificate_names(
+    ctx: &impl PeerContext,
+    slot: ConnSlot,
+    names: Option<&ServerNames>,
+) -> Result<(), Disconnect> {
+    let Some(names) = names else { return Ok(()) };
+    let tls = ctx.links().at(slot).and_then(|link| link.wire.transport()?.tls_layer());
+    let certificate = tls.and_then(|tls| tls.client_certificate());
+    if certificate.is_some_and(|it| names.admit(it.der())) {
+        return Ok(());
+    }
+    Err(CloseReason::AuthenticationFailure.into())
 }

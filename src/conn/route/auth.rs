@@ -4,20 +4,30 @@
 //! parsed until it responds.
 
 use crate::base::ids::ConnSlot;
-use crate::conn::{PauseReason, ReadState};
+use crate::conn::peer::check_certificate_names;
+use crate::conn::{Disconnect, PauseReason, ReadState};
 
 use super::context::RouteContext;
 use super::event::RouteEvent;
 use super::session::RoutePhase;
 
 /// Hands the CONNECT of an inbound route to the control plane, which authenticates it.
-pub(super) fn on_connect(ctx: &mut impl RouteContext, slot: ConnSlot, json: &[u8]) {
-    let Some(route) = ctx.sessions_mut().route_mut(slot) else { return };
-    if route.phase == RoutePhase::Greeted {
-        route.phase = RoutePhase::Introduced;
-        let (conn, json) = (ctx.conn_id(slot), json.to_vec());
-        await_control_plane(ctx, slot, RouteEvent::Connect { conn, json });
+pub(super) fn on_connect(
+    ctx: &mut impl RouteContext,
+    slot: ConnSlot,
+    json: &[u8],
+) -> Result<(), Disconnect> {
+    if ctx.sessions().route(slot).is_none_or(|route| route.phase != RoutePhase::Greeted) {
+        return Ok(());
     }
+    let names = ctx.options().routes.tls.as_ref().and_then(|tls| tls.names.as_ref());
+    check_certificate_names(ctx, slot, names)?;
+    if let Some(route) = ctx.sessions_mut().route_mut(slot) {
+        route.phase = RoutePhase::Introduced;
+    }
+    let (conn, json) = (ctx.conn_id(slot), json.to_vec());
+    await_control_plane(ctx, slot, RouteEvent::Connect { conn, json });
+    Ok(())
 }
 
 /// Emits an event and pauses parsing until the control plane responds.

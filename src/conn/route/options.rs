@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::routing::outbound::OutboundLimits;
 use crate::transport::Mode;
+use crate::transport::tls::user::ServerNames;
 use crate::transport::tls::{TlsAcceptor, TlsConnector};
 
 use super::session::SubjectRule;
@@ -82,6 +83,8 @@ pub struct RouteTls {
     pub connector: TlsConnector,
     /// SHA-256 digests of the accepted public keys; empty accepts all.
     pub pins: Vec<String>,
+    /// The names that the certificate of an inbound route must have, if any.
+    pub names: Option<ServerNames>,
     /// The handshake timeout.
     pub timeout: Duration,
     /// The expiry of the server certificate, in Unix seconds.

@@ -103,6 +103,7 @@ pub(crate) fn read_operation(
 ) -> Result<usize, Disconnect> {
     let Some(route) = ctx.sessions().route(slot) else { return Ok(0) };
     let awaits_connect = route.phase == RoutePhase::Greeted;
+    let is_registered = route.phase == RoutePhase::Registered;
     let dialect = Dialect::Route { names_accounts: route.names_accounts() };
     match dialect.parse(bytes) {
         Step::Incomplete => Ok(0),
@@ -113,6 +114,11 @@ pub(crate) fn read_operation(
                 on_message(ctx, slot, frame);
                 Ok(())
             })
+        }
+        Step::Op { op: RouteOp::Interest(interest), .. }
+            if is_registered && ctx.await_account(slot, interest.account) =>
+        {
+            Ok(0)
         }
         Step::Op { op, line_len } if !awaits_connect || matches!(op, RouteOp::Connect(_)) => {
             on_operation(ctx, slot, &op)?;
@@ -129,7 +135,7 @@ fn on_operation(
     op: &RouteOp<'_>,
 ) -> Result<(), Disconnect> {
     match *op {
-        RouteOp::Connect(json) => on_connect(ctx, slot, json),
+        RouteOp::Connect(json) => return on_connect(ctx, slot, json),
         RouteOp::Info(json) => {
             // Pausing after registration too applies backpressure to an INFO flood.
             let (conn, json) = (ctx.conn_id(slot), json.to_vec());

@@ -34,6 +34,9 @@ struct PeerRequest {
 #[serde(default)]
 struct MoveRequest {
     server: String,
+    /// If set, the server must be in this cluster and this domain.
+    cluster: String,
+    domain: String,
     tags: Vec<String>,
 }
 
@@ -134,7 +137,12 @@ fn move_stream(group: GroupId, body: &[u8], ctx: &mut Context) -> Result<Decisio
     let from = if request.server.is_empty() {
         catalog.get(group).and_then(|it| it.target().next()).ok_or(STREAM_NOT_FOUND)?.member.node
     } else {
-        catalog.server_named(&request.server).ok_or(SERVER_NOT_MEMBER)?.id
+        let is_match = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
+        let server = catalog.server_named(&request.server).filter(|server| {
+            is_match(&request.cluster, &server.profile.cluster)
+                && is_match(&request.domain, &ctx.options().domain)
+        });
+        server.ok_or(SERVER_NOT_MEMBER)?.id
     };
     ctx.node.move_replica(group, from, &request.tags).map_err(api_error)?;
     Ok(Decision::Gather(Query::Info(group)))

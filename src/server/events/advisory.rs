@@ -47,7 +47,11 @@ struct Client<'a> {
     rtt: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     stop: Option<String>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    issuer_key: &'a str,
     name_tag: &'a str,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    tags: &'a [Box<str>],
     kind: &'static str,
     #[serde(skip_serializing_if = "str::is_empty")]
     client_type: &'static str,
@@ -102,7 +106,9 @@ impl<'a> Client<'a> {
             // Reported only on disconnect.
             rtt: client.end.and_then(|_| nanos(client.rtt)),
             stop: client.end.map(|end| time(end.at)),
+            issuer_key: &client.issuer,
             name_tag: client.account_tag(),
+            tags: &client.tags,
             kind: client.kind.name(),
             client_type: if client.kind == ConnectionKind::Client {
                 client.client_type

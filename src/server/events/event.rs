@@ -28,6 +28,8 @@ pub struct ServerMetadata {
     pub version: String,
     /// Its cluster; empty where there is none.
     pub cluster: String,
+    /// Its JetStream domain; empty where there is none.
+    pub domain: String,
     /// Whether JetStream is enabled.
     pub jetstream: bool,
     /// `server_tags`.
@@ -104,6 +106,8 @@ pub enum Action {
         /// Headers and payload.
         body: Vec<u8>,
     },
+    /// Close the clients of an account that exceed its connection limit.
+    CloseExcess(AccountId),
     /// Another server announced shutdown or lame duck mode.
     PeerShutdown {
         /// Its id.

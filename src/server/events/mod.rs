@@ -20,6 +20,7 @@ mod event;
 mod peers;
 mod pending;
 mod queries;
+mod remote_counts;
 mod request;
 mod requests;
 mod resolver_sync;
@@ -36,5 +37,5 @@ pub use event::{
     Action, ClaimsRequest, ClaimsResponse, Event, GatewayTraffic, Query, QueryResult, RouteTraffic,
     ServerMetadata, Statistics,
 };
-pub use resolver_sync::ResolverSyncOptions;
+pub use resolver_sync::{ResolverApi, ResolverSyncOptions};
 pub use state::Events;

@@ -38,7 +38,7 @@ impl Filter {
             && fits(&self.cluster, &server.cluster)
             && fits(&self.host, &server.host)
             && self.tags.iter().all(is_tagged)
-            && self.domain.is_empty()
+            && (self.domain.is_empty() || self.domain == server.domain)
     }
 }
 

@@ -10,6 +10,7 @@ use serde_json::Value;
 use super::event::{Action, Query, QueryResult};
 use super::pending::Arrival;
 use super::queries::{EncodedReply, Purpose};
+use super::remote_counts::Advisory;
 use super::request::{
     self, ApiError, ClientRequest, Content, CountRequest, Envelope, Filter, Identity, UserInfo,
     json,
@@ -39,6 +40,7 @@ impl Events {
         let Some(topic) = self.topics.get(message.subscription as usize).copied() else { return };
         match topic {
             Topic::PeerAlive | Topic::PeerShutdown => self.on_peer(now, topic, message, out),
+            Topic::PeerCount => self.on_peer_count(now, message, out),
             Topic::Inbox => self.on_inbox(now, message, out),
             Topic::UserInfo => self.respond_user_info(now, message, out),
             Topic::OwnConnections => self.relay_request("CONNZ", now, message, out),
@@ -64,13 +66,23 @@ impl Events {
         let id = topic::token(&message.subject, SERVER_TOKEN);
         let Some(id) = id.filter(|id| *id != self.stamper.server.id) else { return };
         if topic == Topic::PeerShutdown {
-            self.peers.remove(id);
+            self.remove_peer(id);
             out.push(Action::PeerShutdown { id: id.to_owned() });
         } else if self.peers.record_heartbeat(id, now) {
             if let Some(resolver_sync) = &mut self.resolver_sync {
                 resolver_sync.on_new_peer(now);
             }
             self.advance_heartbeat(now);
+            self.advance_counts(now);
+        }
+    }
+
+    fn on_peer_count(&mut self, now: Time, message: &Delivered, out: &mut Vec<Action>) {
+        let payload = message.body.get(message.header_len as usize..).unwrap_or_default();
+        let Ok(advisory) = serde_json::from_slice::<Advisory>(payload) else { return };
+        if advisory.server.id != self.stamper.server.id {
+            let exceeded = self.remote_counts.record(&self.accounts, advisory, now);
+            out.extend(exceeded.map(Action::CloseExcess));
         }
     }
 
@@ -223,6 +235,7 @@ impl Events {
             | Topic::Client(_)
             | Topic::PeerAlive
             | Topic::PeerShutdown
+            | Topic::PeerCount
             | Topic::Inbox
             | Topic::UserInfo
             | Topic::OwnConnections

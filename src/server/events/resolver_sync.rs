@@ -11,6 +11,7 @@ use ring::Time;
 use super::event::{Action, ClaimsRequest, ClaimsResponse, Query};
 use super::queries::Purpose;
 use super::state::Events;
+use super::topic::ClaimsTopic;
 use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
 
@@ -18,6 +19,27 @@ use crate::base::ids::AccountId;
 pub(super) const INBOX: &str = "accounts";
 /// The initial backoff when the queue group delivers a request to its own sender.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+
+/// The requests that a resolver serves.
+#[derive(Clone, Copy, Debug)]
+pub enum ResolverApi {
+    /// Only updates.
+    Updates,
+    /// Also list and delete requests.
+    Cache,
+    /// All of them, and it synchronizes with its peers.
+    Full(ResolverSyncOptions),
+}
+
+impl ResolverApi {
+    pub(super) const fn serves(self, topic: ClaimsTopic) -> bool {
+        match topic {
+            ClaimsTopic::Update => true,
+            ClaimsTopic::List | ClaimsTopic::Delete => !matches!(self, Self::Updates),
+            ClaimsTopic::Lookup | ClaimsTopic::Pack => matches!(self, Self::Full(_)),
+        }
+    }
+}
 
 /// Resolver synchronization timing.
 #[derive(Clone, Copy, Debug)]

@@ -16,6 +16,8 @@ pub(super) struct ServerInfo<'a> {
     id: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     cluster: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    domain: &'a str,
     ver: &'a str,
     #[serde(skip_serializing_if = "<[String]>::is_empty")]
     tags: &'a [String],
@@ -50,6 +52,7 @@ impl Stamper {
             host: &server.host,
             id: &server.id,
             cluster: &server.cluster,
+            domain: &server.domain,
             ver: &server.version,
             tags: &server.tags,
             metadata: &server.metadata,

@@ -13,8 +13,9 @@ use super::event::{Action, Event, Query, ServerMetadata, Statistics};
 use super::peers::Peers;
 use super::pending::PendingRequests;
 use super::queries::{Purpose, Queries, ReplyTo};
+use super::remote_counts::RemoteCounts;
 use super::request::{Content, Envelope, json};
-use super::resolver_sync::{ResolverSync, ResolverSyncOptions};
+use super::resolver_sync::{ResolverApi, ResolverSync};
 use super::server_info::{Stamper, time};
 use super::statsz::Statsz;
 use super::topic::{self, ClaimsTopic, SCOPE_OF_ACCOUNTS, Topic};
@@ -49,6 +50,7 @@ pub struct Events {
     pub(super) topics: Vec<Topic>,
     pub(super) random: Rng,
     pub(super) peers: Peers,
+    pub(super) remote_counts: RemoteCounts,
     pub(super) queries: Queries,
     pub(super) pending: PendingRequests,
     /// Set with a full resolver.
@@ -88,6 +90,7 @@ impl Events {
             topics: Vec::new(),
             random: Rng::with_seed(seed),
             peers: Peers::default(),
+            remote_counts: RemoteCounts::default(),
             queries: Queries::default(),
             pending: PendingRequests::default(),
             resolver_sync: None,
@@ -105,14 +108,15 @@ impl Events {
         }
     }
 
-    /// Subscribes to the system API. `directory` enables resolver requests and synchronization.
-    pub fn begin(&mut self, directory: Option<ResolverSyncOptions>, out: &mut Vec<Action>) {
+    /// Subscribes to the system API, including the requests of a `resolver`.
+    pub fn begin(&mut self, resolver: Option<ResolverApi>, out: &mut Vec<Action>) {
         let server = &self.stamper.server;
         let mut system = topic::of_the_system_account(&server.id, &server.name);
-        self.resolver_sync = directory.map(ResolverSync::new);
-        if self.resolver_sync.is_none() {
-            system.retain(|(topic, _)| !matches!(topic, Topic::Claims(_)));
+        if let Some(ResolverApi::Full(options)) = resolver {
+            self.resolver_sync = Some(ResolverSync::new(options));
         }
+        let is_served = |topic: ClaimsTopic| resolver.is_some_and(|api| api.serves(topic));
+        system.retain(|(topic, _)| !matches!(topic, Topic::Claims(it) if !is_served(*it)));
         self.topics = topic::of_tenants().map(|(topic, _)| topic).collect();
         for (topic, subject) in system {
             let id = u32::try_from(self.topics.len()).unwrap_or(u32::MAX);
@@ -165,7 +169,7 @@ impl Events {
                 }
             }
             Event::Joined => self.advance_heartbeat(now + HEARTBEAT_FIRST),
-            Event::Left { id } => self.peers.remove(&id),
+            Event::Left { id } => self.remove_peer(&id),
             Event::QueryResult { query_id, response } => {
                 if let Some(purpose) = self.queries.complete(query_id, out) {
                     self.on_query_result(now, purpose, response, out);
@@ -209,10 +213,22 @@ impl Events {
         heartbeat.due = now + heartbeat.interval;
         heartbeat.last = now;
         self.peers.expire(now);
+        self.remote_counts.expire(&self.accounts, now);
         self.pending.expire_relays(now);
         if !self.queries.is_measuring() {
             self.queries.start(Query::Statistics, Purpose::Heartbeat, out);
         }
+    }
+
+    /// Forgets a server that has left, and its connections.
+    pub(super) fn remove_peer(&mut self, id: &str) {
+        self.peers.remove(id);
+        self.remote_counts.remove(&self.accounts, id);
+    }
+
+    /// Publishes all connection counts soon, because a new server needs them for account limits.
+    pub(super) fn advance_counts(&mut self, now: Time) {
+        self.counts.refresh_at = self.counts.refresh_at.min(now + COUNTS_DEBOUNCE);
     }
 
     /// Brings the next heartbeat forward, to `at` at the earliest.
@@ -277,7 +293,7 @@ impl Events {
         out: &mut Vec<Action>,
     ) {
         if all {
-            let used = reports.iter().filter(|report| report.clients > 0);
+            let used = reports.iter().filter(|report| report.clients + report.leafs > 0);
             wanted.extend(used.map(|report| report.account));
         }
         wanted.remove(&AccountId::GLOBAL);

@@ -136,7 +136,10 @@ fn published(actions: &[Action]) -> Vec<(String, Value)> {
                 let payload = &body[*header_len as usize..];
                 Some((text(subject), serde_json::from_slice(payload).unwrap()))
             }
-            Action::Subscribe { .. } | Action::Query { .. } | Action::PeerShutdown { .. } => None,
+            Action::Subscribe { .. }
+            | Action::Query { .. }
+            | Action::PeerShutdown { .. }
+            | Action::CloseExcess(_) => None,
         })
         .collect()
 }
@@ -146,7 +149,10 @@ fn queries(actions: &[Action]) -> Vec<(u64, Query)> {
         .iter()
         .filter_map(|action| match action {
             Action::Query { query_id, query } => Some((*query_id, query.clone())),
-            Action::Subscribe { .. } | Action::Publish { .. } | Action::PeerShutdown { .. } => None,
+            Action::Subscribe { .. }
+            | Action::Publish { .. }
+            | Action::PeerShutdown { .. }
+            | Action::CloseExcess(_) => None,
         })
         .collect()
 }
@@ -239,6 +245,10 @@ fn new_peers_trigger_rate_limited_heartbeats() {
     }
     let now = world.now;
     world.publish(AccountId::SYSTEM, "$SYS.SERVER.NY.STATSZ", "", "{}");
+    // The connection counts go out first.
+    for (query_id, query) in queries(&world.wait()) {
+        world.handle(Event::QueryResult { query_id, response: statistics(query) });
+    }
     assert_eq!(world.events.deadline() - now, Duration::from_secs(1));
     world.now = world.now + Duration::from_secs(5);
     world.publish(AccountId::SYSTEM, "$SYS.SERVER.NZ.STATSZ", "", "{}");
@@ -387,7 +397,7 @@ fn full_resolver_syncs_with_peers() {
     let options =
         ResolverSyncOptions { interval: Duration::from_secs(60), timeout: Duration::from_secs(2) };
     world.subscribed.clear();
-    world.events.begin(Some(options), &mut out);
+    world.events.begin(Some(ResolverApi::Full(options)), &mut out);
     world.note(&out);
     assert!(about_claims(&world.wait()).is_empty(), "there is no other server");
 
@@ -474,6 +484,10 @@ fn publishes_client_advisories() {
         account: "A".into(),
         account_display_name: String::new(),
         issuer: String::new(),
+        tags: Vec::new(),
+        is_tls_first: false,
+        is_isolated: false,
+        is_websocket: false,
         closed_subscriptions: Vec::new(),
     };
     let end = Some(End { at: world.now, reason: CloseReason::Kicked.as_str() });

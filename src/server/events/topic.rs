@@ -36,6 +36,8 @@ pub(super) enum Topic {
     PeerAlive,
     /// A peer's shutdown or lame duck event.
     PeerShutdown,
+    /// A server's count of an account's connections.
+    PeerCount,
     /// A response to one of this server's requests.
     Inbox,
     /// A client's own user information.
@@ -149,6 +151,7 @@ pub(super) fn of_the_system_account(id: &str, name: &str) -> Vec<(Topic, String)
         (Topic::PeerAlive, "$SYS.SERVER.*.STATSZ".to_owned()),
         (Topic::PeerShutdown, "$SYS.SERVER.*.SHUTDOWN".to_owned()),
         (Topic::PeerShutdown, "$SYS.SERVER.*.LAMEDUCK".to_owned()),
+        (Topic::PeerCount, "$SYS.SERVER.ACCOUNT.*.CONNS".to_owned()),
         (Topic::Inbox, format!("{}*", inbox(name))),
     ]);
     topics

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::Source;
+use super::account_definition::Definition;
 use super::account_stats::AccountStats;
 use super::format::{is_false, time};
 use super::query::Query;
@@ -61,8 +62,7 @@ pub(super) async fn accountz(source: &impl Source, params: &Params) -> Accountz 
                 account_name: accounts.name(account).to_owned(),
                 update_time: time(info.config_load_time),
                 is_system: *accounts.name(account) == info.system_account,
-                expired: false,
-                complete: true,
+                definition: Definition::new(source, account),
                 jetstream_enabled: info.jetstream && accounts.get(account).jetstream,
                 leafnode_connections: report.leafs,
                 client_connections: report.clients,
@@ -157,15 +157,15 @@ pub(super) struct Accountz {
     account_detail: Option<AccountDetail>,
 }
 
-/// Details of one account. Omits nats-server's operator mode fields.
+/// Details of one account.
 #[derive(Debug, Serialize)]
 struct AccountDetail {
     account_name: String,
     update_time: String,
     #[serde(skip_serializing_if = "is_false")]
     is_system: bool,
-    expired: bool,
-    complete: bool,
+    #[serde(flatten)]
+    definition: Definition,
     jetstream_enabled: bool,
     leafnode_connections: u64,
     client_connections: u64,

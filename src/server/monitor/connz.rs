@@ -417,6 +417,8 @@ struct Connection {
     tls_cipher_suite: &'static str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tls_peer_certs: Vec<PeerCertificate>,
+    #[serde(skip_serializing_if = "super::format::is_false")]
+    tls_first: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     authorized_user: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -429,6 +431,8 @@ struct Connection {
     issuer_key: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     name_tag: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tags: Vec<Box<str>>,
     #[serde(skip_serializing_if = "String::is_empty")]
     mqtt_client: String,
 }
@@ -482,6 +486,8 @@ impl Connection {
             subscriptions_list_detail,
             issuer_key: auth_fields.issuer_key,
             name_tag: auth_fields.name_tag,
+            tags: if params.auth { report.tags } else { Vec::new() },
+            tls_first: report.is_tls_first,
         }
     }
 }

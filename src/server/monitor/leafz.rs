@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::format::{duration, time};
+use super::format::{duration, is_false, time};
 use super::query::Query;
 use super::{LIST_MAX, Source, gather};
 use crate::base::report::{ConnectionKind, ConnectionReport};
@@ -79,6 +79,8 @@ struct Leaf {
     id: u64,
     name: String,
     is_spoke: bool,
+    #[serde(skip_serializing_if = "is_false")]
+    is_isolated: bool,
     account: String,
     ip: String,
     port: u16,
@@ -91,6 +93,8 @@ struct Leaf {
     #[serde(skip_serializing_if = "Option::is_none")]
     subscriptions_list: Option<Vec<String>>,
     compression: &'static str,
+    #[serde(skip_serializing_if = "is_false")]
+    websocket: bool,
 }
 
 impl Leaf {
@@ -99,6 +103,8 @@ impl Leaf {
             id: report.cid,
             name: report.name,
             is_spoke: report.kind == ConnectionKind::Hub,
+            is_isolated: report.is_isolated,
+            websocket: report.is_websocket,
             account: report.account,
             ip: report.peer.ip().to_canonical().to_string(),
             port: report.peer.port(),

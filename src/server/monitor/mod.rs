@@ -5,6 +5,7 @@
 //!
 //! Option names, response fields and their order match nats-server's.
 
+mod account_definition;
 mod account_stats;
 mod accountz;
 mod body;
@@ -39,6 +40,7 @@ use ring::Time;
 
 use crate::auth::account::Accounts;
 use crate::base::report::{ReportRequest, ServerDetails, ShardReport};
+use crate::config::AccountOptions;
 
 pub use account_stats::{AccountStats, Traffic};
 pub use body::{Body, Refused};
@@ -65,6 +67,11 @@ pub trait Source: 'static {
 
     /// The accounts.
     fn accounts(&self) -> Arc<Accounts>;
+
+    /// The definition of an account, and its encoded JWT if it has one.
+    fn account(&self, _name: &str) -> Option<(AccountOptions, Option<String>)> {
+        None
+    }
 
     /// The cluster topology, or `None` outside a cluster.
     fn mesh(&self) -> Option<MeshView>;

@@ -49,6 +49,12 @@ pub(super) struct Varz<'a> {
     feature_flags: &'a BTreeMap<String, bool>,
     #[serde(skip_serializing_if = "str::is_empty")]
     system_account: &'a str,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    trusted_operators_jwt: Vec<&'a str>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    trusted_operators_claim: Vec<&'a serde_json::Value>,
+    #[serde(skip_serializing_if = "is_zero")]
+    pinned_account_fails: u64,
     slow_consumer_stats: ByKind,
     stale_connection_stats: ByKind,
     registered_buffers: RegisteredBuffers,
@@ -139,6 +145,8 @@ struct Settings<'a> {
     jetstream: Summary,
     tls_timeout: Float,
     write_deadline: u64,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    write_timeout: &'a str,
 }
 
 /// The traffic that passes through the server.
@@ -267,13 +275,20 @@ impl<'a> Leaf<'a> {
 /// A leaf node remote.
 #[derive(Debug, Serialize)]
 struct Remote<'a> {
+    #[serde(skip_serializing_if = "Float::is_zero")]
+    tls_timeout: Float,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    deny: BTreeMap<&'static str, &'a [String]>,
     local_account: &'a str,
     urls: &'a [String],
 }
 
 impl<'a> Remote<'a> {
     fn new(hub: &'a HubSettings) -> Self {
-        Self { local_account: &hub.account, urls: &hub.urls }
+        let deny = [("exports", &*hub.deny_exports), ("imports", &*hub.deny_imports)];
+        let deny = deny.into_iter().filter(|(_, subjects)| !subjects.is_empty()).collect();
+        let tls_timeout = Float(hub.tls_timeout);
+        Self { tls_timeout, deny, local_account: &hub.account, urls: &hub.urls }
     }
 }
 
@@ -361,6 +376,8 @@ impl<'a> WebSocket<'a> {
 #[derive(Debug, Default, Serialize)]
 struct Mqtt<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
+    js_domain: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
     host: &'a str,
     #[serde(skip_serializing_if = "is_zero")]
     port: u64,
@@ -392,6 +409,7 @@ impl<'a> Mqtt<'a> {
             tls_map: settings.tls_map,
             tls_timeout: Float(settings.tls_timeout),
             tls_pinned_certs: &settings.tls_pinned_certs,
+            js_domain: &settings.js_domain,
             ack_wait: nanos(settings.ack_wait),
             max_ack_pending: settings.max_ack_pending.into(),
             tls_cert_not_after: settings.tls_cert_not_after.map(time_of_seconds),
@@ -444,6 +462,9 @@ impl<'a> Varz<'a> {
             metadata: &info.metadata,
             feature_flags: &info.feature_flags,
             system_account: &info.system_account,
+            trusted_operators_jwt: info.operators.iter().map(|(text, _)| &**text).collect(),
+            trusted_operators_claim: info.operators.iter().map(|(_, claims)| claims).collect(),
+            pinned_account_fails: counters.pinned_account_fails,
             slow_consumer_stats: slow_consumers_by_kind(&counters),
             stale_connection_stats: stale_by_kind(&counters),
             registered_buffers: RegisteredBuffers::new(&counters, reports),
@@ -492,6 +513,7 @@ impl<'a> Settings<'a> {
             jetstream: Summary::new(reports),
             tls_timeout: Float(info.tls_timeout),
             write_deadline: nanos(info.write_deadline),
+            write_timeout: &info.write_timeout,
         }
     }
 }

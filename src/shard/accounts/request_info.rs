@@ -56,7 +56,7 @@ impl Engine {
         (header_len, body)
     }
 
-    fn request_info(&self, slot: ConnSlot, disclosure: Disclosure) -> Vec<u8> {
+    pub(super) fn request_info(&self, slot: ConnSlot, disclosure: Disclosure) -> Vec<u8> {
         let Some(client) = self.sessions.get(slot) else { return Vec::new() };
         let accounts = &self.options.accounts;
         let acc = accounts.name(client.account);
@@ -79,8 +79,11 @@ impl Engine {
             rtt,
             server: &self.options.server_name,
             cluster: &self.options.cluster_name,
-            kind: "Client",
-            client_type: "nats",
+            issuer_key: metadata.map_or("", |metadata| &metadata.issuer),
+            name_tag: accounts.get(client.account).jwt.as_ref().map_or("", |it| &it.jwt.name),
+            tags: metadata.map_or(&[], |metadata| &metadata.tags),
+            kind: if client.kind.is_leaf() { "Leafnode" } else { "Client" },
+            client_type: if client.kind.is_leaf() { "" } else { client.kind.profile().client_type },
         };
         serde_json::to_vec(&info).unwrap_or_default()
     }
@@ -120,7 +123,14 @@ struct ClientInfo<'a> {
     server: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     cluster: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    issuer_key: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    name_tag: &'a str,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    tags: &'a [Box<str>],
     kind: &'static str,
+    #[serde(skip_serializing_if = "str::is_empty")]
     client_type: &'static str,
 }
 
@@ -128,7 +138,7 @@ fn host(peer: SocketAddr) -> String {
     peer.ip().to_string()
 }
 
-fn format_time(time: Time) -> String {
+pub(super) fn format_time(time: Time) -> String {
     let nanos = i128::from(time.nanos());
     jiff::Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
 }

@@ -15,6 +15,8 @@ use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use ring::{Time, Token};
 
+use super::latency::is_tracked;
+use super::latency_metric::Status;
 use super::pulls::{self, ImportedPulls};
 use crate::auth::account::imports::ResponsePolicy;
 use crate::auth::permissions::Principal;
@@ -170,7 +172,7 @@ impl PendingResponses {
 }
 
 /// The request that a generated reply subject identifies.
-fn name_of(reply: &[u8]) -> Option<Name> {
+pub(super) fn name_of(reply: &[u8]) -> Option<Name> {
     reply.strip_prefix(PREFIX)?.split(|byte| *byte == b'.').nth(1)?.try_into().ok()
 }
 
@@ -230,7 +232,10 @@ impl Engine {
 
     /// Removes a request without responders, identified by its generated reply subject.
     pub(crate) fn cancel_request(&mut self, reply: &[u8]) -> Option<ImportedRequest> {
-        self.end_request(name_of(reply)?)
+        let name = name_of(reply)?;
+        let exporter = self.responses.waiting.get(&name)?.from;
+        self.finish_measurement((exporter, name), Status::NoResponders);
+        self.end_request(name)
     }
 
     /// Removes a request.
@@ -326,6 +331,9 @@ impl Engine {
             },
             traced: None,
         });
+        if is_tracked(&response.subject) {
+            self.measure_response((response.account, name));
+        }
     }
 
     fn is_still_imported(&self, request: &ImportedRequest) -> bool {

@@ -169,10 +169,13 @@ impl Engine {
         let dest = self.trace_dest_in(exporter, message, traced);
         let dest = dest.as_deref().map_or(headers::TRACE_DISABLED, Subject::as_bytes);
         let (header_len, body) = self.export_request(slot, message, disclosure, dest);
-        let reply = message.reply.map(|reply| {
+        let mut reply = message.reply.map(|reply| {
             let request = ImportedRequest::of(message, reply);
             self.expect_service_response((exporter, subject), service.responses, request)
         });
+        if let Some(slot) = slot.filter(|_| service.latency.is_some()) {
+            reply = self.measure_request((slot, message), (exporter, service), reply);
+        }
         // A subscriber in the client's own account also counts as a responder.
         let needs_responder =
             wants_responders && !self.router.has_interest(message.account, message.subject);

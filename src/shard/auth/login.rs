@@ -3,7 +3,7 @@
 
 use ring::{Time, Token};
 
-use crate::auth::{Authenticator, Credentials, HashJob, Identity, Login, Verdict};
+use crate::auth::{Authenticator, Credentials, HashJob, Identity, JwtRejection, Login, Verdict};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::work;
@@ -35,7 +35,8 @@ impl Engine {
                 Err(reason.into())
             }
             (Some(reason), Verdict::Hash(_)) => Err(reason.into()),
-            (_, verdict) => self.apply_verdict(slot, verdict),
+            (Some(_), verdict) => self.apply_verdict(slot, verdict),
+            (None, verdict) => self.look_up_or_apply(slot, verdict),
         }
     }
 
@@ -46,7 +47,7 @@ impl Engine {
         connect: Connect,
     ) -> Result<(), Disconnect> {
         self.store_login(slot, connect);
-        self.apply_verdict(slot, self.check_credentials(slot))
+        self.look_up_or_apply(slot, self.check_credentials(slot))
     }
 
     /// Keeps the credentials of a CONNECT, which a reload checks again.
@@ -70,7 +71,7 @@ impl Engine {
     }
 
     /// Checks the credentials of a connection.
-    fn check_credentials(&self, slot: ConnSlot) -> Verdict {
+    pub(super) fn check_credentials(&self, slot: ConnSlot) -> Verdict {
         let Some((auth, credentials)) = self.credentials(slot) else { return Verdict::Rejected };
         let verdict = auth.check(&credentials);
         if let (Verdict::Accepted(identity), Some(claimed)) = (&verdict, credentials.user)
@@ -156,6 +157,7 @@ impl Engine {
                 return Err(CloseReason::AuthenticationFailure.into());
             }
             Verdict::Untrusted(refusal) => {
+                self.counters.pinned_account_fails += u64::from(refusal == JwtRejection::NotPinned);
                 self.log_debug(slot, refusal);
                 return Err(CloseReason::AuthenticationFailure.into());
             }

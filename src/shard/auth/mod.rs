@@ -3,5 +3,6 @@
 pub(super) mod callout;
 pub(super) mod expiry;
 pub(super) mod login;
+pub(super) mod lookup;
 pub(super) mod permissions;
 pub(super) mod reload;

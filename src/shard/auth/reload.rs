@@ -16,7 +16,7 @@ use hashbrown::HashMap;
 
 use crate::auth::{HashJob, Recheck};
 use crate::base::close::CloseReason;
-use crate::base::ids::ConnSlot;
+use crate::base::ids::{AccountId, ConnSlot};
 use crate::conn::{EngineOptions, Timer};
 use crate::routing::outbound::Closing;
 
@@ -150,6 +150,19 @@ impl Engine {
             }
         } else if has_changed || now.connections != before.connections {
             self.recheck_limits(slot);
+        }
+    }
+
+    /// Closes the newest clients of an account that servers have admitted beyond its limit.
+    pub(crate) fn close_excess(&mut self, account: AccountId) {
+        let clients = self.sessions.iter().filter(|(_, it)| it.account == account && it.is_counted);
+        let mut clients: Vec<_> = clients.map(|(slot, it)| (Reverse(it.cid), slot)).collect();
+        clients.sort_unstable_by_key(|(cid, _)| *cid);
+        for (_, slot) in clients {
+            if !self.options.accounts.get(account).connections.is_exceeded() {
+                return;
+            }
+            self.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
         }
     }
 

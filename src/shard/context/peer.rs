@@ -12,6 +12,11 @@ use crate::shard::Engine;
 
 impl PeerContext for Engine {
     #[inline]
+    fn await_account(&mut self, slot: ConnSlot, name: Option<&[u8]>) -> bool {
+        Self::await_account(self, slot, name)
+    }
+
+    #[inline]
     fn interest(&self) -> &InterestTables {
         &self.interest
     }

@@ -17,6 +17,8 @@ impl Engine {
             }
             ShardCommand::Verdict { token: None, job, is_right } => self.on_recheck(&job, is_right),
             ShardCommand::Callout(outcome) => self.on_callout(*outcome),
+            ShardCommand::AccountResolved(token) => self.on_account_resolved(token),
+            ShardCommand::CloseExcess(account) => self.close_excess(account),
             ShardCommand::Handshake(done) => self.on_offloaded_step(*done),
             ShardCommand::Report { request, respond } => respond(self.report(&request)),
             ShardCommand::Options { options, recheck, announce } => {
@@ -27,6 +29,7 @@ impl Engine {
             ShardCommand::StopJetStream(done) => self.stop_jetstream(done),
             ShardCommand::JetStreamPeers(peers) => self.set_jetstream_peers(peers),
             ShardCommand::DialHub { dial, address, hub } => self.dial_hub(dial, address, hub),
+            ShardCommand::CloseHub { index } => self.close_hub(index),
             ShardCommand::DialGateway { dial, address, cluster } => {
                 self.dial_gateway(dial, address, cluster);
             }
@@ -53,6 +56,7 @@ impl Engine {
         self.router.set_accounts(Arc::clone(&options.accounts));
         options.apply_to(&mut self.router);
         let before = std::mem::replace(&mut self.options, options);
+        self.retain_total_interest(&before);
         // Cached control lines were validated under the old options.
         self.sessions.publishers_mut().for_each(Publisher::invalidate_publish_cache);
         self.incoming.invalidate_publish_cache();
@@ -62,6 +66,7 @@ impl Engine {
         conn::leaf::refresh_imports(self);
         if recheck {
             self.recheck_pins(&before);
+            self.recheck_server_names(&before);
             self.recheck_clients(&before);
         }
         if announce {

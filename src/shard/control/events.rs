@@ -125,6 +125,7 @@ impl Engine {
     /// Queues the connect event of an inbound leaf node, unless it was rejected.
     pub(crate) fn note_leaf_connected(&mut self, slot: ConnSlot) {
         let Some(account) = self.sessions.get(slot).map(|leaf| leaf.account) else { return };
+        self.note_account(account);
         if self.event_interest(account).connects {
             self.push_client_event(slot, ClientChange::Connected, None);
         }
@@ -153,6 +154,9 @@ impl Engine {
         }
         if (was_announced || refused) && self.event_interest(account).disconnects {
             self.push_client_event(slot, ClientChange::Disconnected, Some(reason));
+        }
+        if is_leaf {
+            self.note_account(account);
         }
         self.leave_account(slot);
     }
@@ -239,7 +243,9 @@ impl Engine {
         let size = |event: &ClientEvent| {
             let client = &event.client;
             let texts = [&client.name, &client.lang, &client.version, &client.authorized_user];
-            CLIENT_EVENT_BYTES + texts.iter().map(|text| text.len()).sum::<usize>()
+            CLIENT_EVENT_BYTES
+                + texts.iter().map(|text| text.len()).sum::<usize>()
+                + client.tags.iter().map(|tag| tag.len()).sum::<usize>()
         };
         let clients = std::mem::take(&mut self.events.clients);
         self.emit_inbound(AccountId::SYSTEM, clients, size, |engine, list| {

@@ -6,7 +6,7 @@ use crate::base::subject::Subject;
 use crate::conn;
 use crate::routing::router::{InterestKey, Message, Origin, Requester};
 use crate::shard::Engine;
-use crate::shard::accounts::responses;
+use crate::shard::accounts::{latency, responses};
 
 /// An operation of the internal client.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ impl Engine {
                         self.trace_own_subscription(id, key);
                         self.announce(key, 1);
                     }
-                    Scope::Shard => {}
+                    Scope::Shard => drop(self.interest.unannounced.insert(id)),
                 }
                 self.subscribe_internal(id, key);
             }
@@ -105,6 +105,9 @@ impl Engine {
         for response in inbox.extract_if(.., |one| one.subscription == responses::RESPONSES) {
             self.forward_response(&response);
         }
+        for report in inbox.extract_if(.., |one| one.subscription == latency::REPORTS) {
+            self.on_latency_report(&report);
+        }
         if let Some(requester) = client.and_then(|slot| self.requester(slot)) {
             inbox
                 .iter_mut()
@@ -129,3 +132,5 @@ impl Engine {
 
 /// The internal subscription id for auth callout responses.
 pub const CALLOUT_RESPONSES: u32 = responses::RESPONSES - 1;
+/// The internal subscription id for responses to account lookups. MQTT has the ids in between.
+pub const LOOKUP_RESPONSES: u32 = responses::RESPONSES - 4;

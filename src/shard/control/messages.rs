@@ -8,7 +8,7 @@ use ring::Token;
 
 use crate::auth::HashJob;
 use crate::base::close::CloseReason;
-use crate::base::ids::ShardId;
+use crate::base::ids::{AccountId, ShardId};
 use crate::base::report::{ReportRequest, ShardReport};
 use crate::conn::gateway::RemoteCluster;
 use crate::conn::leaf::Hub;
@@ -51,6 +51,10 @@ pub enum ShardCommand {
     },
     /// The result or timeout of an auth callout.
     Callout(Box<CalloutOutcome>),
+    /// The response to the [`AccountRequest`](crate::shard::AccountRequest) of a connection.
+    AccountResolved(Token),
+    /// Closes an account's newest clients until it is within its connection limit.
+    CloseExcess(AccountId),
     /// The outcome of a step of a client's TLS handshake.
     Handshake(Box<HandshakeStepDone>),
     /// Requests a monitoring report.
@@ -79,6 +83,11 @@ pub enum ShardCommand {
         address: SocketAddr,
         /// The remote's options.
         hub: Arc<Hub>,
+    },
+    /// Closes the connection of a leaf node remote, or cancels its dial.
+    CloseHub {
+        /// The [index](Hub::index) of the remote.
+        index: usize,
     },
     /// Solicits a gateway connection.
     DialGateway {

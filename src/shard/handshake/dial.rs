@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ring::{Errno, Op, OwnedSocket, Token};
 
+use crate::base::close::CloseReason;
 use crate::conn::gateway::{GatewayEvent, RemoteCluster};
 use crate::conn::leaf::{Hub, HubEvent};
 use crate::conn::route::{RouteDial, RouteEvent};
@@ -73,6 +74,18 @@ impl Engine {
     pub(crate) fn dial_hub(&mut self, id: u64, address: SocketAddr, hub: Arc<Hub>) {
         let target = Target::Hub(hub);
         self.begin_dial(Dial { id, address, tls_name: None, target, timed_out: false });
+    }
+
+    /// Closes the connection of a removed remote, or cancels its dial.
+    pub(crate) fn close_hub(&mut self, index: usize) {
+        let is_its = |dial: &Dial| matches!(&dial.target, Target::Hub(hub) if hub.index == index);
+        let dial = self.dials.0.iter().find(|(_, dial)| is_its(dial) && !dial.timed_out);
+        if let Some(token) = dial.map(|(at, dial)| dial_token(at, dial.id)) {
+            self.on_dial_timeout(token);
+        }
+        if let Some(slot) = self.leafs.slot_of_hub(index) {
+            self.close(slot, CloseReason::ClientClosed.into());
+        }
     }
 
     fn begin_dial(&mut self, dial: Dial) {

@@ -387,6 +387,7 @@ impl Engine {
         }
         link.wire = Wire::Sealed(Box::new(Transport::from(tls)));
         let Some(client) = self.sessions.get_mut(slot) else { return };
+        client.is_tls_first = !has_sent_info && client.kind == ConnectionKind::Client;
         let was_paused = client.is_paused();
         client.publisher.state = ReadState::Ready;
         let has_ended = std::mem::take(&mut client.publisher.has_ended);
@@ -443,7 +444,7 @@ impl Engine {
     }
 
     /// The pin sets that apply to a connection: that of its listener, and that of a tunnelled
-    /// protocol. Those of hubs cannot be reloaded.
+    /// protocol. A remote reconnects when its pins change.
     fn pins_of<'a>(&self, slot: ConnSlot, options: &'a EngineOptions) -> [&'a [String]; 2] {
         let of = |kind| options.tls_of(kind).map_or(&[][..], |tls| &tls.pins);
         match self.sessions.get(slot) {
@@ -470,6 +471,26 @@ impl Engine {
             self.links.iter().map(|(slot, _)| slot).filter(is_unpinned).collect();
         for slot in unpinned {
             self.close(slot, CloseReason::TlsHandshakeFailure.into());
+        }
+    }
+
+    /// Closes the inbound routes and gateways whose certificate lacks a newly required name.
+    pub(crate) fn recheck_server_names(&mut self, earlier: &EngineOptions) {
+        let is_refused = |slot: &ConnSlot| {
+            let [now, before] = [&*self.options, earlier].map(|options| {
+                if self.sessions.is_route(*slot) {
+                    return options.routes.tls.as_ref()?.names.as_ref();
+                }
+                self.sessions.get(*slot).filter(|it| it.kind.is_gateway())?;
+                options.gateways.as_ref()?.names.as_ref()
+            });
+            let Some(names) = now.filter(|_| now != before) else { return false };
+            let certificate = self.tls_session(*slot).and_then(Tls::client_certificate);
+            certificate.is_some_and(|it| !names.admit(it.der()))
+        };
+        let refused: Vec<_> = self.links.iter().map(|(slot, _)| slot).filter(is_refused).collect();
+        for slot in refused {
+            self.close(slot, CloseReason::AuthenticationFailure.into());
         }
     }
 

@@ -24,6 +24,7 @@ use crate::routing::mailbox::{GroupLists, Run};
 use crate::routing::router::repeat::{PublishTemplate, Repeated};
 use crate::routing::router::{CachedPublish, Delivery, Message, Origin, names};
 use crate::shard::Engine;
+use crate::shard::accounts::latency::is_tracked;
 
 /// The longest control line that is cached.
 const LINE_COMPARED_MAX: usize = 512;
@@ -254,6 +255,9 @@ impl Engine {
             self.note_recipients(traced, message);
         }
         self.trace_deliveries(message);
+        if let Some(reply) = message.reply.filter(|it| delivery.local > 0 && is_tracked(it)) {
+            self.note_tracked_delivery(message.account, reply);
+        }
         let size = (message.body.len() - CRLF.len()) as u64;
         self.count_out(message.account, delivery.local.into(), delivery.local_bytes);
         self.count_out_routes(delivery.routes.into(), u64::from(delivery.routes) * size);

@@ -29,6 +29,7 @@ use crate::routing::router::{Delivery, Message, Origin};
 
 use self::authorize::Denial;
 use super::Engine;
+use super::accounts::latency::is_tracked;
 use super::accounts::request_info::Disclosure;
 use message_trace::{TraceDecision, TraceRequest};
 
@@ -174,6 +175,9 @@ impl Engine {
         if is_client {
             // `+OK` precedes the deliveries, which may include one to the publisher.
             self.acknowledge(slot);
+        }
+        if is_tracked(message.subject) {
+            self.report_tracked_response(slot, message);
         }
         // Clients never see the gateway prefix of a reply subject, so it is restored here.
         let (prefixed, rewritten);

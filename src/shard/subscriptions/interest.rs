@@ -14,8 +14,8 @@
 
 use crate::base::ids::{ConnSlot, ShardId, ShardSet};
 use crate::base::subject::Name;
-use crate::conn;
 use crate::conn::peer::InterestSource;
+use crate::conn::{self, EngineOptions};
 use crate::routing::mailbox::{PeerSide, ShardMessage, Side};
 use crate::routing::router::{InterestKey, Part, UNNAMED, WeightedInterest, must_announce};
 use crate::routing::sublist::Owner;
@@ -205,13 +205,33 @@ impl Engine {
 
     /// Applies an interest change of the leaf nodes behind the routes of any shard.
     fn apply_routed_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
-        if self.options.has_leafs() {
-            if let Some(known) = self.router.origins.get_mut(cluster) {
-                known.interest.change(Part::Others, key, change);
-            }
-            self.interest.leafs.change(Part::Others, key, change);
+        if let Some(known) = self.router.origins.get_mut(cluster) {
+            known.interest.change(Part::Others, key, change);
         }
+        self.interest.leafs.change(Part::Others, key, change);
         self.update_total_interest(key, change, InterestSource::Routes(Some(cluster)));
+    }
+
+    /// Builds the total interest if a reload has added the first leaf node remote. Servers
+    /// without leaf nodes or gateways do not pay for that table.
+    pub(crate) fn retain_total_interest(&mut self, before: &EngineOptions) {
+        let tables = &mut self.interest;
+        tables.retains_total |= before.has_leafs_or_gateways();
+        if tables.retains_total || !self.options.has_leafs_or_gateways() {
+            return;
+        }
+        for (_, subscription) in &self.router.subscriptions {
+            let part = match subscription.owner {
+                Owner::Internal(id) if tables.unannounced.contains(&id) => continue,
+                owner if owner.is_routed() => Part::Others,
+                _ => Part::Own,
+            };
+            tables.total.change(part, subscription.key(), subscription.weight.cast_signed());
+        }
+        for (account, subject) in self.leafs.imports().to_vec() {
+            let key = InterestKey { account, subject: &subject, queue: None };
+            self.update_total_interest(key, 1, InterestSource::Accounts);
+        }
     }
 
     /// Applies a change to the total interest, and sends it to gateways and to the leaf nodes
@@ -222,7 +242,7 @@ impl Engine {
         change: i32,
         source: InterestSource,
     ) {
-        if change == 0 || !self.options.has_leafs_or_gateways() {
+        if change == 0 || !(self.interest.retains_total || self.options.has_leafs_or_gateways()) {
             return;
         }
         let (part, from) = match source {

@@ -197,6 +197,10 @@ impl Engine {
             account: self.options.accounts.name(client.account).to_owned(),
             account_display_name: self.options.accounts.title(client.account).to_owned(),
             issuer: string(|metadata| &metadata.issuer),
+            tags: metadata.map(|metadata| metadata.tags.clone()).unwrap_or_default(),
+            is_tls_first: client.is_tls_first,
+            is_isolated: client.state.leaf().is_some_and(|leaf| leaf.connect.isolate),
+            is_websocket: client.is_websocket_leaf(),
             closed_subscriptions: Vec::new(),
         }
     }

@@ -329,7 +329,9 @@ impl TlsConnector {
         Ok(Self(config.into()))
     }
 
-    pub(super) fn config(&self) -> Arc<ClientConfig> {
+    /// The rustls configuration.
+    #[must_use]
+    pub fn config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.0)
     }
 }

@@ -35,6 +35,39 @@ type Attribute = (String, String);
 /// A relative distinguished name, with its attributes sorted.
 type Rdn = Vec<Attribute>;
 
+/// The names by which the certificate of a route or gateway is accepted. One match suffices.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServerNames {
+    /// The user of `verify_and_map`, matched as by [`find`].
+    pub user: Option<String>,
+    /// The hosts of `verify_cert_and_check_known_urls`, matched against DNS names.
+    pub hosts: Vec<String>,
+}
+
+impl ServerNames {
+    /// Whether the DER `certificate` has one of the names.
+    #[must_use]
+    pub fn admit(&self, certificate: &[u8]) -> bool {
+        if find(certificate, self.user.as_deref().into_iter()).is_some() {
+            return true;
+        }
+        let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
+        let alternatives = certificate.subject_alternative_name().ok().flatten();
+        alternatives.iter().flat_map(|it| &it.value.general_names).any(|name| {
+            matches!(name, GeneralName::DNSName(name)
+                if self.hosts.iter().any(|host| is_name_of(name, host)))
+        })
+    }
+}
+
+/// Whether a DNS name matches a host. A wildcard stands for the whole first label (RFC 6125).
+fn is_name_of(name: &str, host: &str) -> bool {
+    match (name.strip_prefix("*."), host.split_once('.')) {
+        (Some(parent), Some((_, rest))) => parent.eq_ignore_ascii_case(rest),
+        _ => name.eq_ignore_ascii_case(host),
+    }
+}
+
 /// The first of `users` that matches the DER `certificate`.
 #[must_use]
 pub fn find<'a>(

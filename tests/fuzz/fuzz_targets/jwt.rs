@@ -96,10 +96,12 @@ fn authenticator(jwts: &[Jwt<jwt::Account>]) -> Authenticator {
     let resolved = operator.accounts(checked.iter(), "", NOW);
     assert!(resolved.outdated_at.is_none_or(|at| at > NOW), "the control loop would spin");
     let mut ids = Accounts::new("$SYS");
-    let accounts =
-        resolved.accounts.into_iter().filter_map(|it| Some((ids.add(&it.name, false), it.jwt?)));
+    for account in resolved.accounts {
+        let id = ids.add(&account.name, false);
+        ids.set_jwt(id, account.jwt);
+    }
     Authenticator::new(AuthConfig {
-        method: AuthMethod::Jwts(Trust::new(accounts, false)),
+        method: AuthMethod::Jwts(Trust::new(ids.into(), false)),
         no_auth_user: None,
         allows_anonymous: false,
         permissions: None,

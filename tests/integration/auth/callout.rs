@@ -444,7 +444,9 @@ fn reload_keeps_clients_while_their_account_exists() {
     assert_eq!(client.ping(), "<closed>");
     std::fs::write(server.config_path(), keys.config(60, "allowed_accounts: [APP]")).unwrap();
     server.signal("HUP");
-    server.await_log("config reload not supported for AuthCallout: old=&{");
+    server.await_log(
+        "config reload not supported for AuthCallout: a change of authorization.auth_callout",
+    );
 }
 
 #[test]

@@ -10,4 +10,6 @@ mod nkey;
 mod operator;
 mod operator_options;
 mod permissions;
+mod resolvers;
+mod server_certificates;
 mod tiers;

@@ -349,7 +349,8 @@ fn websocket_jwt_is_accepted_from_a_cookie(kind: Kind) {
 /// Sends a request and returns the response without the server metadata.
 fn request(client: &mut Client, subject: &str, body: &str) -> String {
     client.send_lines(&format!("PUB {subject} in {}\n{body}", body.len()));
-    let head = client.read_until("\r\n");
+    let mut lines = std::iter::repeat_with(|| client.read_until("\r\n"));
+    let head = lines.find(|line| line != "PING").unwrap();
     let length: usize = head.rsplit(' ').next().unwrap().parse().unwrap();
     let response = client.read_until("\r\n");
     assert_eq!(response.len(), length, "{head}");
@@ -423,10 +424,12 @@ fn accounts_are_deleted_where_that_is_allowed(kind: Kind) {
         merge(&mut claims, &data);
         jwt(signer, &tree.operator, "D", &json!({}), &claims)
     };
-    for allowed in [false, true] {
+    for (allowed, is_hard) in [(false, false), (true, false), (true, true)] {
         let home = tempfile::tempdir().unwrap();
         let config = tree.with_directory(home.path(), "2m");
-        let config = config.replace("allow_delete: false", &format!("allow_delete: {allowed}"));
+        let hard = if is_hard { ", hard_delete: true" } else { "" };
+        let options = format!("allow_delete: {allowed}{hard}");
+        let config = config.replace("allow_delete: false", &options);
         let server = Broker::with_config(kind, &config);
         let mut tool = system_client(&tree, &server);
         request(&mut tool, "$SYS.REQ.CLAIMS.UPDATE", &tree.usual_account(&json!({})));
@@ -453,7 +456,7 @@ fn accounts_are_deleted_where_that_is_allowed(kind: Kind) {
         assert_eq!(send_request(good), done.to_string());
         let output = client.read_until_closed();
         assert!(output.ends_with("-ERR 'Account Authentication Expired'\r\n<closed>"), "{output}");
-        assert!(home.path().join(format!("{account}.jwt.deleted")).exists());
+        assert_eq!(home.path().join(format!("{account}.jwt.deleted")).exists(), !is_hard);
         assert!(!home.path().join(format!("{account}.jwt")).exists());
     }
 }

@@ -16,7 +16,7 @@ on_each_kind! {
 const VIOLATION: &str = "-ERR 'Authorization Violation'";
 
 /// Logs in as a user without limits, to whose claims `rights` are added.
-fn login(broker: &Broker, account: &KeyPair, rights: &Value) -> Result<Client, String> {
+pub(super) fn login(broker: &Broker, account: &KeyPair, rights: &Value) -> Result<Client, String> {
     let mut claims = json!({"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1});
     merge(&mut claims, rights);
     let user = key(KeyPairType::User, 6);

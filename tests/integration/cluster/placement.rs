@@ -115,7 +115,8 @@ fn placement_honours_tags_zones_and_limits() {
 
 #[test]
 fn a_stream_scales_and_moves_with_its_messages_and_consumers() {
-    let cluster = start(3, "");
+    // A window of one byte allows one chunk at a time.
+    let cluster = start(3, "max_outstanding_catchup: 1");
     let mut client = cluster.client(1);
     assert_eq!(configure(&mut client, "CREATE", "S", on("a")), None);
     call(
@@ -174,6 +175,52 @@ fn operators_move_leaders_and_replicas_and_purge_accounts() {
     assert_eq!(call(&mut system, "ACCOUNT.PURGE.A", &Value::Null)["initiated"], true);
     await_messages(&cluster, &[0, 0, 0]);
     assert_eq!(call(&mut client, "STREAM.INFO.S", &Value::Null)["error"]["err_code"], 10059);
+}
+
+#[test]
+fn every_evacuation_request_moves_a_replica() {
+    let cluster = start(3, "");
+    let (mut client, mut system) = (cluster.client(0), cluster.nodes[1].login("sys", "p"));
+    assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 2 })), None);
+    let consumer = json!({ "stream_name": "S", "config": { "durable_name": "C" } });
+    call(&mut client, "CONSUMER.CREATE.S.C", &consumer);
+    let await_move = |client: &mut Client, from: &String| {
+        eventually("another replica", || !servers(client, "S").contains(from));
+    };
+    for api in ["STREAM.PEER.EVACUATE.S", "CONSUMER.PEER.EVACUATE.S.C", "CONSUMER.PEER.REMOVE.S.C"]
+    {
+        let peer = servers(&mut client, "S").remove(0);
+        // The catalog may not have recorded the end of the previous move yet.
+        eventually(api, || {
+            call(&mut client, api, &json!({ "peer": peer }))["success"] == true
+                || !servers(&mut client, "S").contains(&peer)
+        });
+        await_move(&mut client, &peer);
+    }
+
+    let (server, api) = (servers(&mut client, "S").remove(0), "ACCOUNT.STREAM.MOVE.A.S");
+    for wrong in [json!({ "cluster": "x" }), json!({ "domain": "x" }), json!({ "tags": ["x"] })] {
+        let mut request = wrong.clone();
+        request["server"] = json!(server);
+        assert!(call(&mut system, api, &request)["error"].is_object(), "{wrong}");
+    }
+    eventually(api, || {
+        call(&mut system, api, &json!({ "server": server }))["error"].is_null()
+            || !servers(&mut client, "S").contains(&server)
+    });
+    await_move(&mut client, &server);
+
+    let replica = poll(|| {
+        let info = call(&mut client, "STREAM.INFO.S", &Value::Null);
+        Some(info["cluster"]["replicas"][0].clone()).filter(Value::is_object)
+    });
+    let replica = replica.expect("a follower");
+    let request = json!({ "peer_id": replica["peer"] });
+    assert_eq!(call(&mut system, "SERVER.EVACUATE", &request)["success"], true);
+    await_move(&mut client, &replica["name"].as_str().unwrap().to_owned());
+    let unknown = call(&mut system, "SERVER.REMOVE", &json!({ "peer_id": "unknown" }));
+    assert_eq!(unknown["error"]["err_code"], 10044);
+    eventually("a removal", || call(&mut system, "SERVER.REMOVE", &request)["success"] == true);
 }
 
 #[test]

@@ -128,3 +128,22 @@ fn another_account_reaches_streams_on_every_shard() {
         assert_eq!(guest.request(&format!("$JS.API.CONSUMER.MSG.NEXT.{name}.C"), "1").text(), name);
     }
 }
+
+#[test]
+fn compression_shrinks_the_segments() {
+    let segment_bytes = |compression: &str| {
+        let broker = Broker::new("jetstream { store_dir: {dir} }");
+        let mut client = broker.client();
+        client.js_ok("STREAM.CREATE.S", json!({"name": "S", "compression": compression}));
+        (0..4).for_each(|_| drop(client.request("S", &"x".repeat(500_000))));
+        // An erasure ends with a checkpoint.
+        client.js_ok("STREAM.MSG.DELETE.S", json!({"seq": 4}));
+        let files = support::files_containing(broker.dir(), b"RINGMESH");
+        let files = files.into_iter().map(|(file, _)| file);
+        let segments =
+            files.filter(|file| file.parent().is_some_and(|it| it.ends_with("segments")));
+        segments.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>()
+    };
+    let (plain, compressed) = (segment_bytes("none"), segment_bytes("s2"));
+    assert!(plain >= 1_500_000 && compressed < 500_000, "{plain} {compressed}");
+}

@@ -3,9 +3,11 @@
 mod clusters;
 mod combinations;
 mod compression;
+mod domains;
 mod hubs;
 mod limits;
 mod multiple_remotes;
+mod reload;
 mod streams;
 mod websocket;
 

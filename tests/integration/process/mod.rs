@@ -523,6 +523,21 @@ fn log_rotation_reports_the_backup_file() {
 }
 
 #[test]
+fn logfile_max_num_limits_the_backups() {
+    let (home, logs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (path, log) = (home.path().join("server.conf"), logs.path().join("log"));
+    // Every line causes a rotation.
+    let config = format!("logfile: {log:?}, logfile_size_limit: 1, logfile_max_num: 3");
+    std::fs::write(&path, config).unwrap();
+    let mut broker = Quiet::start(RINGMESH, &[text("-c"), text(&path)]);
+    let files = || logs.path().read_dir().unwrap().map(|file| file.unwrap().path());
+    let is_ready = |path| std::fs::read_to_string(path).is_ok_and(|it| it.contains("is ready"));
+    assert!(poll(|| files().any(is_ready).then_some(())).is_some());
+    broker.stop();
+    assert_eq!(files().count(), 3);
+}
+
+#[test]
 fn plaintext_passwords_cause_a_warning() {
     on_each_broker(|kind| {
         for args in [

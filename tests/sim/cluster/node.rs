@@ -87,6 +87,7 @@ impl ControlLoop {
                 | ShardEvent::Deliveries(_)
                 | ShardEvent::Accounts(_)
                 | ShardEvent::Clients(_)
+                | ShardEvent::Account(_)
                 | ShardEvent::Callout(_)
                 | ShardEvent::Traces(_) => {}
             }

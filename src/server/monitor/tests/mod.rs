@@ -167,6 +167,10 @@ fn connection(cid: u64) -> ConnectionReport {
         account: "$G".into(),
         account_display_name: String::new(),
         issuer: String::new(),
+        tags: Vec::new(),
+        is_tls_first: false,
+        is_isolated: false,
+        is_websocket: false,
         closed_subscriptions: Vec::new(),
     }
 }

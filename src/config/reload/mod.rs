@@ -3,14 +3,16 @@
 //! A reload is atomic: one change that requires a restart rejects all of them. The server applies
 //! and logs the changes.
 
+mod blocks;
+
 use std::fmt;
 
 use super::accounts::SYSTEM_ACCOUNT_DEFAULT;
-use super::options::{Authorization, Options};
+use super::options::Options;
 use super::settings::Settings;
 use super::syntax::duration::show;
 use super::tls::{HandshakeFirst, TlsOptions};
-use super::{AccountDirectory, JetStreamConfig, Loaded, finish_file, read_file};
+use super::{JetStreamConfig, Loaded, finish_file, read_file};
 
 /// A validated reload.
 #[derive(Clone, Debug)]
@@ -116,6 +118,8 @@ pub enum ChangedOption {
     ClusterRoutes,
     /// The storage, queue and consumer limits in `jetstream`
     JetStreamLimits,
+    /// `leafnodes.remotes`
+    LeafRemotes,
     /// `pid_file`
     PidFile,
     /// `ports_file_dir`
@@ -242,17 +246,10 @@ impl Changes {
         no_auth_user(old, new)?;
         let by_operator = |options: &Options| options.operator.is_some();
         require_unchanged("TrustedOperators", by_operator(old), by_operator(new))?;
-        let directory = |options: &Options| {
-            let directory = options.operator.as_ref().and_then(|it| it.directory.as_ref());
-            directory.map_or_else(
-                String::new,
-                |AccountDirectory { path, interval, timeout, .. }| {
-                    let [interval, timeout] = [interval, timeout].map(|it| show(*it));
-                    format!("{} (interval {interval}, timeout {timeout})", path.display())
-                },
-            )
+        let resolver = |options: &Options| {
+            options.operator.as_ref().map(|it| it.resolver.to_string()).unwrap_or_default()
         };
-        require_unchanged("AccountResolver", directory(old), directory(new))?;
+        require_unchanged("AccountResolver", resolver(old), resolver(new))?;
         // The default name is displayed as empty.
         let system = |options: &Options| match options.system_account.as_str() {
             SYSTEM_ACCOUNT_DEFAULT => String::new(),
@@ -261,11 +258,9 @@ impl Changes {
         require_unchanged("SystemAccount", system(old), system(new))?;
         require_unchanged("NoSystemAccount", old.no_system_account, new.no_system_account)?;
         let (was, is) = (&old.authorization, &new.authorization);
-        let callout = |it: &Authorization| match &it.callout {
-            Some(callout) => callout.to_string(),
-            None => "<nil>".to_owned(),
-        };
-        require_unchanged("AuthCallout", callout(was), callout(is))?;
+        if was.callout != is.callout {
+            return Err(needs_restart("AuthCallout", "authorization.auth_callout"));
+        }
         if was.user != is.user {
             self.add(O::Username, "Reloaded: authorization username");
         }
@@ -372,17 +367,13 @@ impl Changes {
         if let (Some(was), Some(is)) = (&old.jetstream, &new.jetstream) {
             self.jetstream(was, is)?;
         }
-        let (was, is) = (old.websocket.as_ref(), new.websocket.as_ref());
-        listener("Websocket", was, is, |options| &mut options.tls)?;
-        let (was, is) = (old.mqtt.as_ref(), new.mqtt.as_ref());
-        listener("MQTT", was, is, |options| &mut options.tls)?;
-        let (was, is) = (old.leafnodes.as_ref(), new.leafnodes.as_ref());
-        listener("LeafNode", was, is, |options| &mut options.tls)?;
-        if (&old.leaf_remotes, old.leaf_write_limit) != (&new.leaf_remotes, new.leaf_write_limit) {
-            return Err("config reload not supported for LeafNode: remotes need a restart".into());
+        blocks::require_unchanged(old, new)?;
+        if old.default_js_domain != new.default_js_domain {
+            return Err(needs_restart("JsAccDefaultDomain", "default_js_domain"));
         }
-        let (was, is) = (old.gateway.as_ref(), new.gateway.as_ref());
-        listener("Gateway", was, is, |options| &mut options.tls)?;
+        if old.leaf_remotes != new.leaf_remotes {
+            self.add(O::LeafRemotes, "Reloaded: leafnode remotes");
+        }
         require_unchanged("Shards", old.shards, new.shards)?;
         require_unchanged("BusyPoll", old.busy_poll, new.busy_poll)?;
         require_unchanged("IO", old.io, new.io)?;
@@ -474,22 +465,9 @@ fn no_auth_user(old: &Options, new: &Options) -> Result<(), String> {
     require_unchanged("NoAuthUser", text(&old.no_auth_user), text(&new.no_auth_user))
 }
 
-/// Allows changes only to a listener's TLS options, which `tls` selects.
-fn listener<T: Clone + PartialEq>(
-    name: &str,
-    old: Option<&T>,
-    new: Option<&T>,
-    tls: fn(&mut T) -> &mut Option<TlsOptions>,
-) -> Result<(), String> {
-    let without_tls = |options: Option<&T>| {
-        let mut options = options.cloned();
-        let is_secure = options.as_mut().is_some_and(|options| tls(options).take().is_some());
-        (is_secure, options)
-    };
-    if without_tls(old) == without_tls(new) {
-        return Ok(());
-    }
-    Err(format!("config reload not supported for {name}: only its certificates can change"))
+/// The error for a key whose values are structured or secret. `field` is nats-server's name.
+fn needs_restart(field: &str, key: &str) -> String {
+    format!("config reload not supported for {field}: a change of {key} needs a restart")
 }
 
 fn text(option: &Option<String>) -> &str {

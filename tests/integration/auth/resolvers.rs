@@ -1,0 +1,209 @@
+//! The URL and cache resolvers, which load accounts on demand.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::sync::{Arc, Mutex};
+
+use nkeys::{KeyPair, KeyPairType};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use serde_json::{Value, json};
+
+use super::operator_options::login;
+use support::certificates::Authority;
+use support::jwt::{Operator, jwt, key, now};
+use support::{Broker, Client, Kind, Listener, await_interest, eventually, on_each_kind, poll};
+
+on_each_kind! {
+    the_url_resolver_loads_accounts_and_their_exporters
+    the_url_resolver_verifies_its_server_with_resolver_tls
+    the_cache_resolver_looks_accounts_up_in_its_cluster
+}
+
+/// An account server with JWTs by path. Its thread ends with the test process.
+struct AccountServer {
+    address: String,
+    jwts: Arc<Mutex<BTreeMap<String, String>>>,
+}
+
+impl AccountServer {
+    fn start(tree: &Operator, tls: Option<Arc<rustls::ServerConfig>>) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let jwts = Arc::new(Mutex::new(BTreeMap::from([("/accounts/".into(), String::new())])));
+        let server = Self { address, jwts: Arc::clone(&jwts) };
+        server.set(&tree.system, tree.account_jwt(&tree.system, "SYS", &json!({})));
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                // A client may reject the certificate.
+                let _ = match tls.clone().map(|tls| rustls::ServerConnection::new(tls).unwrap()) {
+                    Some(tls) => respond(rustls::StreamOwned::new(tls, stream), &jwts),
+                    None => respond(stream, &jwts),
+                };
+            }
+        });
+        server
+    }
+
+    fn set(&self, account: &KeyPair, jwt: String) {
+        self.jwts.lock().unwrap().insert(format!("/accounts/{}", account.public_key()), jwt);
+    }
+}
+
+fn respond(
+    mut stream: impl Read + Write,
+    jwts: &Mutex<BTreeMap<String, String>>,
+) -> std::io::Result<()> {
+    let lines = BufReader::new(&mut stream).lines().map_while(Result::ok);
+    let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+    let path = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
+    let jwt = jwts.lock().unwrap().get(path).cloned();
+    let (status, body) = jwt.map_or(("404 Not Found", String::new()), |jwt| ("200 OK", jwt));
+    write!(stream, "HTTP/1.0 {status}\r\nContent-Length: {}\r\n\r\n{body}", body.len())?;
+    stream.flush()
+}
+
+fn config(tree: &Operator, resolver: &str) -> String {
+    let config = tree.config(&[]);
+    format!("{}{resolver}\n", config.split_once("resolver: MEMORY").unwrap().0)
+}
+
+/// A lookup may time out on a busy machine, and a cache may not know its peer yet.
+fn await_login(broker: &Broker, account: &KeyPair) -> Client {
+    poll(|| login(broker, account, &json!({})).ok()).expect("the account is never loaded")
+}
+
+/// The URL resolver has a fixed timeout, which also applies at startup.
+fn start(kind: Kind, config: &str) -> Broker {
+    if kind != Kind::DEFAULT {
+        return Broker::with_config(kind, config);
+    }
+    poll(|| match Broker::try_new(config) {
+        Err(log) if log.contains("timed out") => None,
+        started => Some(started.unwrap()),
+    })
+    .expect("the account server never responds")
+}
+
+/// Pushes a JWT of the usual account that revokes its user.
+fn revoke(tree: &Operator, broker: &Broker) {
+    let claims = json!({"revocations": {tree.user.public_key(): now()}});
+    let subject = format!("$SYS.REQ.ACCOUNT.{}.CLAIMS.UPDATE", tree.account.public_key());
+    let pushed = tree.account_jwt(&tree.account, "Acme", &claims);
+    let response: Value = await_login(broker, &tree.system).request(&subject, &pushed).json();
+    assert_eq!(response["data"]["code"], 200, "{response}");
+}
+
+fn the_url_resolver_loads_accounts_and_their_exporters(kind: Kind) {
+    let (tree, exporter) = (Operator::new(), key(KeyPairType::Account, 7));
+    let server = AccountServer::start(&tree, None);
+    let export = json!({"exports": [{"subject": "news", "type": "stream"}]});
+    let import = json!({"subject": "news", "type": "stream", "account": exporter.public_key()});
+    server.set(&exporter, tree.account_jwt(&exporter, "Press", &export));
+    server.set(&tree.account, tree.account_jwt(&tree.account, "A", &json!({"imports": [import]})));
+    let config = config(&tree, &format!("resolver: URL(http://{}/accounts)", server.address));
+    let broker = start(kind, &config);
+    let mut reader = await_login(&broker, &tree.account);
+    reader.subscribe("news");
+    reader.flush();
+    let mut writer = await_login(&broker, &exporter);
+    eventually("the import is in force", || !writer.has_no_responders("news"));
+    assert_eq!(reader.message().subject, "news");
+
+    let unknown = key(KeyPairType::Account, 8);
+    let foreign = Operator { operator: key(KeyPairType::Operator, 9), ..Operator::new() };
+    assert!(login(&broker, &unknown, &json!({})).is_err());
+    for wrong in [foreign.account_jwt(&unknown, "X", &json!({})), tree.usual_account(&json!({}))] {
+        server.set(&unknown, wrong);
+        assert!(login(&broker, &unknown, &json!({})).is_err());
+    }
+    broker.reload(&config);
+    reader.flush();
+    revoke(&tree, &broker);
+    reader.await_text("User Authentication Revoked");
+}
+
+fn the_url_resolver_verifies_its_server_with_resolver_tls(kind: Kind) {
+    let (tree, home) = (Operator::new(), tempfile::tempdir().unwrap());
+    let [authority, other] = ["ca", "other"].map(|name| Authority::new(home.path(), name));
+    authority.tls(home.path(), "web", &["127.0.0.1"]);
+    let chain = vec![CertificateDer::from_pem_file(home.path().join("web-cert.pem")).unwrap()];
+    let private = PrivateKeyDer::from_pem_file(home.path().join("web-key.pem")).unwrap();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let tls = rustls::ServerConfig::builder_with_provider(provider);
+    let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let tls = Arc::new(tls.with_single_cert(chain, private).unwrap());
+    let server = AccountServer::start(&tree, Some(tls));
+    server.set(&tree.account, tree.account_jwt(&tree.account, "A", &json!({})));
+    let config = |authority: &Authority| {
+        let tls = format!("resolver_tls {{ ca_file: {:?} }}", authority.file);
+        config(&tree, &format!("resolver: URL(https://{}/accounts/)\n{tls}", server.address))
+    };
+    await_login(&start(kind, &config(&authority)), &tree.account);
+    assert!(Broker::try_new(&config(&other)).err().unwrap().contains("could not fetch"));
+}
+
+#[test]
+fn the_account_server_of_the_operator_is_the_default_resolver() {
+    let tree = Operator::new();
+    let server = AccountServer::start(&tree, None);
+    let url = format!("http://{}", server.address);
+    let claims = json!({"type": "operator", "version": 2, "account_server_url": url});
+    let operator = jwt(&tree.operator, &tree.operator, "O", &json!({}), &claims);
+    await_login(&start(Kind::DEFAULT, &format!("operator: {operator}")), &tree.system);
+}
+
+/// A server with all accounts, and one with a cache that has the options `cache`.
+fn full_and_cache(kind: Kind, tree: &Operator, accounts: &[&KeyPair], cache: &str) -> [Broker; 2] {
+    let jwts: Vec<_> =
+        accounts.iter().map(|it| (*it, tree.account_jwt(it, "A", &json!({})))).collect();
+    let resolver = "resolver { type: full, dir: {dir} }\ncluster { name: C, listen: {route} }";
+    let full = Broker::new(&tree.config(&jwts).replace("resolver: MEMORY", resolver));
+    let routes = format!("routes: [ \"nats://{}\" ]", full.address(Listener::Route));
+    let cluster = format!("cluster {{ name: C, listen: {{route}}, {routes} }}");
+    let resolver = format!("resolver {{ type: cache, dir: {{dir}}, {cache} }}\n{cluster}");
+    [full, Broker::with_config(kind, &config(tree, &resolver))]
+}
+
+fn the_cache_resolver_looks_accounts_up_in_its_cluster(kind: Kind) {
+    let tree = Operator::new();
+    let [full, cache] = full_and_cache(kind, &tree, &[&tree.account], "timeout: \"1s\"");
+    let mut subscriber = await_login(&full, &tree.account);
+    subscriber.subscribe("early");
+    subscriber.flush();
+    await_interest(&mut await_login(&cache, &tree.system), &mut await_login(&full, &tree.system));
+    // The interest may have arrived before the account.
+    let mut client = await_login(&cache, &tree.account);
+    eventually("the interest is known", || !client.has_no_responders("early"));
+    assert!(cache.dir().join(format!("{}.jwt", tree.account.public_key())).exists());
+    assert!(login(&cache, &key(KeyPairType::Account, 8), &json!({})).is_err());
+    revoke(&tree, &full);
+    client.await_text("User Authentication Revoked");
+}
+
+#[test]
+fn a_cache_evicts_files_by_limit_and_ttl() {
+    let tree = Operator::new();
+    let accounts = [&tree.account, &tree.signer, &tree.scope];
+    let [mut full, mut cache] =
+        full_and_cache(Kind::DEFAULT, &tree, &accounts, "limit: 2, ttl: \"1h\"");
+    let mut clients = accounts.map(|account| await_login(&cache, account));
+    let files = accounts.map(|it| cache.dir().join(format!("{}.jwt", it.public_key())));
+    assert_eq!(files.each_ref().map(|file| file.exists()), [false, true, true]);
+    clients[0].flush();
+
+    full.kill();
+    std::fs::File::open(&files[1]).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    cache.restart();
+    assert_eq!(files.each_ref().map(|file| file.exists()), [false, false, true]);
+    login(&cache, accounts[2], &json!({})).unwrap();
+}
+
+#[test]
+fn clustered_jetstream_rejects_resolvers_that_lack_accounts() {
+    let more = "resolver { type: cache, dir: {dir} }
+        server_name: a, jetstream { store_dir: {dir} }, cluster { name: C, listen: {route} }";
+    let log = Broker::try_new(&config(&Operator::new(), more)).err().unwrap();
+    assert!(log.contains("use a resolver of the type full"), "{log}");
+}

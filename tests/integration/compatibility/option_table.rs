@@ -1,0 +1,145 @@
+//! Verifies `tests/data/options.txt`: every option of nats-server has a test of its effect, or is
+//! documented as rejected or ignored and behaves so.
+
+use std::collections::BTreeSet;
+
+use ringmesh::config::load_text;
+use support::{Broker, Kind, root};
+
+const TABLE: &str = include_str!("../../data/options.txt");
+
+struct Row {
+    block: &'static str,
+    template: &'static str,
+    /// The key and its aliases.
+    names: Vec<&'static str>,
+    /// `rejected`, `ignored`, or the path of a test file.
+    status: &'static str,
+    /// The value of a probe, or the name of a test.
+    rest: &'static str,
+}
+
+impl Row {
+    fn name(&self) -> String {
+        format!("{}.{}", self.block, self.names[0]).trim_start_matches('.').to_owned()
+    }
+
+    fn is_request(&self) -> bool {
+        self.block.starts_with(char::is_uppercase)
+    }
+
+    fn is_tested(&self) -> bool {
+        !matches!(self.status, "rejected" | "ignored")
+    }
+
+    /// The error of a configuration that sets `name` in this block, if any.
+    fn load(&self, name: &str, value: &str) -> String {
+        let text = self.template.replace('@', &format!("{name}: {value}"));
+        load_text(text.as_bytes()).err().unwrap_or_default()
+    }
+}
+
+fn split(text: &str) -> (&str, &str) {
+    text.split_once(' ').unwrap_or((text, ""))
+}
+
+fn rows() -> Vec<Row> {
+    let (mut rows, mut block, mut template) = (Vec::new(), "", "");
+    for line in TABLE.lines().skip_while(|line| *line != "[] @").filter(|line| !line.is_empty()) {
+        let (first, rest) = split(line);
+        if first.starts_with('[') {
+            (block, template) = (first.trim_matches(['[', ']']), rest);
+        } else {
+            let (status, rest) = split(rest);
+            rows.push(Row { block, template, names: first.split(',').collect(), status, rest });
+        }
+    }
+    assert!(rows.len() > 400, "the table was not parsed");
+    rows
+}
+
+#[track_caller]
+fn assert_none(problems: &[String]) {
+    assert!(problems.is_empty(), "update tests/data/options.txt:\n{}", problems.join("\n"));
+}
+
+#[test]
+fn the_table_is_for_the_reference_version() {
+    let broker = Broker::with_config(Kind::NatsServer, "http: \"127.0.0.1:-1\"");
+    let line = format!("version {}", broker.monitor("/varz")["version"].as_str().unwrap());
+    assert!(TABLE.lines().any(|it| it == line), "run scripts/check-options for {line}");
+}
+
+/// Whether `name` has a test attribute or is listed in a macro that generates tests.
+fn has_test(source: &str, name: &str) -> bool {
+    source.split_once(&format!("fn {name}(")).is_some_and(|(before, after)| {
+        let attributes = before.rsplit("\n\n").next().unwrap();
+        let is_listed = |text: &str| text.split_whitespace().any(|word| word == name);
+        attributes.contains("test") || is_listed(before) || is_listed(after)
+    })
+}
+
+#[test]
+fn named_tests_exist_and_use_their_option() {
+    let mut problems = Vec::new();
+    for row in rows().iter().filter(|row| row.is_tested()) {
+        let path = root().join(row.status);
+        let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+        let source = read(path.with_extension("conf")) + &read(path.clone());
+        let (test, word) = split(row.rest);
+        let word = word.strip_prefix('~');
+        if path.extension().unwrap() == "rs" && !has_test(&source, test) {
+            problems.push(format!("{}: {} has no test {test}", row.name(), row.status));
+        } else if !row.names.iter().chain(&word).any(|name| source.contains(name)) {
+            problems.push(format!("{}: {} does not mention it", row.name(), row.status));
+        }
+    }
+    assert_none(&problems);
+}
+
+#[test]
+fn the_documentation_lists_exactly_the_rejected_and_ignored_options() {
+    let page = std::fs::read_to_string(root().join("docs/differences.md")).unwrap();
+    for (status, heading) in
+        [("rejected", "### Rejected options"), ("ignored", "### Ignored options")]
+    {
+        let section = page.split_once(heading).unwrap().1.split("\n#").next().unwrap();
+        let mut listed = BTreeSet::new();
+        for line in section.lines().filter(|line| line.starts_with('|') && line.contains('`')) {
+            let cells: Vec<_> = line.split('|').collect();
+            let block = cells[1].split('`').nth(1).unwrap_or_default();
+            listed.extend(cells[2].split('`').skip(1).step_by(2).map(|key| (block, key)));
+        }
+        let rows = rows().into_iter().filter(|row| row.status == status);
+        let expected: BTreeSet<_> = rows.map(|row| (row.block, row.names[0])).collect();
+        assert_eq!(listed, expected, "{heading}");
+    }
+}
+
+#[test]
+fn configuration_keys_are_known_rejected_or_ignored_as_listed() {
+    let mut problems = Vec::new();
+    for row in rows().iter().filter(|row| !row.is_request()) {
+        for name in &row.names {
+            // `limits` is known only as a block.
+            let value = if *name == "limits" { "{}" } else { "1" };
+            let error = row.load(name, if row.is_tested() { value } else { row.rest });
+            let is_rejected = error.contains(&format!("\"{name}\" is not supported yet"));
+            let is_as_listed = match row.status {
+                "rejected" => is_rejected,
+                "ignored" => error.is_empty(),
+                _ => !is_rejected && !error.to_lowercase().contains("unknown field"),
+            };
+            if !is_as_listed {
+                problems.push(format!("{} as {name}: {error:?}", row.name()));
+            }
+        }
+    }
+    assert_none(&problems);
+}
+
+#[test]
+fn every_request_field_has_a_test() {
+    let untested = rows().into_iter().filter(|row| row.is_request() && !row.is_tested());
+    assert_none(&untested.map(|row| row.name()).collect::<Vec<_>>());
+}

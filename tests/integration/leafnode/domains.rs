@@ -1,0 +1,88 @@
+//! Leaf nodes that use their hub's JetStream without naming its domain.
+
+use serde_json::json;
+
+use super::hubs::HUBS;
+use support::mqtt::{Client as Device, Options};
+use support::{Broker, Kind, Listener, await_interest, eventually, on_each_kind};
+
+on_each_kind! {
+    default_js_domain_leads_requests_to_the_hub
+    an_empty_default_js_domain_shares_the_api
+    mqtt_keeps_its_state_in_js_domain
+}
+
+fn hub(kind: Kind, domain: &str, more: &str) -> Broker {
+    let jetstream = format!("jetstream {{ store_dir: {{dir}}, domain: {domain:?} }}");
+    let config = format!("server_name: H\n{jetstream}\nleafnodes {{ listen: {{leaf}} }}\n{more}");
+    Broker::with_config(kind, &config)
+}
+
+/// Returns once the hub's API is reachable at `probe`.
+fn leaf(kind: Kind, hub: &Broker, more: &str, probe: &str) -> Broker {
+    let url = format!("nats-leaf://{}", hub.address(Listener::Leaf));
+    let config = format!("server_name: L\nleafnodes {{ remotes: [ {{ url: {url:?} }} ] }}\n{more}");
+    let leaf = Broker::with_config(kind, &config);
+    await_interest(&mut leaf.client(), &mut hub.client());
+    let mut client = leaf.client();
+    eventually("the API is reachable", || !client.has_no_responders(probe));
+    leaf
+}
+
+fn store_a_key(hub: &Broker, leaf: &Broker) {
+    let mut client = leaf.client();
+    client.js_ok("STREAM.CREATE.KV_b", json!({"name": "KV_b", "subjects": ["$KV.b.>"]}));
+    eventually("the key is stored", || !client.request("$KV.b.key", "v").is_no_responders());
+    assert_eq!(hub.client().js_ok("STREAM.INFO.KV_b", "")["state"]["messages"], 1);
+}
+
+fn default_js_domain_leads_requests_to_the_hub(kind: Kind) {
+    for of_hub in HUBS {
+        let hub = hub(of_hub, "hub", "");
+        let more = "default_js_domain { \"$G\": hub }";
+        store_a_key(&hub, &leaf(kind, &hub, more, "$JS.hub.API.INFO"));
+    }
+}
+
+fn an_empty_default_js_domain_shares_the_api(kind: Kind) {
+    const SHARED: &str = "default_js_domain { \"$G\": \"\" }";
+    for of_hub in HUBS {
+        let hub = hub(of_hub, "", SHARED);
+        store_a_key(&hub, &leaf(kind, &hub, SHARED, "$JS.API.INFO"));
+    }
+}
+
+fn mqtt_keeps_its_state_in_js_domain(kind: Kind) {
+    const LOCAL: &str = "jetstream { store_dir: {dir}, domain: edge }";
+    // A nats-server with JetStream does not tell its hub that it stores no sessions.
+    let cases = if kind == Kind::NatsServer { &[""][..] } else { &["", LOCAL] };
+    for (of_hub, local) in HUBS.into_iter().flat_map(|it| cases.iter().map(move |js| (it, js))) {
+        let hub = hub(of_hub, "hub", "mqtt { listen: {mqtt} }");
+        let more = format!("mqtt {{ listen: {{mqtt}}, js_domain: hub }}\n{local}");
+        let leaf = leaf(kind, &hub, &more, "$JS.hub.API.INFO");
+        let mut device = Device::connect(&leaf, &Options::persistent("roaming"));
+        device.subscribe("news", 1);
+        device.disconnect();
+        let mut publisher = Device::connect(&leaf, &Options::new("publisher"));
+        publisher.publish("news", "x", (1, 1));
+        publisher.expect("PUBACK 1");
+        let (mut device, is_present) = Device::resume(&hub, &Options::persistent("roaming"));
+        assert!(is_present, "{of_hub} {local}");
+        assert!(device.receive().starts_with("PUBLISH news x qos 1"));
+    }
+}
+
+#[test]
+fn default_js_domain_is_validated() {
+    for (entry, expected) in [
+        ("B: hub", "references non existing account \"B\""),
+        ("A: hub", "account name \"A\" with enabled JetStream"),
+        ("\"$SYS\": hub", "can not be in default_js_domain"),
+        ("\"$G\": \"a.*\"", "invalid domain name"),
+    ] {
+        let config =
+            format!("accounts {{ A {{ jetstream: on }} }}\ndefault_js_domain {{ {entry} }}");
+        let log = Broker::try_new(&config).err().expect(entry);
+        assert!(log.contains(expected), "{log}");
+    }
+}

@@ -1,0 +1,129 @@
+//! Remotes that a reload adds, changes and removes.
+
+use support::{Broker, Client, Cluster, Kind, Listener, await_interest, eventually, on_each_kind};
+
+on_each_kind! {
+    a_reload_adds_disables_and_removes_remotes
+    a_remote_can_deny_all_subjects
+}
+
+fn hub() -> Broker {
+    Broker::new("leafnodes { listen: {leaf} }")
+}
+
+fn remotes(hub: &Broker, options: &str) -> String {
+    let url = format!("nats-leaf://{}", hub.address(Listener::Leaf));
+    format!("leafnodes {{ remotes: [ {{ url: {url:?}\n{options} }} ] }}")
+}
+
+fn leaf_ids(hub: &Broker) -> Vec<u64> {
+    let leafz = hub.monitor("/leafz");
+    leafz["leafs"].as_array().unwrap().iter().map(|it| it["id"].as_u64().unwrap()).collect()
+}
+
+fn subjects(client: &mut Client) -> Vec<String> {
+    client.take_all().into_iter().map(|message| message.subject).collect()
+}
+
+fn a_reload_adds_disables_and_removes_remotes(kind: Kind) {
+    let (hub, leaf) = (hub(), Broker::with_config(kind, "server_name: L"));
+    let reload = |config: &str| leaf.reload(&format!("server_name: L\n{config}"));
+    let (mut above, mut below) = (hub.client(), leaf.client());
+    below.subscribe("early");
+    below.flush();
+    for removal in [remotes(&hub, "disabled: true"), String::new()] {
+        reload(&remotes(&hub, ""));
+        await_interest(&mut above, &mut below);
+        eventually("the earlier interest arrives", || !above.has_no_responders("early"));
+        let connected = leaf_ids(&hub);
+        reload(&(remotes(&hub, "") + "\nmax_payload: 4KB"));
+        await_interest(&mut above, &mut below);
+        assert_eq!(leaf_ids(&hub), connected, "an unchanged remote stays connected");
+        reload(&removal);
+        eventually("the remote is disconnected", || leaf_ids(&hub).is_empty());
+    }
+}
+
+/// nats-server rejects the change.
+#[test]
+fn a_changed_remote_reconnects_with_its_new_options() {
+    let hub = hub();
+    let leaf = Broker::new(&remotes(&hub, ""));
+    let (mut above, mut below) = (hub.client(), leaf.client());
+    above.subscribe("up.*");
+    await_interest(&mut below, &mut above);
+    let before = leaf_ids(&hub);
+    leaf.reload(&remotes(&hub, "deny_exports: up.secret"));
+    eventually("it reconnects", || matches!(leaf_ids(&hub)[..], [id] if id != before[0]));
+    eventually("the interest is back", || !below.has_no_responders("up.probe"));
+    below.publish("up.secret", "");
+    below.publish("up.open", "");
+    await_interest(&mut below, &mut above);
+    let mut received = subjects(&mut above);
+    received.retain(|subject| subject != "up.probe");
+    assert_eq!(received, ["up.open"]);
+}
+
+/// The interest table of leaf nodes is built at that reload, and must count each subscriber once.
+#[test]
+fn the_first_remote_learns_all_earlier_interest() {
+    let (hub, mut cluster) = (hub(), Cluster::new(2, ""));
+    let mut clients = [cluster.client(0), cluster.client(0), cluster.client(1)];
+    let sids = clients.each_mut().map(|client| client.subscribe("early"));
+    let [first, _, routed] = &mut clients;
+    routed.subscribe("routed");
+    await_interest(first, routed);
+    cluster.reload(0, |plan| plan.top = remotes(&hub, "hub: true"));
+    let mut above = hub.client();
+    for subject in ["early", "routed"] {
+        eventually(subject, || !above.has_no_responders(subject));
+    }
+    for (client, sid) in clients.iter_mut().zip(sids) {
+        client.unsubscribe(sid);
+    }
+    eventually("the interest ends", || above.has_no_responders("early"));
+    assert!(!hub.monitor("/leafz?subs=1").to_string().contains("$SYS.REQ.USER.INFO"));
+}
+
+#[test]
+fn a_rejected_reload_names_the_key() {
+    let config = "jetstream { store_dir: {dir} }
+        mqtt { listen: {mqtt}, ack_wait: 1s }
+        websocket { listen: {websocket}, no_tls: true, compression: true }
+        leafnodes { listen: {leaf}, authorization { user: a, password: secret } }
+        gateway { name: A, listen: {gateway}, connect_retries: 1 }";
+    let broker = Broker::new(config);
+    for (old, new, key) in [
+        ("1s", "2s", "mqtt.ack_wait"),
+        ("compression: true", "compression: false", "websocket.compression"),
+        ("secret", "hidden", "leafnodes.authorization"),
+        ("retries: 1", "retries: 2", "gateway.connect_retries"),
+    ] {
+        let log = broker.try_reload(&config.replace(old, new)).unwrap_err();
+        assert!(log.contains(&format!("a change of {key} needs a restart")), "{log}");
+        assert!(!log.contains(['{', '}']) && !log.contains("hidden"), "{log}");
+    }
+}
+
+fn a_remote_can_deny_all_subjects(kind: Kind) {
+    let hub = hub();
+    let leaf = Broker::with_config(kind, &remotes(&hub, "deny_exports: \">\""));
+    let (mut above, mut below) = (hub.client(), leaf.client());
+    above.subscribe("up");
+    below.subscribe("down");
+    await_interest(&mut above, &mut below);
+    assert!(below.request("up", "").is_no_responders());
+    above.publish("down", "");
+    assert_eq!(below.message().subject, "down");
+
+    let closed = Broker::with_config(kind, &remotes(&hub, "deny_imports: \">\""));
+    closed.await_log("JetStream using domains");
+    let mut isolated = closed.client();
+    isolated.subscribe("isolated");
+    if kind != Kind::NatsServer {
+        assert!(isolated.request("up", "").is_no_responders());
+    }
+    assert!(above.request("isolated", "").is_no_responders());
+    eventually("both stay connected", || leaf_ids(&hub).len() == 2);
+    assert!(subjects(&mut above).is_empty());
+}
