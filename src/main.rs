@@ -6,7 +6,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use ringmesh::config::{self, Invocation};
-use ringmesh::server::{self, doctor, signals};
+use ringmesh::server::{self, doctor, signals, store_commands};
 
 /// Chosen by measurement: see docs/decisions.md.
 #[global_allocator]
@@ -34,14 +34,18 @@ fn main() -> ExitCode {
             print(&mut std::io::stdout(), &text);
             u8::from(!can_serve)
         }
-        Invocation::Signal(request) => match signals::send(&request, &program) {
-            Ok(()) => 0,
-            Err(text) => {
-                print(&mut std::io::stderr(), &format!("{program}: {text}\n"));
-                1
-            }
-        },
+        Invocation::Signal(request) => exit_code(&program, signals::send(&request, &program)),
+        Invocation::Store(command, encryption) => {
+            exit_code(&program, store_commands::run(&command, encryption))
+        }
     })
+}
+
+/// Prints the error of a command, if there is one.
+fn exit_code(program: &str, result: Result<(), String>) -> u8 {
+    let Err(text) = result else { return 0 };
+    print(&mut std::io::stderr(), &format!("{program}: {text}\n"));
+    1
 }
 
 /// The name this program was started under.

@@ -1,11 +1,13 @@
-# Ringmesh in the official NATS chart. JetStream needs new, empty volumes.
+# Ringmesh in the official NATS chart. A single JetStream server imports the volume that
+# nats-server created. A JetStream cluster must not be upgraded in place: see docs/migration.md.
 #
 #   helm install nats nats/nats -f helm-values.yaml
 container:
   image:
     repository: ringmesh
     tag: latest
-# The image runs as user 1000, which must be able to write to the JetStream volume.
+# The image runs as user 1000, which must be able to write to the JetStream volume. `fsGroup`
+# also makes the files that nats-server created as root readable.
 podTemplate:
   merge:
     spec:

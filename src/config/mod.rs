@@ -45,7 +45,7 @@ pub use cluster::permissions::{RoutePermissions, SubjectRules};
 pub use cluster::route_url::RouteUrl;
 pub use cluster::{ClusterOptions, PING_INTERVAL_MAX, RouteAuthorization};
 pub use default_js_domain::domain_mappings;
-pub use flags::Flags;
+pub use flags::{Flags, StoreCommand};
 pub use gateway::{GatewayLogin, GatewayOptions, GatewayRemote};
 pub use io::Io;
 pub use jetstream::JetStreamConfig;
@@ -63,7 +63,8 @@ pub use signal::{ServerSignal, SignalRequest, SignalTarget};
 pub use tls::{CertificateFiles, HandshakeFirst, TlsOptions, TlsVersion};
 pub use websocket::WebSocketOptions;
 
-use flags::CommandLine;
+use clap::Parser as _;
+use flags::{CommandLine, StoreCli};
 use settings::{Environment, Settings};
 use syntax::parser::Inputs;
 
@@ -85,6 +86,8 @@ pub enum Invocation {
     Doctor,
     /// Send a signal to a running server.
     Signal(SignalRequest),
+    /// Run a `store` subcommand, with the key of the Ringmesh store.
+    Store(StoreCommand, Option<storage::Encryption>),
 }
 
 /// A configuration that passed all checks.
@@ -131,6 +134,9 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
     if program == NATS_SERVER && args.first().is_some_and(|arg| arg == NATS_SERVER) {
         args.remove(0);
     }
+    if let Some((_, rest)) = args.split_first().filter(|(word, _)| *word == "store") {
+        return store(program, rest);
+    }
     match flags::parse(program, &args) {
         CommandLine::Run { flags, config, check } => run(program, *flags, config, check),
         CommandLine::Signal(request) => Invocation::Signal(request),
@@ -145,6 +151,32 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
         CommandLine::UsageError(text) => help(program, format!("{text}\n")),
         CommandLine::Failed(text) => failed(program, &text),
     }
+}
+
+/// Parses the arguments that follow `store`, and finds the encryption key.
+fn store(program: &str, args: &[String]) -> Invocation {
+    let args = std::iter::once(format!("{program} store")).chain(args.iter().cloned());
+    let StoreCli { command, config } = match StoreCli::try_parse_from(args) {
+        Ok(cli) => cli,
+        Err(error) if error.use_stderr() => {
+            return Invocation::Exit { stdout: String::new(), stderr: error.to_string(), code: 2 };
+        }
+        Err(help) => {
+            return Invocation::Exit { stdout: help.to_string(), stderr: String::new(), code: 0 };
+        }
+    };
+    if config.is_none() {
+        let key = std::env::var("JETSTREAM_KEY").ok().filter(|key| !key.is_empty());
+        let encryption = key.map(|key| storage::Encryption {
+            algorithm: storage::Algorithm::default(),
+            key: key.into(),
+            previous: None,
+        });
+        return Invocation::Store(command, encryption);
+    }
+    let invocation = run(program, Flags::default(), config, false);
+    let Invocation::Run(loaded) = invocation else { return invocation };
+    Invocation::Store(command, loaded.options.jetstream.and_then(|it| it.encryption))
 }
 
 fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invocation {

@@ -19,6 +19,7 @@ use super::quotas::Quotas;
 use super::stream::bodies::Waiting;
 use crate::auth::account::Accounts;
 use crate::auth::permissions::Principal;
+use crate::base::hist::Hist;
 use crate::base::ids::AccountId;
 use crate::base::report::Step;
 use crate::base::timer::Wheel;
@@ -101,6 +102,8 @@ pub(crate) struct Core {
     pub(crate) visited: Rc<Cell<u64>>,
     /// The trace event of the current message, if it is traced.
     pub(crate) trace_event: Option<Step>,
+    /// The time from a change of a stream to its commit.
+    pub(crate) commit_latency: Hist,
     last_id: u32,
 }
 
@@ -164,6 +167,7 @@ impl Core {
             events: Vec::new(),
             visited: Rc::default(),
             trace_event: None,
+            commit_latency: Hist::new(),
             last_id: 0,
         }
     }

@@ -18,6 +18,7 @@ mod bus;
 mod consumer;
 mod core;
 mod error;
+pub mod import;
 mod jobs;
 mod json;
 mod ledger;

@@ -19,7 +19,7 @@ use crate::config::{
 };
 use crate::conn::route::{RouteOptions, RouteTls, SubjectRule};
 use crate::conn::{ClientLimits, EngineOptions, TraceOptions};
-use crate::jetstream::{ConsumerLimits, JetStreamOptions};
+use crate::jetstream::{ConsumerLimits, JetStreamOptions, import};
 use crate::proto::info::{
     COMPATIBLE_VERSION, GIT_COMMIT, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo,
 };
@@ -308,7 +308,7 @@ fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOpti
 fn default_max_storage(store_dir: &str) -> u64 {
     let path = Path::new(store_dir).ancestors().find(|path| path.exists());
     let free = path.and_then(|path| statvfs(path).ok()).map(|disk| disk.f_bavail * disk.f_frsize);
-    let used = super::streams::disk_usage(Path::new(store_dir));
+    let used = import::disk_usage(&import::home(Path::new(store_dir)));
     free.map_or(u64::MAX, |free| (free + used) / 4 * 3)
 }
 

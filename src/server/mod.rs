@@ -27,6 +27,7 @@ pub mod monitor;
 mod mqtt;
 mod shards;
 pub mod signals;
+pub mod store_commands;
 mod streams;
 mod system;
 mod tls;

@@ -13,10 +13,9 @@ use storage::{Directory, Store};
 
 use crate::base::ids::ShardId;
 use crate::conn::EngineOptions;
+use crate::jetstream::import::{self, STORE};
 use crate::jetstream::{JetStream, JetStreamOptions, SharedState};
 
-/// The directory of the storage engine.
-const STORE: &str = "store";
 /// The prefix of stores that were set aside because they cannot be opened.
 const DAMAGED: &str = "damaged-";
 /// The lock file, which contains the owner's domain.
@@ -87,29 +86,13 @@ fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, File), String> {
     Err(startup_error(store_dir, &"another server stores there: give each its own store_dir"))
 }
 
-/// Fails if nats-server keeps streams (`<account>/streams`) or Raft groups (`<account>/_js_`) here.
-/// Runs before anything is written, so that nats-server can still use the directory.
-fn reject_nats_server_store(store_dir: &Path) -> Result<(), String> {
-    let entries = std::fs::read_dir(store_dir).into_iter().flatten().flatten();
-    for account in entries.filter(|entry| entry.file_name() != "lost+found") {
-        for path in ["streams", "_js_"].map(|name| account.path().join(name)) {
-            let has_data = match std::fs::read_dir(&path) {
-                // A domain may have such a name, too.
-                Ok(mut entries) => entries.next().is_some() && !path.join(LOCK).is_file(),
-                Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-                    return Err(startup_error(&path, &error));
-                }
-                Err(_) => false,
-            };
-            if has_data {
-                let remedy = "this is a nats-server store, which Ringmesh cannot read. Back up each \
-                    stream from nats-server (`nats backup stream`), start Ringmesh with an empty \
-                    store_dir, and restore there (`nats backup restore stream`)";
-                return Err(startup_error(&path, &remedy));
-            }
-        }
+/// Keeps servers out of `directory` while the result lives. Fails if one is running there.
+pub(super) fn lock_stopped(directory: &Path) -> Result<Option<File>, String> {
+    let Ok(file) = File::open(directory.join(LOCK)) else { return Ok(None) };
+    match flock(&file, FlockOperation::NonBlockingLockShared) {
+        Err(Errno::WOULDBLOCK) => Err(format!("{}: stop its server first", directory.display())),
+        Ok(()) | Err(_) => Ok(Some(file)),
     }
-    Ok(())
 }
 
 /// Sets aside a store that cannot be opened, so that the cluster rebuilds this server's replicas.
@@ -147,12 +130,13 @@ impl StoreDir {
     /// Locks the directory and lays it out for `shards` shards; `None` if JetStream is disabled.
     ///
     /// # Errors
-    /// The store is locked, incompatible or inaccessible.
+    /// The store is locked, incompatible or inaccessible, or is nats-server's and cannot be imported.
     pub(super) fn open(options: &EngineOptions, shards: u16) -> Result<Option<Self>, String> {
         let Some(options) = options.jetstream.clone() else { return Ok(None) };
         tracing::info!("Starting JetStream");
-        reject_nats_server_store(&options.store_dir)?;
-        let (path, lock) = acquire(&options.store_dir, &options.domain)?;
+        import::at_startup(&options.store_dir, options.is_replicated, options.encryption.as_ref())
+            .map_err(cannot_start)?;
+        let (path, lock) = acquire(&import::home(&options.store_dir), &options.domain)?;
         tracing::info!("  Store Directory: \"{}\"", path.display());
         if let Some(encryption) = &options.encryption {
             tracing::info!("  Encryption:      {}", encryption.algorithm);
@@ -195,17 +179,6 @@ impl StoreDir {
 
 fn cannot_start(error: impl std::fmt::Display) -> String {
     format!("JetStream cannot start: {error}")
-}
-
-/// The bytes of the files below a directory.
-pub(super) fn disk_usage(directory: &Path) -> u64 {
-    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
-        Ok(metadata) => metadata.len(),
-        Err(_) => 0,
-    };
-    entries.map(size).sum()
 }
 
 #[cfg(test)]

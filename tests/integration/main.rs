@@ -8,6 +8,7 @@ mod cluster;
 mod compatibility;
 mod documentation;
 mod gateway;
+mod guides;
 mod imports;
 mod jetstream;
 mod leafnode;

@@ -56,18 +56,19 @@ fn another_domain_in_the_cluster_is_a_separate_jetstream() {
 }
 
 #[test]
-fn a_nats_server_store_is_refused_and_left_untouched() {
+fn a_cluster_member_refuses_a_nats_server_store_and_leaves_it_untouched() {
     for data in ["$G/streams/ORDERS", "$SYS/_js_/_meta_"] {
         let root = tempfile::tempdir().unwrap();
         let store = root.path().join("jetstream");
         fs::create_dir_all(store.join(data)).unwrap();
+        fs::write(store.join(data).join("meta.inf"), "{}").unwrap();
         let config = format!(
             "server_name: a\ncluster {{ name: c, listen: {{route}} }}\n\
              jetstream {{ store_dir: {:?} }}",
             root.path()
         );
         let Err(output) = Broker::try_new(&config) else { panic!("started on {data}") };
-        assert!(output.contains("nats backup stream"), "{output}");
+        assert!(output.contains("ringmesh store import"), "{output}");
         assert_eq!(fs::read_dir(store).unwrap().count(), 1);
     }
 }

@@ -140,7 +140,12 @@ impl Replicas {
     }
 
     pub(super) fn assignments(&self) -> impl Iterator<Item = &Rc<Assignment>> {
-        self.entries.values().filter(|it| it.replica.is_some()).map(|it| &it.assignment)
+        self.assignments_from(GroupId(0))
+    }
+
+    pub(super) fn assignments_from(&self, first: GroupId) -> impl Iterator<Item = &Rc<Assignment>> {
+        let entries = self.entries.range(first..).map(|(_, entry)| entry);
+        entries.filter(|it| it.replica.is_some()).map(|it| &it.assignment)
     }
 
     pub(super) fn partition(&self, group: GroupId) -> Option<&Partition> {

@@ -18,6 +18,11 @@ impl Node {
         self.replicas.assignments()
     }
 
+    /// Like [`hosted_groups`](Self::hosted_groups), in ascending order from `first`.
+    pub fn hosted_groups_from(&self, first: GroupId) -> impl Iterator<Item = &Rc<Assignment>> {
+        self.replicas.assignments_from(first)
+    }
+
     /// The committed assignment of a group that has a replica on this shard.
     pub fn hosted(&self, group: GroupId) -> Option<&Rc<Assignment>> {
         self.replicas.get(group)

@@ -18,6 +18,7 @@ use crate::base::stats::Counters;
 mod gateway;
 mod incident;
 mod jetstream;
+mod metrics;
 mod route;
 mod trace;
 
@@ -25,6 +26,11 @@ pub use gateway::{AccountInterest, GatewayReport, GatewaySettings};
 pub use incident::{INCIDENTS_MAX, Incident, PendingSubject};
 pub use jetstream::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
+};
+pub use metrics::{
+    ConsumerMetrics, ConsumerPosition, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_CHILDREN_MAX,
+    METRICS_STREAMS_MAX, MetricsCursor, MetricsPage, MetricsRequest, ReplicaHealth, ServerMetrics,
+    SourceMetrics, StoreMetrics, StreamMetrics,
 };
 pub use route::{RouteReport, TransportCost, WireCounts};
 pub use trace::{MessageTrace, Peer, Step};
@@ -53,6 +59,8 @@ pub struct ReportRequest {
     pub accounts: bool,
     /// JetStream statistics.
     pub jetstream: Option<JetStreamRequest>,
+    /// A page of JetStream metrics.
+    pub jetstream_metrics: Option<MetricsRequest>,
 }
 
 /// The slots `from..to` of a slab. Vacant and out-of-range slots are skipped.
@@ -119,6 +127,8 @@ pub struct ShardReport {
     pub account_sublists: Vec<SublistStats>,
     /// JetStream statistics, if requested and this shard runs JetStream.
     pub jetstream: Option<JetStreamReport>,
+    /// The requested page of JetStream metrics, unless the shard has no more.
+    pub jetstream_metrics: Option<MetricsPage>,
 }
 
 impl ShardReport {
@@ -219,6 +229,10 @@ pub enum Stage {
     Turn,
     /// Time spent in the mailbox between two shards.
     Mailbox,
+    /// A write to the WAL, with its fsync.
+    Fsync,
+    /// From the turn that changed a stream to the turn that learns of its commit.
+    Commit,
 }
 
 impl Stage {
@@ -231,6 +245,8 @@ impl Stage {
             Self::Send => "send",
             Self::Turn => "turn",
             Self::Mailbox => "mailbox",
+            Self::Fsync => "fsync",
+            Self::Commit => "commit",
         }
     }
 }

@@ -21,7 +21,9 @@ const COMMANDS: &str = "Commands that exit";
 
 const SYNTAX: &str = "\
 Flags follow nats-server's syntax: one dash or two (-js, --js), and a value after a space or '='.
-A switch takes a value only after '=' (--logtime=false). Flags override the configuration file.";
+A switch takes a value only after '=' (--logtime=false). Flags override the configuration file.
+
+`ringmesh store --help` lists the commands that import and verify JetStream's files.";
 
 /// The whole command line.
 #[derive(Debug, Parser)]

@@ -2,11 +2,14 @@
 
 mod definition;
 mod go_syntax;
+mod store;
 
 use clap::{ArgAction, Command, CommandFactory as _, FromArgMatches as _};
 use clap_complete::Shell;
 
 pub use definition::Flags;
+pub(super) use store::StoreCli;
+pub use store::StoreCommand;
 
 use super::cluster::route_url::{RouteUrl, Url};
 use super::cluster::settings::ClusterSettings;

@@ -179,38 +179,70 @@ impl LegacyArchive {
         if len < RECORD_MIN || len as u64 > self.left {
             return Err(bad());
         }
-        let Some(record) = bytes.get(4..len) else { return Ok((None, 0)) };
+        let Some(record) = bytes.get(..len) else { return Ok((None, 0)) };
         self.left -= len as u64;
-        let (seq, rest) = record.split_first_chunk().ok_or_else(bad)?;
-        let (time, rest) = rest.split_first_chunk().ok_or_else(bad)?;
-        let (subject_len, rest) = rest.split_first_chunk().ok_or_else(bad)?;
-        let seq = u64::from_le_bytes(*seq);
-        if seq & REMOVED != 0 {
-            return Ok((Some(Entry::Removed(seq & !(REMOVED | ERASED))), len));
+        let record = Record::parse(record).ok_or_else(bad)?;
+        if record.is_tombstone() {
+            return Ok((Some(Entry::Removed(record.seq())), len));
         }
-        if seq & ERASED != 0 || seq == 0 {
-            return Ok((None, len));
+        Ok((record.is_message().then(|| Entry::Message(record.to_message())), len))
+    }
+}
+
+/// A record of a message block: a message, an erased message or a tombstone.
+pub(crate) struct Record<'a> {
+    /// Its encoded length.
+    pub(crate) len: usize,
+    /// The sequence and the flags.
+    word: u64,
+    pub(crate) time: u64,
+    pub(crate) subject: &'a [u8],
+    header_len: u32,
+    /// Headers and payload.
+    pub(crate) body: &'a [u8],
+    pub(crate) checksum: [u8; 8],
+}
+
+impl<'a> Record<'a> {
+    /// The record at the start of `bytes`, unless it is incomplete or its lengths disagree.
+    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let first = u32::from_le_bytes(*bytes.first_chunk()?);
+        let len = (first & !HAS_HEADERS) as usize;
+        let (word, rest) = bytes.get(4..len)?.split_first_chunk()?;
+        let (time, rest) = rest.split_first_chunk()?;
+        let (subject_len, rest) = rest.split_first_chunk()?;
+        let (subject, rest) = rest.split_at_checked(u16::from_le_bytes(*subject_len).into())?;
+        let (mut body, checksum) = rest.split_last_chunk()?;
+        let (word, time, mut header_len) =
+            (u64::from_le_bytes(*word), u64::from_le_bytes(*time), 0);
+        if first & HAS_HEADERS != 0 {
+            let (len, rest) = body.split_first_chunk()?;
+            (header_len, body) = (u32::from_le_bytes(*len), rest);
         }
-        let subject_len = usize::from(u16::from_le_bytes(*subject_len));
-        let (subject, rest) = rest.split_at_checked(subject_len).ok_or_else(bad)?;
-        let (mut body, _checksum) = rest.split_last_chunk::<8>().ok_or_else(bad)?;
-        let mut header_len = 0;
-        if word & HAS_HEADERS != 0 {
-            let (len, rest) = body.split_first_chunk().ok_or_else(bad)?;
-            header_len = u32::from_le_bytes(*len);
-            body = rest;
+        let record = Self { len, word, time, subject, header_len, body, checksum: *checksum };
+        (!record.is_message() || header_len as usize <= body.len()).then_some(record)
+    }
+
+    pub(crate) const fn seq(&self) -> u64 {
+        self.word & !(REMOVED | ERASED)
+    }
+
+    pub(crate) const fn is_tombstone(&self) -> bool {
+        self.word & REMOVED != 0
+    }
+
+    pub(crate) const fn is_message(&self) -> bool {
+        self.word & (REMOVED | ERASED) == 0 && self.word != 0
+    }
+
+    pub(crate) fn to_message(&self) -> StoredMessage {
+        StoredMessage {
+            seq: self.seq(),
+            time: self.time,
+            subject: self.subject.to_vec(),
+            header_len: self.header_len,
+            body: [self.body, b"\r\n"].concat(),
         }
-        if header_len as usize > body.len() {
-            return Err(bad());
-        }
-        let message = StoredMessage {
-            seq,
-            time: u64::from_le_bytes(*time),
-            subject: subject.to_vec(),
-            header_len,
-            body: [body, b"\r\n"].concat(),
-        };
-        Ok((Some(Entry::Message(message)), len))
     }
 }
 
@@ -236,7 +268,7 @@ fn path_of(attributes: &[u8]) -> Option<String> {
 }
 
 /// Decodes a consumer's `o.dat`.
-fn read_progress(bytes: &[u8]) -> Result<ConsumerState, String> {
+pub(crate) fn read_progress(bytes: &[u8]) -> Result<ConsumerState, String> {
     let short = || "a consumer's progress cannot be read".to_owned();
     let mut rest = bytes.strip_prefix(&[0x16, 0x02]).ok_or_else(short)?;
     let mut number = || read_varint(&mut rest)?.ok_or_else(short);
@@ -252,18 +284,20 @@ fn read_progress(bytes: &[u8]) -> Result<ConsumerState, String> {
     };
     let count = number()?;
     if count > 0 {
-        // Zigzag decoding of a non-negative value.
-        let signed = |number: u64| number >> 1;
+        // Zigzag encoding. A NAK delay can put a timestamp after the base.
+        let signed = |number: u64| (number >> 1).cast_signed() ^ -(number & 1).cast_signed();
         let base = signed(number()?);
         for _ in 0..count {
-            let seq = state.ack_floor.stream_seq.saturating_add(number()?);
-            let sequence = state.ack_floor.consumer_seq.saturating_add(number()?);
-            let timestamp = base.saturating_sub(signed(number()?)).saturating_mul(SECOND);
+            // The offset of a sequence below the ack floor has wrapped around.
+            let seq = state.ack_floor.stream_seq.wrapping_add(number()?);
+            let sequence = state.ack_floor.consumer_seq.wrapping_add(number()?);
+            let seconds = u64::try_from(base.saturating_sub(signed(number()?))).unwrap_or(0);
+            let timestamp = seconds.saturating_mul(SECOND);
             state.pending.insert(seq, PendingState { sequence, timestamp });
         }
     }
     for _ in 0..number()? {
-        let seq = state.ack_floor.stream_seq.saturating_add(number()?);
+        let seq = state.ack_floor.stream_seq.wrapping_add(number()?);
         let deliveries = u32::try_from(number()?).unwrap_or(u32::MAX);
         state.redelivered.insert(seq, deliveries);
     }

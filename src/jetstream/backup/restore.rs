@@ -438,8 +438,34 @@ impl Stream {
         message_size(self.config.storage, subject.len(), *header_len as usize, body.len() - 2)
     }
 
-    /// Stores a message with its original sequence and timestamp.
+    /// When the TTL in these headers expires: 0 without one, or [`NEVER`].
+    fn restored_expiry(&self, headers: &PublishHeaders<'_>, time: u64) -> u64 {
+        match headers.ttl.filter(|_| self.config.allow_msg_ttl).map(ttl) {
+            Some(Ok(Ttl::Nanos(nanos))) => time.saturating_add(nanos),
+            Some(Ok(Ttl::Never)) => NEVER,
+            Some(Err(_)) | None => 0,
+        }
+    }
+
+    /// Stores a message of a backup, unless it has expired.
     fn restore_message(
+        &mut self,
+        core: &mut Core,
+        message: StoredMessage,
+        source_bytes: &mut usize,
+    ) -> Result<(), ApiError> {
+        let headers = PublishHeaders::of(&message.body[..message.header_len as usize]);
+        if (1..=core.now).contains(&self.restored_expiry(&headers, message.time))
+            && message.seq > self.messages.last_seq()
+        {
+            self.messages.skip_to(message.seq);
+            return Ok(());
+        }
+        self.store_restored(core, message, source_bytes)
+    }
+
+    /// Stores a message with its original sequence and timestamp, and enforces the limits.
+    pub(crate) fn store_restored(
         &mut self,
         core: &mut Core,
         message: StoredMessage,
@@ -454,15 +480,7 @@ impl Stream {
             return Err(failed(format!("message sequence {seq} out of order")));
         }
         let headers = PublishHeaders::of(&body[..header_len as usize]);
-        let expires = match headers.ttl.filter(|_| self.config.allow_msg_ttl).map(ttl) {
-            Some(Ok(Ttl::Nanos(nanos))) => time.saturating_add(nanos),
-            Some(Ok(Ttl::Never)) => NEVER,
-            Some(Err(_)) | None => 0,
-        };
-        if expires != 0 && expires <= core.now {
-            self.messages.skip_to(seq);
-            return Ok(());
-        }
+        let expires = self.restored_expiry(&headers, time);
         if self.config.allow_msg_schedules && headers.schedule.is_some_and(|it| !it.is_empty()) {
             self.check_schedule(&headers, &subject, time.min(core.now))?;
         }

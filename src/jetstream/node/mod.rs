@@ -7,7 +7,7 @@
 //! | `metadata`, `definitions`, `admin`, `gather` | the metadata leader's API | first |
 //! | `replicas` | starts and stops streams, and serves their requests | all |
 //! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
-//! | `usage`, `view`, `report` | accounting and monitoring | all |
+//! | `usage`, `view`, `report`, `metrics` | accounting and monitoring | all |
 
 mod admin;
 mod calls;
@@ -20,6 +20,7 @@ mod gather;
 mod index;
 mod listing;
 mod metadata;
+mod metrics;
 mod operations;
 mod replicas;
 mod report;
@@ -50,8 +51,9 @@ use super::options::{JetStreamOptions, Peers};
 use super::stream::config::LEVEL;
 use super::streams::Streams;
 use crate::auth::account::Accounts;
+use crate::base::hist::Hist;
 use crate::base::ids::{AccountId, ShardId};
-use crate::base::report::{JetStreamReport, JetStreamRequest};
+use crate::base::report::{JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage};
 use crate::routing::router::Delivered;
 
 /// What the shards of one server share.
@@ -108,6 +110,7 @@ pub struct JetStream {
     has_seen_nats_server: bool,
     /// Handlers have run after the node's turn, and may have left it work.
     needs_turn: bool,
+    fsync_latency: Hist,
     /// The store is encrypted, and may still have data with another key.
     is_reencrypting: bool,
 }
@@ -160,6 +163,7 @@ impl JetStream {
             shared,
             has_seen_nats_server: false,
             needs_turn: true,
+            fsync_latency: Hist::new(),
             is_reencrypting,
         })
     }
@@ -355,6 +359,7 @@ impl JetStream {
     /// Appends the file operations to submit in this turn.
     pub fn take_ops(&mut self, now: Time, ops: &mut Vec<(Token, Op)>) {
         self.ctx.node.store().take_ops(now, ops);
+        self.ctx.node.store().take_fsync_latencies(|it| self.fsync_latency.record(it));
     }
 
     /// Handles a completed file operation.
@@ -433,6 +438,22 @@ impl JetStream {
             report.problems.clear();
         }
         report
+    }
+
+    /// The page of `/metrics` that `request` selects; `None` if this shard has no more.
+    pub fn metrics(&mut self, request: &MetricsRequest) -> Option<MetricsPage> {
+        let mut page = metrics::page(request, &self.handlers.replicas, &mut self.ctx)?;
+        if let Some(server) = &mut page.server {
+            server.is_metadata_current |= !self.shared.serves_api();
+        }
+        Some(page)
+    }
+
+    /// The histograms of fsync and commit latency.
+    #[must_use]
+    pub fn latencies(&self) -> Vec<(Stage, Hist)> {
+        let commit = self.ctx.streams.core.commit_latency.clone();
+        vec![(Stage::Fsync, self.fsync_latency.clone()), (Stage::Commit, commit)]
     }
 }
 

@@ -54,7 +54,7 @@ pub(super) fn report(
     report
 }
 
-fn settings(ctx: &Context) -> JetStreamReport {
+pub(super) fn settings(ctx: &Context) -> JetStreamReport {
     let options = ctx.options();
     JetStreamReport {
         level: LEVEL,
@@ -71,7 +71,11 @@ fn settings(ctx: &Context) -> JetStreamReport {
     }
 }
 
-fn add_accounts(report: &mut JetStreamReport, request: &JetStreamRequest, ctx: &Context) {
+pub(super) fn add_accounts(
+    report: &mut JetStreamReport,
+    request: &JetStreamRequest,
+    ctx: &Context,
+) {
     for (id, account) in ctx.streams.core.accounts.iter() {
         let (requests, errors) = ctx.streams.request_counts(id);
         report.requests += requests;
@@ -99,7 +103,7 @@ fn storage_of(assignment: &Assignment) -> Storage {
     if assignment.spec.durable { Storage::File } else { Storage::Memory }
 }
 
-fn add_totals(
+pub(super) fn add_totals(
     report: &mut JetStreamReport,
     assignment: &Assignment,
     replicas: &Replicas,

@@ -20,15 +20,15 @@ const OFFLINE_AFTER: Duration = Duration::from_secs(3);
 /// Another server of a group.
 #[derive(Serialize)]
 pub(super) struct PeerInfo<'a> {
-    name: &'a str,
+    pub(super) name: &'a str,
     current: bool,
     #[serde(skip_serializing_if = "is_default")]
-    offline: bool,
+    pub(super) offline: bool,
     /// Nanoseconds since the last contact.
     active: u64,
     /// In log entries.
     #[serde(skip_serializing_if = "is_default")]
-    lag: u64,
+    pub(super) lag: u64,
     peer: String,
 }
 

@@ -1,6 +1,8 @@
 //! When a stream's changes become visible: after their commit, or at once with
 //! `persist_mode: async`.
 
+use std::collections::VecDeque;
+
 use storage::{Health, Ticket};
 
 use super::Stream;
@@ -9,6 +11,9 @@ use crate::jetstream::bus::MessageBus;
 use crate::jetstream::core::{Core, Event};
 use crate::jetstream::outbox::{Gate, Outbox};
 use crate::jetstream::quotas::{Permit, Resource};
+
+/// The turns per stream whose commit latency is measured at once.
+const TIMED_MAX: usize = 64;
 
 /// The output of a stream that waits for a commit, and the quota that this takes.
 pub(crate) struct Commits {
@@ -27,6 +32,8 @@ pub(crate) struct Commits {
     pub(crate) has_erased: bool,
     /// Commits need the reserve of a replica's full disk, which is for removals.
     pub(crate) is_full: bool,
+    /// The last ticket and the time of each turn that has uncommitted changes.
+    timed: VecDeque<(Ticket, u64)>,
     held_bytes: Permit,
     uncommitted_bytes: Permit,
 }
@@ -42,6 +49,7 @@ impl Commits {
             removed_at: Ticket::default(),
             has_erased: false,
             is_full: false,
+            timed: VecDeque::new(),
             held_bytes: account.sibling(Resource::HeldReplyBytes),
             uncommitted_bytes: account.sibling(Resource::UncommittedBytes),
         }
@@ -89,6 +97,23 @@ impl Stream {
             self.commits.erasures.send(reached, bus);
         }
         self.charge_uncommitted(core);
+        self.time_commits(core);
+    }
+
+    /// Records one commit latency for each turn that has changed the stream.
+    fn time_commits(&mut self, core: &mut Core) {
+        let (latest, committed) = (self.messages.ticket(), self.messages.committed_ticket());
+        let timed = &mut self.commits.timed;
+        while let Some((_, since)) = timed.front().filter(|(ticket, _)| *ticket <= committed) {
+            core.commit_latency.record_nanos(core.now.saturating_sub(*since));
+            timed.pop_front();
+        }
+        let is_full = timed.len() >= TIMED_MAX;
+        match timed.back_mut() {
+            Some((ticket, since)) if *since == core.now || *ticket == latest => *ticket = latest,
+            _ if latest > committed && !is_full => timed.push_back((latest, core.now)),
+            _ => {}
+        }
     }
 
     /// The read barrier for output that only reveals state, or 0 if it needs none.

@@ -75,6 +75,14 @@ impl Stream {
         }
     }
 
+    /// Removes the messages whose TTL had expired by `time`, without delete markers.
+    pub(crate) fn remove_expired_by(&mut self, core: &mut Core, time: u64) {
+        while let Some((at, seq)) = self.expiring.first().copied().filter(|(at, _)| *at <= time) {
+            self.take(core, seq);
+            self.unindex_expiry(at, seq);
+        }
+    }
+
     /// When a message expires next, at the earliest.
     pub(super) fn expiry_deadline(&self) -> u64 {
         let age = self.config.max_age.unsigned_abs();

@@ -11,7 +11,9 @@ use super::format::{is_false, time};
 use super::query::Query;
 use super::subsz::{Stats, of_account};
 use crate::base::ids::AccountId;
-use crate::base::report::{AccountReport, ReportRequest, ServerDetails, ShardReport};
+use crate::base::report::{
+    AccountReport, METRICS_ACCOUNTS_MAX, ReportRequest, ServerDetails, ShardReport,
+};
 
 /// The unvalidated `/accountz` options.
 #[derive(Debug, Default, Deserialize)]
@@ -129,9 +131,6 @@ impl StatsParams {
             .collect()
     }
 }
-
-/// Above this many accounts, `/metrics` omits those without connections. Each adds 1.5 KB.
-const METRICS_ACCOUNTS_MAX: usize = 1000;
 
 /// The body of `/accstatz`.
 pub(super) async fn accstatz(source: &impl Source, params: &StatsParams) -> Accstatz {

@@ -29,7 +29,7 @@ use super::accountz::StatsParams;
 use super::body::{Body, HttpRenderer, Params, Renderer};
 use super::lenient::Lenient;
 use super::limiter::{ConnectionLimiter, ConnectionState, Permit};
-use super::metrics::Scrape;
+use super::metrics::{JetStreamMetrics, Scrape};
 use super::process::{self, ProcessMeter};
 use super::query::Query;
 use super::varz::{ProcessStats, Varz};
@@ -206,7 +206,12 @@ impl<S: Source> Monitor<S> {
             routes: true,
             ..ReportRequest::default()
         };
-        let reports = self.source.reports(request).await;
+        let jetstream = JetStreamMetrics::collect(&self.source).await;
+        let mut reports = self.source.reports(request).await;
+        if let Some(first) = reports.first_mut() {
+            // For the `jetstream` section of `/varz`.
+            first.jetstream.clone_from(&jetstream.totals);
+        }
         let accounts = StatsParams::for_metrics(info).stats(&self.source, &reports);
         self.with_varz(info, &reports, |varz| {
             Scrape {
@@ -215,6 +220,7 @@ impl<S: Source> Monitor<S> {
                 varz,
                 reports: &reports,
                 accounts: &accounts,
+                jetstream: &jetstream,
                 healthy: self.source.readiness_error().is_none(),
                 missing_links: self.source.mesh().map(|mesh| mesh.missing_links()),
                 now: self.source.now(),

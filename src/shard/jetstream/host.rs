@@ -13,8 +13,11 @@ use ring::{FileOutcome, Time, Token};
 
 use super::inbox::{Inbox, Ingress, PublisherId};
 use crate::auth::permissions::Principal;
+use crate::base::hist::Hist;
 use crate::base::ids::{AccountId, SubscriptionId};
-use crate::base::report::{JetStreamReport, JetStreamRequest, Step};
+use crate::base::report::{
+    JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage, Step,
+};
 use crate::base::work;
 use crate::jetstream::{JetStream, MessageBus, Peers, PublishOutcome, SharedState};
 use crate::routing::mailbox::ShardMessage;
@@ -107,6 +110,16 @@ impl JetStreamHost {
     /// A report for monitoring.
     pub(crate) fn report(&mut self, request: &JetStreamRequest) -> Option<JetStreamReport> {
         self.jetstream.as_mut().map(|jetstream| jetstream.report(request))
+    }
+
+    /// A page of `/metrics`.
+    pub(crate) fn metrics(&mut self, request: &MetricsRequest) -> Option<MetricsPage> {
+        self.jetstream.as_mut()?.metrics(request)
+    }
+
+    /// JetStream's latency histograms.
+    pub(crate) fn latencies(&self) -> Vec<(Stage, Hist)> {
+        self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| jetstream.latencies())
     }
 
     /// Whether all state is persisted, so that shutdown can complete.

@@ -15,6 +15,8 @@ use crate::shard::{Engine, dispatch};
 impl Engine {
     pub(crate) fn report(&mut self, request: &ReportRequest) -> ShardReport {
         let jetstream = request.jetstream.as_ref().and_then(|it| self.jetstream_host.report(it));
+        let page = request.jetstream_metrics.as_ref();
+        let jetstream_metrics = page.and_then(|it| self.jetstream_host.metrics(it));
         let pages = |slots: &Slots| slots.from as usize..slots.to as usize;
         ShardReport {
             shard: self.mail.shard,
@@ -52,7 +54,11 @@ impl Engine {
                         .collect()
                 },
             ),
-            latency: if request.latency { self.latency.report() } else { Vec::new() },
+            latency: if request.latency {
+                [self.latency.report(), self.jetstream_host.latencies()].concat()
+            } else {
+                Vec::new()
+            },
             incidents: if request.incidents { self.incidents.report() } else { Vec::new() },
             accounts: if request.accounts { self.account_counters.reports() } else { Vec::new() },
             account_sublists: if request.accounts {
@@ -61,6 +67,7 @@ impl Engine {
                 Vec::new()
             },
             jetstream,
+            jetstream_metrics,
         }
     }
 

@@ -10,6 +10,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use ring::{FileOutcome, Op, RegisteredPool, Time, Token};
 
@@ -49,7 +50,7 @@ pub enum Health {
 pub struct Stats {
     /// Durable partitions.
     pub partitions: usize,
-    /// WAL writes, with their fsync latency.
+    /// WAL writes.
     pub wal_writes: WriteStats,
     /// The bytes of the WAL's files.
     pub wal_file_bytes: u64,
@@ -254,6 +255,14 @@ impl Store {
             segment_cache_bytes: it.segments.cached_bytes(),
             scrubbed_bytes: it.segments.scrubbed_bytes(),
         })
+    }
+
+    /// Visits the latencies of the WAL writes that have completed since the last call, fsync
+    /// included. Call it after every [`take_ops`](Self::take_ops); only a few are kept.
+    pub fn take_fsync_latencies(&mut self, visit: impl FnMut(Duration)) {
+        if let Some(durable) = &self.durable {
+            durable.wal.take_latencies(visit);
+        }
     }
 
     /// Lets large WAL blocks be written from the ring's registered memory.

@@ -16,6 +16,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ring::file::Preallocation;
 use ring::{RegisteredPool, Time};
@@ -239,6 +240,10 @@ impl Wal {
         self.evict(self.0.cache_bytes_max / 4);
         self.0.cache.borrow_mut().shrink_to_fit();
         self.0.writer.borrow_mut().free_buffers();
+    }
+
+    pub(crate) fn take_latencies(&self, visit: impl FnMut(Duration)) {
+        self.0.writer.borrow_mut().latencies.drain(..).for_each(visit);
     }
 
     pub(crate) fn stats(&self) -> WriteStats {

@@ -21,6 +21,8 @@ use crate::io::{File, Io, Pages, Task};
 use crate::{Options, PartitionId};
 
 const WRITES_MAX: usize = 2;
+/// The latencies that are kept for a host that does not take them.
+const LATENCIES_MAX: usize = 16;
 /// The smallest block that is written from the registered pool.
 const REGISTERED_BYTES_MIN: usize = 64 << 10;
 
@@ -57,10 +59,6 @@ pub struct WriteStats {
     pub count: u64,
     /// Their bytes, with padding.
     pub bytes: u64,
-    /// The sum of their latencies.
-    pub latency_total: Duration,
-    /// The highest latency.
-    pub latency_max: Duration,
     /// When the oldest write in flight was submitted. It shows a stalled disk.
     pub pending_since: Option<Time>,
 }
@@ -95,6 +93,8 @@ pub(super) struct Writer {
     stats: WriteStats,
     /// The submission times of writes that completed since the clock was last read.
     completed: Vec<Time>,
+    /// The latencies of completed writes, until the host takes them.
+    pub(super) latencies: Vec<Duration>,
 }
 
 struct Write {
@@ -152,6 +152,7 @@ impl Writer {
             spare: Vec::new(),
             stats: WriteStats::default(),
             completed: Vec::new(),
+            latencies: Vec::new(),
         }
     }
 
@@ -410,11 +411,9 @@ impl Writer {
     }
 
     fn record_latencies(&mut self) {
-        for submitted_at in self.completed.drain(..) {
-            let latency = self.io.now().since(submitted_at);
-            self.stats.latency_total += latency;
-            self.stats.latency_max = self.stats.latency_max.max(latency);
-        }
+        let now = self.io.now();
+        self.latencies.extend(self.completed.drain(..).map(|submitted_at| now.since(submitted_at)));
+        self.latencies.truncate(LATENCIES_MAX);
     }
 }
 

@@ -19,7 +19,8 @@ LISTENING = b"Listening for client connections on 127.0.0.1:"
 class Broker:
     """A broker process; `start` returns once it is ready."""
 
-    def __init__(self, *flags):
+    def __init__(self, *flags, command=COMMAND):
+        self.command = command
         self.flags = flags
         self.port = -1
         self.log = b""
@@ -28,7 +29,7 @@ class Broker:
     async def start(self):
         address = ["-a", "127.0.0.1", "-p", str(self.port)]
         self.process = await asyncio.create_subprocess_exec(
-            *COMMAND, *address, *self.flags, stderr=asyncio.subprocess.PIPE
+            *self.command, *address, *self.flags, stderr=asyncio.subprocess.PIPE
         )
         await asyncio.wait_for(self._await_ready(), LIMIT)
         # Keep draining the pipe, or the broker would block on logging.

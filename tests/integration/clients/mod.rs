@@ -2,6 +2,7 @@
 
 mod plain;
 mod rust;
+mod rust_jetstream;
 mod tls;
 
 /// Arguments of the CLI's health check, without its latency thresholds of 500 ms.

@@ -112,7 +112,8 @@ fn write_timeout_close_closes_a_slow_reader() {
         let mut publisher = broker.client();
         std::thread::spawn(move || {
             let message = format!("PUB a 1000000\r\n{}\r\n", "x".repeat(1_000_000));
-            while publisher.try_send(&message).is_ok() {}
+            // Less than `max_pending`, which would close the reader before the deadline.
+            let _ = (0..40).try_for_each(|_| publisher.try_send(&message));
         });
         eventually("a slow consumer", || {
             let _ = reader.socket().read(&mut [0; 4096]);

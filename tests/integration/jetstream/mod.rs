@@ -3,6 +3,8 @@
 mod api;
 mod backup;
 mod encryption;
+mod import;
+mod metrics;
 mod operations;
 mod options;
 mod shards;

@@ -139,7 +139,8 @@ fn the_wal_writes_large_blocks_from_the_fixed_buffer() {
     let mut broker = Broker::new("jetstream { store_dir: {dir} }");
     let mut client = broker.client();
     client.js_ok("STREAM.CREATE.S", json!({ "name": "S", "subjects": ["s"] }));
-    let text = data_encoding::HEXLOWER.encode(&payload(0));
+    // A message of 128 KiB or more bypasses the WAL.
+    let text = data_encoding::HEXLOWER.encode(&payload(0)[..48_000]);
     assert_eq!(client.request("s", &text).json()["seq"], 1);
     let buffers = || broker.monitor("/varz")["registered_buffers"].clone();
     eventually("an empty pool", || buffers()["used"] == 0);

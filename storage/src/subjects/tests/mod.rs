@@ -1,6 +1,5 @@
 //! Tests of the durable index on a simulated disk.
 
-mod measure;
 mod model;
 
 use std::ops::Bound;

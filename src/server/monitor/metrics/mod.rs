@@ -1,8 +1,10 @@
 //! `/metrics`: Prometheus metrics.
 //!
 //! Metrics that prometheus-nats-exporter derives from the JSON endpoints keep its names
-//! (`gnatsd_…`), types and labels, so that existing dashboards work. Ringmesh's own metrics start
-//! with `ringmesh_`.
+//! (`gnatsd_…`, `jetstream_…`), types and labels, so that existing dashboards work. Ringmesh's own
+//! metrics start with `ringmesh_`.
+
+mod jetstream;
 
 use std::fmt::{Display, Write as _};
 
@@ -10,6 +12,7 @@ use ring::{PoolState, Time};
 use serde::Serialize;
 use serde_json::Value;
 
+pub(super) use self::jetstream::JetStreamMetrics;
 use super::account_stats::AccountStats;
 use super::subsz::{self, Subsz};
 use super::varz::Varz;
@@ -30,6 +33,8 @@ pub(super) struct Scrape<'a> {
     pub(super) reports: &'a [ShardReport],
     /// The accounts to report.
     pub(super) accounts: &'a [AccountStats],
+    /// The streams and stores.
+    pub(super) jetstream: &'a JetStreamMetrics,
     /// Whether clients are served.
     pub(super) healthy: bool,
     /// The number of missing routes; `None` outside a cluster.
@@ -49,6 +54,7 @@ impl Scrape<'_> {
         self.routez(&mut text);
         self.accstatz(&mut text);
         self.healthz(&mut text);
+        self.jetstream.write(&mut text, self.server_id, self.server_name);
         self.shards(&mut text);
         self.latencies(&mut text);
         HttpReply { status: 200, kind: ContentType::Prometheus, body: text.out }
@@ -370,6 +376,8 @@ const STAGES: &[(Stage, &str)] = &[
     (Stage::Send, "From the flush to the completion of the send."),
     (Stage::Turn, "Busy time of an event loop iteration."),
     (Stage::Mailbox, "Time spent in the mailbox between two shards."),
+    (Stage::Fsync, "Duration of a write to the WAL, with its fsync."),
+    (Stage::Commit, "From a change of a stream to its commit, on the leader."),
 ];
 
 /// The approximate size of a scrape with four shards.

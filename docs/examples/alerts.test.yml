@@ -1,0 +1,129 @@
+# Unit tests of alerts.yml, for `promtool test rules`.
+
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+
+tests:
+  - name: brief or harmless events raise no alert
+    interval: 1m
+    input_series:
+      - series: ringmesh_store_state{state="ok"}
+        values: 1x30
+      - series: ringmesh_store_state{state="full"}
+        values: 0x30
+      - series: ringmesh_store_free_bytes
+        values: 20x30
+      - series: ringmesh_store_size_bytes
+        values: 100x30
+      - series: ringmesh_store_fsync_pending_seconds
+        values: 0.01x30
+      - series: ringmesh_fsync_latency_seconds_bucket{le="0.05"}
+        values: 0+60x30
+      - series: ringmesh_fsync_latency_seconds_bucket{le="0.5"}
+        values: 0+60x30
+      - series: ringmesh_fsync_latency_seconds_bucket{le="+Inf"}
+        values: 0+60x30
+      - series: ringmesh_commit_latency_seconds_bucket{le="0.05"}
+        values: 0+60x30
+      - series: ringmesh_commit_latency_seconds_bucket{le="0.5"}
+        values: 0+60x30
+      - series: ringmesh_commit_latency_seconds_bucket{le="+Inf"}
+        values: 0+60x30
+      - series: ringmesh_store_blocking_reads_total
+        values: 0+60x30
+      - series: ringmesh_jetstream_lost_messages
+        values: 0x27 5x2
+      - series: ringmesh_jetstream_forced_streams
+        values: 1x30
+      - series: ringmesh_jetstream_metadata_current
+        values: 1x29 0
+      - series: ringmesh_jetstream_offline_servers
+        values: 0x27 1x2
+      - series: ringmesh_jetstream_leaderless_streams
+        values: 0x29 1
+      - series: ringmesh_jetstream_under_replicated_streams
+        values: 0x27 1x2
+      - series: ringmesh_jetstream_replica_lag_max
+        values: 100x30
+      - series: jetstream_consumer_num_pending{consumer_name="C"}
+        values: 5x30
+      - series: jetstream_consumer_delivered_consumer_seq{consumer_name="C"}
+        values: 0+1x30
+      - series: ringmesh_mesh_missing_links
+        values: 0x29 1
+      - series: ringmesh_jetstream_metrics_omitted{kind="stream"}
+        values: 0x30
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+
+  - name: every alert fires
+    interval: 1m
+    input_series:
+      - series: ringmesh_store_state{state="ok"}
+        values: 0x30
+      - series: ringmesh_store_state{state="full"}
+        values: 1x30
+      - series: ringmesh_store_free_bytes
+        values: 10x30
+      - series: ringmesh_store_size_bytes
+        values: 100x30
+      - series: ringmesh_store_fsync_pending_seconds
+        values: 0+60x30
+      - series: ringmesh_fsync_latency_seconds_bucket{le="0.05"}
+        values: 0x30
+      - series: ringmesh_fsync_latency_seconds_bucket{le="0.5"}
+        values: 0+60x30
+      - series: ringmesh_fsync_latency_seconds_bucket{le="+Inf"}
+        values: 0+60x30
+      - series: ringmesh_commit_latency_seconds_bucket{le="0.05"}
+        values: 0x30
+      - series: ringmesh_commit_latency_seconds_bucket{le="0.5"}
+        values: 0+60x30
+      - series: ringmesh_commit_latency_seconds_bucket{le="+Inf"}
+        values: 0+60x30
+      - series: ringmesh_store_blocking_reads_total
+        values: 0+6000x30
+      - series: ringmesh_jetstream_lost_messages
+        values: 5x30
+      - series: ringmesh_jetstream_forced_streams
+        values: 0x10 1x19
+      - series: ringmesh_jetstream_metadata_current
+        values: 0x30
+      - series: ringmesh_jetstream_offline_servers
+        values: 1x30
+      - series: ringmesh_jetstream_leaderless_streams
+        values: 1x30
+      - series: ringmesh_jetstream_under_replicated_streams
+        values: 1x30
+      - series: ringmesh_jetstream_replica_lag_max
+        values: 20000x30
+      - series: jetstream_consumer_num_pending{consumer_name="C"}
+        values: 5x30
+      - series: jetstream_consumer_delivered_consumer_seq{consumer_name="C"}
+        values: 7x30
+      - series: ringmesh_mesh_missing_links
+        values: 1x30
+      - series: ringmesh_jetstream_metrics_omitted{kind="stream"}
+        values: 1x30
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="RingmeshStoreUnwritable"}', value: 1 }
+          - { labels: '{alertname="RingmeshDiskAlmostFull"}', value: 1 }
+          - { labels: '{alertname="RingmeshDiskStalled"}', value: 1 }
+          - { labels: '{alertname="RingmeshSlowFsync"}', value: 1 }
+          - { labels: '{alertname="RingmeshSlowCommits"}', value: 1 }
+          - { labels: '{alertname="RingmeshBlockingReads"}', value: 1 }
+          - { labels: '{alertname="RingmeshMessagesLost"}', value: 1 }
+          - { labels: '{alertname="RingmeshStreamForced"}', value: 1 }
+          - { labels: '{alertname="RingmeshNoMetadataLeader"}', value: 1 }
+          - { labels: '{alertname="RingmeshServerOffline"}', value: 1 }
+          - { labels: '{alertname="RingmeshStreamsWithoutLeader"}', value: 1 }
+          - { labels: '{alertname="RingmeshStreamsUnderReplicated"}', value: 1 }
+          - { labels: '{alertname="RingmeshReplicaLag"}', value: 1 }
+          - { labels: '{alertname="RingmeshConsumerStalled"}', value: 1 }
+          - { labels: '{alertname="RingmeshMissingRoutes"}', value: 1 }
+          - { labels: '{alertname="RingmeshMetricsOmitted"}', value: 1 }

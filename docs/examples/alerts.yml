@@ -1,0 +1,105 @@
+# Prometheus alert rules for Ringmesh. Adjust the thresholds to your disks and network.
+# They assume that every server is scraped; add an alert on `up` for your job.
+#
+#   promtool test rules docs/examples/alerts.test.yml
+
+groups:
+  - name: ringmesh
+    rules:
+      - alert: RingmeshStoreUnwritable
+        expr: ringmesh_store_state{state=~"full|failed"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The store is {{ $labels.state }} and rejects messages.
+      - alert: RingmeshDiskAlmostFull
+        expr: ringmesh_store_free_bytes / ringmesh_store_size_bytes < 0.15
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Less than 15 % of the store's volume is free.
+      - alert: RingmeshDiskStalled
+        expr: ringmesh_store_fsync_pending_seconds > 5
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: A write to the WAL does not complete.
+      - alert: RingmeshSlowFsync
+        expr: histogram_quantile(0.99, rate(ringmesh_fsync_latency_seconds_bucket[5m])) > 0.1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The p99 of fsync latency is above 100 ms.
+      - alert: RingmeshSlowCommits
+        expr: histogram_quantile(0.99, rate(ringmesh_commit_latency_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The p99 of commit latency is above 250 ms. Check the followers and routes.
+      - alert: RingmeshBlockingReads
+        expr: rate(ringmesh_store_blocking_reads_total[5m]) > 10
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Disk reads stall a shard, and delay all its clients.
+      - alert: RingmeshMessagesLost
+        expr: ringmesh_jetstream_lost_messages > 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: Corrupt messages were not repaired. See /healthz?account=NAME.
+      - alert: RingmeshStreamForced
+        expr: delta(ringmesh_jetstream_forced_streams[1h]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: A stream was recovered without a quorum, and may have lost messages.
+      - alert: RingmeshNoMetadataLeader
+        expr: ringmesh_jetstream_metadata_current == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: The server follows no metadata leader, so streams cannot be changed.
+      - alert: RingmeshServerOffline
+        expr: ringmesh_jetstream_offline_servers > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A member of the JetStream cluster is offline.
+      - alert: RingmeshStreamsWithoutLeader
+        expr: ringmesh_jetstream_leaderless_streams > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Streams have no leader. See /healthz?details=1.
+      - alert: RingmeshStreamsUnderReplicated
+        expr: ringmesh_jetstream_under_replicated_streams > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Streams have fewer replicas online than configured.
+      - alert: RingmeshReplicaLag
+        expr: ringmesh_jetstream_replica_lag_max > 10000
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: A follower is far behind. See ringmesh_stream_replica_lag.
+      - alert: RingmeshConsumerStalled
+        expr: >-
+          jetstream_consumer_num_pending > 0
+          and delta(jetstream_consumer_delivered_consumer_seq[10m]) == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Consumer {{ $labels.consumer_name }} has messages, but receives none.
+      - alert: RingmeshMissingRoutes
+        expr: ringmesh_mesh_missing_links > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: The cluster is not fully connected. See /routez.
+      - alert: RingmeshMetricsOmitted
+        expr: ringmesh_jetstream_metrics_omitted > 0
+        for: 15m
+        labels: { severity: info }
+        annotations:
+          summary: Some objects of the kind {{ $labels.kind }} have no series.

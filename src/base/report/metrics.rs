@@ -1,0 +1,193 @@
+//! JetStream data for `/metrics`, which shards report in pages.
+
+use std::time::Duration;
+
+use super::JetStreamReport;
+
+/// Requests one page from each shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MetricsRequest {
+    /// Where each shard continues; `None` once it is done. Empty for the first page.
+    pub cursors: Vec<Option<MetricsCursor>>,
+}
+
+/// The position of a shard in a scrape.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MetricsCursor {
+    /// The next group.
+    pub group: u64,
+    /// The streams that it has reported in detail.
+    pub streams: usize,
+    /// The consumers, sources and mirrors that it has reported in detail.
+    pub children: usize,
+}
+
+/// One page of a shard.
+#[derive(Clone, Debug, Default)]
+pub struct MetricsPage {
+    /// The totals of the page's replicas. The first page adds the settings and API counters.
+    pub totals: JetStreamReport,
+    /// The problems of the page's replicas.
+    pub health: ReplicaHealth,
+    /// The shard's store, on its first page.
+    pub store: Option<StoreMetrics>,
+    /// The state of the server, on the first page of the first shard.
+    pub server: Option<ServerMetrics>,
+    /// The replicas that are reported in detail.
+    pub streams: Vec<StreamMetrics>,
+    /// The consumers, sources and mirrors of the streams that the shard leads, reported or not.
+    pub children: [u64; 2],
+    /// Where the next page begins; `None` on the last one.
+    pub next: Option<MetricsCursor>,
+}
+
+/// Counts problems over all replicas, including those without series of their own.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReplicaHealth {
+    /// Replicas that know no leader, or whose stream has failed to start.
+    pub leaderless: u64,
+    /// Led streams with a replica that is offline or missing.
+    pub under_replicated: u64,
+    /// Streams that were recovered without a quorum.
+    pub forced: u64,
+    /// Messages that are lost to corruption.
+    pub lost_messages: u64,
+    /// The highest lag of a follower of a led stream, in log entries.
+    pub lag_max: u64,
+}
+
+impl ReplicaHealth {
+    /// Adds the counts of another page.
+    pub fn merge(&mut self, other: &Self) {
+        self.leaderless += other.leaderless;
+        self.under_replicated += other.under_replicated;
+        self.forced += other.forced;
+        self.lost_messages = self.lost_messages.saturating_add(other.lost_messages);
+        self.lag_max = self.lag_max.max(other.lag_max);
+    }
+}
+
+/// The state of one shard's store.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreMetrics {
+    /// One of [`Self::STATES`].
+    pub state: &'static str,
+    /// The age of the oldest WAL write in flight; zero without one.
+    pub fsync_pending: Duration,
+    /// The size of the WAL's files.
+    pub wal_bytes: u64,
+    /// Reads that have stalled the shard.
+    pub blocking_reads: u64,
+}
+
+impl StoreMetrics {
+    /// The states of a store.
+    pub const STATES: [&str; 4] = ["ok", "congested", "full", "failed"];
+}
+
+/// What only the first shard knows.
+#[derive(Clone, Debug, Default)]
+pub struct ServerMetrics {
+    /// Whether the server is a current member of a metadata group that has a leader.
+    pub is_metadata_current: bool,
+    /// Members of the cluster that send no heartbeats.
+    pub offline_servers: u64,
+    /// The name, memory limit and storage limit of the first accounts; -1 for no limit.
+    pub accounts: Vec<(String, i64, i64)>,
+}
+
+/// One replica of a stream.
+#[derive(Clone, Debug, Default)]
+pub struct StreamMetrics {
+    /// Its group. Older streams have lower ones.
+    pub group: u64,
+    /// Its account.
+    pub account: String,
+    /// Its name.
+    pub name: String,
+    /// The name of its leader's server; empty if there is none.
+    pub leader: String,
+    /// The name of its Raft group; empty if it is not replicated.
+    pub raft_group: String,
+    /// Its messages.
+    pub messages: u64,
+    /// Their bytes.
+    pub bytes: u64,
+    /// The first sequence.
+    pub first_seq: u64,
+    /// The last sequence.
+    pub last_seq: u64,
+    /// The number of its consumers.
+    pub consumer_count: u64,
+    /// Present on the leader.
+    pub led: Option<LeaderMetrics>,
+}
+
+/// What only the leader of a stream knows.
+#[derive(Clone, Debug, Default)]
+pub struct LeaderMetrics {
+    /// The number of subjects.
+    pub subjects: u64,
+    /// `max_msgs`; -1 for no limit.
+    pub max_messages: i64,
+    /// `max_bytes`; -1 for no limit.
+    pub max_bytes: i64,
+    /// The server of each follower, and its lag in log entries.
+    pub followers: Vec<(String, u64)>,
+    /// Its first sources, or its mirror's origin.
+    pub sources: Vec<SourceMetrics>,
+    /// Its first consumers by name.
+    pub consumers: Vec<ConsumerMetrics>,
+}
+
+/// A source of a stream, or the origin of a mirror.
+#[derive(Clone, Debug, Default)]
+pub struct SourceMetrics {
+    /// Whether it is the origin of a mirror.
+    pub is_mirror: bool,
+    /// The origin's name, API prefix and deliver prefix.
+    pub labels: [String; 3],
+    /// Messages pending at the origin.
+    pub lag: u64,
+    /// The time since the origin last sent anything; `None` if it never has.
+    pub silence: Option<Duration>,
+}
+
+/// A consumer.
+#[derive(Clone, Debug, Default)]
+pub struct ConsumerMetrics {
+    /// Its name.
+    pub name: String,
+    /// The beginning of its description.
+    pub description: String,
+    /// The last delivery.
+    pub delivered: ConsumerPosition,
+    /// The acknowledgement floor.
+    pub ack_floor: ConsumerPosition,
+    /// Messages that await an acknowledgement.
+    pub ack_pending: u64,
+    /// Those of them that were delivered more than once.
+    pub redelivered: u64,
+    /// Waiting pull requests.
+    pub waiting: u64,
+    /// Messages that are not delivered yet.
+    pub pending: u64,
+}
+
+/// A position of a consumer.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ConsumerPosition {
+    /// The consumer sequence.
+    pub consumer_seq: u64,
+    /// The stream sequence.
+    pub stream_seq: u64,
+    /// The time since the last delivery or acknowledgement; `None` without one.
+    pub age: Option<Duration>,
+}
+
+/// The accounts of a server that get series of their own.
+pub const METRICS_ACCOUNTS_MAX: usize = 1000;
+/// The streams of a server that get series of their own.
+pub const METRICS_STREAMS_MAX: usize = 1000;
+/// The consumers, sources and mirrors of a server that get series of their own.
+pub const METRICS_CHILDREN_MAX: usize = 2000;

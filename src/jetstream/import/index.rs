@@ -1,0 +1,152 @@
+//! `msgs/index.db`: which messages a stream had when nats-server last persisted its state.
+//!
+//! It is current after a clean stop, and up to minutes old after a kill. Even then, what it lists as
+//! removed stays removed. The file is streamed, because it also lists every subject.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek};
+use std::path::Path;
+
+use highway::{HighwayHash, HighwayHasher, Key};
+use roaring::RoaringTreemap;
+use sha2::{Digest, Sha256};
+
+/// The decoded file, without its subjects.
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    pub(super) messages: u64,
+    pub(super) last_seq: u64,
+    /// The first and last sequence of each block that has messages, in ascending order.
+    ranges: Vec<(u64, u64)>,
+    /// The gaps within those ranges.
+    deleted: RoaringTreemap,
+    /// The number of the last block, and the checksum of its last record.
+    pub(super) tail: (u64, [u8; 8]),
+}
+
+const MAGIC: u8 = 11;
+const VERSION_MAX: u8 = 4;
+/// The magic number and version of a set of sequences.
+const SET_HEADER: [u8; 2] = [22, 2];
+/// The 64-bit words of each node of such a set.
+const SET_NODE_WORDS: u64 = 32;
+
+/// The checksum function of nats-server's files. Each has a key that derives from a name.
+pub(super) fn hasher(name: &str) -> HighwayHasher {
+    let digest: [u8; 32] = Sha256::digest(name.as_bytes()).into();
+    let (words, _) = digest.as_chunks::<8>();
+    HighwayHasher::new(Key(std::array::from_fn(|at| u64::from_le_bytes(words[at]))))
+}
+
+impl Index {
+    /// Reads the index of the stream `name`. As in nats-server, an invalid one counts as absent.
+    pub(super) fn read(path: &Path, name: &str) -> io::Result<Option<Self>> {
+        use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+        let index = File::open(path).and_then(|mut file| {
+            verify(&mut file, name)?;
+            file.rewind()?;
+            Self::parse(&mut Input(BufReader::new(file)))
+        });
+        match index {
+            Err(error) if matches!(error.kind(), NotFound | InvalidData | UnexpectedEof) => {
+                Ok(None)
+            }
+            other => other.map(Some),
+        }
+    }
+
+    /// Whether the stream had this message.
+    pub(super) fn contains(&self, seq: u64) -> bool {
+        let at = self.ranges.partition_point(|(_, last)| *last < seq);
+        self.ranges.get(at).is_some_and(|(first, _)| *first <= seq) && !self.deleted.contains(seq)
+    }
+
+    fn parse(input: &mut Input) -> io::Result<Self> {
+        let [MAGIC, version @ 1..=VERSION_MAX] = input.array()? else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        let [messages, _bytes, _first_seq, _first_time, last_seq, _last_time] = input.varints()?;
+        let mut index = Self { messages, last_seq, ..Self::default() };
+        for _ in 0..input.varint()? {
+            let len = input.varint()?;
+            input.0.seek_relative(i64::try_from(len).map_err(|_| io::ErrorKind::InvalidData)?)?;
+            let [count, _first_block] = input.varints()?;
+            if count > 1 || version >= 4 {
+                let _last_block = input.varint()?;
+            }
+        }
+        for _ in 0..input.varint()? {
+            index.parse_block(input, version)?;
+        }
+        index.tail = (input.varint()?, input.array()?);
+        Ok(index)
+    }
+
+    fn parse_block(&mut self, input: &mut Input, version: u8) -> io::Result<()> {
+        let [_number, _bytes, first, _first_time, last, _last_time, deleted] = input.varints()?;
+        // Version 2 has added the number of TTLs, and version 3 that of schedules.
+        for _ in 1..version.min(3) {
+            input.varint()?;
+        }
+        if (1..=last).contains(&first) {
+            self.ranges.push((first, last));
+        }
+        if deleted == 0 {
+            return Ok(());
+        }
+        if input.array()? != SET_HEADER {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let (nodes, _len) = (u32::from_le_bytes(input.array()?), input.array::<4>()?);
+        for _ in 0..nodes {
+            let base = u64::from_le_bytes(input.array()?);
+            for at in 0..SET_NODE_WORDS {
+                let word = u64::from_le_bytes(input.array()?);
+                let seqs = (0..64).filter(|bit| (word >> bit) & 1 == 1);
+                let seqs = seqs.map(|bit| base.saturating_add(at * 64 + bit));
+                self.deleted.extend(seqs.filter(|seq| (first..=last).contains(seq)));
+            }
+            let _height = input.array::<2>()?;
+        }
+        Ok(())
+    }
+}
+
+/// Checks the checksum at the end of the file.
+fn verify(file: &mut File, name: &str) -> io::Result<()> {
+    let (mut hasher, mut checksum) = (hasher(name), [0; 8]);
+    let len = file.metadata()?.len().saturating_sub(8);
+    io::copy(&mut Read::take(&mut *file, len), &mut hasher)?;
+    file.read_exact(&mut checksum)?;
+    let is_valid = hasher.finalize64().to_le_bytes() == checksum;
+    if is_valid { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
+}
+
+struct Input(BufReader<File>);
+
+impl Input {
+    fn array<const N: usize>(&mut self) -> io::Result<[u8; N]> {
+        let mut bytes = [0; N];
+        self.0.read_exact(&mut bytes).map(|()| bytes)
+    }
+
+    fn varint(&mut self) -> io::Result<u64> {
+        let mut number = 0;
+        for shift in (0..64).step_by(7) {
+            let [byte] = self.array()?;
+            number |= u64::from(byte & 0x7f) << shift;
+            if byte & 0x80 == 0 {
+                return Ok(number);
+            }
+        }
+        Err(io::ErrorKind::InvalidData.into())
+    }
+
+    fn varints<const N: usize>(&mut self) -> io::Result<[u64; N]> {
+        let mut numbers = [0; N];
+        for number in &mut numbers {
+            *number = self.varint()?;
+        }
+        Ok(numbers)
+    }
+}

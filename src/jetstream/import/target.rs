@@ -1,0 +1,147 @@
+//! Where an imported store lives.
+//!
+//! nats-server takes every entry of `<store_dir>/jetstream` for an account, and reports itself
+//! unhealthy if it does not know one. An imported store is therefore a sibling of that directory.
+//! It is built under another name and then renamed, so its existence means that the import is done.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FlockOperation, flock, statvfs};
+
+use super::{Error, Result};
+
+/// The directory of the storage engine, in a server's [`home`].
+pub const STORE: &str = "store";
+const IMPORTED: &str = "jetstream-ringmesh";
+const PARTIAL: &str = "jetstream-ringmesh.partial";
+/// The fingerprints of the sources.
+const SOURCES: &str = "imported-from";
+/// The space that an empty store needs for its WAL, its index and its reserve.
+const OVERHEAD_BYTES: u64 = 4 << 20;
+
+const DONE: &str = "an import has been done here. To repeat it and lose the present streams, \
+    remove this directory";
+const IN_USE: &str = "Ringmesh already has a store here, which an import would hide. Move it out \
+    of store_dir, or use another store_dir";
+const BUSY: &str = "another import is running here";
+
+/// The directory with Ringmesh's files, given `<store_dir>/jetstream`: that one, unless a
+/// nats-server store was imported.
+#[must_use]
+pub fn home(directory: &Path) -> PathBuf {
+    let imported = directory.with_file_name(IMPORTED);
+    if imported.exists() { imported } else { directory.into() }
+}
+
+/// The bytes of the files below a directory.
+#[must_use]
+pub fn disk_usage(directory: &Path) -> u64 {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
+    };
+    entries.map(size).sum()
+}
+
+/// The exclusive right to import into a `store_dir`.
+pub(super) struct Staging {
+    path: PathBuf,
+    /// The open `store_dir`, which holds the lock.
+    parent: File,
+}
+
+impl Staging {
+    pub(super) fn lock(target: &Path) -> Result<Self> {
+        let path = parent_of(target);
+        let parent = fs::create_dir_all(path).and_then(|()| File::open(path));
+        let parent = parent.map_err(Error::io(path))?;
+        // Some network file systems cannot lock directories at all.
+        if flock(&parent, FlockOperation::NonBlockingLockExclusive)
+            == Err(rustix::io::Errno::WOULDBLOCK)
+        {
+            return Err(Error::Refused(path.into(), BUSY));
+        }
+        check_unused(target)?;
+        Ok(Self { path: target.with_file_name(PARTIAL), parent })
+    }
+
+    /// Keeps the work of an interrupted import only if its sources are unchanged.
+    pub(super) fn prepare(&self, fingerprint: &str) -> Result<()> {
+        let marker = self.path.join(SOURCES);
+        if fs::read_to_string(&marker).is_ok_and(|it| it == fingerprint) {
+            return Ok(());
+        }
+        self.discard();
+        fs::create_dir(&self.path).map_err(Error::io(&self.path))?;
+        let written = File::create(&marker).and_then(|mut file| {
+            file.write_all(fingerprint.as_bytes())?;
+            file.sync_all()
+        });
+        written.map_err(Error::io(&marker))
+    }
+
+    pub(super) fn store(&self) -> PathBuf {
+        self.path.join(STORE)
+    }
+
+    /// Completes the import, durably.
+    pub(super) fn publish(&self) -> Result<()> {
+        File::open(&self.path)
+            .and_then(|directory| directory.sync_all())
+            .and_then(|()| fs::rename(&self.path, self.path.with_file_name(IMPORTED)))
+            .and_then(|()| self.parent.sync_all())
+            .map_err(Error::io(&self.path))
+    }
+
+    pub(super) fn discard(&self) {
+        // The marker goes first, so that a half-removed store is never resumed.
+        let _ = fs::remove_file(self.path.join(SOURCES));
+        let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+/// Fails if the server already has a Ringmesh store.
+pub(super) fn check_unused(target: &Path) -> Result<()> {
+    let (home, store) = (home(target), target.join(STORE));
+    if home != target {
+        return Err(Error::Refused(home, DONE));
+    }
+    // An account may have that name, too.
+    if store.exists() && !store.join("streams").exists() {
+        return Err(Error::Refused(store, IN_USE));
+    }
+    Ok(())
+}
+
+/// Fails unless a copy of this many bytes of message blocks is likely to fit.
+pub(super) fn check_space(target: &Path, bytes: u64) -> Result<()> {
+    let parent = parent_of(target);
+    let Some(disk) = parent.ancestors().find_map(|path| statvfs(path).ok()) else { return Ok(()) };
+    let available =
+        disk.f_bavail.saturating_mul(disk.f_frsize) + disk_usage(&target.with_file_name(PARTIAL));
+    let required = bytes + bytes / 10 + OVERHEAD_BYTES;
+    if required > available {
+        return Err(Error::NoSpace(parent.into(), Some((required, available))));
+    }
+    Ok(())
+}
+
+/// Whether the directory's siblings are on another file system, such as a container's own.
+pub(super) fn is_mount_point(directory: &Path) -> bool {
+    let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
+    device(directory) != device(parent_of(directory))
+}
+
+/// Whether the store beside `target` was imported from a source with this fingerprint.
+pub(super) fn was_imported(target: &Path, fingerprint: &str) -> bool {
+    fs::read_to_string(home(target).join(SOURCES)).is_ok_and(|all| all.contains(fingerprint))
+}
+
+fn parent_of(directory: &Path) -> &Path {
+    directory.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
+}

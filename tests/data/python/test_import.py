@@ -1,0 +1,272 @@
+"""Ringmesh imports stores that nats-server (`PEER`) has written. `SEEDS` counts the workloads."""
+
+import asyncio
+import contextlib
+import hashlib
+import os
+import random
+import re
+import shutil
+import signal
+import tempfile
+import unittest
+import urllib.request
+from pathlib import Path
+
+import nats
+import workload
+from broker import COMMAND, Broker, within
+from test_mqtt import MQTT, Client
+from workload import call, create, dump_streams, publish
+
+PEER = [os.environ["PEER"]]
+CONFIG = """
+server_name: one
+http: "127.0.0.1:-1"
+mqtt { listen: "127.0.0.1:-1" }
+accounts {
+  A { jetstream: enabled, users: [{user: a, password: p}] }
+  B { jetstream: enabled, users: [{user: b, password: p}] }
+}
+no_auth_user: a
+"""
+
+
+def digest(directory):
+    files = sorted(path for path in directory.rglob("*") if path.is_file())
+    return [(path, hashlib.sha256(path.read_bytes()).digest()) for path in files]
+
+
+class Stores(unittest.IsolatedAsyncioTestCase):
+    maxDiff = 4000
+
+    async def asyncSetUp(self):
+        asyncio.get_running_loop().set_debug(False)
+        folder = tempfile.TemporaryDirectory()
+        self.addCleanup(folder.cleanup)
+        self.home = Path(folder.name)
+
+    def configure(self, store, jetstream="", more=""):
+        path = self.home / "server.conf"
+        path.write_text(f'jetstream {{\nstore_dir: "{store}"\n{jetstream}\n}}\n{CONFIG}{more}')
+        return str(path)
+
+    async def start(self, command, store, jetstream="domain: hub"):
+        server = Broker("-c", self.configure(store, jetstream), command=command)
+        await server.start()
+        self.addAsyncCleanup(self.stop, server, signal.SIGKILL)
+        server.a = await nats.connect(server.url, allow_reconnect=False)
+        server.b = await nats.connect(server.url, user="b", password="p", allow_reconnect=False)
+        server.mqtt_port = int(server.log.split(MQTT)[1].split()[0])
+        return server
+
+    async def stop(self, server, how=signal.SIGINT):
+        if server.process.returncode is None:
+            await server.a.close()
+            await server.b.close()
+            server.process.send_signal(how)
+            await within(server.process.wait())
+
+    async def ringmesh(self, *args, code=0):
+        """Runs it to its end, and returns the output."""
+        pipes = {"stdout": asyncio.subprocess.PIPE, "stderr": asyncio.subprocess.STDOUT}
+        process = await asyncio.create_subprocess_exec(COMMAND[0], *map(str, args), **pipes)
+        try:
+            output = (await within(process.communicate()))[0].decode()
+        finally:
+            if process.returncode is None:
+                process.kill()
+        self.assertEqual(process.returncode, code, output)
+        return output
+
+    async def dump(self, server):
+        return {"A": await dump_streams(server.a), "B": await dump_streams(server.b)}
+
+
+class Workloads(Stores):
+    async def test_a_cleanly_stopped_server(self):
+        for seed in range(int(os.environ.get("SEEDS", 1))):
+            await self.check(2 * seed, signal.SIGINT)
+
+    async def test_a_killed_server(self):
+        for seed in range(int(os.environ.get("SEEDS", 1))):
+            await self.check(2 * seed + 1, signal.SIGKILL)
+
+    async def check(self, seed, how):
+        print(f"seed {seed}", flush=True)
+        store, copy = self.home / f"store{seed}", self.home / f"copy{seed}"
+        before = await self.write(store, random.Random(seed), how)
+        shutil.copytree(store, copy)
+        originals = digest(store / "jetstream")
+
+        server = await self.start(PEER, copy)
+        after, consumers = await self.dump(server), await workload.drain_consumers(server.a)
+        await self.stop(server)
+
+        server = await self.start(COMMAND, store)
+        self.compare(await self.dump(server), before, after)
+        self.assertEqual(await workload.drain_consumers(server.a), consumers)
+        await self.check_clients(server)
+        await call(server.a, "STREAM.DELETE.PLAIN")
+        await self.stop(server, how)
+
+        server = await self.start(COMMAND, store)
+        self.assertNotIn("PLAIN", (await call(server.a, "STREAM.NAMES"))["streams"])
+        self.assertNotIn(b"has changed", server.log)
+        await self.stop(server)
+        self.assertIn("is intact", await self.ringmesh("store", "verify", store))
+        self.assertEqual(digest(store / "jetstream"), originals)
+
+        server = await self.start(PEER, store)
+        port = int(re.search(rb"http monitor on 127.0.0.1:(\d+)", server.log)[1])
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        self.assertEqual(opener.open(f"http://127.0.0.1:{port}/healthz").status, 200)
+        await self.stop(server)
+
+    async def write(self, store, rng, how):
+        """Returns what nats-server served last. Its restart leaves an index that grows stale."""
+        server = await self.start(PEER, store)
+        await workload.churn(server.a, rng, 60)
+        await self.stop(server)
+        server = await self.start(PEER, store)
+        await workload.churn(server.a, rng, 60)
+        await workload.churn(server.b, rng, 30)
+        await workload.consume(server.a, rng)
+        await workload.edge_cases(server.b)
+        if server.a.connected_server_version.minor > 10:
+            await workload.expiry(server.b)
+        await self.write_with_clients(server)
+        before = await self.dump(server)
+        await self.stop(server, how)
+        return before
+
+    async def write_with_clients(self, server):
+        jetstream = server.b.jetstream(timeout=20)
+        values = await jetstream.create_key_value(bucket="config", history=2)
+        await values.put("kept", b"value")
+        await values.put("deleted", b"value")
+        await values.delete("deleted")
+        await (await jetstream.create_object_store("files")).put("big", b"object" * 50_000)
+        device, sender = Client("device", False), Client("sender", True)
+        await device.connect(server.mqtt_port)
+        await device.subscribe(("news/#", 1))
+        await device.end()
+        await sender.connect(server.mqtt_port)
+        await sender.publish("news/a", b"while away", qos=1)
+        await sender.publish("kept", b"retained", qos=1, retain=True)
+        await sender.end()
+        await workload.await_count(server.a, "$MQTT_rmsgs", 1)
+
+    async def check_clients(self, server):
+        jetstream = server.b.jetstream(timeout=20)
+        values = await jetstream.key_value("config")
+        self.assertEqual((await values.get("kept")).value, b"value")
+        with self.assertRaises(nats.js.errors.KeyNotFoundError):
+            await values.get("deleted")
+        found = await (await jetstream.object_store("files")).get("big")
+        self.assertEqual(found.data, b"object" * 50_000)
+        device = Client("device", False)
+        self.assertTrue(await device.connect(server.mqtt_port))
+        self.assertEqual(await within(device.events.get()), ("news/a", b"while away", 1, False))
+        await device.subscribe(("kept", 1))
+        self.assertEqual(await within(device.events.get()), ("kept", b"retained", 1, True))
+        await device.end()
+
+    def compare(self, ours, before, after):
+        """After a kill, nats-server can bring back removed messages, which displace others."""
+        for account, streams in before.items():
+            self.assertEqual(ours[account].keys(), streams.keys())
+            for name, (settings, last_seq, messages) in streams.items():
+                found, recovered = ours[account][name], after[account][name][2]
+                self.assertEqual(found[:2], (settings, last_seq))
+                if name.startswith("KV_"):
+                    recovered = messages
+                self.assertEqual(set(messages) & set(recovered) - set(found[2]), set(), name)
+                self.assertEqual(set(found[2]) - set(messages) - set(recovered), set(), name)
+                for seq, message in found[2].items():
+                    self.assertEqual(message, messages.get(seq) or recovered[seq], name)
+
+
+class Procedures(Stores):
+    async def write(self, store, how=signal.SIGINT, jetstream=""):
+        """Adds three messages to each of the streams S and T. Returns the block of S."""
+        server = await self.start(PEER, store, jetstream)
+        for name in "ST":
+            await create(server.a, name)
+            for _ in range(3):
+                await publish(server.a, f"{name}.a", b"payload")
+        await self.stop(server, how)
+        return store / "jetstream/A/streams/S/msgs/1.blk"
+
+    async def counts(self, store, jetstream=""):
+        server = await self.start(COMMAND, store, jetstream)
+        counts = {name: len(it[2]) for name, it in (await dump_streams(server.a)).items()}
+        await self.stop(server)
+        return counts
+
+    async def refused(self, store, text, more=""):
+        originals = digest(store)
+        config = self.configure(store, more=more)
+        self.assertIn(text, await self.ringmesh("-a", "127.0.0.1", "-p", -1, "-c", config, code=1))
+        self.assertEqual(digest(store), originals)
+
+    async def test_a_torn_tail_is_dropped_but_corruption_is_refused(self):
+        store = self.home / "store"
+        block = await self.write(store, signal.SIGKILL)
+        block.with_name("index.db").unlink(missing_ok=True)
+        intact = block.read_bytes()
+        block.write_bytes(intact.replace(b"payload", b"PAYLOAD", 1))
+        await self.refused(store, "1.blk is corrupt")
+        block.write_bytes(intact[:-5])
+        self.assertEqual(await self.counts(store), {"S": 2, "T": 3})
+
+    async def test_a_clean_store_may_lack_nothing(self):
+        store = self.home / "store"
+        block = await self.write(store)
+        block.write_bytes(block.read_bytes()[:-5])
+        await self.refused(store, "messages 3 to 3 are missing")
+
+    async def test_encrypted_and_clustered_stores_are_refused(self):
+        await self.write(self.home / "encrypted", jetstream="key: secret")
+        await self.refused(self.home / "encrypted", "nats backup stream")
+        store = self.home / "store"
+        await self.write(store)
+        cluster = 'cluster { name: c, listen: "127.0.0.1:-1", routes: ["nats://127.0.0.1:1"] }'
+        await self.refused(store, "ringmesh store import", cluster)
+        (store / "jetstream/$SYS/_js_/_meta_").mkdir(parents=True)
+        await self.refused(store, "ringmesh store import")
+
+    async def test_the_most_advanced_replica_is_imported_and_encrypted(self):
+        behind, ahead, new = (self.home / name for name in ["behind", "ahead", "new"])
+        await self.write(behind)
+        shutil.copytree(behind, ahead)
+        await self.write(ahead, signal.SIGKILL)
+        shutil.rmtree(ahead / "jetstream/A/streams/T")
+        config = self.configure(new, "key: secret")
+        command = ["store", "import", "-c", config, "--into", new, ahead, behind]
+        self.assertIn("last sequence 6", await self.ringmesh(*command, "--dry-run"))
+        self.assertFalse(new.exists())
+        await self.ringmesh(*command)
+        self.assertIn("has been done", await self.ringmesh(*command, code=1))
+        await self.ringmesh("store", "verify", new, code=1)
+        await self.ringmesh("store", "verify", "-c", config, new)
+        self.assertEqual(await self.counts(new, "key: secret"), {"S": 6, "T": 3})
+
+    async def test_an_interrupted_import_resumes_unless_the_source_has_changed(self):
+        store = self.home / "store"
+        await self.write(store)
+        done, partial = store / "jetstream-ringmesh", store / "jetstream-ringmesh.partial"
+        process = await asyncio.create_subprocess_exec(
+            COMMAND[0], "store", "import", store, stdout=asyncio.subprocess.PIPE
+        )
+        await within(process.stdout.readline())
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
+        if done.exists():
+            done.rename(partial)
+        self.assertIn("S': done before", await self.ringmesh("store", "import", store))
+        self.assertEqual(await self.counts(store), {"S": 3, "T": 3})
+        done.rename(partial)
+        await self.write(store)
+        self.assertEqual(await self.counts(store), {"S": 6, "T": 6})

@@ -1,0 +1,167 @@
+//! Runs the guides in `docs/` from top to bottom against real servers, with the `nats` CLI.
+//!
+//! `ssh HOST …` acts on a local server that has the `conf` block with that `server_name`, or else
+//! the first. Other commands run in a shell, and are repeated until they succeed and print the text
+//! after `# prints:`. Only addresses, the store directory and passwords are substituted, and lame
+//! duck mode is shortened.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use support::ports::Port;
+use support::{Broker, Kind, nats_cli, poll, root};
+
+const STORE_DIR: &str = "/var/lib/ringmesh";
+const PASSWORDS: [(&str, &str); 2] = [("ADMIN_PASSWORD", "admin1"), ("SHOP_PASSWORD", "shop1")];
+/// The errors of a command whose earlier attempt took effect, although it failed.
+const ALREADY_DONE: [&str; 4] =
+    ["did not find a replica named", "already exist", "already in use", "stream not found"];
+
+#[test]
+fn operating_a_cluster() {
+    run_guide("operating.md", &["a", "b", "c", "d"]);
+}
+
+#[test]
+fn hub_and_edge() {
+    run_guide("hub-and-edge.md", &["hub", "edge"]);
+}
+
+fn run_guide(page: &str, hosts: &[&str]) {
+    let has_curl = Command::new("curl").arg("--version").output().is_ok();
+    let Some(cli) = nats_cli().filter(|_| has_curl) else {
+        return support::skipped(&format!("docs/{page}: Go or curl is not installed"));
+    };
+    let text = std::fs::read_to_string(root().join("docs").join(page)).unwrap();
+    let addresses =
+        hosts.iter().flat_map(|host| [4222, 6222, 7422, 8222].map(|port| format!("{host}:{port}")));
+    let mut site = Site {
+        servers: BTreeMap::new(),
+        configs: blocks(&text, "conf"),
+        ports: addresses.map(|address| (address, Port::reserve())).collect(),
+        home: tempfile::tempdir().unwrap(),
+        cli,
+    };
+    let script = blocks(&text, "sh").concat().replace("\\\n", "");
+    assert!(!script.is_empty());
+    for line in script.lines() {
+        match line.strip_prefix("ssh ").and_then(|rest| rest.split_once(' ')) {
+            Some((host, command)) => site.run_on_host(host, command),
+            None => site.run_until_success(line),
+        }
+    }
+}
+
+fn blocks(text: &str, language: &str) -> Vec<String> {
+    let fence = format!("```{language}\n");
+    let blocks = text.split(fence.as_str()).skip(1);
+    blocks.map(|rest| rest.split_once("```").unwrap().0.to_owned()).collect()
+}
+
+/// The hosts of a guide, and the operator's workstation.
+struct Site {
+    servers: BTreeMap<String, Broker>,
+    configs: Vec<String>,
+    /// By the `host:port` of the guide.
+    ports: Vec<(String, Port)>,
+    home: tempfile::TempDir,
+    cli: PathBuf,
+}
+
+impl Site {
+    fn localize(&self, text: &str) -> String {
+        let replace =
+            |text: String, (address, port): &(String, Port)| text.replace(address, &port.address());
+        self.ports.iter().fold(text.to_owned(), replace)
+    }
+
+    fn store_dir(&self, host: &str) -> PathBuf {
+        self.home.path().join(format!("store-{host}"))
+    }
+
+    fn run_on_host(&mut self, host: &str, command: &str) {
+        match command {
+            "systemctl start ringmesh" => self.start(host),
+            "systemctl stop ringmesh" => self.stop(host),
+            "systemctl restart ringmesh" => {
+                self.stop(host);
+                self.start(host);
+            }
+            "systemctl kill --signal KILL ringmesh" => self.servers.remove(host).unwrap().kill(),
+            "rm -r /var/lib/ringmesh/jetstream" => {
+                std::fs::remove_dir_all(self.store_dir(host).join("jetstream")).unwrap();
+            }
+            _ => panic!("unknown command: {command}"),
+        }
+    }
+
+    fn start(&mut self, host: &str) {
+        let name = format!("server_name: {host}\n");
+        let config = self.configs.iter().find(|it| it.starts_with(&name));
+        let (_, config) = config.unwrap_or(&self.configs[0]).split_once('\n').unwrap();
+        let config = self.localize(&config.replace("0.0.0.0", host));
+        let config = config.replace(STORE_DIR, self.store_dir(host).to_str().unwrap());
+        let path = self.home.path().join(format!("{host}.conf"));
+        std::fs::write(&path, format!("{name}{config}lame_duck_grace_period: \"10ms\"\n")).unwrap();
+        let server = poll(|| try_start(&path)).expect("the listeners are never released");
+        self.servers.insert(host.to_owned(), server);
+    }
+
+    /// The systemd unit stops a server with lame duck mode.
+    fn stop(&mut self, host: &str) {
+        let mut server = self.servers.remove(host).unwrap();
+        server.signal("USR2");
+        assert!(server.wait_exit().success());
+    }
+
+    fn run_until_success(&self, line: &str) {
+        let expected = line.split_once("# prints: ").map(|(_, text)| text);
+        let mut outputs = Vec::new();
+        let succeeded = poll(|| {
+            let (is_ok, output) = self.run_shell(line);
+            let is_done = match expected {
+                Some(text) => is_ok && output.contains(text),
+                None => is_ok || (!outputs.is_empty() && is_already_done(line, &output)),
+            };
+            outputs.push(output);
+            is_done.then_some(())
+        });
+        outputs.dedup();
+        assert!(succeeded.is_some(), "{line}\n{}", outputs.join("\n"));
+    }
+
+    fn run_shell(&self, line: &str) -> (bool, String) {
+        let home = self.home.path();
+        let path = std::env::var("PATH").unwrap();
+        let output = Command::new("sh")
+            .args(["-c", &self.localize(line)])
+            .current_dir(home)
+            .env_clear()
+            .env("PATH", format!("{}:{path}", self.cli.parent().unwrap().display()))
+            .env("HOME", home)
+            .env("NATS_TIMEOUT", "10s")
+            .envs(PASSWORDS)
+            .stdin(Stdio::null())
+            .output()
+            .unwrap();
+        let text = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it)).concat();
+        (output.status.success(), text)
+    }
+}
+
+fn is_already_done(line: &str, output: &str) -> bool {
+    [" peer-remove ", " restore ", " rm "].iter().any(|verb| line.contains(verb))
+        && ALREADY_DONE.iter().any(|error| output.contains(error))
+}
+
+/// `None` while the kernel has not released the listeners of the previous process.
+fn try_start(config: &Path) -> Option<Broker> {
+    let mut command = Kind::DEFAULT.command();
+    let mut server = Broker::spawn(Kind::DEFAULT, command.arg("-c").arg(config).envs(PASSWORDS));
+    match server.await_ready() {
+        Ok(()) => Some(server),
+        Err(log) if log.to_lowercase().contains("address already in use") => None,
+        Err(log) => panic!("the server does not start:\n{log}"),
+    }
+}

@@ -1,0 +1,178 @@
+//! JetStream in `/metrics`, and the alert rules in `docs/examples`.
+
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::process::{Command, Output, Stdio};
+
+use serde_json::json;
+use support::{Broker, Client, Cluster, Listener, eventually, http, poll, root};
+
+const CONFIG: &str = "server_name: one, jetstream { store_dir: {dir} }";
+
+struct Scrape(String);
+
+impl Scrape {
+    fn of(broker: &Broker) -> Self {
+        let body = http::text(broker.dial(Listener::Monitor), "/metrics").unwrap();
+        Self(String::from_utf8(body).unwrap())
+    }
+
+    /// The values of a metric whose labels contain `labels`, rounded towards zero.
+    fn values(&self, name: &str, labels: &str) -> Vec<i64> {
+        let prefix = format!("{name}{{");
+        let lines = self.0.lines().filter(|it| it.starts_with(&prefix) && it.contains(labels));
+        let whole = |line: &str| line.rsplit(' ').next()?.split('.').next()?.parse().ok();
+        lines.map(|line| whole(line).unwrap()).collect()
+    }
+
+    fn sum(&self, name: &str) -> i64 {
+        self.values(name, "").iter().sum()
+    }
+}
+
+fn add_consumer(client: &mut Client, stream: &str, name: &str) {
+    let config =
+        json!({"durable_name": name, "ack_policy": "explicit", "description": "a \"b\"\n"});
+    let request = json!({"stream_name": stream, "config": config});
+    client.js_ok(&format!("CONSUMER.CREATE.{stream}.{name}"), request);
+}
+
+/// A server with the stream `S`, its consumer `C`, its mirror `M` and three messages.
+fn populated() -> (Broker, Client) {
+    let broker = Broker::new(CONFIG);
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "subjects": ["s.*"], "max_msgs": 9}));
+    client.js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": {"name": "S"}}));
+    add_consumer(&mut client, "S", "C");
+    for seq in 1..=3 {
+        assert_eq!(client.request("s.a", "hello").json()["seq"], seq);
+    }
+    (broker, client)
+}
+
+#[test]
+fn metrics_follow_streams_consumers_and_the_disk() {
+    let (broker, mut client) = populated();
+    let before = Scrape::of(&broker);
+    let stream = r#"server_name="one",cluster="",domain="",meta_leader="",is_meta_leader="true",account="$G",account_name="$G",account_id="$G",stream_name="S",stream_leader="one",is_stream_leader="true",stream_raft_group="""#;
+    for (name, value) in [
+        ("jetstream_stream_total_messages", 3),
+        ("jetstream_stream_last_seq", 3),
+        ("jetstream_stream_limit_messages", 9),
+        ("jetstream_stream_limit_bytes", -1),
+        ("jetstream_consumer_num_pending", 3),
+        ("jetstream_consumer_num_ack_pending", 0),
+    ] {
+        assert_eq!(before.values(name, stream), [value], "{name} in {}", before.0);
+    }
+    assert_eq!(before.values("jetstream_stream_mirror_lag", r#"mirror_name="S""#).len(), 1);
+    assert_eq!(before.values("ringmesh_store_state", r#"state="failed""#), [0, 0]);
+    assert_eq!(before.sum("jetstream_server_total_streams"), 2);
+    assert_eq!(before.sum("ringmesh_jetstream_metadata_current"), 1);
+    assert!(before.sum("ringmesh_store_free_bytes") > 0);
+
+    assert_eq!(client.request("$JS.API.CONSUMER.MSG.NEXT.S.C", "").text(), "hello");
+    assert_eq!(client.request("s.b", "hello").json()["seq"], 4);
+    let after = Scrape::of(&broker);
+    assert_eq!(after.values("jetstream_stream_total_messages", stream), [4]);
+    assert_eq!(after.values("jetstream_consumer_num_ack_pending", stream), [1]);
+    assert_eq!(after.values("jetstream_consumer_delivered_stream_seq", stream), [1]);
+    for name in [
+        "jetstream_account_storage_used",
+        "gnatsd_varz_jetstream_stats_storage",
+        "ringmesh_fsync_latency_seconds_count",
+        "ringmesh_commit_latency_seconds_count",
+    ] {
+        eventually(name, || Scrape::of(&broker).sum(name) > before.sum(name));
+    }
+}
+
+#[test]
+fn series_are_bounded_and_totals_are_not() {
+    let broker = Broker::new(CONFIG);
+    let mut client = broker.client();
+    for name in (0..1010).map(|number| format!("S{number}")) {
+        client.js_ok(&format!("STREAM.CREATE.{name}"), json!({"name": name, "storage": "memory"}));
+    }
+    (0..505).for_each(|number| add_consumer(&mut client, "S0", &format!("C{number}")));
+    add_consumer(&mut client, "S1", "C");
+    let scrape = Scrape::of(&broker);
+    assert_eq!(scrape.sum("jetstream_server_total_streams"), 1010);
+    assert_eq!(scrape.sum("jetstream_server_total_consumers"), 506);
+    assert_eq!(scrape.values("jetstream_stream_last_seq", "").len(), 1000);
+    assert_eq!(scrape.values("jetstream_consumer_num_pending", "").len(), 501);
+    assert_eq!(scrape.values("ringmesh_jetstream_metrics_omitted", ""), [0, 10, 5, 0]);
+}
+
+#[test]
+fn metrics_show_the_loss_of_a_replica_and_of_the_quorum() {
+    let mut cluster = Cluster::new(3, "jetstream { store_dir: {dir} }");
+    let mut client = cluster.client(0);
+    let config = json!({"name": "S", "num_replicas": 3}).to_string();
+    let created = poll(|| {
+        let response = client.request("$JS.API.STREAM.CREATE.S", &config);
+        response.text().contains("\"created\"").then_some(())
+    });
+    created.expect("the stream is created");
+    let sum = |cluster: &Cluster, nodes: usize, name: &str| -> i64 {
+        (0..nodes).map(|node| Scrape::of(&cluster.nodes[node]).sum(name)).sum()
+    };
+    eventually("all replicas have the message", || {
+        client.publish("S", "hello");
+        client.flush();
+        (0..3).all(|node| Scrape::of(&cluster.nodes[node]).sum("jetstream_stream_last_seq") > 0)
+    });
+    let name = "ringmesh_jetstream_under_replicated_streams";
+    eventually("no replica is missing", || sum(&cluster, 3, name) == 0);
+
+    cluster.kill(2);
+    eventually("a replica is missing", || sum(&cluster, 2, name) == 1);
+    eventually("a server is offline", || {
+        sum(&cluster, 1, "ringmesh_jetstream_offline_servers") == 1
+    });
+    cluster.kill(1);
+    eventually("no leader", || sum(&cluster, 1, "ringmesh_jetstream_leaderless_streams") == 1);
+    eventually("no quorum", || sum(&cluster, 1, "ringmesh_jetstream_metadata_current") == 0);
+}
+
+#[test]
+fn alert_rules_name_only_exported_metrics() {
+    let cluster = Cluster::new(1, "jetstream { store_dir: {dir} }");
+    let scrape = Scrape::of(&cluster.nodes[0]);
+    let exported = scrape.0.lines().filter_map(|it| it.strip_prefix("# TYPE ")?.split(' ').next());
+    let exported: BTreeSet<_> = exported.collect();
+    let rules = std::fs::read_to_string(root().join("docs/examples/alerts.yml")).unwrap();
+    let words = rules.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+    let is_metric =
+        |word: &&str| ["ringmesh_", "jetstream_", "gnatsd_"].iter().any(|it| word.starts_with(it));
+    let named: BTreeSet<_> =
+        words.filter(is_metric).map(|it| it.trim_end_matches("_bucket")).collect();
+    assert!(named.len() > 10);
+    assert_eq!(named.difference(&exported).collect::<Vec<_>>(), [&""; 0], "not exported");
+}
+
+/// `None` if it is not installed.
+fn promtool(args: &[&str], input: &str) -> Option<Output> {
+    let mut command = Command::new("promtool");
+    command.args(args).current_dir(root().join("docs/examples"));
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().ok()?;
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    Some(child.wait_with_output().unwrap())
+}
+
+#[test]
+fn promtool_accepts_the_rules_and_the_metrics() {
+    for args in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts.test.yml"]] {
+        let Some(output) = promtool(&args, "") else {
+            return support::skipped("the alert rules: promtool is not installed");
+        };
+        assert!(output.status.success(), "{output:?}");
+    }
+    let (broker, _client) = populated();
+    let output = promtool(&["check", "metrics"], &Scrape::of(&broker).0).unwrap();
+    // Status 3 is for style, and the exporter's names break some conventions.
+    assert!(matches!(output.status.code(), Some(0 | 3)), "{output:?}");
+    let problems = String::from_utf8_lossy(&output.stderr);
+    assert!(!problems.lines().any(|it| it.starts_with("ringmesh_")), "{problems}");
+}
