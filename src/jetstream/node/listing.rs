@@ -40,12 +40,14 @@ pub(super) fn list(request: Request<'_>, ctx: &Context) -> Result<Query, ApiErro
     Ok(Query::List(page, streams.into_iter().map(|(name, group)| (group, name.into())).collect()))
 }
 
+type NamedGroups<'a> = Vec<(&'a str, GroupId)>;
+
 /// One page of the account's streams whose subjects overlap the filter, sorted by name.
 fn select<'a>(
     request: Request<'_>,
     limit: usize,
     ctx: &'a Context,
-) -> Result<(Page, Vec<(&'a str, GroupId)>), ApiError> {
+) -> Result<(Page, NamedGroups<'a>), ApiError> {
     let params: PageRequest = json::read_optional(request.parsed.body)?;
     let (account, budget) = (ctx.account_name(request.account), Budget::new());
     let groups: Vec<_> = match ctx.index.account(account) {

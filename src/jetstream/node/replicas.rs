@@ -124,9 +124,18 @@ impl Replicas {
         };
         self.led.remove(&group);
         self.restored.remove(&group);
-        self.barriers.extract_if((group, 0)..=(group, u64::MAX), |_, _| true).for_each(drop);
+        self.take_barriers(group, u64::MAX);
         ctx.with_streams(bus, |streams, bus| streams.stop(group.0, stop, bus));
         ctx.responses.fail(ctx.now, group, &mut ctx.transport);
+    }
+
+    /// Removes the group's read barriers up to `index`, and returns the number of the last one.
+    fn take_barriers(&mut self, group: GroupId, index: u64) -> Option<u64> {
+        let mut last = None;
+        while let Some((&key, _)) = self.barriers.range((group, 0)..=(group, index)).next() {
+            last = self.barriers.remove(&key);
+        }
+        last
     }
 
     /// Stops all streams at shutdown.
@@ -213,9 +222,7 @@ impl Replicas {
         ctx: &mut Context,
         bus: &mut dyn MessageBus,
     ) {
-        if let Some((_, number)) =
-            self.barriers.extract_if((group, 0)..=(group, index), |_, _| true).last()
-        {
+        if let Some(number) = self.take_barriers(group, index) {
             ctx.with_streams(bus, |streams, bus| streams.on_read_confirmed(group.0, number, bus));
         }
     }

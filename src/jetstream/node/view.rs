@@ -75,7 +75,8 @@ pub(super) fn replicas<'a>(
             } else {
                 member.is_some_and(|it| it.current && it.voter)
             },
-            offline: !is_own && silence.map_or(leads && member.is_some(), |it| it >= OFFLINE_AFTER),
+            offline: !is_own
+                && silence.map_or_else(|| leads && member.is_some(), |it| it >= OFFLINE_AFTER),
             active: nanos(silence),
             lag: if leads {
                 status.commit.saturating_sub(member.map_or(0, |it| it.matched))

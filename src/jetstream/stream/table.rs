@@ -33,7 +33,7 @@ pub(crate) enum Key<'a> {
     /// A [`Definition`] as JSON. A new leader's catalog may lag behind it.
     Definition,
     /// The key of the digests of message ids.
-    DigestKey,
+    DigestSecret,
     /// Removals that have begun.
     Intents,
     LastMessageId,
@@ -60,7 +60,7 @@ impl<'a> Key<'a> {
         let numbered = |tag: u8, seq: u64| [&[PER_MESSAGE, tag], &seq.to_be_bytes()[..]].concat();
         match self {
             Self::Definition => vec![b'd'],
-            Self::DigestKey => vec![b'k'],
+            Self::DigestSecret => vec![b'k'],
             Self::Intents => vec![b'i'],
             Self::LastMessageId => vec![b'l'],
             Self::Consumer(name) => named(b'c', name),
@@ -77,7 +77,7 @@ impl<'a> Key<'a> {
         let number = |bytes: &[u8]| bytes.try_into().ok().map(u64::from_be_bytes);
         Some(match key {
             b"d" => Self::Definition,
-            b"k" => Self::DigestKey,
+            b"k" => Self::DigestSecret,
             b"i" => Self::Intents,
             b"l" => Self::LastMessageId,
             [b'c', rest @ ..] => Self::Consumer(name(rest)?),
@@ -102,7 +102,7 @@ impl Definition {
 
 /// The key of a stream's message id digests, which is created if there is none.
 pub(super) fn digest_key(table: Option<&Partition>, random: &mut fastrand::Rng) -> [u64; 2] {
-    let key = Key::DigestKey.encode();
+    let key = Key::DigestSecret.encode();
     let stored = table.and_then(|table| table.value(&key)?.try_into().ok());
     let bytes: [u8; 16] = stored.unwrap_or_else(|| {
         let bytes = random.u128(..).to_le_bytes();
@@ -194,7 +194,7 @@ impl Stream {
             }
             Key::Expiry(seq) => drop(self.expiring.insert((fields.number()?, seq))),
             Key::Schedule(seq) => self.schedules.load(seq, fields)?,
-            Key::Definition | Key::DigestKey | Key::Intents | Key::Progress(_) => {}
+            Key::Definition | Key::DigestSecret | Key::Intents | Key::Progress(_) => {}
         }
         Ok(())
     }
@@ -208,7 +208,7 @@ mod tests {
     fn keys_round_trip() {
         let named = [Key::Consumer("a"), Key::Progress("a"), Key::Source("a > >")];
         let numbered = [Key::Ids(1), Key::Expiry(u64::MAX), Key::Schedule(256)];
-        let single = [Key::Definition, Key::DigestKey, Key::Intents, Key::LastMessageId];
+        let single = [Key::Definition, Key::DigestSecret, Key::Intents, Key::LastMessageId];
         for key in named.into_iter().chain(numbered).chain(single) {
             assert_eq!(Key::decode(&key.encode()), Some(key));
         }

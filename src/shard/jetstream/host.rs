@@ -330,7 +330,10 @@ impl Engine {
         while let Some(message) = host.inbox.pop_replication() {
             jetstream.handle_replication(message);
         }
-        host.fences.extract_if(.., |_, left| *left == 0).for_each(|(it, _)| jetstream.on_fence(it));
+        while let Some((&number, _)) = host.fences.iter().find(|(_, left)| **left == 0) {
+            host.fences.remove(&number);
+            jetstream.on_fence(number);
+        }
         jetstream.poll(self);
         self.enqueue_forwarded(&mut jetstream);
         self.respond_to_rejected(&mut jetstream);
