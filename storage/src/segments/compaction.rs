@@ -149,11 +149,14 @@ impl State {
                 || self.is_sparse(index)
                 || is_small(index) && is_small(index + 1)
         };
-        let eligible = || (0..count).filter(|index| is_eligible(*index));
-        let urgent = eligible().find(|index| summary(*index).needs_wipe);
-        let seed = urgent.or_else(|| eligible().find(|index| is_due(*index)))?;
+        // On a full disk, a job that fits makes space for the larger ones.
+        let space = (self.shared.free_bytes.get() / 2).max(small);
+        let due = (0..count).filter(|index| is_eligible(*index) && is_due(*index));
+        let seed = due.min_by_key(|index| {
+            (summary(*index).live_bytes().saturating_sub(space), !summary(*index).needs_wipe)
+        })?;
         let (mut range, mut bytes) = (seed..seed + 1, summary(seed).live_bytes());
-        let target = self.segment_target().max(small);
+        let target = self.segment_target().clamp(small, space);
         // Absorbing a neighbour that is no larger at most doubles the work.
         let absorbs = |index: usize, bytes: u64| {
             let live = is_eligible(index).then(|| summary(index).live_bytes())?;

@@ -43,6 +43,8 @@ pub(super) struct Shared {
     /// See [`SegmentStore::checkpoint_debt`].
     pub(super) checkpoint_debt: Cell<u64>,
     pub(super) allows_direct_writes: Cell<bool>,
+    /// The free space of the disk, as last measured.
+    pub(super) free_bytes: Cell<u64>,
     last_number: Cell<u64>,
     /// The partitions to poll at the end of the turn.
     scheduled: RefCell<BTreeSet<PartitionId>>,
@@ -68,6 +70,7 @@ impl SegmentStore {
             loading_bytes: Cell::new(0),
             checkpoint_debt: Cell::new(0),
             allows_direct_writes: Cell::new(false),
+            free_bytes: Cell::new(u64::MAX),
             last_number: Cell::new(unclaimed.values().flatten().copied().max().unwrap_or(0)),
             scheduled: RefCell::default(),
             has_work: Cell::new(false),
@@ -162,6 +165,10 @@ impl SegmentStore {
 
     pub(crate) fn allow_direct_writes(&self, is_allowed: bool) {
         self.shared.allows_direct_writes.set(is_allowed);
+    }
+
+    pub(crate) fn set_free_bytes(&self, bytes: u64) {
+        self.shared.free_bytes.set(bytes);
     }
 
     pub(crate) fn cached_bytes(&self) -> u64 {

@@ -111,6 +111,7 @@ impl Durable {
             // On a full disk, a direct write that is stuck would hold up the removals behind it.
             let has_space = self.space.checkpoint_bytes() >= self.options.checkpoint_bytes / 4;
             self.segments.allow_direct_writes(has_space && !self.is_full());
+            self.segments.set_free_bytes(self.space.free);
             self.wal.poll_files();
             self.maintain();
             self.advance_rotation();

@@ -157,6 +157,26 @@ fn a_burst_of_small_writes_prepares_little_more_than_it_uses() {
 }
 
 #[test]
+fn a_full_disk_reclaims_the_space_of_scattered_removals() {
+    let options = Options { segment_bytes: 512 << 10, ..Options::tiny("/store".into(), 1) };
+    let mut server = Server::with(options, 1);
+    let partition = server.create(A);
+    (0..2000).for_each(|_| server.publish(&partition, &[1; 1000]));
+    server.wait(Duration::from_secs(5));
+    server.disk.set_free_space(Some(0));
+    for seq in (1..=2000).filter(|seq| seq % 10 != 0) {
+        partition.remove(seq);
+    }
+    let index = propose(&partition);
+    server.wait(Duration::from_secs(1));
+    assert_eq!(partition.durable_mark(), partition.log_mark());
+    partition.commit(index);
+    server.wait(Duration::from_secs(30));
+    assert!(server.bytes(".seg") < 500_000, "{:?}", server.files(".seg"));
+    assert_eq!(server.stores[0].health(), Health::Ok);
+}
+
+#[test]
 fn an_idle_store_is_never_congested() {
     let margin = Server::new().options.reserve_bytes;
     for free in (margin..3 * margin).step_by(4096) {
