@@ -23,8 +23,8 @@ pub(crate) struct Identity {
     pub(crate) membership: Option<Membership>,
     /// Whether the cluster is known to have had an assignment. The server then never leaves it.
     pub(crate) is_bound: bool,
-    /// The last clusters that it has left because they were dissolved. It tells their members, who
-    /// may have missed the commit.
+    /// The most recently dissolved clusters that it belonged to. Its heartbeats advertise them to
+    /// members that missed the commit.
     pub(crate) dissolved: Vec<u64>,
 }
 
@@ -75,10 +75,10 @@ pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
 /// The server with the lowest id founds, which merely makes concurrent founders rare.
 fn may_found(peers: &Peers) -> bool {
     let topology = peers.topology();
-    let is_heard = |name: &String| peers.online().any(|peer| peer.profile.name == *name);
+    let is_online = |name: &String| peers.online().any(|peer| peer.profile.name == *name);
     !topology.inhibited
         && topology.peers.len() + topology.others > 0
-        && topology.peers.iter().all(is_heard)
+        && topology.peers.iter().all(is_online)
         && peers.online().all(|peer| peer.node > peers.own().node)
 }
 

@@ -1,4 +1,4 @@
-//! The servers that are heard from, and whether they are online.
+//! The failure detector: tracks the liveness of peers from their heartbeats.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub(crate) struct Peers {
 pub(crate) struct Peer {
     pub(crate) heartbeat: Heartbeat,
     pub(crate) report: Bytes,
-    pub(crate) heard_at: Time,
+    pub(crate) last_contact: Time,
     pub(crate) is_online: bool,
     /// It has missed a heartbeat.
     is_suspect: bool,
@@ -67,7 +67,7 @@ impl Peers {
         let peer = self.peers.entry(node).or_insert_with(|| Peer {
             heartbeat: heartbeat.clone(),
             report: Bytes::new(),
-            heard_at: now,
+            last_contact: now,
             is_online: false,
             is_suspect: false,
             previous_boot: None,
@@ -82,7 +82,7 @@ impl Peers {
         let is_new = has_restarted || !peer.is_online;
         peer.heartbeat.progress = heartbeat.progress;
         self.version += u64::from(is_new || peer.heartbeat != heartbeat);
-        (peer.heartbeat, peer.heard_at, peer.is_online) = (heartbeat, now, true);
+        (peer.heartbeat, peer.last_contact, peer.is_online) = (heartbeat, now, true);
         peer.is_suspect = false;
         if let Some(report) = report {
             peer.report = report;
@@ -111,13 +111,13 @@ impl Peers {
     /// Marks silent servers as offline, and eventually forgets them.
     pub(crate) fn expire(&mut self, now: Time) {
         for peer in self.peers.values_mut() {
-            peer.is_suspect = now.since(peer.heard_at) >= SUSPECT_AFTER;
-            if peer.is_online && now.since(peer.heard_at) >= OFFLINE_AFTER {
+            peer.is_suspect = now.since(peer.last_contact) >= SUSPECT_AFTER;
+            if peer.is_online && now.since(peer.last_contact) >= OFFLINE_AFTER {
                 peer.is_online = false;
                 self.version += 1;
             }
         }
-        self.peers.retain(|_, peer| now.since(peer.heard_at) < FORGET_AFTER);
+        self.peers.retain(|_, peer| now.since(peer.last_contact) < FORGET_AFTER);
     }
 
     pub(crate) fn version(&self) -> u64 {
@@ -165,7 +165,7 @@ impl Peers {
     pub(crate) fn offline_for(&self, node: NodeId, now: Time) -> Duration {
         match self.is_online(node) {
             true => Duration::ZERO,
-            false => now.since(self.get(node).map_or(self.started_at, |peer| peer.heard_at)),
+            false => now.since(self.get(node).map_or(self.started_at, |peer| peer.last_contact)),
         }
     }
 

@@ -59,7 +59,7 @@ pub(crate) struct Heartbeat {
     /// The highest format that it supports.
     pub(crate) format: u32,
     pub(crate) membership: Option<Membership>,
-    /// The phase of its cluster. `None` while it has only heard of the cluster.
+    /// The phase of its cluster. `None` until its metadata replica has that state.
     pub(crate) phase: Option<Phase>,
     /// The last clusters that it knows to have been dissolved.
     pub(crate) dissolved: Vec<u64>,

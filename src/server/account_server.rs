@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use crate::config::RouteUrl;
 use crate::transport::tls::TlsConnector;
 
-/// The largest JWT, and room for headers.
+/// The largest JWT, plus HTTP headers.
 const RESPONSE_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 const HEADERS_MAX: usize = 64;
 

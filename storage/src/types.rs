@@ -6,7 +6,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The highest sequence. It leaves room for 2^62 appends after a skip to 2^63.
+/// The highest sequence. It allows 2^62 appends after a skip to 2^63.
 pub const SEQ_MAX: u64 = 3 << 62;
 
 /// Identifies one replica of a partition on its server. The caller chooses it and never reuses it.

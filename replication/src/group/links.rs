@@ -57,7 +57,7 @@ pub(super) struct Peer {
     pub(super) is_leaving: bool,
     pub(super) health: DiskHealth,
     pub(super) boot_id: u64,
-    pub(super) heard_at: Option<Time>,
+    pub(super) last_contact: Option<Time>,
 }
 
 impl Links {
@@ -98,7 +98,7 @@ impl Links {
         let Some((Header { is_leaving, health, boot_id, .. }, at)) = link.remote else {
             return peer;
         };
-        Peer { is_leaving, health, boot_id, heard_at: Some(at), ..peer }
+        Peer { is_leaving, health, boot_id, last_contact: Some(at), ..peer }
     }
 
     fn is_backlogged(&self, node: NodeId) -> bool {

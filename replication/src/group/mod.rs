@@ -180,7 +180,7 @@ impl Groups {
         self.update_health();
     }
 
-    /// Reports a server's shard count. Optional: frames carry it, and an unknown server is asked.
+    /// Reports a server's shard count. Optional: frames carry it, and unknown servers are probed.
     pub fn set_node(&mut self, node: NodeId, shards: u32) {
         self.shard.links.set_shards(node, shards);
     }

@@ -263,6 +263,6 @@ pub struct MemberStatus {
     pub matched: u64,
     /// Whether it is reachable and has the committed entries. Only the leader knows this of others.
     pub current: bool,
-    /// The time since its shard was last heard from; `None` if never.
+    /// The time since the last frame from its shard; `None` if none was received.
     pub silence: Option<Duration>,
 }

@@ -15,7 +15,7 @@ use crate::protocol::{FeedState, Position};
 #[derive(Clone, Debug)]
 pub(super) enum Run {
     Running(Partition),
-    /// Only a current catalog can tell.
+    /// Undecided until the catalog has caught up with the metadata leader.
     Waiting,
     Lost(Loss),
 }

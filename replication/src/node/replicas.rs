@@ -311,8 +311,8 @@ impl Replicas {
         }
     }
 
-    /// Deletes the partitions whose removal has committed, and keeps those that the catalog has
-    /// never heard of.
+    /// Deletes the partitions whose removal has committed, and keeps those that have no record in
+    /// the catalog.
     fn sweep(&mut self, shard: &mut Shard) {
         self.needs_sweep = false;
         let ids = &self.feed.ids;

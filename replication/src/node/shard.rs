@@ -137,7 +137,7 @@ fn new_groups(options: &Options, node: NodeId, now: Time) -> Groups {
     Groups::new(config, now)
 }
 
-/// The events for the host. A leadership that is over before the host hears of it is left out, so
+/// The events for the host. Leadership that is lost before its event is delivered is omitted, so
 /// the host never starts to serve a partition that it must not touch.
 #[derive(Debug, Default)]
 pub(super) struct Events {

@@ -96,11 +96,12 @@ impl Node {
             let is_own = self.id() == Some(server.id);
             let applied =
                 peer.map_or(if is_own { commit } else { 0 }, |it| it.heartbeat.progress.applied);
-            let heard_at = peer.map(|it| it.heard_at).or_else(|| is_own.then_some(self.shard.now));
+            let last_contact =
+                peer.map(|it| it.last_contact).or_else(|| is_own.then_some(self.shard.now));
             ServerStatus {
                 server,
                 online: heartbeat.is_some(),
-                silence: heard_at.map(|time| self.shard.now.since(time)),
+                silence: last_contact.map(|time| self.shard.now.since(time)),
                 voter: voters.contains(&server.metadata.replica),
                 current: heartbeat.is_some_and(|heartbeat| heartbeat.is_current),
                 lag: commit.saturating_sub(applied),

@@ -1,6 +1,6 @@
 //! Checkpoints: the protocol between the store and its partitions.
 //!
-//! 1. On the shard, the store asks each changed partition for a [`Capture`].
+//! 1. On the shard, the store takes a [`Capture`] of each dirty partition.
 //! 2. The partition syncs its segments. The store holds the capture until that is done, its index
 //!    has committed and the WAL is durable. A capture that waits for a quorum delays no other.
 //! 3. A job writes the subject index, and appends its root and the [`Edit`]s to the manifest.

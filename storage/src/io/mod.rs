@@ -19,7 +19,7 @@ pub(crate) use self::fs::{File, Fs};
 use crate::PartitionId;
 use crate::error::{Error, Result};
 
-/// The token index of all the store's operations. The generation tells them apart.
+/// The token index of all the store's operations. The generation identifies each one.
 pub const TOKEN_INDEX: u32 = 0;
 
 /// A shard's access to its disk. Clones share the queue.

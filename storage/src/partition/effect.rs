@@ -11,7 +11,7 @@ use crate::types::{Message, SEQ_MAX};
 /// The first byte of entries, snapshot requests and snapshots.
 pub(super) const VERSION: u8 = 1;
 pub(super) const SUBJECT_BYTES_MAX: usize = u16::MAX as usize;
-/// 64 MiB of payload, and room for the caller's framing.
+/// 64 MiB of payload, plus the caller's framing.
 pub(super) const BODY_BYTES_MAX: usize = 65 << 20;
 pub(super) const KEY_BYTES_MAX: usize = 1 << 20;
 pub(super) const VALUE_BYTES_MAX: usize = 1 << 30;

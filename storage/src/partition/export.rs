@@ -64,7 +64,7 @@ struct Span {
 }
 
 impl Partition {
-    /// Starts to send what an [`Import::request`](super::Import::request) asks for, as of
+    /// Starts the snapshot transfer for an [`Import::request`](super::Import::request), as of
     /// [`committed`](Self::committed).
     ///
     /// # Errors

@@ -1,7 +1,7 @@
 //! The partition: messages, a subject index and a table, as a replicated state machine.
 //!
 //! The leader mutates its partition directly. The partition records the effects, and once per turn
-//! they become one log entry. A [`Ticket`] tells the caller when a mutation has committed and may
+//! they become one log entry. A [`Ticket`] tracks when a mutation has committed and may
 //! be revealed. Followers and recovery apply committed entries only. Checkpoints and snapshots hold
 //! committed state only. A deposed leader rolls back.
 

@@ -16,7 +16,7 @@ pub(super) struct State {
     pub(super) messages: Messages,
     pub(super) table: Table,
     pub(super) settings: Settings,
-    /// The number of erasures ever. It tells an export whether the receiver has missed one.
+    /// The cumulative erasure count. An export compares it to detect missed erasures.
     pub(super) erasures: u64,
     pub(super) history: History,
     pub(super) changes: Changes,

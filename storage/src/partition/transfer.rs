@@ -76,8 +76,8 @@ pub(super) enum Record<'a> {
     Header(Header),
     /// The settings, a value of the table or a message.
     Effect(Effect<'a>),
-    /// An inclusive range without messages. If the receiver has missed an erasure, it cannot tell
-    /// which removal that was, so it erases them all.
+    /// An inclusive range without messages. If the receiver has missed an erasure, the affected
+    /// sequence is unknown, so it erases the whole range.
     Absent {
         first: u64,
         last: u64,

@@ -179,7 +179,7 @@ impl State {
 
     fn on_loaded(&mut self, key: u64, response: Result<Response>) {
         let Ok(response) = response else {
-            // The salvage repeats the read, and tells corruption from a passing error.
+            // The salvage retries the read, in case the I/O error was transient.
             return self.position_of(key).into_iter().for_each(|index| self.mark_damaged(index));
         };
         let mut caches = self.shared.caches.borrow_mut();

@@ -43,7 +43,7 @@ pub(super) struct Writer {
     removing: Option<(usize, Task<()>)>,
 }
 
-/// Tells when a sync has completed.
+/// A completion handle for an fsync.
 #[derive(Clone, Debug)]
 pub(crate) struct SyncMark {
     id: u64,

@@ -48,7 +48,7 @@ impl View<'_> {
         if rank >= self.len() {
             return Ok(None);
         }
-        // Limits remove the oldest messages, so the answer usually follows the last removal.
+        // Limits remove the oldest messages, so the result usually follows the last removal.
         let removed = self.changes.iter().filter_map(|(_, removed)| removed.last()).max();
         if let Some(guess) = self.next_candidate(removed.unwrap_or(candidate) + 1)?
             && self.count_below(guess)? == rank

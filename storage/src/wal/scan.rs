@@ -1,4 +1,4 @@
-//! Finds the chain of blocks at recovery, and tells a torn tail from corruption.
+//! Finds the chain of blocks at recovery, and distinguishes a torn tail from corruption.
 //!
 //! A block that cannot be read is corrupt if a later block says that it was durable. Otherwise it
 //! was in flight at the crash, and nothing in it or after it was acknowledged.

@@ -167,7 +167,7 @@ impl Replica {
         self.leader().filter(|_| !self.is_leader()).is_some_and(|leader| {
             let peer = shard.links.peer(&leader);
             peer.is_down
-                || (peer.heard_at.is_some() && peer.boot_id != self.election.leader_boot_id)
+                || (peer.last_contact.is_some() && peer.boot_id != self.election.leader_boot_id)
         })
     }
 
@@ -258,7 +258,7 @@ const STAGGER_TICKS: u32 = 3;
 const PREFERENCE_TICKS: u32 = 30;
 /// The shortest time that an election gets before the next begins.
 const VOTE_TICKS: u32 = 12;
-/// A follower that is awake asks a silent leader for a heartbeat after 1 s.
+/// A follower that is not hibernating requests a heartbeat after 1 s without one.
 const WAKE_TICKS: u32 = 20;
 /// It gives up on a silent leader after 4 s, even if the link works.
 const SILENCE_TICKS: u32 = 80;

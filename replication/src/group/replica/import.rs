@@ -302,7 +302,7 @@ impl Replica {
         let is_known =
             |it: &(u64, u64)| repair.ranges.iter().any(|old| old.0 <= it.0 && it.1 <= old.1);
         if !ranges.iter().all(is_known) {
-            // The running request does not cover the new ranges, and nobody was asked for them.
+            // The repair in progress does not cover the new ranges, so restart it.
             self.import = None;
             *repair = Repair { ranges, ..Repair::default() };
         }

@@ -53,15 +53,15 @@ impl Replica {
     }
 
     fn member_status(&self, member: &Member, is_current: bool, shard: &Shard) -> MemberStatus {
-        let (matched, current, heard_at) = if member.replica.0 == self.id() {
+        let (matched, current, last_contact) = if member.replica.0 == self.id() {
             (self.last_index(), is_current, Some(shard.now))
         } else {
             let progress = self.progress(member).filter(|_| self.is_leader());
             let current = self.is_leader() && self.is_current(member, shard);
-            (progress.map_or(0, |it| it.matched), current, shard.links.peer(member).heard_at)
+            (progress.map_or(0, |it| it.matched), current, shard.links.peer(member).last_contact)
         };
         let voter = self.membership.is_voter(member.replica.0);
-        let silence = heard_at.map(|at| shard.now.since(at));
+        let silence = last_contact.map(|at| shard.now.since(at));
         MemberStatus { member: *member, voter, matched, current, silence }
     }
 }

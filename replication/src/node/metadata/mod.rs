@@ -38,7 +38,7 @@ struct Leadership {
     voters: Vec<ReplicaId>,
     /// The voters and learners that were last requested.
     target: (Vec<Member>, Vec<Member>),
-    /// Whether the host has been told.
+    /// Whether the host has been notified.
     is_announced: bool,
     is_draining: bool,
     committed: Ticket,

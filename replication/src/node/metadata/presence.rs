@@ -24,7 +24,7 @@ impl Metadata {
         let (version, node, shards) = (self.peers.version(), heartbeat.node, heartbeat.shards);
         if self.peers.on_heartbeat(now, heartbeat, report.map(Bytes::from)) {
             (self.next_heartbeat, self.next_report) = (now, now);
-            // Frames to a shard that no longer exists would never be answered.
+            // Frames to a shard that no longer exists would get no response.
             shard.groups.set_node(node, shards);
             shard.send_to_other_shards(&Local::Connected(node, shards));
         }

@@ -100,7 +100,7 @@ fn restarted_volatile_replicas_do_not_found_their_group_again() {
     let mut cluster = Cluster::started(0, 5);
     let group = cluster.create("M", &volatile(3));
     cluster.settle();
-    // Two replicas restart where no controller can tell them that they are lost.
+    // Two replicas restart while partitioned from the controller, so neither is marked lost.
     let restarted = cluster.holders(group)[..2].to_vec();
     cluster.partition(&restarted);
     restarted.iter().for_each(|server| cluster.restart(*server));
