@@ -55,6 +55,8 @@ impl Shard {
     pub(super) fn set_view(&mut self, view: View) {
         if view.node != self.view.node {
             self.groups = new_groups(&self.options, view.node, self.now);
+            // The node passes on only changes of health, and the store may have opened full.
+            self.groups.set_disk_health(self.disk_health());
             self.events.push(Event::Identified(view.node));
         }
         self.view = view;

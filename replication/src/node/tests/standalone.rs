@@ -99,3 +99,18 @@ fn large_catalog_recovers_in_several_turns() {
     cluster.settle();
     assert_eq!((cluster.node(0).catalog().count("A"), cluster.stored(0)), (50, 50));
 }
+
+#[test]
+fn every_shard_reports_a_disk_that_is_full_at_startup() {
+    let mut cluster = standalone(0);
+    recover(&mut cluster);
+    let groups: Vec<_> = (0..6).map(|n| cluster.create(&format!("F{n}"), &durable(1))).collect();
+    cluster.settle();
+    cluster.kill(0);
+    cluster.servers[0].drive.disk.set_free_space(Some(0));
+    cluster.start(0);
+    cluster.run_for(seconds(1));
+    for (shard, host) in cluster.servers[0].shards.iter().enumerate() {
+        assert!(groups.iter().any(|group| host.node.is_full(*group)), "shard {shard}");
+    }
+}
