@@ -1,4 +1,4 @@
-//! The binary encoding of journal records and of messages between Ringmesh servers.
+//! The binary encoding of the stream and consumer state that JetStream persists.
 //!
 //! Integers up to 250 take one byte. Larger ones are a width tag followed by 2, 4 or 8
 //! little-endian bytes. Byte strings are length-prefixed.
@@ -32,19 +32,6 @@ impl Fields<'_> {
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         self.number(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
-        self
-    }
-
-    /// Appends a byte string that `write` encodes in place. Its length always has four bytes.
-    ///
-    /// # Panics
-    /// If `write` appends 4 GiB or more.
-    pub fn bytes_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> &mut Self {
-        self.0.extend_from_slice(&[FOUR_BYTES, 0, 0, 0, 0]);
-        let start = self.0.len();
-        write(self.0);
-        let length = u32::try_from(self.0.len() - start).expect("a field is below 4 GiB");
-        self.0[start - 4..start].copy_from_slice(&length.to_le_bytes());
         self
     }
 }

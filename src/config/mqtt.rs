@@ -144,7 +144,7 @@ impl MqttSettings {
 
     fn validate(self, options: &Options) -> Result<Option<MqttOptions>, String> {
         let Some((host, port)) = self.address.validate(options)? else { return Ok(None) };
-        let has_routes = options.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some());
+        let has_routes = options.has_routes();
         if !is_domain(&self.js_domain) {
             return Err("mqtt js_domain must be a single subject token".into());
         }

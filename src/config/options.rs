@@ -200,6 +200,12 @@ impl Options {
         !self.no_system_account || named()
     }
 
+    /// Whether the server listens for routes.
+    #[must_use]
+    pub fn has_routes(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some())
+    }
+
     /// Whether an account's MQTT state is kept in a JetStream domain other than this server's.
     #[must_use]
     pub fn has_remote_mqtt_store(&self, account: &str) -> bool {

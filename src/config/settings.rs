@@ -355,7 +355,7 @@ pub(super) fn validate_no_auth_user(
 /// A replica must know every account, also one that has no client on its server.
 fn validate_resolver(options: &Options) -> Result<(), String> {
     let is_on_demand = options.operator.as_ref().is_some_and(|it| it.resolver.is_on_demand());
-    let has_routes = options.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some());
+    let has_routes = options.has_routes();
     if is_on_demand && has_routes && options.jetstream.is_some() {
         return Err(
             "clustered JetStream needs all accounts: use a resolver of the type full".into()

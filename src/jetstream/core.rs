@@ -126,8 +126,7 @@ pub(crate) enum Event {
 }
 
 /// The base-62 alphabet of nats-server's name hashes.
-pub(crate) const BASE62: &[u8; 62] =
-    b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 impl Core {
     /// Whether the turn's work budget is exhausted.

@@ -251,7 +251,7 @@ impl Streams {
         accounts[stream.account.index()].streams.remove(&*stream.config.name);
         stream.release_bytes(core);
         stream.consumers.iter().for_each(|it| core.unbound.remove(stream.account, slot, it));
-        // Their stream is gone, so they end with an error.
+        // Their stream is gone, so they are dropped when they resume.
         stream.readers.wake(core, Wait::Disk);
         stream.readers.wake(core, Wait::Commit);
         bus.discard_queued(stream.account, STREAMS + slot);

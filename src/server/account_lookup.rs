@@ -17,6 +17,7 @@ use crate::auth::jwt::{self, Jwt};
 use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
 use crate::config::{OperatorOptions, Options, Resolver, RouteUrl};
+use crate::proto::headers;
 use crate::routing::router::Delivered;
 use crate::shard::{AccountRequest, InternalCommand, LOOKUP_RESPONSES, Scope, ShardCommand};
 use crate::transport::tls::TlsConnector;
@@ -54,7 +55,7 @@ impl Lookups {
     /// empty response, while another may have it.
     pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
         for response in messages.extract_if(.., |it| it.subscription == LOOKUP_RESPONSES) {
-            let payload = response.body.get(response.header_len as usize..).unwrap_or_default();
+            let payload = headers::strip(&response.body, response.header_len);
             let number = String::from_utf8_lossy(&response.subject);
             let number = number.strip_prefix(&*self.inbox).and_then(|it| it.parse().ok());
             let requests = self.requests.borrow();

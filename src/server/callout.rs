@@ -16,6 +16,7 @@ use crate::auth::callout::{Admission, Callout, SUBJECT, ServerDetails};
 use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
 use crate::config::{GLOBAL_ACCOUNT, Options};
+use crate::proto::headers;
 use crate::routing::router::Delivered;
 use crate::server::monitor::Source;
 use crate::shard::{
@@ -62,7 +63,7 @@ impl Callouts {
             let request = request.and_then(|subject| subject.strip_prefix(&*self.inbox));
             let waiting = request.and_then(|name| self.waiting.borrow_mut().remove(name));
             if let Some(waiting) = waiting {
-                let payload = response.body.get(response.header_len as usize..).unwrap_or_default();
+                let payload = headers::strip(&response.body, response.header_len);
                 // The request may have timed out.
                 let _ = waiting.send(payload.into());
             }

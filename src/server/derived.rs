@@ -279,7 +279,7 @@ pub(super) fn engine(
 /// Derives the JetStream options.
 fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOptions>> {
     let config = options.jetstream.as_ref()?;
-    let has_routes = options.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some());
+    let has_routes = options.has_routes();
     Some(Arc::new(JetStreamOptions {
         inbox_limits: config.inbox_limits,
         max_memory: config.max_memory,
@@ -326,7 +326,7 @@ fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
         })
     };
     RouteOptions {
-        enabled: options.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some()),
+        enabled: options.has_routes(),
         outbound: OutboundLimits {
             max_pending: usize::try_from(cluster.max_pending).unwrap_or(usize::MAX),
             write_deadline: cluster.write_deadline,

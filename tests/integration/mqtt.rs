@@ -561,7 +561,6 @@ fn streams_are_those_of_nats_server() {
     assert_eq!(reference, ours);
 }
 
-/// Unsupported options fail startup with their location and a remedy.
 fn leading_wildcards_do_not_match_reserved_topics(kind: Kind) {
     let server = Server::start(kind, "", "");
     let (mut publisher, mut subscriber) = (server.connect("p"), server.connect("s"));

@@ -49,5 +49,5 @@ pub(crate) fn is_managed(partition: u64) -> bool {
 
 /// The shard that hosts a partition.
 pub(crate) fn shard_of(partition: u64, shards: u32) -> u32 {
-    u32::try_from(partition & 0xffff).expect("16 bits") % shards.max(1)
+    u32::try_from(storage::PartitionId(partition).shard(shards.max(1) as usize)).expect("16 bits")
 }

@@ -55,11 +55,6 @@ impl Catalog {
         self.names.get(namespace).map_or(0, BTreeMap::len)
     }
 
-    /// The namespaces that have assignments, in order.
-    pub fn namespaces(&self) -> impl Iterator<Item = &str> {
-        self.names.keys().map(String::as_str)
-    }
-
     /// All assignments, ordered by group.
     pub fn assignments(&self) -> impl ExactSizeIterator<Item = &Rc<Assignment>> {
         self.assignments.values()

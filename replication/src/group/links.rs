@@ -86,9 +86,8 @@ impl Links {
 
     /// Shard 0 stands in while the shard count is unknown; its heartbeat reveals the count.
     pub(super) fn address(&self, member: &Member) -> Address {
-        let shards = self.nodes.get(&member.node).map_or(1, |node| node.shards.max(1));
-        let shard = (member.partition & 0xffff) % u64::from(shards);
-        Address { node: member.node, shard: u32::try_from(shard).expect("it is a remainder") }
+        let shards = self.nodes.get(&member.node).map_or(1, |node| node.shards);
+        Address { node: member.node, shard: crate::catalog::shard_of(member.partition, shards) }
     }
 
     pub(super) fn peer(&self, member: &Member) -> Peer {

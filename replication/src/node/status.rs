@@ -86,6 +86,12 @@ impl Node {
         Some(shard_of(replica.member.partition, shards))
     }
 
+    /// Whether a member of the cluster is online. Always false on shards other than 0.
+    pub fn is_online(&self, node: NodeId) -> bool {
+        self.catalog().server(node).is_some_and(|it| it.state.is_member())
+            && self.metadata.as_ref().is_some_and(|it| it.peers.is_online(node))
+    }
+
     /// The members of the cluster.
     pub fn servers(&self) -> Vec<ServerStatus<'_>> {
         let Some(Metadata { peers, usage, .. }) = &self.metadata else { return Vec::new() };

@@ -16,6 +16,7 @@ use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Subject;
 use crate::conn::Timer;
 use crate::proto::encode::single_line;
+use crate::proto::headers;
 use crate::proto::route::node_hash;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_CRLF};
 
@@ -85,7 +86,7 @@ pub(super) struct Reply {
 impl Reply {
     /// Parses a response. Invalid JSON becomes an error response.
     fn of(response: &Delivered) -> Self {
-        let json = response.body.get(response.header_len as usize..).unwrap_or_default();
+        let json = headers::strip(&response.body, response.header_len);
         let failed = |error: serde_json::Error| {
             let description = format!("no response from JetStream: {error}");
             Self { error: Some(Failure { err_code: 0, description }), ..Self::default() }

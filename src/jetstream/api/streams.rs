@@ -316,13 +316,13 @@ impl Streams {
     /// A stream's entry in `/jsz`.
     pub(crate) fn stream_detail(&self, group: u64, request: &JetStreamRequest) -> Option<Value> {
         let stream = self.stream(group).filter(|stream| stream.is_complete)?;
+        let info = stream.info(&self.core);
         let mut detail = json!({
             "name": stream.config.name,
             "created": Stamp(stream.created).to_string(),
             "cluster": stream.view.cluster,
-            "state": stream.state(),
+            "state": info.state,
         });
-        let info = stream.info(&self.core);
         if let Some(mirror) = info.mirror {
             detail["mirror"] = json!(mirror);
         }

@@ -149,10 +149,8 @@ impl Streams {
 
     /// Ends the restore of a stream that this shard stops serving.
     pub(crate) fn abort_restore(&mut self, stream_slot: u32, bus: &mut dyn MessageBus) {
-        let mut restores = (0..).zip(0..self.jobs.restores.capacity());
-        let is_it =
-            |key: usize| self.jobs.restores.get(key).is_some_and(|it| it.stream == stream_slot);
-        if let Some((slot, _)) = restores.find(|(_, key)| is_it(*key)) {
+        let found = self.jobs.restores.iter().find(|(_, it)| it.stream == stream_slot);
+        if let Some(slot) = found.and_then(|(key, _)| u32::try_from(key).ok()) {
             self.end_restore(slot, Err(failed("the stream's leader has changed")), bus);
             self.streams[stream_slot as usize].commits.after_restore.send_all(bus);
         }

@@ -266,9 +266,7 @@ impl Network<'_> {
     /// Only the first shard knows which servers are online.
     fn is_online(&self, server: NodeId) -> bool {
         let own = self.transport.address;
-        server == own.node
-            || own.shard != 0
-            || self.node.servers().iter().any(|it| it.server.id == server && it.online)
+        server == own.node || own.shard != 0 || self.node.is_online(server)
     }
 }
 

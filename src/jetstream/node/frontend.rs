@@ -80,16 +80,13 @@ impl Frontend {
         ctx: &mut Context,
         bus: &mut dyn MessageBus,
     ) {
-        let Some(call) = api::resolve(message.account, &message.subject) else { return };
-        let Some(op) = call.jetstream() else { return };
+        let Some((op, request)) = Request::parse(&message) else { return };
         let is_admin = message.account == AccountId::SYSTEM;
-        let lane: Box<str> = call.names[0].unwrap_or_default().into();
+        let lane: Box<str> = request.stream().into();
         if is_admin && !admin::is_authorized(&message, ctx) {
             return;
         }
-        let admitted =
-            Request::parse(&message).filter(|_| !is_admin).map(|it| ctx.streams.admit(&it.1));
-        if let Some(Err(error)) = admitted {
+        if !is_admin && let Err(error) = ctx.streams.admit(&request) {
             return ctx.respond(&message, Err(error), bus);
         }
         match route_of(op) {

@@ -99,7 +99,7 @@ pub(super) fn add_accounts(
     }
 }
 
-fn storage_of(assignment: &Assignment) -> Storage {
+pub(super) fn storage_of(assignment: &Assignment) -> Storage {
     if assignment.spec.durable { Storage::File } else { Storage::Memory }
 }
 
@@ -191,7 +191,8 @@ fn follower_detail(
     let partition = ctx.node.partition(assignment.group)?;
     let cluster = view::cluster_info(assignment.group, None, ctx);
     let messages = Messages::new(partition.clone(), definition.config.storage, Rc::default());
-    let state = StreamState::new(&messages, consumer_names(partition).len());
+    let names = consumer_names(partition);
+    let state = StreamState::new(&messages, names.len());
     let mut detail =
         json!({ "name": assignment.name, "created": Stamp(definition.created), "state": state });
     if request.config {
@@ -204,7 +205,7 @@ fn follower_detail(
             info["cluster"] = cluster.clone();
             Some(info)
         };
-        detail["consumer_detail"] = consumer_names(partition).iter().filter_map(describe).collect();
+        detail["consumer_detail"] = names.iter().filter_map(describe).collect();
     }
     detail["cluster"] = cluster;
     Some(detail)

@@ -165,7 +165,7 @@ fn followed_bytes(ctx: &Context) -> [u64; 2] {
     let mut bytes = [0; 2];
     for assignment in ctx.node.hosted_groups().filter(|it| ctx.streams.stream(it.group.0).is_none())
     {
-        let storage = if assignment.spec.durable { Storage::File } else { Storage::Memory };
+        let storage = super::report::storage_of(assignment);
         let totals = ctx.node.partition(assignment.group).map(storage::Partition::totals);
         bytes[storage as usize] += totals.map_or(0, |totals| stored_bytes(&totals, storage));
     }

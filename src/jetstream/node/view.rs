@@ -6,13 +6,12 @@ use replication::{Assignment, GroupId, MemberStatus, NodeId, Role, Status};
 use ring::Time;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
-use sha2::{Digest, Sha256};
 
 use super::context::Context;
 use crate::base::ids::AccountId;
 use crate::jetstream::api::streams::NAMES_PER_PAGE;
-use crate::jetstream::core::BASE62;
 use crate::jetstream::json::{Stamp, is_default};
+pub(super) use crate::proto::route::node_hash as peer_id;
 
 /// A replica that is silent for this time is reported as offline.
 const OFFLINE_AFTER: Duration = Duration::from_secs(3);
@@ -30,12 +29,6 @@ pub(super) struct PeerInfo<'a> {
     #[serde(skip_serializing_if = "is_default")]
     pub(super) lag: u64,
     peer: String,
-}
-
-/// The short id by which tools know a server.
-pub(super) fn peer_id(server: &str) -> String {
-    let digest = Sha256::digest(server.as_bytes());
-    digest.iter().take(8).map(|byte| char::from(BASE62[usize::from(*byte) % 62])).collect()
 }
 
 /// A group's name in nats-server's format.

@@ -262,9 +262,7 @@ impl Stream {
                 PURGE => Task::purge(fields.bytes()?, fields.number()?),
                 LIMITS => self.limits_task(true),
                 INTEREST => Task::Interest { scan: scan_of(b"", u64::MAX) },
-                RELEASE => Task::Release(
-                    (0..fields.number()?).map(|_| fields.number()).collect::<Result<_, _>>()?,
-                ),
+                RELEASE => Task::Release(fields.numbers()?.into()),
                 other => return Err(format!("unknown removal {other}")),
             });
         }

@@ -11,6 +11,7 @@ use super::requests::INTERNAL_ERROR;
 use super::resolver_sync;
 use super::state::{Events, publish};
 use super::topic::ClaimsTopic;
+use crate::proto::headers;
 use crate::routing::router::Delivered;
 
 /// The error of a resolver request.
@@ -31,7 +32,7 @@ impl Events {
         message: &Delivered,
         out: &mut Vec<Action>,
     ) {
-        let body = message.body.get(message.header_len as usize..).unwrap_or_default();
+        let body = headers::strip(&message.body, message.header_len);
         // Older tools use a shorter subject. In both forms the account follows `ACCOUNT`.
         let tokens = message.subject.split(|byte| *byte == b'.');
         let account = tokens.skip_while(|token| *token != b"ACCOUNT").nth(1);

@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::event::ServerMetadata;
 use super::server_info::ServerInfo;
 use crate::auth::permissions::{Lists, Permissions, Responses, Rules};
+use crate::proto::headers;
 use crate::routing::router::Delivered;
 
 /// Maximum size of request options; far more than any tool sends.
@@ -47,7 +48,7 @@ impl Filter {
 /// # Errors
 /// The payload is too large or not a JSON object.
 pub(super) fn options(request: &Delivered) -> Result<Value, String> {
-    let body = request.body.get(request.header_len as usize..).unwrap_or_default();
+    let body = headers::strip(&request.body, request.header_len);
     if body.is_empty() {
         return Ok(Value::Null);
     }

@@ -21,6 +21,7 @@ use super::topic::{self, ACCOUNT_TOKEN, AccountTopic, INBOX_TOKEN, SERVER_TOKEN,
 use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
 use crate::base::report::AccountReport;
+use crate::proto::headers;
 use crate::routing::router::Delivered;
 use crate::server::monitor::{Body, NOT_LEADER};
 use crate::shard::ClientCommand;
@@ -78,7 +79,7 @@ impl Events {
     }
 
     fn on_peer_count(&mut self, now: Time, message: &Delivered, out: &mut Vec<Action>) {
-        let payload = message.body.get(message.header_len as usize..).unwrap_or_default();
+        let payload = headers::strip(&message.body, message.header_len);
         let Ok(advisory) = serde_json::from_slice::<Advisory>(payload) else { return };
         if advisory.server.id != self.stamper.server.id {
             let exceeded = self.remote_counts.record(&self.accounts, advisory, now);
@@ -89,7 +90,7 @@ impl Events {
     /// Handles a response on the server's inbox.
     fn on_inbox(&mut self, now: Time, message: &Delivered, out: &mut Vec<Action>) {
         let Some(name) = topic::token(&message.subject, INBOX_TOKEN) else { return };
-        let payload = message.body.get(message.header_len as usize..).unwrap_or_default();
+        let payload = headers::strip(&message.body, message.header_len);
         if let Some(resolver_sync) =
             self.resolver_sync.as_mut().filter(|_| name == resolver_sync::INBOX)
         {
@@ -336,7 +337,7 @@ impl Events {
         reply: &[u8],
         out: &mut Vec<Action>,
     ) {
-        let payload = message.body.get(message.header_len as usize..).unwrap_or_default();
+        let payload = headers::strip(&message.body, message.header_len);
         let Ok(text) = std::str::from_utf8(payload) else { return };
         let mut words = text.split_ascii_whitespace();
         let mut word = || words.next().unwrap_or_default().to_owned();

@@ -24,6 +24,7 @@ use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{Subject, SubjectBuf};
 use crate::conn::Timer;
 use crate::proto::encode::CRLF;
+use crate::proto::headers;
 use crate::proto::route::node_hash;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin};
 use crate::shard::{Engine, NO_CONNECTION};
@@ -183,7 +184,7 @@ impl Engine {
 
     /// Handles a responder's report.
     pub(crate) fn on_latency_report(&mut self, message: &Delivered) {
-        let payload = message.body.get(message.header_len as usize..).unwrap_or_default();
+        let payload = headers::strip(&message.body, message.header_len);
         let Ok(report) = serde_json::from_slice::<ResponderReport>(payload) else { return };
         let exporter = self.options.accounts.find(report.account.as_bytes());
         let name = name_of(namespace::strip_gateway_prefix(report.req_id.as_bytes()));

@@ -8,10 +8,11 @@
 //!
 //! A partition has at most one capture at a time.
 
-use std::any::Any;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+
+use crate::subjects::Frozen;
 
 /// What the manifest holds for a partition: the result of all its edits. By convention the first
 /// byte of a key names the module that owns it.
@@ -56,7 +57,7 @@ pub(crate) struct Capture {
     pub(crate) index: u64,
     pub(crate) edits: Vec<Edit>,
     /// The subject index's frozen changes.
-    pub(crate) subjects: Option<Box<dyn Any>>,
+    pub(crate) subjects: Option<Frozen>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

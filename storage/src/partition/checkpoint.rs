@@ -95,7 +95,7 @@ impl Participant for Partition {
         edits.push(put(SCALARS, &scalars));
         edits.push(Edit::Put(SEGMENTS.to_vec(), segments.state().to_vec()));
         durable.captured = Some(Captured { index, segments, delta });
-        Some(Capture { index, edits, subjects: Some(Box::new(subjects)) })
+        Some(Capture { index, edits, subjects: Some(subjects) })
     }
 
     fn capture_status(&self) -> CaptureStatus {

@@ -54,7 +54,7 @@ impl<'a> Reader<'a> {
 
 /// Appends an unsigned LEB128 integer.
 #[inline]
-pub(super) fn encode_varint(out: &mut Vec<u8>, mut value: u64) {
+pub(crate) fn encode_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value.to_le_bytes()[0] | 0x80);
         value >>= 7;

@@ -42,6 +42,7 @@ use self::messages::Messages;
 pub(crate) use self::signals::Signals;
 use self::state::State;
 use crate::types::PartitionId;
+pub(crate) use codec::encode_varint;
 
 /// A handle to a partition. Callbacks must not reenter it.
 #[derive(Clone)]

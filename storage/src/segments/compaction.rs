@@ -72,8 +72,10 @@ impl Compaction {
 impl State {
     /// Starts a job if one is worthwhile. It holds `permit` until it ends.
     pub(super) fn start_compaction(&mut self, permit: &Rc<()>) {
-        let is_waiting = self.compaction.running.is_some() || self.compaction.retry_at.is_some();
-        let Some(range) = self.plan().filter(|_| !is_waiting) else { return };
+        if self.compaction.running.is_some() || self.compaction.retry_at.is_some() {
+            return;
+        }
+        let Some(range) = self.plan() else { return };
         let segments: Vec<_> = self.segments.range(range).cloned().collect();
         let inputs = segments.iter().map(|segment| segment.key).collect();
         let output = self.new_segment(segments[0].summary.first, Phase::Sealed);

@@ -365,7 +365,7 @@ impl Assembly {
         if has_capture {
             edits.extend(member.partition.late_edits());
         }
-        self.frozen.extend(subjects.map(|it| *it.downcast::<Frozen>().expect("a frozen index")));
+        self.frozen.extend(subjects);
         self.updates.push(Update::Partition(id, state.clone(), edits));
         self.images.insert(id, member.log.image());
         self.publication.members.push((member.clone(), state, has_capture));

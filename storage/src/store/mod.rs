@@ -99,12 +99,6 @@ impl Store {
         Self { signals: Signals::default(), ready: BTreeSet::new(), durable: None }
     }
 
-    /// Whether it can [`create`](Self::create) durable partitions.
-    #[must_use]
-    pub const fn has_disk(&self) -> bool {
-        self.durable.is_some()
-    }
-
     /// The durable partitions, by id.
     #[must_use]
     pub fn partitions(&self) -> Vec<Partition> {

@@ -1,5 +1,7 @@
 //! The encoding of one subject's sequences on disk. All of it is searched in place.
 
+use crate::partition::encode_varint;
+
 /// Ascending integers in frame-of-reference encoding: their number and the first as varints, then
 /// a width in bytes and the offsets of the others from the first.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,8 +38,8 @@ impl<'a> Packed<'a> {
 
     /// Appends the encoding of `values`, which must not be empty.
     pub(super) fn encode(values: &[u64], out: &mut Vec<u8>) {
-        encode_varint(values.len() as u64, out);
-        encode_varint(values[0], out);
+        encode_varint(out, values.len() as u64);
+        encode_varint(out, values[0]);
         if let [base, .., last] = values {
             let width = width_of(last - base);
             out.push(width.to_le_bytes()[0]);
@@ -143,14 +145,6 @@ pub(super) fn partition_point(len: usize, is_before: impl Fn(usize) -> bool) -> 
 
 const fn width_of(offset: u64) -> usize {
     (u64::BITS - offset.leading_zeros()).div_ceil(8) as usize
-}
-
-pub(super) fn encode_varint(mut value: u64, out: &mut Vec<u8>) {
-    while value >= 0x80 {
-        out.push(value.to_le_bytes()[0] | 0x80);
-        value >>= 7;
-    }
-    out.push(value.to_le_bytes()[0]);
 }
 
 #[inline]
