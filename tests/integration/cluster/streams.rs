@@ -175,7 +175,8 @@ fn stream_info_reports_replicas_and_mirrors() {
         request_until(&mut client, "$JS.API.STREAM.CREATE.S", REPLICATED, "\"num_replicas\":3");
         let mirror = r#"{"name":"M","mirror":{"name":"S"}}"#;
         request_until(&mut client, "$JS.API.STREAM.CREATE.M", mirror, "\"name\":\"M\"");
-        let info = request_until(&mut client, "$JS.API.STREAM.INFO.S", "", "\"replicas\":[");
+        // The leader of S may apply the assignment of M after M's leader has responded.
+        let info = request_until(&mut client, "$JS.API.STREAM.INFO.S", "", "\"alternates\":[");
         let mut info = without_names(serde_json::from_str(&info).unwrap());
         // Alternates are unordered.
         info[1].as_array_mut().unwrap().sort_by_key(|it| it["name"].to_string());
