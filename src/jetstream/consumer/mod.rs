@@ -245,10 +245,11 @@ impl Consumer {
     }
 
     /// Handles a purge of the whole stream.
-    pub(crate) fn on_purged(&mut self) {
+    pub(crate) fn on_purged(&mut self, core: &Core) {
         let open: Vec<u64> = self.pending.keys().chain(&self.exhausted).copied().collect();
         for seq in open {
             self.mark_acked(seq);
+            self.log_removed(core, seq);
         }
         self.listed.clear();
         self.charge_start_list();

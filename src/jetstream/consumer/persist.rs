@@ -56,6 +56,12 @@ impl Consumer {
         table.extend(progress_key, scratch);
     }
 
+    /// Persists that an unacknowledged message was removed. The next leader would find that out by
+    /// itself, but in another order and so with another ack floor, and followers would not at all.
+    pub(crate) fn log_removed(&mut self, core: &Core, seq: u64) {
+        self.log(core, Change::Acked { seq, at: self.ack_floor.last_active.0 });
+    }
+
     /// Persists the configuration and a checkpoint.
     pub(crate) fn log_state(&mut self, core: &Core) {
         let Some(persistence) = &self.persistence else { return };

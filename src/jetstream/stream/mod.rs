@@ -394,8 +394,11 @@ impl Stream {
         self.charged_bytes -= size;
         core.ledger.remove(self.account, &self.config, size);
         let visits = self.consumers.for_each_matching(&meta.subject, |consumer| {
-            if consumer.on_removed(meta.seq) && consumer.has_demand() {
-                consumer.wake(core, self.slot);
+            if consumer.on_removed(meta.seq) {
+                consumer.log_removed(core, meta.seq);
+                if consumer.has_demand() {
+                    consumer.wake(core, self.slot);
+                }
             }
         });
         core.charge(REMOVAL_VISITS + visits);
@@ -412,7 +415,7 @@ impl Stream {
         (self.commits.removed_at, self.oldest) = (self.messages.ticket(), None);
         self.sweep_table(core);
         for consumer in self.consumers.iter_mut() {
-            consumer.on_purged();
+            consumer.on_purged(core);
             if consumer.has_demand() {
                 consumer.wake(core, self.slot);
             }
