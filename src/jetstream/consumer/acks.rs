@@ -103,9 +103,10 @@ impl Stream {
         let consumer = &mut self.consumers[slot];
         let seq = ack.stream_seq;
         let kind = AckKind::of(&message.body[message.header_len as usize..message.body.len() - 2]);
+        // A crash may have undone the record of its delivery. The message will be delivered again,
+        // so the client must not get a confirmation.
         let is_unknown = seq > consumer.delivered.stream_seq;
-        let is_ack = matches!(kind, AckKind::Ack | AckKind::Next(_));
-        if is_unknown && is_ack {
+        if is_unknown && matches!(kind, AckKind::Ack | AckKind::Next(_) | AckKind::Term(_)) {
             return;
         }
         consumer.active_at = core.now;

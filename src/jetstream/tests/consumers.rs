@@ -157,3 +157,16 @@ fn a_delete_marker_at_startup_does_not_move_consumers() {
     let mut server = server.restart();
     assert_eq!(server.pull("C", 9), [(2, 1), (3, 1), (4, 1)]);
 }
+
+#[test]
+fn an_acknowledgement_without_a_recorded_delivery_is_not_confirmed() {
+    let mut server = Server::new(&json!({}));
+    server.consumer("C", &json!({}));
+    server.publish(["s.a"]);
+    for body in ["+ACK", "+TERM"] {
+        server.ack("C", 1, body);
+        server.settle();
+        assert_eq!(server.response(server.process.last_request()), None, "{body}");
+    }
+    assert_eq!(server.pull("C", 1), [(1, 1)]);
+}
