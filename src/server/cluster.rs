@@ -196,7 +196,11 @@ impl Cluster {
 }
 
 /// Derives the mesh options.
-fn mesh_options(options: &Options, cluster: &ClusterOptions, identity: &Identity) -> MeshOptions {
+pub(super) fn mesh_options(
+    options: &Options,
+    cluster: &ClusterOptions,
+    identity: &Identity,
+) -> MeshOptions {
     let auth = |user: &str, password: &str| mesh::RouteAuth {
         user: user.to_owned(),
         password: password.to_owned(),

@@ -43,6 +43,7 @@ use tokio::task::LocalSet;
 
 use crate::base::files;
 use crate::config::{Loaded, Options};
+use crate::conn::EngineOptions;
 use crate::server::logging::{FATAL, LogOptions, Logging};
 use crate::server::monitor::{Monitor, MonitorLimits};
 use crate::server::signals::{Signal, SignalListener};
@@ -136,6 +137,21 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
     drop(signals.listener);
     tracing::info!("Server Exiting..");
     Ok(())
+}
+
+/// Derives the options of the shards and of the mesh, for a host that runs them on its own rings,
+/// as the simulations do. It reads neither certificates nor account JWTs.
+#[must_use]
+pub fn derive_options(options: &Options, id: &str) -> (EngineOptions, Option<mesh::MeshOptions>) {
+    let mut identity = Identity::new(options.server_name.clone());
+    id.clone_into(&mut identity.info.server_id);
+    let derived = DerivedOptions {
+        accounts: Arc::new(derived::accounts(options, None)),
+        cluster: cluster::info_of(&None, options, &identity.info.server_name),
+        tls: Certificates::default(),
+    };
+    let mesh = options.cluster.as_ref().map(|it| cluster::mesh_options(options, it, &identity));
+    (derived::engine(options, &identity, &derived, false), mesh)
 }
 
 /// Creates the mesh, if routes are enabled, and the receiver for its asynchronous results.

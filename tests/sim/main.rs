@@ -12,6 +12,7 @@ mod fuzz_targets;
 mod input;
 mod server;
 mod standalone;
+mod streams;
 mod wire;
 
 use ::arbitrary;

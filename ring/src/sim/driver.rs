@@ -134,7 +134,7 @@ impl<N: Node> Simulation<N> {
     /// [`Stuck`] after `steps_max` steps, or a node's error.
     pub fn run_for(&mut self, span: Duration, steps_max: usize) -> io::Result<usize> {
         let end = self.world.now() + span;
-        self.world.write().schedule(end, Event::Due);
+        self.world.stop_at(end);
         self.run_until(|it| it.world.now() >= end, steps_max)
     }
 

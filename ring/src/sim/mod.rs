@@ -44,7 +44,7 @@ pub use self::rng::Rng;
 pub(crate) use self::server::socket;
 pub use self::world::Counts;
 
-use self::world::World;
+use self::world::{Event, World};
 use crate::Time;
 
 /// Simulation options.
@@ -194,12 +194,22 @@ impl SimWorld {
         true
     }
 
+    /// Makes a [`Simulation`] end a step at `time`, even if all its rings sleep for longer.
+    pub fn stop_at(&self, time: Time) {
+        self.write().schedule(time, Event::Due);
+    }
+
     /// Partitions two addresses. Packets in flight are held.
     pub fn partition(&self, a: IpAddr, b: IpAddr) {
         self.write().partition(a, b);
     }
 
-    /// Heals a partition and delivers the held packets.
+    /// Holds the packets from one address to another. Those in the other direction still arrive.
+    pub fn partition_one_way(&self, from: IpAddr, to: IpAddr) {
+        self.write().partition_one_way(from, to);
+    }
+
+    /// Heals a partition in both directions and delivers the held packets.
     pub fn heal(&self, a: IpAddr, b: IpAddr) {
         self.write().heal(a, b);
     }

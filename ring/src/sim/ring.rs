@@ -124,6 +124,11 @@ impl SimRing {
         self.world.read().servers[self.server].open()
     }
 
+    /// Sets the server's clock ahead by `span`. The next process at its address has the right time.
+    pub fn jump_clock(&self, span: Duration) {
+        self.world.write().servers[self.server].clock_ahead += span;
+    }
+
     /// Ends the server's process: the kernel closes all its sockets. Its rings turn no more.
     pub fn kill(&self) {
         self.world.write().bring_down(self.server, false);

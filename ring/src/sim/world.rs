@@ -30,7 +30,7 @@ pub(super) struct World {
     conns: Vec<Conn>,
     dials: Vec<Dial>,
     pub(super) listeners: BTreeMap<SocketAddr, ListenerOwner>,
-    /// Partitioned address pairs, the lower address first.
+    /// The sources and destinations between which no packet gets through.
     partitions: BTreeSet<(IpAddr, IpAddr)>,
     pub(super) servers: Vec<Server>,
     pub(super) rings: Vec<RingState>,
@@ -229,17 +229,17 @@ impl World {
         Duration::from_nanos(self.network.below_u64(nanos))
     }
 
-    /// Whether a connection's packets are being dropped.
-    fn is_blocked(&self, conn: usize) -> bool {
-        let Conn { ends: [one, two], vanished } = &self.conns[conn];
-        *vanished || self.is_partitioned(one.address.ip(), two.address.ip())
+    /// Whether the packets to an end are being dropped.
+    fn is_blocked(&self, to: EndId) -> bool {
+        let path = (self.end_ref(to.other()).address.ip(), self.end_ref(to).address.ip());
+        self.conns[to.conn].vanished || self.partitions.contains(&path)
     }
 
     fn on_arrive(&mut self, to: EndId) {
         if self.network.happens(self.options.faults.vanish) {
             self.vanish(to);
         }
-        if self.is_blocked(to.conn) {
+        if self.is_blocked(to) {
             self.arm_timeout(to);
             return;
         }
@@ -273,7 +273,7 @@ impl World {
 
     fn on_timeout(&mut self, to: EndId) {
         self.end(to).is_timeout_armed = false;
-        if self.is_blocked(to.conn) && self.end(to).has_flight() {
+        if self.is_blocked(to) && self.end(to).has_flight() {
             self.end(to).drop_flight();
             self.end(to.other()).fail(Errno::TIMED_OUT);
         }
@@ -352,15 +352,15 @@ impl World {
 /// Partitions.
 impl World {
     pub(super) fn partition(&mut self, a: IpAddr, b: IpAddr) {
-        self.partitions.insert((a.min(b), a.max(b)));
+        self.partitions.extend([(a, b), (b, a)]);
     }
 
-    fn is_partitioned(&self, a: IpAddr, b: IpAddr) -> bool {
-        self.partitions.contains(&(a.min(b), a.max(b)))
+    pub(super) fn partition_one_way(&mut self, from: IpAddr, to: IpAddr) {
+        self.partitions.insert((from, to));
     }
 
     pub(super) fn heal(&mut self, a: IpAddr, b: IpAddr) {
-        if self.partitions.remove(&(a.min(b), a.max(b))) {
+        if self.partitions.remove(&(a, b)) | self.partitions.remove(&(b, a)) {
             self.resend();
         }
     }
@@ -411,7 +411,7 @@ impl World {
         // the server.
         let is_ring = matches!(by, Dialer::Ring { .. });
         let lost = self.network.happens(self.options.faults.connect_silent) && is_ring;
-        if lost || self.is_blocked(end.conn) || !self.is_reachable(to.ip()) {
+        if lost || self.is_blocked(end.other()) || !self.is_reachable(to.ip()) {
             self.retransmit(dial, Event::Syn(dial));
             return;
         }
@@ -472,7 +472,7 @@ impl World {
         if self.dials[dial].is_done {
             return;
         }
-        if self.is_blocked(self.dials[dial].end.conn) {
+        if self.is_blocked(self.dials[dial].end) {
             self.retransmit(dial, Event::DialResponse(dial, error));
         } else {
             self.finish_dial(dial, error);

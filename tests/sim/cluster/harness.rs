@@ -111,27 +111,16 @@ impl Cluster {
             }
             self.sim.add(ring_id, SimNode::Shard(Box::new(turning)));
         }
-        let has_ended = Arc::new(AtomicBool::new(false));
         let seed = self.rng.any();
         let mesh = Mesh::new(self.mesh_options(node, &id), seed, control.now());
+        let control = ControlLoop::new(control, mesh, noticed, handles.clone());
         let up = Up {
             rings,
-            control: control.id(),
+            control: control.ring.id(),
             shared,
-            handles: handles.clone(),
-            has_ended: Arc::clone(&has_ended),
-            _hash_requests: hash_receiver,
-        };
-        let control = ControlLoop {
-            ring: control,
-            mesh,
-            notices: noticed,
             handles,
-            has_ended,
-            client_urls: Vec::new(),
-            dials: 0,
-            lines: 0,
-            ended: Vec::new(),
+            has_ended: Arc::clone(&control.has_ended),
+            _hash_requests: hash_receiver,
         };
         self.sim.add(up.control, SimNode::Control(Box::new(control)));
         self.nodes[node].up = Some(up);

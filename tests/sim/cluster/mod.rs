@@ -9,7 +9,7 @@
 mod client;
 mod harness;
 mod history;
-mod node;
+pub mod node;
 mod plan;
 mod runs;
 mod scenarios;
@@ -32,7 +32,7 @@ fn replay_hint(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
 }
 
 /// Parses a range from the environment: `3..8`, or `3` for a single value.
-fn range(key: &str) -> Option<Range<u64>> {
+pub fn range(key: &str) -> Option<Range<u64>> {
     let text = std::env::var(key).ok()?;
     let number = |text: &str| text.parse::<u64>().unwrap();
     Some(match text.split_once("..") {

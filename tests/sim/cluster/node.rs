@@ -48,6 +48,10 @@ impl ShardHandles {
         sender.send(control).unwrap();
         bell.ring();
     }
+
+    pub fn broadcast(&self, control: impl Fn() -> ShardCommand) {
+        (0..).map(ShardId).take(self.0.len()).for_each(|shard| self.send(shard, control()));
+    }
 }
 
 /// Drives the mesh, on a ring that is used only for timers.
@@ -68,7 +72,17 @@ pub struct ControlLoop {
 }
 
 impl ControlLoop {
-    fn turn(&mut self) -> io::Result<()> {
+    pub fn new(
+        ring: SimRing,
+        mesh: Mesh,
+        notices: mpsc::Receiver<ShardEvent>,
+        handles: ShardHandles,
+    ) -> Self {
+        let (has_ended, client_urls, ended) = Default::default();
+        Self { ring, mesh, notices, handles, has_ended, client_urls, dials: 0, lines: 0, ended }
+    }
+
+    pub fn turn(&mut self) -> io::Result<()> {
         let due = self.mesh.deadline().filter(|_| !self.has_ended.load(Relaxed));
         let wait = due.map_or(Duration::MAX, |at| at - self.ring.now());
         let mut done = Vec::new();
@@ -98,7 +112,7 @@ impl ControlLoop {
         Ok(())
     }
 
-    fn drive_mesh(&mut self, event: Option<Event>) {
+    pub fn drive_mesh(&mut self, event: Option<Event>) {
         if self.has_ended.load(Relaxed) {
             return;
         }
@@ -116,13 +130,10 @@ impl ControlLoop {
                     self.drive_mesh(Some(Event::Verdict { conn, accepted }));
                 }
                 Some(Task::ClientUrls(urls)) => self.client_urls = urls.plain,
-                Some(
-                    Task::ClusterName(_)
-                    | Task::Joined
-                    | Task::Left(_)
-                    | Task::Gateway(..)
-                    | Task::JetStreamPeers(_),
-                )
+                Some(Task::JetStreamPeers(peers)) => {
+                    self.handles.broadcast(|| ShardCommand::JetStreamPeers(peers.clone()));
+                }
+                Some(Task::ClusterName(_) | Task::Joined | Task::Left(_) | Task::Gateway(..))
                 | None => {}
             }
         }

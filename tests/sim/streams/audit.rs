@@ -1,0 +1,211 @@
+//! What must hold once the faults have stopped.
+
+use std::time::Duration;
+
+use ringmesh::base::report::JetStreamReport;
+use serde_json::{Value, json};
+
+use super::model::{Ack, Kind, Phase, SUBJECTS, Stream};
+use super::request::Request;
+use super::workload::{acknowledge_next, live_streams};
+use super::world::{TIMEOUT, World};
+
+/// How long the servers may take to recover, in simulated time.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Checks that the servers recover, and reads everything back.
+pub fn check(world: &mut World) {
+    world.deliveries.clear();
+    await_health(world);
+    for index in 0..world.streams.len() {
+        match world.streams[index].phase {
+            Phase::Creating => create(world, index),
+            Phase::Deleting => delete(world, index),
+            // A standalone server forgets its memory streams.
+            Phase::Live if world.machines.len() == 1 && is_forgotten(&world.streams[index]) => {
+                delete(world, index);
+            }
+            Phase::Live | Phase::Deleted => {}
+        }
+    }
+    for index in live_streams(world) {
+        // Another leader shows what a follower has.
+        if world.machines.len() > 1 && world.rng.happens(5_000) {
+            world.call(index, Request::StepDown);
+        }
+        read_back(world, index);
+        eventually(world, |world| probe(world, index));
+    }
+    eventually(world, |world| {
+        let reports = healthy_reports(world)?;
+        world.streams.iter().try_for_each(|stream| compare_replicas(stream, &reports))
+    });
+    world.streams.iter_mut().for_each(Stream::on_healthy);
+}
+
+const fn is_forgotten(stream: &Stream) -> bool {
+    stream.spec.is_memory && !stream.is_strict()
+}
+
+/// Waits until every server passes its health check.
+pub fn await_health(world: &mut World) {
+    eventually(world, healthy_reports);
+}
+
+pub fn create(world: &mut World, index: usize) {
+    insist(world, index, &Request::Create);
+    // The workload creates the others, perhaps during a fault.
+    if !world.streams[index].consumers.is_empty() {
+        insist(world, index, &Request::CreateConsumer(0));
+    }
+}
+
+pub fn delete(world: &mut World, index: usize) {
+    eventually(world, |world| {
+        let outcome = world.call(index, Request::Delete);
+        let is_deleted = world.streams[index].phase == Phase::Deleted;
+        is_deleted.then_some(()).ok_or_else(|| format!("S{index} is not deleted: {outcome:?}"))
+    });
+}
+
+/// Acknowledges every delivery until the consumers are idle. The model then knows that they have
+/// skipped nothing.
+pub fn drain_consumers(world: &mut World) {
+    let mut consumers = Vec::new();
+    for index in live_streams(world).into_iter().filter(|it| world.streams[*it].is_strict()) {
+        let all = world.streams[index].consumers.iter().enumerate();
+        consumers.extend(all.filter(|(_, it)| it.created.is_some()).map(|(at, _)| (index, at)));
+    }
+    // A NAK delay ends later by as much as the clock of its leader was ahead.
+    for machine in &world.machines {
+        machine.process.iter().for_each(|it| it.ring.jump_clock(world.skew));
+    }
+    world.skew *= 2;
+    eventually(world, |world| {
+        while !world.deliveries.is_empty() {
+            acknowledge_next(world, Some(Ack::Done));
+        }
+        consumers.retain(|&(index, consumer)| {
+            let info = insist(world, index, &Request::ConsumerInfo(consumer));
+            world.send(index, Request::Pull { consumer, batch: 32 });
+            info["num_pending"] != 0 || info["num_ack_pending"] != 0
+        });
+        consumers.is_empty().then_some(()).ok_or_else(|| format!("{consumers:?} do not drain"))
+    });
+}
+
+/// Repeats an attempt until it succeeds.
+fn eventually<T>(world: &mut World, mut attempt: impl FnMut(&mut World) -> Result<T, String>) -> T {
+    let deadline = world.now() + RECOVERY_TIMEOUT;
+    loop {
+        match attempt(world) {
+            Ok(value) => return value,
+            Err(problem) => {
+                tracing::info!("{:.4?} waiting: {problem}", world.elapsed());
+                assert!(world.now() < deadline, "no recovery: {problem}");
+            }
+        }
+        world.run_for(POLL_INTERVAL);
+    }
+}
+
+fn insist(world: &mut World, index: usize, request: &Request) -> Value {
+    eventually(world, |world| match world.call(index, request.clone()) {
+        Some(Ok(body)) => Ok(body),
+        other => Err(format!("S{index} {request:?} gets {other:?}")),
+    })
+}
+
+fn healthy_reports(world: &mut World) -> Result<Vec<JetStreamReport>, String> {
+    let mut reports = Vec::new();
+    for server in 0..world.machines.len() {
+        let machine = &mut world.machines[server];
+        machine.start(&mut world.sim);
+        let process = machine.process.as_ref().filter(|it| it.is_running());
+        let report = process.ok_or(format!("n{server} is shutting down"))?.report(&mut world.sim);
+        if report.problems.iter().any(|it| it.error.contains("was removed")) {
+            // It joins as a new member when it restarts.
+            world.kill(server, false);
+        }
+        reports.push(report);
+    }
+    let mut problems =
+        reports.iter().enumerate().filter_map(|(at, it)| Some((at, it.problems.first()?)));
+    match problems.next() {
+        Some((server, problem)) => Err(format!("n{server}: {}", problem.error)),
+        None => Ok(reports),
+    }
+}
+
+/// Gets every sequence and every key. The model checks the responses.
+fn read_back(world: &mut World, index: usize) {
+    let last = insist(world, index, &Request::Info)["state"]["last_seq"].as_u64().unwrap();
+    let stream = &world.streams[index];
+    // A damaged WAL makes an unreplicated stream skip as many sequences as it could have held.
+    let last =
+        if stream.is_strict() { last } else { last.min(stream.messages.writes.len() as u64) };
+    let mut requests: Vec<_> = (1..=last).map(Request::Get).collect();
+    if matches!(stream.spec.kind, Kind::KeyValue(_)) {
+        requests.extend((0..SUBJECTS).map(Request::GetLast));
+    }
+    eventually(world, |world| {
+        let first = world.calls.len();
+        requests.drain(..).for_each(|request| _ = world.send(index, request));
+        world
+            .run_until(TIMEOUT, |it| it.calls[first..].iter().rev().all(|it| it.outcome.is_some()));
+        let failed = world.calls[first..].iter().filter(|it| !it.has_read());
+        requests.extend(failed.map(|it| it.request.clone()));
+        requests.first().map_or(Ok(()), |it| Err(format!("S{index} {it:?} fails")))
+    });
+}
+
+/// Checks that a stream accepts a write.
+fn probe(world: &mut World, index: usize) -> Result<(), String> {
+    let messages = &mut world.streams[index].messages;
+    messages.new_write(0, 0, &mut world.rng);
+    let request = Request::Publish(messages.writes.len() - 1);
+    match world.call(index, request) {
+        Some(Ok(_)) => Ok(()),
+        other => Err(format!("a publish to S{index} gets {other:?}")),
+    }
+}
+
+/// Checks that a stream has all its replicas, and that they have the same state.
+fn compare_replicas(stream: &Stream, reports: &[JetStreamReport]) -> Result<(), String> {
+    let name = &stream.name;
+    let replicas: Vec<_> =
+        reports.iter().filter_map(|it| it.details.get("APP")?.streams.get(name)).collect();
+    let states: Vec<_> = replicas.iter().map(|it| summary(it)).collect();
+    if states.windows(2).any(|pair| pair[0] != pair[1]) {
+        return Err(format!("the replicas of {name} differ: {}", json!(states)));
+    }
+    let is_complete = match replicas.first() {
+        None => stream.phase == Phase::Deleted,
+        Some(_) if stream.phase == Phase::Deleted => false,
+        // A removed peer is not replaced by itself.
+        Some(first) => {
+            first["cluster"]["desired"].is_null()
+                && (first["config"]["num_replicas"] == replicas.len()
+                    || stream.has_unreliable_server())
+        }
+    };
+    is_complete.then_some(()).ok_or_else(|| format!("{name} has the replicas {}", json!(replicas)))
+}
+
+/// The state of a replica that does not depend on its role.
+fn summary(replica: &Value) -> Value {
+    let consumer = |it: &Value| {
+        let pairs = ["delivered", "ack_floor"].map(|pair| &it[pair]);
+        json!([
+            it["name"],
+            pairs.map(|it| [&it["stream_seq"], &it["consumer_seq"]]),
+            it["num_ack_pending"]
+        ])
+    };
+    let mut consumers: Vec<_> =
+        replica["consumer_detail"].as_array().into_iter().flatten().map(consumer).collect();
+    consumers.sort_by_key(Value::to_string);
+    let state = ["messages", "bytes", "first_seq", "last_seq"].map(|it| &replica["state"][it]);
+    json!([state, consumers])
+}

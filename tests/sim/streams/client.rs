@@ -1,0 +1,103 @@
+//! A NATS client's connection. Each request has a number, which its responses carry.
+
+use std::net::SocketAddr;
+
+use ring::sim::{Peer, SimWorld};
+
+use super::machine::Machine;
+use super::process::CLIENT_PORT;
+use crate::wire::{self, Delivered, ServerOp};
+
+pub struct Client {
+    peer: Peer,
+    /// The id of the process that it has connected to.
+    pub process: u64,
+    inbox: String,
+    unread: Vec<u8>,
+}
+
+/// A message to publish.
+#[derive(Default)]
+pub struct Message {
+    pub subject: String,
+    /// Header lines, each with its line ending.
+    pub headers: String,
+    pub payload: Vec<u8>,
+}
+
+/// A response to a request, or a delivery to a pull request.
+pub struct Response {
+    pub request: usize,
+    pub subject: String,
+    pub reply: Option<String>,
+    /// The code of a status message.
+    pub status: Option<u64>,
+    pub payload: Vec<u8>,
+}
+
+impl Client {
+    /// `None` if the server is down. `number` must be unique.
+    pub fn connect(world: &SimWorld, to: &Machine, user: &str, number: u64) -> Option<Self> {
+        let process = to.process.as_ref()?.id;
+        let (peer, inbox) =
+            (world.dial(SocketAddr::new(to.ip, CLIENT_PORT)), format!("_INBOX.{number}"));
+        let options = r#""verbose":false,"headers":true,"no_responders":true"#;
+        let login = format!(r#""user":"{user}","pass":"{user}""#);
+        peer.send(format!("CONNECT {{{options},{login}}}\r\nSUB {inbox}.* all\r\n").as_bytes());
+        Some(Self { peer, process, inbox, unread: Vec::new() })
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.peer.ended().is_some()
+    }
+
+    pub fn request(&self, number: usize, message: &Message) {
+        self.publish(&format!("{}.{number}", self.inbox), message);
+    }
+
+    /// A delivery has the subject of its message, so only its subscription identifies the request.
+    pub fn pull(&self, number: usize, message: &Message) {
+        let reply = format!("{}.pull.{number}", self.inbox);
+        self.peer.send(format!("SUB {reply} {number}\r\n").as_bytes());
+        self.publish(&reply, message);
+    }
+
+    pub fn publish(&self, reply: &str, Message { subject, headers, payload }: &Message) {
+        let head = if headers.is_empty() {
+            format!("PUB {subject} {reply} {}\r\n", payload.len())
+        } else {
+            let block = format!("NATS/1.0\r\n{headers}\r\n");
+            let (len, total) = (block.len(), block.len() + payload.len());
+            format!("HPUB {subject} {reply} {len} {total}\r\n{block}")
+        };
+        self.peer.send(&[head.as_bytes(), payload, b"\r\n"].concat());
+    }
+
+    pub fn read(&mut self, responses: &mut Vec<Response>) {
+        let fresh = self.peer.take();
+        if fresh.is_empty() {
+            return;
+        }
+        self.unread.extend_from_slice(&fresh);
+        self.unread = wire::for_each_op(std::mem::take(&mut self.unread), |op| match op {
+            ServerOp::Message(message) => responses.push(Response::new(message)),
+            ServerOp::Ping => self.peer.send(b"PONG\r\n"),
+            ServerOp::Error(text) => assert!(text.contains("Timeout"), "a client gets {text}"),
+            ServerOp::Info(_) | ServerOp::Ok | ServerOp::Pong => {}
+        });
+    }
+}
+
+impl Response {
+    fn new(message: &Delivered<'_>) -> Self {
+        let from_subject = || message.subject.rsplit('.').next().unwrap().parse().unwrap();
+        let code = message.headers.and_then(|it| it.strip_prefix(b"NATS/1.0 "));
+        Self {
+            request: message.sid.parse().unwrap_or_else(|_| from_subject()),
+            subject: message.subject.to_owned(),
+            reply: message.reply.map(str::to_owned),
+            status: code.map(|it| std::str::from_utf8(&it[..3]).unwrap().parse().unwrap()),
+            payload: message.payload.to_vec(),
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! A host: its disk, and its server process while that runs.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use ring::file::Disk;
+use ring::sim::{Rng, SimDisk};
+use ring::{FileOp, Time};
+use storage::{Directory, Store};
+
+use super::plan::Plan;
+use super::process::{CLIENT_PORT, Process, ROUTE_PORT, Sim};
+
+const STORE: &str = "/store";
+
+pub struct Machine {
+    pub name: String,
+    pub ip: IpAddr,
+    pub disk: SimDisk,
+    pub process: Option<Process>,
+    pub faults: DiskState,
+    /// The process is killed when the disk's mutation count reaches this.
+    pub crash_at: Option<u64>,
+    config: String,
+    shards: usize,
+    shards_max: usize,
+    rng: Rng,
+}
+
+/// The faults that a disk has had.
+#[derive(Default)]
+pub struct DiskState {
+    pub is_full: bool,
+    /// An operation of this process may have failed, which only a restart repairs.
+    pub has_failed: bool,
+    /// Recovery may report damage.
+    pub is_corrupt: bool,
+    /// The other copy must stay intact.
+    pub has_corrupt_manifest: bool,
+}
+
+impl Machine {
+    pub fn new(index: usize, plan: &Plan, sim: &Sim) -> Self {
+        let (name, ip) = (format!("n{index}"), ip_of(index));
+        let (disk, mut rng) = (sim.world().disk(ip), sim.world().rng(&name));
+        disk.ignore_syncs(plan.ignores_sync);
+        Self {
+            config: config(&name, ip, plan),
+            name,
+            ip,
+            disk,
+            process: None,
+            faults: DiskState::default(),
+            crash_at: None,
+            shards: rng.between(1, plan.shards_max),
+            shards_max: plan.shards_max,
+            rng,
+        }
+    }
+
+    /// Starts the server, sometimes with another shard count. It stays down if its disk is full or
+    /// loses power during recovery.
+    pub fn start(&mut self, sim: &mut Sim) {
+        if self.process.is_some() {
+            return;
+        }
+        if self.rng.happens(1_500) {
+            self.shards = self.rng.between(1, self.shards_max);
+        }
+        tracing::info!("{} starts with {} shards", self.name, self.shards);
+        let stores = self.recover(sim.world().now());
+        if self.disk.is_off() || (self.faults.is_full && stores.is_err()) {
+            tracing::info!("{} fails to start", self.name);
+            drop(stores);
+            return self.disk.crash();
+        }
+        let stores = stores.unwrap_or_else(|error| panic!("{} cannot start: {error}", self.name));
+        let damage: Vec<_> = stores.iter().flat_map(Store::damage).collect();
+        assert!(self.faults.is_corrupt || damage.is_empty(), "{} finds {damage:?}", self.name);
+        let config = format!("{}\nshards: {}", self.config, self.shards);
+        self.process = Some(Process::start(sim, self.ip, &config, stores, &mut self.rng));
+    }
+
+    fn recover(&mut self, now: Time) -> Result<Vec<Store>, storage::Error> {
+        let options = storage::Options::tiny(STORE.into(), self.rng.any());
+        if !self.faults.is_corrupt {
+            self.verify(&options);
+        }
+        let directory = Directory::open(Arc::new(self.disk.clone()), options, self.shards)?;
+        (0..self.shards).map(|shard| Store::open(&directory, shard, now)).collect()
+    }
+
+    /// Checks the files. A server would rebuild an index or fetch a segment, and hide the defect.
+    fn verify(&self, options: &storage::Options) {
+        // It fails if the store is yet to be created.
+        let Ok(found) = storage::verify(Arc::new(self.disk.clone()), options, &mut |_, _| {})
+        else {
+            return;
+        };
+        // A crash may tear the copy of the manifest that is being written.
+        let is_intact = found.errors.iter().all(|it| it.to_string().contains("manifest"));
+        assert!(is_intact && found.lost.is_empty(), "{} has {found:?}", self.name);
+    }
+
+    /// Ends the process, with or without the page cache.
+    pub fn kill(&mut self, sim: &mut Sim, loses_power: bool) {
+        tracing::info!("{} {}", self.name, if loses_power { "loses power" } else { "exits" });
+        match self.process.take() {
+            Some(process) => process.kill(sim, loses_power),
+            None if loses_power => self.disk.lose_power(),
+            None => self.disk.crash(),
+        }
+        self.disk.set_error_rate(0);
+        (self.crash_at, self.faults.has_failed) = (None, false);
+    }
+
+    /// Ends the process if its time has come. Returns whether it has.
+    pub fn poll_exit(&mut self, sim: &mut Sim) -> bool {
+        let Some(process) = &mut self.process else { return false };
+        let is_off = self.disk.is_off();
+        let exits = is_off
+            || self.crash_at.is_some_and(|at| at <= self.disk.counts().mutations)
+            || process.poll_shutdown(sim);
+        if exits {
+            self.kill(sim, is_off);
+        }
+        exits
+    }
+
+    /// Replaces the disk of a server that is down.
+    pub fn wipe(&mut self) {
+        self.disk.run(FileOp::RemoveDirectory { path: STORE.into() });
+        self.disk.run(FileOp::SyncDirectory { path: "/".into() });
+    }
+
+    /// Flips a bit in a file of this class.
+    pub fn flip_bit(&mut self, class: &str) -> Option<PathBuf> {
+        let mut files = self.disk.files();
+        files.retain(|(path, size)| *size > 0 && class_of(path) == Some(class));
+        let (path, _) = files.get(self.rng.below(files.len()))?;
+        let used = self.disk.content(path).iter().rposition(|byte| *byte != 0).unwrap_or(0);
+        self.disk.damage(path, self.rng.between(0, used));
+        self.faults.is_corrupt = true;
+        self.faults.has_corrupt_manifest |= class == "manifest";
+        Some(path.clone())
+    }
+}
+
+/// The kind of data in a file.
+pub fn class_of(path: &Path) -> Option<&str> {
+    let is_manifest = path.file_name()?.to_str()?.starts_with("manifest");
+    if is_manifest { Some("manifest") } else { path.extension()?.to_str() }
+}
+
+fn ip_of(index: usize) -> IpAddr {
+    Ipv4Addr::new(10, 0, 0, u8::try_from(index + 1).unwrap()).into()
+}
+
+fn config(name: &str, ip: IpAddr, plan: &Plan) -> String {
+    let standalone = format!(
+        "server_name: {name}
+        listen: \"{ip}:{CLIENT_PORT}\"
+        jetstream {{ store_dir: \"{STORE}\", max_memory_store: 1GB, max_file_store: 1GB }}
+        accounts {{
+            APP {{ jetstream: enabled, users: [{{ user: app, password: app }}] }}
+            SYS {{ users: [{{ user: sys, password: sys }}] }}
+        }}
+        system_account: SYS"
+    );
+    if plan.servers == 1 {
+        return standalone;
+    }
+    let routes = (0..plan.servers).map(|it| format!("\"nats://{}:{ROUTE_PORT}\"", ip_of(it)));
+    let routes = routes.collect::<Vec<_>>().join(", ");
+    format!(
+        "{standalone}
+        cluster {{
+            name: C, listen: \"{ip}:{ROUTE_PORT}\", routes: [{routes}]
+            pool_size: 1, ping_interval: \"2s\"
+        }}"
+    )
+}

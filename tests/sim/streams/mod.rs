@@ -1,0 +1,95 @@
+//! Whole servers with JetStream under faults, checked against an independent model.
+//!
+//! A run has a few rounds. In each, clients work while faults strike; then the faults stop, the
+//! servers must become healthy, and everything that they store is compared with the model.
+//!
+//! `STREAM_SIM_SEEDS=0..1000` runs a range and lists all failures. `SEED=7` replays one, and
+//! prints its faults, requests, responses and server logs. `STREAM_SIM_FAULTS=Pause,Scale` allows
+//! only those faults.
+
+#![allow(clippy::print_stderr, reason = "a failure names its seed")]
+
+mod audit;
+mod client;
+mod log;
+mod machine;
+mod model;
+mod nemesis;
+mod plan;
+mod process;
+mod request;
+mod workload;
+mod world;
+
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+
+use support::scaled;
+
+use self::nemesis::Fault;
+use self::plan::Plan;
+use self::world::{Coverage, World};
+use crate::cluster::range;
+
+#[test]
+fn a_standalone_server_keeps_its_promises() {
+    run_seeds("streams::a_standalone", 0..scaled(8, 200), Plan::standalone);
+}
+
+#[test]
+fn a_cluster_keeps_its_promises() {
+    run_seeds("streams::a_cluster", 0..scaled(4, 100), Plan::cluster);
+}
+
+#[test]
+fn the_same_seed_gives_the_same_run() {
+    let plan = Plan { rounds: 1, ..Plan::cluster(0) };
+    assert_eq!(World::run(&plan).0, World::run(&plan).0);
+}
+
+/// Shows that the simulation can fail, and that every class of fsync is needed.
+#[test]
+fn ignoring_any_class_of_fsync_is_detected() {
+    let classes: [(&str, fn(&Path) -> bool); 5] = [
+        ("WAL", |path| machine::class_of(path) == Some("wal")),
+        ("segment", |path| machine::class_of(path) == Some("seg")),
+        ("index", |path| machine::class_of(path) == Some("idx")),
+        ("manifest", |path| machine::class_of(path) == Some("manifest")),
+        ("directory", |path| path.ends_with("segments")),
+    ];
+    for (class, ignores_sync) in classes {
+        let faults = vec![Fault::PowerLoss];
+        let plan = |seed| Plan { faults: faults.clone(), ignores_sync, ..Plan::standalone(seed) };
+        let failed = (0..50).find(|seed| try_run(&plan(*seed)).is_err());
+        let seed = failed.unwrap_or_else(|| panic!("{class} syncs have no effect"));
+        // The missing fsync must be the only reason.
+        World::run(&Plan { ignores_sync: |_| false, ..plan(seed) });
+    }
+}
+
+/// Runs the seeds that the environment selects, or else the usual ones.
+fn run_seeds(name: &str, usual: Range<u64>, plan: fn(u64) -> Plan) {
+    if let Some(seeds) = range("SEED") {
+        return seeds.for_each(|seed| log::printing(|| drop(World::run(&plan(seed)))));
+    }
+    let (mut coverage, mut failures) = (Coverage::default(), Vec::new());
+    for seed in range("STREAM_SIM_SEEDS").unwrap_or(usual) {
+        match try_run(&plan(seed)) {
+            Ok(covered) => coverage.merge(covered),
+            Err(error) => {
+                eprintln!("replay: SEED={seed} cargo test --test sim {name} -- --nocapture");
+                failures.push(format!("SEED={seed}: {error:.300}"));
+            }
+        }
+    }
+    eprintln!("{name}: {coverage:?}");
+    assert!(failures.is_empty(), "{name}: {} failed\n{}", failures.len(), failures.join("\n"));
+}
+
+fn try_run(plan: &Plan) -> Result<Coverage, String> {
+    catch_unwind(AssertUnwindSafe(|| World::run(plan).1)).map_err(|panic| {
+        let text = panic.downcast_ref::<&str>().map(ToString::to_string);
+        text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default()
+    })
+}

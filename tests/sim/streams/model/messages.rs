@@ -1,0 +1,171 @@
+//! The messages of one stream: which write has which sequence, and what may have removed it.
+
+use std::collections::BTreeMap;
+
+use ring::sim::Rng;
+
+use super::{Span, Tick, Watermark};
+
+pub struct Messages {
+    pub name: String,
+    pub(super) is_strict: bool,
+    /// A limit may remove any message.
+    has_limits: bool,
+    /// A write's id is its index.
+    pub writes: Vec<Write>,
+    /// Write ids by sequence.
+    pub stored: BTreeMap<u64, usize>,
+    pub last_seq: Watermark,
+    /// Every removal that was requested, and when it was confirmed.
+    removals: Vec<(Removal, Option<Tick>)>,
+    /// When each sequence was first known to be removed.
+    removed: BTreeMap<u64, Tick>,
+}
+
+pub struct Write {
+    pub subject: usize,
+    pub payload: Vec<u8>,
+    /// Whether it has a message id, so that it may be retried.
+    pub has_id: bool,
+    /// The expected last sequence of its subject.
+    pub expected: Option<u64>,
+    pub sent: Tick,
+    /// The attempts that have not been rejected.
+    pub attempts: u32,
+    /// Its sequence, and when that was first revealed.
+    pub revealed: Option<(u64, Tick)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Removal {
+    Message(u64),
+    /// A purge below a sequence, or of everything.
+    Purge {
+        below: Option<u64>,
+        subject: Option<usize>,
+    },
+}
+
+impl Messages {
+    pub(super) fn new(name: &str, has_limits: bool) -> Self {
+        let (name, (writes, stored, last_seq, removals, removed)) =
+            (name.to_owned(), Default::default());
+        Self { name, is_strict: true, has_limits, writes, stored, last_seq, removals, removed }
+    }
+
+    /// Makes a write whose payload starts with its id.
+    pub fn new_write(&mut self, subject: usize, len: usize, rng: &mut Rng) -> &mut Write {
+        let mut payload = format!("{} {} ", self.writes.len(), self.name).into_bytes();
+        while payload.len() < len {
+            payload.extend_from_slice(&rng.any().to_le_bytes());
+        }
+        let (expected, revealed) = (None, None);
+        let (has_id, sent, attempts) = (false, Tick::MAX, 0);
+        self.writes.push(Write { subject, payload, has_id, expected, sent, attempts, revealed });
+        self.writes.last_mut().unwrap()
+    }
+
+    pub fn on_attempt(&mut self, now: Tick, id: usize) {
+        let write = &mut self.writes[id];
+        write.sent = write.sent.min(now);
+        write.attempts += 1;
+    }
+
+    pub fn on_rejected(&mut self, id: usize) {
+        let write = &mut self.writes[id];
+        write.attempts -= 1;
+        let is_stored = write.attempts == 0 && write.revealed.is_some();
+        assert!(!is_stored, "{}: write {id} was stored, and then rejected", self.name);
+    }
+
+    /// A PubAck, a get or a delivery has revealed the sequence of a write.
+    pub fn on_stored(&mut self, now: Tick, id: usize, seq: u64) {
+        let (name, write) = (&self.name, &mut self.writes[id]);
+        assert!(write.attempts > 0, "{name}: write {id} was rejected, but is at {seq}");
+        if self.is_strict {
+            let (first, _) = *write.revealed.get_or_insert((seq, now));
+            assert!(first == seq, "{name}: write {id} is at both {first} and {seq}");
+            let other = *self.stored.entry(seq).or_insert(id);
+            assert!(other == id, "{name}: sequence {seq} was write {other}, and is now {id}");
+            let used = self.last_seq.at(write.sent);
+            assert!(seq > used, "{name}: write {id} is at {seq}, but was sent after {used}");
+        }
+        self.last_seq.raise(now, seq);
+    }
+
+    /// A get or a delivery has returned a message.
+    pub fn on_found(&mut self, span: Span, seq: u64, subject: &str, payload: &[u8]) {
+        let name = &self.name;
+        let id = payload.split(|byte| *byte == b' ').next().map(String::from_utf8_lossy);
+        let id = id.and_then(|id| id.parse::<usize>().ok()).filter(|id| {
+            let write = self.writes.get(*id);
+            write.is_some_and(|it| it.payload == payload && self.subject(it.subject) == subject)
+        });
+        let id = id.unwrap_or_else(|| panic!("{name}: nobody has published what is at {seq}"));
+        let was_removed = self.removed.get(&seq).is_some_and(|at| *at < span.sent);
+        assert!(!(was_removed && self.is_strict), "{name}: removed message {seq} is back");
+        self.on_stored(span.received, id, seq);
+    }
+
+    /// A get has not found a message.
+    pub fn on_missing(&mut self, span: Span, seq: u64) {
+        if self.is_strict && seq <= self.last_seq.at(span.sent) {
+            assert!(self.may_be_removed(seq), "{}: message {seq} is lost", self.name);
+            self.removed.entry(seq).or_insert(span.received);
+        }
+    }
+
+    pub fn on_info(&mut self, span: Span, last_seq: u64) {
+        if self.is_strict {
+            self.last_seq.observe(span, last_seq, format_args!("{}: last_seq", self.name));
+        }
+    }
+
+    /// Records a removal before it is requested, and returns its id.
+    pub fn new_removal(&mut self, removal: Removal) -> usize {
+        self.removals.push((removal, None));
+        self.removals.len() - 1
+    }
+
+    pub fn removal(&self, id: usize) -> Removal {
+        self.removals[id].0
+    }
+
+    pub fn on_removed(&mut self, span: Span, id: usize) {
+        self.removals[id].1 = Some(span.received);
+        let removed = match self.removal(id) {
+            Removal::Message(seq) => vec![seq],
+            Removal::Purge { below, subject } => (1..=self.last_seq.at(span.sent))
+                .filter(|seq| below.is_none_or(|below| *seq < below))
+                .filter(|seq| {
+                    subject.is_none() || self.write_at(*seq).map(|it| it.subject) == subject
+                })
+                .collect(),
+        };
+        for seq in removed {
+            self.removed.entry(seq).or_insert(span.received);
+        }
+    }
+
+    pub fn may_be_removed(&self, seq: u64) -> bool {
+        let covers = |(removal, confirmed): &(Removal, Option<Tick>)| match *removal {
+            Removal::Message(removed) => removed == seq,
+            Removal::Purge { below, subject } => {
+                below.is_none_or(|below| seq < below)
+                    && self.write_at(seq).is_none_or(|write| {
+                        subject.is_none_or(|subject| subject == write.subject)
+                            && confirmed.is_none_or(|at| write.sent < at)
+                    })
+            }
+        };
+        self.has_limits || self.removals.iter().any(covers)
+    }
+
+    pub fn write_at(&self, seq: u64) -> Option<&Write> {
+        self.stored.get(&seq).map(|id| &self.writes[*id])
+    }
+
+    pub fn subject(&self, index: usize) -> String {
+        format!("{}.{index}", self.name)
+    }
+}

@@ -1,0 +1,164 @@
+//! What the clients have been promised, from their requests and responses alone. It shares no code
+//! with the server.
+//!
+//! A request without a response may take effect at any later time, or never. A response binds every
+//! request that is sent after it has been received.
+
+mod consumer;
+mod kv;
+mod messages;
+
+use std::collections::BTreeSet;
+
+pub use self::consumer::{Ack, Consumer, Delivery};
+pub use self::kv::Register;
+pub use self::messages::{Messages, Removal};
+
+/// A position in the total order of the clients' sends and receives.
+pub type Tick = u64;
+
+/// When a request was sent, and when its response was received.
+#[derive(Clone, Copy, Debug)]
+pub struct Span {
+    pub sent: Tick,
+    pub received: Tick,
+}
+
+/// The number of subjects of each stream.
+pub const SUBJECTS: usize = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Log,
+    WorkQueue,
+    /// A bucket with this history depth.
+    KeyValue(usize),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Creating,
+    Live,
+    Deleting,
+    Deleted,
+}
+
+/// The configuration of a stream.
+#[derive(Clone, Copy, Debug)]
+pub struct Spec {
+    pub kind: Kind,
+    pub is_memory: bool,
+    pub is_compressed: bool,
+    pub replicas: usize,
+}
+
+pub struct Stream {
+    pub name: String,
+    pub spec: Spec,
+    pub phase: Phase,
+    pub messages: Messages,
+    pub consumers: Vec<Consumer>,
+    /// By subject, for a bucket.
+    pub keys: [Register; SUBJECTS],
+    /// The lowest replica count that has ever been requested.
+    replicas_min: usize,
+    /// The servers that may have lost their replica since the cluster was last healthy.
+    casualties: BTreeSet<usize>,
+    /// The server whose replica may be lost at any time, through corruption or a removal.
+    unreliable: Option<usize>,
+}
+
+impl Stream {
+    pub fn new(name: String, spec: Spec) -> Self {
+        Self {
+            messages: Messages::new(&name, matches!(spec.kind, Kind::KeyValue(_))),
+            name,
+            spec,
+            phase: Phase::Creating,
+            consumers: Vec::new(),
+            keys: Default::default(),
+            replicas_min: spec.replicas,
+            casualties: BTreeSet::new(),
+            unreliable: None,
+        }
+    }
+
+    /// Whether it must keep all its promises. Otherwise only its payloads are checked.
+    pub const fn is_strict(&self) -> bool {
+        self.messages.is_strict
+    }
+
+    /// Checks the history so far, and allows any loss from now on.
+    pub fn relax(&mut self) {
+        self.check_keys();
+        self.messages.is_strict = false;
+    }
+
+    pub fn check_keys(&self) {
+        for (subject, key) in self.keys.iter().enumerate().filter(|_| self.is_strict()) {
+            key.check(subject, &self.messages);
+        }
+    }
+
+    pub fn on_scaling(&mut self, replicas: usize) {
+        self.replicas_min = self.replicas_min.min(replicas);
+        self.check_casualties();
+    }
+
+    /// A server has lost its replica, if it had one.
+    pub fn on_casualty(&mut self, server: usize) {
+        self.casualties.insert(server);
+        self.check_casualties();
+    }
+
+    pub fn on_unreliable(&mut self, server: usize) {
+        self.unreliable = Some(server);
+        self.on_casualty(server);
+    }
+
+    /// Every lost replica has been rebuilt.
+    pub fn on_healthy(&mut self) {
+        self.casualties = self.unreliable.into_iter().collect();
+    }
+
+    pub const fn has_unreliable_server(&self) -> bool {
+        self.unreliable.is_some()
+    }
+
+    /// Half of the replicas have every committed write between them.
+    fn check_casualties(&mut self) {
+        if self.is_strict() && self.casualties.len() > self.replicas_min / 2 {
+            tracing::info!("{} may lose data from now on", self.name);
+            self.relax();
+        }
+    }
+}
+
+/// A number that may only grow, and when each of its values was revealed.
+#[derive(Debug, Default)]
+pub struct Watermark(Vec<(Tick, u64)>);
+
+impl Watermark {
+    pub fn raise(&mut self, now: Tick, value: u64) {
+        if value > self.latest() {
+            self.0.push((now, value));
+        }
+    }
+
+    /// The highest value that was revealed before `tick`.
+    pub fn at(&self, tick: Tick) -> u64 {
+        let known = &self.0[..self.0.partition_point(|(at, _)| *at < tick)];
+        known.last().map_or(0, |(_, value)| *value)
+    }
+
+    pub fn latest(&self) -> u64 {
+        self.at(Tick::MAX)
+    }
+
+    /// Checks and records the result of a linearizable read.
+    pub fn observe(&mut self, span: Span, value: u64, what: std::fmt::Arguments<'_>) {
+        let known = self.at(span.sent);
+        assert!(value >= known, "{what} went back from {known} to {value}");
+        self.raise(span.received, value);
+    }
+}

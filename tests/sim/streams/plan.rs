@@ -1,0 +1,70 @@
+//! What a seed selects. Each run has only a few kinds of faults, because one can mask another.
+
+use std::path::Path;
+use std::time::Duration;
+
+use ring::sim::{DiskFaults, Faults, Rng, SimOptions};
+
+use super::nemesis::Fault;
+
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub world: SimOptions,
+    pub servers: usize,
+    /// Each start of a server picks a shard count up to this.
+    pub shards_max: usize,
+    pub rounds: usize,
+    pub faults: Vec<Fault>,
+    /// The only server whose data is ever damaged or given up, so that a quorum keeps it.
+    pub victim: usize,
+    /// The files and directories whose syncs have no effect.
+    pub ignores_sync: fn(&Path) -> bool,
+}
+
+impl Plan {
+    pub fn standalone(seed: u64) -> Self {
+        Self::new(seed, 1, &[Fault::LOCAL])
+    }
+
+    pub fn cluster(seed: u64) -> Self {
+        Self::new(seed, if seed % 5 == 4 { 5 } else { 3 }, &[Fault::LOCAL, Fault::DISTRIBUTED])
+    }
+
+    fn new(seed: u64, servers: usize, kinds: &[&[Fault]]) -> Self {
+        let mut rng = Rng::new(seed).fork("plan");
+        let mut faults = kinds.concat();
+        if let Ok(names) = std::env::var("STREAM_SIM_FAULTS") {
+            faults.retain(|fault| names.split(',').any(|name| name == format!("{fault:?}")));
+        }
+        rng.shuffle(&mut faults);
+        faults.truncate(rng.between(2, 7));
+        Self {
+            world: SimOptions { seed, faults: timing(seed, &mut rng), ..SimOptions::default() },
+            servers,
+            shards_max: [1, 1, 2, 3][rng.below(if servers == 5 { 3 } else { 4 })],
+            rounds: if servers == 1 { 3 } else { 2 },
+            faults,
+            victim: rng.below(servers),
+            ignores_sync: |_| false,
+        }
+    }
+}
+
+/// Latencies, with either the disk or the network as the slower one, and sometimes fragmentation.
+fn timing(seed: u64, rng: &mut Rng) -> Faults {
+    let mut latency = || Duration::from_micros([100, 1_000, 8_000][rng.below(3)]);
+    let (network, disk) = (latency(), latency());
+    let base = if rng.happens(1_500) { Faults::lossless(seed) } else { Faults::NONE };
+    Faults {
+        latency_min: network / 5,
+        latency_max: network,
+        disk: DiskFaults { latency_min: disk / 10, latency_max: disk, ..DiskFaults::NONE },
+        ..base
+    }
+}
+
+/// A duration from 1/4096 of `max` up to `max`, with each order of magnitude equally likely.
+pub fn random_span(rng: &mut Rng, max: Duration) -> Duration {
+    let limit = u64::try_from(max.as_nanos()).unwrap() >> rng.below(12);
+    Duration::from_nanos(limit / 2 + rng.below_u64(limit / 2))
+}

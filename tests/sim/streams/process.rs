@@ -1,0 +1,238 @@
+//! A server process: its shards, their stores and its mesh, from a configuration file.
+
+use std::cell::Cell;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use ring::sim::{Node, RingId, Rng, SimRing, Simulation};
+use ring::{Doorbell, OwnedSocket, Ring};
+use ringmesh::base::ids::ShardId;
+use ringmesh::base::report::{JetStreamReport, JetStreamRequest, ReportRequest};
+use ringmesh::conn::EngineOptions;
+use ringmesh::jetstream::{JetStream, SharedState};
+use ringmesh::routing::mailbox::{self, ListenerKind};
+use ringmesh::server::mesh::{Mesh, MeshOptions};
+use ringmesh::shard::event_loop::Shard;
+use ringmesh::shard::{Engine, ShardCommand, Shared};
+use storage::Store;
+
+use crate::cluster::node::{ControlLoop, ShardHandles};
+
+pub const CLIENT_PORT: u16 = 4222;
+pub const ROUTE_PORT: u16 = 6222;
+
+pub type Sim = Simulation<Thread>;
+
+pub enum Thread {
+    Shard(Box<ShardThread>),
+    Control(Box<ControlLoop>),
+}
+
+impl Node for Thread {
+    fn turn(&mut self) -> io::Result<()> {
+        match self {
+            Self::Shard(shard) => shard.turn(),
+            Self::Control(control) => control.turn(),
+        }
+    }
+}
+
+/// As in production, the first shard accepts connections only once all have loaded their streams.
+pub struct ShardThread {
+    shard: Shard<SimRing>,
+    listeners: Vec<(OwnedSocket, ListenerKind)>,
+    has_started: bool,
+    startup: Rc<Startup>,
+}
+
+struct Startup {
+    shards: u16,
+    started: Cell<u16>,
+    first: Doorbell,
+}
+
+impl ShardThread {
+    fn turn(&mut self) -> io::Result<()> {
+        let Startup { shards, started, first } = &*self.startup;
+        if started.get() == *shards {
+            self.listeners.drain(..).for_each(|(it, kind)| self.shard.listen(it, kind, *shards));
+        }
+        self.shard.turn(Duration::MAX)?;
+        if !self.has_started && self.shard.engine_mut().has_started_jetstream() {
+            self.has_started = true;
+            started.set(started.get() + 1);
+            first.ring();
+        }
+        Ok(())
+    }
+}
+
+pub struct Process {
+    /// Differs between any two processes.
+    pub id: u64,
+    /// A ring that never turns, through which the process is killed.
+    pub ring: SimRing,
+    threads: Vec<RingId>,
+    /// The threads, while the process is paused.
+    paused: Vec<(RingId, Thread)>,
+    handles: ShardHandles,
+    has_mesh_ended: Arc<AtomicBool>,
+    shutdown: Shutdown,
+}
+
+enum Shutdown {
+    No,
+    /// The shards that have not handed their streams over yet hold a clone.
+    Resigning(Arc<()>),
+    Closing,
+}
+
+impl Process {
+    /// Starts one shard for each store.
+    pub fn start(
+        sim: &mut Sim,
+        ip: IpAddr,
+        config: &str,
+        stores: Vec<Store>,
+        rng: &mut Rng,
+    ) -> Self {
+        let (id, shards) = (rng.any(), u16::try_from(stores.len()).unwrap());
+        let (options, mesh) = derive_options(config, id, ip);
+        let ring = sim.world().ring_at(ip);
+        let rings: Vec<_> = stores.iter().map(|_| ring.sibling()).collect();
+        let bells: Vec<_> = rings.iter().map(SimRing::doorbell).collect();
+        let (mailboxes, commands) = mailbox::connect(shards);
+        let handles = ShardHandles(commands.into_iter().zip(bells.iter().cloned()).collect());
+        let (control, (events, notices)) = (ring.sibling(), mpsc::channel());
+        let startup = Rc::new(Startup { shards, started: Cell::new(0), first: bells[0].clone() });
+        let (shared, state) = (Arc::new(Shared::default()), SharedState::new(shards, id));
+        let mut listeners = listen(&ring, mesh.is_some());
+        let mut threads: Vec<_> = rings.iter().map(SimRing::id).collect();
+        for ((mut mail, ring), store) in mailboxes.into_iter().zip(rings).zip(stores) {
+            let (shard, now) = (mail.shard, ring.now());
+            let others = ShardId::first(shards).zip(&bells).filter(|(other, _)| *other != shard);
+            others.for_each(|(other, bell)| mail.set_bell(other, bell.clone()));
+            let (own, place) = (options.jetstream.clone().unwrap(), (Arc::clone(&state), shard));
+            let jetstream =
+                JetStream::open(own, place, store, &options.cluster_name, (rng.any(), now));
+            // No client has a hashed password.
+            let (hashing, shared) = (mpsc::sync_channel(1).0, Arc::clone(&shared));
+            let mut engine =
+                Engine::new(Arc::clone(&options), shared, mail, hashing, rng.any(), now);
+            let (events, bell) = (events.clone(), control.doorbell());
+            engine.set_event_sink(Box::new(move |event| {
+                // A standalone server has no receiver.
+                let _ = events.send(event);
+                bell.ring();
+            }));
+            engine.start_jetstream(jetstream.expect("the store has a catalog"));
+            let (ring_id, shard) = (ring.id(), Shard::new(ring, engine));
+            let (listeners, startup) = (std::mem::take(&mut listeners), Rc::clone(&startup));
+            let thread = ShardThread { shard, listeners, has_started: false, startup };
+            sim.add(ring_id, Thread::Shard(Box::new(thread)));
+        }
+        let mut has_mesh_ended = Arc::default();
+        if let Some(mesh) = mesh {
+            let mesh = Mesh::new(mesh, rng.any(), control.now());
+            let mut control = ControlLoop::new(control, mesh, notices, handles.clone());
+            control.drive_mesh(None);
+            has_mesh_ended = Arc::clone(&control.has_ended);
+            threads.push(control.ring.id());
+            sim.add(control.ring.id(), Thread::Control(Box::new(control)));
+        }
+        let (paused, shutdown) = (Vec::new(), Shutdown::No);
+        Self { id, ring, threads, paused, handles, has_mesh_ended, shutdown }
+    }
+
+    pub fn kill(self, sim: &mut Sim, loses_power: bool) {
+        if loses_power {
+            self.ring.power_off()
+        } else {
+            self.ring.kill()
+        }
+        self.threads.iter().for_each(|thread| drop(sim.remove(*thread)));
+    }
+
+    /// Like SIGSTOP: its kernel still accepts packets and completes writes.
+    pub fn pause(&mut self, sim: &mut Sim) {
+        self.paused.extend(self.threads.iter().filter_map(|id| Some((*id, sim.remove(*id)?))));
+    }
+
+    pub fn resume(&mut self, sim: &mut Sim) {
+        self.paused.drain(..).for_each(|(id, thread)| sim.add(id, thread));
+    }
+
+    /// Whether it is neither paused nor shutting down.
+    pub const fn is_running(&self) -> bool {
+        self.paused.is_empty() && matches!(self.shutdown, Shutdown::No)
+    }
+
+    /// Like SIGTERM. Call [`poll_shutdown`](Self::poll_shutdown) after each step.
+    pub fn shut_down(&mut self) {
+        if matches!(self.shutdown, Shutdown::No) {
+            let waiting = Arc::new(());
+            self.handles.broadcast(|| {
+                let held = Arc::clone(&waiting);
+                ShardCommand::StopJetStream(Box::new(move |()| drop(held)))
+            });
+            self.shutdown = Shutdown::Resigning(waiting);
+        }
+    }
+
+    /// Advances a shutdown, and returns whether the process exits.
+    pub fn poll_shutdown(&mut self, sim: &mut Sim) -> bool {
+        match &self.shutdown {
+            Shutdown::Resigning(waiting) if Arc::strong_count(waiting) == 1 => {
+                self.has_mesh_ended.store(true, Relaxed);
+                self.handles.broadcast(|| ShardCommand::End);
+                self.shutdown = Shutdown::Closing;
+                false
+            }
+            Shutdown::No | Shutdown::Resigning(_) => false,
+            Shutdown::Closing => self.threads.iter().all(|id| match sim.node(*id) {
+                Some(Thread::Shard(it)) => it.shard.engine_mut().has_ended(),
+                Some(Thread::Control(_)) => true,
+                None => false,
+            }),
+        }
+    }
+
+    /// What `/jsz` and `/healthz` would show, without the totals.
+    pub fn report(&self, sim: &mut Sim) -> JetStreamReport {
+        let (sender, receiver) = mpsc::channel();
+        let [accounts, streams, consumers, config, health] = [true; 5];
+        let details =
+            JetStreamRequest { accounts, streams, consumers, config, health, ..Default::default() };
+        self.handles.broadcast(|| {
+            let sender = sender.clone();
+            ShardCommand::Report {
+                request: ReportRequest { jetstream: Some(details.clone()), ..Default::default() },
+                respond: Box::new(move |it| sender.send(it.jetstream.unwrap()).unwrap()),
+            }
+        });
+        let mut reports = Vec::new();
+        let is_complete = |_: &mut Sim| {
+            reports.extend(receiver.try_iter());
+            reports.len() == self.handles.0.len()
+        };
+        sim.run_until(is_complete, 10_000).unwrap();
+        reports.into_iter().reduce(JetStreamReport::merge).unwrap()
+    }
+}
+
+fn derive_options(config: &str, id: u64, ip: IpAddr) -> (Arc<EngineOptions>, Option<MeshOptions>) {
+    let loaded = ringmesh::config::load_text(config.as_bytes()).unwrap();
+    let (engine, mesh) = ringmesh::server::derive_options(&loaded.options, &format!("N{id:016X}"));
+    (Arc::new(engine), mesh.map(|mesh| MeshOptions { interfaces: vec![ip], ..mesh }))
+}
+
+fn listen(ring: &SimRing, has_routes: bool) -> Vec<(OwnedSocket, ListenerKind)> {
+    let routes = has_routes.then_some((ROUTE_PORT, ListenerKind::Routes));
+    let all = [(CLIENT_PORT, ListenerKind::Clients)].into_iter().chain(routes);
+    all.map(|(port, kind)| (ring.listen(SocketAddr::new(ring.ip(), port)).unwrap().0, kind))
+        .collect()
+}

@@ -1,0 +1,150 @@
+//! What the clients do. They do not wait for responses, so requests overlap.
+
+use std::time::Duration;
+
+use super::audit;
+use super::model::{Ack, Consumer, Kind, Phase, Removal, SUBJECTS, Spec, Stream};
+use super::plan::random_span;
+use super::request::Request;
+use super::world::{TIMEOUT, World};
+
+/// The streams at the start of a round.
+const STREAMS: usize = 3;
+/// The requests for one bucket that may await their responses.
+const CONCURRENCY_MAX: usize = 8;
+
+/// Replaces the streams that may have lost data, on a healthy cluster.
+pub fn prepare(world: &mut World) {
+    for index in live_streams(world) {
+        if !world.streams[index].is_strict() {
+            audit::delete(world, index);
+        }
+    }
+    while live_streams(world).len() < STREAMS {
+        let index = new_stream(world);
+        audit::create(world, index);
+    }
+    world.calm_since = Some(world.next_tick());
+}
+
+pub fn live_streams(world: &World) -> Vec<usize> {
+    (0..world.streams.len()).filter(|it| world.streams[*it].phase == Phase::Live).collect()
+}
+
+/// A random stream that exists.
+pub fn pick_stream(world: &mut World) -> Option<usize> {
+    let live = live_streams(world);
+    live.get(world.rng.below(live.len())).copied()
+}
+
+/// Adds a stream to the model, and returns its index.
+pub fn new_stream(world: &mut World) -> usize {
+    let (index, servers, rng) = (world.streams.len(), world.machines.len(), &mut world.rng);
+    let bucket = Kind::KeyValue(rng.between(1, 3));
+    let kinds = [Kind::Log, bucket, Kind::WorkQueue, Kind::Log];
+    let spec = Spec {
+        kind: kinds[if index < 2 { index } else { rng.below(kinds.len()) }],
+        is_memory: rng.happens(2_000),
+        is_compressed: rng.happens(2_000),
+        replicas: [1, 3, 3, 3, servers][rng.below(5)].min(servers),
+    };
+    tracing::info!("S{index} is {spec:?}");
+    let mut stream = Stream::new(format!("S{index}"), spec);
+    if spec.kind != bucket {
+        stream.consumers.push(Consumer::new("A".into(), None, None));
+    }
+    if spec.kind == Kind::Log {
+        let filter = rng.happens(5_000).then(|| rng.below(SUBJECTS));
+        stream.consumers.push(Consumer::new("B".into(), filter, rng.happens(7_000).then_some(3)));
+    }
+    world.unreliable.into_iter().for_each(|server| stream.on_unreliable(server));
+    world.streams.push(stream);
+    index
+}
+
+/// Sends a few requests for one stream, and acknowledges some deliveries.
+pub fn act(world: &mut World) {
+    if let Some(index) = pick_stream(world) {
+        for _ in 0..world.rng.between(1, 3) {
+            let request = match world.streams[index].spec.kind {
+                Kind::KeyValue(_) if is_congested(world, index) => break,
+                Kind::KeyValue(_) => bucket_request(world, index),
+                Kind::Log | Kind::WorkQueue => stream_request(world, index),
+            };
+            world.send(index, request);
+        }
+    }
+    for _ in 0..world.rng.between(0, world.deliveries.len()) {
+        let ack = match world.rng.below(12) {
+            0..=4 => Some(Ack::Done),
+            5 => Some(Ack::Term),
+            6 => Some(Ack::InProgress),
+            7 => Some(Ack::Nak(Duration::ZERO)),
+            8 | 9 => Some(Ack::Nak(Duration::from_millis(1_500 + world.rng.below_u64(4_000)))),
+            _ => None,
+        };
+        acknowledge_next(world, ack);
+    }
+}
+
+/// Acknowledges the oldest delivery, or leaves it to its ack wait.
+pub fn acknowledge_next(world: &mut World, ack: Option<Ack>) {
+    let (Some((index, consumer, delivery)), Some(ack)) = (world.deliveries.pop_front(), ack) else {
+        return;
+    };
+    let stream = &mut world.streams[index];
+    let removes = stream.spec.kind == Kind::WorkQueue && matches!(ack, Ack::Done | Ack::Term);
+    let removal = removes.then(|| stream.messages.new_removal(Removal::Message(delivery.seq)));
+    world.send(index, Request::Ack { consumer, delivery, ack, removal });
+}
+
+fn is_congested(world: &World, index: usize) -> bool {
+    let now = world.now();
+    let recent = world.calls.iter().rev().take_while(|it| now - it.sent_at <= TIMEOUT);
+    recent.filter(|it| it.stream == index && it.outcome.is_none()).count() >= CONCURRENCY_MAX
+}
+
+fn bucket_request(world: &mut World, index: usize) -> Request {
+    let (messages, rng) = (&mut world.streams[index].messages, &mut world.rng);
+    let (subject, len) = (rng.below(SUBJECTS), rng.below(200));
+    let known = messages.stored.iter().rfind(|(_, id)| messages.writes[**id].subject == subject);
+    let expected = match rng.below(5) {
+        0 | 1 => return Request::GetLast(subject),
+        2 => None,
+        _ => Some(known.map_or(0, |(revision, _)| *revision)),
+    };
+    messages.new_write(subject, len, rng).expected = expected;
+    Request::Publish(messages.writes.len() - 1)
+}
+
+fn stream_request(world: &mut World, index: usize) -> Request {
+    let (Stream { messages, consumers, .. }, rng) = (&mut world.streams[index], &mut world.rng);
+    let (consumer, last) = (rng.below(consumers.len()), messages.last_seq.latest());
+    // Recent messages are those that a crash or a failover could undo.
+    let seq = last.saturating_sub(rng.below_u64(6)).max(1);
+    let subject = rng.happens(5_000).then(|| rng.below(SUBJECTS));
+    let unresolved = messages.writes.iter().rposition(|it| it.has_id && it.revealed.is_none());
+    match (rng.below(100), unresolved) {
+        (0..25, _) if consumers[consumer].created.is_none() => Request::CreateConsumer(consumer),
+        (0..25, _) => Request::Pull { consumer, batch: rng.between(1, 6) },
+        (25..35, _) => Request::ConsumerInfo(consumer),
+        (35..43, _) => Request::Get(seq + rng.below_u64(3)),
+        (43..46, _) => Request::Info,
+        (46..49, _) => Request::Remove(messages.new_removal(Removal::Message(seq))),
+        (49..51, _) => {
+            let below = (!rng.happens(2_000)).then(|| 2 + rng.below_u64(last)).filter(|_| last > 0);
+            Request::Remove(messages.new_removal(Removal::Purge { below, subject }))
+        }
+        (51..58, Some(id)) => Request::Publish(id),
+        _ => {
+            let (len, has_id) = ([20, 100, 600, 3_000][rng.below(4)], rng.happens(5_000));
+            messages.new_write(rng.below(SUBJECTS), len, rng).has_id = has_id;
+            Request::Publish(messages.writes.len() - 1)
+        }
+    }
+}
+
+/// The pause between two actions: mostly shorter than a commit, sometimes as long as an election.
+pub fn pause(world: &mut World) -> Duration {
+    random_span(&mut world.rng, Duration::from_millis(600))
+}

@@ -1,0 +1,249 @@
+//! One run: the machines, their clients, and the model that sees every request and response.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use ring::Time;
+use ring::sim::{Rng, SimWorld, Simulation};
+
+use super::client::{Client, Response};
+use super::machine::Machine;
+use super::model::{Delivery, Span, Stream, Tick};
+use super::nemesis::Nemesis;
+use super::plan::Plan;
+use super::process::Sim;
+use super::request::{self, Outcome, Request};
+use super::{audit, workload};
+
+/// How long a client waits for a response. The model still checks those that come later.
+pub const TIMEOUT: Duration = Duration::from_secs(2);
+/// Steps per simulated second above which the servers count as livelocked.
+const STEPS_MAX: usize = 200_000;
+
+pub struct World {
+    pub sim: Sim,
+    pub machines: Vec<Machine>,
+    pub streams: Vec<Stream>,
+    pub calls: Vec<Call>,
+    /// The deliveries that no client has acknowledged yet, with their streams and consumers.
+    pub deliveries: VecDeque<(usize, usize, Delivery)>,
+    /// The sum of all clock jumps, which bounds how far any server's clock is ahead.
+    pub skew: Duration,
+    /// Since when no leader can have changed: the cluster was healthy, and has had no fault.
+    pub calm_since: Option<Tick>,
+    /// A server that may yet find damage or be removed, and then lose even its later replicas.
+    pub unreliable: Option<usize>,
+    pub rng: Rng,
+    pub coverage: Coverage,
+    /// By server and user.
+    clients: BTreeMap<(usize, &'static str), Client>,
+    tick: Tick,
+    epoch: Time,
+}
+
+/// A request that has been sent.
+pub struct Call {
+    pub stream: usize,
+    pub request: Request,
+    pub sent_at: Time,
+    pub outcome: Option<Outcome>,
+    sent: Tick,
+}
+
+impl Call {
+    /// Whether a get has returned a message, or that there is none.
+    pub const fn has_read(&self) -> bool {
+        matches!(self.outcome, Some(Ok(_) | Err(request::MESSAGE_NOT_FOUND)))
+    }
+}
+
+/// How often each fault and each kind of response has occurred.
+#[derive(Debug, Default)]
+pub struct Coverage(BTreeMap<String, u64>);
+
+impl Coverage {
+    pub fn count(&mut self, what: &str) {
+        *self.0.entry(what.to_owned()).or_default() += 1;
+    }
+
+    pub fn merge(&mut self, other: Self) {
+        other.0.into_iter().for_each(|(what, count)| *self.0.entry(what).or_default() += count);
+    }
+}
+
+impl World {
+    /// Plays a plan, and returns the hash of its trace. Panics if a promise is broken.
+    pub fn run(plan: &Plan) -> (u64, Coverage) {
+        tracing::info!("{plan:?}");
+        // What an earlier run has left on this thread.
+        ringmesh::base::work::take_incurred();
+        let (mut world, mut nemesis) = (Self::new(plan), Nemesis::new(plan));
+        nemesis.heal(&mut world);
+        audit::await_health(&mut world);
+        for _ in 0..plan.rounds {
+            workload::prepare(&mut world);
+            nemesis.play(&mut world);
+            nemesis.heal(&mut world);
+            audit::check(&mut world);
+        }
+        audit::drain_consumers(&mut world);
+        world.streams.iter().for_each(Stream::check_keys);
+        (world.sim.world().trace_hash(), world.coverage)
+    }
+
+    fn new(plan: &Plan) -> Self {
+        let sim = Simulation::new(SimWorld::with(plan.world.clone()));
+        let (streams, calls, deliveries, skew, calm_since, coverage, clients) = Default::default();
+        Self {
+            machines: (0..plan.servers).map(|index| Machine::new(index, plan, &sim)).collect(),
+            rng: sim.world().rng("clients"),
+            epoch: sim.world().now(),
+            sim,
+            streams,
+            calls,
+            deliveries,
+            skew,
+            calm_since,
+            unreliable: None,
+            coverage,
+            clients,
+            tick: 0,
+        }
+    }
+
+    pub fn now(&self) -> Time {
+        self.sim.world().now()
+    }
+
+    /// The simulated time since the start.
+    pub fn elapsed(&self) -> Duration {
+        self.now() - self.epoch
+    }
+
+    pub const fn next_tick(&mut self) -> Tick {
+        self.tick += 1;
+        self.tick
+    }
+
+    pub fn run_for(&mut self, span: Duration) {
+        self.run_until(span, |_| false);
+    }
+
+    /// Runs until `is_done`, for `timeout` at most.
+    pub fn run_until(&mut self, timeout: Duration, is_done: impl Fn(&Self) -> bool) {
+        let (end, mut responses) = (self.now() + timeout, Vec::new());
+        self.sim.world().stop_at(end);
+        for _ in 0..STEPS_MAX * (1 + usize::try_from(timeout.as_secs()).unwrap()) {
+            if self.now() >= end || is_done(self) {
+                return;
+            }
+            self.sim.step().unwrap();
+            for server in 0..self.machines.len() {
+                if self.machines[server].poll_exit(&mut self.sim) {
+                    self.on_exit(server);
+                }
+            }
+            self.clients.values_mut().for_each(|client| client.read(&mut responses));
+            responses.drain(..).for_each(|response| self.on_response(response));
+        }
+        panic!("a server spins");
+    }
+
+    pub fn kill(&mut self, server: usize, loses_power: bool) {
+        self.machines[server].kill(&mut self.sim, loses_power);
+        self.on_exit(server);
+    }
+
+    pub fn on_unreliable(&mut self, server: usize) {
+        self.unreliable = Some(server);
+        self.streams.iter_mut().for_each(|stream| stream.on_unreliable(server));
+    }
+
+    fn on_exit(&mut self, server: usize) {
+        let volatile = self.streams.iter_mut().filter(|it| it.spec.is_memory);
+        volatile.for_each(|stream| stream.on_casualty(server));
+    }
+
+    /// Sends a request to any server that is up, and returns its index in `calls`.
+    pub fn send(&mut self, stream: usize, request: Request) -> usize {
+        let (number, sent, sent_at) = (self.calls.len(), self.next_tick(), self.now());
+        let message = request.encode(&self.streams[stream]);
+        request.on_sent(&mut self.streams[stream], sent);
+        let (name, elapsed) = (self.streams[stream].name.clone(), self.elapsed());
+        let user = if matches!(request, Request::System(..)) { "sys" } else { "app" };
+        if let Some((server, client)) = self.pick_client(user) {
+            tracing::info!("{elapsed:.4?} #{number} to n{server}: {name} {request:?}");
+            match request {
+                Request::Pull { .. } => client.pull(number, &message),
+                _ => client.request(number, &message),
+            }
+        }
+        self.calls.push(Call { stream, request, sent_at, outcome: None, sent });
+        number
+    }
+
+    /// Sends a request and waits for its response.
+    pub fn call(&mut self, stream: usize, request: Request) -> Option<Outcome> {
+        let number = self.send(stream, request);
+        self.run_until(TIMEOUT, |world| world.calls[number].outcome.is_some());
+        self.calls[number].outcome.clone()
+    }
+
+    /// The connection to a random server, which is made or renewed as needed.
+    fn pick_client(&mut self, user: &'static str) -> Option<(usize, &Client)> {
+        let processes = self.machines.iter().map(|it| it.process.as_ref().map(|it| it.id));
+        let up: Vec<_> = processes.enumerate().filter_map(|(at, id)| Some((at, id?))).collect();
+        let (server, process) = *up.get(self.rng.below(up.len()))?;
+        let known = self.clients.get(&(server, user));
+        if known.is_none_or(|it| it.process != process || it.is_closed()) {
+            let client = Client::connect(self.sim.world(), &self.machines[server], user, self.tick);
+            self.clients.insert((server, user), client?);
+        }
+        Some((server, &self.clients[&(server, user)]))
+    }
+
+    fn on_response(&mut self, response: Response) {
+        let (number, received, elapsed) = (response.request, self.next_tick(), self.elapsed());
+        let span = Span { sent: self.calls[number].sent, received };
+        if response.reply.is_some() {
+            tracing::info!("{elapsed:.4?} #{number} receives {:?}", response.reply);
+            return self.on_delivery(span, response);
+        }
+        let text = String::from_utf8_lossy(&response.payload[..response.payload.len().min(1_000)]);
+        tracing::info!("{elapsed:.4?} #{number} receives {:?} {text}", response.status);
+        let (outcome, description) = request::parse(&response);
+        let is_late = self.now() - self.calls[number].sent_at > TIMEOUT;
+        let Call { stream, request, sent_at, .. } = &self.calls[number];
+        let stream = &mut self.streams[*stream];
+        match (&outcome, request) {
+            // The cost of checking a key grows exponentially with its concurrent reads.
+            (_, Request::GetLast(_)) if is_late => {}
+            (Ok(body), _) => request.on_success(stream, span, body),
+            (Err(code), _) => request.on_error(stream, span, *code, &description),
+        }
+        if let (Ok(_), Request::Ack { consumer, delivery, ack, .. }) = (&outcome, request) {
+            let is_calm = self.calm_since.is_some_and(|since| since < delivery.pulled);
+            stream.consumers[*consumer].on_ack_confirmed((span, *sent_at), delivery, *ack, is_calm);
+        }
+        match &outcome {
+            Ok(_) if stream.is_strict() => self.coverage.count("checked responses"),
+            Ok(_) => self.coverage.count("responses of lossy streams"),
+            Err(code) => self.coverage.count(&format!("error {code}")),
+        }
+        self.calls[number].outcome = Some(outcome);
+    }
+
+    fn on_delivery(&mut self, span: Span, response: Response) {
+        let clock_max = self.now() + self.skew;
+        let Call { stream: index, request, .. } = &self.calls[response.request];
+        let Request::Pull { consumer, .. } = *request else { panic!("{request:?} gets a message") };
+        let (stream, delivery) =
+            (&mut self.streams[*index], Delivery::new(response.reply.unwrap(), span.sent));
+        stream.messages.on_found(span, delivery.seq, &response.subject, &response.payload);
+        if stream.is_strict() {
+            stream.consumers[consumer].on_delivery(&delivery, &stream.messages, clock_max);
+            self.coverage.count("checked deliveries");
+        }
+        self.deliveries.push_back((*index, consumer, delivery));
+    }
+}
