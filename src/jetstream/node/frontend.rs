@@ -5,7 +5,8 @@
 //! metadata leader commits the change, and the stream's leader responds once it has applied it.
 //!
 //! The requests that name one stream form a lane and keep their order. A lane waits while its
-//! stream is being changed or its leader is unknown.
+//! stream is being changed or its leader is unknown. A change waits for the requests before it,
+//! which it would otherwise overtake on its way through the metadata leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -49,7 +50,7 @@ pub(super) struct Frontend {
 #[derive(Default)]
 struct Tenant {
     in_flight: usize,
-    /// By stream name. A lane is in `ready` unless a request in flight blocks it.
+    /// By stream name. A lane is in `ready` unless it waits for requests in flight.
     lanes: BTreeMap<Box<str>, Lane>,
     ready: VecDeque<Box<str>>,
 }
@@ -57,6 +58,11 @@ struct Tenant {
 #[derive(Default)]
 struct Lane {
     waiting: VecDeque<Routed>,
+    in_flight: usize,
+    /// It is in `ready`.
+    is_ready: bool,
+    /// A request in flight must finish before the next one starts.
+    is_blocked: bool,
     /// Its last request found no leader, so the time in the lane counts towards [`HOLD`].
     is_failing: bool,
 }
@@ -162,17 +168,15 @@ impl Frontend {
             && let Some(name) = tenant.ready.pop_front()
         {
             let lane = tenant.lanes.get_mut(&name).expect("a ready lane exists");
-            let Some(mut routed) = lane.waiting.pop_front() else {
-                tenant.lanes.remove(&name);
-                continue;
-            };
+            lane.is_ready = false;
+            let mut routed = lane.waiting.pop_front().expect("a ready lane has a request");
             self.last_id += 1;
             let since = if lane.is_failing { routed.arrived_at } else { ctx.now };
             routed.start(self.last_id, since + HOLD, ctx);
             tenant.in_flight += 1;
-            if !routed.is_blocking {
-                tenant.ready.push_back(name);
-            }
+            lane.in_flight += 1;
+            lane.is_blocked = routed.is_blocking;
+            tenant.schedule(name);
             self.in_flight.insert(self.last_id, routed);
         }
         if tenant.in_flight == 0 && tenant.lanes.is_empty() {
@@ -222,20 +226,38 @@ impl Frontend {
         }
         let tenant = self.tenants.get_mut(&account).expect("it has a request in flight");
         tenant.in_flight -= 1;
-        if let Some(lane) = tenant.lanes.get_mut(&routed.lane).filter(|_| routed.is_blocking) {
-            lane.is_failing = finished.outcome == Outcome::Unavailable;
-            tenant.ready.push_back(routed.lane);
+        let lane = tenant.lanes.get_mut(&routed.lane).expect("it has a request in flight");
+        lane.in_flight -= 1;
+        if routed.is_blocking {
+            (lane.is_blocked, lane.is_failing) = (false, finished.outcome == Outcome::Unavailable);
         }
+        tenant.schedule(routed.lane);
         self.advance(account, ctx);
     }
 }
 
 impl Tenant {
     fn push(&mut self, routed: Routed) {
-        if !self.lanes.contains_key(&routed.lane) {
-            self.ready.push_back(routed.lane.clone());
+        let name = routed.lane.clone();
+        self.lanes.entry(name.clone()).or_default().waiting.push_back(routed);
+        self.schedule(name);
+    }
+
+    /// Makes a lane ready if its next request may start, or removes it if it is idle.
+    fn schedule(&mut self, name: Box<str>) {
+        let lane = self.lanes.get_mut(&name).expect("the lane exists");
+        let Some(next) = lane.waiting.front() else {
+            if lane.in_flight == 0 {
+                self.lanes.remove(&name);
+            }
+            return;
+        };
+        let would_overtake =
+            lane.in_flight > 0 && !name.is_empty() && route_of(next.op) == Route::Catalog;
+        if !lane.is_ready && !lane.is_blocked && !would_overtake {
+            lane.is_ready = true;
+            self.ready.push_back(name);
         }
-        self.lanes.entry(routed.lane.clone()).or_default().waiting.push_back(routed);
     }
 }
 

@@ -70,19 +70,21 @@ fn pipelined_requests_to_one_stream_keep_their_order() {
     let mut client = broker.client();
     create(&mut client, "FIRST");
     client.subscribe("in");
-    let requests = [
+    let mut requests = vec![
         ("STREAM.INFO.S", "", Some(10059)),
         ("STREAM.CREATE.S", r#"{"name":"S"}"#, None),
         ("CONSUMER.CREATE.S.C", r#"{"stream_name":"S","config":{"durable_name":"C"}}"#, None),
         ("STREAM.DELETE.S", "", None),
         ("CONSUMER.INFO.S.C", "", Some(10059)),
     ];
-    for (call, body, _) in requests {
+    // The stream's shard is still busy with these when a deletion could have committed.
+    requests.splice(2..2, [requests[2]; 100]);
+    for (call, body, _) in &requests {
         client.publish_with_reply(&format!("$JS.API.{call}"), "in", body);
     }
-    let errors: Vec<_> =
-        client.messages(5).iter().map(|it| it.json()["error"]["err_code"].as_u64()).collect();
-    assert_eq!(errors, requests.map(|(_, _, error)| error));
+    for (call, _, error) in requests {
+        assert_eq!(client.message().json()["error"]["err_code"].as_u64(), error, "{call}");
+    }
     assert_eq!(client.take_all(), [], "each request has one response");
 }
 
