@@ -21,6 +21,8 @@ use crate::routing::router::Delivered;
 
 /// How long a request waits for an election. Clients time out after 2 seconds or more.
 pub(super) const HOLD: Duration = Duration::from_millis(1500);
+/// Shards always acknowledge a fence, so a standalone server does not give up on a slow one.
+pub(super) const STANDALONE_FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Context {
     pub(super) now: Time,
@@ -130,6 +132,7 @@ impl Context {
 
     /// Replies once no shard or server can act on this shard's earlier interest.
     pub(super) fn reply_after_fence(&mut self, caller: Caller, timeout: Duration) {
+        let timeout = if self.is_clustered() { timeout } else { STANDALONE_FENCE_TIMEOUT };
         self.responses.reply_after_fence(
             caller,
             Outcome::Done(0),

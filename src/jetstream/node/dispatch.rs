@@ -7,7 +7,7 @@ use replication::{Event, GroupId, NodeId};
 use serde_json::{Value, json};
 
 use super::calls::Owner;
-use super::context::Context;
+use super::context::{Context, STANDALONE_FENCE_TIMEOUT};
 use super::envelope::{Caller, Envelope, Forwarded, Head, Method, Outcome};
 use super::frontend::Frontend;
 use super::metadata::{self, Metadata};
@@ -242,8 +242,7 @@ fn fence_timeout(op: JsOp, is_here: bool, ctx: &Context) -> Option<Duration> {
     if ctx.is_clustered() {
         Some(timeout)
     } else {
-        // Shards always acknowledge.
-        (ctx.shards > 1).then_some(Duration::from_secs(30))
+        (ctx.shards > 1).then_some(STANDALONE_FENCE_TIMEOUT)
     }
 }
 
