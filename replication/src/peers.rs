@@ -18,6 +18,9 @@ pub(crate) struct Peers {
     topology: Topology,
     topology_changed_at: Time,
     started_at: Time,
+    /// The last call of [`expire`](Self::expire), and the last one that followed a pause.
+    expired_at: Time,
+    resumed_at: Time,
     /// Increases with every change that the controller may have to act upon.
     version: u64,
 }
@@ -37,7 +40,16 @@ pub(crate) struct Peer {
 impl Peers {
     pub(crate) fn new(own: Heartbeat, now: Time) -> Self {
         let (peers, topology) = Default::default();
-        Self { own, peers, topology, topology_changed_at: now, started_at: now, version: 0 }
+        Self {
+            own,
+            peers,
+            topology,
+            topology_changed_at: now,
+            started_at: now,
+            expired_at: now,
+            resumed_at: now,
+            version: 0,
+        }
     }
 
     pub(crate) fn own(&self) -> &Heartbeat {
@@ -109,10 +121,17 @@ impl Peers {
     }
 
     /// Marks silent servers as offline, and eventually forgets them.
+    ///
+    /// Silence during a pause of this server does not count: the heartbeats may be unread, or the
+    /// peers may have been paused with it.
     pub(crate) fn expire(&mut self, now: Time) {
+        if now.since(std::mem::replace(&mut self.expired_at, now)) >= PAUSE_MIN {
+            self.resumed_at = now;
+        }
         for peer in self.peers.values_mut() {
             peer.is_suspect = now.since(peer.last_contact) >= SUSPECT_AFTER;
-            if peer.is_online && now.since(peer.last_contact) >= OFFLINE_AFTER {
+            if peer.is_online && now.since(peer.last_contact.max(self.resumed_at)) >= OFFLINE_AFTER
+            {
                 peer.is_online = false;
                 self.version += 1;
             }
@@ -178,5 +197,23 @@ impl Peers {
 
 const SUSPECT_AFTER: Duration = Duration::from_millis(750);
 const OFFLINE_AFTER: Duration = Duration::from_secs(2);
+/// Twice the interval at which a running server sends heartbeats and expires its peers.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
 const PEERS_MAX: usize = 4096;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silence_during_a_pause_of_the_observer_does_not_count() {
+        let (mut peers, other) = (Peers::new(Heartbeat::default(), Time::ZERO), NodeId(2));
+        peers.on_heartbeat(Time::ZERO, Heartbeat { node: other, ..Heartbeat::default() }, None);
+        let is_online = [10_000, 10_500, 11_000, 11_500, 12_000].map(|millis| {
+            peers.expire(Time::ZERO + Duration::from_millis(millis));
+            peers.is_online(other)
+        });
+        assert_eq!(is_online, [true, true, true, true, false]);
+    }
+}
