@@ -2,7 +2,8 @@
 //!
 //! An inbound message is handled according to its QoS:
 //! - 0: delivered to subscribers.
-//! - 1: also stored in `$MQTT_msgs`. PUBACK follows the stream's acknowledgement.
+//! - 1: also stored in `$MQTT_msgs`. PUBACK follows the stream's acknowledgement, and for a retained
+//!   message also that of `$MQTT_rmsgs`.
 //! - 2: staged in `$MQTT_qos2in`, then PUBREC. After PUBREL it is handled as QoS 1, then PUBCOMP.
 
 use serde_json::json;
@@ -100,6 +101,13 @@ fn publish_packet(
     let is_stored = packet.qos > Qos::AtMostOnce;
     if is_stored || packet.is_retained {
         let reply = is_stored.then(|| begin_request(ctx, slot, purpose, packet.id));
+        if is_stored && packet.is_retained {
+            // The two streams commit independently, and both respond to the same subject.
+            begin_request(ctx, slot, purpose, packet.id);
+            if let Some(mqtt) = mqtt_mut(ctx, slot) {
+                mqtt.retaining.push(packet.id);
+            }
+        }
         let user = packet.is_retained.then(|| retaining_user(ctx, slot, subject)).flatten();
         store_message(
             ctx,
@@ -143,8 +151,8 @@ pub(crate) fn store_imported(ctx: &mut impl MqttContext, message: &Message<'_>) 
     store_message(ctx, message.account, None, &Outgoing { subject, packet, id: None }, None);
 }
 
-/// Updates the retained message and, for QoS 1 and 2, stores the message. Only the latter is
-/// acknowledged on `reply`.
+/// Updates the retained message and, for QoS 1 and 2, stores the message. Each is acknowledged on
+/// `reply`.
 fn store_message(
     ctx: &mut impl MqttContext,
     account: AccountId,
@@ -156,7 +164,7 @@ fn store_message(
     let retained_subject = format!("{RETAINED}{subject}");
     if *is_retained && payload.is_empty() {
         let body = json!({ "filter": retained_subject }).to_string();
-        request_api(ctx, account, "STREAM.PURGE.$MQTT_rmsgs", None, &body);
+        request_api(ctx, account, "STREAM.PURGE.$MQTT_rmsgs", reply, &body);
     } else if *is_retained {
         let mut topic = Vec::new();
         let _ = topic::write(subject.as_bytes(), &mut topic);
@@ -165,7 +173,7 @@ fn store_message(
         let mut headers =
             vec![("Nmqtt-RTopic", &*topic), (FLAGS_HEADER, &flags), (ORIGIN_HEADER, &name)];
         headers.extend(user.map(|user| (SOURCE_HEADER, user)));
-        publish_with_headers(ctx, account, &retained_subject, None, &headers, payload);
+        publish_with_headers(ctx, account, &retained_subject, reply, &headers, payload);
     }
     if *qos > Qos::AtMostOnce {
         let mut headers = qos_header(*qos).to_vec();
@@ -233,8 +241,17 @@ pub(super) fn on_stored(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16,
     if let Some(error) = reply.error.as_ref().filter(|error| error.description != DUPLICATE_QOS2) {
         return fail(ctx, slot, &error.description);
     }
-    mark_stored(ctx, slot, packet);
-    flush_acks(ctx, slot);
+    if is_last_response(ctx, slot, packet) {
+        mark_stored(ctx, slot, packet);
+        flush_acks(ctx, slot);
+    }
+}
+
+/// Counts a stream's response. Returns false for the first of a retained message's two.
+fn is_last_response(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) -> bool {
+    let Some(mqtt) = mqtt_mut(ctx, slot) else { return false };
+    let position = mqtt.retaining.iter().position(|id| *id == packet);
+    position.map(|at| mqtt.retaining.swap_remove(at)).is_none()
 }
 
 fn mark_stored(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
@@ -315,7 +332,8 @@ pub(super) fn on_released(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u1
 pub(super) fn on_completed(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16, reply: &Reply) {
     match &reply.error {
         Some(error) => fail(ctx, slot, &error.description),
-        None => complete_qos2(ctx, slot, packet),
+        None if is_last_response(ctx, slot, packet) => complete_qos2(ctx, slot, packet),
+        None => {}
     }
 }
 

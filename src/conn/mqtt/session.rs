@@ -29,6 +29,9 @@ pub struct Mqtt {
     pub step: Option<PendingStep>,
     /// Unsent acknowledgements, in the order of the publishes.
     pub pending_acks: VecDeque<PendingAck>,
+    /// The packet ids of retained messages for which neither of their two streams has responded.
+    /// Each has two requests in flight.
+    pub(super) retaining: Vec<u16>,
     /// Unfinished scans for retained messages.
     pub(super) retained: RetainedScans,
     /// Whether a retained message is being read.
