@@ -74,8 +74,8 @@ class Server:
         # Bound but not listening: the port stays reserved across restarts.
         self.reservations = {listener: socket.socket() for listener in LISTENERS}
         for reservation in self.reservations.values():
-            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             reservation.bind(("127.0.0.1", 0))
+            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 
     def port(self, listener):
         return self.reservations[listener].getsockname()[1]

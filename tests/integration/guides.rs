@@ -40,7 +40,7 @@ fn run_guide(page: &str, hosts: &[&str]) {
         servers: BTreeMap::new(),
         configs: blocks(&text, "conf"),
         ports: addresses.map(|address| (address, Port::reserve())).collect(),
-        home: tempfile::tempdir().unwrap(),
+        home: support::cluster_dir(),
         cli,
     };
     let script = blocks(&text, "sh").concat().replace("\\\n", "");

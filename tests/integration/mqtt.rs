@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
+use std::time::Duration;
 
 use serde_json::Value;
 use support::mqtt::{Client, Options, dial, packet, text};
 use support::tls::{Authority, secure};
 use support::websocket::{frame, request};
-use support::{Broker, Kind, TIMEOUT, http, on_each_kind, poll, run_nats_py};
+use support::{Broker, Kind, TIMEOUT, http, now, on_each_kind, poll, run_nats_py};
 use tempfile::TempDir;
 
 on_each_kind! {
@@ -170,7 +171,9 @@ fn malformed_packets_close_the_connection(kind: Kind) {
 }
 
 fn messages_are_queued_for_an_offline_session(kind: Kind) {
-    let server = Server::start(kind, "ack_wait: \"1s\"", "");
+    // Only nats-server needs the timer to redeliver, and a stall makes a short one fire early.
+    let ack_wait = if kind == Kind::NatsServer { "1s" } else { "1h" };
+    let server = Server::start(kind, &format!("ack_wait: {ack_wait:?}"), "");
     let (mut subscriber, was_there) = Client::resume(&server.broker, &Options::persistent("s"));
     assert!(!was_there);
     subscriber.subscribe("a/#", 1);
@@ -291,15 +294,23 @@ fn will_is_published_on_connection_loss(kind: Kind) {
 
 fn a_client_takes_its_session_over(kind: Kind) {
     let server = Server::start(kind, "", "");
-    let mut first = Client::connect(&server.broker, &Options::persistent("c"));
-    first.subscribe("a", 1);
-    let (mut second, was_there) = Client::resume(&server.broker, &Options::persistent("c"));
-    assert!(was_there);
-    first.expect("END");
-    // Two clients with one id must not evict each other in a loop.
-    let mut third = Client { stream: dial(&server.broker) };
-    third.send(&Options::persistent("c").packet());
-    third.expect("END");
+    let mut ids = (0..).map(|number| format!("c{number}"));
+    let second = poll(|| {
+        let id = ids.next().unwrap();
+        let mut first = Client::connect(&server.broker, &Options::persistent(&id));
+        first.subscribe("a", 1);
+        let started = now();
+        let (second, was_there) = Client::resume(&server.broker, &Options::persistent(&id));
+        assert!(was_there);
+        first.expect("END");
+        // Two clients with one id must not evict each other in a loop.
+        let mut third = Client { stream: dial(&server.broker) };
+        third.send(&Options::persistent(&id).packet());
+        let is_refused = third.receive() == "END";
+        assert!(is_refused || now() - started >= Duration::from_secs(1), "within the cooldown");
+        is_refused.then_some(second)
+    });
+    let mut second = second.expect("a refused takeover");
     second.publish("a", "still here", (1, 1));
     let mut received = [second.receive(), second.receive()];
     received.sort();

@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::json;
-use support::{Broker, Client, Cluster, eventually, poll};
+use support::{Broker, Client, Cluster, eventually};
 
 const STANDALONE: &str = "jetstream { store_dir: {dir} }";
 
@@ -15,11 +15,8 @@ fn create_replicated(client: &mut Client, api: &str) {
     });
 }
 
-/// Returns the sequence. Retries only on "no responders", which means that nothing was stored.
-fn publish(client: &mut Client) -> u64 {
-    let ack =
-        poll(|| Some(client.request("s", &"x".repeat(10_000))).filter(|it| !it.is_no_responders()));
-    ack.expect("a leader").json()["seq"].as_u64().unwrap()
+fn publish(client: &mut Client, seq: u64) {
+    client.store("s", seq, &"x".repeat(10_000));
 }
 
 fn await_messages(broker: &Broker, count: u64) {
@@ -32,7 +29,7 @@ fn members_of_one_domain_form_one_jetstream() {
     let mut clients = cluster.clients();
     create_replicated(&mut clients[0], "$JS.hub.API");
     for (seq, client) in (1..).zip(&mut clients) {
-        assert_eq!(publish(client), seq);
+        publish(client, seq);
         assert_eq!(client.js_ok("STREAM.INFO.S", "")["state"]["messages"], seq);
     }
     cluster.nodes.iter().for_each(|node| await_messages(node, 3));
@@ -78,7 +75,7 @@ fn a_truncated_replica_is_unhealthy_until_it_is_repaired() {
     let mut cluster = Cluster::new(3, STANDALONE);
     let mut client = cluster.client(0);
     create_replicated(&mut client, "$JS.API");
-    (1..=20).for_each(|seq| assert_eq!(publish(&mut client), seq));
+    (1..=20).for_each(|seq| publish(&mut client, seq));
     cluster.nodes.iter().for_each(|node| await_messages(node, 20));
     let stores: Vec<String> = (0..3)
         .map(|node| cluster.nodes[node].monitor("/jsz"))

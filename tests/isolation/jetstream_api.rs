@@ -103,10 +103,8 @@ fn only_the_system_account_administers_the_cluster() {
     });
     let [mut tenant, mut system] =
         ["a", "sys"].map(|user| cluster.client_with(leader.unwrap(), &credentials(user, "p")));
-    let config = json!({"name": "S", "subjects": ["s.>"]}).to_string();
-    eventually("a stream", || {
-        tenant.request("$JS.API.STREAM.CREATE.S", &config).text().contains("did_create")
-    });
+    tenant.js_ok("STREAM.CREATE.S", json!({"name": "S", "subjects": ["s.>"]}));
+    tenant.store("s.first", 1, "");
     for (call, body, code) in [
         ("SERVER.REMOVE", r#"{"peer":"unknown"}"#, 10044),
         ("META.LEADER.STEPDOWN", r#"{"placement":{"preferred":"unknown"}}"#, 10005),
@@ -114,14 +112,14 @@ fn only_the_system_account_administers_the_cluster() {
         for prefix in ["$JS.API", "admin"] {
             assert_ignored(&mut tenant, &format!("{prefix}.{call}"), body);
         }
-        assert_error(&system.js(call, body), code);
+        assert_error(&system.js_settled(call, body), code);
     }
     let elsewhere = json!({"name": "T", "placement": {"cluster": "elsewhere"}});
-    assert_error(&tenant.js("STREAM.CREATE.T", elsewhere), 10005);
+    assert_error(&tenant.js_settled("STREAM.CREATE.T", elsewhere), 10005);
     let tagged = |name: &str| json!({"name": name, "placement": {"tags": ["eu"]}});
-    assert_error(&tenant.js("STREAM.CREATE.T", tagged("T")), 10005);
-    assert_error(&tenant.js("STREAM.UPDATE.S", tagged("S")), 10005);
-    assert_error(&tenant.js("STREAM.RESTORE.T", json!({"config": tagged("T")})), 10005);
+    assert_error(&tenant.js_settled("STREAM.CREATE.T", tagged("T")), 10005);
+    assert_error(&tenant.js_settled("STREAM.UPDATE.S", tagged("S")), 10005);
+    assert_error(&tenant.js_settled("STREAM.RESTORE.T", json!({"config": tagged("T")})), 10005);
 }
 
 #[test]

@@ -68,12 +68,21 @@ fn a_backlog_pauses_mqtt_publishers() {
     let options = mqtt::Options { login: Some(("a", "p")), ..mqtt::Options::new("device") };
     let mut device = mqtt::Client::connect(&broker, &options);
     let before = stalls(&broker);
-    // Retained messages of QoS 0 are stored without an acknowledgement that would pace them.
-    (0..20).for_each(|number| device.send(&mqtt::packet(0x31, &[0, 1, b'a' + number, b'x'])));
-    device.expect_nothing();
-    assert!(stalls(&broker) > before);
-    let info = broker.login("a", "p").js_ok("STREAM.INFO.$MQTT_rmsgs", "");
-    assert_eq!(info["state"]["messages"], 20);
+    let mut sent = 0;
+    // A backlog on another shard may have drained before the publisher's shard learns of it.
+    eventually("the publisher is paused", || {
+        // Retained messages of QoS 0 are stored without an acknowledgement that would pace them.
+        for number in sent..sent + 20 {
+            device.send(&mqtt::packet(0x31, format!("\0\x08{number:08}x").as_bytes()));
+        }
+        sent += 20;
+        device.expect_nothing();
+        stalls(&broker) > before
+    });
+    let mut client = broker.login("a", "p");
+    eventually("all messages are stored", || {
+        client.js_ok("STREAM.INFO.$MQTT_rmsgs", "")["state"]["messages"] == sent
+    });
 }
 
 #[test]
@@ -112,14 +121,15 @@ fn streams_are_suspended_while_their_account_has_no_jetstream() {
     for _ in 0..2 {
         let mut client = broker.login("a", "p");
         eventually("the reload", || client.js("INFO", "")["error"]["err_code"] == 10039);
+        // The stream's shard applies the reload independently.
+        eventually("the suspension", || client.has_no_responders("$JS.API.DIRECT.GET.S"));
         assert!(client.request("S", "refused").is_no_responders());
-        assert!(client.request("$JS.API.DIRECT.GET.S", r#"{"seq":1}"#).is_no_responders());
         broker.restart();
     }
     broker.reload(&config("", "enabled"));
     let mut client = broker.login("a", "p");
     eventually("the reload", || client.js("INFO", "")["error"].is_null());
-    assert_eq!(client.request("S", "resumed").json()["seq"], 2);
+    client.store("S", 2, "resumed");
 }
 
 #[test]

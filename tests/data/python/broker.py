@@ -10,7 +10,7 @@ import unittest
 
 import nats
 
-LIMIT = 20
+LIMIT = 60
 COMMAND = json.loads(os.environ["BROKER"])
 READY = b"Server is ready"
 LISTENING = b"Listening for client connections on 127.0.0.1:"

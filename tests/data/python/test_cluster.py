@@ -49,8 +49,9 @@ async def listed(store):
 def reserve_port():
     """Reserves a port for the socket's lifetime; a server can still listen on it."""
     holder = socket.socket()
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.bind(("127.0.0.1", 0))
+    # Set after `bind`, or two reservations could get the same port.
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return holder
 
 
@@ -370,13 +371,23 @@ class JetStream:
             )
             self.assertNotIn(b"error", answer.data)
 
+    async def direct_get(self, stream, subject):
+        while True:
+            try:
+                return await self.js.get_msg(stream, subject=subject, direct=True)
+            except NotFoundError:
+                # With nats-server a follower may respond, and it may lag.
+                if self.storage is not PEER:
+                    raise
+                await asyncio.sleep(0.01)
+
     async def test_direct_get(self):
         await self.stream("direct", allow_direct=True)
         for number in range(10):
             await self.js.publish(f"direct.{number}", str(number).encode())
         message = await self.js.get_msg("direct", 4)
         self.assertEqual((message.subject, message.data), ("direct.3", b"3"))
-        message = await self.js.get_msg("direct", subject="direct.7", direct=True)
+        message = await within(self.direct_get("direct", "direct.7"))
         self.assertEqual(message.data, b"7")
         message = await self.js.get_last_msg("direct", "direct.9")
         self.assertEqual(message.data, b"9")

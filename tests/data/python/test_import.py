@@ -10,12 +10,13 @@ import shutil
 import signal
 import tempfile
 import unittest
+import urllib.error
 import urllib.request
 from pathlib import Path
 
 import nats
 import workload
-from broker import COMMAND, Broker, within
+from broker import COMMAND, LIMIT, Broker, within
 from test_mqtt import MQTT, Client
 from workload import call, create, dump_streams, publish
 
@@ -29,12 +30,24 @@ accounts {
   B { jetstream: enabled, users: [{user: b, password: p}] }
 }
 no_auth_user: a
+authorization { timeout: 60 }
 """
 
 
 def digest(directory):
     files = sorted(path for path in directory.rglob("*") if path.is_file())
     return [(path, hashlib.sha256(path.read_bytes()).digest()) for path in files]
+
+
+async def await_health(server):
+    """nats-server gives its listeners a millisecond to pass a health check."""
+    port = int(re.search(rb"http monitor on 127.0.0.1:(\d+)", server.log)[1])
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    while True:
+        try:
+            return opener.open(f"http://127.0.0.1:{port}/healthz").close()
+        except urllib.error.HTTPError:
+            await asyncio.sleep(0.02)
 
 
 class Stores(unittest.IsolatedAsyncioTestCase):
@@ -55,8 +68,9 @@ class Stores(unittest.IsolatedAsyncioTestCase):
         server = Broker("-c", self.configure(store, jetstream), command=command)
         await server.start()
         self.addAsyncCleanup(self.stop, server, signal.SIGKILL)
-        server.a = await nats.connect(server.url, allow_reconnect=False)
-        server.b = await nats.connect(server.url, user="b", password="p", allow_reconnect=False)
+        options = {"allow_reconnect": False, "connect_timeout": LIMIT}
+        server.a = await nats.connect(server.url, **options)
+        server.b = await nats.connect(server.url, user="b", password="p", **options)
         server.mqtt_port = int(server.log.split(MQTT)[1].split()[0])
         return server
 
@@ -118,9 +132,7 @@ class Workloads(Stores):
         self.assertEqual(digest(store / "jetstream"), originals)
 
         server = await self.start(PEER, store)
-        port = int(re.search(rb"http monitor on 127.0.0.1:(\d+)", server.log)[1])
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        self.assertEqual(opener.open(f"http://127.0.0.1:{port}/healthz").status, 200)
+        await within(await_health(server))
         await self.stop(server)
 
     async def write(self, store, rng, how):
@@ -141,7 +153,7 @@ class Workloads(Stores):
         return before
 
     async def write_with_clients(self, server):
-        jetstream = server.b.jetstream(timeout=20)
+        jetstream = server.b.jetstream(timeout=LIMIT)
         values = await jetstream.create_key_value(bucket="config", history=2)
         await values.put("kept", b"value")
         await values.put("deleted", b"value")
@@ -158,7 +170,7 @@ class Workloads(Stores):
         await workload.await_count(server.a, "$MQTT_rmsgs", 1)
 
     async def check_clients(self, server):
-        jetstream = server.b.jetstream(timeout=20)
+        jetstream = server.b.jetstream(timeout=LIMIT)
         values = await jetstream.key_value("config")
         self.assertEqual((await values.get("kept")).value, b"value")
         with self.assertRaises(nats.js.errors.KeyNotFoundError):

@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 
 use super::operator_options::login;
 use support::certificates::Authority;
+use support::client::await_interest_all;
 use support::jwt::{Operator, jwt, key, now};
-use support::{Broker, Client, Kind, Listener, await_interest, eventually, on_each_kind, poll};
+use support::{Broker, Client, Kind, Listener, eventually, on_each_kind, poll};
 
 on_each_kind! {
     the_url_resolver_loads_accounts_and_their_exporters
@@ -172,7 +173,7 @@ fn the_cache_resolver_looks_accounts_up_in_its_cluster(kind: Kind) {
     let mut subscriber = await_login(&full, &tree.account);
     subscriber.subscribe("early");
     subscriber.flush();
-    await_interest(&mut await_login(&cache, &tree.system), &mut await_login(&full, &tree.system));
+    await_interest_all(&mut [&cache, &full].map(|broker| await_login(broker, &tree.system)));
     // The interest may have arrived before the account.
     let mut client = await_login(&cache, &tree.account);
     eventually("the interest is known", || !client.has_no_responders("early"));
@@ -188,6 +189,8 @@ fn a_cache_evicts_files_by_limit_and_ttl() {
     let accounts = [&tree.account, &tree.signer, &tree.scope];
     let [mut full, mut cache] =
         full_and_cache(Kind::DEFAULT, &tree, &accounts, "limit: 2, ttl: \"1h\"");
+    // The system account takes an entry too, and must not do so in between.
+    await_login(&cache, &tree.system);
     let mut clients = accounts.map(|account| await_login(&cache, account));
     let files = accounts.map(|it| cache.dir().join(format!("{}.jwt", it.public_key())));
     assert_eq!(files.each_ref().map(|file| file.exists()), [false, true, true]);

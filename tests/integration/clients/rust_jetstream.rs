@@ -113,7 +113,7 @@ async fn connect(broker: &Broker) -> Context {
     // A reconnect could reach another test's server on the same port.
     let options =
         async_nats::ConnectOptions::new().request_timeout(Some(TIMEOUT)).max_reconnects(1);
-    let client = within(options.connect(broker.url())).await.unwrap();
+    let client = within(options.connection_timeout(TIMEOUT).connect(broker.url())).await.unwrap();
     ContextBuilder::new().timeout(TIMEOUT).build(client)
 }
 

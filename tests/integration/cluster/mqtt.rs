@@ -3,7 +3,7 @@
 use support::layout::{Layout, on_each, ringmesh};
 use support::mqtt::{Client, Options, dial};
 use support::{Cluster, Plan};
-use support::{Kind, poll};
+use support::{Kind, cluster_dir, poll, scaled};
 
 /// Connects once JetStream is available.
 #[track_caller]
@@ -21,12 +21,13 @@ fn connect(cluster: &Cluster, node: usize, id: &str) -> (Client, bool) {
 fn sessions_move_between_servers() {
     let reference = Kind::NatsServer;
     let layouts = [
-        Layout(vec![reference; 3]),
         Layout((0..3).map(ringmesh).collect()),
         Layout(vec![ringmesh(0), reference, reference, reference]),
+        // This one only validates the test.
+        Layout(vec![reference; 3]),
     ];
-    on_each(&layouts, |layout| {
-        let home = tempfile::tempdir().unwrap();
+    on_each(&layouts[..scaled(2, 3)], |layout| {
+        let home = cluster_dir();
         let routes = ["nats://{0}", "nats://{1}", "nats://{2}"].map(str::to_owned);
         let plan = Plan::new(layout).each(|index, node| {
             let directory = home.path().join(index.to_string());

@@ -1,8 +1,10 @@
 //! Where the streams of a cluster live: placement, scaling, administration and lost servers.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use support::layout::{Layout, ringmesh};
-use support::{Client, Cluster, Plan, eventually, poll};
+use support::{Client, Cluster, Plan, await_interest, eventually, now, poll};
 
 const ACCOUNTS: &str = "accounts {
     A { jetstream: enabled, users: [{ user: a, password: p }] }
@@ -11,6 +13,9 @@ const ACCOUNTS: &str = "accounts {
 }
 system_account: SYS
 no_auth_user: a";
+
+/// How long a successful request may have no effect before it is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Servers `a`, `b`, ... with 1, 2 and 4 shards. Each has its name as a tag, and the first two share
 /// a zone.
@@ -34,31 +39,15 @@ fn start(nodes: usize, options: &str) -> Cluster {
     cluster
 }
 
-/// Repeats a request while an election or a stalled server makes it fail.
 #[track_caller]
 fn call(client: &mut Client, endpoint: &str, body: &Value) -> Value {
-    let body = if body.is_null() { String::new() } else { body.to_string() };
-    let is_transient = |it: &Value| {
-        it["error"]["err_code"] == 10008 || it["error"].to_string().contains("peer offline")
-    };
-    poll(|| Some(client.js(endpoint, &body)).filter(|it| !is_transient(it)))
-        .expect("JetStream is available")
+    client.js_settled(endpoint, if body.is_null() { String::new() } else { body.to_string() })
 }
 
 #[track_caller]
 fn configure(client: &mut Client, action: &str, name: &str, mut config: Value) -> Option<u64> {
     config["name"] = json!(name);
     call(client, &format!("STREAM.{action}.{name}"), &config)["error"]["err_code"].as_u64()
-}
-
-/// Stores message number `seq`, exactly once.
-#[track_caller]
-fn publish(client: &mut Client, stream: &str, seq: u64) {
-    let id = format!("Nats-Msg-Id: {seq}");
-    let ack = poll(|| {
-        Some(client.request_with_headers(stream, &[&id], "x")).filter(|it| !it.is_no_responders())
-    });
-    assert_eq!(ack.expect("a leader").json()["seq"], seq);
 }
 
 /// The sorted servers of a stream, once its membership is stable and all of them are current.
@@ -76,6 +65,23 @@ fn servers(client: &mut Client, stream: &str) -> Vec<String> {
             .then_some(names)
     });
     stable.expect("a stable membership")
+}
+
+/// Sends a request that moves a replica of `S` off `server`, and waits for the move.
+///
+/// The request is refused, or has no effect, while the only other server seems offline or the
+/// catalog has not recorded the end of the previous move.
+#[track_caller]
+fn move_off(client: &mut Client, server: &str, mut request: impl FnMut() -> Value) {
+    let (mut due, mut last) = (now(), Value::Null);
+    let moved = poll(|| {
+        if now() >= due {
+            last = request();
+            due = now() + if last["error"].is_null() { RETRY_INTERVAL } else { Duration::ZERO };
+        }
+        servers(client, "S").iter().all(|name| name != server).then_some(())
+    });
+    assert!(moved.is_some(), "a replica stays on {server}: {last}");
 }
 
 fn await_messages(cluster: &Cluster, counts: &[u64]) {
@@ -97,7 +103,7 @@ fn placement_honours_tags_zones_and_limits() {
     let cluster = start(3, "unique_tag: az, limits { max_ha_assets: 2 }");
     let mut clients = cluster.clients();
     assert_eq!(configure(&mut clients[0], "CREATE", "C", on("c")), None);
-    (1..).zip(&mut clients).for_each(|(seq, client)| publish(client, "C", seq));
+    (1..).zip(&mut clients).for_each(|(seq, client)| client.store("C", seq, "x"));
     await_messages(&cluster, &[0, 0, 3]);
     let client = &mut clients[1];
     assert_eq!(configure(client, "CREATE", "X", on("nowhere")), Some(10005));
@@ -115,8 +121,8 @@ fn placement_honours_tags_zones_and_limits() {
 
 #[test]
 fn a_stream_scales_and_moves_with_its_messages_and_consumers() {
-    // A window of one byte allows one chunk at a time.
-    let cluster = start(3, "max_outstanding_catchup: 1");
+    // Each chunk fills the window and takes a round trip, so a smaller one makes the test slow.
+    let cluster = start(3, "max_outstanding_catchup: 512");
     let mut client = cluster.client(1);
     assert_eq!(configure(&mut client, "CREATE", "S", on("a")), None);
     call(
@@ -124,15 +130,15 @@ fn a_stream_scales_and_moves_with_its_messages_and_consumers() {
         "CONSUMER.CREATE.S.C",
         &json!({ "stream_name": "S", "config": { "durable_name": "C" } }),
     );
-    publish(&mut client, "S", 1);
+    client.store("S", 1, "x");
     for (seq, (config, names, counts)) in (2..).zip([
         (json!({ "num_replicas": 3 }), &["a", "b", "c"][..], [2, 2, 2]),
         (on("c"), &["c"], [0, 0, 3]),
         (on("b"), &["b"], [0, 4, 0]),
     ]) {
         assert_eq!(configure(&mut client, "UPDATE", "S", config), None);
-        assert_eq!(servers(&mut client, "S"), names);
-        publish(&mut client, "S", seq);
+        eventually("the new servers", || servers(&mut client, "S") == names);
+        client.store("S", seq, "x");
         await_messages(&cluster, &counts);
     }
     assert_eq!(call(&mut client, "CONSUMER.INFO.S.C", &Value::Null)["num_pending"], 4);
@@ -143,35 +149,29 @@ fn operators_move_leaders_and_replicas_and_purge_accounts() {
     let cluster = start(3, "");
     let (mut client, mut system) = (cluster.client(0), cluster.nodes[1].login("sys", "p"));
     assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 2 })), None);
-    publish(&mut client, "S", 1);
+    client.store("S", 1, "x");
     let before = servers(&mut client, "S");
     assert_eq!(
         call(&mut client, "STREAM.PEER.REMOVE.S", &json!({ "peer": "z" }))["error"]["err_code"],
         10040
     );
-    assert_eq!(
-        call(&mut client, "STREAM.PEER.REMOVE.S", &json!({ "peer": before[0] }))["success"],
-        true
-    );
-    eventually("another replica", || !servers(&mut client, "S").contains(&before[0]));
+    let (mut observer, request) = (cluster.client(0), json!({ "peer": before[0] }));
+    move_off(&mut observer, &before[0], || call(&mut client, "STREAM.PEER.REMOVE.S", &request));
 
     let elected = client.subscribe("$JS.EVENT.ADVISORY.STREAM.LEADER_ELECTED.S");
-    let leader = |client: &mut Client| {
-        call(client, "STREAM.INFO.S", &Value::Null)["cluster"]["leader"].take()
-    };
-    let first = leader(&mut client);
-    eventually("a step-down", || {
+    cluster.clients().iter_mut().for_each(|other| await_interest(other, &mut client));
+    let first = call(&mut client, "STREAM.INFO.S", &Value::Null)["cluster"]["leader"].take();
+    // A transfer to a stalled server is abandoned.
+    eventually("another leader", || {
         call(&mut client, "STREAM.LEADER.STEPDOWN.S", &Value::Null)["success"] == true
+            && std::iter::from_fn(|| client.message_within(elected, RETRY_INTERVAL))
+                .any(|advisory| advisory.json()["leader"] != first)
     });
-    while client.message_of(elected).json()["leader"] == first {}
-    publish(&mut client, "S", 2);
+    client.store("S", 2, "x");
 
-    assert_eq!(
-        call(&mut system, "SERVER.EVACUATE", &json!({ "peer": before[1] }))["success"],
-        true
-    );
-    eventually("an evacuated server", || !servers(&mut client, "S").contains(&before[1]));
-    publish(&mut client, "S", 3);
+    let request = json!({ "peer": before[1] });
+    move_off(&mut observer, &before[1], || system.js_ok("SERVER.EVACUATE", &request));
+    client.store("S", 3, "x");
     assert_eq!(call(&mut system, "ACCOUNT.PURGE.A", &Value::Null)["initiated"], true);
     await_messages(&cluster, &[0, 0, 0]);
     assert_eq!(call(&mut client, "STREAM.INFO.S", &Value::Null)["error"]["err_code"], 10059);
@@ -184,18 +184,11 @@ fn every_evacuation_request_moves_a_replica() {
     assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 2 })), None);
     let consumer = json!({ "stream_name": "S", "config": { "durable_name": "C" } });
     call(&mut client, "CONSUMER.CREATE.S.C", &consumer);
-    let await_move = |client: &mut Client, from: &String| {
-        eventually("another replica", || !servers(client, "S").contains(from));
-    };
+    let mut observer = cluster.client(0);
     for api in ["STREAM.PEER.EVACUATE.S", "CONSUMER.PEER.EVACUATE.S.C", "CONSUMER.PEER.REMOVE.S.C"]
     {
         let peer = servers(&mut client, "S").remove(0);
-        // The catalog may not have recorded the end of the previous move yet.
-        eventually(api, || {
-            call(&mut client, api, &json!({ "peer": peer }))["success"] == true
-                || !servers(&mut client, "S").contains(&peer)
-        });
-        await_move(&mut client, &peer);
+        move_off(&mut observer, &peer, || call(&mut client, api, &json!({ "peer": peer })));
     }
 
     let (server, api) = (servers(&mut client, "S").remove(0), "ACCOUNT.STREAM.MOVE.A.S");
@@ -204,11 +197,7 @@ fn every_evacuation_request_moves_a_replica() {
         request["server"] = json!(server);
         assert!(call(&mut system, api, &request)["error"].is_object(), "{wrong}");
     }
-    eventually(api, || {
-        call(&mut system, api, &json!({ "server": server }))["error"].is_null()
-            || !servers(&mut client, "S").contains(&server)
-    });
-    await_move(&mut client, &server);
+    move_off(&mut observer, &server, || call(&mut system, api, &json!({ "server": server })));
 
     let replica = poll(|| {
         let info = call(&mut client, "STREAM.INFO.S", &Value::Null);
@@ -216,11 +205,17 @@ fn every_evacuation_request_moves_a_replica() {
     });
     let replica = replica.expect("a follower");
     let request = json!({ "peer_id": replica["peer"] });
-    assert_eq!(call(&mut system, "SERVER.EVACUATE", &request)["success"], true);
-    await_move(&mut client, &replica["name"].as_str().unwrap().to_owned());
+    let name = replica["name"].as_str().unwrap();
+    move_off(&mut observer, name, || system.js_ok("SERVER.EVACUATE", &request));
     let unknown = call(&mut system, "SERVER.REMOVE", &json!({ "peer_id": "unknown" }));
     assert_eq!(unknown["error"]["err_code"], 10044);
-    eventually("a removal", || call(&mut system, "SERVER.REMOVE", &request)["success"] == true);
+
+    let remaining = cluster.nodes.iter().find(|node| node.plan.name != name).unwrap();
+    let mut system = remaining.login("sys", "p");
+    eventually("a removal", || {
+        call(&mut system, "SERVER.REMOVE", &request);
+        remaining.monitor("/jsz")["meta_cluster"]["cluster_size"] == 2
+    });
 }
 
 #[test]
@@ -230,13 +225,14 @@ fn account_limits_count_every_replica_on_every_server() {
     let reserving = |bytes: u64| json!({ "num_replicas": 3, "max_bytes": bytes });
     assert_eq!(configure(&mut client, "CREATE", "S", reserving(4000)), Some(10047));
     assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 3 })), None);
-    assert_eq!(client.request("S", &"x".repeat(3000)).json()["seq"], 1);
-    assert_eq!(call(&mut client, "INFO", &Value::Null)["storage"], 3 * 3031);
+    client.store("S", 1, &"x".repeat(3000));
+    // The sum omits a shard that is slow to reply, and a stream that has no leader.
+    eventually("the usage", || call(&mut client, "INFO", &Value::Null)["storage"] == 3 * 3063);
     for tag in ["a", "b", "c"] {
         assert_eq!(configure(&mut client, "CREATE", tag, on(tag)), None);
         eventually("the usage of other servers", || {
             call(&mut client, &format!("STREAM.PURGE.{tag}"), &Value::Null);
-            client.request(tag, &"x".repeat(1000)).json()["error"]["err_code"] == 10002
+            client.request(tag, &"x".repeat(1000)).text().contains("\"err_code\":10002")
         });
     }
 }
@@ -250,16 +246,16 @@ fn a_minority_serves_its_own_streams_and_can_be_rescued() {
         configure(&mut client, "CREATE", "ALL", json!({ "num_replicas": 3, "allow_direct": true })),
         None
     );
-    publish(&mut client, "ALL", 1);
+    client.store("ALL", 1, "x");
     // The survivor must know that the first message has committed.
-    publish(&mut client, "ALL", 2);
+    client.store("ALL", 2, "x");
     await_messages(&cluster, &[2, 2, 2]);
     (1..3).for_each(|node| cluster.kill(node));
 
     let health = |query: &str| cluster.nodes[0].monitor(&format!("/healthz{query}"));
     eventually("an unhealthy server", || health("?details=true").to_string().contains("'A > ALL'"));
     assert_eq!(health("?js-server-only=true")["status"], "ok");
-    publish(&mut client, "ONE", 1);
+    client.store("ONE", 1, "x");
     assert_eq!(client.js_ok("STREAM.INFO.ONE", "")["state"]["messages"], 1);
     for endpoint in ["STREAM.NAMES", "STREAM.PURGE.ALL"] {
         assert_eq!(client.js(endpoint, "")["error"]["err_code"], 10008, "{endpoint}");
@@ -271,8 +267,8 @@ fn a_minority_serves_its_own_streams_and_can_be_rescued() {
     let mut system = cluster.nodes[0].login("sys", "p");
     system.js_ok("META.RESCUE", json!({ "quorum_needed": 1 }));
     for peer in ["b", "c"] {
-        assert_eq!(call(&mut system, "SERVER.REMOVE", &json!({ "peer": peer }))["success"], true);
+        system.js_ok("SERVER.REMOVE", json!({ "peer": peer }));
     }
-    publish(&mut client, "ALL", 3);
+    client.store("ALL", 3, "x");
     assert_eq!(cluster.nodes[0].monitor("/raftz")["SYS"]["_meta_"]["state"], "LEADER");
 }

@@ -4,21 +4,17 @@ use serde_json::{Value, json};
 
 use support::layout::{Layout, layouts, on_each, ringmesh};
 use support::{Client, Cluster, Plan};
-use support::{Kind, poll};
+use support::{Kind, poll, scaled};
 
-/// JetStream nodes with separate store directories.
-fn plan(layout: &Layout, home: &tempfile::TempDir) -> Plan {
-    Plan::new(layout).each(|index, node| {
-        let directory = home.path().join(index.to_string());
-        node.top = format!("jetstream {{ store_dir: {directory:?} }}\n");
-    })
+fn plan(layout: &Layout) -> Plan {
+    Plan::new(layout).top("jetstream { store_dir: {dir} }")
 }
 
 /// Three JetStream nodes with routes to each other: nats-server requires configured routes, and any
 /// node may be killed.
-fn linked_plan(layout: &Layout, home: &tempfile::TempDir) -> Plan {
+fn linked_plan(layout: &Layout) -> Plan {
     let routes = ["nats://{0}", "nats://{1}", "nats://{2}"].map(str::to_owned);
-    plan(layout, home).each(|_, node| node.routes = routes.to_vec())
+    plan(layout).each(|_, node| node.routes = routes.to_vec())
 }
 
 /// Repeats a request until the response contains `text`. Never use it to publish: retries would
@@ -27,25 +23,16 @@ fn linked_plan(layout: &Layout, home: &tempfile::TempDir) -> Plan {
 fn request_until(client: &mut Client, subject: &str, payload: &str, text: &str) -> String {
     let mut last = String::new();
     let found = poll(|| {
-        last = client.request(subject, payload).text();
+        last = client.request_idempotent(subject, &[], payload).text();
         last.contains(text).then_some(())
     });
     assert!(found.is_some(), "{subject}: no {text} in {last:?}");
     last
 }
 
-/// Returns the first response, waiting out only "no responders", where no server got the request.
-#[track_caller]
-fn request_once(client: &mut Client, subject: &str, payload: &str) -> Value {
-    let response =
-        poll(|| Some(client.request(subject, payload)).filter(|it| !it.is_no_responders()));
-    response.expect("a responder").json()
-}
-
 #[track_caller]
 fn publish(client: &mut Client, seq: u64) {
-    let ack = request_once(client, "s.a", &format!("message {seq}"));
-    assert_eq!(ack["seq"], seq, "{ack}");
+    client.store("s.a", seq, &format!("message {seq}"));
 }
 
 /// Checks the payloads of messages 1 to `last`.
@@ -87,8 +74,7 @@ const REPLICATED: &str = r#"{"name":"S","subjects":["s.>"],"num_replicas":3}"#;
 #[test]
 fn clients_of_every_member_use_the_same_streams() {
     on_each(&[Layout((0..3).map(ringmesh).collect())], |layout| {
-        let home = tempfile::tempdir().unwrap();
-        let cluster = plan(layout, &home).start();
+        let cluster = plan(layout).start();
         let mut clients = cluster.clients();
         let config = r#"{"name":"S","subjects":["s.>"]}"#;
         request_until(&mut clients[1], "$JS.API.STREAM.CREATE.S", config, "\"name\":\"S\"");
@@ -114,8 +100,7 @@ fn replicated_streams_fail_over() {
     };
     let layouts: Vec<_> = layouts(3).into_iter().filter(is_homogeneous).collect();
     on_each(&layouts, |layout| {
-        let home = tempfile::tempdir().unwrap();
-        let mut cluster = linked_plan(layout, &home).start();
+        let mut cluster = linked_plan(layout).start();
         // Requests may get no response before a leader is elected.
         (0..3).for_each(|node| await_health(&cluster, node));
         let mut client = cluster.client(0);
@@ -147,9 +132,10 @@ fn replicated_streams_fail_over() {
                 request_until(&mut client, "$JS.API.CONSUMER.INFO.S.C", "", "\"num_pending\"");
             assert!(info.contains(&format!("\"num_pending\":{seq}")), "{info}");
         }
-        let before = leader(&cluster, 0, None);
-        request_until(&mut client, "$JS.API.STREAM.LEADER.STEPDOWN.S", "", "\"success\":true");
-        leader(&cluster, 0, Some(before));
+        // A transfer to a stalled server is abandoned, so success does not imply a new leader.
+        let successor = &cluster.nodes[(leader(&cluster, 0, None) + 1) % 3].plan.name;
+        let request = json!({"placement": {"preferred": successor}}).to_string();
+        request_until(&mut client, "$JS.API.STREAM.LEADER.STEPDOWN.S", &request, "already leader");
         assert_stored(&mut client, 23);
     });
 }
@@ -166,10 +152,10 @@ fn without_names(mut info: Value) -> Value {
 
 #[test]
 fn stream_info_reports_replicas_and_mirrors() {
+    // nats-server alone only validates the test.
     let layouts = [ringmesh(0), Kind::NatsServer].map(|kind| Layout(vec![kind; 3]));
-    on_each(&layouts, |layout| {
-        let home = tempfile::tempdir().unwrap();
-        let cluster = linked_plan(layout, &home).start();
+    on_each(&layouts[..scaled(1, 2)], |layout| {
+        let cluster = linked_plan(layout).start();
         (0..3).for_each(|node| await_health(&cluster, node));
         let mut client = cluster.client(0);
         request_until(&mut client, "$JS.API.STREAM.CREATE.S", REPLICATED, "\"num_replicas\":3");
@@ -197,8 +183,7 @@ fn streams_are_left_to_nats_server_members() {
     on_each(
         &[Layout(vec![ringmesh(0), Kind::NatsServer, Kind::NatsServer, Kind::NatsServer])],
         |layout| {
-            let home = tempfile::tempdir().unwrap();
-            let cluster = plan(layout, &home).start();
+            let cluster = plan(layout).start();
             cluster.nodes[0].await_log("JetStream is off here");
             // nats-server does not respond until it has a metadata leader.
             (1..4).for_each(|node| cluster.nodes[node].await_log("metadata leader"));
@@ -212,8 +197,7 @@ fn streams_are_left_to_nats_server_members() {
 #[test]
 fn a_stray_nats_server_does_not_switch_existing_streams_off() {
     on_each(&[Layout(vec![ringmesh(0), ringmesh(1), Kind::NatsServer])], |layout| {
-        let home = tempfile::tempdir().unwrap();
-        let mut plan = plan(layout, &home);
+        let mut plan = plan(layout);
         let stray = plan.nodes.pop().unwrap();
         let mut cluster = plan.start();
         let mut client = cluster.client(0);

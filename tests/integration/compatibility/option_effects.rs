@@ -234,6 +234,9 @@ fn failed_dials_are_reported_at_intervals() {
     let reconnecting = Broker::new(&format!("reconnect_error_reports: 3\n{config}"));
     reconnecting.await_log("JetStream using domains");
     hub.kill();
+    // The listener of the killed hub may still accept connections.
+    let closed = Port::reserve();
+    let config = leaf_config(&url(&closed.address()));
     let connecting = Broker::new(&format!("connect_error_reports: 3\n{config}"));
     for leaf in [reconnecting, connecting] {
         leaf.await_log("(attempt 3)");
@@ -254,7 +257,8 @@ fn no_randomize_dials_urls_in_order() {
 
 #[test]
 fn leaf_nodes_dial_advertised_addresses_unless_disabled() {
-    let advertised = Port::reserve().address();
+    let port = Port::reserve();
+    let advertised = port.address();
     for (of_hub, of_remote, is_dialled) in [
         ("", "", true),
         ("no_advertise: true", "", false),

@@ -27,13 +27,13 @@ impl Site {
     async fn start(kind: Kind) -> Self {
         let store = tempfile::tempdir().unwrap();
         let broker = Broker::start(kind, &["-js", "-sd", store.path().to_str().unwrap()]);
-        let client = within(async_nats::connect(broker.url())).await.unwrap();
+        let client = connect(&broker).await;
         Self { client, broker, _store: store }
     }
 
     /// Starts a cluster member with its own JetStream domain; `peer` is another member's port.
     async fn start_member(domain: &str, peer: Option<u16>) -> Self {
-        let store = tempfile::tempdir().unwrap();
+        let store = support::cluster_dir();
         let (file, path) = (store.path().join("server.conf"), store.path().display());
         let routes =
             peer.map_or(String::new(), |port| format!("routes: [nats://127.0.0.1:{port}]"));
@@ -43,7 +43,7 @@ impl Site {
         );
         std::fs::write(&file, config).unwrap();
         let broker = Broker::start(Kind::Ringmesh { shards: 2 }, &["-c", file.to_str().unwrap()]);
-        let client = within(async_nats::connect(broker.url())).await.unwrap();
+        let client = connect(&broker).await;
         Self { client, broker, _store: store }
     }
 
@@ -100,6 +100,11 @@ impl Site {
         self.client.flush().await.unwrap();
         subscriber
     }
+}
+
+async fn connect(broker: &Broker) -> Client {
+    let options = async_nats::ConnectOptions::new().request_timeout(Some(TIMEOUT));
+    within(options.connection_timeout(TIMEOUT).connect(broker.url())).await.unwrap()
 }
 
 fn run(test: impl Future<Output = ()>) {

@@ -55,6 +55,7 @@ fn a_changed_remote_reconnects_with_its_new_options() {
     let before = leaf_ids(&hub);
     leaf.reload(&remotes(&hub, "deny_exports: up.secret"));
     eventually("it reconnects", || matches!(leaf_ids(&hub)[..], [id] if id != before[0]));
+    await_interest(&mut below, &mut above);
     eventually("the interest is back", || !below.has_no_responders("up.probe"));
     below.publish("up.secret", "");
     below.publish("up.open", "");

@@ -1,7 +1,7 @@
 //! Hostile values in JetStream requests, message headers and backups.
 
 use serde_json::{Value, json};
-use support::Client;
+use support::{Client, poll};
 
 use super::{check, mutations};
 
@@ -18,7 +18,7 @@ fn create_stream(client: &mut Client) {
         "republish": {"src": "s.>", "dest": "copy.>"},
     });
     client.js_ok("STREAM.CREATE.S", config);
-    assert_eq!(client.request("s.a", "m").json()["seq"], 1);
+    client.store("s.a", 1, "m");
 }
 
 fn stream_configs() -> Vec<Value> {
@@ -46,7 +46,7 @@ fn stream_configuration() {
         let mut client = node.login("a", "p");
         for template in stream_configs() {
             for config in mutations(&template, value) {
-                if client.js("STREAM.CREATE.S", &config).get("error").is_none() {
+                if client.js_settled("STREAM.CREATE.S", &config).get("error").is_none() {
                     client.publish("s.a", "m");
                     client.js_ok("STREAM.DELETE.S", "");
                 }
@@ -77,9 +77,9 @@ fn requests_and_headers() {
         for template in [&push, &pull] {
             for request in mutations(template, value) {
                 send(&mut client, "CONSUMER.DELETE.S.C", &json!({}));
-                client.js("CONSUMER.CREATE.S.C", request);
+                client.js_settled("CONSUMER.CREATE.S.C", request);
             }
-            client.js("CONSUMER.DELETE.S.C", "");
+            client.js_settled("CONSUMER.DELETE.S.C", "");
             client.js_ok("CONSUMER.CREATE.S.C", template);
         }
         send_requests(&mut client, value);
@@ -173,12 +173,18 @@ fn archive(backup: &Value) -> Vec<u8> {
 
 /// Restores stream S, reads from it and deletes it. Returns whether the backup was accepted.
 fn restore(client: &mut Client, backup: &Value) -> bool {
-    let response = client.js("STREAM.RESTORE.S", json!({"config": backup["stream"], "state": {}}));
+    let response =
+        client.js_settled("STREAM.RESTORE.S", json!({"config": backup["stream"], "state": {}}));
     let Some(subject) = response["deliver_subject"].as_str() else { return false };
-    let is_restored = client.request_with_headers(subject, &[], archive(backup)).payload.is_empty()
+    // The response waits only a second for the interest in that subject.
+    let chunk = archive(backup);
+    let ack = poll(|| {
+        Some(client.request_with_headers(subject, &[], &chunk)).filter(|it| !it.is_no_responders())
+    });
+    let is_restored = ack.expect("a responder").payload.is_empty()
         && client.request(subject, "").json().get("error").is_none();
     send(client, "DIRECT.GET.S", &json!({"seq": 1}));
-    client.js("STREAM.DELETE.S", "");
+    client.js_settled("STREAM.DELETE.S", "");
     is_restored
 }
 

@@ -194,5 +194,7 @@ fn check(attack: impl Fn(&Broker, &str)) {
         }
     }
     assert_eq!(routes(&cluster), before, "a route closed");
-    assert_eq!(owner.js_ok("STREAM.INFO.VAULT", "")["state"]["messages"], 3 * values.len());
+    eventually("all messages of B are stored", || {
+        owner.js_ok("STREAM.INFO.VAULT", "")["state"]["messages"] == 3 * values.len()
+    });
 }

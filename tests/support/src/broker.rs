@@ -82,7 +82,7 @@ impl Broker {
     }
 
     fn try_with_args(kind: Kind, config: &str, args: &[&str]) -> Result<Self, String> {
-        let config = ConfigFile::new(config);
+        let config = ConfigFile::new(tempfile::tempdir().unwrap(), config);
         let path = config.path();
         let args = [&["-c", path.to_str().unwrap()], args].concat();
         let mut broker = Self::try_start_on(kind, -1, &args)?;

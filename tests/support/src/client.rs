@@ -294,20 +294,6 @@ impl Client {
         response
     }
 
-    /// Sends a request to `$JS.API.<endpoint>`. `body` is JSON, as a value or as text, or `""`.
-    #[track_caller]
-    pub fn js(&mut self, endpoint: &str, body: impl fmt::Display) -> Value {
-        self.request(&format!("$JS.API.{endpoint}"), &body.to_string()).json()
-    }
-
-    /// Like [`Self::js`], and asserts success.
-    #[track_caller]
-    pub fn js_ok(&mut self, endpoint: &str, body: impl fmt::Display) -> Value {
-        let response = self.js(endpoint, body);
-        assert!(response.get("error").is_none(), "{endpoint}: {response}");
-        response
-    }
-
     /// Whether a request gets the no-responders status. Does not wait for any other response.
     pub fn has_no_responders(&mut self, subject: &str) -> bool {
         let inbox = new_inbox();
@@ -330,6 +316,28 @@ impl Client {
     #[track_caller]
     pub fn message_of(&mut self, sid: u32) -> Message {
         self.message_where(&|message| message.sid == sid)
+    }
+
+    /// Like [`Self::message_of`] on plain TCP; `None` if none arrives in time. Use it to decide
+    /// when to retry, never to assert that nothing arrives.
+    #[track_caller]
+    pub fn message_within(&mut self, sid: u32, timeout: Duration) -> Option<Message> {
+        let deadline = now() + timeout;
+        while !self.pending.iter().any(|message| message.sid == sid) {
+            if self.unread().is_empty() && !self.is_readable_before(deadline) {
+                return None;
+            }
+            self.advance();
+        }
+        Some(self.message_of(sid))
+    }
+
+    fn is_readable_before(&self, deadline: Instant) -> bool {
+        let (socket, left) = (self.socket(), deadline.saturating_duration_since(now()));
+        socket.set_read_timeout(Some(left.max(Duration::from_millis(1)))).unwrap();
+        let is_readable = socket.peek(&mut [0]).is_ok();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        is_readable
     }
 
     #[track_caller]

@@ -13,6 +13,7 @@ pub mod client;
 mod cluster;
 mod config;
 pub mod http;
+mod jetstream;
 pub mod jwt;
 pub mod layout;
 mod matrix;
@@ -63,6 +64,19 @@ pub fn poll<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
 #[track_caller]
 pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     assert!(poll(|| condition().then_some(())).is_some(), "timed out waiting for: {what}");
+}
+
+/// A temporary directory for the stores of a cluster, in memory if enough of that is free.
+///
+/// Concurrent tests share one disk and can delay its fsyncs for seconds, which replicas take for a
+/// fault. A killed process loses nothing there either. A full run uses the disk.
+pub fn cluster_dir() -> tempfile::TempDir {
+    const TMPFS: &str = "/dev/shm";
+    const FREE_BYTES_MIN: u64 = 4 << 30;
+    let free_bytes = rustix::fs::statvfs(TMPFS).map_or(0, |it| it.f_bavail * it.f_frsize);
+    let is_usable = free_bytes >= FREE_BYTES_MIN && !is_full();
+    let in_memory = is_usable.then(|| tempfile::tempdir_in(TMPFS).ok()).flatten();
+    in_memory.unwrap_or_else(|| tempfile::tempdir().unwrap())
 }
 
 /// The monotonic clock.

@@ -14,7 +14,7 @@ use crate::config::ConfigFile;
 use crate::http;
 use crate::netns::Namespace;
 use crate::ports::Port;
-use crate::{Broker, Kind};
+use crate::{Broker, Kind, cluster_dir};
 
 /// The configuration of a node.
 #[derive(Clone)]
@@ -126,7 +126,7 @@ impl Deref for Node {
 
 impl Node {
     pub(crate) fn new(plan: NodePlan, ports: Ports, addresses: &[String]) -> Self {
-        let config = ConfigFile::new(&plan.configuration(&ports, addresses));
+        let config = ConfigFile::new(cluster_dir(), &plan.configuration(&ports, addresses));
         Self { plan, ports, process: None, config, previous_logs: String::new() }
     }
 

@@ -1,0 +1,101 @@
+//! JetStream requests that tolerate a leader change.
+//!
+//! A server that a busy machine stalls for a second loses its leaderships, so an election can
+//! happen at any point of a cluster test. API requests then fail with error 10008, and publishes
+//! get no response. A standalone server has no elections, and its errors are never retried.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::client::{Client, Message, new_inbox};
+use crate::poll;
+
+/// JetStream is temporarily unavailable. The request may have taken effect.
+const UNAVAILABLE: u64 = 10008;
+/// Removals, and the error that their repetition gets.
+const ALREADY_REMOVED: [(&str, u64); 3] =
+    [("STREAM.DELETE.", 10059), ("CONSUMER.DELETE.", 10014), ("SERVER.REMOVE", 10044)];
+/// How long a request goes without a response before it is sent again.
+const RESEND_INTERVAL: Duration = Duration::from_secs(3);
+
+impl Client {
+    /// Sends one request to `$JS.API.<endpoint>`. `body` is JSON, as a value or as text, or `""`.
+    #[track_caller]
+    pub fn js(&mut self, endpoint: &str, body: impl Display) -> Value {
+        self.request(&format!("$JS.API.{endpoint}"), &body.to_string()).json()
+    }
+
+    /// Like [`Self::js`], but waits out elections and offline servers in a cluster.
+    #[track_caller]
+    pub fn js_settled(&mut self, endpoint: &str, body: impl Display) -> Value {
+        self.repeat_while_unavailable(endpoint, &body.to_string()).0
+    }
+
+    /// Like [`Self::js_settled`], and asserts success.
+    #[track_caller]
+    pub fn js_ok(&mut self, endpoint: &str, body: impl Display) -> Value {
+        let (response, is_repeated) = self.repeat_while_unavailable(endpoint, &body.to_string());
+        let was_removed = ALREADY_REMOVED.iter().any(|(prefix, code)| {
+            is_repeated && endpoint.starts_with(prefix) && response["error"]["err_code"] == *code
+        });
+        assert!(response.get("error").is_none() || was_removed, "{endpoint}: {response}");
+        response
+    }
+
+    /// Returns the last response, and whether an earlier attempt may have taken effect.
+    #[track_caller]
+    fn repeat_while_unavailable(&mut self, endpoint: &str, body: &str) -> (Value, bool) {
+        let (mut response, mut is_repeated) = (self.js(endpoint, body), false);
+        if self.info["cluster"].is_string() {
+            poll(|| {
+                let is_unavailable = response["error"]["err_code"] == UNAVAILABLE;
+                if !is_unavailable && !response["error"].to_string().contains("peer offline") {
+                    return Some(());
+                }
+                is_repeated |= is_unavailable;
+                response = self.js(endpoint, body);
+                None
+            });
+        }
+        (response, is_repeated)
+    }
+
+    /// Publishes message number `seq` of a stream, and asserts that it is stored there.
+    ///
+    /// The message id makes a retry idempotent. A retry cannot hide the loss of an acknowledged
+    /// message, because that would lower the sequence.
+    #[track_caller]
+    pub fn store(&mut self, subject: &str, seq: u64, payload: &str) {
+        let ack = self.request_idempotent(subject, &[&format!("Nats-Msg-Id: {seq}")], payload);
+        assert_eq!(ack.json()["seq"], seq, "{}", ack.text());
+    }
+
+    /// Repeats a request while it has no responders or gets no response, as when it is sent to a
+    /// former leader. nats-server also drops API requests while it has no leader.
+    #[track_caller]
+    pub fn request_idempotent(
+        &mut self,
+        subject: &str,
+        headers: &[&str],
+        payload: &str,
+    ) -> Message {
+        let inbox = new_inbox();
+        let sid = self.subscribe(&inbox);
+        let mut attempts = 0;
+        let response = poll(|| {
+            attempts += 1;
+            self.publish_message(subject, &inbox, headers, payload.as_bytes());
+            self.message_within(sid, RESEND_INTERVAL).filter(|it| !it.is_no_responders())
+        });
+        self.unsubscribe(sid);
+        if attempts > 1 {
+            // Discard the responses to the other attempts.
+            self.flush();
+            while self.message_within(sid, Duration::ZERO).is_some() {}
+        }
+        assert!(response.is_some(), "no response to {subject}");
+        response.unwrap()
+    }
+}
