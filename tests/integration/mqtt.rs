@@ -243,6 +243,39 @@ fn messages_of_qos_2_arrive_once(kind: Kind) {
     subscriber.expect("PUBLISH a less qos 1 id 2");
 }
 
+#[test]
+fn a_new_session_does_not_inherit_unreleased_messages() {
+    let server = Server::start(Kind::Ringmesh { shards: 4 }, "", "");
+    let mut subscriber = server.connect("s");
+    subscriber.subscribe("a", 0);
+    let mut publisher = server.connect("p");
+    publisher.publish("a", "abandoned", (2, 1));
+    publisher.expect("PUBREC 1");
+    publisher.disconnect();
+    let mut publisher = server.connect("p");
+    for payload in (0..20).map(|number| number.to_string()) {
+        publisher.publish("a", &payload, (2, 1));
+        publisher.expect("PUBREC 1");
+        publisher.acknowledge(0x62, 1);
+        publisher.expect("PUBCOMP 1");
+        subscriber.expect(&format!("PUBLISH a {payload} qos 0 id 0"));
+    }
+}
+
+#[test]
+fn clearing_a_retained_message_spares_the_next_one() {
+    let server = Server::start(Kind::Ringmesh { shards: 4 }, "", "");
+    // Connections are spread over the shards.
+    for number in 0..8 {
+        let (mut client, topic) = (server.connect(&format!("p{number}")), format!("r/{number}"));
+        let clear = packet(0x31, &text(&topic));
+        let set = packet(0x33, &[&text(&topic)[..], &[0, 1], b"new"].concat());
+        client.send(&[clear, set].concat());
+        client.expect("PUBACK 1");
+    }
+    assert_eq!(server.nats().js_ok("STREAM.INFO.$MQTT_rmsgs", "")["state"]["messages"], 8);
+}
+
 fn late_subscribers_receive_retained_messages(kind: Kind) {
     let server = Server::start(kind, "", "");
     let mut publisher = server.connect("p");

@@ -19,16 +19,16 @@ use super::barrier::{await_shards, send_after_barrier};
 use super::context::{MqttContext, account_at, mqtt_mut, session_at};
 use super::disconnect::remove_consumers;
 use super::jetstream::{
-    Failure, Purpose, Reply, begin_request, fail, publish_with_headers, request_api,
+    Failure, NO_MESSAGE, Purpose, Reply, begin_request, fail, publish_with_headers, request_api,
     subscribe_responses,
 };
+use super::publish::discard_staged;
 use super::read::{check_keep_alive, protocol_violation};
 use super::registry::{Claim, SessionKey, TAKEOVER_COOLDOWN};
 use super::session::{Continuation, Mqtt, PendingStep, Will};
 use super::subscribe::restore_subscriptions;
 
 /// JetStream error codes that are expected during setup.
-const NO_MESSAGE: u32 = 10037;
 const NAME_IN_USE: u32 = 10058;
 const WRONG_LAST_SEQUENCE: u32 = 10071;
 /// How often a connecting client reloads a session record that has changed meanwhile.
@@ -332,6 +332,9 @@ fn restore_session(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountI
         } else {
             remove_consumers(ctx, account, &earlier);
         }
+    }
+    if !session_present {
+        discard_staged(ctx, slot);
     }
     await_responses(ctx, slot, 1, Continuation::Accept { session_present });
     save_session(ctx, slot, account);

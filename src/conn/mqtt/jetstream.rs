@@ -22,7 +22,7 @@ use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_CRLF}
 
 use super::connect::{on_session_persisted, on_step, pause_if_blocked, resume_if_unblocked};
 use super::context::{MqttContext, account_at, mqtt_mut};
-use super::publish::{on_completed, on_released, on_stored};
+use super::publish::{on_completed, on_released, on_stored, on_unstaged};
 use super::read::protocol_violation;
 use super::retained::on_retained;
 use super::session::Mqtt;
@@ -31,6 +31,8 @@ use super::session::Mqtt;
 /// records from any shard or server.
 const RESPONSES: u32 = WITH_CRLF - 3;
 const TAKEOVERS: u32 = WITH_CRLF - 4;
+/// The JetStream error for a get that found nothing.
+pub(super) const NO_MESSAGE: u32 = 10037;
 /// Tokens of an acknowledgement subject that has no domain and account.
 const ACK_TOKENS: usize = 9;
 
@@ -45,17 +47,23 @@ pub(super) enum Purpose {
     Released,
     /// Storing a released QoS 2 message for delivery.
     Completed,
+    /// Removing a QoS 2 message from staging.
+    Unstaged,
     /// Loading a retained message.
     Retained,
+    /// A purge that the client gets no acknowledgement for.
+    Purged,
 }
 
 impl Purpose {
-    const ALL: [(char, Self); 5] = [
+    const ALL: [(char, Self); 7] = [
         ('a', Self::Step),
         ('s', Self::Stored),
         ('r', Self::Released),
         ('c', Self::Completed),
+        ('u', Self::Unstaged),
         ('t', Self::Retained),
+        ('p', Self::Purged),
     ];
 
     /// Encodes the last token of a reply subject.
@@ -172,6 +180,19 @@ pub(super) fn begin_request(
     format!("$MQTT.JSA.{}.AN.{}", node_name(ctx,), purpose.token(token, packet))
 }
 
+/// Like [`begin_request`], for a purge. Pauses the connection until all its requests have finished.
+pub(super) fn begin_purge(
+    ctx: &mut impl MqttContext,
+    slot: ConnSlot,
+    purpose: Purpose,
+    packet: u16,
+) -> String {
+    if let Some(mqtt) = mqtt_mut(ctx, slot) {
+        mqtt.is_purging = true;
+    }
+    begin_request(ctx, slot, purpose, packet)
+}
+
 /// Sends a request to the JetStream API of the domain that has the account's streams.
 pub(super) fn request_api(
     ctx: &mut impl MqttContext,
@@ -280,12 +301,15 @@ fn on_reply(
     let now = ctx.now();
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
     (mqtt.in_flight, mqtt.waiting_since) = (mqtt.in_flight.saturating_sub(1), now);
+    mqtt.is_purging &= mqtt.in_flight > 0;
     match purpose {
         Purpose::Step => on_step(ctx, slot, packet, reply),
         Purpose::Stored => on_stored(ctx, slot, packet, reply),
         Purpose::Released => on_released(ctx, slot, packet, reply),
         Purpose::Completed => on_completed(ctx, slot, packet, reply),
+        Purpose::Unstaged => on_unstaged(ctx, slot, packet, reply),
         Purpose::Retained => on_retained(ctx, slot, reply),
+        Purpose::Purged => reply.error.iter().for_each(|it| fail(ctx, slot, &it.description)),
     }
     resume_if_unblocked(ctx, slot);
 }

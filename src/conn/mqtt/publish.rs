@@ -4,7 +4,10 @@
 //! - 0: delivered to subscribers.
 //! - 1: also stored in `$MQTT_msgs`. PUBACK follows the stream's acknowledgement, and for a retained
 //!   message also that of `$MQTT_rmsgs`.
-//! - 2: staged in `$MQTT_qos2in`, then PUBREC. After PUBREL it is handled as QoS 1, then PUBCOMP.
+//! - 2: staged in `$MQTT_qos2in`, then PUBREC. After PUBREL it is handled as QoS 1 and unstaged,
+//!   then PUBCOMP.
+
+use std::fmt::Display;
 
 use serde_json::json;
 
@@ -24,8 +27,8 @@ use super::authorize::{authorize_and_publish, authorize_qos2, retaining_user};
 use super::connect::pause_if_blocked;
 use super::context::{MqttContext, account_at, mqtt_mut};
 use super::jetstream::{
-    Purpose, Reply, ack_delivery, begin_request, fail, internal_message, publish_with_headers,
-    request_api, write_message,
+    NO_MESSAGE, Purpose, Reply, ack_delivery, begin_purge, begin_request, fail, internal_message,
+    publish_with_headers, request_api, write_message,
 };
 use super::read::{protocol_violation, refuse_packet};
 use super::retained::{ORIGIN_HEADER, SOURCE_HEADER};
@@ -100,7 +103,12 @@ fn publish_packet(
     let subject = mapped.as_deref().unwrap_or(named);
     let is_stored = packet.qos > Qos::AtMostOnce;
     if is_stored || packet.is_retained {
-        let reply = is_stored.then(|| begin_request(ctx, slot, purpose, packet.id));
+        let reply = if packet.is_retained && packet.payload.is_empty() {
+            let purpose = if is_stored { purpose } else { Purpose::Purged };
+            Some(begin_purge(ctx, slot, purpose, packet.id))
+        } else {
+            is_stored.then(|| begin_request(ctx, slot, purpose, packet.id))
+        };
         if is_stored && packet.is_retained {
             // The two streams commit independently, and both respond to the same subject.
             begin_request(ctx, slot, purpose, packet.id);
@@ -210,11 +218,24 @@ fn stage_qos2(
 fn staging_subject(
     ctx: &impl MqttContext,
     slot: ConnSlot,
-    packet: u16,
+    packet: impl Display,
 ) -> Option<(AccountId, String)> {
     let client = ctx.sessions().get(slot)?;
     let id = &client.state.mqtt()?.record.id;
     Some((client.account, format!("$MQTT.qos2.in.{id}.{packet}")))
+}
+
+/// Removes what an earlier session has staged. It would make a new message with the same packet id
+/// look like a retransmission.
+pub(super) fn discard_staged(ctx: &mut impl MqttContext, slot: ConnSlot) {
+    let reply = begin_purge(ctx, slot, Purpose::Purged, 0);
+    purge_staged(ctx, slot, '*', &reply);
+}
+
+fn purge_staged(ctx: &mut impl MqttContext, slot: ConnSlot, packet: impl Display, reply: &str) {
+    let Some((account, staged)) = staging_subject(ctx, slot, packet) else { return };
+    let body = json!({ "filter": staged }).to_string();
+    request_api(ctx, account, "STREAM.PURGE.$MQTT_qos2in", Some(reply), &body);
 }
 
 /// Queues a PUBACK or PUBREC. MQTT requires them in the order of the publishes.
@@ -310,6 +331,9 @@ fn release_packet(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId
 
 /// Publishes the staged message that was loaded after a PUBREL.
 pub(super) fn on_released(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16, reply: &Reply) {
+    if let Some(error) = reply.error.as_ref().filter(|error| error.err_code != NO_MESSAGE) {
+        return fail(ctx, slot, &error.description);
+    }
     let Some(stored) = &reply.message else {
         // A retransmitted PUBREL: the message is already published.
         return ctx.send(slot, |out| mqtt::acknowledge(out, AckKind::Completed, packet));
@@ -324,24 +348,30 @@ pub(super) fn on_released(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u1
     let id = format!("q2-{}", stored.seq);
     let message = Outgoing { subject: &subject, packet: publish, id: Some(&id) };
     if !publish_packet(ctx, slot, &message, Purpose::Completed) {
-        complete_qos2(ctx, slot, packet);
+        unstage(ctx, slot, packet);
     }
 }
 
-/// Sends PUBCOMP once a released message is stored.
+/// Handles the response of a stream that stores a released message.
 pub(super) fn on_completed(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16, reply: &Reply) {
     match &reply.error {
         Some(error) => fail(ctx, slot, &error.description),
-        None if is_last_response(ctx, slot, packet) => complete_qos2(ctx, slot, packet),
+        None if is_last_response(ctx, slot, packet) => unstage(ctx, slot, packet),
         None => {}
     }
 }
 
-fn complete_qos2(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
-    let Some((account, staged)) = staging_subject(ctx, slot, packet) else { return };
-    let body = json!({ "filter": staged }).to_string();
-    request_api(ctx, account, "STREAM.PURGE.$MQTT_qos2in", None, &body);
-    ctx.send(slot, |out| mqtt::acknowledge(out, AckKind::Completed, packet));
+fn unstage(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
+    let reply = begin_request(ctx, slot, Purpose::Unstaged, packet);
+    purge_staged(ctx, slot, packet, &reply);
+}
+
+/// Sends PUBCOMP. It frees the packet id, so the removal of the staged message must have committed.
+pub(super) fn on_unstaged(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16, reply: &Reply) {
+    match &reply.error {
+        Some(error) => fail(ctx, slot, &error.description),
+        None => ctx.send(slot, |out| mqtt::acknowledge(out, AckKind::Completed, packet)),
+    }
 }
 
 /// The header that records the QoS of a publish.

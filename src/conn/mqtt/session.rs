@@ -32,6 +32,9 @@ pub struct Mqtt {
     /// The packet ids of retained messages for which neither of their two streams has responded.
     /// Each has two requests in flight.
     pub(super) retaining: Vec<u16>,
+    /// A purge is in flight. Input waits, because a publish takes a shorter path to its stream and
+    /// could be purged.
+    pub(super) is_purging: bool,
     /// Unfinished scans for retained messages.
     pub(super) retained: RetainedScans,
     /// Whether a retained message is being read.
@@ -53,7 +56,7 @@ impl Mqtt {
     pub fn is_blocked(&self) -> bool {
         let is_full =
             self.in_flight >= IN_FLIGHT_MAX || self.pending_acks.len() >= IN_FLIGHT_MAX as usize;
-        self.step.is_some() || is_full
+        self.step.is_some() || self.is_purging || is_full
     }
 }
 
