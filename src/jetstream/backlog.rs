@@ -110,6 +110,17 @@ impl Streams {
         None
     }
 
+    /// Handles a parked request again. Its response may be large, so it is subject to the same
+    /// back-pressure as its account's inbox.
+    pub(super) fn retry(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
+        if self.core.is_write_blocked(message.account)
+            && let Some(slot) = self.stream_for(&message)
+        {
+            self.streams[slot as usize].set_busy(&mut self.core);
+        }
+        self.handle(message, bus);
+    }
+
     /// Loads what handling a message will read. Get requests wait as readers instead.
     fn prefetch(&mut self, slot: u32, message: &Delivered) -> Result<(), Pending> {
         let stream = &self.streams[slot as usize];

@@ -272,6 +272,7 @@ impl Streams {
     pub(crate) fn on_commit(&mut self, group: u64, bus: &mut dyn MessageBus) {
         if let Some(slot) = self.groups.get(&group) {
             let stream = &mut self.streams[*slot as usize];
+            stream.commits.held_get_bytes = 0;
             stream.readers.wake(&mut self.core, Wait::Commit);
             stream.settle(&mut self.core, bus);
         }
@@ -605,8 +606,8 @@ impl Streams {
                     }
                 }
                 Reader::Job(job) => self.jobs.wake(job),
-                Reader::Request(message) => self.handle(*message, bus),
-                Reader::Direct(get) => self.resume_direct_get(get, bus),
+                Reader::Request(message) => self.retry(*message, bus),
+                Reader::Batched(get) => self.resume_batched_get(get, bus),
             }
         }
         self.core.visited.set(visited);

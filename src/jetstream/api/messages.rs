@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
-use storage::{Meta, Pending, Scan, Ticket};
+use storage::{Meta, Pending, Scan};
 
 use super::{ApiResult, Request, json_response, success};
 use crate::base::api::JsOp;
@@ -14,7 +14,7 @@ use crate::jetstream::core::{Core, MESSAGE_VISITS};
 use crate::jetstream::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::bodies::{Batch, DirectGet, LoadedMessage, Reader, Wait};
+use crate::jetstream::stream::bodies::{Batch, BatchedGet, LoadedMessage, Reader, Wait};
 use crate::jetstream::stream::filters::check_scans;
 use crate::jetstream::stream::headers::{extend_headers, line, write_origin_headers};
 use crate::jetstream::stream::select::{Query, Selected, Selection};
@@ -100,16 +100,17 @@ const SEARCH_EFFORT_MAX: usize = 1024;
 enum NoResult {
     /// The status line of the response.
     Status(&'static str),
-    Pending,
+    Wait(Wait),
 }
 
 impl From<Pending> for NoResult {
     fn from(_: Pending) -> Self {
-        Self::Pending
+        Self::Wait(Wait::Disk)
     }
 }
 
 const NOT_FOUND: NoResult = NoResult::Status("404 Message Not Found");
+const TOO_MANY_REQUESTS: &str = "429 Too Many Requests";
 
 impl Stream {
     /// The subject scan that a request needs, unless a lookup or a short search suffices.
@@ -187,13 +188,15 @@ impl Stream {
         seq.map_or(Ok(None), |seq| messages.get(seq))
     }
 
-    /// Selects the messages of a direct get.
-    fn find_all(
-        &self,
+    /// Responds to a direct get, or starts to if it is a batched one.
+    fn serve_get(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
         to: Destination<'_>,
         params: &GetRequest,
         selected: Option<&Selected>,
-    ) -> Result<DirectGet, NoResult> {
+    ) -> Result<(), NoResult> {
         let (seqs, batch) = if !params.multi_last.is_empty() {
             // There is no plan for too many filters.
             let selected = selected.ok_or(NoResult::Status("408 Too Many Wildcards"))?;
@@ -205,31 +208,61 @@ impl Stream {
         } else if params.batch > 0 {
             self.find_batch(params, selected)?
         } else {
-            (VecDeque::from([self.find(params, selected)?.ok_or(NOT_FOUND)?.seq]), None)
+            return self.get_one(core, bus, to, params, selected);
         };
-        // Unless there was only one candidate, the selection may reveal a removal.
-        let is_only_candidate = batch.is_none()
-            && params.next_by_subj.is_empty()
-            && (params.seq > 0 || (selected.is_none() && self.config.max_msgs_per_subject == 1));
-        let ticket = if is_only_candidate { Ticket::default() } else { self.commits.removed_at };
-        let (account, reply, stream) = (to.account, to.subject.into(), (self.slot, self.id));
-        Ok(DirectGet {
-            account,
-            reply,
-            stream,
+        // The counts in its headers reveal new messages too.
+        let is_committed = self.is_visible(self.messages.last_seq());
+        let get = BatchedGet {
+            account: to.account,
+            reply: to.subject.into(),
+            stream: (self.slot, self.id),
             seqs,
-            ticket,
+            ticket: if is_committed { self.commits.removed_at } else { self.messages.ticket() },
+            has_held: false,
             no_headers: params.no_hdr,
             batch,
-            request: None,
-        })
+        };
+        self.continue_get(core, bus, Box::new(get));
+        Ok(())
+    }
+
+    /// Responds to a direct get of one message. It keeps no state, so after a wait it starts over.
+    fn get_one(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        to: Destination<'_>,
+        params: &GetRequest,
+        selected: Option<&Selected>,
+    ) -> Result<(), NoResult> {
+        let meta = self.find(params, selected)?.ok_or(NOT_FOUND)?;
+        core.charge(MESSAGE_VISITS);
+        if bus.is_backlogged(to.account) {
+            core.send_status(bus, to, TOO_MANY_REQUESTS, "");
+            return Ok(());
+        }
+        // Unless there was only one candidate, the selection may reveal a removal.
+        let is_only_candidate = params.next_by_subj.is_empty()
+            && (params.seq > 0 || (selected.is_none() && self.config.max_msgs_per_subject == 1));
+        let is_held =
+            !self.is_visible(meta.seq) || (!is_only_candidate && self.has_uncommitted_removal());
+        if is_held && !self.may_hold_get() {
+            return Err(NoResult::Wait(Wait::Commit));
+        }
+        if !self.read_uncommitted_body(core, &meta)? {
+            return Err(NOT_FOUND);
+        }
+        let found = LoadedMessage { stored: &meta, body: &core.body };
+        let response = self.encode_message(found, params.no_hdr, None);
+        self.send_get_response(core, bus, to, &response, is_held);
+        Ok(())
     }
 
     fn find_batch(
         &self,
         params: &GetRequest,
         selected: Option<&Selected>,
-    ) -> Result<(VecDeque<u64>, Option<Batch>), NoResult> {
+    ) -> Result<(VecDeque<u64>, Batch), NoResult> {
         let (max, bytes_left) = limits(params);
         let (found, total) = if let Some(selected) = selected {
             (selected.seqs.iter().copied().collect(), selected.total)
@@ -248,14 +281,14 @@ impl Stream {
             return Err(NOT_FOUND);
         }
         let left = total.saturating_sub(found.len() as u64);
-        Ok((found, Some(Batch { bytes_left, left, last_seq: 0, up_to: None })))
+        Ok((found, Batch { bytes_left, left, last_seq: 0, up_to: None }))
     }
 
     fn find_last_per_subject(
         &self,
         params: &GetRequest,
         selected: &Selected,
-    ) -> Result<(VecDeque<u64>, Option<Batch>), NoResult> {
+    ) -> Result<(VecDeque<u64>, Batch), NoResult> {
         let all = &selected.seqs;
         if all.len() > RESULTS_MAX {
             return Err(NoResult::Status("413 Too Many Results"));
@@ -266,114 +299,144 @@ impl Stream {
         let (max, bytes_left) = limits(params);
         let found: VecDeque<u64> = all.iter().copied().take(max).collect();
         let (left, up_to) = ((all.len() - found.len()) as u64, Some(self.up_to(params)?));
-        Ok((found, Some(Batch { bytes_left, left, last_seq: 0, up_to })))
+        Ok((found, Batch { bytes_left, left, last_seq: 0, up_to }))
     }
 
-    /// Sends the next message of a direct get. Returns false if it is gone.
+    /// Sends the next message of a batched get, unless it is gone.
     fn send_next(
-        &self,
+        &mut self,
         core: &mut Core,
         bus: &mut dyn MessageBus,
-        get: &mut DirectGet,
+        get: &mut BatchedGet,
         seq: u64,
-    ) -> Result<bool, Wait> {
-        if self.visible_ticket() < get.ticket {
+    ) -> Result<(), Wait> {
+        let is_held = self.must_hold(get);
+        if is_held && !self.may_hold_get() {
             return Err(Wait::Commit);
         }
-        let Some(meta) = self.messages.get(seq)? else { return Ok(false) };
-        if !self.read_body(core, &meta)? {
-            return Ok(false);
+        let meta = match self.messages.get(seq)? {
+            Some(meta) if self.read_uncommitted_body(core, &meta)? => meta,
+            // It was removed during a wait, which the rest of the response reveals.
+            Some(_) | None => {
+                get.ticket = get.ticket.max(self.commits.removed_at);
+                return Ok(());
+            }
+        };
+        let found = LoadedMessage { stored: &meta, body: &core.body };
+        let pending = get.batch.left + get.seqs.len() as u64 - 1;
+        let response =
+            self.encode_message(found, get.no_headers, Some((pending, get.batch.last_seq)));
+        let to = Destination::response(get.account, &get.reply);
+        self.send_get_response(core, bus, to, &response, is_held);
+        if is_held {
+            (get.ticket, get.has_held) = (self.messages.ticket(), true);
         }
-        self.send_message(bus, seq, LoadedMessage { stored: &meta, body: &core.body }, get);
-        if let Some(batch) = &mut get.batch {
-            batch.bytes_left = batch.bytes_left.saturating_sub(counted_size(&meta));
-            batch.last_seq = seq;
-        }
-        Ok(true)
+        get.batch.bytes_left = get.batch.bytes_left.saturating_sub(counted_size(&meta));
+        get.batch.last_seq = seq;
+        Ok(())
     }
 
-    /// Continues a direct get until it completes or has to wait. Returns the request to repeat if
-    /// its only message was removed meanwhile, since another one may match now.
+    /// Whether the next response would reveal an uncommitted change, or overtake a held one.
+    fn must_hold(&self, get: &BatchedGet) -> bool {
+        self.visible_ticket() < get.ticket || (get.has_held && !self.commits.outbox.is_empty())
+    }
+
+    /// Continues a batched get until it completes or has to wait.
     fn continue_get(
         &mut self,
         core: &mut Core,
         bus: &mut dyn MessageBus,
-        mut get: Box<DirectGet>,
-    ) -> Option<Box<Delivered>> {
+        mut get: Box<BatchedGet>,
+    ) {
         while let Some(seq) = get.seqs.front().copied()
-            && get.batch.is_none_or(|batch| batch.bytes_left > 0)
+            && get.batch.bytes_left > 0
         {
             core.charge(MESSAGE_VISITS);
-            let sent = if bus.is_backlogged(get.account) {
-                None
-            } else {
-                Some(self.send_next(core, bus, &mut get, seq))
-            };
-            match sent {
-                Some(Ok(false)) if get.batch.is_none() => {
-                    if get.request.is_none() {
-                        let to = Destination::response(get.account, &get.reply);
-                        core.send_status(bus, to, "404 Message Not Found", "");
-                    }
-                    return get.request;
-                }
-                Some(Ok(_)) => drop(get.seqs.pop_front()),
+            let may_send = !bus.is_backlogged(get.account);
+            match may_send.then(|| self.send_next(core, bus, &mut get, seq)) {
+                Some(Ok(())) => drop(get.seqs.pop_front()),
                 Some(Err(wait)) if core.may_wait(self.account) => {
-                    self.park(core, wait, Reader::Direct(get));
-                    return None;
+                    return self.park(core, wait, Reader::Batched(get));
                 }
                 // A partial batch reports the rest as pending.
-                Some(Err(_)) | None if get.batch.is_some_and(|batch| batch.last_seq > 0) => break,
+                Some(Err(_)) | None if get.batch.last_seq > 0 => break,
                 Some(Err(_)) | None => {
                     let to = Destination::response(get.account, &get.reply);
-                    core.send_status(bus, to, "429 Too Many Requests", "");
-                    return None;
+                    core.send_status(bus, to, TOO_MANY_REQUESTS, "");
+                    return;
                 }
             }
         }
-        get.end(core, bus);
-        None
+        let to = Destination::response(get.account, &get.reply);
+        self.send_get_response(core, bus, to, &encode_end(&get), self.must_hold(&get));
     }
 
-    /// Sends one message with its stream metadata headers.
-    fn send_message(
+    /// Encodes a message with its stream metadata headers. In a batch they include the number of
+    /// pending messages and the previous sequence.
+    fn encode_message(
         &self,
-        bus: &mut dyn MessageBus,
-        seq: u64,
         found: LoadedMessage<'_>,
-        get: &DirectGet,
-    ) {
-        let stored = found.stored;
+        no_headers: bool,
+        progress: Option<(u64, u64)>,
+    ) -> Encoded {
+        let Meta { subject, seq, time, .. } = found.stored;
         let mut body = Vec::with_capacity(found.body.len() + 256);
         let mut header_len = 0;
-        if !get.no_headers {
+        if !no_headers {
             header_len = extend_headers(&mut body, found.headers(), |lines| {
-                write_origin_headers(lines, &self.config.name, &stored.subject, seq, stored.time);
-                if let Some(Batch { left, last_seq, .. }) = get.batch {
-                    let follow = left + get.seqs.len() as u64 - 1;
-                    line(lines, "Nats-Num-Pending", &follow.to_string());
+                write_origin_headers(lines, &self.config.name, subject, *seq, *time);
+                if let Some((pending, last_seq)) = progress {
+                    line(lines, "Nats-Num-Pending", &pending.to_string());
                     line(lines, "Nats-Last-Sequence", &last_seq.to_string());
                 }
             });
         }
         body.extend_from_slice(found.payload());
         body.extend_from_slice(b"\r\n");
-        let dest = Destination::response(get.account, &get.reply);
-        publish(bus, dest, None, header_len, &body);
+        Encoded { header_len, body }
+    }
+
+    /// Sends a response at once, or holds it until the stream's changes so far have committed.
+    /// Reading after the commit instead would starve the readers of a key that keeps changing.
+    fn send_get_response(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        to: Destination<'_>,
+        Encoded { header_len, body }: &Encoded,
+        is_held: bool,
+    ) {
+        if is_held {
+            self.commits.held_get_bytes += body.len();
+            core.send_when_committed(to, *header_len, body);
+        } else {
+            publish(bus, to, None, *header_len, body);
+        }
     }
 }
 
-impl DirectGet {
-    /// Sends the end-of-batch status.
-    fn end(&self, core: &mut Core, bus: &mut dyn MessageBus) {
-        let Some(Batch { left, last_seq, up_to, .. }) = self.batch else { return };
-        let left = left + self.seqs.len() as u64;
-        let mut lines = format!("Nats-Num-Pending: {left}\r\nNats-Last-Sequence: {last_seq}\r\n");
-        if let Some(up_to) = up_to {
-            lines += &format!("Nats-UpTo-Sequence: {up_to}\r\n");
-        }
-        core.send_status(bus, Destination::response(self.account, &self.reply), "204 EOB", &lines);
+/// A response to a direct get.
+struct Encoded {
+    header_len: u32,
+    /// Headers, payload and CR LF.
+    body: Vec<u8>,
+}
+
+/// Encodes a status message. `lines` are complete header lines.
+fn encode_status(status: &str, lines: &str) -> Encoded {
+    let body = format!("NATS/1.0 {status}\r\n{lines}\r\n\r\n").into_bytes();
+    Encoded { header_len: u32::try_from(body.len() - 2).expect("a status is short"), body }
+}
+
+/// Encodes the end-of-batch status.
+fn encode_end(get: &BatchedGet) -> Encoded {
+    let Batch { left, last_seq, up_to, .. } = get.batch;
+    let left = left + get.seqs.len() as u64;
+    let mut lines = format!("Nats-Num-Pending: {left}\r\nNats-Last-Sequence: {last_seq}\r\n");
+    if let Some(up_to) = up_to {
+        lines += &format!("Nats-UpTo-Sequence: {up_to}\r\n");
     }
+    encode_status("204 EOB", &lines)
 }
 
 /// The size of a message as counted against `max_bytes`.
@@ -441,14 +504,12 @@ impl Streams {
         }
     }
 
-    /// Continues a direct get until it completes or has to wait.
-    pub(crate) fn resume_direct_get(&mut self, get: Box<DirectGet>, bus: &mut dyn MessageBus) {
+    /// Continues a batched get after a wait.
+    pub(crate) fn resume_batched_get(&mut self, get: Box<BatchedGet>, bus: &mut dyn MessageBus) {
         let (slot, id) = get.stream;
-        let Some(stream) = self.streams.get_mut(slot as usize).filter(|it| it.id == id) else {
-            return;
-        };
-        if let Some(request) = stream.continue_get(&mut self.core, bus, get) {
-            self.core.ready_readers.push_back(Reader::Request(request).into());
+        if let Some(stream) = self.streams.get_mut(slot as usize).filter(|it| it.id == id) {
+            stream.continue_get(&mut self.core, bus, get);
+            stream.settle(&mut self.core, bus);
         }
     }
 
@@ -471,10 +532,8 @@ impl Streams {
             stream.find(&params, request.selected.as_ref()).map_err(|_| (slot, Wait::Disk))?;
         let Some(meta) = found else { return Ok(Err(NO_MESSAGE)) };
         // The response waits for the commit, so the message need not be committed yet.
-        match stream.messages.read_body(meta.seq, &mut self.core.body) {
-            Ok(true) => {}
-            Ok(false) => return Ok(Err(NO_MESSAGE)),
-            Err(Pending) => return Err((slot, Wait::Disk)),
+        if !stream.read_uncommitted_body(&mut self.core, &meta).map_err(|_| (slot, Wait::Disk))? {
+            return Ok(Err(NO_MESSAGE));
         }
         let found = LoadedMessage { stored: &meta, body: &self.core.body };
         let headers = if params.no_hdr { &[][..] } else { found.headers() };
@@ -563,25 +622,16 @@ impl Streams {
                 GetRequest { last_by_subj: String::from_utf8_lossy(key).into_owned(), ..plain }
             }
         };
-        let (slot, has_removals) =
-            (stream.slot, stream.visible_ticket() < stream.commits.removed_at);
-        match stream.find_all(to, &params, request.selected.as_ref()) {
-            Ok(mut get) => {
-                // Only a get that finds its message by a search can find another one later.
-                if params.seq == 0 || !params.next_by_subj.is_empty() {
-                    get.request =
-                        Some(Box::new(Delivered { traced: None, ..request.message.clone() }));
-                }
-                self.resume_direct_get(Box::new(get), bus);
+        let slot = stream.slot;
+        let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
+        match stream.serve_get(core, bus, to, &params, request.selected.as_ref()) {
+            Ok(()) => {}
+            Err(NoResult::Wait(wait)) => self.park_request(slot, wait, request.message, bus),
+            Err(NoResult::Status(status)) => {
+                // "Not found" may reveal a removal that a crash can still undo.
+                let is_held = stream.has_uncommitted_removal();
+                stream.send_get_response(core, bus, to, &encode_status(status, ""), is_held);
             }
-            Err(NoResult::Pending) => self.park_request(slot, Wait::Disk, request.message, bus),
-            // "Not found" may reveal a removal that a crash can still undo.
-            Err(NoResult::Status(status)) if has_removals => {
-                let block = format!("NATS/1.0 {status}\r\n\r\n");
-                let header_len = u32::try_from(block.len()).unwrap_or(0);
-                self.core.send_when_committed(to, header_len, (block + "\r\n").as_bytes());
-            }
-            Err(NoResult::Status(status)) => drop(self.core.send_status(bus, to, status, "")),
         }
     }
 }

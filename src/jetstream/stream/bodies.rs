@@ -26,7 +26,7 @@ pub(crate) enum Reader {
     /// A request to retry.
     Request(Box<Delivered>),
     /// A partly completed direct get.
-    Direct(Box<DirectGet>),
+    Batched(Box<BatchedGet>),
 }
 
 /// What a reader waits for.
@@ -112,6 +112,15 @@ impl Stream {
         if !self.is_visible(meta.seq) {
             return Err(Wait::Commit);
         }
+        Ok(self.read_uncommitted_body(core, meta)?)
+    }
+
+    /// Like [`read_body`](Self::read_body), for output that is held until the commit.
+    pub(crate) fn read_uncommitted_body(
+        &self,
+        core: &mut Core,
+        meta: &Meta,
+    ) -> Result<bool, Pending> {
         core.charge(meta.body_len as usize / COPIED_BYTES_PER_VISIT);
         let is_found = self.messages.read_body(meta.seq, &mut core.body)?;
         // The storage engine and the replicas treat bodies as opaque.
@@ -148,7 +157,7 @@ impl Stream {
     pub(crate) fn park(&mut self, core: &mut Core, wait: Wait, reader: Reader) {
         let size = match &reader {
             Reader::Request(message) => Some(message.memory_size()),
-            Reader::Direct(get) => Some(get.memory_size()),
+            Reader::Batched(get) => Some(get.memory_size()),
             Reader::Consumer(..) | Reader::Job(_) => None,
         };
         let permit = size.map(|size| {
@@ -165,20 +174,19 @@ impl Core {
     }
 }
 
-/// A direct get in progress.
-pub(crate) struct DirectGet {
+/// A batched direct get in progress.
+pub(crate) struct BatchedGet {
     pub(crate) account: AccountId,
     pub(crate) reply: Box<[u8]>,
     /// The stream's slot and id.
     pub(crate) stream: (u32, u32),
     pub(crate) seqs: VecDeque<u64>,
-    /// The selection depends on changes up to this ticket.
+    /// The rest of its response is held until this ticket has committed.
     pub(crate) ticket: Ticket,
+    /// Some of its response may still be in the stream's outbox.
+    pub(crate) has_held: bool,
     pub(crate) no_headers: bool,
-    /// Set for a batched get.
-    pub(crate) batch: Option<Batch>,
-    /// The request, if it has to be repeated when its message is removed before it is sent.
-    pub(crate) request: Option<Box<Delivered>>,
+    pub(crate) batch: Batch,
 }
 
 #[derive(Clone, Copy)]
@@ -193,12 +201,9 @@ pub(crate) struct Batch {
     pub(crate) up_to: Option<u64>,
 }
 
-impl DirectGet {
+impl BatchedGet {
     /// The bytes that it occupies while it waits for the disk.
     fn memory_size(&self) -> usize {
-        self.request.as_ref().map_or(0, |it| it.memory_size())
-            + size_of::<Self>()
-            + self.reply.len()
-            + self.seqs.capacity() * size_of::<u64>()
+        size_of::<Self>() + self.reply.len() + self.seqs.capacity() * size_of::<u64>()
     }
 }

@@ -14,6 +14,8 @@ use crate::jetstream::quotas::{Permit, Resource};
 
 /// The turns per stream whose commit latency is measured at once.
 const TIMED_MAX: usize = 64;
+/// The responses to direct gets that a stream holds per commit, in bytes. Further gets are parked.
+const HELD_GET_BYTES_MAX: usize = 4 << 20;
 
 /// The output of a stream that waits for a commit, and the quota that this takes.
 pub(crate) struct Commits {
@@ -28,6 +30,8 @@ pub(crate) struct Commits {
     read_confirmed: u64,
     /// Covers the last removal of a message.
     pub(crate) removed_at: Ticket,
+    /// The responses to direct gets that were held since the last commit, in bytes.
+    pub(crate) held_get_bytes: usize,
     /// The current operation has erased a message.
     pub(crate) has_erased: bool,
     /// Commits need the reserve of a replica's full disk, which is for removals.
@@ -47,6 +51,7 @@ impl Commits {
             read_requested: 0,
             read_confirmed: 0,
             removed_at: Ticket::default(),
+            held_get_bytes: 0,
             has_erased: false,
             is_full: false,
             timed: VecDeque::new(),
@@ -72,6 +77,17 @@ impl Stream {
     /// Whether a message may be revealed.
     pub(crate) fn is_visible(&self, seq: u64) -> bool {
         self.config.persist_mode == PersistMode::Async || seq <= self.messages.committed_seq()
+    }
+
+    /// Whether the absence of a message must not be revealed yet.
+    pub(crate) fn has_uncommitted_removal(&self) -> bool {
+        self.visible_ticket() < self.commits.removed_at
+    }
+
+    /// Whether one more response to a direct get may be held. If not, a commit is outstanding.
+    pub(crate) fn may_hold_get(&self) -> bool {
+        self.commits.held_get_bytes < HELD_GET_BYTES_MAX
+            || self.messages.ticket() <= self.visible_ticket()
     }
 
     /// Ends an operation: holds its staged output, and sends what has committed.

@@ -49,6 +49,26 @@ impl Server {
         server
     }
 
+    /// A server whose only message is not cached.
+    fn cold(payload: &str) -> Self {
+        let mut server = Self::new(&json!({"allow_direct": true}));
+        server.process.send("s.a", payload);
+        (0..3).for_each(|_| server.advance(10 * SECOND));
+        let mut server = server.restart();
+        server.settle();
+        server
+    }
+
+    /// Loads the first message and resumes the readers, without committing anything.
+    fn complete_reads(&mut self) {
+        let Process { jetstream, bus, .. } = &mut self.process;
+        storage::blocking(|| jetstream.streams[0].messages.read_body(1, &mut Vec::new()));
+        jetstream.on_ready(jetstream.streams[0].group, bus);
+        while !jetstream.core.ready_readers.is_empty() {
+            jetstream.end_turn(bus);
+        }
+    }
+
     fn stream_config(config: &Value) -> Value {
         let mut config = config.clone();
         (config["name"], config["subjects"]) = (json!("S"), json!(["s.>"]));

@@ -73,3 +73,29 @@ fn start_lists_are_charged_until_they_are_delivered() {
     process.end_turn();
     assert_eq!(create(&mut process, "E"), 3);
 }
+
+#[test]
+fn held_responses_to_direct_gets_are_bounded() {
+    let mut server = Server::new(&json!({"allow_direct": true}));
+    server.process.send("s.a", &"x".repeat(500_000));
+    (0..40).for_each(|_| _ = server.request("DIRECT.GET.S.s.a", &Value::Null));
+    assert!(server.process.jetstream.streams[0].commits.outbox.memory_size() < 5 << 20);
+    server.settle();
+    assert_eq!(
+        server.take_sent("in.answer.").iter().filter(|it| it.body.len() > 500_000).count(),
+        40
+    );
+}
+
+#[test]
+fn gets_that_waited_for_the_disk_respect_the_quota_of_held_responses() {
+    let mut server = Server::cold(&"x".repeat(100_000));
+    let (quotas, resource) = (&mut server.process.jetstream.core.quotas, Resource::HeldReplyBytes);
+    let _others = quotas.charge(AccountId::GLOBAL, resource, resource.limit() - 200_000);
+    (0..20).for_each(|_| _ = server.request("STREAM.MSG.GET.S", &json!({"seq": 1})));
+    server.process.send("s.b", "");
+    server.complete_reads();
+    assert!(server.process.jetstream.streams[0].commits.outbox.memory_size() < 400_000);
+    server.settle();
+    assert_eq!(server.take_sent("in.answer.").len(), 21);
+}

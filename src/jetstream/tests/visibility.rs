@@ -158,3 +158,41 @@ fn a_publish_waits_for_the_rebuild_of_the_subject_index() {
     let stats = server.process.store.stats();
     assert_eq!((stats.index_failures, stats.blocking_reads), (1, before));
 }
+
+#[test]
+fn a_key_that_changes_faster_than_it_commits_can_be_read() {
+    let gets = [
+        ("DIRECT.GET.S.s.a", Value::Null),
+        ("DIRECT.GET.S.s.*", Value::Null),
+        ("DIRECT.GET.S", json!({"next_by_subj": "s.a"})),
+        ("DIRECT.GET.S", json!({"multi_last": ["s.a"]})),
+        ("DIRECT.GET.S", json!({"seq": 1, "batch": 2})),
+    ];
+    for (api, body) in gets {
+        let mut server = Server::new(&json!({"max_msgs_per_subject": 1, "allow_direct": true}));
+        server.process.send("s.a", "first");
+        let get = server.request(api, &body);
+        for _ in 0..100 {
+            assert!(server.response(get).is_none() || committed_seq(&server) > 0);
+            server.process.send("s.a", "later");
+            server.turn();
+        }
+        let mut sent = server.process.bus.sent.iter();
+        let response = sent.find(|it| it.subject == format!("in.answer.{get}"));
+        assert!(response.is_some_and(|it| it.body.ends_with("first\r\n")), "{api} {body}");
+    }
+}
+
+#[test]
+fn a_get_that_waited_for_the_disk_does_not_reveal_an_uncommitted_removal() {
+    for body in [json!({"seq": 1}), json!({"seq": 1, "batch": 1})] {
+        let mut server = Server::cold(&"x".repeat(100_000));
+        storage::blocking(|| server.process.jetstream.streams[0].messages.get(1));
+        let get = server.request("DIRECT.GET.S", &body);
+        server.request("STREAM.MSG.DELETE.S", &json!({"seq": 1, "no_erase": true}));
+        server.complete_reads();
+        assert_eq!(server.response(get), None, "{body}");
+        server.settle();
+        assert!(server.response(get).is_some(), "{body}");
+    }
+}
