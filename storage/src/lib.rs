@@ -34,8 +34,8 @@ pub use partition::{
 };
 pub use store::{Health, Stats, Store};
 pub use types::{
-    Entry, LogMark, Lost, Message, Meta, PartitionId, Pending, SEQ_MAX, Scan, SubjectState, Totals,
-    Visit, blocking,
+    Entry, ErasureMark, LogMark, Lost, Message, Meta, PartitionId, Pending, SEQ_MAX, Scan,
+    SubjectState, Totals, Visit, blocking,
 };
 pub use verify::{Verification, verify};
 pub use wal::WriteStats;

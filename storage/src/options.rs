@@ -34,6 +34,8 @@ pub struct Options {
     pub checkpoint_interval: Duration,
     /// The time without writes after which the store is idle.
     pub idle_timeout: Duration,
+    /// The pause between two renewals of the WAL for erasures, while it is being written to.
+    pub erasure_pause: Duration,
     /// The size below which the manifest is not rewritten.
     pub manifest_bytes_min: u64,
     /// The space kept back so that removals can be checkpointed on a full disk.
@@ -76,6 +78,7 @@ impl Options {
             checkpoint_bytes: 64 << 20,
             checkpoint_interval: Duration::from_secs(60),
             idle_timeout: Duration::from_millis(100),
+            erasure_pause: Duration::from_secs(1),
             manifest_bytes_min: 256 << 10,
             reserve_bytes: 1 << 20,
             segment_bytes: 64 << 20,
@@ -100,6 +103,7 @@ impl Options {
             entry_cache_bytes: 4 << 10,
             checkpoint_bytes: 128 << 10,
             checkpoint_interval: Duration::from_secs(2),
+            erasure_pause: Duration::from_millis(50),
             manifest_bytes_min: 8 << 10,
             reserve_bytes: 64 << 10,
             segment_bytes: 8 << 10,

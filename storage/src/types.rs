@@ -156,3 +156,10 @@ pub fn blocking<T>(read: impl FnOnce() -> Result<T, Pending>) -> T {
 pub(crate) fn is_blocking() -> bool {
     IS_BLOCKING.get()
 }
+
+/// A position in the series of a partition's erasures, valid until the process ends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ErasureMark {
+    pub(crate) log: u64,
+    pub(crate) segments: u64,
+}

@@ -70,6 +70,11 @@ pub(super) struct DeleteRequest {
     no_erase: bool,
 }
 
+/// Whether the body of a `STREAM.MSG.DELETE` request calls for an erasure.
+pub(crate) fn is_erasure(body: &[u8]) -> bool {
+    json::read::<DeleteRequest>(body).is_ok_and(|params| !params.no_erase)
+}
+
 #[derive(Serialize)]
 struct GetResponse<'a> {
     message: MessageInfo<'a>,

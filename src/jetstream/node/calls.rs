@@ -224,6 +224,11 @@ impl Calls {
         }
     }
 
+    /// The owner of a call that is in progress.
+    pub(super) fn owner_of(&self, id: u64) -> Option<Owner> {
+        Some(self.active.get(&id)?.call.owner)
+    }
+
     /// Ends an attempt that a route has lost, as when it reconnects or lacks the interest so far.
     pub(super) fn on_lost(&mut self, id: u64, attempt: u32, network: &mut Network<'_>) {
         if self.active.get(&id).is_some_and(|it| it.sent.is_some() && it.attempts == attempt) {

@@ -117,6 +117,11 @@ impl Handlers {
             Head::Reply(id, outcome) => {
                 ctx.with_calls(|calls, network| calls.on_reply(id, outcome, payload, network))
             }
+            Head::Accepted(id) => {
+                if let Some(Owner::Frontend(id)) = ctx.calls.owner_of(id) {
+                    self.frontend.on_accepted(id, ctx);
+                }
+            }
             Head::Inquiry(caller, attempt) => ctx.transport.on_inquiry(caller, attempt),
             Head::Lost(id, attempt) => {
                 ctx.with_calls(|calls, network| calls.on_lost(id, attempt, network))
@@ -221,11 +226,16 @@ impl Handlers {
     ) {
         let Some(inbound) = ctx.responses.find(&message) else { return };
         inbound.is_started = true;
-        match (inbound.group, inbound.from_catalog.take()) {
-            (Some(group), from_catalog) => {
+        match (inbound.group, inbound.caller, inbound.from_catalog.take()) {
+            (Some(group), caller, from_catalog) => {
+                if Parsed::new(&message).is_some_and(Parsed::is_erasure)
+                    && self.replicas.check_leader(group, 0, ctx).is_ok()
+                {
+                    ctx.transport.send(caller.address, Head::Accepted(caller.id), Bytes::new());
+                }
                 self.replicas.handle(group, from_catalog, message, ctx, bus)
             }
-            (None, _) => self.metadata.handle(message, false, ctx, bus),
+            (None, ..) => self.metadata.handle(message, false, ctx, bus),
         }
     }
 }

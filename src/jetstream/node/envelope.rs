@@ -24,6 +24,8 @@ pub(super) struct Envelope {
 pub(super) enum Head {
     Call(Caller, Method),
     Reply(u64, Outcome),
+    /// The call has taken its place in its stream's order. Its reply is small, and may take long.
+    Accepted(u64),
     /// Checks that this attempt of a call is still in progress. It follows the call on its route.
     Inquiry(Caller, u32),
     /// It is not, so the call or its reply was lost.

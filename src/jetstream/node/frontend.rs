@@ -75,6 +75,8 @@ struct Routed {
     lane: Box<str>,
     arrived_at: Time,
     is_blocking: bool,
+    /// It no longer counts as in flight, and no longer blocks its lane.
+    is_released: bool,
     _permit: Permit,
 }
 
@@ -117,6 +119,7 @@ impl Frontend {
             lane,
             arrived_at: ctx.now,
             is_blocking: false,
+            is_released: false,
             _permit: permit,
         };
         self.tenants.entry(account).or_default().push(routed);
@@ -224,14 +227,31 @@ impl Frontend {
                 ctx.respond(&routed.message, Err(UNAVAILABLE), bus);
             }
         }
+        self.release(&mut routed, finished.outcome == Outcome::Unavailable, ctx);
+    }
+
+    /// Lets other requests proceed while an erasure waits for the disk, which may be full.
+    pub(super) fn on_accepted(&mut self, id: u64, ctx: &mut Context) {
+        if let Some(mut routed) = self.in_flight.remove(&id) {
+            self.release(&mut routed, false, ctx);
+            self.in_flight.insert(id, routed);
+        }
+    }
+
+    /// Starts the requests that have waited for this one.
+    fn release(&mut self, routed: &mut Routed, has_failed: bool, ctx: &mut Context) {
+        if std::mem::replace(&mut routed.is_released, true) {
+            return;
+        }
+        let account = routed.message.account;
         let tenant = self.tenants.get_mut(&account).expect("it has a request in flight");
         tenant.in_flight -= 1;
         let lane = tenant.lanes.get_mut(&routed.lane).expect("it has a request in flight");
         lane.in_flight -= 1;
         if routed.is_blocking {
-            (lane.is_blocked, lane.is_failing) = (false, finished.outcome == Outcome::Unavailable);
+            (lane.is_blocked, lane.is_failing) = (false, has_failed);
         }
-        tenant.schedule(routed.lane);
+        tenant.schedule(routed.lane.clone());
         self.advance(account, ctx);
     }
 }

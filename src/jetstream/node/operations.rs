@@ -1,6 +1,7 @@
 //! Who serves each API operation.
 
 use crate::base::api::{self, JsOp};
+use crate::jetstream::api::messages::is_erasure;
 use crate::routing::router::Delivered;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,5 +89,10 @@ impl<'a> Parsed<'a> {
         let call = api::resolve(message.account, &message.subject)?;
         let body = &message.body[message.header_len as usize..message.body.len() - 2];
         Some(Self { op: call.jetstream()?, names: call.names.map(Option::unwrap_or_default), body })
+    }
+
+    /// Whether its response waits until a message has left the disk.
+    pub(super) fn is_erasure(self) -> bool {
+        self.op == JsOp::MessageDelete && is_erasure(self.body)
     }
 }

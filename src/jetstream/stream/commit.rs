@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use storage::{Health, Ticket};
+use storage::{ErasureMark, Health, Ticket};
 
 use super::Stream;
 use super::config::PersistMode;
@@ -22,6 +22,8 @@ pub(crate) struct Commits {
     pub(crate) outbox: Outbox,
     /// Responses that also wait for erased messages to leave the disk. They delay no others.
     pub(crate) erasures: Outbox,
+    /// The erasure that each of them waits for, by the ticket of its gate.
+    erasure_marks: VecDeque<(Ticket, ErasureMark)>,
     /// The response that ends a restore. It waits until the catalog has revealed or deleted the
     /// stream.
     pub(crate) after_restore: Outbox,
@@ -47,6 +49,7 @@ impl Commits {
         Self {
             outbox: Outbox::default(),
             erasures: Outbox::default(),
+            erasure_marks: VecDeque::new(),
             after_restore: Outbox::default(),
             read_requested: 0,
             read_confirmed: 0,
@@ -103,17 +106,30 @@ impl Stream {
             let commits = &mut self.commits;
             if has_erased {
                 commits.erasures.append(&mut core.staged, gate);
+                commits.erasure_marks.push_back((gate.ticket, self.messages.erasure_mark()));
             } else if commits.outbox.is_empty() && gate.is_open(reached) {
                 core.staged.send_all(bus);
             } else {
                 commits.outbox.append(&mut core.staged, gate);
             }
         }
-        if !self.commits.erasures.is_empty() && !self.messages.has_pending_erasure() {
-            self.commits.erasures.send(reached, bus);
+        if !self.commits.erasures.is_empty() {
+            self.confirm_erasures(reached, bus);
         }
         self.charge_uncommitted(core);
         self.time_commits(core);
+    }
+
+    /// Sends the responses that precede the first erasure in progress.
+    fn confirm_erasures(&mut self, mut reached: Gate, bus: &mut dyn MessageBus) {
+        let marks = &mut self.commits.erasure_marks;
+        while marks.front().is_some_and(|(_, mark)| self.messages.is_erased(*mark)) {
+            marks.pop_front();
+        }
+        if let Some((Ticket(pending), _)) = marks.front() {
+            reached.ticket = reached.ticket.min(Ticket(pending - 1));
+        }
+        self.commits.erasures.send(reached, bus);
     }
 
     /// Records one commit latency for each turn that has changed the stream.
@@ -157,6 +173,7 @@ impl Stream {
             // The account must not be blocked for ever.
             self.commits.outbox.clear();
             self.commits.erasures.clear();
+            self.commits.erasure_marks.clear();
             uncommitted = 0;
         }
         let commits = &mut self.commits;

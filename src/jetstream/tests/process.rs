@@ -36,7 +36,11 @@ pub(crate) struct Process {
 
 impl Process {
     pub(crate) fn start(sim: &SimWorld) -> Self {
-        Self::start_with(sim, |seed| Options::new("store".into(), seed))
+        let erasure_pause = Duration::from_millis(5);
+        Self::start_with(sim, |seed| Options {
+            erasure_pause,
+            ..Options::new("store".into(), seed)
+        })
     }
 
     /// With segments and caches so small that most reads have to wait.

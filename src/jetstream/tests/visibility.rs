@@ -196,3 +196,20 @@ fn a_get_that_waited_for_the_disk_does_not_reveal_an_uncommitted_removal() {
         assert!(server.response(get).is_some(), "{body}");
     }
 }
+
+#[test]
+fn an_erasure_is_confirmed_while_later_ones_arrive() {
+    let mut server = Server::new(&json!({}));
+    server.publish(["s.a"; 1000]);
+    let first = server.request("STREAM.MSG.DELETE.S", &json!({"seq": 1}));
+    for seq in 2..=1000 {
+        server.sim.advance(Duration::from_millis(1));
+        let last = server.request("STREAM.MSG.DELETE.S", &json!({"seq": seq}));
+        server.turn();
+        assert_eq!(server.response(last), None);
+        if server.response(first).is_some() {
+            return;
+        }
+    }
+    panic!("the first erasure is never confirmed");
+}

@@ -125,7 +125,7 @@ impl Durable {
         if has_changed && self.captured.is_none() {
             self.log.mark_changed();
             if self.segments.has_pending_erasure() && self.segments.needs_checkpoint() {
-                self.log.request_checkpoint();
+                self.log.request_erasure_checkpoint();
             }
         }
         has_more

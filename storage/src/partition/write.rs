@@ -2,7 +2,7 @@
 
 use super::effect::{BODY_BYTES_MAX, Effect, KEY_BYTES_MAX, SUBJECT_BYTES_MAX, VALUE_BYTES_MAX};
 use super::{Partition, Settings};
-use crate::types::{Message, Meta, SEQ_MAX};
+use crate::types::{ErasureMark, Message, Meta, SEQ_MAX};
 
 impl Partition {
     /// Appends a message.
@@ -38,13 +38,24 @@ impl Partition {
         }
     }
 
+    /// Covers every erasure so far.
+    pub fn erasure_mark(&self) -> ErasureMark {
+        self.state().messages.as_durable().map_or_else(ErasureMark::default, |it| ErasureMark {
+            log: it.log.erasures().0,
+            segments: it.segments.erasures().0,
+        })
+    }
+
+    /// Whether no file holds a body that was erased before `mark`. Later erasures do not delay it.
+    pub fn is_erased(&self, mark: ErasureMark) -> bool {
+        self.state().messages.as_durable().is_none_or(|it| {
+            mark.log <= it.log.erasures().1 && mark.segments <= it.segments.erasures().1
+        })
+    }
+
     /// Whether a file, the WAL included, may still hold an erased body.
     pub fn has_pending_erasure(&self) -> bool {
-        let state = self.state();
-        state
-            .messages
-            .as_durable()
-            .is_some_and(|it| it.log.has_pending_erasure() || it.segments.has_pending_erasure())
+        !self.is_erased(self.erasure_mark())
     }
 
     /// Changes the settings.

@@ -129,12 +129,13 @@ impl State {
     pub(super) fn restore(&mut self, image: Image, files: &[u64]) {
         let Image { header, segments, tail } = image;
         self.clear();
-        self.is_erasing |= header.is_erasing;
+        self.erasures += u64::from(header.is_erasing);
         let mut obsolete: BTreeMap<_, _> =
             self.obsolete.drain(..).map(|it| (it.removal.file, it)).collect();
         for file in files {
             let needs_wipe = header.wipes.contains(file);
-            let removal = Removal { file: *file, needs_wipe, blocks_erasure: header.is_erasing };
+            let blocked_erasure = header.is_erasing.then_some(0);
+            let removal = Removal { file: *file, needs_wipe, blocked_erasure };
             obsolete.insert(*file, Obsolete { removal, len: 0, epoch: self.epoch });
         }
         for segment in segments {
@@ -187,7 +188,7 @@ impl State {
             compress: self.settings.compress,
             retained_bytes_hint: self.settings.retained_bytes_hint,
             lost: self.lost.clone(),
-            is_erasing: self.is_erasing,
+            is_erasing: self.is_erasing(),
             wipes: removals.filter(|it| it.needs_wipe).map(|it| it.file).collect(),
         }
     }
@@ -279,6 +280,7 @@ fn load(StoredSegment { summary, directory, bitmap }: StoredSegment) -> Option<S
         bitmap,
         is_referenced: true,
         is_damaged: false,
+        first_erasure: 0,
     })
 }
 

@@ -52,10 +52,9 @@ struct Output {
 }
 
 impl Compaction {
-    pub(super) fn on_erase(&mut self, key: u64) {
+    pub(super) fn on_erase(&mut self, key: u64, number: u64) {
         if let Some(running) = self.running.as_mut().filter(|it| it.inputs.contains(&key)) {
-            let summary = &mut running.output.summary;
-            (summary.needs_rewrite, summary.needs_wipe) = (true, true);
+            running.output.on_erase(number);
         }
     }
 
@@ -64,8 +63,8 @@ impl Compaction {
         self.running.iter_mut().for_each(|running| running.is_stale = true);
     }
 
-    pub(super) fn holds_erased(&self) -> bool {
-        self.running.as_ref().is_some_and(|running| running.output.summary.needs_wipe)
+    pub(super) fn blocked_erasure(&self) -> Option<u64> {
+        self.running.as_ref()?.output.blocked_erasure()
     }
 }
 
@@ -155,7 +154,8 @@ impl State {
         let space = (self.shared.free_bytes.get() / 2).max(small);
         let due = (0..count).filter(|index| is_eligible(*index) && is_due(*index));
         let seed = due.min_by_key(|index| {
-            (summary(*index).live_bytes().saturating_sub(space), !summary(*index).needs_wipe)
+            let erasure = self.segments[*index].blocked_erasure().unwrap_or(u64::MAX);
+            (summary(*index).live_bytes().saturating_sub(space), erasure)
         })?;
         let (mut range, mut bytes) = (seed..seed + 1, summary(seed).live_bytes());
         let target = self.segment_target().clamp(small, space);
@@ -219,7 +219,8 @@ impl State {
 
     fn discard(&mut self, running: &Running) {
         let Summary { file, needs_wipe, .. } = running.output.summary;
-        self.writer.remove(Removal { file, needs_wipe, blocks_erasure: needs_wipe });
+        let blocked_erasure = running.output.blocked_erasure();
+        self.writer.remove(Removal { file, needs_wipe, blocked_erasure });
     }
 }
 

@@ -143,9 +143,15 @@ impl Segments {
     }
 
     /// Whether a segment file may still hold an erased message. It takes checkpoints to end that:
-    /// take one without delay whenever this and [`needs_checkpoint`](Self::needs_checkpoint) hold.
+    /// take one soon whenever this and [`needs_checkpoint`](Self::needs_checkpoint) hold.
     pub(crate) fn has_pending_erasure(&self) -> bool {
-        self.0.borrow().is_erasing
+        self.0.borrow().is_erasing()
+    }
+
+    /// The number of erasures that have begun, and of those that are complete.
+    pub(crate) fn erasures(&self) -> (u64, u64) {
+        let state = self.0.borrow();
+        (state.erasures, state.erased)
     }
 
     /// Inserts ascending messages at or below the last sequence, and skips those that exist.

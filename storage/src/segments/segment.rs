@@ -24,6 +24,8 @@ pub(super) struct Segment {
     pub(super) is_referenced: bool,
     /// A read failed. Reads and removals wait until the segment has been salvaged.
     pub(super) is_damaged: bool,
+    /// If it needs a wipe, the number of its first erasure; 0 if that preceded its checkpoint.
+    pub(super) first_erasure: u64,
 }
 
 /// The counters of a segment, as a checkpoint stores them.
@@ -83,7 +85,24 @@ impl Segment {
             bitmap: None,
             is_referenced: false,
             is_damaged: false,
+            first_erasure: 0,
         }
+    }
+
+    pub(super) const fn on_erase(&mut self, number: u64) {
+        if !self.summary.needs_wipe {
+            self.first_erasure = number;
+        }
+        (self.summary.needs_rewrite, self.summary.needs_wipe) = (true, true);
+    }
+
+    /// The first erasure whose message the file may hold.
+    pub(super) fn blocked_erasure(&self) -> Option<u64> {
+        // The bytes beyond the valid length of a recovered segment may hold a copy of any.
+        if matches!(self.phase, Phase::Recovered { .. }) {
+            return Some(0);
+        }
+        self.summary.needs_wipe.then_some(self.first_erasure)
     }
 
     pub(super) const fn live_set(&self, bitmap: Option<Arc<RoaringTreemap>>) -> LiveSet {

@@ -39,8 +39,9 @@ pub(super) struct State {
     pub(super) new_losses: Vec<Lost>,
     /// The highest sequence of any segment that was dropped.
     pub(super) retired_seq: u64,
-    /// A file may still hold an erased message.
-    pub(super) is_erasing: bool,
+    /// The number of the last erasure, and that up to which no file holds an erased message.
+    pub(super) erasures: u64,
+    pub(super) erased: u64,
     /// The number of checkpoints that have begun.
     pub(super) epoch: u64,
     /// Files that only checkpoints or log entries still need.
@@ -73,7 +74,8 @@ impl State {
             lost: Vec::new(),
             new_losses: Vec::new(),
             retired_seq: 0,
-            is_erasing: false,
+            erasures: 0,
+            erased: 0,
             epoch: 0,
             obsolete: Vec::new(),
             needs_checkpoint: false,
@@ -156,9 +158,8 @@ impl State {
         let is_salvaging = self.poll_salvage();
         let is_compacting = self.poll_compaction();
         let is_writing = self.writer.poll();
-        if self.is_erasing && !self.holds_erased() {
-            (self.is_erasing, self.needs_checkpoint) = (false, true);
-            self.io.wake();
+        if self.is_erasing() {
+            self.complete_erasures();
         }
         is_salvaging || is_compacting || is_writing || !self.loads.is_empty()
     }
@@ -231,7 +232,9 @@ impl State {
             return;
         }
         self.writer.cancel(file);
-        let removal = Removal { file, needs_wipe, blocks_erasure: self.is_erasing };
+        let blocked_erasure =
+            self.is_erasing().then(|| segment.blocked_erasure().unwrap_or(self.erasures));
+        let removal = Removal { file, needs_wipe, blocked_erasure };
         if segment.is_referenced {
             self.obsolete.push(Obsolete { removal, len, epoch: self.epoch });
             self.needs_checkpoint = true;
@@ -294,26 +297,32 @@ impl State {
         }
     }
 
+    /// Whether a file may still hold an erased message.
+    pub(super) const fn is_erasing(&self) -> bool {
+        self.erased < self.erasures
+    }
+
     fn on_erase(&mut self, index: usize) {
-        let segment = &mut self.segments[index];
-        (segment.summary.needs_rewrite, segment.summary.needs_wipe) = (true, true);
-        self.is_erasing = true;
-        self.compaction.on_erase(segment.key);
-        self.obsolete.iter_mut().for_each(|it| it.removal.blocks_erasure = true);
-        self.writer.on_erase();
+        self.erasures += 1;
+        let (segment, number) = (&mut self.segments[index], self.erasures);
+        segment.on_erase(number);
+        self.compaction.on_erase(segment.key, number);
+        self.obsolete.iter_mut().for_each(|it| it.removal.on_erase(number));
+        self.writer.on_erase(number);
         self.shared.request_compaction(self.id);
         self.shared.schedule(self.id);
     }
 
-    fn holds_erased(&self) -> bool {
-        // The bytes beyond the valid length of a recovered segment may hold a copy.
-        let is_suspect = |segment: &Segment| {
-            segment.summary.needs_wipe || matches!(segment.phase, Phase::Recovered { .. })
-        };
-        self.compaction.holds_erased()
-            || self.writer.blocks_erasure()
-            || self.obsolete.iter().any(|it| it.removal.blocks_erasure)
-            || self.segments.iter().any(is_suspect)
+    fn complete_erasures(&mut self) {
+        let blocked = (self.segments.iter().map(Segment::blocked_erasure))
+            .chain(self.obsolete.iter().map(|it| it.removal.blocked_erasure))
+            .chain([self.compaction.blocked_erasure(), self.writer.blocked_erasure()]);
+        let erased = blocked.flatten().min().map_or(self.erasures, |first| first.saturating_sub(1));
+        if erased > self.erased {
+            self.erased = erased;
+            self.needs_checkpoint |= !self.is_erasing();
+            self.io.wake();
+        }
     }
 }
 

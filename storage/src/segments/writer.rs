@@ -56,8 +56,8 @@ pub(super) struct Removal {
     pub(super) file: u64,
     /// Overwrite it first.
     pub(super) needs_wipe: bool,
-    /// It may hold a copy of an erased message.
-    pub(super) blocks_erasure: bool,
+    /// The first erasure whose message it may hold.
+    pub(super) blocked_erasure: Option<u64>,
 }
 
 #[derive(Default)]
@@ -201,13 +201,16 @@ impl Writer {
     }
 
     /// Any file that awaits its removal may hold a message that was just erased.
-    pub(super) fn on_erase(&mut self) {
-        self.removals.iter_mut().for_each(|removal| removal.blocks_erasure = true);
+    pub(super) fn on_erase(&mut self, number: u64) {
+        self.removals.iter_mut().for_each(|removal| removal.on_erase(number));
     }
 
-    pub(super) fn blocks_erasure(&self) -> bool {
-        self.removals.iter().any(|removal| removal.blocks_erasure)
-            || self.queue.iter().any(|(_, op)| matches!(op, Op::Truncate { .. }))
+    /// The first erasure whose message a file may hold until it is unlinked or truncated.
+    pub(super) fn blocked_erasure(&self) -> Option<u64> {
+        if self.queue.iter().any(|(_, op)| matches!(op, Op::Truncate { .. })) {
+            return Some(0);
+        }
+        self.removals.iter().filter_map(|removal| removal.blocked_erasure).min()
     }
 
     pub(super) fn removals(&self) -> impl Iterator<Item = &Removal> {
@@ -297,6 +300,12 @@ impl Writer {
     }
 }
 
+impl Removal {
+    pub(super) fn on_erase(&mut self, number: u64) {
+        self.blocked_erasure.get_or_insert(number);
+    }
+}
+
 impl SyncMark {
     pub(crate) fn is_durable(&self) -> bool {
         self.completed.get() >= self.id
@@ -359,7 +368,7 @@ fn remove(files: &Files, partition: PartitionId, removals: &[Removal]) -> Result
         }
         files.remove(partition, removal.file)?;
     }
-    let must_persist = removals.iter().any(|removal| removal.blocks_erasure);
+    let must_persist = removals.iter().any(|removal| removal.blocked_erasure.is_some());
     match must_persist.then(|| files.sync_directory()) {
         Some(Err(error)) if !error.is_not_found() => Err(error),
         _ => Ok(()),

@@ -13,7 +13,7 @@ use crate::error::Result;
 use crate::io::{Fs, Io, Queue, Task};
 use crate::manifest::{Manifest, ShardState, SharedImage, Update};
 use crate::subjects::{Frozen, SubjectStore, Writer, Written};
-use crate::wal::{LogState, Wal};
+use crate::wal::{Log, LogState, Wal};
 
 /// The partitions that each phase handles in one turn.
 const PARTITIONS_PER_TURN: usize = 128;
@@ -32,15 +32,16 @@ pub(super) struct Checkpointer {
     captures: BTreeMap<PartitionId, Capture>,
     /// Partitions whose removal the manifest does not have yet.
     removed: Vec<Member>,
-    /// The manifest may hold an erased body.
-    pub(super) needs_rewrite: bool,
+    /// The next checkpoint must rewrite the manifest, which may hold an erased body.
+    needs_rewrite: bool,
 }
 
 /// What the store knows and a checkpoint must respect.
 #[derive(Clone, Copy)]
 pub(super) struct Conditions {
     pub(super) is_full: bool,
-    pub(super) is_scrubbing: bool,
+    /// The WAL may hold a body whose erasure was published.
+    pub(super) needs_scrub: bool,
     /// No more entries will commit.
     pub(super) is_closing: bool,
 }
@@ -48,8 +49,8 @@ pub(super) struct Conditions {
 /// The result of a checkpoint.
 pub(super) struct Report {
     pub(super) is_published: bool,
-    /// Partitions whose erasures it published.
-    pub(super) erased: Vec<PartitionId>,
+    /// The logs whose erasures it published, with the number of the last one.
+    pub(super) erased: Vec<(Log, u64)>,
     /// The bytes of entries that it does not cover.
     pub(super) needed_bytes: u64,
     /// Some partition's state at the start was left out.
@@ -90,6 +91,7 @@ struct Publication {
     /// The partitions in the transaction, and whether with a capture.
     members: Vec<(Member, LogState, bool)>,
     removed: Vec<Member>,
+    is_rewrite: bool,
     report: Report,
 }
 
@@ -108,7 +110,7 @@ impl Checkpointer {
             wal: wal.clone(),
             subjects: subjects.clone(),
             shard: manifest.shard().clone(),
-            needs_rewrite: manifest.shard().needs_scrub,
+            needs_rewrite: false,
             manifest: Arc::new(Mutex::new(manifest)),
             phase: Phase::Idle,
             captures: BTreeMap::new(),
@@ -160,7 +162,7 @@ impl Checkpointer {
                         self.phase = Phase::Assembling(assembly);
                         return None;
                     }
-                    self.write(*assembly, members, conditions.is_scrubbing)
+                    self.write(*assembly, members, conditions.needs_scrub)
                 }
                 Phase::Writing(task, mut publication) => {
                     let Some(result) = task.take() else {
@@ -278,7 +280,7 @@ impl Checkpointer {
     }
 
     /// Starts the job, unless there is nothing to write.
-    fn write(&mut self, assembly: Assembly, members: &Members, is_scrubbing: bool) -> Phase {
+    fn write(&mut self, assembly: Assembly, members: &Members, needs_scrub: bool) -> Phase {
         let Assembly { first_needed, mut updates, images, frozen, mut publication, .. } = assembly;
         publication.removed = std::mem::take(&mut self.removed);
         for id in publication.removed.iter().map(|member| member.log.id()) {
@@ -286,10 +288,10 @@ impl Checkpointer {
             let position = if members.contains_key(&id) { 0 } else { updates.len() };
             updates.insert(position, Update::Remove(id));
         }
-        self.needs_rewrite |= !publication.report.erased.is_empty();
-        let (shard, needs_rewrite) = (&mut publication.shard, self.needs_rewrite);
+        publication.is_rewrite = std::mem::take(&mut self.needs_rewrite);
+        let (shard, needs_rewrite) = (&mut publication.shard, publication.is_rewrite);
         (shard.start, shard.last_file) = (self.wal.cursor_of(first_needed), self.wal.last_file());
-        shard.needs_scrub = is_scrubbing || needs_rewrite;
+        shard.needs_scrub = needs_scrub || !publication.report.erased.is_empty();
         if updates.is_empty()
             && *shard == self.shard
             && !needs_rewrite
@@ -314,16 +316,27 @@ impl Checkpointer {
             Ok((written, is_compacted)) => {
                 self.shard =
                     ShardState { subjects_root: written.root().to_vec(), ..publication.shard };
-                self.needs_rewrite &= !is_compacted;
+                self.needs_rewrite |= publication.is_rewrite && !is_compacted;
                 self.subjects.finish_checkpoint(written);
             }
             Err(error) => {
                 self.io.report(error);
+                self.needs_rewrite |= publication.is_rewrite;
                 self.removed.append(&mut publication.removed);
                 publication.report.is_published = false;
                 publication.report.erased.clear();
             }
         }
+    }
+
+    /// Makes a checkpoint rewrite the manifest, without what earlier transactions held.
+    pub(super) const fn request_rewrite(&mut self) {
+        self.needs_rewrite = true;
+    }
+
+    /// Whether a requested rewrite has not been completed.
+    pub(super) const fn is_rewriting(&self) -> bool {
+        self.needs_rewrite || matches!(&self.phase, Phase::Writing(_, it) if it.is_rewrite)
     }
 
     /// Whether a removal waits for a checkpoint.
@@ -345,6 +358,7 @@ impl Assembly {
                 shard: shard.clone(),
                 members: Vec::new(),
                 removed: Vec::new(),
+                is_rewrite: false,
                 report,
             },
         }
@@ -354,8 +368,8 @@ impl Assembly {
         let (id, has_capture, report) =
             (member.log.id(), capture.is_some(), &mut self.publication.report);
         report.is_partial |= !has_capture && member.log.holds_capture();
-        if has_capture && member.log.has_captured_erasure() {
-            report.erased.push(id);
+        if let Some(number) = member.log.captured_erasure().filter(|_| has_capture) {
+            report.erased.push((member.log.clone(), number));
         }
         let log = member.log.begin_publication(capture.as_ref().map(|it| it.index));
         report.needed_bytes += log.needed_bytes;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use ring::Time;
 
 use super::checkpointer::Checkpointer;
+use super::erasure::Erasures;
 use super::rotation::Rotation;
 use super::schedule::Schedule;
 use super::space::Space;
@@ -26,6 +27,7 @@ pub(super) struct Durable {
     pub(super) subjects: SubjectStore,
     pub(super) checkpointer: Checkpointer,
     pub(super) schedule: Schedule,
+    pub(super) erasures: Erasures,
     pub(super) rotation: Rotation,
     pub(super) space: Space,
     pub(super) members: Members,
@@ -55,6 +57,7 @@ impl Durable {
             segments: SegmentStore::new(&io, codec.clone(), options)?,
             checkpointer: Checkpointer::new(&io, &wal, &subjects, manifest),
             schedule: Schedule::default(),
+            erasures: Erasures::default(),
             rotation: Rotation::Done,
             space: Space::open(&io, options, &path, directory.shards())?,
             options: options.clone(),

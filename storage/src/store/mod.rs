@@ -2,6 +2,7 @@
 
 mod checkpointer;
 mod durable;
+mod erasure;
 mod rotation;
 mod schedule;
 mod space;

@@ -40,7 +40,7 @@ impl Durable {
         if self.subjects.is_outdated() && !self.checkpointer.is_running() {
             self.wal.set_checkpoint_requested(true);
         }
-        self.schedule.is_scrubbing() || self.subjects.is_outdated() || self.segments.is_outdated()
+        self.erasures.is_scrubbing() || self.subjects.is_outdated() || self.segments.is_outdated()
     }
 
     pub(super) const fn rotation_deadline(&self) -> Option<Time> {

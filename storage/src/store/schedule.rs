@@ -1,20 +1,21 @@
-//! When to checkpoint, and what follows: recycling the WAL, relocating old entries, and scrubbing
-//! erased ones.
+//! When to checkpoint, and what follows: recycling the WAL and relocating old entries.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use ring::Time;
 
 use super::checkpointer::{Conditions, Report};
 use super::durable::Durable;
+use crate::Pending;
 use crate::wal::Log;
-use crate::{PartitionId, Pending};
 
 /// The pause after a checkpoint that left work undone.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// After this many idle timeouts, even a small change is checkpointed.
 const LONG_IDLE: u32 = 10;
+/// An erasure takes several checkpoints, so they may be more frequent than renewals of the WAL.
+const CHECKPOINTS_PER_PAUSE: u32 = 5;
 /// The steps of relocation in one turn, and the WAL queue at which it pauses.
 const RELOCATIONS_PER_TURN: usize = 64;
 const RELOCATION_QUEUE_BYTES: u64 = 1 << 20;
@@ -26,6 +27,8 @@ pub(super) struct Schedule {
     /// When a change was first seen that no checkpoint has.
     changed_at: Option<Time>,
     not_before: Option<Time>,
+    /// When the last checkpoint ended.
+    ended_at: Option<Time>,
     appended_bytes: u64,
     appended_at: Option<Time>,
     idleness: Idleness,
@@ -36,11 +39,6 @@ pub(super) struct Schedule {
     relocation: Option<Relocation>,
     /// The WAL is being shrunk, which may take one relocation.
     is_shrinking: bool,
-    /// The partitions whose erasures the current renewal of the WAL completes, and the next.
-    scrubbing: Option<BTreeSet<PartitionId>>,
-    unscrubbed: BTreeSet<PartitionId>,
-    /// The last record that may be a relocated copy of an erased entry.
-    unscrubbed_record: u64,
     pub(super) is_closing: bool,
     pub(super) checkpoints: u64,
 }
@@ -71,12 +69,6 @@ struct Relocation {
     is_urgent: bool,
 }
 
-impl Schedule {
-    pub(super) const fn is_scrubbing(&self) -> bool {
-        self.scrubbing.is_some()
-    }
-}
-
 impl Durable {
     /// Advances checkpoints and the work around them.
     pub(super) fn maintain(&mut self) {
@@ -87,13 +79,13 @@ impl Durable {
         }
         let conditions = Conditions {
             is_full: self.is_full(),
-            is_scrubbing: self.schedule.scrubbing.is_some(),
+            needs_scrub: self.erasures.is_pending(),
             is_closing: self.schedule.is_closing,
         };
         if let Some(report) = self.checkpointer.poll(&self.members, conditions) {
             self.on_checkpoint(report);
         }
-        self.finish_scrub();
+        self.advance_erasures();
     }
 
     pub(super) fn next_maintenance(&self) -> Option<Time> {
@@ -116,7 +108,7 @@ impl Durable {
         };
         let relocation =
             schedule.relocation.as_ref().is_some_and(can_relocate).then_some(Time::ZERO);
-        [idle, checkpoint, relocation].into_iter().flatten().min()
+        [idle, checkpoint, relocation, self.scrub_due_at()].into_iter().flatten().min()
     }
 
     /// Whether recovery would have too much to replay. Entries that wait for a quorum do not count:
@@ -129,24 +121,10 @@ impl Durable {
         replayed + self.segments.checkpoint_debt() >= 3 * self.space.checkpoint_bytes()
     }
 
-    /// Starts a scrub after a restart. Until it ends, any partition may have a pending erasure.
-    pub(super) fn resume_scrub(&mut self) {
-        self.members.values().for_each(|member| member.log.on_scrub_resumed());
-        self.schedule.unscrubbed.extend(self.members.keys());
-        self.begin_scrub();
-    }
-
-    /// Starts to destroy all present WAL files.
-    fn begin_scrub(&mut self) {
-        self.schedule.scrubbing = Some(std::mem::take(&mut self.schedule.unscrubbed));
-        self.wal.renew();
-        self.wal.set_checkpoint_requested(true);
-    }
-
     /// Checkpoints, after moving to small WAL files if the present ones are large.
     pub(super) fn shrink(&mut self) {
         let is_large = self.wal.footprint() > 4 * self.options.wal_file_bytes_min;
-        if is_large && self.schedule.scrubbing.is_none() && !self.is_full() {
+        if is_large && !self.erasures.is_scrubbing() && !self.is_full() {
             self.wal.renew();
             self.schedule.is_shrinking = true;
         }
@@ -198,6 +176,9 @@ impl Durable {
             || (schedule.changed_at.is_some() && self.is_full());
         let due = if is_urgent {
             Time::ZERO
+        } else if self.wal.is_erasure_waiting() {
+            let pause = self.erasure_pause(schedule.began.sealed_bytes) / CHECKPOINTS_PER_PAUSE;
+            schedule.ended_at.map_or(Time::ZERO, |at| at + pause)
         } else {
             schedule.changed_at? + self.options.checkpoint_interval
         };
@@ -213,7 +194,9 @@ impl Durable {
     }
 
     fn begin_checkpoint(&mut self) {
-        let is_periodic = !self.is_loaded() && !self.wal.is_checkpoint_requested();
+        let is_periodic = !self.is_loaded()
+            && !self.wal.is_checkpoint_requested()
+            && !self.wal.is_erasure_waiting();
         let schedule = &mut self.schedule;
         schedule.is_quiet =
             is_periodic || schedule.idleness != Idleness::Busy || schedule.is_closing;
@@ -224,12 +207,14 @@ impl Durable {
         };
         (schedule.changed_at, schedule.not_before) = (None, None);
         self.wal.set_checkpoint_requested(false);
+        self.wal.set_erasure_waiting(false);
         self.checkpointer.begin();
     }
 
     fn on_checkpoint(&mut self, report: Report) {
         let (now, start, limit) =
             (self.io.now(), self.checkpointer.shard.start, self.space.checkpoint_bytes());
+        self.schedule.ended_at = Some(now);
         if report.is_published {
             self.schedule.checkpoints += 1;
             self.schedule.needed_bytes = report.needed_bytes;
@@ -246,11 +231,8 @@ impl Durable {
         if has_changes || !report.is_published || self.subjects.has_garbage() {
             self.schedule.changed_at.get_or_insert(now);
         }
-        let is_unserved = logs.iter().any(Log::is_urgent)
-            || self.checkpointer.has_removals()
-            || self.checkpointer.needs_rewrite;
-        if is_unserved && !self.schedule.is_closing {
-            self.wal.set_checkpoint_requested(true);
+        if !self.schedule.is_closing {
+            self.repeat_requests(&logs);
         }
         let is_stuck =
             report.is_partial || !report.is_published || self.is_full() || self.is_backlogged();
@@ -259,9 +241,19 @@ impl Durable {
             self.schedule.not_before = Some(now + BACKOFF);
         }
         self.plan_relocation(logs);
-        if !report.erased.is_empty() {
-            self.schedule.unscrubbed.extend(report.erased);
-            self.schedule.unscrubbed_record = self.wal.next_record() - 1;
+        self.erasures.on_published(report.erased, self.wal.next_record() - 1);
+    }
+
+    /// Requests another checkpoint for what the last one has left undone.
+    fn repeat_requests(&self, logs: &[Log]) {
+        if logs.iter().any(Log::is_urgent)
+            || self.checkpointer.has_removals()
+            || self.checkpointer.is_rewriting()
+        {
+            self.wal.set_checkpoint_requested(true);
+        }
+        if logs.iter().any(Log::has_unpublished_erasure) {
+            self.wal.set_erasure_waiting(true);
         }
     }
 
@@ -270,7 +262,7 @@ impl Durable {
         let start = self.checkpointer.shard.start;
         let is_renewing = self.wal.is_before_renewal(start);
         let is_shrinking = std::mem::take(&mut self.schedule.is_shrinking) && is_renewing;
-        let is_forced = (is_renewing && self.schedule.scrubbing.is_some()) || self.is_backlogged();
+        let is_forced = (is_renewing && self.erasures.is_scrubbing()) || self.is_backlogged();
         let slack = if is_shrinking {
             self.options.wal_file_bytes_min
         } else {
@@ -314,22 +306,6 @@ impl Durable {
                 self.wal.set_checkpoint_requested(true);
             }
             self.schedule.relocation = None;
-        }
-    }
-
-    fn finish_scrub(&mut self) {
-        let is_done = self.wal.is_renewed() && !self.checkpointer.needs_rewrite;
-        for id in self.schedule.scrubbing.take_if(|_| is_done).into_iter().flatten() {
-            if let Some(member) =
-                self.members.get(&id).filter(|_| !self.schedule.unscrubbed.contains(&id))
-            {
-                member.log.on_scrubbed();
-                self.ready.insert(id);
-            }
-        }
-        let is_written = self.wal.durable_record() >= self.schedule.unscrubbed_record;
-        if self.schedule.scrubbing.is_none() && !self.schedule.unscrubbed.is_empty() && is_written {
-            self.begin_scrub();
         }
     }
 }

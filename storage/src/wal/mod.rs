@@ -49,6 +49,7 @@ struct Shared {
     /// The partitions that the next checkpoint must look at.
     active: RefCell<BTreeSet<PartitionId>>,
     is_checkpoint_requested: Cell<bool>,
+    is_erasure_waiting: Cell<bool>,
     /// Counts changes to partitions and their logs.
     changes: Cell<u64>,
     /// The bytes that partitions have appended, without relocation.
@@ -108,6 +109,7 @@ impl Wal {
             cache_bytes_max: options.entry_cache_bytes,
             active: RefCell::default(),
             is_checkpoint_requested: Cell::new(false),
+            is_erasure_waiting: Cell::new(false),
             changes: Cell::new(0),
             appended_bytes: Cell::new(0),
         }))
@@ -266,6 +268,15 @@ impl Wal {
 
     pub(crate) fn set_checkpoint_requested(&self, is_requested: bool) {
         self.0.is_checkpoint_requested.set(is_requested);
+    }
+
+    /// Whether an erasure waits for a checkpoint.
+    pub(crate) fn is_erasure_waiting(&self) -> bool {
+        self.0.is_erasure_waiting.get()
+    }
+
+    pub(crate) fn set_erasure_waiting(&self, is_waiting: bool) {
+        self.0.is_erasure_waiting.set(is_waiting);
     }
 
     /// The first record that can be read back.

@@ -2,6 +2,7 @@
 
 mod crashes;
 mod damage;
+mod erasure;
 mod resources;
 
 use std::path::{Path, PathBuf};

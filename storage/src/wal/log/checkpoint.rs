@@ -50,13 +50,14 @@ pub(super) enum CaptureState {
     },
 }
 
-/// The stages that erasures have reached. Several may be under way.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The number of the last erasure that has reached each stage. They never ascend in this order.
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Erasure {
-    is_requested: bool,
-    is_captured: bool,
-    /// The checkpoint is published, but the WAL and the manifest still hold the body.
-    is_published: bool,
+    requested: u64,
+    captured: u64,
+    /// A checkpoint covers it, but the WAL and the manifest still hold the body.
+    published: u64,
+    scrubbed: u64,
 }
 
 /// For the partition.
@@ -109,12 +110,20 @@ impl Log {
 
     /// Destroys all copies of the entries so far, once a checkpoint covers them.
     pub(crate) fn erase(&self) {
-        self.0.state.borrow_mut().erasure.is_requested = true;
-        self.request_checkpoint();
+        self.0.state.borrow_mut().erasure.requested += 1;
+        self.request_erasure_checkpoint();
     }
 
-    pub(crate) fn has_pending_erasure(&self) -> bool {
-        self.0.state.borrow().erasure != Erasure::default()
+    /// Like [`request_checkpoint`](Self::request_checkpoint), but rate-limited.
+    pub(crate) fn request_erasure_checkpoint(&self) {
+        self.mark_changed();
+        self.0.wal.set_erasure_waiting(true);
+    }
+
+    /// The number of erasures that were requested, and of those that are complete.
+    pub(crate) fn erasures(&self) -> (u64, u64) {
+        let Erasure { requested, scrubbed, .. } = self.0.state.borrow().erasure;
+        (requested, scrubbed)
     }
 
     /// Whether entries or hard states that were durable may be lost. It survives restarts.
@@ -163,16 +172,19 @@ impl Log {
     /// Whether a request for a checkpoint is still unserved.
     pub(crate) fn is_urgent(&self) -> bool {
         let state = self.0.state.borrow();
-        state.reset.is_some()
-            || state.erasure.is_requested
-            || state.erasure.is_captured
-            || state.repair != Repair::None
+        state.reset.is_some() || state.repair != Repair::None
+    }
+
+    /// Whether an erasure waits for a checkpoint.
+    pub(crate) fn has_unpublished_erasure(&self) -> bool {
+        let Erasure { requested, published, .. } = self.0.state.borrow().erasure;
+        published < requested
     }
 
     pub(crate) fn on_captured(&self) {
         let mut state = self.0.state.borrow_mut();
         (state.capture, state.is_changed) = (CaptureState::Held, false);
-        state.erasure.is_captured = std::mem::take(&mut state.erasure.is_requested);
+        state.erasure.captured = state.erasure.requested;
         if state.repair == Repair::Requested {
             state.repair = Repair::Captured;
         }
@@ -199,9 +211,10 @@ impl Log {
                 || state.slot(index).is_some_and(|slot| slot.record <= durable))
     }
 
-    /// Whether publishing the held capture starts the WAL's part of an erasure.
-    pub(crate) fn has_captured_erasure(&self) -> bool {
-        self.0.state.borrow().erasure.is_captured
+    /// The last erasure that the held capture publishes, if it has a new one.
+    pub(crate) fn captured_erasure(&self) -> Option<u64> {
+        let Erasure { captured, published, .. } = self.0.state.borrow().erasure;
+        (published < captured).then_some(captured)
     }
 
     /// Starts to publish the durable hard state, and the held capture if `index` is its index.
@@ -234,7 +247,7 @@ impl Log {
         let CaptureState::Writing { reset } = state.capture else { return };
         let Some(published) = published else { return state.abandon_capture() };
         state.capture = CaptureState::None;
-        state.erasure.is_published |= std::mem::take(&mut state.erasure.is_captured);
+        state.erasure.published = state.erasure.captured;
         let durable = &mut state.durable;
         (durable.index, durable.term, durable.since) =
             (published.index, published.term, published.since);
@@ -256,14 +269,17 @@ impl Log {
         self.0.state.borrow_mut().abandon_capture();
     }
 
-    /// A scrub resumes after a restart. The manifest does not say whose erasure it serves.
-    pub(crate) fn on_scrub_resumed(&self) {
-        self.0.state.borrow_mut().erasure.is_published = true;
+    /// A scrub resumes after a restart. The manifest does not say whose erasure it serves, so each
+    /// log assumes one. Returns its number.
+    pub(crate) fn on_scrub_resumed(&self) -> u64 {
+        let erasure = Erasure { requested: 1, captured: 1, published: 1, scrubbed: 0 };
+        self.0.state.borrow_mut().erasure = erasure;
+        erasure.published
     }
 
-    /// No file holds the bodies whose erasure was published.
-    pub(crate) fn on_scrubbed(&self) {
-        self.0.state.borrow_mut().erasure.is_published = false;
+    /// Neither the WAL nor the manifest holds a body of the erasures up to `number`.
+    pub(crate) fn on_scrubbed(&self, number: u64) {
+        self.0.state.borrow_mut().erasure.scrubbed = number;
     }
 
     /// Drops entries whose files are gone, and leaves the active set if nothing remains to do.
@@ -305,7 +321,7 @@ impl State {
 
     fn abandon_capture(&mut self) {
         (self.capture, self.is_changed) = (CaptureState::None, true);
-        self.erasure.is_requested |= std::mem::take(&mut self.erasure.is_captured);
+        self.erasure.captured = self.erasure.published;
         if self.repair == Repair::Captured {
             self.repair = Repair::Requested;
         }

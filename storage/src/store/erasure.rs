@@ -1,0 +1,103 @@
+//! Removes erased bodies from the WAL and the manifest, which all partitions of a shard share.
+//!
+//! A *scrub* rewrites the manifest and replaces all WAL files. It completes the erasures that
+//! checkpoints had published when it began; later ones share the next. Scrubs are rate-limited,
+//! because each one costs the other partitions their large and recycled WAL files.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ring::Time;
+
+use super::durable::Durable;
+use crate::PartitionId;
+use crate::wal::Log;
+
+/// A WAL is quiet while it grows by less than this fraction of its smallest file.
+const QUIET_FRACTION: u64 = 4;
+/// The pauses of a quiet WAL are shorter by this factor, since it has little to lose.
+const QUIET_SPEEDUP: u32 = 40;
+
+/// Logs, with the number of their last published erasure.
+type Published = BTreeMap<PartitionId, (Log, u64)>;
+
+#[derive(Default)]
+pub(super) struct Erasures {
+    /// What the scrub in progress completes.
+    scrubbing: Option<Published>,
+    waiting: Published,
+    /// The last record that may be a relocated copy of an entry in `waiting`.
+    last_record: u64,
+    /// The WAL's sealed bytes when the last scrub began, and when it ended.
+    sealed_bytes: u64,
+    ended_at: Option<Time>,
+}
+
+impl Erasures {
+    pub(super) const fn is_scrubbing(&self) -> bool {
+        self.scrubbing.is_some()
+    }
+
+    pub(super) fn is_pending(&self) -> bool {
+        self.is_scrubbing() || !self.waiting.is_empty()
+    }
+
+    pub(super) fn on_published(&mut self, erased: Vec<(Log, u64)>, last_record: u64) {
+        for (log, number) in erased {
+            self.waiting.insert(log.id(), (log, number));
+            self.last_record = last_record;
+        }
+    }
+}
+
+impl Durable {
+    /// Starts a scrub after a restart. Until it ends, any partition may have a pending erasure.
+    pub(super) fn resume_scrub(&mut self) {
+        let logs = self.members.values().map(|it| (it.log.clone(), it.log.on_scrub_resumed()));
+        self.erasures.on_published(logs.collect(), 0);
+        self.begin_scrub();
+    }
+
+    /// Ends a scrub that is complete, and starts one that is due.
+    pub(super) fn advance_erasures(&mut self) {
+        let is_done = self.wal.is_renewed() && !self.checkpointer.is_rewriting();
+        if let Some(scrubbed) = self.erasures.scrubbing.take_if(|_| is_done) {
+            self.erasures.ended_at = Some(self.io.now());
+            for (id, (log, number)) in scrubbed {
+                log.on_scrubbed(number);
+                self.ready.insert(id);
+            }
+        }
+        if self.scrub_due_at().is_some_and(|at| at <= self.io.now()) {
+            self.begin_scrub();
+        }
+    }
+
+    /// When the next scrub starts, unless it waits for another or for a write.
+    pub(super) fn scrub_due_at(&self) -> Option<Time> {
+        let Erasures { scrubbing, waiting, last_record, sealed_bytes, ended_at } = &self.erasures;
+        let is_ready =
+            scrubbing.is_none() && !waiting.is_empty() && self.wal.durable_record() >= *last_record;
+        is_ready.then(|| ended_at.map_or(Time::ZERO, |at| at + self.erasure_pause(*sealed_bytes)))
+    }
+
+    /// The pause after work for an erasure that began when the WAL had `sealed_bytes`.
+    pub(super) fn erasure_pause(&self, sealed_bytes: u64) -> Duration {
+        let growth = self.wal.sealed_bytes() - sealed_bytes;
+        if self.schedule.is_closing {
+            Duration::ZERO
+        } else if growth < self.options.wal_file_bytes_min / QUIET_FRACTION {
+            self.options.erasure_pause / QUIET_SPEEDUP
+        } else {
+            self.options.erasure_pause
+        }
+    }
+
+    fn begin_scrub(&mut self) {
+        self.erasures.scrubbing = Some(std::mem::take(&mut self.erasures.waiting));
+        self.erasures.sealed_bytes = self.wal.sealed_bytes();
+        self.checkpointer.request_rewrite();
+        self.wal.renew();
+        self.wal.set_checkpoint_requested(true);
+    }
+}
