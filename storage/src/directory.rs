@@ -18,7 +18,7 @@ use crate::frame::{Codec, FileKind};
 use crate::io::{Fs, Io};
 use crate::manifest::{Manifest, ShardState};
 use crate::wal::{self, Location, Log, Recovered, RecoveredLog, Wal};
-use crate::{Options, PartitionId};
+use crate::{Options, PartitionId, conversion};
 
 const SHARDS: &str = "shards";
 const LAYOUT: &str = "layout-";
@@ -121,7 +121,10 @@ impl Directory {
                 fs.remove_directory(&path.join(name))?;
             }
         }
-        let recovered = wal::recover(fs, &self.codec, &self.options, &manifest)?;
+        let mut recovered = wal::recover(fs, &self.options, &manifest)?;
+        if manifest.predates_key() {
+            conversion::prepare(fs, &self.options, &manifest, &mut recovered)?;
+        }
         Ok((manifest, recovered))
     }
 

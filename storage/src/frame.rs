@@ -9,6 +9,9 @@
 //! [`Place`], so a misdirected or stale frame is invalid. The checksum is of the ciphertext, which
 //! distinguishes corruption from a wrong key.
 //!
+//! A [`Codec`] with a key accepts only encrypted frames. Files from before the key was set are read
+//! with one that has none, and only if the manifest says so.
+//!
 //! Each [`Sealer`] derives a key from the configured key and a fresh salt, and counts its nonces.
 
 use std::fmt;
@@ -79,7 +82,7 @@ pub(crate) struct Frame {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FrameError {
-    /// Truncated, torn, corrupt or out of place.
+    /// Truncated, torn, corrupt, out of place, or unencrypted although there is a key.
     Invalid,
     WrongKey {
         has_key: bool,
@@ -136,6 +139,11 @@ impl Codec {
         self.0.as_ref().map_or(0, |keys| keys.fingerprint)
     }
 
+    /// The codec for a file that was written under `fingerprint`.
+    pub(crate) fn for_file(&self, fingerprint: u64) -> &Self {
+        if fingerprint == 0 { &Self(None) } else { self }
+    }
+
     /// The bytes that a new frame adds to its payload.
     pub(crate) const fn overhead(&self) -> usize {
         FRAME_HEADER + if self.0.is_some() { TRAILER } else { 0 }
@@ -157,9 +165,9 @@ impl Codec {
         if checksum(place, frame) != u32_at(frame, CHECKSUM) {
             return Err(FrameError::Invalid);
         }
-        let (kind, is_outdated) = (frame[4], self.0.is_some());
-        if frame[5] == 0 {
-            return Ok(Frame { kind, payload: FRAME_HEADER..len, len, is_outdated });
+        let kind = frame[4];
+        if is_unencrypted(frame) && self.0.is_none() {
+            return Ok(Frame { kind, payload: FRAME_HEADER..len, len, is_outdated: false });
         }
         let algorithm = Algorithm::of(frame[5]).filter(|_| len >= FRAME_HEADER + TRAILER);
         let algorithm = algorithm.ok_or(FrameError::Invalid)?;
@@ -201,6 +209,11 @@ impl Keys {
 }
 
 impl Sealer {
+    /// The sealer that appends to a file that was written under `fingerprint`.
+    pub(crate) fn for_file(&self, fingerprint: u64) -> &Self {
+        if fingerprint == 0 { &Self(None) } else { self }
+    }
+
     /// The bytes that a frame adds to its payload.
     pub(crate) const fn overhead(&self) -> usize {
         FRAME_HEADER + if self.0.is_some() { TRAILER } else { 0 }
@@ -316,6 +329,11 @@ pub(crate) fn frame_len(bytes: &[u8]) -> Option<usize> {
     Some(u32_at(header, 0) as usize).filter(|len| *len >= FRAME_HEADER)
 }
 
+/// Whether the frame that starts `bytes` claims to be unencrypted.
+pub(crate) fn is_unencrypted(bytes: &[u8]) -> bool {
+    bytes.get(5) == Some(&0)
+}
+
 /// The unverified checksum of the frame that starts `bytes`.
 pub(crate) fn frame_checksum(bytes: &[u8]) -> u32 {
     u32_at(bytes, CHECKSUM)
@@ -427,11 +445,18 @@ mod tests {
     }
 
     #[test]
+    fn an_unencrypted_frame_is_invalid_under_a_key() {
+        let (codec, mut frame) =
+            (codec(Algorithm::default(), "key", None), sealed(&Codec::default()));
+        assert_eq!(codec.open(PLACE, &mut frame), Err(FrameError::Invalid));
+        assert!(codec.for_file(0).open(PLACE, &mut frame).is_ok());
+    }
+
+    #[test]
     fn older_keys_and_algorithms_are_readable_and_outdated() {
         let (aes, chacha) = (Algorithm::Aes256Gcm, Algorithm::ChaCha20Poly1305);
         let reader = codec(aes, "two", Some("one"));
-        let writers =
-            [reader.clone(), codec(aes, "one", None), codec(chacha, "two", None), Codec::default()];
+        let writers = [reader.clone(), codec(aes, "one", None), codec(chacha, "two", None)];
         for (index, writer) in writers.iter().enumerate() {
             let mut bytes = sealed(writer);
             let frame = reader.open(PLACE, &mut bytes).unwrap();

@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 mod checkpoint;
+mod conversion;
 mod directory;
 mod error;
 mod frame;

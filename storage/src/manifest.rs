@@ -3,6 +3,8 @@
 //! It is a series of transactions, one frame each, of which the first holds the whole state. Two
 //! copies are written one after the other, so a crash tears at most one, and corruption of either
 //! loses nothing. A transaction is published once the first copy has it.
+//!
+//! It is the root of trust of an encrypted store: only the files that it names as unencrypted may be.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::PartitionId;
 use crate::checkpoint::{Edit, Image};
 use crate::error::{Error, Result};
-use crate::frame::{Codec, FILE_HEADER, FileKind, FrameError, Place, Sealer};
+use crate::frame::{Codec, FILE_HEADER, FileKind, FrameError, Place, Sealer, is_unencrypted};
 use crate::io::{Access, File, Fs};
 use crate::wal::{Cursor, LogState};
 
@@ -31,6 +33,7 @@ pub(crate) struct Manifest {
     copies: [Option<Copy>; 2],
     bytes_min: u64,
     was_outdated: bool,
+    predates_key: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +79,7 @@ struct Loaded {
     copy: Copy,
     has_invalid_tail: bool,
     is_outdated: bool,
+    predates_key: bool,
 }
 
 impl Manifest {
@@ -95,6 +99,7 @@ impl Manifest {
             copies: [None, None],
             bytes_min: 0,
             was_outdated: false,
+            predates_key: false,
         };
         manifest.rewrite(fs, &[0, 1])
     }
@@ -102,10 +107,11 @@ impl Manifest {
     /// Loads the newer copy, and repairs the other.
     pub(crate) fn open(fs: &Fs, codec: &Codec, directory: &Path, bytes_min: u64) -> Result<Self> {
         fs.remove(&directory.join(TEMPORARY))?;
-        let loaded = COPIES.map(|name| load(fs, codec, &directory.join(name)));
+        let loaded = load_copies(fs, codec, directory);
         let newest = choose(&loaded)?;
         let sequences = loaded.each_ref().map(|it| it.as_ref().ok().map(|it| it.contents.sequence));
         let was_outdated = loaded.iter().flatten().any(|it| it.is_outdated);
+        let predates_key = loaded.iter().flatten().any(|it| it.predates_key);
         let (mut contents, mut copies, mut is_clean) =
             (None, [None, None], sequences[0] == sequences[1]);
         for (index, loaded) in loaded.into_iter().enumerate() {
@@ -129,8 +135,10 @@ impl Manifest {
             copies,
             bytes_min,
             was_outdated,
+            predates_key,
         };
-        if !is_clean || was_outdated {
+        // An encrypted manifest cannot refer to the unencrypted WAL.
+        if (!is_clean || was_outdated) && !predates_key {
             unless_full(manifest.rewrite(fs, &[1 - newest, newest]))?;
         }
         Ok(manifest)
@@ -143,7 +151,7 @@ impl Manifest {
         directory: &Path,
         errors: &mut Vec<Error>,
     ) -> Result<Option<Self>> {
-        let loaded = COPIES.map(|name| load(fs, codec, &directory.join(name)));
+        let loaded = load_copies(fs, codec, directory);
         let newest = match choose(&loaded) {
             Err(error) if !matches!(error, Error::Corruption { .. }) && !error.is_not_found() => {
                 return Err(error);
@@ -167,6 +175,7 @@ impl Manifest {
             copies: [None, None],
             bytes_min: 0,
             was_outdated: loaded.is_outdated,
+            predates_key: loaded.predates_key,
         }))
     }
 
@@ -182,9 +191,19 @@ impl Manifest {
         &self.contents.shard
     }
 
-    /// Whether it was found with an old key, or unencrypted although there is a key.
+    /// Whether it was found with an old key.
     pub(crate) const fn was_outdated(&self) -> bool {
         self.was_outdated
+    }
+
+    /// Whether it is unencrypted although there is a key. It must then be replaced, with its WAL.
+    pub(crate) const fn predates_key(&self) -> bool {
+        self.predates_key
+    }
+
+    /// The codec of its WAL, and of the batches that the entries there refer to.
+    pub(crate) fn wal_codec(&self) -> Codec {
+        if self.predates_key { Codec::default() } else { self.codec.clone() }
     }
 
     pub(crate) fn partitions(
@@ -330,10 +349,24 @@ impl Copy {
     }
 }
 
+/// An unencrypted copy beside an encrypted one is left from the conversion, or is forged.
+fn load_copies(fs: &Fs, codec: &Codec, directory: &Path) -> [Result<Loaded>; 2] {
+    let loaded = COPIES.map(|name| load(fs, codec, &directory.join(name)));
+    let is_converted = loaded.iter().flatten().any(|it| !it.predates_key);
+    loaded.map(|copy| match copy {
+        Ok(it) if it.predates_key && is_converted => {
+            Err(Error::corruption(it.copy.file.path(), 0, "it is not encrypted"))
+        }
+        copy => copy,
+    })
+}
+
 fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
     let (file, size) = fs.open(path, Access::Cached)?;
     let mut bytes = file.read(0, usize::try_from(size).unwrap_or(usize::MAX))?;
     let id = FileKind::Manifest.parse_header(path, &bytes)?;
+    let predates_key = codec.fingerprint() != 0 && is_unencrypted(&bytes[FILE_HEADER..]);
+    let codec = if predates_key { &Codec::default() } else { codec };
     let (mut contents, mut at, mut base_len, mut is_outdated) = (None, FILE_HEADER, None, false);
     while at < bytes.len() {
         let (rest, offset) = (&mut bytes[at..], at as u64);
@@ -352,7 +385,7 @@ fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
     let contents = contents.ok_or_else(|| FrameError::Invalid.at(path, at as u64))?;
     let copy =
         Copy { file, id, sealer: codec.sealer(), len: at as u64, base_len: base_len.unwrap_or(0) };
-    Ok(Loaded { contents, copy, has_invalid_tail: at < bytes.len(), is_outdated })
+    Ok(Loaded { contents, copy, has_invalid_tail: at < bytes.len(), is_outdated, predates_key })
 }
 
 /// The index of the newest copy, unless a published transaction may be lost.

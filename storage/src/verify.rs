@@ -46,9 +46,6 @@ pub fn verify(
     let (mut result, mut states) = (Verification::default(), Vec::new());
     for path in directory::shard_directories(&fs, &options.directory)? {
         for log in result.verify_shard(&fs, &codec, options, &path)? {
-            for entry in log.entries() {
-                result.add(log.id, partition::verify_entry(&verifier, log.id, &entry)?);
-            }
             result.damaged_logs.extend(log.state.is_damaged.then_some(log.id));
             states.push((log.id, partition::segments_state(&log.image.lock()).to_vec()));
         }
@@ -79,8 +76,14 @@ impl Verification {
         };
         self.errors
             .extend(subjects::verify(fs, path, codec, &manifest.shard().subjects_root).err());
-        let recovered = wal::recover(fs, codec, options, &manifest)?;
+        let recovered = wal::recover(fs, options, &manifest)?;
         self.errors.extend(recovered.damage);
+        let verifier = Verifier::new(fs.clone(), manifest.wal_codec(), options);
+        for log in recovered.logs.values() {
+            for entry in log.entries() {
+                self.add(log.id, partition::resolve_entry(&verifier, log.id, &entry)?.1);
+            }
+        }
         Ok(recovered.logs.into_values().collect())
     }
 

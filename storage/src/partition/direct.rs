@@ -64,16 +64,17 @@ impl Durable {
     }
 }
 
-/// Checks the batches that a log entry refers to, if it is a direct one.
-pub(crate) fn verify_entry(
+/// Reads the batches that a log entry refers to, if it is a direct one. Returns the entry with its
+/// messages in place of the reference, and what of them is corrupt.
+pub(crate) fn resolve_entry(
     verifier: &Verifier,
     id: PartitionId,
     entry: &[u8],
-) -> Result<Verified, Error> {
-    let Some((reference, input)) = parse(entry) else { return Ok(Verified::default()) };
+) -> Result<(Option<Bytes>, Verified), Error> {
+    let Some((reference, input)) = parse(entry) else { return Ok(Default::default()) };
     let referenced = verifier.read_reference(id, &reference)?;
-    let lost = expand(0, input, &referenced).map(|expanded| expanded.lost).unwrap_or_default();
-    Ok(Verified { errors: referenced.errors, lost })
+    let (data, lost) = expand(0, input, &referenced).ok().map(|it| (it.data, it.lost)).unzip();
+    Ok((data, Verified { errors: referenced.errors, lost: lost.unwrap_or_default() }))
 }
 
 /// The reference of a direct entry, and its effects.

@@ -35,7 +35,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 pub(crate) use self::checkpoint::segments_state;
-pub(crate) use self::direct::verify_entry;
+pub(crate) use self::direct::resolve_entry;
 pub use self::export::{Export, Exported};
 pub use self::import::{Import, Imported};
 use self::messages::Messages;

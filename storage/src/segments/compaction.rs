@@ -79,8 +79,8 @@ impl State {
         let inputs = segments.iter().map(|segment| segment.key).collect();
         let output = self.new_segment(segments[0].summary.first, Phase::Sealed);
         let sources: Vec<_> =
-            segments.into_iter().map(|it| (self.writer.reader(it.summary.file), it)).collect();
-        let (reader, summary) = (self.writer.reader(output.summary.file), output.summary);
+            segments.into_iter().map(|it| (self.writer.reader(&it.summary), it)).collect();
+        let (reader, summary) = (self.writer.reader(&output.summary), output.summary);
         let (compress, limit) = (self.settings.compress, self.batch_limit());
         let task = self.io.spawn(Queue::Long, move |_| {
             let mut output = Output::create(reader, summary, compress)?;

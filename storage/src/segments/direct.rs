@@ -56,7 +56,8 @@ impl State {
 
     pub(super) fn read_reference(&mut self, reference: &Reference) -> Result<Referenced> {
         self.io.blocking();
-        reference.read(|file| self.writer.reader(file))
+        let fingerprint = self.shared.files.codec.fingerprint();
+        reference.read(|file| self.writer.file_reader(file, fingerprint))
     }
 }
 

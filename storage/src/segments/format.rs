@@ -97,7 +97,8 @@ impl Appender<'_> {
             None => (kind as u8, Cow::Borrowed(payload)),
         };
         let (start, offset) = (self.out.len(), self.summary.len);
-        self.sealer.append(self.out, kind, Place { file, offset }, &payload);
+        let sealer = self.sealer.for_file(self.summary.fingerprint);
+        sealer.append(self.out, kind, Place { file, offset }, &payload);
         let len = to_u32(self.out.len() - start);
         self.summary.len += u64::from(len);
         Extent { offset, len }

@@ -137,14 +137,14 @@ impl State {
     /// Starts the load that resolves a miss, unless it is in flight.
     pub(super) fn request(&mut self, Miss { index, request }: Miss) {
         let Some(request) = request else { return self.mark_damaged(index) };
-        let (key, file) = (self.segments[index].key, self.segments[index].summary.file);
+        let (key, summary) = (self.segments[index].key, &self.segments[index].summary);
         let in_flight = &self.loads.in_flight;
         if in_flight.len() >= LOADS_MAX
             || in_flight.iter().any(|load| load.key == key && load.request.covers(&request))
         {
             return;
         }
-        let (mut reader, copy) = (self.writer.reader(file), request.clone());
+        let (mut reader, copy) = (self.writer.reader(summary), request.clone());
         reader.is_sequential = request.is_sequential(self.shared.options.batch_bytes as u64);
         let task = self.io.spawn(Queue::Short, move |_| copy.run(&reader));
         self.shared.loading_bytes.update(|bytes| bytes + request.len());
@@ -157,8 +157,8 @@ impl State {
     pub(super) fn resolve(&mut self, Miss { index, request }: Miss) -> Result<()> {
         self.io.blocking();
         let Some(request) = request else { return self.salvage_now(index) };
-        let (key, file) = (self.segments[index].key, self.segments[index].summary.file);
-        let response = request.run(&self.writer.reader(file));
+        let (key, summary) = (self.segments[index].key, &self.segments[index].summary);
+        let response = request.run(&self.writer.reader(summary));
         self.on_loaded(key, response);
         Ok(())
     }

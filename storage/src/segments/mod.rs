@@ -275,6 +275,11 @@ impl Segments {
     }
 }
 
+/// Whether the state of a checkpoint names an encrypted file.
+pub(crate) fn is_encrypted(state: &[u8]) -> bool {
+    Image::parse(state).is_some_and(|it| it.segments.iter().any(|it| it.summary.fingerprint != 0))
+}
+
 fn invalid_state(files: &files::Files) -> Error {
     Error::corruption(files.directory(), 0, "invalid segment list")
 }

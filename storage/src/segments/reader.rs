@@ -22,6 +22,8 @@ pub(super) struct Reader {
     pub(super) files: Arc<Files>,
     pub(super) partition: PartitionId,
     pub(super) file: u64,
+    /// That of the key, as the manifest has it.
+    pub(super) fingerprint: u64,
     /// The queued writes, oldest first, with their offsets.
     pub(super) queued: Vec<(u64, Bytes)>,
     /// Use the kernel's read-ahead, whose large folios take less CPU time per byte.
@@ -154,7 +156,7 @@ impl Reader {
         bytes: &'a mut [u8],
     ) -> Result<Cow<'a, [u8]>> {
         let place = Place { file: file_id(self.partition, self.file), offset };
-        let frame = self.files.codec.open(place, bytes);
+        let frame = self.files.codec.for_file(self.fingerprint).open(place, bytes);
         let frame =
             frame.map_err(|error| error.at(&self.files.path(self.partition, self.file), offset))?;
         let payload = &bytes[frame.payload];

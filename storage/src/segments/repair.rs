@@ -78,8 +78,9 @@ impl State {
         let Some(index) = next.checked_sub(1) else { return (0, true) };
         self.seal(index);
         let segment = &self.segments[index];
-        let has_capacity =
-            segment.phase == Phase::Sealed && segment.summary.len < self.segment_target();
+        let has_capacity = segment.summary.fingerprint == self.shared.files.codec.fingerprint()
+            && segment.phase == Phase::Sealed
+            && segment.summary.len < self.segment_target();
         if seq <= segment.summary.last || has_capacity { (index, false) } else { (next, true) }
     }
 
@@ -109,7 +110,7 @@ impl State {
     fn end_recovery(&mut self, index: usize) {
         let segment = &mut self.segments[index];
         if matches!(segment.phase, Phase::Recovered { .. }) {
-            let size = self.writer.reader(segment.summary.file).size();
+            let size = self.writer.reader(&segment.summary).size();
             let size_max = self.shared.options.segment_bytes + OVERSHOOT_BYTES_MAX;
             segment.summary.len = segment.summary.len.max(size.unwrap_or(size_max));
             (segment.phase, segment.summary.needs_rewrite) = (Phase::Sealed, true);

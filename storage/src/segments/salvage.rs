@@ -63,7 +63,7 @@ impl State {
     pub(super) fn salvage_now(&mut self, index: usize) -> Result<()> {
         self.mark_damaged(index);
         let segment = &self.segments[index];
-        let salvaged = inspect(&self.writer.reader(segment.summary.file), segment)?;
+        let salvaged = inspect(&self.writer.reader(&segment.summary), segment)?;
         // The result of a job would be out of date by the time it arrives.
         self.salvage.running = None;
         self.on_salvaged(index, salvaged);
@@ -87,7 +87,7 @@ impl State {
             let damaged = self.segments.iter().find(|segment| segment.is_damaged).cloned();
             self.salvage.is_needed = damaged.is_some();
             self.salvage.running = damaged.map(|segment| {
-                let reader = self.writer.reader(segment.summary.file);
+                let reader = self.writer.reader(&segment.summary);
                 (segment.key, self.io.spawn(Queue::Long, move |_| inspect(&reader, &segment)))
             });
             if !self.salvage.is_needed {

@@ -119,8 +119,7 @@ impl Pass {
             let mut state = segments.0.borrow_mut();
             let segment = state.segments.get(state.position(self.seq));
             let Some(segment) = segment.filter(|it| it.summary.len > 0).cloned() else { continue };
-            let (key, seq, reader) =
-                (segment.key, self.seq, state.writer.reader(segment.summary.file));
+            let (key, seq, reader) = (segment.key, self.seq, state.writer.reader(&segment.summary));
             // After an error the salvage covers the rest of the segment.
             self.seq = segment.summary.last + 1;
             return Some((
@@ -166,7 +165,7 @@ impl Verifier {
         let image = Image::parse(state).ok_or_else(|| super::invalid_state(&self.0))?;
         let mut verified = Verified { errors: Vec::new(), lost: image.lost().to_vec() };
         for segment in &image.segments {
-            let reader = self.reader(partition, segment.summary.file);
+            let reader = self.reader(partition, segment.summary.file, segment.summary.fingerprint);
             if verify_all(&reader, segment).is_err() {
                 let salvaged = inspect(&reader, segment)?;
                 verified.errors.extend(salvaged.error);
@@ -183,11 +182,12 @@ impl Verifier {
         id: PartitionId,
         reference: &Reference,
     ) -> Result<Referenced> {
-        reference.read(|file| self.reader(id, file))
+        reference.read(|file| self.reader(id, file, self.0.codec.fingerprint()))
     }
 
-    fn reader(&self, partition: PartitionId, file: u64) -> Reader {
-        Reader { files: self.0.clone(), partition, file, queued: Vec::new(), is_sequential: false }
+    fn reader(&self, partition: PartitionId, file: u64, fingerprint: u64) -> Reader {
+        let (files, queued) = (self.0.clone(), Vec::new());
+        Reader { files, partition, file, fingerprint, queued, is_sequential: false }
     }
 }
 

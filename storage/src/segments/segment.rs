@@ -45,7 +45,7 @@ pub(super) struct Summary {
     pub(super) stored_weight: u64,
     /// The bytes that their batches take in the file.
     pub(super) stored_bytes: u64,
-    /// The fingerprint of the encryption key.
+    /// The fingerprint of the encryption key. With 0, no frame of the file is encrypted.
     pub(super) fingerprint: u64,
     /// It must be rewritten, however much of it is live.
     pub(super) needs_rewrite: bool,

@@ -186,7 +186,11 @@ impl Writer {
         self.shared.schedule(self.partition);
     }
 
-    pub(super) fn reader(&mut self, file: u64) -> Reader {
+    pub(super) fn reader(&mut self, summary: &Summary) -> Reader {
+        self.file_reader(summary.file, summary.fingerprint)
+    }
+
+    pub(super) fn file_reader(&mut self, file: u64, fingerprint: u64) -> Reader {
         if self.buffer.file == file {
             self.flush();
         }
@@ -197,7 +201,14 @@ impl Writer {
             Op::Write { .. } | Op::Truncate { .. } | Op::Sync { .. } => None,
         });
         let (files, partition) = (self.shared.files.clone(), self.partition);
-        Reader { files, partition, file, queued: queued.collect(), is_sequential: false }
+        Reader {
+            files,
+            partition,
+            file,
+            fingerprint,
+            queued: queued.collect(),
+            is_sequential: false,
+        }
     }
 
     /// Any file that awaits its removal may hold a message that was just erased.

@@ -75,9 +75,7 @@ impl Durable {
         if needs_scrub {
             store.resume_scrub();
         }
-        if options.encryption.is_some()
-            && (needs_scrub || store.subjects.is_outdated() || store.segments.is_outdated())
-        {
+        if options.encryption.is_some() && store.has_outdated_files() {
             store.rotation = Rotation::Rewriting(now);
         }
         Ok(store)
@@ -180,12 +178,13 @@ impl Durable {
     }
 }
 
-/// Recovers a shard. A damaged WAL is replaced by one with what could be saved.
+/// Recovers a shard. A damaged WAL is replaced by one with what could be saved, and so is one that
+/// predates the key.
 fn recover(directory: &Directory, shard: usize) -> Result<(Manifest, Recovered, Vec<Error>)> {
     let (fs, path) = (crate::io::Fs::new(directory.disk.clone()), directory.shard_directory(shard));
     let (mut manifest, mut recovered) = directory.recover(&fs, &path)?;
     let mut damage = directory.damage.clone();
-    if !recovered.damage.is_empty() {
+    if !recovered.damage.is_empty() || manifest.predates_key() {
         damage.append(&mut recovered.damage);
         directory.rebuild(&path, Some(&manifest), &recovered.logs.values().collect::<Vec<_>>())?;
         drop(recovered);

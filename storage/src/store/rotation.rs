@@ -36,7 +36,7 @@ impl Durable {
         }
     }
 
-    fn has_outdated_files(&self) -> bool {
+    pub(super) fn has_outdated_files(&self) -> bool {
         if self.subjects.is_outdated() && !self.checkpointer.is_running() {
             self.wal.set_checkpoint_requested(true);
         }

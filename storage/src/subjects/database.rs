@@ -94,6 +94,7 @@ impl Snapshot {
         let root: Root = postcard::from_bytes(root)
             .map_err(|_| Error::corruption(directory, 0, "invalid root of the subject index"))?;
         let path = file_path(directory, root.file_number);
+        let codec = codec.for_file(root.fingerprint);
         let file = PageFile::open(fs, &path, codec, (root.file_id, root.slot_bytes, root.commit))?;
         let backend = Backend::new(file, &root.header, root.len, None);
         let open = || {
@@ -240,6 +241,11 @@ pub(crate) fn verify(fs: &Fs, directory: &Path, codec: &Codec, root: &[u8]) -> R
     let read =
         || -> RedbResult<()> { Ok(snapshot.rows.iter()?.try_for_each(|row| row.map(drop))?) };
     read().map_err(|error| snapshot.backend.explain(&error))
+}
+
+/// Whether a manifest's `root` names an encrypted file.
+pub(crate) fn is_encrypted(root: &[u8]) -> bool {
+    postcard::from_bytes::<Root>(root).is_ok_and(|root| root.fingerprint != 0)
 }
 
 /// The block that covers `subject`.

@@ -32,7 +32,7 @@ mod view;
 mod volatile;
 mod writer;
 
-pub(crate) use database::verify;
+pub(crate) use database::{is_encrypted, verify};
 pub(crate) use durable::{DurableIndex, Frozen};
 pub(crate) use store::SubjectStore;
 pub(crate) use volatile::VolatileIndex;

@@ -10,7 +10,6 @@ use super::log::{LogState, Slot};
 use super::scan::{Found, Gap, Scanner};
 use super::writer::{BlockLocation, Cursor};
 use crate::error::{Error, Result};
-use crate::frame::Codec;
 use crate::io::{Fs, Pages};
 use crate::manifest::{Manifest, SharedImage};
 use crate::{Options, PartitionId};
@@ -54,13 +53,8 @@ struct Replay {
 }
 
 /// Replays a shard's WAL from the manifest's start position.
-pub(crate) fn recover(
-    fs: &Fs,
-    codec: &Codec,
-    options: &Options,
-    manifest: &Manifest,
-) -> Result<Recovered> {
-    let shard = manifest.shard();
+pub(crate) fn recover(fs: &Fs, options: &Options, manifest: &Manifest) -> Result<Recovered> {
+    let (shard, codec) = (manifest.shard(), &manifest.wal_codec());
     let location = Location::new(manifest.directory(), shard.wal_id);
     let files = location.open_from(fs, shard.start.file, options.wal_access)?;
     let logs = manifest
@@ -203,6 +197,21 @@ impl RecoveredLog {
     /// The data of the entries after the checkpoint.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Bytes> {
         self.slots.iter().filter_map(|(index, slot)| Some(slot.relocated(*index)?.1))
+    }
+
+    /// Replaces the data of the entries for which `replace` returns some.
+    pub(crate) fn replace_entries(
+        &mut self,
+        mut replace: impl FnMut(&[u8]) -> Result<Option<Bytes>>,
+    ) -> Result<()> {
+        for (index, slot) in &mut self.slots {
+            if let Some((_, old)) = slot.relocated(*index)
+                && let Some(data) = replace(&old)?
+            {
+                *slot = slot.with_data(data);
+            }
+        }
+        Ok(())
     }
 
     fn new(id: PartitionId, state: LogState, image: SharedImage) -> Self {

@@ -2,6 +2,7 @@
 
 mod crashes;
 mod damage;
+mod encryption;
 mod erasure;
 mod resources;
 

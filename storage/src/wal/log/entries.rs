@@ -218,6 +218,10 @@ impl Slot {
         Self { term, record, data: Some(data), len, kind, is_enrolled: false }
     }
 
+    pub(in crate::wal) fn with_data(&self, data: Bytes) -> Self {
+        Self::new(self.term, self.kind, self.record, data)
+    }
+
     pub(in crate::wal) const fn len(&self) -> u64 {
         self.len as u64
     }
