@@ -106,6 +106,7 @@ impl Durable {
 
     pub(super) fn end_turn(&mut self) {
         self.handle_errors();
+        self.subjects.poll();
         if self.failure.is_none() {
             self.space.poll(self.wal.appended_bytes(), self.unflushed_bytes());
             self.wal.limit_file_size(self.space.checkpoint_bytes() / 4);
@@ -125,9 +126,10 @@ impl Durable {
             return Some(Time::ZERO);
         }
         if self.failure.is_some() {
-            return None;
+            return self.subjects.next_deadline();
         }
         let retry = self.wal.retry_at().filter(|at| *at > self.io.now());
+        let retry = retry.into_iter().chain(self.subjects.next_deadline()).min();
         let maintenance = self.next_maintenance().into_iter().chain(self.rotation_deadline()).min();
         [maintenance, self.space.next_deadline(), self.segments.next_deadline(), retry]
             .into_iter()

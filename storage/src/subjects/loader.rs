@@ -6,9 +6,10 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use ring::file::Job;
-use ring::{FileOp, FileOutcome};
+use ring::{Errno, FileOp, FileOutcome, Time};
 
 use super::block::Block;
 use super::cache::{Address, Cache, Row, Version};
@@ -31,7 +32,10 @@ pub(super) struct Loader {
     requested: RefCell<BTreeSet<(Version, Address)>>,
     /// The partitions that found the queue full. They retry after the next job.
     refused: RefCell<BTreeSet<PartitionId>>,
+    /// A job is in flight, or waits for its retry.
     is_running: Cell<bool>,
+    /// When to retry a job that could not be started.
+    pub(super) retry_at: Cell<Option<Time>>,
     /// What one job may load. It must not evict itself before it is used.
     job_bytes_max: usize,
     last_version: Cell<Version>,
@@ -67,6 +71,7 @@ struct Response {
 const REQUESTS_MAX: usize = 4096;
 /// The requests of one job, which bounds the work of its completion.
 const JOB_REQUESTS_MAX: usize = 1024;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl Loader {
     pub(super) fn new(io: Io, cache_bytes: usize, snapshot: Option<Arc<Snapshot>>) -> Rc<Self> {
@@ -80,6 +85,7 @@ impl Loader {
             requested: RefCell::default(),
             refused: RefCell::default(),
             is_running: Cell::new(false),
+            retry_at: Cell::new(None),
             job_bytes_max: cache_bytes / 8,
             last_version: Cell::new(0),
         })
@@ -114,6 +120,15 @@ impl Loader {
         match self.load(source, Address::Page(first), 0)? {
             Row::Page(_, page) => Ok(page),
             Row::Block(_) => unreachable!("the address of a page"),
+        }
+    }
+
+    /// Retries a job that could not be started, when that is due.
+    pub(super) fn poll(self: &Rc<Self>) {
+        if self.retry_at.get().is_some_and(|at| at <= self.io.now()) {
+            self.retry_at.set(None);
+            self.is_running.set(false);
+            self.start_job();
         }
     }
 
@@ -177,12 +192,19 @@ impl Loader {
         let job = Job::new(move |_| serve(&queue, bytes_max));
         self.io.submit(FileOp::Job { queue: Queue::Short, job }, move |outcome| {
             let FileOutcome::Job { result } = outcome else { unreachable!("the outcome of a job") };
-            let response = result.ok().and_then(|output| output.downcast().ok());
-            if let Some(this) = this.upgrade() {
-                this.on_response(*response.unwrap_or_default());
+            let Some(this) = this.upgrade() else { return Ok(()) };
+            match result {
+                Ok(output) => this.on_response(*output.downcast().expect("the job's own type")),
+                Err(errno) => this.on_start_failed(errno),
             }
             Ok(())
         });
+    }
+
+    /// The system is out of threads or memory. The requests stay queued.
+    fn on_start_failed(&self, errno: Errno) {
+        tracing::warn!("Cannot start a read of the subject index: {errno}");
+        self.retry_at.set(Some(self.io.now() + RETRY_DELAY));
     }
 
     fn on_response(self: &Rc<Self>, response: Response) {

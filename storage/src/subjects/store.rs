@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ring::Time;
+
 use super::database::{Record, Snapshot, parse_file_name};
 use super::durable::{DurableIndex, Frozen};
 use super::loader::Loader;
@@ -19,7 +21,7 @@ use crate::types::PartitionId;
 
 /// The database, cache and overlay budget that the durable partitions of a shard share.
 ///
-/// Its jobs complete through [`Io`] and make partitions ready, so it needs no polling.
+/// Its jobs complete through [`Io`] and make partitions ready.
 #[derive(Clone)]
 pub(crate) struct SubjectStore(Rc<Shared>);
 
@@ -92,6 +94,16 @@ impl SubjectStore {
         let state =
             State::new(&self.0.loader, &self.0.overlay_bytes, partition, self.random(), record);
         DurableIndex { store: self.clone(), state: Rc::new(RefCell::new(state)) }
+    }
+
+    /// Retries a read that could not be started.
+    pub(crate) fn poll(&self) {
+        self.0.loader.poll();
+    }
+
+    /// When [`poll`](Self::poll) has work.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.0.loader.retry_at.get()
     }
 
     /// Whether the overlays take half their budget.

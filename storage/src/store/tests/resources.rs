@@ -188,3 +188,25 @@ fn an_idle_store_is_never_congested() {
         assert_ne!(server.stores[0].health(), Health::Congested, "{free}");
     }
 }
+
+#[test]
+fn a_lookup_that_cannot_start_is_retried_after_a_pause() {
+    let mut server = Server::new();
+    let partition = server.create(A);
+    server.publish(&partition, b"body");
+    server.shut_down();
+    server.restart();
+    server.wait(Duration::from_secs(5));
+    let (partition, mut ops) = (server.partition(A), Vec::new());
+    assert!(partition.subject(b"s").is_err());
+    let (store, now) = (&mut server.stores[0], server.now);
+    store.take_ops(now, &mut ops);
+    let (token, ring::Op::File(job)) = ops.remove(0) else { panic!("a job") };
+    store.complete(token, job.refused(ring::Errno(11)));
+    assert!(partition.subject(b"s").is_err());
+    store.end_turn(now);
+    store.take_ops(now, &mut ops);
+    assert!(ops.is_empty());
+    server.wait(Duration::from_secs(1));
+    assert_eq!(partition.subject(b"s").unwrap().map(|it| it.count), Some(1));
+}
