@@ -8,6 +8,7 @@ extern crate self as libfuzzer_sys;
 extern crate self as ringmesh_fuzz;
 
 mod cluster;
+mod erasure;
 mod fuzz_targets;
 mod input;
 mod server;

@@ -195,6 +195,12 @@ impl Harness {
 
     /// Publishes a message. Returns what clients receive under `in.` until JetStream is idle.
     pub fn publish(&mut self, account: AccountId, message: Publish<'_>) -> Vec<Delivered> {
+        self.enqueue(account, message);
+        self.advance(Duration::ZERO)
+    }
+
+    /// Queues a message for the next turn.
+    pub fn enqueue(&mut self, account: AccountId, message: Publish<'_>) {
         let Publish { subject, reply, headers, payload } = message;
         if subject::is_valid_filter(subject) && reply.is_none_or(subject::is_valid_filter) {
             self.bus.enqueue(&Delivered {
@@ -209,7 +215,6 @@ impl Harness {
                 traced: None,
             });
         }
-        self.advance(Duration::ZERO)
     }
 
     /// Publishes a request. Returns the payload of the first response.

@@ -211,29 +211,47 @@ fn acknowledged_writes_survive_a_kill() {
 
 #[test]
 fn corrupt_messages_are_reported_as_lost() {
+    let body = |name: &str, seq: u64| format!("body {seq} of {name}{}", " ".repeat(100_000));
     let mut broker = Broker::new("jetstream { store_dir: {dir} }");
     let mut client = broker.client();
     for name in ["S", "T"] {
         client.js_ok(&format!("STREAM.CREATE.{name}"), format!(r#"{{"name":"{name}"}}"#));
-        // Large enough for the final checkpoint to move it into a segment.
-        client.request(name, &format!("body of {name}{}", " ".repeat(100_000)));
+        // Each is large enough for a batch of its own in a segment.
+        for seq in 1..=3 {
+            client.request(name, &body(name, seq));
+        }
     }
     broker.stop();
-    let files = support::files_containing(broker.dir(), b"body of S");
-    assert!(!files.is_empty(), "a file has the message");
-    for (path, at) in files.into_iter().filter(|(path, _)| path.iter().any(|it| it == "segments")) {
+    let mut files = support::files_containing(broker.dir(), b"body 2 of S");
+    files.retain(|(path, _)| path.iter().any(|it| it == "segments"));
+    assert!(!files.is_empty(), "a segment has the message");
+    for (path, at) in files {
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[at] = b'B';
         std::fs::write(&path, bytes).unwrap();
     }
     broker.restart();
     let mut client = broker.client();
-    assert_eq!(client.js("STREAM.MSG.GET.S", r#"{"seq":1}"#)["error"]["err_code"], 10037);
-    client.js_ok("STREAM.MSG.GET.T", r#"{"seq":1}"#);
-    assert_eq!(client.js_ok("STREAM.INFO.S", "")["state"]["lost"]["msgs"][0], 1);
-    assert_eq!(client.request("S", "").json()["seq"], 2);
+    assert_eq!(client.js("STREAM.MSG.GET.S", r#"{"seq":2}"#)["error"]["err_code"], 10037);
+    // The neighbours survive, also once the loss has been checkpointed.
+    for restarts in [true, false] {
+        for (name, seq) in [("S", 1), ("S", 3), ("T", 1), ("T", 2), ("T", 3)] {
+            let found =
+                client.js_ok(&format!("STREAM.MSG.GET.{name}"), format!(r#"{{"seq":{seq}}}"#));
+            let expected = data_encoding::BASE64.encode(body(name, seq).as_bytes());
+            assert!(found["message"]["data"] == expected, "message {seq} of {name}");
+        }
+        let state = client.js_ok("STREAM.INFO.S", "")["state"].take();
+        assert_eq!((&state["messages"], &state["lost"]["msgs"]), (&2.into(), &[2].into()));
+        if restarts {
+            broker.stop();
+            broker.restart();
+            client = broker.client();
+        }
+    }
+    assert_eq!(client.request("S", "").json()["seq"], 4);
     let health = |stream: &str| broker.monitor(&format!("/healthz?account=$G&stream={stream}"));
-    assert!(health("S").to_string().contains("has lost messages 1 to 1"), "{}", health("S"));
+    assert!(health("S").to_string().contains("has lost messages 2 to 2"), "{}", health("S"));
     assert_eq!([&health("T")["status"], &broker.monitor("/healthz")["status"]], ["ok"; 2]);
 }
 
