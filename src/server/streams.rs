@@ -9,6 +9,7 @@ use ring::Time;
 use ring::file::LocalDisk;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
 use storage::{Directory, Store};
 
 use crate::base::ids::ShardId;
@@ -141,9 +142,11 @@ impl StoreDir {
         if let Some(encryption) = &options.encryption {
             tracing::info!("  Encryption:      {}", encryption.algorithm);
         }
+        let defaults = storage::Options::new(path.join(STORE), fastrand::u64(..));
         let settings = storage::Options {
             encryption: options.encryption.clone(),
-            ..storage::Options::new(path.join(STORE), fastrand::u64(..))
+            open_files_max: defaults.open_files_max.min(descriptors_per_shard(shards.into())),
+            ..defaults
         };
         if options.is_replicated {
             quarantine_if_lost(&path, &settings)?;
@@ -175,6 +178,12 @@ impl StoreDir {
         JetStream::open(options, (shared, shard), store, cluster, (fastrand::u64(..), now))
             .map_err(|error| startup_error(&self.options.store_dir, &error))
     }
+}
+
+/// The descriptors that a shard may cache. All shards together take a quarter of the limit.
+fn descriptors_per_shard(shards: usize) -> usize {
+    let limit = getrlimit(Resource::Nofile).current.and_then(|it| usize::try_from(it).ok());
+    (limit.unwrap_or(usize::MAX) / 4 / shards).max(1)
 }
 
 fn cannot_start(error: impl std::fmt::Display) -> String {

@@ -81,6 +81,11 @@ impl Error {
         matches!(self, Self::Io { errno, .. } if *errno == Errno::NO_FILE)
     }
 
+    /// `ENFILE` or `EMFILE`, which pass.
+    pub(crate) const fn is_out_of_descriptors(&self) -> bool {
+        matches!(self, Self::Io { errno: Errno(23) | Errno::NO_DESCRIPTORS, .. })
+    }
+
     pub(crate) const fn is_disk_full(&self) -> bool {
         matches!(self, Self::DiskFull { .. })
     }

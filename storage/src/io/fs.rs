@@ -2,15 +2,24 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use ring::file::{Access, Disk, Preallocation};
 use ring::{Errno, FileOp, FileOutcome, OwnedFile};
 
 use crate::error::{Error, Result};
 
+/// How often, and how many times, a worker tries again to get a file descriptor: for an hour.
+const DESCRIPTOR_RETRY_DELAY: Duration = Duration::from_millis(20);
+const DESCRIPTOR_RETRIES_MAX: u32 = 180_000;
+
 /// A disk. Its methods block, and it may be used from any thread.
 #[derive(Clone, Debug)]
-pub(crate) struct Fs(Arc<Shared>);
+pub(crate) struct Fs {
+    shared: Arc<Shared>,
+    /// See [`Fs::for_worker`].
+    waits_for_descriptors: bool,
+}
 
 /// An open file, which closes when the last clone is dropped. Its methods block.
 #[derive(Clone, Debug)]
@@ -34,18 +43,27 @@ struct Handle {
 
 impl Fs {
     pub(crate) fn new(disk: Arc<dyn Disk>) -> Self {
-        Self(Arc::new(Shared { disk, closing: Mutex::new(None) }))
+        let shared = Arc::new(Shared { disk, closing: Mutex::new(None) });
+        Self { shared, waits_for_descriptors: false }
+    }
+
+    /// A handle that waits while the process is out of file descriptors, so that a flood of
+    /// connections stalls the store instead of failing it. The shard itself must not wait, because
+    /// it closes those connections.
+    pub(crate) fn for_worker(&self) -> Self {
+        Self { shared: self.shared.clone(), waits_for_descriptors: true }
     }
 
     /// Opens an existing file for reading and writing, and returns its size.
     pub(crate) fn open(&self, path: &Path, access: Access) -> Result<(File, u64)> {
-        self.opened(path, "open", self.0.disk.run(FileOp::Open { path: path.into(), access }))
+        let op = || FileOp::Open { path: path.into(), access };
+        self.with_descriptor(|| self.opened(path, "open", self.shared.disk.run(op())))
     }
 
     /// Creates or empties a file, and creates its directories. None of that is durable.
     pub(crate) fn create(&self, path: &Path, access: Access) -> Result<File> {
-        let outcome = self.0.disk.run(FileOp::CreateEmpty { path: path.into(), access });
-        Ok(self.opened(path, "create", outcome)?.0)
+        let op = || FileOp::CreateEmpty { path: path.into(), access };
+        Ok(self.with_descriptor(|| self.opened(path, "create", self.shared.disk.run(op())))?.0)
     }
 
     /// Durably creates a file of zeros, which must not exist yet.
@@ -56,9 +74,8 @@ impl Fs {
         preallocation: Preallocation,
         access: Access,
     ) -> Result<File> {
-        let outcome =
-            self.0.disk.run(FileOp::Create { path: path.into(), size, preallocation, access });
-        Ok(self.opened(path, "create", outcome)?.0)
+        let op = || FileOp::Create { path: path.into(), size, preallocation, access };
+        Ok(self.with_descriptor(|| self.opened(path, "create", self.shared.disk.run(op())))?.0)
     }
 
     /// Reads a whole file.
@@ -89,26 +106,30 @@ impl Fs {
 
     /// Makes the entries in a directory durable, but not its own entry in its parent.
     pub(crate) fn sync_directory(&self, path: &Path) -> Result<()> {
-        let outcome = self.0.disk.run(FileOp::SyncDirectory { path: path.into() });
-        outcome.error().map_or(Ok(()), |errno| Err(Error::fsync(path, errno)))
+        self.with_descriptor(|| {
+            let outcome = self.shared.disk.run(FileOp::SyncDirectory { path: path.into() });
+            outcome.error().map_or(Ok(()), |errno| Err(Error::fsync(path, errno)))
+        })
     }
 
     /// The sorted file names in a directory; empty if it does not exist.
     pub(crate) fn list(&self, path: &Path) -> Result<Vec<String>> {
-        self.0.disk.list(path).map_err(|error| list_error(path, &error))
+        self.with_descriptor(|| {
+            self.shared.disk.list(path).map_err(|error| list_error(path, &error))
+        })
     }
 
     /// The sorted names of the subdirectories.
     pub(crate) fn list_directories(&self, path: &Path) -> Result<Vec<String>> {
-        self.0.disk.list_directories(path).map_err(|error| list_error(path, &error))
+        self.shared.disk.list_directories(path).map_err(|error| list_error(path, &error))
     }
 
     pub(crate) fn free_space(&self, path: &Path) -> Result<u64> {
-        self.0.disk.free_space(path).map_err(|errno| Error::io(path, "stat", errno))
+        self.shared.disk.free_space(path).map_err(|errno| Error::io(path, "stat", errno))
     }
 
     pub(crate) fn disk(&self) -> &Arc<dyn Disk> {
-        &self.0.disk
+        &self.shared.disk
     }
 
     pub(super) fn opened(
@@ -127,11 +148,30 @@ impl Fs {
     }
 
     pub(super) fn closing(&self) -> MutexGuard<'_, Option<Vec<OwnedFile>>> {
-        self.0.closing.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.closing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn with_descriptor<T>(&self, attempt: impl Fn() -> Result<T>) -> Result<T> {
+        let retries = if self.waits_for_descriptors { DESCRIPTOR_RETRIES_MAX } else { 0 };
+        for retry in 0..retries {
+            match attempt() {
+                Err(error) if error.is_out_of_descriptors() && retry == 0 => {
+                    tracing::warn!("Storage waits for a file descriptor: {error}");
+                }
+                Err(error) if error.is_out_of_descriptors() => {}
+                result => return result,
+            }
+            std::thread::sleep(DESCRIPTOR_RETRY_DELAY);
+        }
+        attempt()
     }
 
     fn run(&self, path: &Path, operation: &'static str, op: FileOp) -> Result<()> {
-        self.0.disk.run(op).error().map_or(Ok(()), |errno| Err(Error::io(path, operation, errno)))
+        self.shared
+            .disk
+            .run(op)
+            .error()
+            .map_or(Ok(()), |errno| Err(Error::io(path, operation, errno)))
     }
 }
 

@@ -76,7 +76,7 @@ impl Io {
         queue: Queue,
         work: impl FnOnce(&Fs) -> Result<T> + Send + 'static,
     ) -> Task<T> {
-        let fs = self.shared.fs.clone();
+        let fs = self.shared.fs.for_worker();
         let job = Job::new(move |_| work(&fs));
         self.submit(FileOp::Job { queue, job }, |outcome| {
             let FileOutcome::Job { result } = outcome else { unreachable!("the outcome of a job") };

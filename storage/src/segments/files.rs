@@ -91,9 +91,11 @@ impl Files {
 
     /// Durably overwrites a file with zeros.
     pub(super) fn wipe(&self, partition: PartitionId, file: u64) -> Result<()> {
-        let Some((handle, size)) = self.open_uncached(partition, file, Access::Random)? else {
-            return Ok(());
-        };
+        let (handle, size) =
+            match self.fs.for_worker().open(&self.path(partition, file), Access::Random) {
+                Err(error) if error.is_not_found() => return Ok(()),
+                result => result?,
+            };
         let zeros = vec![0; to_usize(size).min(1 << 20)];
         for offset in (0..size).step_by(1 << 20) {
             handle.write(offset, &zeros[..zeros.len().min(to_usize(size - offset))])?;
@@ -103,8 +105,9 @@ impl Files {
 
     /// Makes the directory's entries durable, and its own entry, which the first file creates.
     pub(super) fn sync_directory(&self) -> Result<()> {
-        self.fs.sync_directory(&self.directory)?;
-        self.directory.parent().map_or(Ok(()), |parent| self.fs.sync_directory(parent))
+        let fs = self.fs.for_worker();
+        fs.sync_directory(&self.directory)?;
+        self.directory.parent().map_or(Ok(()), |parent| fs.sync_directory(parent))
     }
 
     fn open_uncached(

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use ring::{Errno, Time};
+use ring::Time;
 
 use super::files::Files;
 use super::format::Appender;
@@ -274,7 +274,7 @@ impl Writer {
         self.retain(|id, _| id > completed);
         let Some(error) = error else { return };
         self.retry_at = Some(self.io.now() + RETRY_DELAY);
-        if matches!(error, Error::Io { errno, .. } if TOO_MANY_FILES.contains(&errno)) {
+        if error.is_out_of_descriptors() {
             return tracing::warn!("{error}");
         }
         self.has_failed = !error.is_disk_full();
@@ -390,5 +390,3 @@ const BATCHES_PER_WRITE_MIN: usize = 8;
 const WRITE_BYTES_MAX: usize = 1 << 20;
 const OPS_PER_JOB_MAX: usize = 64;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// `ENFILE` and `EMFILE`, which pass.
-const TOO_MANY_FILES: [Errno; 2] = [Errno(23), Errno(24)];

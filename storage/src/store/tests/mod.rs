@@ -2,6 +2,7 @@
 
 mod crashes;
 mod damage;
+mod descriptors;
 mod encryption;
 mod erasure;
 mod resources;
