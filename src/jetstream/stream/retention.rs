@@ -17,6 +17,8 @@ const EXPIRY_VISITS_MAX: u64 = 32_000;
 const EXPIRY_RETRY_INTERVAL: u64 = SECOND / 1000;
 /// Acknowledged messages that are removed at once. More of them become a task.
 const RELEASED_AT_ONCE_MAX: usize = 256;
+/// The same for the small messages that a large one displaces.
+const EVICTED_AT_ONCE_MAX: usize = 256;
 
 impl Stream {
     /// Enforces the limits after a message was stored on `subject`.
@@ -25,11 +27,16 @@ impl Stream {
             && self.evict(core, seq)
         {}
         if self.config.discard == Discard::Old && self.is_over_limits(0, 0) {
-            if self.tasks.is_running() {
-                // An unfinished roll-up may still free enough capacity.
-                self.enforce_limits(core, false);
-            } else {
-                self.enforce_totals(core);
+            // An unfinished roll-up may still free enough capacity.
+            let mut left = if self.tasks.is_running() { 0 } else { EVICTED_AT_ONCE_MAX };
+            while self.is_over_limits(0, 0) {
+                if left == 0 {
+                    return self.enforce_limits(core, false);
+                }
+                left -= 1;
+                if !self.evict(core, self.messages.first_seq()) {
+                    break;
+                }
             }
         }
     }

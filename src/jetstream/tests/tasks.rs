@@ -270,3 +270,14 @@ fn gets_with_wildcards_take_several_turns() {
         assert!(sent.iter().zip(expected).all(|(it, text)| it.body.contains(text)), "{sent:?}");
     }
 }
+
+#[test]
+fn a_large_message_displaces_small_ones_over_several_turns() {
+    let mut server = Server::new(&json!({"max_bytes": 400_000}));
+    server.publish(["s.a"; 10_000]);
+    server.take_visits();
+    server.process.send("s.b", &"x".repeat(399_950));
+    assert!(server.take_visits() < 30_000);
+    let info = server.call("STREAM.INFO.S", &Value::Null);
+    assert_eq!(info["state"]["messages"], 1);
+}
