@@ -192,6 +192,17 @@ impl Core {
         self.staged.push(to, header_len, body);
     }
 
+    /// Like [`send_status`](Self::send_status), once the stream's changes so far have committed.
+    pub(crate) fn send_status_when_committed(
+        &mut self,
+        to: Destination<'_>,
+        status: &str,
+        headers: &str,
+    ) {
+        let header_len = self.encode_status(status, headers);
+        self.staged.push(to, header_len, &self.scratch);
+    }
+
     /// Sends the output of an operation that concerns no stream.
     pub(crate) fn flush(&mut self, bus: &mut dyn MessageBus) {
         self.is_read = false;
@@ -242,6 +253,12 @@ impl Core {
         status: &str,
         headers: &str,
     ) -> PublishOutcome {
+        let header_len = self.encode_status(status, headers);
+        publish(bus, to, reply, header_len, &self.scratch)
+    }
+
+    /// Encodes a status message in `scratch`, and returns its header length.
+    fn encode_status(&mut self, status: &str, headers: &str) -> u32 {
         self.scratch.clear();
         self.scratch.extend_from_slice(b"NATS/1.0 ");
         // The description of an error may quote the request.
@@ -251,7 +268,7 @@ impl Core {
         }
         let len = u32::try_from(self.scratch.len()).unwrap_or(u32::MAX);
         self.scratch.extend_from_slice(b"\r\n");
-        publish(bus, to, reply, len, &self.scratch)
+        len
     }
 
     /// Publishes an advisory under `$JS.EVENT.` after the commit, if there is interest. `kind` is the

@@ -576,12 +576,8 @@ impl Streams {
         stream.release_matching(core, std::mem::take(&mut consumer.filters));
         consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         for pull in consumer.waiting.drain(..) {
-            core.send_status(
-                bus,
-                Destination::response(stream.account, &pull.reply),
-                "409 Consumer Deleted",
-                "",
-            );
+            let to = Destination::response(stream.account, &pull.reply);
+            core.send_status_when_committed(to, "409 Consumer Deleted", "");
         }
         let name = &stream.config.name;
         let advisory =

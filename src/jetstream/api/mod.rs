@@ -266,14 +266,11 @@ impl Streams {
         if let Some((stream, completion)) = request.suspended.take() {
             return self.suspend_request(request, stream, completion);
         }
-        self.core.is_read = true;
+        // The response to a snapshot must precede the chunks, which wait only for the commit.
+        self.core.is_read = op != JsOp::StreamSnapshot;
         let response = encode_response(response_type(op), &result);
         self.core.charge(response.len() / JSON_BYTES_PER_VISIT);
         self.stage_response(request, result.is_ok(), &response);
-        if op == JsOp::StreamSnapshot {
-            // It must precede the chunks.
-            self.core.flush(bus);
-        }
         // An audit advisory would disclose the message to subscribers that may not read the stream.
         if (op == JsOp::MessageGet && result.is_ok()) || op == JsOp::ConsumerReset {
             return;

@@ -40,6 +40,8 @@ pub(crate) struct Snapshot {
     account: AccountId,
     /// The stream's slot and id.
     stream: (u32, u32),
+    /// Covers the state and the consumers that it has copied.
+    ticket: storage::Ticket,
     name: String,
     client: Client,
     /// The deliver subject.
@@ -232,6 +234,7 @@ impl Snapshot {
             slot,
             account: stream.account,
             stream: (stream.slot, stream.id),
+            ticket: messages.ticket(),
             name,
             client,
             deliver: params.deliver_subject.as_bytes().into(),
@@ -262,6 +265,10 @@ impl Snapshot {
         bus: &mut dyn MessageBus,
         stream: &mut Stream,
     ) -> Result<Step, &'static str> {
+        if stream.visible_ticket() < self.ticket {
+            stream.park(core, Wait::Commit, Reader::Job(Job::Snapshot(self.slot)));
+            return Ok(Step::Blocked(u64::MAX));
+        }
         // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
         if !bus.has_literal_interest(self.account, &self.deliver, None) {
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;

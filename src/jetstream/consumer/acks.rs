@@ -98,7 +98,7 @@ impl Stream {
         let slot = self.consumers.slot_of(ack.consumer);
         let expects_acks = |slot: u32| self.consumers[slot].config.ack_policy != AckPolicy::None;
         let Some(slot) = slot.filter(|slot| expects_acks(*slot)) else {
-            return self.send_no_responders(core, bus, message);
+            return self.send_no_responders(core, message);
         };
         let consumer = &mut self.consumers[slot];
         let seq = ack.stream_seq;
@@ -151,10 +151,10 @@ impl Stream {
     }
 
     /// Sends "no responders", so that a synchronous ack need not time out.
-    fn send_no_responders(&self, core: &mut Core, bus: &mut dyn MessageBus, message: &Delivered) {
+    fn send_no_responders(&self, core: &mut Core, message: &Delivered) {
         let Some(reply) = &message.reply else { return };
         let line = format!("Nats-Subject: {}\r\n", String::from_utf8_lossy(&message.subject));
-        core.send_status(bus, Destination::response(self.account, reply), "503", &line);
+        core.send_status_when_committed(Destination::response(self.account, reply), "503", &line);
     }
 }
 

@@ -213,3 +213,30 @@ fn an_erasure_is_confirmed_while_later_ones_arrive() {
     }
     panic!("the first erasure is never confirmed");
 }
+
+#[test]
+fn the_deletion_of_a_consumer_is_revealed_only_after_its_commit() {
+    let mut server = Server::new(&json!({}));
+    server.consumer("C", &json!({}));
+    server.request("CONSUMER.MSG.NEXT.S.C", &json!({"batch": 1}));
+    server.process.bus.sent.clear();
+    server.request("CONSUMER.DELETE.S.C", &Value::Null);
+    server.ack("C", 1, "+ACK");
+    assert_eq!(server.process.bus.sent, []);
+    server.settle();
+    assert!(server.take_sent("in.pull.")[0].body.contains("409 Consumer Deleted"));
+    assert_eq!(server.take_sent("in.answer.").len(), 2);
+}
+
+#[test]
+fn a_backup_and_its_response_wait_for_the_commit() {
+    let mut server = Server::new(&json!({}));
+    server.process.bus.sent.clear();
+    server.process.send("s.a", "");
+    server.request("STREAM.SNAPSHOT.S", &json!({"deliver_subject": "in.chunks"}));
+    server.process.jetstream.end_turn(&mut server.process.bus);
+    assert_eq!(server.process.bus.sent, []);
+    server.settle();
+    let sent = &server.process.bus.sent;
+    assert!(sent[1].body.contains("stream_snapshot_response") && sent[2].subject == "in.chunks");
+}
