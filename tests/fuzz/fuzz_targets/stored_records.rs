@@ -1,11 +1,14 @@
-//! A store with flipped bits either fails recovery with an error, or gives a server that serves
-//! clients and restarts.
+//! A damaged store either fails recovery with an error, or gives a server that serves clients and
+//! restarts. Most changes come with a valid checksum, so that they reach the decoders.
 //!
-//! Input: up to four flips, each the index of a file and a 16-bit offset.
+//! Input: up to three changes, each a file or frame, a 16-bit offset and the bits to flip.
 
 #![no_main]
 
+use std::time::Duration;
+
 use libfuzzer_sys::fuzz_target;
+use ringmesh_fuzz::damage::Damage;
 use ringmesh_fuzz::jetstream::Harness;
 
 const REQUESTS: [(&str, &str); 8] = [
@@ -28,9 +31,22 @@ fn serve_clients(server: &mut Harness) {
 fuzz_target!(|input: &[u8]| {
     let mut server = Harness::default();
     serve_clients(&mut server);
-    let flips = input.as_chunks().0.iter().take(4);
-    let flips = flips.map(|[file, low, high]| (*file, u16::from_le_bytes([*low, *high])));
-    let Some(mut server) = server.restart_damaged(flips) else { return };
+    // The state is then in the manifest and in segments, and later changes are in the WAL.
+    for _ in 0..4 {
+        server.request(server.tenants[0], b"S", &[b'x'; 200]);
+    }
+    server.advance(Duration::from_secs(2));
+    server.request(server.tenants[0], b"$JS.API.CONSUMER.MSG.NEXT.S.C", b"1");
+    server.request(server.tenants[0], b"S", b"three");
+    let damage = input.as_chunks().0.iter().take(3).map(|&[index, low, high, mask]| {
+        let offset = u16::from_le_bytes([low, high]);
+        if mask % 8 == 0 {
+            Damage::Flip { file: index, offset }
+        } else {
+            Damage::Forge { frame: index, offset, mask }
+        }
+    });
+    let Some(mut server) = server.restart_damaged(damage) else { return };
     serve_clients(&mut server);
     server.restart_damaged(std::iter::empty());
 });

@@ -15,6 +15,8 @@ use ringmesh::jetstream::{JetStream, JetStreamOptions, MessageBus, PublishOutcom
 use ringmesh::routing::router::{Delivered, InterestKey, Message};
 use storage::{Directory, Store};
 
+use super::damage::Damage;
+
 /// Turns after each input. Streams that feed each other may never become idle.
 const TURNS_MAX: usize = 128;
 /// Queued messages beyond which JetStream's own are dropped.
@@ -173,17 +175,10 @@ impl Harness {
         self.restart_damaged(std::iter::empty()).expect("recovery")
     }
 
-    /// Crashes the server and flips a bit at each file index and offset. `None` if it then refuses
-    /// to start.
-    pub fn restart_damaged(self, flips: impl Iterator<Item = (u8, u16)>) -> Option<Self> {
+    /// Crashes the server and damages its files. `None` if it then refuses to start.
+    pub fn restart_damaged(self, damage: impl Iterator<Item = Damage>) -> Option<Self> {
         self.ring.kill();
-        let disk = self.ring.disk();
-        let mut files = disk.files();
-        files.retain(|(_, len)| *len > 0);
-        for (file, offset) in flips {
-            let (path, len) = &files[usize::from(file) % files.len()];
-            disk.damage(path, usize::try_from(u64::from(offset) % len).ok()?);
-        }
+        damage.for_each(|it| it.apply(&self.ring.disk()));
         Self::start(self.world)
     }
 

@@ -1,5 +1,6 @@
 //! The common part of the targets: a stream cut anywhere gives the same operations.
 
+pub mod damage;
 pub mod jetstream;
 
 use std::fmt::Debug;
