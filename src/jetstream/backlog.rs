@@ -151,6 +151,8 @@ impl Streams {
                 stream.is_congested(&self.core) || stream.resolve_condition(&mut self.core, block)
             }
             UPSTREAMS.. => stream.is_congested(&self.core),
+            // It may define a large consumer.
+            API_ID if message.body.len() > MESSAGE_BYTES_MIN => stream.is_congested(&self.core),
             _ => false,
         }
     }

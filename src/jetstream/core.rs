@@ -13,6 +13,7 @@ use super::bus::{Destination, MessageBus, PublishOutcome, publish};
 use super::consumer::push::Unbound;
 use super::json::{self, Stamp};
 use super::ledger::Ledger;
+use super::margin::Margin;
 use super::options::JetStreamOptions;
 use super::outbox::Outbox;
 use super::quotas::Quotas;
@@ -84,6 +85,7 @@ pub(crate) struct Core {
     pub(crate) body: Vec<u8>,
     /// The state of the shard's disk.
     pub(crate) health: Health,
+    pub(crate) margin: Margin,
     /// The largest message that fits on that disk, in bytes.
     pub(crate) message_bytes_max: u64,
     /// The output of the current operation, until [`Stream::settle`] takes it.
@@ -158,6 +160,7 @@ impl Core {
             scratch: Vec::new(),
             body: Vec::new(),
             health: Health::Ok,
+            margin: Margin::default(),
             message_bytes_max: u64::MAX,
             staged: Outbox::default(),
             is_read: false,

@@ -3,10 +3,12 @@
 //! [`Stream::put`] requires an [`Admission`], which only this module can issue, so every way into a
 //! stream is checked. Lowering a limit deletes nothing; it applies to later allocations.
 
+use storage::Health;
+
 use super::consumer::config::{ConsumerConfig, DeliverPolicy};
 use super::core::Core;
 use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT};
-use super::quotas::Resource;
+use super::quotas::{Resource, metadata_size};
 use super::stream::Stream;
 use super::stream::config::Storage;
 use crate::auth::permissions::Principal;
@@ -94,6 +96,23 @@ impl Stream {
         }
         let fits = core.quotas.allows(self.account, Resource::MetadataBytes, config.memory_size());
         if fits { Ok(()) } else { Err(ACCOUNT_MAX) }
+    }
+
+    /// Admits the creation, update or deletion of a consumer on a disk that may be full.
+    pub(crate) fn resize_consumer(
+        &self,
+        core: &Core,
+        old: Option<&ConsumerConfig>,
+        new: Option<&ConsumerConfig>,
+    ) -> Result<(), ApiError> {
+        if core.health != Health::Full || !self.messages.is_durable() {
+            return Ok(());
+        }
+        let [old, new] = [old, new].map(|config| {
+            let config = config.filter(|it| it.is_persisted(core.options.is_replicated));
+            config.map_or(0, metadata_size)
+        });
+        core.margin.resize(old, new)
     }
 
     /// Brings the ledger up to date with the stream's messages, regardless of limits.

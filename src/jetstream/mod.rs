@@ -23,6 +23,7 @@ mod jobs;
 mod json;
 mod ledger;
 mod limits;
+mod margin;
 mod mirror;
 mod node;
 mod options;

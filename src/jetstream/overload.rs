@@ -22,7 +22,9 @@ impl Core {
     /// Whether an account must wait for its writes to commit.
     pub(crate) fn is_write_blocked(&self, account: AccountId) -> bool {
         let is_exhausted = |resource| !self.quotas.allows(account, resource, 1);
-        is_exhausted(Resource::HeldReplyBytes) || is_exhausted(Resource::UncommittedBytes)
+        is_exhausted(Resource::HeldReplyBytes)
+            || is_exhausted(Resource::UncommittedBytes)
+            || self.margin.blocks(self.quotas.used(account, Resource::UncommittedBytes))
     }
 }
 

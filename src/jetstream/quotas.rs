@@ -79,8 +79,11 @@ pub(crate) struct Quotas {
 impl Quotas {
     /// Whether `amount` more would stay within the account's limit.
     pub(crate) fn allows(&self, account: AccountId, resource: Resource, amount: usize) -> bool {
-        let used = self.accounts.get(account.index()).map_or(0, |it| it[resource as usize].get());
-        amount <= resource.limit().saturating_sub(used)
+        amount <= resource.limit().saturating_sub(self.used(account, resource))
+    }
+
+    pub(crate) fn used(&self, account: AccountId, resource: Resource) -> usize {
+        self.accounts.get(account.index()).map_or(0, |it| it[resource as usize].get())
     }
 
     /// Takes `amount` of a resource, or returns `None` if that would exceed the limit.

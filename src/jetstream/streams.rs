@@ -143,6 +143,7 @@ impl Streams {
         if std::mem::discriminant(&self.core.health) == std::mem::discriminant(&health) {
             return;
         }
+        self.core.margin.set_health(&health);
         self.core.health = health;
         for slot in &self.core.busy {
             self.streams[*slot as usize].tasks.is_waiting = false;
@@ -572,6 +573,7 @@ impl Streams {
         let stream = &mut streams[stream_slot as usize];
         let Some(mut consumer) = stream.consumers.remove(slot) else { return };
         core.unbound.remove(stream.account, stream_slot, &consumer);
+        _ = stream.resize_consumer(core, Some(&consumer.config), None);
         consumer.log_deleted();
         stream.release_matching(core, std::mem::take(&mut consumer.filters));
         consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));

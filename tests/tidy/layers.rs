@@ -20,7 +20,7 @@ const LAYERS: &[&[&str]] = &[
     &["routing::mailbox", "routing"],
     // JetStream: definitions and data structures that know no stream.
     &["jetstream::bus", "jetstream::error", "jetstream::json", "jetstream::options"],
-    &["jetstream::outbox", "jetstream::quotas", "jetstream::time"],
+    &["jetstream::margin", "jetstream::outbox", "jetstream::quotas", "jetstream::time"],
     &["jetstream::stream::cron"],
     &["jetstream::stream::filters", "jetstream::stream::headers"],
     &["jetstream::stream::config", "jetstream::stream::features", "jetstream::consumer::config"],

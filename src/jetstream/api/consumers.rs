@@ -260,6 +260,7 @@ impl Stream {
     ) -> Result<u32, ApiError> {
         self.admit_consumer(core, &config, creator)?;
         self.check_work_queue(&config, None)?;
+        self.resize_consumer(core, None, Some(&config))?;
         Ok(self.insert_consumer(core, name, config))
     }
 
@@ -393,6 +394,7 @@ impl Streams {
         if changes_subject && before.has_push_interest(bus, stream.account) {
             return Err(CONSUMER_NAME_IN_USE);
         }
+        stream.resize_consumer(core, Some(&before.config), Some(&config))?;
         let account = stream.account;
         let consumer = &mut stream.consumers[slot];
         if !consumer.permit.try_resize(config.memory_size()) {

@@ -130,6 +130,7 @@ pub(super) fn check_update(
     }
     config.check_update(&old.config)?;
     check_resources(request.account, &config, Some(group), ctx)?;
+    ctx.streams.core.margin.resize(metadata_size(&old.config), metadata_size(&config))?;
     Ok((group, Definition { config, account: old.account.clone(), ..*old }))
 }
 

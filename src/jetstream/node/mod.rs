@@ -265,6 +265,7 @@ impl JetStream {
         let ctx = &mut self.ctx;
         ctx.node.poll(ctx.now);
         let health = ctx.node.store().health();
+        ctx.streams.core.margin.must_pause = ctx.node.store().must_pause();
         ctx.streams.core.message_bytes_max = ctx.node.store().message_bytes_max();
         self.handlers.dispatch(ctx, bus);
         ctx.with_streams(bus, |streams, bus| streams.set_health(health, bus));

@@ -3,6 +3,7 @@
 mod bus;
 mod consumers;
 mod crashes;
+mod full_disk;
 mod model;
 pub(super) mod process;
 mod quotas;

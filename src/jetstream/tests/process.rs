@@ -173,6 +173,7 @@ impl Process {
         let visits = self.jetstream.core.visited.get();
         self.use_disk();
         self.jetstream.begin_turn(self.ring.now());
+        self.jetstream.core.margin.must_pause = self.store.must_pause();
         self.jetstream.set_health(self.store.health(), &mut self.bus);
         for id in self.store.take_ready() {
             let Some((partition, writes)) = self.partitions.get_mut(&id) else { continue };

@@ -220,6 +220,12 @@ impl Store {
         self.durable.as_ref().map_or(Health::Ok, |it| it.health())
     }
 
+    /// Whether even removals must pause, because the disk is full and a checkpoint is overdue.
+    #[must_use]
+    pub fn must_pause(&self) -> bool {
+        self.durable.as_ref().is_some_and(|it| it.failure.is_none() && it.is_using_up_margin())
+    }
+
     /// The size of the largest message that fits on the disk, where it may be written twice. The
     /// caller must reject a larger one, which would stall the WAL.
     #[must_use]

@@ -16,6 +16,8 @@ const BACKOFF: Duration = Duration::from_millis(100);
 const LONG_IDLE: u32 = 10;
 /// An erasure takes several checkpoints, so they may be more frequent than renewals of the WAL.
 const CHECKPOINTS_PER_PAUSE: u32 = 5;
+/// The part of a full disk's margin that the WAL may take between two checkpoints.
+const MARGIN_FRACTION: u64 = 4;
 /// The steps of relocation in one turn, and the WAL queue at which it pauses.
 const RELOCATIONS_PER_TURN: usize = 64;
 const RELOCATION_QUEUE_BYTES: u64 = 1 << 20;
@@ -121,6 +123,13 @@ impl Durable {
         replayed + self.segments.checkpoint_debt() >= 3 * self.space.checkpoint_bytes()
     }
 
+    /// Whether a full disk needs a checkpoint before the WAL grows further. Without space for the
+    /// entries up to its capture, a checkpoint could never commit, and so never recycle the WAL.
+    pub(super) fn is_using_up_margin(&self) -> bool {
+        let growth = self.wal.sealed_bytes() - self.schedule.began.sealed_bytes;
+        self.is_full() && growth >= self.options.reserve_bytes / MARGIN_FRACTION
+    }
+
     /// Checkpoints, after moving to small WAL files if the present ones are large.
     pub(super) fn shrink(&mut self) {
         let is_large = self.wal.footprint() > 4 * self.options.wal_file_bytes_min;
@@ -170,6 +179,9 @@ impl Durable {
     }
 
     fn checkpoint_due_at(&self) -> Option<Time> {
+        if self.is_using_up_margin() {
+            return Some(Time::ZERO);
+        }
         let schedule = &self.schedule;
         let is_urgent = self.wal.is_checkpoint_requested()
             || self.is_loaded()
