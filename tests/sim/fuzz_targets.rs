@@ -15,6 +15,8 @@ use support::OnPanic;
 const RUNS: u64 = 20_000;
 /// Iterations for targets that start a server for every input.
 const JETSTREAM_RUNS: u64 = 500;
+/// Iterations for the target that starts one three times.
+const RESTART_RUNS: u64 = 100;
 const RANDOM_BYTES_MAX: usize = 300;
 
 /// Defines one test per target file.
@@ -88,9 +90,13 @@ fn smoke(name: &'static str, target: fn(&[u8])) {
     for seed in &seeds {
         target(seed);
     }
-    let starts_server = name.starts_with("jetstream_")
-        || ["backup", "replication_message", "stored_records"].contains(&name);
-    let runs = if starts_server { JETSTREAM_RUNS } else { RUNS };
+    let starts_server =
+        name.starts_with("jetstream_") || ["backup", "replication_message"].contains(&name);
+    let runs = match name {
+        "stored_records" => RESTART_RUNS,
+        _ if starts_server => JETSTREAM_RUNS,
+        _ => RUNS,
+    };
     for run in 0..runs {
         let mut random = fastrand::Rng::with_seed(run);
         let seed = random.choice(&seeds).filter(|_| run % 4 > 0).cloned();

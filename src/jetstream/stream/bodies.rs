@@ -124,7 +124,8 @@ impl Stream {
         core.charge(meta.body_len as usize / COPIED_BYTES_PER_VISIT);
         let is_found = self.messages.read_body(meta.seq, &mut core.body)?;
         // The storage engine and the replicas treat bodies as opaque.
-        Ok(is_found && core.body.len() >= meta.header_len as usize + 2)
+        let payload = core.body.get(meta.header_len as usize..);
+        Ok(is_found && payload.is_some_and(|it| it.ends_with(b"\r\n")))
     }
 
     /// Records that a consumer waits for the commit of a message.

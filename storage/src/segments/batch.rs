@@ -237,8 +237,9 @@ impl std::ops::AddAssign for Usage {
 impl std::ops::SubAssign for Usage {
     fn sub_assign(&mut self, other: Self) {
         self.messages -= other.messages;
-        self.bytes -= other.bytes;
-        self.with_headers -= other.with_headers;
+        // These come from the manifest, and cannot be checked without reading all records.
+        self.bytes = self.bytes.saturating_sub(other.bytes);
+        self.with_headers = self.with_headers.saturating_sub(other.with_headers);
     }
 }
 

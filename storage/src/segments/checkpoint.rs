@@ -235,9 +235,15 @@ impl Image {
             return Some(Self::default());
         }
         let StoredImage { header, segments, tail } = postcard::from_bytes(bytes).ok()?;
-        let segments = segments.into_iter().map(load).collect::<Option<_>>()?;
+        let segments: Vec<_> = segments.into_iter().map(load).collect::<Option<_>>()?;
         let (records, bodies) = (Arc::new(Records::parse(&tail.0)?), tail.1);
-        let is_valid = records.bodies_len() == bodies.len();
+        let ranges = segments.iter().map(|it| (it.summary.first, it.summary.last));
+        let mut ranges = ranges.chain(records.all().iter().map(|it| (it.seq, it.seq)));
+        let end =
+            ranges.try_fold(0, |end, (first, last)| (end < first && first <= last).then_some(last));
+        let is_valid = records.bodies_len() == bodies.len()
+            && end.is_some_and(|end| end <= header.last_seq)
+            && segments.iter().all(has_valid_count);
         is_valid.then_some(Self { header, segments, tail: Batch { records, bodies } })
     }
 
@@ -263,6 +269,19 @@ fn store(segment: &mut Segment, tail: &Batch) -> Option<StoredSegment> {
         directory: StoredPart::new(&stored.directory, |it| encode_directory(it)),
         bitmap: stored.bitmap.map(|bitmap| StoredPart::new(&bitmap, encode_bitmap)),
     })
+}
+
+/// Whether a segment's count agrees with its live set, as far as that needs no read.
+fn has_valid_count(segment: &Segment) -> bool {
+    let Summary { first, usage, .. } = segment.summary;
+    match &segment.bitmap {
+        None => segment.summary.is_dense(),
+        Some(Part::Resident(bitmap)) => {
+            let live = segment.live_set(Some(bitmap.clone()));
+            live.contains(first) && live.to_bitmap().len() == usage.messages
+        }
+        Some(Part::Stored(_)) => usage.messages > 0,
+    }
 }
 
 fn load(StoredSegment { summary, directory, bitmap }: StoredSegment) -> Option<Segment> {

@@ -242,7 +242,10 @@ fn corrupt_messages_are_reported_as_lost() {
             assert!(found["message"]["data"] == expected, "message {seq} of {name}");
         }
         let state = client.js_ok("STREAM.INFO.S", "")["state"].take();
-        assert_eq!((&state["messages"], &state["lost"]["msgs"]), (&2.into(), &[2].into()));
+        assert_eq!(
+            serde_json::json!([state["messages"], state["lost"]["msgs"]]),
+            serde_json::json!([2, [2]])
+        );
         if restarts {
             broker.stop();
             broker.restart();
