@@ -75,15 +75,15 @@ impl Durable {
 
     /// When the next scrub starts, unless it waits for another or for a write.
     pub(super) fn scrub_due_at(&self) -> Option<Time> {
-        let Erasures { scrubbing, waiting, last_record, sealed_bytes, ended_at } = &self.erasures;
+        let Erasures { scrubbing, waiting, last_record, ended_at, .. } = &self.erasures;
         let is_ready =
             scrubbing.is_none() && !waiting.is_empty() && self.wal.durable_record() >= *last_record;
-        is_ready.then(|| ended_at.map_or(Time::ZERO, |at| at + self.erasure_pause(*sealed_bytes)))
+        is_ready.then(|| ended_at.map_or(Time::ZERO, |at| at + self.erasure_pause()))
     }
 
-    /// The pause after work for an erasure that began when the WAL had `sealed_bytes`.
-    pub(super) fn erasure_pause(&self, sealed_bytes: u64) -> Duration {
-        let growth = self.wal.sealed_bytes() - sealed_bytes;
+    /// The pause after a scrub, which depends on the WAL's growth since that began.
+    pub(super) fn erasure_pause(&self) -> Duration {
+        let growth = self.wal.sealed_bytes() - self.erasures.sealed_bytes;
         if self.schedule.is_closing {
             Duration::ZERO
         } else if growth < self.options.wal_file_bytes_min / QUIET_FRACTION {

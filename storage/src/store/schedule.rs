@@ -189,7 +189,7 @@ impl Durable {
         let due = if is_urgent {
             Time::ZERO
         } else if self.wal.is_erasure_waiting() {
-            let pause = self.erasure_pause(schedule.began.sealed_bytes) / CHECKPOINTS_PER_PAUSE;
+            let pause = self.erasure_pause() / CHECKPOINTS_PER_PAUSE;
             schedule.ended_at.map_or(Time::ZERO, |at| at + pause)
         } else {
             schedule.changed_at? + self.options.checkpoint_interval
