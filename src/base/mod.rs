@@ -2,6 +2,7 @@
 
 pub mod api;
 pub mod close;
+pub(crate) mod duration;
 pub mod fields;
 pub mod files;
 pub mod hist;

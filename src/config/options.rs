@@ -206,15 +206,6 @@ impl Options {
         self.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some())
     }
 
-    /// Whether an account's MQTT state is kept in a JetStream domain other than this server's.
-    #[must_use]
-    pub fn has_remote_mqtt_store(&self, account: &str) -> bool {
-        let Some(mqtt) = &self.mqtt else { return false };
-        let default = self.default_js_domain.get(account).filter(|it| !it.is_empty());
-        let domain = default.unwrap_or(&mqtt.js_domain);
-        !domain.is_empty() && self.jetstream.as_ref().is_none_or(|it| it.domain != *domain)
-    }
-
     /// Whether to warn about a plaintext password, even an unused one. Tokens do not count, and an
     /// empty password counts only in a user list.
     #[must_use]

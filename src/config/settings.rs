@@ -166,7 +166,6 @@ impl Settings {
         options.leafnodes = leafnodes.flatten();
         let gateway = gateway.map(|gateway| gateway.into_options(&options)).transpose()?;
         options.gateway = gateway.flatten();
-        validate_resolver(&options)?;
         validate_system_account(system_account.as_deref(), &options)?;
         Ok(options)
     }
@@ -348,18 +347,6 @@ pub(super) fn validate_no_auth_user(
             "no_auth_user: \"{name}\" not present as user or nkey in authorization block or \
              account configuration"
         ));
-    }
-    Ok(())
-}
-
-/// A replica must know every account, also one that has no client on its server.
-fn validate_resolver(options: &Options) -> Result<(), String> {
-    let is_on_demand = options.operator.as_ref().is_some_and(|it| it.resolver.is_on_demand());
-    let has_routes = options.has_routes();
-    if is_on_demand && has_routes && options.jetstream.is_some() {
-        return Err(
-            "clustered JetStream needs all accounts: use a resolver of the type full".into()
-        );
     }
     Ok(())
 }

@@ -145,6 +145,12 @@ impl EngineOptions {
         self.mqtt.is_some() && self.mqtt_domain(account) != self.own_domain()
     }
 
+    /// Whether this server has JetStream, and would keep an account's MQTT streams there.
+    #[must_use]
+    pub fn has_local_mqtt_store(&self, account: AccountId) -> bool {
+        self.jetstream.is_some() && !self.has_remote_mqtt_store(account)
+    }
+
     fn own_domain(&self) -> &str {
         self.jetstream.as_ref().map_or("", |it| &it.domain)
     }

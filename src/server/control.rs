@@ -37,6 +37,7 @@ use super::derived::{self, DerivedOptions, Identity};
 use super::gateways::Gateways;
 use super::leaf_remotes::LeafRemotes;
 use super::shards::Shards;
+use super::streams::StoreDir;
 use super::system::{self, QueryMessage, SystemEvents};
 use super::tls::Certificates;
 
@@ -290,6 +291,10 @@ impl Control {
             }
             ShardEvent::Account(request) => {
                 Lookups::on_request(self, *request);
+                return Next::Wait;
+            }
+            ShardEvent::MissingAccount(account) => {
+                Lookups::start(self, &account);
                 return Next::Wait;
             }
             ShardEvent::Deliveries(deliveries) => {
@@ -562,17 +567,29 @@ impl Control {
             let tls = Certificates::read(options)?;
             let store = AccountStore::apply(options, self.accounts.borrow().as_ref())?;
             let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
+            let store_dir = self.open_store_if_enabled(options)?;
             // Last, because the store has checked its JWTs against the new operators.
             if store.is_some() {
                 *self.accounts.borrow_mut() = store;
             }
-            Ok((reloaded, tls, accounts))
+            Ok((reloaded, tls, accounts, store_dir))
         });
-        let (reloaded, tls, accounts) = reloaded.inspect_err(|text| {
+        let (reloaded, tls, accounts, store_dir) = reloaded.inspect_err(|text| {
             tracing::error!("Failed to reload server configuration: {text}");
         })?;
-        self.apply_reload(reloaded, tls, accounts, logging);
+        self.apply_reload(reloaded, tls, accounts, store_dir, logging);
         Ok(())
+    }
+
+    /// Opens the JetStream store if the new options enable JetStream.
+    fn open_store_if_enabled(&self, new: &Options) -> Result<Option<StoreDir>, String> {
+        if self.options().jetstream.is_some() {
+            return Ok(None);
+        }
+        let shards = self.shards.borrow().count();
+        let store_dir = StoreDir::open(derived::jetstream(new, &self.identity), shards)?;
+        store_dir.iter().try_for_each(|it| it.check(shards, wall_clock()))?;
+        Ok(store_dir)
     }
 
     /// Applies a validated reload.
@@ -581,6 +598,7 @@ impl Control {
         reloaded: Reloaded,
         tls: Certificates,
         accounts: Accounts,
+        store_dir: Option<StoreDir>,
         logging: &Logging,
     ) {
         *self.loaded.borrow_mut() = reloaded.loaded;
@@ -604,7 +622,11 @@ impl Control {
             self.files.write_ports(&loaded.options);
         }
         self.refresh_details(wall_clock());
-        self.broadcast_options(true, changed(ChangedOption::ClientAdvertise));
+        let changes_info = changed(ChangedOption::ClientAdvertise) || store_dir.is_some();
+        self.broadcast_options(true, changes_info);
+        if let Some(store_dir) = store_dir {
+            self.shards.borrow_mut().start_jetstream(store_dir);
+        }
         self.close_excess(&loaded.options);
         self.hubs.reconcile(self);
         if let Some(cluster) = &self.cluster {

@@ -142,7 +142,7 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
     // Without configured accounts, JetStream is enabled for the global account.
     let only_global = options.accounts.iter().all(|account| account.name == options.system_account);
     let named = options.accounts.iter().any(|account| account.name == account::GLOBAL);
-    if only_global && !named {
+    if only_global && !named && options.operator.is_none() {
         accounts.add(account::GLOBAL, true);
     }
     accounts
@@ -277,7 +277,7 @@ pub(super) fn engine(
 }
 
 /// Derives the JetStream options.
-fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOptions>> {
+pub(super) fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOptions>> {
     let config = options.jetstream.as_ref()?;
     let has_routes = options.has_routes();
     Some(Arc::new(JetStreamOptions {

@@ -195,9 +195,6 @@ impl Dialler {
                 is_hub: self.remote.is_hub,
                 cluster: derived.cluster.name.clone(),
                 headers: !options.no_header_support,
-                // A hub that sees JetStream here keeps MQTT sessions from crossing.
-                jetstream: options.jetstream.is_some()
-                    && !options.has_remote_mqtt_store(&self.remote.account),
                 deny_pub: self.remote.deny_imports.clone(),
                 isolate: self.remote.requests_isolation,
                 remote_account: self.remote.account.clone(),

@@ -33,6 +33,8 @@ pub(super) struct Shards {
     handles: ShardHandles,
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
+    /// Holds the lock of a store that a reload has opened.
+    store_dir: Option<Arc<StoreDir>>,
 }
 
 /// The bound listener sockets.
@@ -117,7 +119,7 @@ impl Shards {
         let (handshakes, steps) = Handshakers::new();
         let engine_options = Arc::new(derived::engine(options, identity, derived, false));
         let start = Arc::new(Start {
-            store_dir: StoreDir::open(&engine_options, count)?,
+            store_dir: StoreDir::open(engine_options.jetstream.clone(), count)?,
             recovering: AtomicU16::new(count),
             options: engine_options,
             shared: Arc::new(Shared::default()),
@@ -157,7 +159,24 @@ impl Shards {
         handshakers::start(steps, move |shard, done| {
             handshakers.send_to(shard, ShardCommand::Handshake(Box::new(done)));
         })?;
-        Ok(Self { handles, shared: Arc::clone(&start.shared), threads })
+        Ok(Self { handles, shared: Arc::clone(&start.shared), threads, store_dir: None })
+    }
+
+    /// Starts JetStream on the running shards, from a store that has passed [`StoreDir::check`].
+    pub(super) fn start_jetstream(&mut self, store_dir: StoreDir) {
+        let store_dir = Arc::new(store_dir);
+        for shard in ShardId::first(self.count()) {
+            let store_dir = Arc::clone(&store_dir);
+            let open = move |cluster: &str, now| {
+                store_dir.open_shard(shard, cluster, now).unwrap_or_else(|error| {
+                    // The other shards cannot serve without this one's streams.
+                    tracing::error!(target: crate::server::logging::FATAL, "{error}");
+                    std::process::abort()
+                })
+            };
+            self.send_to(shard, ShardCommand::StartJetStream(Box::new(open)));
+        }
+        self.store_dir = Some(store_dir);
     }
 
     /// The number of shards.

@@ -13,7 +13,6 @@ use rustix::process::{Resource, getrlimit};
 use storage::{Directory, Store};
 
 use crate::base::ids::ShardId;
-use crate::conn::EngineOptions;
 use crate::jetstream::import::{self, STORE};
 use crate::jetstream::{JetStream, JetStreamOptions, SharedState};
 
@@ -132,8 +131,11 @@ impl StoreDir {
     ///
     /// # Errors
     /// The store is locked, incompatible or inaccessible, or is nats-server's and cannot be imported.
-    pub(super) fn open(options: &EngineOptions, shards: u16) -> Result<Option<Self>, String> {
-        let Some(options) = options.jetstream.clone() else { return Ok(None) };
+    pub(super) fn open(
+        options: Option<Arc<JetStreamOptions>>,
+        shards: u16,
+    ) -> Result<Option<Self>, String> {
+        let Some(options) = options else { return Ok(None) };
         tracing::info!("Starting JetStream");
         import::at_startup(&options.store_dir, options.is_replicated, options.encryption.as_ref())
             .map_err(cannot_start)?;
@@ -158,6 +160,14 @@ impl StoreDir {
             shared.inhibit_founding();
         }
         Ok(Some(Self { options, directory, shared, _lock: lock }))
+    }
+
+    /// Recovers every shard's store and discards the result, so that a reload can fail as a whole.
+    ///
+    /// # Errors
+    /// A store is unreadable.
+    pub(super) fn check(&self, shards: u16, now: Time) -> Result<(), String> {
+        ShardId::first(shards).try_for_each(|shard| self.open_shard(shard, "", now).map(drop))
     }
 
     /// Recovers one shard's store, on that shard's thread.

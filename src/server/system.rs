@@ -95,6 +95,7 @@ pub(super) fn metadata_of(details: &ServerDetails, cluster: &str) -> ServerMetad
         cluster: cluster.to_owned(),
         domain: details.domain.clone(),
         jetstream: details.jetstream,
+        has_gateways: details.gateway.is_some(),
         tags: details.tags.clone(),
         metadata: details.metadata.clone(),
         start: details.start,

@@ -58,6 +58,7 @@ pub use control::events::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent};
 pub use control::internal_client::{CALLOUT_RESPONSES, InternalCommand, LOOKUP_RESPONSES, Scope};
 pub use control::messages::{ClientCommand, HashRequest, HashWaiter, ShardCommand, Shared};
 pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, HandshakeStepDone};
+pub use jetstream::host::JetStreamOpener;
 
 /// The token of timers and operations that belong to no connection.
 const NO_CONNECTION: Token = Token::new(u32::MAX, 1);
@@ -86,6 +87,8 @@ pub enum ShardEvent {
     Callout(Box<CalloutRequest>),
     /// A request for an account that is not known yet.
     Account(Box<AccountRequest>),
+    /// An account that JetStream needs, by its public key. There is no response.
+    MissingAccount(Box<str>),
     /// Completed message traces.
     Traces(Inbound<MessageTrace>),
 }

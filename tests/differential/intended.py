@@ -24,8 +24,12 @@ INTENDED = (
         lambda _, it: it.ours == "hub",
     ),
     Intended(
-        "Removing an unacknowledged message sends no `MSG_TERMINATED` advisory",
+        "A purge or a roll-up never sends a `MSG_TERMINATED` advisory",
         r"^advisories/terminated .*Unacknowledged message was deleted",
+    ),
+    Intended(
+        "The response to a consumer update has the new configuration",
+        r"^update_consumer/config/",
     ),
     Intended(
         "In a cluster, advisories are not repeated",

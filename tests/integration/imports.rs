@@ -383,3 +383,75 @@ fn an_exporter_has_no_authority_in_the_importing_account() {
     assert_eq!(first.subject, "v.public");
     assert_eq!(first.header("Nats-Trace-Dest"), Some("trace disabled"));
 }
+
+#[test]
+fn a_cycle_of_service_imports_on_a_hub_and_its_leaf_node_does_not_loop() {
+    const ACCOUNTS: &str = "accounts {
+        ONE { users: [{ user: ONE, password: p }], exports: [{ service: job }] }
+        TWO { users: [{ user: TWO, password: p }], imports: [{ service: { account: ONE, subject: job } }] }
+    }";
+    for cluster in ["", "cluster { name: H, listen: {route} }"] {
+        let of_hub = ACCOUNTS.replace("ONE", "a").replace("TWO", "b");
+        let hub = Broker::new(&format!("{of_hub}\n{cluster}\nleafnodes {{ listen: {{leaf}} }}"));
+        let address = hub.address(support::Listener::Leaf);
+        let remotes =
+            ["a", "b"].map(|it| format!(r#"{{ url: "nats://{it}:p@{address}", account: {it} }}"#));
+        let of_edge = ACCOUNTS.replace("ONE", "b").replace("TWO", "a");
+        let config = format!("{of_edge}\nleafnodes {{ remotes: [{}] }}", remotes.join(", "));
+        let edge = Broker::with_config(Kind::Ringmesh { shards: 2 }, &config);
+        let (mut publisher, mut worker) = (hub.login("a", "p"), edge.login("b", "p"));
+        await_interest(&mut worker, &mut hub.login("b", "p"));
+        worker.subscribe("job");
+        await_delivery(&mut publisher, "job", &mut worker);
+        // A looping message would arrive again before the last of these.
+        let (texts, mut received) = (["1", "2", "3", "4", "5"], Vec::new());
+        for text in texts {
+            publisher.publish("job", text);
+            while received.last().is_none_or(|last| last != text) {
+                received.push(worker.message().text());
+            }
+        }
+        received.retain(|text| text != "probe");
+        assert_eq!(received, texts);
+    }
+}
+
+#[test]
+fn a_service_import_connects_hubs_of_different_clusters() {
+    let hubs = ["X", "Y"].map(|name| {
+        Broker::new(&format!(
+            "cluster {{ name: {name}, listen: {{route}} }}\nleafnodes {{ listen: {{leaf}} }}"
+        ))
+    });
+    let [x, y] = hubs.each_ref().map(|hub| hub.address(support::Listener::Leaf));
+    let _edge = Broker::new(&format!(
+        r#"accounts {{
+            A {{ imports: [{{ service: {{ account: B, subject: job }} }}] }}
+            B {{ exports: [{{ service: job }}] }}
+        }}
+        leafnodes {{ remotes: [
+            {{ url: "nats://{x}", account: A }}, {{ url: "nats://{y}", account: B }}
+        ] }}"#
+    ));
+    let mut worker = hubs[1].client();
+    worker.subscribe("job");
+    await_delivery(&mut hubs[0].client(), "job", &mut worker);
+}
+
+#[test]
+fn an_account_that_imports_its_own_service_gets_other_requests_once() {
+    let broker = Broker::new(
+        "accounts {
+            A { users: [{ user: a, password: p }], exports: [{ service: job }]
+                imports: [{ service: { account: A, subject: job } }] }
+            B { users: [{ user: b, password: p }], imports: [{ service: { account: A, subject: job } }] }
+        }",
+    );
+    let [mut worker, mut client] = ["a", "b"].map(|user| broker.login(user, "p"));
+    worker.subscribe("job");
+    worker.flush();
+    client.publish_with_reply("job", "reply", "");
+    client.flush();
+    worker.flush();
+    assert_eq!(worker.take_all().len(), 1);
+}

@@ -116,6 +116,8 @@ pub enum ChangedOption {
     Cluster,
     /// `cluster.routes`
     ClusterRoutes,
+    /// `jetstream`, which a standalone server can enable
+    JetStream,
     /// The storage, queue and consumer limits in `jetstream`
     JetStreamLimits,
     /// `leafnodes.remotes`
@@ -363,9 +365,11 @@ impl Changes {
         if old.server_metadata != new.server_metadata {
             self.add(O::ServerMetadata, "Reloaded: metadata");
         }
-        require_unchanged("JetStream", old.jetstream.is_some(), new.jetstream.is_some())?;
-        if let (Some(was), Some(is)) = (&old.jetstream, &new.jetstream) {
-            self.jetstream(was, is)?;
+        match (&old.jetstream, &new.jetstream) {
+            (Some(was), Some(is)) => self.jetstream(was, is)?,
+            // A cluster bootstraps from the JetStream servers that it sees at startup.
+            (None, Some(_)) if !new.has_routes() => self.add(O::JetStream, "Reloaded: JetStream"),
+            (was, is) => require_unchanged("JetStream", was.is_some(), is.is_some())?,
         }
         blocks::require_unchanged(old, new)?;
         if old.default_js_domain != new.default_js_domain {

@@ -637,12 +637,16 @@ fn one_change_that_needs_a_restart_refuses_the_whole_reload() {
         ("shards: 2", "Shards: old=auto, new=2"),
         ("busy_poll: 100us", "BusyPoll: old=auto, new=100µs"),
         ("io: epoll", "IO: old=auto, new=epoll"),
-        ("jetstream { key: secret }", "JetStream: old=false, new=true"),
     ] {
         let new = format!("{new}\ndebug: on");
         let error = format!("config reload not supported for {change}");
         assert_eq!(reloaded(&[], "debug: off", &new), Err(error), "{new:?}");
     }
+    let member = "server_name: a, cluster { name: C, port: 6222, routes: [\"nats://b:6222\"] }";
+    assert_eq!(
+        reloaded(&[], member, &format!("{member}\njetstream {{ key: secret }}")),
+        Err("config reload not supported for JetStream: old=false, new=true".into())
+    );
     assert_eq!(reloaded(&[], "port: 0", "x: 1"), Err("x.conf:1:0: unknown field \"x\"".into()));
     assert_eq!(
         reload(&Loaded::with_options(Options::default())).map(|_| ()),

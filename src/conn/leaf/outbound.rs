@@ -225,7 +225,9 @@ fn send_connect(
     if let Some(compress_mode) = negotiate_outbound(ctx, slot, &hub.compression, info)? {
         record_hub_info(ctx, slot, info);
         let sig = hub.key.as_ref().and_then(|key| key.sign(&info.nonce));
-        let connect = HubConnect { sig, compress_mode, ..hub.connect.clone() };
+        // A hub that sees JetStream here keeps MQTT sessions from crossing.
+        let jetstream = ctx.options().has_local_mqtt_store(hub.account);
+        let connect = HubConnect { sig, compress_mode, jetstream, ..hub.connect.clone() };
         ctx.send(slot, |out| connect.encode(out));
         ctx.log_debug(slot, "Remote leafnode connect msg sent");
     }
@@ -275,6 +277,7 @@ fn complete_handshake(
     let max_payload = Some(info.max_payload).filter(|max| *max > 0);
     let rules = Some(Box::new(LeafLink {
         is_hub: !acts_as_hub,
+        hub_cluster: Name::parse(info.cluster.as_bytes()).ok().map(Into::into),
         max_payload,
         ..link_rules(leaf, account, parts.router.origins.cluster_name(cluster))
     }));

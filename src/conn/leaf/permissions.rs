@@ -27,9 +27,7 @@ pub(super) const GATEWAY_REPLIES: &str = "_GR_.>";
 /// Decides which JetStream and MQTT subjects stay on this side of a connection.
 pub(super) fn set_jetstream_scope(leaf: &mut Leaf, options: &EngineOptions, account: AccountId) {
     leaf.shares_jetstream_api = options.accounts.get(account).shares_jetstream_api();
-    leaf.has_local_mqtt_sessions = options.jetstream.is_some()
-        && leaf.connect.jetstream
-        && !options.has_remote_mqtt_store(account);
+    leaf.has_local_mqtt_sessions = leaf.connect.jetstream && options.has_local_mqtt_store(account);
 }
 
 /// Whether a subject or filter is barred from crossing a leaf node connection.
@@ -51,6 +49,7 @@ pub(super) fn link_rules(
         cluster: leaf.cluster,
         cluster_name,
         is_hub: leaf.connect.is_hub,
+        hub_cluster: Name::parse(leaf.connect.cluster.as_bytes()).ok().map(Into::into),
         denied: denied.chain(leaf.connect.deny_pub.iter().cloned()).collect(),
         max_payload: None,
     }

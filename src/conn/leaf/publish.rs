@@ -39,7 +39,8 @@ pub(crate) fn on_message(
         return Ok(());
     };
     let cluster = leaf.cluster_name.clone();
-    let origin = Origin::Leaf { slot, cluster: cluster.as_deref(), groups: routed.queues.raw() };
+    let origin =
+        Origin::Leaf { slot, cluster: cluster.as_deref(), groups: Some(routed.queues.raw()) };
     let Some(message) = frame.message(session.account, origin, policy) else {
         ctx.refuse(slot, ErrorText::InvalidPublishSubject);
         return Ok(());

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ApiResult, Completion, Request, json_response};
 use crate::base::api::JsOp;
+use crate::base::duration::show_signed;
 use crate::jetstream::bus::{Destination, MessageBus};
 use crate::jetstream::consumer::Consumer;
 use crate::jetstream::consumer::config::{DeliverPolicy, PriorityPolicy};
@@ -72,6 +73,10 @@ impl Streams {
         consumer.log_state(core);
         consumer.wake(core, stream_slot);
         stream.recount(core, slot);
+        if seq > 0 {
+            // It may have skipped messages that only it retained.
+            stream.release_matching(core, stream.consumers[slot].filters.clone());
+        }
         let completion = Completion::ConsumerReset(slot, reset_seq);
         self.complete_after_tasks(request, stream_slot, completion, bus)
     }
@@ -95,7 +100,16 @@ impl Stream {
             Err(text) => Err(format!("400 Bad Request - {text}")),
             Ok(request) => {
                 let has_heartbeat = request.idle_heartbeat > 0;
-                match consumer.check_pull(core, &request) {
+                let mut checked = consumer.check_pull(core, &request);
+                let is_crowded =
+                    |text: &String| text == EXCEEDED_WAITING || text == REQUESTS_PENDING;
+                if checked.as_ref().is_err_and(is_crowded) {
+                    // Nothing else notices abandoned requests while there is no message for them.
+                    core.charge(consumer.waiting.len());
+                    consumer.waiting.retain(|pull| pull.has_interest(bus, account));
+                    checked = consumer.check_pull(core, &request);
+                }
+                match checked {
                     // The client would mistake the status for a heartbeat.
                     Err(text) if text == EXCEEDED_WAITING && has_heartbeat => return,
                     checked => checked.map(|()| request),
@@ -155,6 +169,7 @@ impl Stream {
 /// Pull requests that may wait at a consumer, whatever its `max_waiting`.
 const WAITING_MAX: usize = 65_536;
 const EXCEEDED_WAITING: &str = "409 Exceeded MaxWaiting";
+const REQUESTS_PENDING: &str = "408 Requests Pending";
 
 impl Consumer {
     /// Validates a pull request. The error is the status line to respond with.
@@ -164,8 +179,8 @@ impl Consumer {
             return Err(format!("409 Exceeded MaxRequestBatch of {}", config.max_batch));
         }
         if config.max_expires > 0 && request.expires > config.max_expires {
-            let longest = std::time::Duration::from_nanos(config.max_expires.unsigned_abs());
-            return Err(format!("409 Exceeded MaxRequestExpires of {longest:?}"));
+            let longest = show_signed(config.max_expires);
+            return Err(format!("409 Exceeded MaxRequestExpires of {longest}"));
         }
         if config.max_bytes > 0 && request.max_bytes > config.max_bytes {
             return Err(format!("409 Exceeded MaxRequestMaxBytes of {}", config.max_bytes));
@@ -182,7 +197,7 @@ impl Consumer {
                 return Err("404 No Messages".into());
             }
             if available > 0 && available < requested {
-                return Err("408 Requests Pending".into());
+                return Err(REQUESTS_PENDING.into());
             }
         }
         let max = usize::try_from(self.config.max_waiting).unwrap_or(0).min(WAITING_MAX);

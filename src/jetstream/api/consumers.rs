@@ -7,17 +7,17 @@ use super::{ApiResult, Completion, Page, PageRequest, Request, json_response};
 use crate::auth::permissions::Principal;
 use crate::jetstream::bus::{CONSUMER_ID, MessageBus, subscribe};
 use crate::jetstream::consumer::config::{
-    AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy,
+    AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, is_group_name,
 };
 use crate::jetstream::consumer::persist::Persistence;
 use crate::jetstream::consumer::{Consumer, SequencePair, StreamRef};
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{
-    ACCOUNT_MAX, ApiError, BAD_REQUEST, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
+    ACCOUNT_MAX, ApiError, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
     CONSUMER_NOT_FOUND, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET, EPHEMERAL_WITH_DURABLE,
-    FILTER_IS_NOT_SUBJECTS, FILTERS_WITH_SUBJECT, GROUP_UNKNOWN, NAME_IS_NOT_SUBJECTS, NOT_EMPTY,
-    STREAM_NAME_MISMATCH, WORKQUEUE_ACK, WORKQUEUE_DELIVER_ALL, WORKQUEUE_FILTERS,
-    WORKQUEUE_UNFILTERED,
+    FILTER_IS_NOT_SUBJECTS, FILTERS_WITH_SUBJECT, GROUP_INVALID, GROUP_UNKNOWN,
+    NAME_IS_NOT_SUBJECTS, NOT_EMPTY, REPLICAS, STREAM_NAME_MISMATCH, WORKQUEUE_ACK,
+    WORKQUEUE_DELIVER_ALL, WORKQUEUE_FILTERS, WORKQUEUE_UNFILTERED,
 };
 use crate::jetstream::json::{self, Stamp, is_default};
 use crate::jetstream::quotas::Resource;
@@ -137,7 +137,7 @@ impl Consumer {
             delivered: self.delivered,
             ack_floor: self.ack_floor,
             num_ack_pending: self.pending.len(),
-            num_redelivered: self.deliveries.len(),
+            num_redelivered: if self.config.max_deliver == 1 { 0 } else { self.deliveries.len() },
             num_waiting: self.waiting.len(),
             num_pending: self.num_pending,
             push_bound,
@@ -208,6 +208,20 @@ impl Stream {
         info.num_waiting = waiting.filter(|pull| pull.has_interest(bus, self.account)).count();
         info.cluster = self.cluster_info(core);
         info
+    }
+
+    fn send_pause_advisory(
+        &self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        slot: u32,
+        pause_until: Stamp,
+    ) {
+        let (stream, consumer) = (&*self.config.name, &*self.consumers[slot].name);
+        let paused = pause_until.0 > core.now;
+        let advisory = PauseAdvisory { stream, consumer, paused, pause_until, pause_remaining: 0 };
+        let subject = format!("ADVISORY.CONSUMER.PAUSE.{stream}.{consumer}");
+        core.send_advisory(bus, self.account, &subject, "advisory.v1.consumer_pause", &advisory);
     }
 
     /// Enforces the work queue rules: explicit acks, deliver all, and disjoint filters.
@@ -311,6 +325,9 @@ impl Streams {
         let body: CreateRequest = json::read_optional(request.body)?;
         let (action, pedantic) = (body.action, body.pedantic);
         let mut config = name_consumer(request, body, is_durable_form)?;
+        if config.num_replicas > 1 && !self.core.options.is_replicated {
+            return Err(REPLICAS);
+        }
         let stream_slot = self.stream_of(request)?;
         self.prepare_sourcing(request, stream_slot, &mut config)?;
         let stream = &self.streams[stream_slot as usize];
@@ -326,6 +343,7 @@ impl Streams {
         let mut config = config.check(&stream.config, pedantic)?;
         if let Some(slot) = known
             && config.inactive_threshold == 0
+            && stream.consumers[slot].config.durable_name.is_empty()
         {
             // An ephemeral consumer that becomes durable keeps its inactivity threshold.
             config.inactive_threshold = stream.consumers[slot].config.inactive_threshold;
@@ -375,6 +393,10 @@ impl Streams {
             ConsumerAdvisory { stream: &stream.config.name, consumer: &name, action: "create" };
         let subject = format!("ADVISORY.CONSUMER.CREATED.{}.{name}", stream.config.name);
         core.send_advisory(bus, stream.account, &subject, "advisory.v1.consumer_action", &advisory);
+        let consumer = &stream.consumers[slot];
+        if consumer.is_paused(core.now) {
+            stream.send_pause_advisory(core, bus, slot, consumer.config.pause_until);
+        }
         Ok(slot)
     }
 
@@ -409,6 +431,7 @@ impl Streams {
             consumer.reset(0);
         } else if changes_subject {
             consumer.redeliver_pending();
+            consumer.reset_flow_control();
         }
         consumer.bind(core, bus, account, stream_slot);
         consumer.wake(core, stream_slot);
@@ -510,15 +533,16 @@ impl Streams {
         require_level(&mut consumer.config.metadata, u64::from(is_level_1));
         consumer.wake(core, stream_slot);
         stream.consumers[slot].log_state(core);
-        let consumer = &stream.consumers[slot];
-        let (name, consumer) = (&*stream.config.name, &*consumer.name);
         let pause_until = params.pause_until;
-        let advisory =
-            PauseAdvisory { stream: name, consumer, paused, pause_until, pause_remaining: 0 };
-        let subject = format!("ADVISORY.CONSUMER.PAUSE.{name}.{consumer}");
-        core.send_advisory(bus, stream.account, &subject, "advisory.v1.consumer_pause", &advisory);
+        stream.send_pause_advisory(core, bus, slot, pause_until);
         let pause_remaining = if paused { pause_until.0 - core.now } else { 0 };
-        json_response(&PauseAdvisory { stream: "", consumer: "", pause_remaining, ..advisory })
+        json_response(&PauseAdvisory {
+            stream: "",
+            consumer: "",
+            paused,
+            pause_until,
+            pause_remaining,
+        })
     }
 
     pub(crate) fn unpin_consumer(
@@ -527,15 +551,18 @@ impl Streams {
         bus: &mut dyn MessageBus,
     ) -> ApiResult {
         let params: UnpinRequest = json::read(request.body)?;
+        if params.group.is_empty() {
+            return Err(ApiError::new(400, 10025, "invalid JSON: consumer group not specified"));
+        }
+        if !is_group_name(&params.group) {
+            return Err(GROUP_INVALID);
+        }
         let (stream_slot, slot) = self.consumer_of(request)?;
         let stream = &mut self.streams[stream_slot as usize];
         let parent = StreamRef { account: stream.account, name: &stream.config.name };
         let consumer = &mut stream.consumers[slot];
         if !consumer.config.priority_groups.contains(&params.group) {
             return Err(GROUP_UNKNOWN);
-        }
-        if consumer.config.priority_policy != PriorityPolicy::PinnedClient {
-            return Err(BAD_REQUEST);
         }
         consumer.unpin(&mut self.core, bus, parent, &params.group, "admin");
         consumer.wake(&mut self.core, stream_slot);

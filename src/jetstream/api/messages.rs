@@ -15,8 +15,9 @@ use crate::jetstream::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::bodies::{Batch, BatchedGet, LoadedMessage, Reader, Wait};
+use crate::jetstream::stream::config::LEVEL;
 use crate::jetstream::stream::filters::check_scans;
-use crate::jetstream::stream::headers::{extend_headers, line, write_origin_headers};
+use crate::jetstream::stream::headers::{extend_headers, has_level, line, write_origin_headers};
 use crate::jetstream::stream::select::{Query, Selected, Selection};
 use crate::jetstream::streams::Streams;
 use crate::routing::router::Delivered;
@@ -54,11 +55,14 @@ impl GetRequest {
 
     /// Whether its selectors can be combined.
     fn is_valid(&self) -> bool {
+        let by_many = !self.multi_last.is_empty();
         let by_last = !self.last_by_subj.is_empty();
         let by_time = self.start_time != Stamp::default();
         let by_next = !self.next_by_subj.is_empty();
-        self.has_start()
-            && !(by_last && (self.seq > 0 || by_next || by_time))
+        (self.has_start() || by_many)
+            && !(by_last && (self.seq > 0 || by_next || by_time || by_many || self.batch > 0))
+            && !(by_next && by_many)
+            && !(self.up_to_seq > 0 && self.up_to_time != Stamp::default())
             && !(by_time && self.seq > 0)
     }
 }
@@ -202,14 +206,14 @@ impl Stream {
         params: &GetRequest,
         selected: Option<&Selected>,
     ) -> Result<(), NoResult> {
-        let (seqs, batch) = if !params.multi_last.is_empty() {
-            // There is no plan for too many filters.
-            let selected = selected.ok_or(NoResult::Status("408 Too Many Wildcards"))?;
-            self.find_last_per_subject(params, selected)?
-        } else if !params.has_start() {
+        let (seqs, batch) = if !params.has_start() && params.multi_last.is_empty() {
             return Err(NoResult::Status("408 Empty Request"));
         } else if !params.is_valid() {
             return Err(NoResult::Status("408 Bad Request"));
+        } else if !params.multi_last.is_empty() {
+            // There is no plan for too many filters.
+            let selected = selected.ok_or(NoResult::Status("408 Too Many Wildcards"))?;
+            self.find_last_per_subject(params, selected)?
         } else if params.batch > 0 {
             self.find_batch(params, selected)?
         } else {
@@ -605,7 +609,12 @@ impl Streams {
         let body = request.body.trim_ascii();
         let params = json::read::<GetRequest>(body).ok();
         let to = Destination::response(request.message.account, reply);
+        let block = &request.message.body[..request.message.header_len as usize];
         let params = match (key, params) {
+            _ if !has_level(block, LEVEL) => {
+                self.core.send_status(bus, to, "412 Required Api Level", "");
+                return;
+            }
             (_, None) if !body.is_empty() => {
                 self.core.send_status(bus, to, "408 Malformed Request", "");
                 return;

@@ -5,10 +5,13 @@ use super::deliver::MessageAdvisory;
 use super::state::{Change, QUEUED};
 use super::{Consumer, StreamRef};
 use crate::jetstream::bus::{Destination, MessageBus};
-use crate::jetstream::core::Core;
+use crate::jetstream::core::{Core, MESSAGE_VISITS};
 use crate::jetstream::stream::Stream;
 use crate::jetstream::time::duration;
 use crate::routing::router::Delivered;
+
+/// Advisories about removed messages that a consumer sends before yielding.
+const ADVISORIES_PER_TURN: usize = 1024;
 
 /// The fields of an acknowledgement subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,6 +40,14 @@ impl<'a> AckSubject<'a> {
             consumer_seq,
         })
     }
+}
+
+/// The last delivery of a message that was removed before its acknowledgement.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Terminated {
+    deliveries: u32,
+    stream_seq: u64,
+    consumer_seq: u64,
 }
 
 /// The payload of an acknowledgement.
@@ -116,7 +127,7 @@ impl Stream {
         match kind {
             AckKind::Ack | AckKind::Next(_) => {
                 consumer.sample(core, bus, parent, ack);
-                acked = consumer.acknowledge(core, seq);
+                acked = consumer.acknowledge(core, seq, at);
             }
             AckKind::Nak(delay) if is_pending => {
                 let until = if delay == 0 { QUEUED } else { at.saturating_add(delay) };
@@ -127,8 +138,7 @@ impl Stream {
                 consumer.record(core, Change::InProgress { seq, at });
             }
             AckKind::Term(reason) => {
-                consumer.record(core, Change::Acked { seq, at: consumer.ack_floor.last_active.0 });
-                acked.push(seq);
+                acked = consumer.acknowledge(core, seq, consumer.ack_floor.last_active.0);
                 let reason = String::from_utf8_lossy(reason);
                 consumer.send_ack_advisory(core, bus, parent, ack, Some(&reason));
             }
@@ -159,16 +169,48 @@ impl Stream {
 }
 
 impl Consumer {
-    /// Applies an ACK. Returns the messages that it covers.
-    fn acknowledge(&mut self, core: &mut Core, seq: u64) -> Vec<u64> {
-        let at = core.now;
+    /// Applies an ACK or a TERM. Returns the messages that it covers.
+    fn acknowledge(&mut self, core: &mut Core, seq: u64, at: u64) -> Vec<u64> {
         if self.config.ack_policy != AckPolicy::All {
             self.record(core, Change::Acked { seq, at });
             return vec![seq];
         }
-        let acked = self.pending_up_to(seq);
+        let acked = self.unacked_up_to(seq);
         self.record(core, Change::AckedUpTo { seq, at });
         acked
+    }
+
+    /// Queues an advisory if a message that is about to be removed is unacknowledged. Returns
+    /// whether it is.
+    pub(crate) fn note_terminated(&mut self, stream_seq: u64) -> bool {
+        let Some(pending) = self.pending.get(&stream_seq) else { return false };
+        let (deliveries, consumer_seq) = (self.delivery_count(stream_seq), pending.consumer_seq);
+        self.terminated.push(Terminated { deliveries, stream_seq, consumer_seq });
+        true
+    }
+
+    /// Publishes the queued advisories, within the turn's budget.
+    pub(super) fn report_terminated(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+        stream_slot: u32,
+    ) {
+        let count = self.terminated.len().min(ADVISORIES_PER_TURN);
+        for Terminated { deliveries, stream_seq, consumer_seq } in self.terminated[..count].to_vec()
+        {
+            let consumer = &self.name;
+            let ack =
+                AckSubject { stream: stream.name, consumer, deliveries, stream_seq, consumer_seq };
+            let reason = Some("Unacknowledged message was deleted");
+            self.send_ack_advisory(core, bus, stream, ack, reason);
+        }
+        core.charge(count * MESSAGE_VISITS);
+        self.terminated.drain(..count);
+        if !self.terminated.is_empty() {
+            self.wake(core, stream_slot);
+        }
     }
 
     /// Publishes the advisory for a TERM or, without `term_reason`, for a NAK.

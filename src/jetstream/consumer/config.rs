@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::duration::show_signed;
 use crate::base::subject::{self, Name};
 use crate::jetstream::error::{
     ACK_WAIT_NEGATIVE, ApiError, BACKOFF_LONG, BACKOFF_NEGATIVE, CONSUMER_PATH, CONSUMER_REPLICAS,
@@ -12,7 +13,7 @@ use crate::jetstream::error::{
     FLOW_ACKS_WITHOUT_FLOW, FLOW_ACKS_WITHOUT_LIMIT, FLOW_WITHOUT_HEARTBEAT, GROUP_EMPTY,
     GROUP_INVALID, GROUP_NOT_SET, GROUPS_ON_PUSH, GROUPS_WITHOUT_POLICY, HEARTBEAT_SHORT,
     MAX_ACK_PENDING_WITHOUT_ACK, MAX_EXPIRES_SHORT, PIN_WITHOUT_POLICY, PULL_FLOW_CONTROL,
-    PULL_HEARTBEAT, PULL_RATE, PULL_WORKQUEUE_ACK, PUSH_MAX_WAITING, REPLICAS, REPLICAS_NEGATIVE,
+    PULL_HEARTBEAT, PULL_RATE, PULL_WORKQUEUE_ACK, PUSH_MAX_WAITING, REPLICAS_NEGATIVE,
     TWO_FILTER_FORMS, TWO_NAMES,
 };
 use crate::jetstream::json::{LIST_MAX, Stamp, check_len, is_default};
@@ -195,16 +196,7 @@ impl ConsumerConfig {
         check_len("backoff", self.backoff.len(), LIST_MAX)?;
         check_len("priority_groups", self.priority_groups.len(), PRIORITY_GROUPS_MAX)?;
         check_len("sample_freq", self.sample_freq.len(), SAMPLE_FREQ_MAX)?;
-        unlimited("max_deliver", &mut self.max_deliver, pedantic)?;
-        for number in [
-            &mut self.max_batch,
-            &mut self.max_expires,
-            &mut self.max_bytes,
-            &mut self.inactive_threshold,
-            &mut self.priority_timeout,
-        ] {
-            *number = (*number).max(0);
-        }
+        self.normalize_negatives(pedantic)?;
         self.check_names(stream)?;
         self.check_times(pedantic)?;
         if self.is_push() {
@@ -227,6 +219,28 @@ impl ConsumerConfig {
         Ok(self)
     }
 
+    fn normalize_negatives(&mut self, pedantic: bool) -> Result<(), ApiError> {
+        unlimited("max_deliver", &mut self.max_deliver, pedantic)?;
+        if self.max_ack_pending < 0 {
+            unlimited("max_ack_pending", &mut self.max_ack_pending, pedantic)?;
+        }
+        for (name, number) in [
+            ("max_waiting", &mut self.max_waiting),
+            ("max_batch", &mut self.max_batch),
+            ("max_expires", &mut self.max_expires),
+            ("max_bytes", &mut self.max_bytes),
+            ("idle_heartbeat", &mut self.idle_heartbeat),
+            ("inactive_threshold", &mut self.inactive_threshold),
+            ("priority_timeout", &mut self.priority_timeout),
+        ] {
+            if pedantic && *number < 0 {
+                return Err(pedantic_error(&format!("{name} must not be negative")));
+            }
+            *number = (*number).max(0);
+        }
+        Ok(())
+    }
+
     fn check_names(&mut self, stream: &StreamConfig) -> Result<(), ApiError> {
         for name in [&self.name, &self.durable_name].into_iter().filter(|name| !name.is_empty()) {
             if name.contains(['/', '\\']) {
@@ -244,7 +258,6 @@ impl ConsumerConfig {
         }
         match self.num_replicas {
             ..=-1 => Err(REPLICAS_NEGATIVE),
-            2.. if stream.num_replicas <= 1 => Err(REPLICAS),
             number if number > stream.num_replicas => Err(CONSUMER_REPLICAS),
             _ if self.description.len() > 4096 => {
                 let text = "consumer description is too long, maximum allowed is 4096";
@@ -262,7 +275,8 @@ impl ConsumerConfig {
             return Err(ACK_WAIT_NEGATIVE);
         }
         if let Some(first) = self.backoff.first() {
-            if pedantic && self.ack_wait != 0 && self.ack_wait != *first {
+            let has_default = self.ack_wait == 0 && self.ack_policy != AckPolicy::None;
+            if pedantic && *first != if has_default { ACK_WAIT } else { self.ack_wait } {
                 return Err(pedantic_error("first backoff value has to equal batch AckWait"));
             }
             self.ack_wait = *first;
@@ -338,7 +352,7 @@ impl ConsumerConfig {
         if self.rate_limit_bps != 0 {
             return Err(PULL_RATE);
         }
-        if self.max_waiting <= 0 {
+        if self.max_waiting == 0 {
             self.max_waiting = MAX_WAITING;
         }
         if self.idle_heartbeat != 0 {
@@ -368,22 +382,24 @@ impl ConsumerConfig {
         if self.max_ack_pending == 0 && has_acks {
             self.max_ack_pending = MAX_ACK_PENDING;
         }
-        if self.max_ack_pending < -1 {
-            self.max_ack_pending = -1;
-        }
         let max = limits.max_ack_pending;
         if max > 0 && (self.max_ack_pending > max || self.max_ack_pending < 0) {
             return Err(too_many_acks(max));
         }
         if self.inactive_threshold == 0 {
             let max = Some(limits.inactive_threshold).filter(|max| *max > 0);
+            if pedantic && max.is_some() {
+                return Err(pedantic_error(
+                    "inactive_threshold must be set if it's configured in stream limits",
+                ));
+            }
             let ephemeral = if self.durable_name.is_empty() { INACTIVE_THRESHOLD } else { 0 };
             self.inactive_threshold = max.unwrap_or(ephemeral);
         }
         let longest = limits.inactive_threshold;
         if longest > 0 && self.inactive_threshold > longest {
-            let shown = std::time::Duration::from_nanos(longest.unsigned_abs());
-            let text = format!("consumer inactive threshold exceeds system limit of {shown:?}");
+            let shown = show_signed(longest);
+            let text = format!("consumer inactive threshold exceeds system limit of {shown}");
             return Err(ApiError::new(400, 10153, text));
         }
         Ok(())
@@ -504,8 +520,7 @@ impl ConsumerConfig {
             if group.is_empty() {
                 return Err(GROUP_EMPTY);
             }
-            let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_/=".contains(&byte);
-            if group.len() > 16 || !group.bytes().all(fits) {
+            if !is_group_name(group) {
                 return Err(GROUP_INVALID);
             }
         }
@@ -555,6 +570,12 @@ impl ConsumerConfig {
         crate::jetstream::stream::config::add_dynamic(&mut shown.metadata);
         shown
     }
+}
+
+/// Whether a non-empty name is valid for a priority group.
+pub(crate) fn is_group_name(name: &str) -> bool {
+    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_/=".contains(&byte);
+    name.len() <= 16 && name.bytes().all(fits)
 }
 
 pub(crate) fn too_many_acks(max: i64) -> ApiError {

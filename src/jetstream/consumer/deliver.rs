@@ -81,6 +81,8 @@ impl Stream {
         if consumer.is_ready {
             return self.tasks.deferred_consumers.push(slot);
         }
+        let parent = StreamRef { account: self.account, name: &self.config.name };
+        consumer.report_terminated(core, bus, parent, stream_slot);
         if core.ledger.is_disabled(self.account) {
             return;
         }
@@ -348,7 +350,7 @@ impl Consumer {
         if let Some(left) = &mut pull.bytes_left {
             *left -= size;
         }
-        if pull.left > 0 {
+        if pull.left > 0 && pull.bytes_left != Some(0) {
             return self.rotate(pull_index);
         }
         self.active_at = core.now;

@@ -21,6 +21,7 @@ use std::rc::Rc;
 use serde::{Deserialize, Serialize};
 use storage::{Meta, Scan};
 
+use self::acks::Terminated;
 use self::config::ConsumerConfig;
 use self::pacing::Pace;
 use self::persist::Persistence;
@@ -64,6 +65,8 @@ pub(crate) struct Consumer {
     pub(crate) filters: Vec<Box<[u8]>>,
     /// The lowest stream sequence that has not been considered for delivery.
     pub(crate) next: u64,
+    /// Where `next` was before a new message moved it without demand. A new filter resumes here.
+    skipped_from: Option<u64>,
     /// For `last_per_subject`: sequences below `next` that are delivered first.
     listed: BTreeSet<u64>,
     pub(crate) delivered: SequencePair,
@@ -75,6 +78,8 @@ pub(crate) struct Consumer {
     pub(crate) deliveries: BTreeMap<u64, u32>,
     /// Unacknowledged messages that reached `max_deliver`.
     exhausted: BTreeSet<u64>,
+    /// Unacknowledged messages that the stream has removed, until their advisories are sent.
+    terminated: Vec<Terminated>,
     pub(crate) num_pending: u64,
     /// False until `num_pending` has been computed for the first time.
     is_counted: bool,
@@ -139,6 +144,7 @@ impl Consumer {
             filters: config.filters(),
             created: core.now,
             next: 1,
+            skipped_from: None,
             listed: BTreeSet::new(),
             delivered: SequencePair::default(),
             ack_floor: SequencePair::default(),
@@ -147,6 +153,7 @@ impl Consumer {
             redeliveries: BTreeSet::new(),
             deliveries: BTreeMap::new(),
             exhausted: BTreeSet::new(),
+            terminated: Vec::new(),
             num_pending: 0,
             is_counted: false,
             evicted: None,
@@ -193,6 +200,7 @@ impl Consumer {
         let next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
         let start = SequencePair { stream_seq: next - 1, ..SequencePair::default() };
         self.restore(Progress { next, delivered: start, ack_floor: start, ..Progress::default() });
+        self.reset_flow_control();
         next
     }
 
@@ -226,6 +234,7 @@ impl Consumer {
         if seq >= self.next {
             if self.is_counted && self.num_pending == 0 {
                 // Nothing before it matches, which saves a search.
+                self.skipped_from.get_or_insert(self.next);
                 self.next = seq;
             }
             self.num_pending += 1;
@@ -264,6 +273,7 @@ impl Consumer {
 
     /// Selects the next message. Redeliveries have priority.
     pub(crate) fn pick(&mut self, messages: &Messages) -> Result<Pick, storage::Pending> {
+        self.skipped_from = None;
         if let Some(seq) = self.redeliveries.first().copied() {
             let Some(stored) = messages.get(seq)? else {
                 self.mark_acked(seq);
@@ -310,8 +320,9 @@ impl Consumer {
     }
 
     /// The unacknowledged messages that a cumulative acknowledgement of `seq` covers.
-    pub(crate) fn pending_up_to(&self, seq: u64) -> Vec<u64> {
-        self.pending.range(..=seq).map(|(seq, _)| *seq).collect()
+    pub(crate) fn unacked_up_to(&self, seq: u64) -> Vec<u64> {
+        let pending = self.pending.range(..=seq).map(|(seq, _)| seq);
+        self.exhausted.range(..=seq).chain(pending).copied().collect()
     }
 
     /// The earliest ack deadline.

@@ -181,6 +181,13 @@ impl Consumer {
         core.send_status_with_reply(bus, to, Some(&reply), "100 FlowControl Request", "");
     }
 
+    /// Forgets what was sent to a previous subscriber, which will never confirm it.
+    pub(crate) fn reset_flow_control(&mut self) {
+        if let Some(push) = &mut self.push {
+            (push.unconfirmed, push.flow_request) = (0, None);
+        }
+    }
+
     /// Handles a flow control response. Returns whether it matches the outstanding request.
     pub(crate) fn on_flow_response(&mut self, subject: &[u8]) -> bool {
         let Some(push) = &mut self.push else { return false };
@@ -208,8 +215,8 @@ impl Consumer {
             return;
         }
         push.last_sent = core.now;
-        let stalled = push.flow_request.as_ref().filter(|_| push.unconfirmed >= push.window);
-        let stalled = stalled.map_or_else(String::new, |(subject, _)| {
+        // The request or its response may have been lost, and no other is sent until then.
+        let stalled = push.flow_request.as_ref().map_or_else(String::new, |(subject, _)| {
             format!("Nats-Consumer-Stalled: {}\r\n", String::from_utf8_lossy(subject))
         });
         let to = Destination::response(stream.account, self.config.deliver_subject.as_bytes());

@@ -36,7 +36,7 @@ impl Stream {
         if consumer.config.ack_policy == AckPolicy::FlowControl {
             let block = &message.body[..message.header_len as usize];
             let last = headers::value(block, b"Nats-Last-Stream").and_then(number).unwrap_or(0);
-            let acked = consumer.pending_up_to(last);
+            let acked = consumer.unacked_up_to(last);
             consumer.record(core, Change::AckedUpTo { seq: last, at: core.now });
             self.release(core, &acked);
         }

@@ -83,9 +83,7 @@ impl Consumer {
                 self.ack_floor.last_active = Stamp(at);
             }
             Change::AckedUpTo { seq, at } => {
-                while let Some((first, _)) = self.pending.range(..=seq).next() {
-                    self.mark_acked(*first);
-                }
+                self.mark_acked_up_to(seq);
                 self.ack_floor.last_active = Stamp(at);
             }
             Change::Delayed { seq, until } => self.set_deadline(seq, until, true),
@@ -127,6 +125,7 @@ impl Consumer {
             self.charge_start_list();
         }
         self.next = self.next.max(seq.saturating_add(1));
+        self.skipped_from = None;
     }
 
     /// Treats everything below `first` as delivered and acknowledged.
@@ -224,6 +223,18 @@ impl Consumer {
         true
     }
 
+    /// Unlike single acknowledgements, this moves the ack floor past exhausted messages.
+    fn mark_acked_up_to(&mut self, seq: u64) {
+        let covered = self.unacked_up_to(seq);
+        covered.iter().for_each(|seq| _ = self.mark_acked(*seq));
+        if !covered.is_empty()
+            && let Some((next, open)) = self.pending.first_key_value()
+        {
+            self.ack_floor.consumer_seq = open.consumer_seq.saturating_sub(1);
+            self.ack_floor.stream_seq = next.saturating_sub(1);
+        }
+    }
+
     fn remove_pending(&mut self, seq: u64) -> Option<Pending> {
         let pending = self.pending.remove(&seq)?;
         self.due.remove(&(pending.due, seq));
@@ -288,7 +299,7 @@ impl Consumer {
 
     /// Replaces the delivery state with a checkpoint.
     pub(crate) fn restore(&mut self, progress: Progress) {
-        self.next = progress.next;
+        (self.next, self.skipped_from) = (progress.next, None);
         self.listed = progress.listed.into_iter().collect();
         self.charge_start_list();
         self.delivered = progress.delivered;

@@ -76,7 +76,12 @@ impl Consumers {
         let before = std::mem::replace(&mut self[slot].filters, config.filters());
         self[slot].configure(config);
         self.link(slot);
-        (before != self[slot].filters).then_some(before)
+        let consumer = &mut self[slot];
+        if before == consumer.filters {
+            return None;
+        }
+        consumer.next = consumer.skipped_from.take().unwrap_or(consumer.next);
+        Some(before)
     }
 
     fn link(&mut self, slot: u32) {

@@ -215,9 +215,7 @@ impl Stream {
         match upstream.read(&message, reply) {
             Event::Ignored => {}
             Event::Gap => self.request_consumer(core, bus, number),
-            Event::FlowControl => {
-                self.respond_to_flow_control(core, number, reply.unwrap_or_default())
-            }
+            Event::FlowControl(to) => self.respond_to_flow_control(core, number, to),
             Event::Message(delivery) => {
                 let copied = self.copy(core, bus, number, delivery, subject, &message);
                 if let Some(upstream) = self.upstreams.get_mut(&number) {

@@ -130,8 +130,8 @@ pub(crate) struct Delivery<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event<'a> {
     Message(Delivery<'a>),
-    /// A flow control request.
-    FlowControl,
+    /// A flow control request, or a heartbeat that repeats it, with the subject to respond to.
+    FlowControl(&'a [u8]),
     /// A heartbeat, a duplicate or a stale delivery.
     Ignored,
     /// A delivery was lost.
@@ -405,15 +405,24 @@ impl Upstream {
     }
 
     /// Classifies a message from the consumer.
-    pub(crate) fn read<'a>(&mut self, message: &Delivered, reply: Option<&'a [u8]>) -> Event<'a> {
+    pub(crate) fn read<'a>(
+        &mut self,
+        message: &'a Delivered,
+        reply: Option<&'a [u8]>,
+    ) -> Event<'a> {
         let block = &message.body[..message.header_len as usize];
         if block.starts_with(b"NATS/1.0 100") {
-            if reply.is_some() {
-                return Event::FlowControl;
+            if let Some(reply) = reply {
+                return Event::FlowControl(reply);
             }
             let last = headers::value(block, b"Nats-Last-Consumer");
             let last = last.and_then(crate::jetstream::stream::headers::number).unwrap_or(0);
-            return if last > 0 && last != self.consumer_seq { Event::Gap } else { Event::Ignored };
+            if last > 0 && last != self.consumer_seq {
+                return Event::Gap;
+            }
+            let stalled = headers::value(block, b"Nats-Consumer-Stalled");
+            let stalled = stalled.filter(|it| subject::is_valid_literal(it));
+            return stalled.map_or(Event::Ignored, Event::FlowControl);
         }
         let Some(delivery) = reply.and_then(Delivery::parse) else { return Event::Ignored };
         if delivery.consumer != self.consumer || delivery.deliveries > 1 {
@@ -471,7 +480,7 @@ mod tests {
                 return "message";
             }
             match event {
-                Event::FlowControl => "question",
+                Event::FlowControl(_) => "flow control",
                 Event::Gap => "gap",
                 Event::Ignored | Event::Message(_) => "nothing",
             }
@@ -483,7 +492,16 @@ mod tests {
             read("", "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 1\r\n\r\n"),
             "nothing"
         );
-        assert_eq!(read("$JS.FC.S.C.x", "NATS/1.0 100 FlowControl Request\r\n\r\n"), "question");
+        assert_eq!(
+            read("$JS.FC.S.C.x", "NATS/1.0 100 FlowControl Request\r\n\r\n"),
+            "flow control"
+        );
+        let stalled = |last: u64| {
+            let headers =
+                format!("Nats-Last-Consumer: {last}\r\nNats-Consumer-Stalled: $JS.FC.S.C.x");
+            format!("NATS/1.0 100 Idle Heartbeat\r\n{headers}\r\n\r\n")
+        };
+        assert_eq!([read("", &stalled(1)), read("", &stalled(2))], ["flow control", "gap"]);
         assert_eq!(read("$JS.ACK.S.C.1.9.3.17.0", ""), "gap");
         assert_eq!(read("", "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 2\r\n\r\n"), "gap");
     }

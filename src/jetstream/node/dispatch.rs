@@ -11,6 +11,7 @@ use super::context::{Context, STANDALONE_FENCE_TIMEOUT};
 use super::envelope::{Caller, Envelope, Forwarded, Head, Method, Outcome};
 use super::frontend::Frontend;
 use super::metadata::{self, Metadata};
+use super::missing_accounts::MissingAccounts;
 use super::operations::Parsed;
 use super::replicas::{FENCE_TIMEOUT, Replicas};
 use super::responses::Inbound;
@@ -31,6 +32,7 @@ pub(super) struct Handlers {
     pub(super) frontend: Frontend,
     metadata: Metadata,
     pub(super) replicas: Replicas,
+    pub(super) missing_accounts: MissingAccounts,
     /// Requests for the inbox.
     pub(super) forwarded: Vec<Delivered>,
 }
@@ -100,6 +102,9 @@ impl Handlers {
             Event::AssignmentChanged(group) => {
                 ctx.index.refresh(group, ctx.node.catalog());
                 ctx.calls.forget(group);
+                if let Some(assignment) = ctx.node.catalog().get(group) {
+                    self.missing_accounts.require(&assignment.namespace, ctx);
+                }
             }
             Event::LeaderChanged(_, None) => {}
         }
@@ -193,6 +198,9 @@ impl Handlers {
     ) -> Result<(), Outcome> {
         let cluster = std::mem::take(&mut request.cluster);
         // The account may still be on its way to this server.
+        if self.missing_accounts.require(&request.account, ctx) {
+            return Err(Outcome::Retry(None));
+        }
         let mut message = request
             .into_message(body, &ctx.streams.core.accounts, FORWARDED_ID)
             .ok_or(Outcome::Retry(None))?;

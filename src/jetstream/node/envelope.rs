@@ -78,7 +78,7 @@ pub(super) enum Outcome {
 /// A client's request without its body. Account ids differ between servers, so it has the name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Forwarded {
-    account: String,
+    pub(super) account: String,
     subject: String,
     header_len: u32,
     principal: u8,

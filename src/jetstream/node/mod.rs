@@ -7,6 +7,7 @@
 //! | `metadata`, `definitions`, `admin`, `gather` | the metadata leader's API | first |
 //! | `replicas` | starts and stops streams, and serves their requests | all |
 //! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
+//! | `missing_accounts` | loads accounts from an on-demand resolver | all |
 //! | `usage`, `view`, `report`, `metrics` | accounting and monitoring | all |
 
 mod admin;
@@ -21,6 +22,7 @@ mod index;
 mod listing;
 mod metadata;
 mod metrics;
+mod missing_accounts;
 mod operations;
 mod replicas;
 mod report;
@@ -341,6 +343,11 @@ impl JetStream {
         self.handlers.forwarded.drain(..)
     }
 
+    /// The public keys of the accounts that the resolver should load.
+    pub fn take_missing_accounts(&mut self) -> Vec<Box<str>> {
+        self.handlers.missing_accounts.take_due(&self.ctx)
+    }
+
     /// The number of a fence to start. Report with [`on_fence`](Self::on_fence) when all shards and
     /// routes have applied the interest changes of this shard so far.
     pub fn take_fence(&mut self) -> Option<u32> {
@@ -380,6 +387,7 @@ impl JetStream {
             ctx.responses.next_deadline(),
             ctx.transport.next_deadline(),
             self.handlers.replicas.next_deadline(),
+            self.handlers.missing_accounts.next_deadline(),
             self.reporter.next_deadline(ctx),
         ];
         deadlines.into_iter().flatten().min()

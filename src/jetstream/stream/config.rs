@@ -180,6 +180,7 @@ impl StreamConfig {
         self.check_window(pedantic)?;
         self.check_counter()?;
         self.check_modes()?;
+        self.check_markers(pedantic)?;
         self.check_schedules(pedantic)?;
         self.check_persist_mode()?;
         self.check_sources(pedantic, find)?;
@@ -280,20 +281,26 @@ impl StreamConfig {
                 ));
             }
         }
-        match self.subject_delete_marker_ttl {
-            0 => {}
-            ..SECOND => {
-                return Err(ApiError::config(
-                    "subject delete marker TTL must be at least 1 second",
-                ));
+        Ok(())
+    }
+
+    fn check_markers(&mut self, pedantic: bool) -> Result<(), ApiError> {
+        let text = match self.subject_delete_marker_ttl {
+            0 => return Ok(()),
+            ..0 => "subject delete marker TTL must not be negative",
+            1..SECOND => "subject delete marker TTL must be at least 1 second",
+            _ if pedantic && !self.allow_msg_ttl => {
+                "subject delete marker cannot be set if message TTLs are disabled"
+            }
+            _ if pedantic && !self.allow_rollup_hdrs => {
+                "subject delete marker cannot be set if roll-ups are disabled"
             }
             _ => {
-                self.allow_msg_ttl = true;
-                self.allow_rollup_hdrs = true;
-                self.deny_purge = false;
+                (self.allow_msg_ttl, self.allow_rollup_hdrs, self.deny_purge) = (true, true, false);
+                return Ok(());
             }
-        }
-        Ok(())
+        };
+        Err(ApiError::config(text))
     }
 
     fn check_subjects(&mut self) -> Result<(), ApiError> {
@@ -310,6 +317,9 @@ impl StreamConfig {
                 && let Some(text) = needs_no_ack(subject)
             {
                 return Err(ApiError::config(text));
+            }
+            if subject == ">" && self.num_replicas > 1 {
+                return Err(ApiError::config("capturing all subjects requires replicas of 1"));
             }
             let overlaps = |other: &&String| subject::overlap(other.as_bytes(), subject.as_bytes());
             if index.count(subject.as_bytes())? > 1

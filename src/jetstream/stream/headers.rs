@@ -82,7 +82,28 @@ impl<'a> PublishHeaders<'a> {
             };
             field.get_or_insert(value);
         }
-        headers
+        headers.without_empty_values()
+    }
+
+    /// An empty value counts as absent. Otherwise all messages with an empty id are duplicates.
+    fn without_empty_values(mut self) -> Self {
+        for field in [
+            &mut self.msg_id,
+            &mut self.stream,
+            &mut self.last_seq,
+            &mut self.last_subject_seq,
+            &mut self.last_subject,
+            &mut self.last_msg_id,
+            &mut self.ttl,
+            &mut self.rollup,
+            &mut self.increment,
+            &mut self.batch,
+            &mut self.source,
+            &mut self.marker,
+        ] {
+            field.take_if(|value| value.is_empty());
+        }
+        self
     }
 }
 

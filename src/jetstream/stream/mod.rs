@@ -218,6 +218,7 @@ impl Stream {
         let must_resubscribe =
             before.subjects != config.subjects || before.allow_direct != config.allow_direct;
         let has_new_subject_limit = before.max_msgs_per_subject != config.max_msgs_per_subject;
+        let has_new_retention = before.retention != config.retention;
         // A different replica count may move the stream to another tier.
         self.release_bytes(core);
         self.version = new.version;
@@ -226,6 +227,9 @@ impl Stream {
             self.charge_bytes(core);
             self.persist_config();
             self.enforce_limits(core, has_new_subject_limit);
+            if has_new_retention {
+                self.release_acknowledged(core);
+            }
             self.expire(core);
             self.arm(core);
         }
@@ -374,19 +378,24 @@ impl Stream {
     /// Removes a message and notifies the consumers.
     pub(crate) fn take(&mut self, core: &mut Core, seq: u64) -> Option<Meta> {
         let meta = self.messages.remove(seq)?;
-        self.on_removed(core, &meta);
+        self.on_removed(core, &meta, false);
         Some(meta)
+    }
+
+    /// Like [`take`](Self::take), without advisories. Returns whether the message existed.
+    fn take_purged(&mut self, core: &mut Core, seq: u64) -> bool {
+        self.messages.remove(seq).inspect(|meta| self.on_removed(core, meta, true)).is_some()
     }
 
     /// Like [`take`](Self::take), and also overwrites the message on disk before the response.
     pub(crate) fn erase(&mut self, core: &mut Core, seq: u64) -> Option<Meta> {
         let meta = self.messages.erase(seq)?;
         self.commits.has_erased = self.messages.is_durable();
-        self.on_removed(core, &meta);
+        self.on_removed(core, &meta, false);
         Some(meta)
     }
 
-    fn on_removed(&mut self, core: &mut Core, meta: &Meta) {
+    fn on_removed(&mut self, core: &mut Core, meta: &Meta, is_purged: bool) {
         self.unindex_schedule(meta);
         self.unindex_expiry(meta.expires, meta.seq);
         self.commits.removed_at = self.messages.ticket();
@@ -394,9 +403,10 @@ impl Stream {
         self.charged_bytes -= size;
         core.ledger.remove(self.account, &self.config, size);
         let visits = self.consumers.for_each_matching(&meta.subject, |consumer| {
+            let is_terminated = !is_purged && consumer.note_terminated(meta.seq);
             if consumer.on_removed(meta.seq) {
                 consumer.log_removed(core, meta.seq);
-                if consumer.has_demand() {
+                if is_terminated || consumer.has_demand() {
                     consumer.wake(core, self.slot);
                 }
             }

@@ -25,6 +25,7 @@ use crate::jetstream::error::{
 use crate::jetstream::json;
 use crate::jetstream::limits::{Admission, Demand};
 use crate::jetstream::mirror::config::{SourceProgress, read_header};
+use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
 
 /// A message offered to a stream.
@@ -274,7 +275,7 @@ impl Stream {
         Ok(Accepted { count, ..self.store_checked(core, seq, message, effects, admission) })
     }
 
-    /// Rewrites counter and schedule messages; `None` for all others. `before` overrides the stored
+    /// Rewrites counters, schedules and TTLs that are too short. `before` overrides the stored
     /// counter state within an atomic batch.
     pub(crate) fn rewrite(
         &self,
@@ -290,6 +291,12 @@ impl Stream {
         } else if origin == Origin::Publisher && is_schedule(headers) && headers.rollup.is_none() {
             // A new schedule replaces the previous one on its subject.
             let (header_len, body) = with_header(body, header_len, "Nats-Rollup", "sub");
+            Rewritten { header_len, body, count: None }
+        } else if origin == Origin::Publisher && self.raises_ttl(headers) {
+            // Mirrors and sources take the TTL from the header.
+            let seconds = self.ttl_min().div_ceil(SECOND).to_string();
+            let (header_len, body) = crate::proto::headers::without(body, header_len, "Nats-TTL");
+            let (header_len, body) = with_header(&body, header_len, "Nats-TTL", &seconds);
             Rewritten { header_len, body, count: None }
         } else {
             return Ok(None);
@@ -521,12 +528,18 @@ impl Stream {
         Ok(match headers.ttl.map(ttl).transpose()? {
             None => 0,
             Some(Ttl::Never) => NEVER,
-            Some(Ttl::Nanos(nanos)) => {
-                let least = self.config.subject_delete_marker_ttl.unsigned_abs();
-                let least = if self.config.max_msgs_per_subject == 1 { 0 } else { least };
-                time.saturating_add(nanos.max(least))
-            }
+            Some(Ttl::Nanos(nanos)) => time.saturating_add(nanos.max(self.ttl_min())),
         })
+    }
+
+    /// A message must outlive the delete marker before it, unless it replaces that.
+    const fn ttl_min(&self) -> u64 {
+        let marker_ttl = self.config.subject_delete_marker_ttl.unsigned_abs();
+        if self.config.max_msgs_per_subject == 1 { 0 } else { marker_ttl }
+    }
+
+    fn raises_ttl(&self, headers: &PublishHeaders<'_>) -> bool {
+        matches!(headers.ttl.map(ttl), Some(Ok(Ttl::Nanos(nanos))) if nanos < self.ttl_min())
     }
 
     /// Enforces the stream limits under `discard: new`.

@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 use storage::Pending;
 
 use super::Stream;
-use super::config::Retention;
+use super::config::{Discard, Retention};
 use super::scan::{MessageScan, Scanned, SubjectScan};
 use super::schedules::Schedules;
 use super::select::{Selected, Selection};
@@ -71,7 +71,7 @@ enum Task {
         below: u64,
         scan: MessageScan,
     },
-    /// Enforces `max_msgs_per_subject`, then `max_msgs` and `max_bytes`.
+    /// Enforces `max_msgs_per_subject`, then `max_msgs` and `max_bytes` with `discard: old`.
     Limits {
         subjects: Option<SubjectScan>,
         subject: Option<Box<[u8]>>,
@@ -208,6 +208,15 @@ impl Stream {
             return self.purge(core, b"", 0, 0);
         }
         self.start(core, Task::Interest { scan: MessageScan::new(filters, u64::MAX) });
+    }
+
+    /// Removes what the consumers had acknowledged before the stream got interest retention.
+    pub(super) fn release_acknowledged(&mut self, core: &mut Core) {
+        core.charge(self.consumers.len());
+        let filters: BTreeSet<_> = self.consumers.iter().flat_map(|it| &it.filters).collect();
+        let covers_all = self.consumers.iter().any(|it| it.filters.is_empty());
+        let filters = filters.into_iter().filter(|_| !covers_all).cloned().collect();
+        self.release_matching(core, filters);
     }
 
     /// Positions a new consumer according to its deliver policy, then persists it.
@@ -426,7 +435,7 @@ impl Stream {
     ) -> Result<bool, Pending> {
         match scan.step(&self.messages)? {
             Scanned::Message(meta) => {
-                self.tasks.purged += u64::from(self.take(core, meta.seq).is_some());
+                self.tasks.purged += u64::from(self.take_purged(core, meta.seq));
             }
             Scanned::Paused => {}
             Scanned::Done => {
@@ -511,7 +520,8 @@ impl Stream {
                     ControlFlow::Continue(())
                 })
             })?;
-        } else if self.is_over_limits(0, 0)
+        } else if self.config.discard == Discard::Old
+            && self.is_over_limits(0, 0)
             && let Some(first) = self.messages.next_from(self.messages.first_seq())?
         {
             self.take(core, first.seq);

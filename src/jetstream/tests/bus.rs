@@ -15,6 +15,8 @@ pub(crate) struct TestBus {
     /// Subjects with a subscriber, besides `in.>`, and those that are new.
     interest: BTreeSet<String>,
     new_interest: Vec<String>,
+    /// Subjects whose subscriber has left, also under `in.`.
+    gone: BTreeSet<String>,
     generation: u64,
     pub(super) subscriptions: Vec<Option<(Box<[u8]>, u32)>>,
     /// The highest sequence that a client was sent.
@@ -26,7 +28,7 @@ pub(crate) struct TestBus {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Sent {
     pub(crate) subject: String,
-    reply: String,
+    pub(crate) reply: String,
     pub(crate) body: String,
 }
 
@@ -48,6 +50,7 @@ impl TestBus {
 
     pub(crate) fn remove_interest(&mut self, subject: &str) {
         self.interest.remove(subject);
+        self.gone.insert(subject.to_owned());
         self.generation += 1;
     }
 }
@@ -63,7 +66,10 @@ impl MessageBus for TestBus {
     }
 
     fn has_interest(&mut self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
-        subject.starts_with(b"in.") || subject.starts_with(b"$JS.EVENT.ADVISORY.CONSUMER.MAX_")
+        let is_gone = self.gone.contains(&*String::from_utf8_lossy(subject));
+        (subject.starts_with(b"in.") && !is_gone)
+            || subject.starts_with(b"$JS.EVENT.ADVISORY.CONSUMER.MAX_")
+            || self.interest.contains(&*String::from_utf8_lossy(subject))
     }
 
     fn has_literal_interest(&self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {

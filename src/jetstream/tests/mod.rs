@@ -3,12 +3,14 @@
 mod bus;
 mod consumers;
 mod crashes;
+mod flow_control;
 mod full_disk;
 mod model;
 pub(super) mod process;
 mod quotas;
 mod redelivery;
 mod tasks;
+mod updates;
 mod visibility;
 
 use std::time::Duration;

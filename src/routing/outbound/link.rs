@@ -15,7 +15,7 @@ use ring::{
 
 use crate::auth::permissions::Guard;
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::base::subject::SharedName;
+use crate::base::subject::{Name, SharedName};
 use crate::transport::Transport;
 
 use super::account_queues::AccountQueues;
@@ -235,10 +235,22 @@ pub struct LeafLink {
     pub cluster_name: Option<SharedName>,
     /// Whether the remote is a hub. Every member of our cluster has its own connection to it.
     pub is_hub: bool,
+    /// The cluster name that a hub has advertised, if any.
+    pub hub_cluster: Option<SharedName>,
     /// Subject filters that must not be sent to the remote.
     pub denied: Vec<String>,
     /// The remote's `max_payload`, if it advertised one.
     pub max_payload: Option<u32>,
+}
+
+impl LeafLink {
+    /// Whether the remote is a hub that may be in the hub cluster `name`. A server without a
+    /// cluster name may be in any: nats-server does not advertise a generated one.
+    #[must_use]
+    pub fn may_belong_to_hub(&self, name: Option<&Name>) -> bool {
+        let names = name.zip(self.hub_cluster.as_deref());
+        self.cluster_name.is_none() && names.is_none_or(|(one, other)| one == other)
+    }
 }
 
 /// The socket, output queues and flow control state of one connection.

@@ -132,13 +132,15 @@ pub enum Origin<'a> {
         slot: ConnSlot,
         /// Its origin cluster; `None` for a hub.
         cluster: Option<&'a Name>,
-        /// The queue groups to serve, separated by spaces.
-        groups: &'a [u8],
+        /// The queue groups to serve, separated by spaces; `None` for all.
+        groups: Option<&'a [u8]>,
     },
     /// A hub of this shard, whose request a service import has republished in another account.
     HubRequest {
         /// Its link's slot.
         slot: ConnSlot,
+        /// The name of its cluster, if it has one.
+        hub: Option<&'a Name>,
     },
     /// A gateway. The message is not forwarded to other gateways.
     Gateway {
@@ -186,10 +188,20 @@ impl<'a> Origin<'a> {
             Self::Route { leaf_cluster, .. } => Provenance::Route(leaf_cluster),
             Self::Leaf { cluster: Some(cluster), .. } => Provenance::Leaf(cluster),
             Self::Leaf { cluster: None, .. } => Provenance::Hub,
-            Self::HubRequest { .. } => Provenance::HubRequest,
+            Self::HubRequest { hub, .. } => Provenance::HubRequest(hub),
             Self::Gateway { .. } => Provenance::Gateway,
             Self::Shard { provenance, .. } => provenance,
         }
+    }
+
+    /// The origin after a mapping has changed the subject. A leaf node has chosen its queue groups
+    /// for the old subject, and has served none of the new one.
+    #[must_use]
+    pub const fn after_mapping(mut self) -> Self {
+        if let Self::Leaf { groups, .. } = &mut self {
+            *groups = None;
+        }
+        self
     }
 
     /// Whether plain subscriptions get the message, too.
@@ -220,7 +232,7 @@ impl<'a> Origin<'a> {
     const fn may_leave(&self) -> bool {
         !matches!(
             self.provenance(),
-            Provenance::Route(_) | Provenance::Hub | Provenance::HubRequest
+            Provenance::Route(_) | Provenance::Hub | Provenance::HubRequest(_)
         )
     }
 
@@ -240,7 +252,7 @@ impl<'a> Origin<'a> {
     #[must_use]
     pub const fn client(&self) -> Option<ConnSlot> {
         match self {
-            Self::Client { slot, .. } | Self::Leaf { slot, .. } | Self::HubRequest { slot } => {
+            Self::Client { slot, .. } | Self::Leaf { slot, .. } | Self::HubRequest { slot, .. } => {
                 Some(*slot)
             }
             Self::Route { .. } | Self::Gateway { .. } | Self::Shard { .. } | Self::Internal => None,

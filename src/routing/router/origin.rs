@@ -36,8 +36,9 @@ pub enum Provenance<'a> {
     Leaf(&'a Name),
     /// From a hub, which sends it to each member of this server's cluster.
     Hub,
-    /// From a hub, through a service import. Each member imports it for its own subscribers.
-    HubRequest,
+    /// From a hub, through a service import. Each member imports it for its own subscribers. It has
+    /// the name of the hub's cluster, if that is known.
+    HubRequest(Option<&'a Name>),
     /// Over a gateway.
     Gateway,
 }
@@ -49,7 +50,7 @@ impl<'a> Provenance<'a> {
         match self {
             Self::Route(cluster) => cluster,
             Self::Leaf(cluster) => Some(cluster),
-            Self::Local | Self::Hub | Self::HubRequest | Self::Gateway => None,
+            Self::Local | Self::Hub | Self::HubRequest(_) | Self::Gateway => None,
         }
     }
 
@@ -62,15 +63,15 @@ impl<'a> Provenance<'a> {
     /// A tag and a cluster name, possibly empty, for a mailbox.
     #[must_use]
     pub fn encode(self) -> (u8, &'a [u8]) {
-        let tag = match self {
-            Self::Local => 0,
-            Self::Route(_) => 1,
-            Self::Leaf(_) => 2,
-            Self::Hub => 3,
-            Self::Gateway => 4,
-            Self::HubRequest => 5,
+        let (tag, cluster) = match self {
+            Self::Local => (0, None),
+            Self::Route(cluster) => (1, cluster),
+            Self::Leaf(cluster) => (2, Some(cluster)),
+            Self::Hub => (3, None),
+            Self::Gateway => (4, None),
+            Self::HubRequest(hub) => (5, hub),
         };
-        (tag, self.leaf_cluster().map(Name::as_bytes).unwrap_or_default())
+        (tag, cluster.map(Name::as_bytes).unwrap_or_default())
     }
 
     /// The inverse of [`encode`](Self::encode).
@@ -87,7 +88,7 @@ impl<'a> Provenance<'a> {
             2 => Self::Leaf(name()),
             3 => Self::Hub,
             4 => Self::Gateway,
-            5 => Self::HubRequest,
+            5 => Self::HubRequest((!cluster.is_empty()).then(name)),
             _ => unreachable!("{tag} is not a provenance"),
         }
     }

@@ -14,7 +14,7 @@ use crate::routing::outbound::{
 use crate::routing::sublist::{Chosen, Eligible, Importer, Member, Owner, Subscription};
 
 use super::local_subjects::{is_stored_here, stays_in_cluster};
-use super::origin::Excluded;
+use super::origin::{Excluded, Provenance};
 use super::shadows::Shadows;
 use super::{
     Delivered, Directory, Message, Offer, RecipientLoad, Refusal, RemoteTarget, RemoteTargets,
@@ -609,6 +609,12 @@ pub(super) fn may_go_to_leaf(
     };
     let Some(leaf) = &link.leaf else { return false };
     if message.origin.excluded() == Some(slot) || excluded.contains(leaf.cluster) {
+        return false;
+    }
+    // The hub's own imports could send the request here again, without end.
+    if let Provenance::HubRequest(hub) = message.origin.provenance()
+        && leaf.may_belong_to_hub(hub)
+    {
         return false;
     }
     // The limit excludes the CRLF.

@@ -45,10 +45,11 @@ impl Allowed {
     fn of(origin: &Origin<'_>, name: &[u8], skips_routes: bool) -> Self {
         let leaves = !skips_routes && (origin.may_leave() || origin.is_redirected());
         let (here, shards, routes, shard_routes) = match *origin {
-            Origin::Client { .. } | Origin::HubRequest { .. } | Origin::Internal => {
-                (true, true, leaves, leaves)
-            }
-            Origin::Leaf { groups, .. } | Origin::Gateway { groups } => {
+            Origin::Client { .. }
+            | Origin::Leaf { groups: None, .. }
+            | Origin::HubRequest { .. }
+            | Origin::Internal => (true, true, leaves, leaves),
+            Origin::Leaf { groups: Some(groups), .. } | Origin::Gateway { groups } => {
                 let named = is_named(groups, name);
                 (named, named, named && leaves, named && leaves)
             }

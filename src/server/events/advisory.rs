@@ -28,6 +28,13 @@ pub(super) struct Disconnected<'a> {
     reason: &'a str,
 }
 
+/// A leaf node has joined a supercluster. nats-server then tracks the account's interest exactly.
+#[derive(Debug, Serialize)]
+pub(super) struct LeafConnected<'a> {
+    pub(super) server: ServerInfo<'a>,
+    pub(super) acc: &'a str,
+}
+
 /// Client information, in nats-server's field order.
 #[derive(Debug, Serialize)]
 struct Client<'a> {

@@ -32,6 +32,8 @@ pub struct ServerMetadata {
     pub domain: String,
     /// Whether JetStream is enabled.
     pub jetstream: bool,
+    /// Whether it has gateways.
+    pub has_gateways: bool,
     /// `server_tags`.
     pub tags: Vec<String>,
     /// `server_metadata`.

@@ -56,6 +56,8 @@ pub(super) enum Purpose {
     AccountStats(EncodedReply),
     /// Respond with the `account_detail` field.
     AccountDetail(EncodedReply),
+    /// Respond with the JetStream statistics of one account.
+    AccountJetStream { reply: EncodedReply, name: Box<str> },
     /// Respond to a resolver request, if it has a reply subject.
     Claims(Option<ReplyTo>),
     /// Publish a resolver pack request.

@@ -227,7 +227,7 @@ impl Events {
             Topic::Subscribers => self.count_here(&request::read(&options)?, &reply.subject, out),
             Topic::Account(topic) => {
                 let name = topic::token(&message.subject, ACCOUNT_TOKEN).unwrap_or_default();
-                self.query_account(now, topic, name, reply, options, out);
+                self.query_account(topic, name, reply, options, out);
             }
             Topic::Identity
             | Topic::AllSubscribers
@@ -272,7 +272,6 @@ impl Events {
     /// Starts a query about one account, which may not exist.
     fn query_account(
         &mut self,
-        now: Time,
         topic: AccountTopic,
         name: &str,
         reply: EncodedReply,
@@ -295,8 +294,9 @@ impl Events {
                 self.query_monitor(Body::Leafz, options, reply, out);
             }
             (AccountTopic::JetStream, _) => {
-                let text = "jetstream not enabled".into();
-                self.respond_error(now, &reply.subject, INTERNAL_ERROR, text, out);
+                request::set(&mut options, "account", name);
+                let purpose = Purpose::AccountJetStream { reply, name: name.into() };
+                self.queries.submit(Query::Body { body: Body::Jsz, options }, purpose, out);
             }
             (AccountTopic::Info, _) => {
                 request::set(&mut options, "account", name);
@@ -397,8 +397,12 @@ impl Events {
             (Purpose::AccountDetail(reply), QueryResult::Body(Ok(list))) => {
                 self.respond_encoded(now, &reply, &list.get("account_detail"), out);
             }
+            (Purpose::AccountJetStream { reply, name }, QueryResult::Body(Ok(jsz))) => {
+                self.respond_account_jsz(now, &reply, &name, &jsz, out);
+            }
             (
                 Purpose::Data(reply)
+                | Purpose::AccountJetStream { reply, .. }
                 | Purpose::Health { reply, .. }
                 | Purpose::AccountStats(reply)
                 | Purpose::AccountDetail(reply),
@@ -423,6 +427,26 @@ impl Events {
                 | QueryResult::Nothing,
             ) => {}
         }
+    }
+
+    /// Responds with the only account in a `/jsz` response.
+    fn respond_account_jsz(
+        &mut self,
+        now: Time,
+        reply: &EncodedReply,
+        name: &str,
+        jsz: &Value,
+        out: &mut Vec<Action>,
+    ) {
+        let text = match jsz["account_details"].get(0) {
+            Some(detail) => return self.respond_encoded(now, reply, detail, out),
+            None if jsz["disabled"] == true => "jetstream not enabled".into(),
+            None if self.accounts.find(name.as_bytes()).is_none() => {
+                format!("account {name:?} not found")
+            }
+            None => format!("account {name:?} not jetstream enabled"),
+        };
+        self.respond_error(now, &reply.subject, INTERNAL_ERROR, text, out);
     }
 
     /// Responds with the outcome of a command.
@@ -476,6 +500,7 @@ impl Events {
             | Purpose::ResolverSync
             | Purpose::AccountStats(_)
             | Purpose::AccountDetail(_)
+            | Purpose::AccountJetStream { .. }
             | Purpose::Subscribers(_) => {}
         }
     }

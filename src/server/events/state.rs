@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use ring::Time;
 
-use super::advisory::{Connected, Disconnected};
+use super::advisory::{Connected, Disconnected, LeafConnected};
 use super::connection_count::{CONNECTION_COUNT, ConnectionCount};
 use super::event::{Action, Event, Query, ServerMetadata, Statistics};
 use super::peers::Peers;
@@ -22,7 +22,7 @@ use super::topic::{self, ClaimsTopic, SCOPE_OF_ACCOUNTS, Topic};
 use crate::auth::account::Accounts;
 use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
-use crate::base::report::AccountReport;
+use crate::base::report::{AccountReport, ConnectionKind};
 use crate::server::monitor::AccountStats;
 use crate::shard::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, Scope};
 
@@ -363,6 +363,13 @@ impl Events {
             json(&Disconnected::new(client, id, time(at), server))
         };
         publish_as(Principal::Server, subject.as_bytes(), body, out);
+        let is_new_leaf =
+            matches!(change, ClientChange::Connected) && client.kind == ConnectionKind::Leafnode;
+        if is_new_leaf && self.stamper.server.has_gateways {
+            let event = LeafConnected { server: self.stamper.stamp(now), acc: &client.account };
+            let subject = of_account("LEAFNODE.CONNECT");
+            publish_as(Principal::Server, subject.as_bytes(), json(&event), out);
+        }
     }
 
     /// A unique event id.

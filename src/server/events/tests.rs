@@ -30,6 +30,7 @@ impl World {
         accounts.add("A", false);
         accounts.add("B", false);
         let server = ServerMetadata {
+            has_gateways: false,
             jetstream: false,
             id: "NX".into(),
             name: "X".into(),

@@ -6,6 +6,8 @@ use jiff::Timestamp;
 use ring::Time;
 use serde::{Serialize, Serializer};
 
+pub(super) use crate::base::duration::show as duration;
+
 /// JSON indented by two spaces, with HTML metacharacters escaped.
 pub(super) fn json(value: &impl Serialize) -> String {
     escape_html(&serde_json::to_string_pretty(value).expect(SERIALIZABLE))
@@ -60,37 +62,6 @@ pub(super) fn uptime(span: Duration) -> String {
         format!("{minutes}m{}s", seconds % 60)
     } else {
         format!("{seconds}s")
-    }
-}
-
-/// A duration in Go's form: `1m2.5s`, `1.5ms`, `424µs`.
-pub(super) fn duration(span: Duration) -> String {
-    let nanos = span.as_nanos();
-    let fraction = |unit: u128, digits: usize, name: &str| {
-        let text = format!("{}.{:0digits$}", nanos / unit, nanos % unit);
-        format!("{}{name}", text.trim_end_matches('0').trim_end_matches('.'))
-    };
-    match nanos {
-        0 => "0s".into(),
-        1..1_000 => format!("{nanos}ns"),
-        1_000..1_000_000 => fraction(1_000, 3, "µs"),
-        1_000_000..1_000_000_000 => fraction(1_000_000, 6, "ms"),
-        _ => whole_minutes(span.as_secs(), &fraction),
-    }
-}
-
-/// Formats a duration of at least one second as hours, minutes and fractional seconds.
-fn whole_minutes(seconds: u64, fraction: &impl Fn(u128, usize, &str) -> String) -> String {
-    let all = fraction(1_000_000_000, 9, "");
-    let tail = all.split_once('.').map_or_else(String::new, |(_, digits)| format!(".{digits}"));
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
-    let rest = format!("{}{tail}s", seconds % 60);
-    if hours > 0 {
-        format!("{hours}h{minutes}m{rest}")
-    } else if minutes > 0 {
-        format!("{minutes}m{rest}")
-    } else {
-        rest
     }
 }
 
@@ -149,20 +120,6 @@ pub(super) const fn is_false(value: &bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn duration_matches_go_format() {
-        let check = |nanos, text: &str| assert_eq!(duration(Duration::from_nanos(nanos)), text);
-        check(0, "0s");
-        check(1, "1ns");
-        check(424_000, "424µs");
-        check(1_100, "1.1µs");
-        check(1_500_000, "1.5ms");
-        check(1_000_000_000, "1s");
-        check(1_000_000_001, "1.000000001s");
-        check(62_500_000_000, "1m2.5s");
-        check(3_600_000_000_000, "1h0m0s");
-    }
 
     #[test]
     fn uptime_omits_only_leading_zero_units() {

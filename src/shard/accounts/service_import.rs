@@ -11,7 +11,7 @@ use super::responses::ImportedRequest;
 use crate::auth::account::imports::{ResponsePolicy, ServiceImport};
 use crate::auth::permissions::{Principal, namespace};
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::base::subject::{self, Subject, SubjectBuf};
+use crate::base::subject::{self, Name, Subject, SubjectBuf};
 use crate::conn;
 use crate::proto::encode::Violation;
 use crate::proto::headers;
@@ -58,6 +58,10 @@ impl Engine {
                 }
                 let Some(wanted) = service.request(&subject) else { continue };
                 let Some(exporter) = accounts.find(service.exporter.as_bytes()) else { continue };
+                // An account that imports its own service has this request already.
+                if exporter == account && account != message.account && wanted == subject {
+                    continue;
+                }
                 used.push(service);
                 if !self.stays_within_imports(
                     account,
@@ -179,6 +183,9 @@ impl Engine {
         // A subscriber in the client's own account also counts as a responder.
         let needs_responder =
             wants_responders && !self.router.has_interest(message.account, message.subject);
+        let hub = slot.and_then(|slot| self.links.at(slot)?.leaf.as_ref()?.hub_cluster.clone());
+        let origin =
+            slot.map_or(Origin::Internal, |it| origin_in_exporter(it, message, hub.as_deref()));
         let forwarded = Message {
             account: exporter,
             subject,
@@ -186,7 +193,7 @@ impl Engine {
             header_len: Some(header_len),
             body: &body,
             block: None,
-            origin: slot.map_or(Origin::Internal, |slot| origin_in_exporter(slot, message)),
+            origin,
             principal: if slot.is_some() { Principal::User } else { message.principal },
             traced,
         };
@@ -202,9 +209,13 @@ impl Engine {
 
 /// The origin of a request in the exporting account. A hub sends its request to every member of
 /// this cluster, so it must not cross routes there either.
-fn origin_in_exporter(slot: ConnSlot, request: &Message<'_>) -> Origin<'static> {
+fn origin_in_exporter<'a>(
+    slot: ConnSlot,
+    request: &Message<'_>,
+    hub: Option<&'a Name>,
+) -> Origin<'a> {
     if request.origin.provenance() == Provenance::Hub {
-        Origin::HubRequest { slot }
+        Origin::HubRequest { slot, hub }
     } else {
         Origin::Client { slot, echo: true }
     }

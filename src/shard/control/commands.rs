@@ -25,6 +25,7 @@ impl Engine {
                 self.set_options(options, recheck, announce);
             }
             ShardCommand::StopAccepting(on_closed) => self.accepting.stop(on_closed),
+            ShardCommand::StartJetStream(open) => self.enable_jetstream(open),
             ShardCommand::ResignJetStream => self.resign_jetstream(),
             ShardCommand::StopJetStream(done) => self.stop_jetstream(done),
             ShardCommand::JetStreamPeers(peers) => self.set_jetstream_peers(peers),

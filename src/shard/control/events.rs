@@ -126,7 +126,11 @@ impl Engine {
     pub(crate) fn note_leaf_connected(&mut self, slot: ConnSlot) {
         let Some(account) = self.sessions.get(slot).map(|leaf| leaf.account) else { return };
         self.note_account(account);
-        if self.event_interest(account).connects {
+        let subject =
+            format!("$SYS.ACCOUNT.{}.LEAFNODE.CONNECT", self.options.accounts.name(account));
+        if self.event_interest(account).connects
+            || self.router.has_interest(AccountId::SYSTEM, subject.as_bytes())
+        {
             self.push_client_event(slot, ClientChange::Connected, None);
         }
     }

@@ -16,6 +16,7 @@ use crate::conn::route::RouteCommand;
 use crate::conn::{self, EngineOptions};
 use crate::jetstream::Peers;
 use crate::routing::router::Router;
+use crate::shard::jetstream::host::JetStreamOpener;
 use crate::shard::scheduling::backpressure;
 use crate::shard::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand};
 
@@ -102,6 +103,8 @@ pub enum ShardCommand {
     Internal(InternalCommand),
     /// Stops accepting, and calls back once the client listener is closed.
     StopAccepting(Box<dyn FnOnce() + Send>),
+    /// Starts JetStream, which a reload has enabled.
+    StartJetStream(JetStreamOpener),
     /// Hands JetStream's leaderships to other servers.
     ResignJetStream,
     /// Does the same, then terminates pending pull requests, and calls back.

@@ -22,9 +22,9 @@ use crate::base::work;
 use crate::jetstream::{JetStream, MessageBus, Peers, PublishOutcome, SharedState};
 use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_CRLF};
-use crate::shard::Engine;
 use crate::shard::scheduling::full_routes::FullRoutes;
 use crate::shard::subscriptions::cluster_barrier::BarrierWaiter;
+use crate::shard::{Engine, ShardEvent};
 
 /// JetStream and its input queues.
 #[derive(Default)]
@@ -42,7 +42,12 @@ pub(crate) struct JetStreamHost {
     /// The shards that have not passed each fence yet.
     fences: BTreeMap<u32, usize>,
     phase: Phase,
+    /// Kept for a JetStream that a reload starts.
+    registered_pool: Option<ring::RegisteredPool>,
 }
+
+/// Recovers a shard's store on its thread, given the cluster name and the time.
+pub type JetStreamOpener = Box<dyn FnOnce(&str, Time) -> JetStream + Send>;
 
 /// The life cycle of a shard's JetStream.
 #[derive(Default)]
@@ -98,6 +103,7 @@ impl JetStreamHost {
         if let Some(jetstream) = &mut self.jetstream {
             jetstream.set_registered_pool(pool);
         }
+        self.registered_pool = Some(pool.clone());
     }
 
     /// JetStream's next timer.
@@ -174,6 +180,15 @@ impl Engine {
             self.jetstream_host.inbox = Inbox::new(options.inbox_limits);
         }
         self.update_jetstream_accounts();
+    }
+
+    /// Starts JetStream on a running shard, after the options that enable it.
+    pub(crate) fn enable_jetstream(&mut self, open: JetStreamOpener) {
+        let mut jetstream = open(&self.options.cluster_name, self.now);
+        if let Some(pool) = &self.jetstream_host.registered_pool {
+            jetstream.set_registered_pool(pool);
+        }
+        self.start_jetstream(jetstream);
     }
 
     /// Whether this shard's streams are loaded, and all shards know their interest.
@@ -348,6 +363,9 @@ impl Engine {
         }
         if let Some(number) = jetstream.take_fence() {
             self.start_fence(number);
+        }
+        for account in jetstream.take_missing_accounts() {
+            self.emit(ShardEvent::MissingAccount(account));
         }
         jetstream.take_ops(self.now, &mut self.ops);
         self.advance_phase(&mut jetstream);

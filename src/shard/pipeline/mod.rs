@@ -127,7 +127,9 @@ impl Engine {
         let renamed;
         let message = if let Some(subject) = &mapped {
             self.record_trace_step(message.traced, |engine| engine.mapped(subject));
-            renamed = Message { subject, ..*message };
+            let is_same = subject.as_bytes() == original_subject.as_bytes();
+            let origin = if is_same { message.origin } else { message.origin.after_mapping() };
+            renamed = Message { subject, origin, ..*message };
             &renamed
         } else {
             message

@@ -14,6 +14,7 @@ use super::operator_options::login;
 use support::certificates::Authority;
 use support::client::await_interest_all;
 use support::jwt::{Operator, jwt, key, now};
+use support::ports::Port;
 use support::{Broker, Client, Kind, Listener, eventually, on_each_kind, poll};
 
 on_each_kind! {
@@ -203,10 +204,35 @@ fn a_cache_evicts_files_by_limit_and_ttl() {
     login(&cache, accounts[2], &json!({})).unwrap();
 }
 
+/// Only the first server ever has a client of the account.
 #[test]
-fn clustered_jetstream_rejects_resolvers_that_lack_accounts() {
-    let more = "resolver { type: cache, dir: {dir} }
-        server_name: a, jetstream { store_dir: {dir} }, cluster { name: C, listen: {route} }";
-    let log = Broker::try_new(&config(&Operator::new(), more)).err().unwrap();
-    assert!(log.contains("use a resolver of the type full"), "{log}");
+fn clustered_jetstream_loads_the_accounts_of_its_streams() {
+    let tree = Operator::new();
+    let server = AccountServer::start(&tree, None);
+    let limits = json!({"limits": {"disk_storage": -1, "streams": -1, "consumer": -1, "conn": -1,
+        "subs": -1, "payload": -1, "data": -1}});
+    server.set(&tree.account, tree.account_jwt(&tree.account, "A", &limits));
+    let ports = [(); 3].map(|()| Port::reserve());
+    let routes: Vec<_> = ports.iter().map(|port| format!("nats://{}", port.address())).collect();
+    let brokers: Vec<_> = (ports.iter().zip(["a", "b", "c"]))
+        .map(|(port, name)| {
+            let more = format!(
+                "resolver: URL(http://{}/accounts)\nserver_name: {name}\n\
+                 jetstream {{ store_dir: {{dir}} }}\nhttp: \"127.0.0.1:-1\"\n\
+                 cluster {{ name: C, listen: {:?}, routes: {routes:?} }}",
+                server.address,
+                port.address()
+            );
+            start(Kind::DEFAULT, &config(&tree, &more))
+        })
+        .collect();
+    let mut client = await_login(&brokers[0], &tree.account);
+    eventually("a stream", || {
+        client.js_settled("STREAM.CREATE.S", r#"{"name":"S","num_replicas":3}"#)["error"].is_null()
+    });
+    let path = format!("/jsz?acc={}", tree.account.public_key());
+    for broker in &brokers {
+        eventually("the account is loaded", || broker.monitor(&path)["account_details"].is_array());
+        assert_eq!(broker.monitor("/jsz")["accounts"], 1);
+    }
 }

@@ -164,6 +164,37 @@ fn authorization_timeouts_close_silent_connections(kind: Kind) {
     WebSocket::connect(broker.dial(Listener::WebSocket), "").await_text("Authentication Timeout");
 }
 
+/// The short timeouts of the other tests cannot be told from the defaults without a clock. Here a
+/// connection with the longest default is the clock, and connections with long timeouts outlive it.
+#[test]
+fn long_timeouts_outlast_the_defaults() {
+    const LOGIN: &str = "authorization { user: a, password: p, timeout: 3600 }";
+    let hub = TcpListener::bind("127.0.0.1:0").unwrap();
+    let remote = url(&hub.local_addr().unwrap().to_string());
+    let clients = Broker::new(&format!("{LOGIN}\n{}", websocket("handshake_timeout: \"1h\"")));
+    let others = Broker::new(&format!(
+        "{}\nleafnodes {{ listen: {{leaf}}, compression: off, {LOGIN}\n\
+         remotes: [{{ {remote}, first_info_timeout: \"1h\" }}] }}",
+        websocket(&format!("handshake_timeout: \"1h\", {LOGIN}"))
+    ));
+    let mut upgraded = others.dial(Listener::WebSocket);
+    upgrade(&mut upgraded, "GET", "");
+    let silent = [
+        ("authorization.timeout", clients.dial(Listener::Client)),
+        ("websocket.handshake_timeout", clients.dial(Listener::WebSocket)),
+        ("websocket.authorization.timeout", upgraded),
+        ("leafnodes.authorization.timeout", others.dial(Listener::Leaf)),
+        ("first_info_timeout", hub.accept().unwrap().0),
+    ];
+    let clock = Broker::new(&websocket(""));
+    Client::new(clock.dial(Listener::WebSocket)).read_to_end();
+    for (option, mut socket) in silent {
+        socket.set_nonblocking(true).unwrap();
+        let end = socket.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert_eq!(end, Err(std::io::ErrorKind::WouldBlock), "{option}");
+    }
+}
+
 fn an_account_has_default_permissions_and_mappings(kind: Kind) {
     let config = "cluster { name: C, listen: {route} }\naccounts { A {\n\
         users: [{user: a, password: p}], default_permissions { publish { deny: secret } }\n\
@@ -369,7 +400,7 @@ fn a_backup_can_omit_consumers(kind: Kind) {
         .js_ok("CONSUMER.CREATE.S.C", json!({"stream_name": "S", "config": {"durable_name": "C"}}));
     client.request("S", "stored");
     let sid = client.subscribe("backup");
-    let request = json!({"deliver_subject": "backup", "no_consumers": true, "jsck": true});
+    let request = json!({"deliver_subject": "backup", "no_consumers": true});
     let backup = client.js_ok("STREAM.SNAPSHOT.S", request);
     let mut chunks = Vec::new();
     while chunks.last().is_none_or(|chunk: &Vec<u8>| !chunk.is_empty()) {

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use super::run::{Server, both};
-use support::{poll, send_signal};
+use support::{Broker, Kind, poll, send_signal};
 
 /// Sends `text` and a PING, then reads until the PONG or the end of the connection.
 fn exchange(stream: &mut TcpStream, text: &str) -> String {
@@ -103,4 +103,29 @@ fn a_reload_changes_imported_streams_and_mappings() {
         received(String::new(), "y", "MSG y 3 0\r\n\r\n");
         received(import("one"), "x", "MSG one.a.1 1 0\r\n\r\nMSG x 2 0\r\n\r\n");
     }
+}
+
+#[test]
+fn a_reload_enables_jetstream_unless_its_store_is_unusable() {
+    const ENABLED: &str = "jetstream { store_dir: {dir} }";
+    let mut broker = Broker::with_config(Kind::Ringmesh { shards: 2 }, ENABLED);
+    let mut client = broker.client();
+    for name in ["S", "T"] {
+        client.js_ok(&format!("STREAM.CREATE.{name}"), format!(r#"{{"name":"{name}"}}"#));
+        client.request(name, "first");
+    }
+    assert!(broker.try_reload("").is_err());
+    broker.stop();
+    broker.restart();
+
+    let mut client = broker.client();
+    let error = broker.try_reload("jetstream { store_dir: \"/dev/null/store\" }").unwrap_err();
+    assert!(error.contains("JetStream") || error.contains("storage directory"), "{error}");
+    assert!(client.has_no_responders("S"));
+    broker.reload(ENABLED);
+    for name in ["S", "T"] {
+        let ack = poll(|| Some(client.request(name, "")).filter(|it| !it.is_no_responders()));
+        assert_eq!(ack.unwrap().json()["seq"], 2);
+    }
+    client.js_ok("STREAM.CREATE.U", r#"{"name":"U"}"#);
 }

@@ -2,7 +2,12 @@
 
 use super::run::{Server, both};
 use support::client::Message;
-use support::{Client, credentials};
+use support::{Broker, Client, Kind, credentials, on_each_kind};
+
+on_each_kind! {
+    an_account_reports_its_jetstream_usage
+    a_leaf_node_is_announced_in_a_supercluster
+}
 
 const ACCOUNTS: &str = "accounts {
     SYS { users: [ { user: sys, password: sys } ] }
@@ -134,4 +139,32 @@ fn responses_and_traces_are_compressed_on_request() {
             assert_eq!(decode(&response).0, expected, "{endpoint}");
         }
     }
+}
+
+fn an_account_reports_its_jetstream_usage(kind: Kind) {
+    let accounts = ACCOUNTS.replace("APP {", "PLAIN {}\nAPP { jetstream: enabled,");
+    let broker =
+        Broker::with_config(kind, &format!("jetstream {{ store_dir: {{dir}} }}\n{accounts}"));
+    broker.login("app", "app").js_ok("STREAM.CREATE.S", r#"{"name":"S"}"#);
+    let mut system = broker.login("sys", "sys");
+    let mut jsz = |account: &str| {
+        system.request(&format!("$SYS.REQ.ACCOUNT.{account}.JSZ"), r#"{"streams":true}"#).json()
+    };
+    let data = &jsz("APP")["data"];
+    assert_eq!([&data["name"], &data["stream_detail"][0]["name"]], ["APP", "S"]);
+    assert_eq!(jsz("PLAIN")["error"]["description"], r#"account "PLAIN" not jetstream enabled"#);
+    assert_eq!(jsz("NONE")["error"]["description"], r#"account "NONE" not found"#);
+}
+
+fn a_leaf_node_is_announced_in_a_supercluster(kind: Kind) {
+    let listeners = "leafnodes { listen: {leaf}, compression: off }
+        gateway { name: G, listen: {gateway} }";
+    let broker = Broker::with_config(kind, &format!("{listeners}\n{ACCOUNTS}"));
+    let mut system = broker.login("sys", "sys");
+    system.subscribe("$SYS.ACCOUNT.*.LEAFNODE.CONNECT");
+    system.flush();
+    let _leaf = broker.leaf(&credentials("app", "app"));
+    let event = system.message();
+    assert_eq!(event.subject, "$SYS.ACCOUNT.APP.LEAFNODE.CONNECT");
+    assert_eq!(event.json()["acc"], "APP");
 }

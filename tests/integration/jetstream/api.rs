@@ -10,6 +10,7 @@
 
 use std::path::Path;
 
+use serde_json::{Value, json};
 use support::{Broker, Client, Kind, on_each_kind, root};
 
 on_each_kind! {
@@ -52,10 +53,7 @@ fn api_responses_match_nats_server(kind: Kind) {
             if subject.contains(".STREAM.CREATE.")
                 && (body.contains("\"mirror\"") || body.contains("\"sources\""))
             {
-                // Copying races with the response.
-                for response in found.iter_mut().chain(&mut expected) {
-                    response.truncate(response.find("\"state\":").unwrap_or(response.len()));
-                }
+                found.iter_mut().chain(&mut expected).for_each(drop_copy_progress);
             }
             if found != expected && !request.is_barrier {
                 let request = format!("{kind}: {name}:{number}: {subject} {body}");
@@ -209,20 +207,25 @@ fn acknowledged_writes_survive_a_kill() {
     }
 }
 
-#[test]
-fn corrupt_messages_are_reported_as_lost() {
-    let body = |name: &str, seq: u64| format!("body {seq} of {name}{}", " ".repeat(100_000));
+/// Large enough for a batch of its own in a segment.
+fn body(name: &str, seq: u64) -> String {
+    format!("body {seq} of {name}{}", " ".repeat(100_000))
+}
+
+/// A server whose streams `S` and `T` have `count` messages each. Message `corrupt` of `S` is
+/// damaged.
+fn corrupt_store(count: u64, corrupt: u64) -> Broker {
     let mut broker = Broker::new("jetstream { store_dir: {dir} }");
     let mut client = broker.client();
     for name in ["S", "T"] {
         client.js_ok(&format!("STREAM.CREATE.{name}"), format!(r#"{{"name":"{name}"}}"#));
-        // Each is large enough for a batch of its own in a segment.
-        for seq in 1..=3 {
+        for seq in 1..=count {
             client.request(name, &body(name, seq));
         }
     }
     broker.stop();
-    let mut files = support::files_containing(broker.dir(), b"body 2 of S");
+    let mut files =
+        support::files_containing(broker.dir(), format!("body {corrupt} of S").as_bytes());
     files.retain(|(path, _)| path.iter().any(|it| it == "segments"));
     assert!(!files.is_empty(), "a segment has the message");
     for (path, at) in files {
@@ -231,6 +234,32 @@ fn corrupt_messages_are_reported_as_lost() {
         std::fs::write(&path, bytes).unwrap();
     }
     broker.restart();
+    broker
+}
+
+#[test]
+fn a_checked_backup_fails_at_a_corrupt_message() {
+    for jsck in [true, false] {
+        let broker = corrupt_store(5, 5);
+        let mut client = broker.client();
+        let sid = client.subscribe("backup");
+        let request = json!({"deliver_subject": "backup", "jsck": jsck});
+        // The scrubber may have dropped the message already.
+        let is_intact = client.js_ok("STREAM.SNAPSHOT.S", request)["state"]["messages"] == 5;
+        let end = loop {
+            let chunk = client.message_of(sid);
+            if chunk.payload.is_empty() {
+                break chunk.status();
+            }
+            chunk.reply.iter().for_each(|reply| client.publish(reply, ""));
+        };
+        assert_eq!(end == Some(500), jsck && is_intact, "jsck: {jsck}, status: {end:?}");
+    }
+}
+
+#[test]
+fn corrupt_messages_are_reported_as_lost() {
+    let mut broker = corrupt_store(3, 2);
     let mut client = broker.client();
     assert_eq!(client.js("STREAM.MSG.GET.S", r#"{"seq":2}"#)["error"]["err_code"], 10037);
     // The neighbours survive, also once the loss has been checkpointed.
@@ -411,6 +440,21 @@ impl Fixture {
         let payload = String::from_utf8(message.payload).unwrap();
         format!("MSG {}{reply}\n{headers}{payload}\r\n", message.subject)
     }
+}
+
+/// Removes from a new stream's info what races with its response: the progress of copying.
+fn drop_copy_progress(response: &mut String) {
+    let (head, body) = response.split_once('\n').unwrap();
+    let mut info: Value = serde_json::from_str(&body.replace(":~", ":0")).unwrap();
+    let retain = |object: &mut Value, keys: &[&str]| {
+        object.as_object_mut().unwrap().retain(|key, _| keys.contains(&&**key));
+    };
+    info.get_mut("state").into_iter().for_each(|it| retain(it, &["consumer_count"]));
+    // nats-server fills in the rest of an origin's entry when it connects.
+    info.get_mut("mirror").into_iter().for_each(|it| retain(it, &["name", "external"]));
+    let sources = info.get_mut("sources").and_then(Value::as_array_mut).into_iter().flatten();
+    sources.for_each(|it| retain(it, &["name", "external"]));
+    *response = format!("{head}\n{info}");
 }
 
 /// Sorts a stream's sources by name, since nats-server's order is arbitrary.

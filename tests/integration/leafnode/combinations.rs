@@ -8,6 +8,7 @@ on_each_kind! {
     a_hub_request_reaches_a_service_behind_a_leaf_cluster_once
     queue_permissions_do_not_disconnect_a_leaf_node
     permissions_apply_to_the_subject_before_its_mapping
+    a_mapped_message_reaches_the_queue_groups_of_its_new_subject
     loop_detection_ignores_permissions
     a_restricted_leaf_node_responds_across_a_gateway
     a_remote_may_deny_all_exports
@@ -110,6 +111,16 @@ fn permissions_apply_to_the_subject_before_its_mapping(kind: Kind) {
     let mut leaf = hub.leaf(r#""user":"l","pass":"p","name":"N""#);
     leaf.send("LMSG alias 0\r\n\r\nLMSG old 0\r\n\r\n");
     assert_eq!(here.message().subject, "new");
+}
+
+fn a_mapped_message_reaches_the_queue_groups_of_its_new_subject(kind: Kind) {
+    let hub = Broker::with_config(kind, &format!("{LISTEN}mappings {{ old: new }}"));
+    let mut worker = hub.client();
+    worker.queue_subscribe("new", "workers");
+    worker.flush();
+    let mut leaf = hub.leaf(r#""name":"N""#);
+    leaf.send("LMSG old 0\r\n\r\n");
+    assert_eq!(worker.message().subject, "new");
 }
 
 fn loop_detection_ignores_permissions(kind: Kind) {
