@@ -15,8 +15,6 @@ use super::{Address, DiskHealth};
 pub(super) enum Lane {
     /// Heartbeats, votes and acknowledgements.
     Control,
-    /// Payloads of the host.
-    Host,
     /// Log entries.
     Entries,
     /// Snapshot chunks.
@@ -24,7 +22,7 @@ pub(super) enum Lane {
 }
 
 impl Lane {
-    pub(super) const ALL: [Self; 4] = [Self::Control, Self::Host, Self::Entries, Self::Bulk];
+    pub(super) const ALL: [Self; 3] = [Self::Control, Self::Entries, Self::Bulk];
 }
 
 /// Describes the sender. A frame without fragments is a heartbeat.
@@ -126,11 +124,11 @@ impl Queue {
 
 /// The partly received message of each lane.
 #[derive(Default)]
-pub(super) struct Reassembly([Option<Vec<u8>>; 4]);
+pub(super) struct Reassembly([Option<Vec<u8>>; Lane::ALL.len()]);
 
 impl Reassembly {
     /// Appends the messages that `fragments` complete. Stops at the first malformed fragment.
-    pub(super) fn parse(&mut self, mut fragments: Bytes, messages: &mut Vec<(Lane, Bytes)>) {
+    pub(super) fn parse(&mut self, mut fragments: Bytes, messages: &mut Vec<Bytes>) {
         let frame_bytes = fragments.len();
         while fragments.len() >= FRAGMENT_HEADER_BYTES {
             let (flags, length) = (fragments.get_u8(), fragments.get_u32_le() as usize);
@@ -138,13 +136,13 @@ impl Reassembly {
                 return;
             }
             let data = fragments.split_to(length);
-            let lane = Lane::ALL[usize::from(flags & LANE)];
+            let Some(&lane) = Lane::ALL.get(usize::from(flags & LANE)) else { return };
             let partial = &mut self.0[lane as usize];
             if flags & FIRST != 0 && flags & LAST != 0 {
                 *partial = None;
                 // A small message that is retained must not pin a large frame.
                 let must_copy = lane != Lane::Control && length < frame_bytes / 4;
-                messages.push((lane, if must_copy { Bytes::copy_from_slice(&data) } else { data }));
+                messages.push(if must_copy { Bytes::copy_from_slice(&data) } else { data });
                 continue;
             }
             if flags & FIRST != 0 {
@@ -155,7 +153,7 @@ impl Reassembly {
                 message.extend_from_slice(&data);
             }
             if let Some(message) = partial.take_if(|_| flags & LAST != 0) {
-                messages.push((lane, message.into()));
+                messages.push(message.into());
             }
         }
     }
@@ -164,7 +162,6 @@ impl Reassembly {
 const fn message_bytes_max(lane: Lane) -> usize {
     match lane {
         Lane::Control | Lane::Bulk => 16 << 20,
-        Lane::Host => 128 << 20,
         // One entry holds all changes of a turn, which may include an atomic batch.
         Lane::Entries => 2 << 30,
     }

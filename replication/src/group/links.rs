@@ -36,7 +36,7 @@ struct Node {
 
 #[derive(Default)]
 struct Link {
-    queues: [Queue; 4],
+    queues: [Queue; LANES],
     reassembly: Reassembly,
     /// The last header received, and when.
     remote: Option<(Header, Time)>,
@@ -121,7 +121,7 @@ impl Links {
         let state = &mut self.nodes.entry(node).or_default().is_backlogged;
         if mem::replace(state, is_backlogged) && !is_backlogged {
             self.is_relieved = true;
-            let waiting = self.links.range(shards_of(node)).filter(|(_, link)| link.bytes(4) > 0);
+            let waiting = self.links.range(shards_of(node)).filter(|(_, link)| link.bytes(LANES) > 0);
             self.pending.extend(waiting.map(|(address, _)| *address));
         }
     }
@@ -139,14 +139,10 @@ impl Links {
     pub(super) fn send_to(&mut self, to: &Member, lane: Lane, parts: impl Iterator<Item = Bytes>) {
         let address = self.address(to);
         self.watch(address);
-        self.send(address, lane, parts);
-    }
-
-    pub(super) fn send(&mut self, to: Address, lane: Lane, parts: impl Iterator<Item = Bytes>) {
-        let queue = &mut self.links.entry(to).or_default().queues[lane as usize];
+        let queue = &mut self.links.entry(address).or_default().queues[lane as usize];
         if queue.bytes() < QUEUE_BYTES_MAX {
             queue.push(parts);
-            self.pending.insert(to);
+            self.pending.insert(address);
         }
     }
 
@@ -162,7 +158,7 @@ impl Links {
     pub(super) fn retain(&mut self, needed: &BTreeSet<Address>) {
         self.links.retain(|address, link| {
             link.is_watched &= needed.contains(address);
-            link.is_watched || link.silent_ticks < UNUSED_TICKS || link.bytes(4) > 0
+            link.is_watched || link.silent_ticks < UNUSED_TICKS || link.bytes(LANES) > 0
         });
         for address in needed {
             self.watch(*address);
@@ -174,7 +170,7 @@ impl Links {
         &mut self,
         now: Time,
         mut frame: Bytes,
-        messages: &mut Vec<(Lane, Bytes)>,
+        messages: &mut Vec<Bytes>,
     ) -> Option<Header> {
         let header = Header::parse(&mut frame)?;
         let from = header.from;
@@ -244,7 +240,7 @@ impl Links {
 
     pub(super) fn take_frames(&mut self, frames: &mut Vec<(Address, Bytes)>) {
         for address in mem::take(&mut self.pending) {
-            let lanes = if self.is_backlogged(address.node) { 2 } else { 4 };
+            let lanes = if self.is_backlogged(address.node) { 1 } else { LANES };
             let Some(link) = self.links.get_mut(&address) else { continue };
             let was_congested = link.is_congested();
             for _ in 0..FRAMES_PER_TURN {
@@ -305,6 +301,7 @@ const fn shards_of(node: NodeId) -> std::ops::RangeInclusive<Address> {
     Address { node, shard: 0 }..=Address { node, shard: u32::MAX }
 }
 
+const LANES: usize = Lane::ALL.len();
 /// An otherwise idle link sends a heartbeat every 100 ms.
 const HEARTBEAT_TICKS: u32 = 2;
 /// A link is down after 700 ms of silence.

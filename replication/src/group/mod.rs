@@ -25,7 +25,6 @@ use bytes::Bytes;
 use ring::Time;
 use storage::{Partition, PartitionId};
 
-use frame::Lane;
 use hard_state::HardState;
 use replica::Replica;
 use shard::Shard;
@@ -196,20 +195,13 @@ impl Groups {
         self.shard.links.set_backlogged(node, backlogged);
     }
 
-    /// Queues a payload of up to 128 MiB, which arrives as [`Event::Message`] unless it is lost.
-    pub fn send(&mut self, to: Address, payload: Bytes) {
-        self.shard.links.send(to, Lane::Host, [payload].into_iter());
-    }
-
     /// Handles a frame from another shard. It names its sender. Malformed input is dropped.
     pub fn handle_frame(&mut self, now: Time, frame: Bytes) {
         self.shard.now = now;
         let mut messages = Vec::new();
         let Some(header) = self.shard.links.handle_frame(now, frame, &mut messages) else { return };
-        for (lane, mut message) in messages {
-            if lane == Lane::Host {
-                self.shard.events.push_back(Event::Message(header.from, message));
-            } else if let Some(envelope) = Envelope::parse(&mut message) {
+        for mut message in messages {
+            if let Some(envelope) = Envelope::parse(&mut message) {
                 self.update(envelope.group, |replica, shard| {
                     replica.handle_message(&header, envelope, message, shard);
                 });

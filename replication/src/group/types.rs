@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 macro_rules! id {
@@ -186,8 +185,6 @@ pub enum Event {
     DataLost(GroupId),
     /// The replica has stopped for good, and needs to be replaced under a new replica id.
     Failed(GroupId, Failure),
-    /// A payload that a peer passed to [`Groups::send`](super::Groups::send).
-    Message(Address, Bytes),
 }
 
 /// Why a replica has stopped.

@@ -223,7 +223,7 @@ impl Node {
     fn take_group_events(&mut self) {
         while let Some(event) = self.shard.groups.poll_event() {
             match &mut self.metadata {
-                Some(metadata) if group_of(&event) == Some(METADATA) => {
+                Some(metadata) if group_of(&event) == METADATA => {
                     metadata.handle_event(&mut self.shard, &event)
                 }
                 Some(_) | None => self.replicas.handle_event(&mut self.shard, &event),
@@ -265,7 +265,7 @@ impl std::fmt::Debug for Node {
     }
 }
 
-fn group_of(event: &group::Event) -> Option<group::GroupId> {
+fn group_of(event: &group::Event) -> group::GroupId {
     match event {
         group::Event::Serving(group)
         | group::Event::Stopped(group)
@@ -278,8 +278,7 @@ fn group_of(event: &group::Event) -> Option<group::GroupId> {
         | group::Event::TargetReached(group)
         | group::Event::QuorumLost(group)
         | group::Event::DataLost(group)
-        | group::Event::Failed(group, _) => Some(*group),
-        group::Event::Message(..) => None,
+        | group::Event::Failed(group, _) => *group,
     }
 }
 

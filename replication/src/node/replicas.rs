@@ -115,7 +115,7 @@ impl Replicas {
                     "JetStream stream {assignment} has lost messages that no replica has"
                 );
             }
-            group::Event::Applied(_) | group::Event::Message(..) => return,
+            group::Event::Applied(_) => return,
         };
         shard.events.push(event);
     }

@@ -6,7 +6,7 @@ use storage::Entry;
 
 use super::cluster::{Cluster, id, node};
 use super::scenarios::cluster;
-use crate::group::frame::{Header, Lane, Queue};
+use crate::group::frame::{Header, Lane, Queue, Reassembly};
 use crate::group::wire::{Body, Envelope, RaftBody, Transfer};
 use crate::group::{Address, DiskHealth, Event, Failure, ReplicaId, log};
 use crate::sim::for_each_seed;
@@ -57,13 +57,18 @@ fn an_invalid_entry_stops_the_replica() {
 }
 
 #[test]
-fn host_payloads_are_fragmented_and_keep_their_order() {
-    let mut cluster = Cluster::new(0, 2, true);
-    let payloads = [Bytes::from(vec![7; 100_000]), Bytes::new(), Bytes::from_static(b"x")];
-    let [from, to] = [0, 1].map(|server| Address { node: node(server), shard: 0 });
-    payloads.iter().for_each(|payload| cluster.process(0).groups.send(to, payload.clone()));
-    cluster.run(100);
-    assert!(cluster.events == payloads.map(|payload| (1, Event::Message(from, payload))));
+fn messages_are_fragmented_and_keep_their_order() {
+    let sent = [Bytes::from(vec![7; 100_000]), Bytes::new(), Bytes::from_static(b"x")];
+    let (mut queue, mut reassembly) = (Queue::default(), Reassembly::default());
+    sent.iter().for_each(|message| queue.push([message.clone()]));
+    let mut received = Vec::new();
+    while !queue.is_empty() {
+        let mut frame = Vec::new();
+        queue.fill(Lane::Entries, &mut frame, 1000);
+        assert!(frame.len() <= 1000);
+        reassembly.parse(frame.into(), &mut received);
+    }
+    assert_eq!(received, sent);
 }
 
 /// Delivers a frame and all that follow from it, without the checks of the model.

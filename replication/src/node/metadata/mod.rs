@@ -131,8 +131,7 @@ impl Metadata {
             | group::Event::LeaderChanged(..)
             | group::Event::TargetReached(_)
             | group::Event::QuorumLost(_)
-            | group::Event::DataLost(_)
-            | group::Event::Message(..) => {}
+            | group::Event::DataLost(_) => {}
         }
     }
 
