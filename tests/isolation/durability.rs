@@ -83,15 +83,22 @@ fn a_truncated_replica_is_unhealthy_until_it_is_repaired() {
         .collect();
     (0..3).for_each(|node| cluster.stop(node));
 
-    let files =
-        support::files_containing(format!("{}/store/segments", stores[0]).as_ref(), b"x\r\n");
-    assert!(!files.is_empty(), "a segment has the messages");
-    for (path, at) in files {
-        fs::File::options().write(true).open(path).unwrap().set_len(at as u64).unwrap();
+    // The two damaged servers are a quorum, but only the third has the messages.
+    for (node, store) in stores.iter().enumerate().take(2) {
+        let files = support::files_containing(format!("{store}/store/segments").as_ref(), b"x\r\n");
+        assert!(!files.is_empty(), "a segment has the messages");
+        for (path, at) in files {
+            fs::File::options().write(true).open(path).unwrap().set_len(at as u64).unwrap();
+        }
+        cluster.restart(node);
     }
-    cluster.restart(0);
-    assert_ne!(cluster.nodes[0].monitor("/healthz")["status"], "ok");
-    (1..3).for_each(|node| cluster.restart(node));
+    // The scrubber finds the damage.
+    cluster.nodes[0].await_log("messages are lost");
+    eventually("an unhealthy replica with a leader", || {
+        cluster.nodes[0].monitor("/healthz").to_string().contains("the replica is catching up")
+    });
+    cluster.restart(2);
+    eventually("a healthy server", || cluster.nodes[0].monitor("/healthz")["status"] == "ok");
     let mut client = cluster.client(0);
     eventually("the damaged server leads", || {
         let step_down =
