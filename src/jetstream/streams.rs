@@ -305,11 +305,9 @@ impl Streams {
         std::mem::take(&mut self.core.events)
     }
 
-    /// Sets what responses report of a stream's replicas.
-    pub(crate) fn set_view(&mut self, group: u64, view: View) {
-        if let Some(slot) = self.groups.get(&group) {
-            self.streams[*slot as usize].view = view;
-        }
+    /// What responses report of a stream's replicas.
+    pub(crate) fn view_mut(&mut self, group: u64) -> Option<&mut View> {
+        Some(&mut self.streams[*self.groups.get(&group)? as usize].view)
     }
 
     /// The stream of a group.

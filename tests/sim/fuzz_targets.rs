@@ -17,6 +17,8 @@ const RUNS: u64 = 20_000;
 const JETSTREAM_RUNS: u64 = 500;
 /// Iterations for the target that starts one three times.
 const RESTART_RUNS: u64 = 100;
+/// Iterations for the target that forms a cluster for every input.
+const CLUSTER_RUNS: u64 = 60;
 const RANDOM_BYTES_MAX: usize = 300;
 
 /// Defines one test per target file.
@@ -90,11 +92,10 @@ fn smoke(name: &'static str, target: fn(&[u8])) {
     for seed in &seeds {
         target(seed);
     }
-    let starts_server =
-        name.starts_with("jetstream_") || ["backup", "replication_message"].contains(&name);
     let runs = match name {
+        "replication_message" => CLUSTER_RUNS,
+        "backup" | "jetstream_request" => JETSTREAM_RUNS,
         "stored_records" => RESTART_RUNS,
-        _ if starts_server => JETSTREAM_RUNS,
         _ => RUNS,
     };
     for run in 0..runs {

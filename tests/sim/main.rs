@@ -11,6 +11,7 @@ mod cluster;
 mod erasure;
 mod fuzz_targets;
 mod input;
+mod routing;
 mod server;
 mod standalone;
 mod streams;

@@ -121,7 +121,8 @@ impl Links {
         let state = &mut self.nodes.entry(node).or_default().is_backlogged;
         if mem::replace(state, is_backlogged) && !is_backlogged {
             self.is_relieved = true;
-            let waiting = self.links.range(shards_of(node)).filter(|(_, link)| link.bytes(LANES) > 0);
+            let waiting =
+                self.links.range(shards_of(node)).filter(|(_, link)| link.bytes(LANES) > 0);
             self.pending.extend(waiting.map(|(address, _)| *address));
         }
     }

@@ -189,7 +189,8 @@ impl JetStream {
     }
 
     fn subscribe(&mut self, bus: &mut dyn MessageBus) {
-        if self.ctx.address().shard == 0 && self.shared.serves_api() {
+        let is_stopping = self.handlers.replicas.is_stopping();
+        if self.ctx.address().shard == 0 && self.shared.serves_api() && !is_stopping {
             self.subscriptions.update(&self.ctx, bus);
         }
     }

@@ -17,7 +17,6 @@ use crate::base::api::JsOp;
 use crate::base::ids::AccountId;
 use crate::jetstream::bus::MessageBus;
 use crate::jetstream::core::Event;
-use crate::jetstream::stream::View;
 use crate::jetstream::streams::{Role, Stop};
 use crate::routing::router::Delivered;
 
@@ -61,6 +60,10 @@ impl Replicas {
         self.led.get(&group).map(|led| led.since)
     }
 
+    pub(super) const fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
     /// Why a group that this shard leads has no stream.
     pub(super) fn error_of(&self, group: GroupId) -> Option<&str> {
         self.led.get(&group)?.error.as_deref()
@@ -82,7 +85,7 @@ impl Replicas {
         }
         ctx.streams.set_full(group.0, ctx.node.is_full(group));
         self.led.insert(group, Led { since: ctx.now, is_draining: false, error });
-        self.refresh_view(group, Value::Null, ctx);
+        self.refresh_view(group, ctx);
         if ctx.node.hosted(group).is_some_and(|it| it.spec.replicas > 1) {
             announce(group, "LEADER_ELECTED", ctx, bus);
         }
@@ -92,10 +95,7 @@ impl Replicas {
     pub(super) fn set_missing_views(&self, ctx: &mut Context) {
         let missing =
             ctx.streams.iter().filter(|it| it.view.cluster.is_null()).map(|it| GroupId(it.group));
-        missing
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|it| self.refresh_view(it, Value::Null, ctx));
+        missing.collect::<Vec<_>>().into_iter().for_each(|it| self.refresh_view(it, ctx));
     }
 
     pub(super) fn on_draining(
@@ -164,6 +164,9 @@ impl Replicas {
         ctx: &mut Context,
         bus: &mut dyn MessageBus,
     ) {
+        if self.is_stopping {
+            return;
+        }
         announce(group, "QUORUM_LOST", ctx, bus);
         let definition = ctx.node.hosted(group).and_then(|it| index::decode(it));
         // A replica that is still joining has arbitrarily little.
@@ -265,20 +268,28 @@ impl Replicas {
             return ctx.respond(&message, result, bus);
         }
         if ctx.is_clustered() && request.op != JsOp::MessageGet {
-            self.refresh_view(group, from_catalog, ctx);
+            self.refresh_view(group, ctx);
+        }
+        // Other requests leave them alone, because the response may be deferred.
+        if request.op == JsOp::StreamInfo
+            && let Some(view) = ctx.streams.view_mut(group.0)
+        {
+            view.alternates = from_catalog;
         }
         ctx.serve(message, bus);
     }
 
-    pub(super) fn refresh_view(&self, group: GroupId, alternates: Value, ctx: &mut Context) {
+    pub(super) fn refresh_view(&self, group: GroupId, ctx: &mut Context) {
         let cluster = view::cluster_info(group, self.leader_since(group), ctx);
-        ctx.streams.set_view(group.0, View { cluster, alternates });
+        if let Some(view) = ctx.streams.view_mut(group.0) {
+            view.cluster = cluster;
+        }
     }
 
     /// The encoded info of a stream; empty if it is hidden.
     pub(super) fn describe(&self, group: GroupId, ctx: &mut Context) -> Result<Bytes, Outcome> {
         self.check_leader(group, 0, ctx)?;
-        self.refresh_view(group, Value::Null, ctx);
+        self.refresh_view(group, ctx);
         Ok(ctx.streams.list_entry(group.0).unwrap_or_default().into())
     }
 

@@ -145,7 +145,7 @@ fn add_details(
         report.details.get_mut(account).filter(|_| request.streams && (leads || !request.led_only))
     {
         let detail = if leads {
-            replicas.refresh_view(group, Value::Null, ctx);
+            replicas.refresh_view(group, ctx);
             ctx.streams.stream_detail(group.0, request)
         } else {
             follower_detail(assignment, request, ctx)

@@ -1,4 +1,4 @@
-//! A standalone JetStream on a simulated disk and clock, with two tenant accounts.
+//! One server's JetStream on a simulated disk and clock, with two tenant accounts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,7 +11,9 @@ use ringmesh::auth::permissions::Principal;
 use ringmesh::base::ids::{AccountId, ShardId, SubscriptionId};
 use ringmesh::base::report::Step;
 use ringmesh::base::subject;
-use ringmesh::jetstream::{JetStream, JetStreamOptions, MessageBus, PublishOutcome, SharedState};
+use ringmesh::jetstream::{
+    JetStream, JetStreamOptions, MessageBus, Peers, PublishOutcome, SharedState,
+};
 use ringmesh::routing::router::{Delivered, InterestKey, Message};
 use storage::{Directory, Store};
 
@@ -30,6 +32,8 @@ struct Bus {
     generation: u64,
     queue: VecDeque<Delivered>,
     received: Vec<Delivered>,
+    /// Replication messages for other servers.
+    outbound: Vec<Delivered>,
 }
 
 struct Subscription {
@@ -97,6 +101,10 @@ impl MessageBus for Bus {
             requester: None,
             traced: None,
         };
+        if message.account == AccountId::SYSTEM && message.subject.starts_with(b"$RM.") {
+            self.outbound.push(message);
+            return PublishOutcome::Queued;
+        }
         let is_queued = self.queue.len() < QUEUE_MAX && self.enqueue(&message);
         let is_taken = is_queued || has_client(&message.subject);
         if message.subject.starts_with(b"in.") {
@@ -135,12 +143,14 @@ pub struct Harness {
 
 impl Default for Harness {
     fn default() -> Self {
-        Self::start(SimWorld::with(SimOptions::default())).expect("an empty store")
+        Self::start(SimWorld::with(SimOptions::default()), None).expect("an empty store")
     }
 }
 
 impl Harness {
-    fn start(world: SimWorld) -> Option<Self> {
+    /// Starts a standalone server, or the cluster member with this number.
+    pub(super) fn start(world: SimWorld, member: Option<u8>) -> Option<Self> {
+        let (number, cluster) = member.map_or((0, ""), |number| (number, "c"));
         let mut accounts = Accounts::default();
         let tenants = ["A", "B"].map(|name| accounts.add(name, true));
         let accounts = Arc::new(accounts);
@@ -148,19 +158,21 @@ impl Harness {
             max_memory: 16 << 20,
             max_storage: 16 << 20,
             domain: "hub".into(),
-            server_name: "fuzz".into(),
+            server_name: format!("n{number}"),
+            is_replicated: member.is_some(),
+            max_outstanding_catchup: 1 << 20,
             ..JetStreamOptions::default()
         });
-        let mut ring = world.ring_at([10, 0, 0, 1].into());
+        let mut ring = world.ring_at([10, 0, 0, 1 + number].into());
         let (seed, now) = (ring.random_seed(), ring.now());
         let settings = storage::Options::tiny("store".into(), seed);
         let directory = Directory::open(Arc::new(ring.disk()), settings, 1).ok()?;
         let store = Store::open(&directory, 0, now).ok()?;
         let shard = (SharedState::new(1, seed), ShardId::FIRST);
         let mut jetstream =
-            JetStream::open(Arc::clone(&options), shard, store, "", (seed, now)).ok()?;
+            JetStream::open(Arc::clone(&options), shard, store, cluster, (seed, now)).ok()?;
         let mut bus = Bus::default();
-        jetstream.configure(&options, &accounts, "", &mut bus);
+        jetstream.configure(&options, &accounts, cluster, &mut bus);
         let mut harness = Self { tenants, world, ring, jetstream, bus, in_flight: 0 };
         harness.advance(Duration::ZERO);
         Some(harness)
@@ -179,13 +191,37 @@ impl Harness {
     pub fn restart_damaged(self, damage: impl Iterator<Item = Damage>) -> Option<Self> {
         self.ring.kill();
         damage.for_each(|it| it.apply(&self.ring.disk()));
-        Self::start(self.world)
+        Self::start(self.world, None)
     }
 
     /// Handles a packet from another server.
     pub fn receive_packet(&mut self, packet: &[u8]) {
         self.jetstream.handle_packet(&packet.to_vec().into());
-        self.advance(Duration::ZERO);
+    }
+
+    /// Reports the names of the connected members.
+    pub fn set_peers(&mut self, members: impl Iterator<Item = String>) {
+        let peers = Peers { members: members.collect(), ..Peers::default() };
+        self.jetstream.set_peers(peers, &mut self.bus);
+    }
+
+    /// Stops serving, as a shutdown does.
+    pub fn stop(&mut self) {
+        self.jetstream.stop(&mut self.bus);
+    }
+
+    /// Whether JetStream subscribes to a subject.
+    #[must_use]
+    pub fn is_subscribed(&self, account: AccountId, subject: &[u8]) -> bool {
+        !self.bus.subscribers(account, subject).is_empty()
+    }
+
+    pub(super) fn take_outbound(&mut self) -> Vec<Delivered> {
+        std::mem::take(&mut self.bus.outbound)
+    }
+
+    pub(super) fn take_received(&mut self) -> Vec<Delivered> {
+        std::mem::take(&mut self.bus.received)
     }
 
     /// Publishes a message. Returns what clients receive under `in.` until JetStream is idle.
@@ -236,11 +272,11 @@ impl Harness {
             }
             self.world.advance(Duration::from_millis(1));
         }
-        std::mem::take(&mut self.bus.received)
+        self.take_received()
     }
 
     /// Returns whether JetStream is idle.
-    fn turn(&mut self) -> bool {
+    pub(super) fn turn(&mut self) -> bool {
         let Self { ring, jetstream, bus, in_flight, .. } = self;
         jetstream.begin_turn(ring.now());
         jetstream.poll(bus);

@@ -2,6 +2,7 @@
 
 pub mod damage;
 pub mod jetstream;
+pub mod members;
 
 use std::fmt::Debug;
 
