@@ -142,6 +142,21 @@ pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[Repl
     voters.len() > 2 && 2 * catalog.servers().filter(is_lost).count() >= voters.len()
 }
 
+/// Whether this server has the latest metadata that is left: every member is back, either intact or
+/// with an empty disk, and none has a later log. Waiting cannot recover more.
+pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog) -> bool {
+    let own = peers.own();
+    let history = |heartbeat: &Heartbeat| heartbeat.membership.map(|it| (it.cluster, it.epoch));
+    let members = || peers.online().filter(|peer| history(peer) == history(own));
+    let is_back = |server: &Server| match peers.heartbeat(server.id) {
+        Some(peer) => peer.membership.is_some_and(|it| it.metadata == server.metadata),
+        None => members().any(|peer| peer.profile.name == server.profile.name),
+    };
+    peers.topology().absent == 0
+        && catalog.servers().all(is_back)
+        && members().all(|peer| (peer.progress.last, peer.node) < (own.progress.last, own.node))
+}
+
 fn rank(heartbeat: &Heartbeat) -> Option<(Phase, Reverse<u64>)> {
     let phase = heartbeat.phase.filter(|phase| *phase != Phase::Dissolved)?;
     Some((phase, Reverse(heartbeat.membership?.cluster)))

@@ -74,6 +74,8 @@ pub(crate) struct Heartbeat {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
     pub(crate) applied: u64,
+    /// The term and the index of the last entry of its metadata replica.
+    pub(crate) last: (u64, u64),
     pub(crate) store_bytes: u64,
     pub(crate) memory_bytes: u64,
 }

@@ -2,7 +2,8 @@
 //!
 //! While an assignment has lost replicas, the controller probes the others. If their configuration
 //! still allows a quorum, it leaves the group alone. Otherwise it starts a new epoch from the best
-//! survivor, provided that this loses nothing, the group is volatile, or an operator has agreed.
+//! survivor, provided that this loses nothing, the group is volatile, the lost replicas were wiped,
+//! or an operator has agreed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -216,7 +217,10 @@ fn judge(
         is_lossless =
             is_intact(&survivor) && halves.all(|voters| 2 * intact(voters) >= voters.len());
     }
-    match is_lossless || may_lose {
+    // A damaged replica may have writes that forcing would delete. A wiped one has none.
+    let has_all_that_is_left =
+        replicas.iter().all(|it| it.loss.is_none_or(|loss| loss == Loss::Wiped));
+    match is_lossless || may_lose || has_all_that_is_left {
         true => Verdict::Force { survivor, is_lossless },
         false => Verdict::Blocked,
     }

@@ -94,6 +94,7 @@ impl Metadata {
             let is_alone = it.members.len() == 1 && shard.disk_health() != DiskHealth::Failed;
             it.applied >= if is_alone { it.last_index } else { it.commit }
         });
+        let last = status.as_ref().map_or((0, 0), |it| (it.last_term, it.last_index));
         let has_state = applied > 0 || status.as_ref().is_some_and(|it| it.role != Role::Joining);
         let phase = if identity.is_bound { Phase::Used } else { self.feed.header.phase };
         let Usage { store_bytes, memory_bytes, .. } = self.usage;
@@ -109,7 +110,7 @@ impl Metadata {
             servers: self.feed.servers.values().filter(|it| it.state.is_member()).count(),
             is_current: self.is_registered(shard) && shard.view.leader.is_some(),
             is_writable: shard.is_writable(),
-            progress: Progress { applied, store_bytes, memory_bytes },
+            progress: Progress { applied, last, store_bytes, memory_bytes },
         };
         if self.peers.set_own(heartbeat) {
             self.next_heartbeat = shard.now;
@@ -154,7 +155,14 @@ impl Metadata {
             tracing::warn!("JetStream continues from this server: the other has lost its metadata");
             self.stop_leading(shard);
             self.seat.rescue(shard);
+        } else if self.must_recover(shard) {
+            tracing::error!(
+                "JetStream continues from this server's metadata: a majority of the servers is \
+                 back with empty disks. The latest changes may be lost"
+            );
+            self.seat.rescue(shard);
         } else {
+            self.warn_of_absent_servers(shard);
             return self.warn_of_conflict();
         }
         self.is_dirty = true;
@@ -184,6 +192,29 @@ impl Metadata {
         })
     }
 
+    fn must_recover(&self, shard: &Shard) -> bool {
+        self.has_replayed
+            && self.table.is_loaded()
+            && self.has_lost_majority(shard)
+            && bootstrap::is_best_survivor(&self.peers, self.table.catalog())
+    }
+
+    fn warn_of_absent_servers(&mut self, shard: &Shard) {
+        let topology = self.peers.topology();
+        let is_waiting = topology.absent > 0
+            && !topology.inhibited
+            && !self.has_history()
+            && !self.feed.header.phase.is_open(shard.options.clustered)
+            && self.peers.stable_for(shard.now) >= ABSENCE_WARNING_AFTER;
+        if !std::mem::replace(&mut self.has_warned_of_absence, is_waiting) && is_waiting {
+            tracing::warn!(
+                "JetStream forms a new cluster only when all routes and gateways are connected, \
+                 because an absent server may have the streams. Not connected: {}",
+                topology.absent
+            );
+        }
+    }
+
     fn warn_of_conflict(&mut self) {
         let rival = bootstrap::conflict(&self.peers);
         if !std::mem::replace(&mut self.has_warned_of_conflict, rival.is_some())
@@ -208,4 +239,5 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const SETTLING_INTERVAL: Duration = Duration::from_millis(50);
 const DURABILITY_INTERVAL: Duration = Duration::from_millis(5);
 const SETTLING_PERIOD: Duration = Duration::from_secs(1);
+const ABSENCE_WARNING_AFTER: Duration = Duration::from_secs(5);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);

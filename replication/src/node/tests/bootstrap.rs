@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::cluster::Cluster;
 use super::{durable, seconds};
-use crate::Unhealthy;
 use crate::sim::for_each_seed;
+use crate::{DataLoss, Unhealthy};
 
 const ALL: Option<&[usize]> = Some(&[0, 1, 2]);
 
@@ -45,7 +45,7 @@ fn servers_with_one_seed_converge_in_any_start_order() {
 }
 
 #[test]
-fn wiped_majority_starts_no_history_and_waits_for_the_operator() {
+fn wiped_majority_starts_no_history_and_continues_from_the_survivor() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
     cluster.settle();
@@ -55,13 +55,29 @@ fn wiped_majority_starts_no_history_and_waits_for_the_operator() {
     cluster.run_for(seconds(15));
     assert_eq!(cluster.metadata_leader(), None);
     cluster.start(2);
-    cluster.run_for(seconds(5));
-    assert_eq!(cluster.node(2).health(), Err(Unhealthy::MajorityLost));
-    cluster.node_mut(2).rescue().unwrap();
-    cluster.run_for(seconds(2));
-    cluster.mutate(|node| node.force(group)).unwrap();
     cluster.settle();
     assert_eq!(cluster.holders(group), [0, 1, 2]);
+    assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
+}
+
+#[test]
+fn wiped_majority_waits_for_every_survivor_and_continues_from_the_best() {
+    for_each_seed(4, |seed| {
+        let mut cluster = Cluster::started(seed, 5);
+        let first = cluster.create("S", &durable(5));
+        cluster.kill(3);
+        cluster.fill(first);
+        let second = cluster.create("T", &durable(5));
+        cluster.run_for(seconds(2));
+        cluster.kill_all();
+        (0..3).for_each(|server| cluster.wipe(server));
+        (0..4).for_each(|server| cluster.start(server));
+        cluster.run_for(seconds(15));
+        assert_eq!(cluster.node(3).health(), Err(Unhealthy::MajorityLost));
+        cluster.start(4);
+        cluster.settle();
+        [first, second].into_iter().for_each(|group| cluster.fill(group));
+    });
 }
 
 #[test]

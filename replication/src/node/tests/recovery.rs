@@ -165,7 +165,7 @@ fn isolated_leader_acknowledges_no_creation() {
 }
 
 #[test]
-fn durable_stream_without_an_intact_majority_waits_for_the_operator() {
+fn durable_stream_with_a_wiped_majority_continues_from_the_survivor() {
     let mut cluster = Cluster::started(0, 5);
     let group = cluster.create("S", &durable(3));
     cluster.settle();
@@ -173,11 +173,35 @@ fn durable_stream_without_an_intact_majority_waits_for_the_operator() {
         cluster.wipe(server);
     }
     cluster.start_all();
-    cluster.run_for(seconds(15));
-    assert_eq!(cluster.leader(group), None);
-    cluster.mutate(|node| node.force(group)).unwrap();
     cluster.settle();
     assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
+}
+
+#[test]
+fn durable_stream_with_damaged_or_no_replicas_waits_for_the_operator() {
+    for loss in [DataLoss::Forced, DataLoss::Emptied] {
+        let mut cluster = Cluster::started(0, 5);
+        cluster.model.next_value = MARKER;
+        let group = cluster.create("S", &durable(3));
+        cluster.fill(group);
+        cluster.run_for(Duration::from_millis(300));
+        let holders = cluster.holders(group);
+        if loss == DataLoss::Forced {
+            cluster.kill_all();
+            cluster.damage_wal(holders[0], MARKER + 2);
+            cluster.wipe(holders[1]);
+        } else {
+            cluster.model.allow_loss(group);
+            cluster.kill_all();
+            holders.into_iter().for_each(|server| cluster.wipe(server));
+        }
+        cluster.start_all();
+        cluster.run_for(seconds(15));
+        assert_eq!(cluster.leader(group), None);
+        cluster.mutate(|node| node.force(group)).unwrap();
+        cluster.settle();
+        assert_eq!(cluster.assignment(group).data_loss, Some(loss));
+    }
 }
 
 #[test]
