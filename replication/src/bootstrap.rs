@@ -77,7 +77,7 @@ fn may_found(peers: &Peers) -> bool {
     let topology = peers.topology();
     let is_online = |name: &String| peers.online().any(|peer| peer.profile.name == *name);
     !topology.inhibited
-        && topology.peers.len() + topology.others > 0
+        && !is_alone(peers)
         && topology.peers.iter().all(is_online)
         && peers.online().all(|peer| peer.node > peers.own().node)
 }
@@ -86,16 +86,33 @@ fn may_found(peers: &Peers) -> bool {
 ///
 /// Every connected peer must have joined, so none has other data. A server alone never qualifies,
 /// because a wiped seed knows of nobody else. No known server may be absent, because it may be the
-/// only one with data.
+/// only one with data. The servers of other clusters vouch for their own routes.
 pub(crate) fn may_establish(peers: &Peers, catalog: &Catalog, now: Time) -> bool {
     let topology = peers.topology();
     let has_joined =
         |name: &String| catalog.server_named(name).is_some_and(|server| peers.is_online(server.id));
+    let mut remote = peers.online().filter(|it| it.profile.cluster != peers.own().profile.cluster);
+    let settle_time = if topology.has_gateways { GATEWAY_SETTLE_TIME } else { SETTLE_TIME };
     !topology.inhibited
-        && topology.peers.len() + topology.others > 0
-        && topology.absent == 0
+        && !is_alone(peers)
+        && !misses_peers(peers)
         && topology.peers.iter().all(has_joined)
-        && peers.stable_for(now) >= SETTLE_TIME
+        && remote.all(|peer| has_joined(&peer.profile.name) && !peer.misses_peers)
+        && peers.stable_for(now) >= settle_time
+}
+
+/// Whether a known server, or every server of a known cluster, is absent or silent.
+pub(crate) fn misses_peers(peers: &Peers) -> bool {
+    let topology = peers.topology();
+    let profiles = || peers.online().map(|peer| &peer.profile);
+    topology.absent > 0
+        || !topology.peers.iter().all(|name| profiles().any(|it| it.name == *name))
+        || !topology.clusters.iter().all(|name| profiles().any(|it| it.cluster == *name))
+}
+
+fn is_alone(peers: &Peers) -> bool {
+    let topology = peers.topology();
+    topology.peers.len() + topology.others == 0 && peers.online().next().is_none()
 }
 
 /// Whether a cluster that has never had an assignment should yield. Ranks only rise, so two
@@ -152,7 +169,7 @@ pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog) -> bool {
         Some(peer) => peer.membership.is_some_and(|it| it.metadata == server.metadata),
         None => members().any(|peer| peer.profile.name == server.profile.name),
     };
-    peers.topology().absent == 0
+    !misses_peers(peers)
         && catalog.servers().all(is_back)
         && members().all(|peer| (peer.progress.last, peer.node) < (own.progress.last, own.node))
 }
@@ -164,3 +181,6 @@ fn rank(heartbeat: &Heartbeat) -> Option<(Phase, Reverse<u64>)> {
 
 /// How long the topology must be stable, so that servers learnt through gossip count.
 const SETTLE_TIME: Duration = Duration::from_millis(150);
+/// The same with gateways. It spans two heartbeats, because the server at the other end of a gateway
+/// may run no node although others of its cluster do.
+const GATEWAY_SETTLE_TIME: Duration = Duration::from_millis(1200);

@@ -66,6 +66,8 @@ pub(crate) struct Heartbeat {
     /// The number of members in its catalog.
     pub(crate) servers: usize,
     pub(crate) is_current: bool,
+    /// It knows of a server or a cluster whose heartbeats it does not receive.
+    pub(crate) misses_peers: bool,
     pub(crate) is_writable: bool,
     pub(crate) progress: Progress,
 }

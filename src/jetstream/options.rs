@@ -72,7 +72,7 @@ pub struct JetStreamOptions {
     pub encryption: Option<Encryption>,
 }
 
-/// The other servers of the cluster, as the mesh sees them.
+/// The other servers of the cluster, as the mesh sees them, and the remote clusters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peers {
     /// The names of the connected Ringmesh servers that have JetStream in this domain.
@@ -81,8 +81,12 @@ pub struct Peers {
     pub nats_servers: BTreeSet<String>,
     /// The number of the other connected servers.
     pub others: usize,
-    /// Configured or discovered servers that are not connected.
+    /// Configured or discovered servers and remote clusters that are not connected.
     pub absent: usize,
+    /// The remote clusters whose gateway ends at a server with JetStream in this domain.
+    pub clusters: BTreeSet<String>,
+    /// This server has a `gateway` block.
+    pub has_gateways: bool,
     /// This server has a domain, and JetStream servers outside it are connected.
     pub has_other_domains: bool,
 }

@@ -69,6 +69,25 @@ pub struct GatewayInfo {
     /// Whether it uses interest-only mode.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_iom: bool,
+    /// The server's part in JetStream; `None` for nats-server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ringmesh_jetstream: Option<JetStreamRole>,
+}
+
+/// A Ringmesh server's part in JetStream.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "role", rename_all = "snake_case")]
+pub enum JetStreamRole {
+    /// It has none, and relays that of others.
+    Disabled,
+    /// It is a member of a replicated JetStream.
+    Member {
+        /// Empty if there is none.
+        domain: String,
+    },
+    /// It has no `cluster` block, and keeps its streams to itself. So does any unknown role.
+    #[serde(other)]
+    Standalone,
 }
 
 /// The command that announces another cluster.
@@ -115,6 +134,23 @@ impl GatewayInfo {
     /// Appends the line, with its line end.
     pub fn encode(&self, out: &mut Vec<u8>) {
         line(out, b"INFO ", self, b"\r\n");
+    }
+
+    /// Why JetStream's subjects do not cross a gateway between the two servers; `None` if they do.
+    /// Both ends reach the same result.
+    #[must_use]
+    pub fn jetstream_boundary(&self, other: &Self) -> Option<&'static str> {
+        use JetStreamRole::{Disabled, Member, Standalone};
+        match (&self.ringmesh_jetstream, &other.ringmesh_jetstream) {
+            (None, _) | (_, None) => Some("it is a nats-server"),
+            (Some(Standalone), _) | (_, Some(Standalone)) => {
+                Some("one of the servers has JetStream and no cluster block")
+            }
+            (Some(Member { domain }), Some(Member { domain: theirs })) if domain != theirs => {
+                Some("it has another domain")
+            }
+            (Some(Disabled | Member { .. }), Some(Disabled | Member { .. })) => None,
+        }
     }
 
     /// Whether it is a switch to interest-only mode, which this server always uses anyway.
@@ -170,6 +206,25 @@ mod tests {
             .map(|info| (info.gateway_cmd, info.gateway_cmd_payload))
             .collect();
         assert_eq!(commands, [(2, "JEc=".to_owned()), (3, "JEc=".to_owned())]);
+    }
+
+    #[test]
+    fn jetstream_is_shared_within_a_domain_of_ringmesh_clusters() {
+        let parse = |role: &str| {
+            GatewayInfo::parse(format!(r#"{{"ringmesh_jetstream":{role}}}"#).as_bytes()).unwrap()
+        };
+        let hub = parse(r#"{"role":"member","domain":"hub"}"#);
+        for (role, is_shared) in [
+            (r#"{"role":"member","domain":"hub"}"#, true),
+            (r#"{"role":"disabled"}"#, true),
+            (r#"{"role":"member","domain":""}"#, false),
+            (r#"{"role":"standalone"}"#, false),
+            (r#"{"role":"future","field":1}"#, false),
+            ("null", false),
+        ] {
+            assert_eq!(hub.jetstream_boundary(&parse(role)).is_none(), is_shared, "{role}");
+            assert_eq!(parse(role).jetstream_boundary(&hub).is_none(), is_shared, "{role}");
+        }
     }
 
     #[test]

@@ -350,9 +350,7 @@ impl Control {
                 Outcome::Joined => drop(self.step_events(Some(events::Event::Joined))),
                 Outcome::Left(id) => drop(self.step_events(Some(events::Event::Left { id }))),
                 Outcome::Gateway(name, urls) => self.on_gateway_gossip(&name, &urls, false),
-                Outcome::JetStreamPeers(peers) => {
-                    self.send_to_each(|| ShardCommand::JetStreamPeers(peers.clone()));
-                }
+                Outcome::JetStreamPeers(peers) => self.on_jetstream_peers(peers),
             }
         }
     }

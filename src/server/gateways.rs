@@ -20,7 +20,8 @@ use crate::config::{GatewayOptions, Options, RouteUrl, TlsOptions};
 use crate::conn::gateway::{GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster};
 use crate::conn::peer::OutboundTls;
 use crate::conn::route::RouteCommand;
-use crate::proto::gateway_handshake::GatewayInfo;
+use crate::jetstream::Peers;
+use crate::proto::gateway_handshake::{GatewayInfo, JetStreamRole};
 use crate::proto::info::ServerInfo;
 use crate::proto::route_info::RouteConnect;
 use crate::server::mesh::{Event, RemoteGateways};
@@ -53,6 +54,8 @@ pub(super) struct Gateways {
     /// Inbound connections per cluster.
     inbound: RefCell<BTreeMap<String, usize>>,
     dials: Cell<u64>,
+    /// The mesh's last view of the JetStream servers, to which the remote clusters are added.
+    local_peers: RefCell<Option<Peers>>,
 }
 
 struct Remote {
@@ -61,6 +64,17 @@ struct Remote {
     /// URLs discovered by gossip.
     discovered: Vec<RouteUrl>,
     reports: mpsc::UnboundedSender<GatewayEvent>,
+    outbound: Outbound,
+}
+
+/// The state of the outbound connection to a cluster.
+#[derive(Clone, Copy)]
+enum Outbound {
+    Closed,
+    /// `is_member`: the server at its end has JetStream in this domain.
+    Registered {
+        is_member: bool,
+    },
 }
 
 impl Remote {
@@ -142,18 +156,58 @@ impl Control {
     ) {
         let (reports, events) = mpsc::unbounded_channel();
         let is_configured = !configured.is_empty();
-        let mut known = Remote { configured, discovered: Vec::new(), reports };
+        let mut known =
+            Remote { configured, discovered: Vec::new(), reports, outbound: Outbound::Closed };
         known.learn(discovered, true);
         self.gateways.known.borrow_mut().insert(name.clone(), known);
         let (control, shard, random) = (Rc::clone(self), self.assign_shard(), self.random());
         let dialler = Dialler { control, shard, name, is_configured, random, events };
         tokio::task::spawn_local(dialler.run());
+        self.announce_jetstream_peers();
+    }
+
+    /// Handles a change of the mesh's view of the JetStream servers.
+    pub(super) fn on_jetstream_peers(&self, peers: Peers) {
+        self.gateways.local_peers.replace(Some(peers));
+        self.announce_jetstream_peers();
+    }
+
+    fn announce_jetstream_peers(&self) {
+        let Some(mut peers) = self.gateways.local_peers.borrow().clone() else { return };
+        if let Some(gateway) = &self.options().gateway {
+            let known = self.gateways.known.borrow();
+            peers.has_gateways = true;
+            // The mesh starts before the gateways are dialled.
+            peers.absent +=
+                gateway.remotes.iter().filter(|it| !known.contains_key(&it.name)).count();
+            for (name, remote) in known.iter() {
+                match remote.outbound {
+                    Outbound::Closed => peers.absent += 1,
+                    Outbound::Registered { is_member } => {
+                        peers.clusters.extend(is_member.then(|| name.clone()));
+                    }
+                }
+            }
+        }
+        self.send_to_each(|| ShardCommand::JetStreamPeers(peers.clone()));
+    }
+
+    fn set_outbound(&self, name: &str, outbound: Outbound) {
+        if let Some(remote) = self.gateways.known.borrow_mut().get_mut(name) {
+            remote.outbound = outbound;
+        }
+        self.announce_jetstream_peers();
     }
 
     /// Handles a gateway event from the shard.
     pub(super) fn on_gateway(self: &Rc<Self>, event: GatewayEvent) {
         match event {
-            GatewayEvent::Failed { ref name, .. } | GatewayEvent::OutboundClosed { ref name } => {
+            GatewayEvent::Failed { ref name, .. } => self.gateways.report(&name.clone(), event),
+            GatewayEvent::OutboundRegistered { name, is_member } => {
+                self.set_outbound(&name, Outbound::Registered { is_member });
+            }
+            GatewayEvent::OutboundClosed { ref name } => {
+                self.set_outbound(name, Outbound::Closed);
                 self.gateways.report(&name.clone(), event);
             }
             GatewayEvent::InboundRegistered { name, conn } => {
@@ -276,7 +330,7 @@ impl Dialler {
                 (attempt, is_first, delay) = (0, false, RECONNECT_DELAY);
             } else if self.gives_up(attempt) {
                 self.control.gateways.known.borrow_mut().remove(&self.name);
-                return;
+                return self.control.announce_jetstream_peers();
             }
             tokio::time::sleep(delay + JITTER.mul_f64(self.random.f64())).await;
             let options = self.control.options();
@@ -357,6 +411,11 @@ pub(super) fn rules(
         gateway: gateway.name.clone(),
         gateway_url: own.first().cloned().unwrap_or_default(),
         gateway_urls: if of_cluster.is_empty() { own } else { of_cluster.clone() },
+        ringmesh_jetstream: Some(match &options.jetstream {
+            None => JetStreamRole::Disabled,
+            Some(_) if !options.has_routes() => JetStreamRole::Standalone,
+            Some(jetstream) => JetStreamRole::Member { domain: jetstream.domain.clone() },
+        }),
         ..GatewayInfo::own()
     };
     let names = || gateway.remotes.iter().map(|remote| remote.name.clone()).collect();

@@ -158,7 +158,8 @@ impl Controller<'_> {
     }
 
     /// Keeps the voters that are members, and fills up with online servers, spread over the
-    /// clusters. A voter that stays offline gives way to an online learner.
+    /// clusters. A voter gives way to an online learner if it stays offline, or if that evens out
+    /// the clusters, so that the quorum survives the loss of one of three.
     fn choose_voters(&self) -> Vec<Member> {
         let is_absent = |node: NodeId| self.peers.offline_for(node, self.now) >= DEMOTE_AFTER;
         let (voting, mut spare): (Vec<_>, Vec<_>) =
@@ -166,11 +167,16 @@ impl Controller<'_> {
         let (absent, mut voters): (Vec<_>, Vec<_>) =
             voting.into_iter().partition(|it| is_absent(it.id));
         spare.retain(|server| self.peers.is_writable(server.id));
-        while voters.len() < VOTERS_MAX {
-            let rivals = |server: &Server| {
-                voters.iter().filter(|it| it.profile.cluster == server.profile.cluster).count()
-            };
-            let Some(best) = (0..spare.len()).min_by_key(|at| rivals(spare[*at])) else { break };
+        while let Some(best) = (0..spare.len()).min_by_key(|at| rivals(&voters, spare[*at])) {
+            if voters.len() >= VOTERS_MAX {
+                let own = self.peers.own().node;
+                let crowding = |at: &usize| (rivals(&voters, voters[*at]), voters[*at].id != own);
+                let worst = (0..voters.len()).max_by_key(crowding).expect("there are voters");
+                if rivals(&voters, voters[worst]) <= rivals(&voters, spare[best]) + 1 {
+                    break;
+                }
+                voters.remove(worst);
+            }
             voters.push(spare.remove(best));
         }
         voters.extend(absent);
@@ -179,6 +185,11 @@ impl Controller<'_> {
         voters.sort();
         voters
     }
+}
+
+/// The number of voters in a server's cluster.
+fn rivals(voters: &[&Server], server: &Server) -> usize {
+    voters.iter().filter(|it| it.profile.cluster == server.profile.cluster).count()
 }
 
 pub(crate) const VOTERS_MAX: usize = 5;

@@ -35,8 +35,13 @@ pub struct Topology {
     pub peers: Vec<String>,
     /// The number of connected servers that do not.
     pub others: usize,
-    /// The number of configured or discovered servers that are not connected.
+    /// The number of configured or discovered servers and remote clusters that are not connected.
     pub absent: usize,
+    /// The connected remote clusters that are known to run nodes of this domain. Their servers are
+    /// known from heartbeats only.
+    pub clusters: Vec<String>,
+    /// Whether the server accepts gateways, through which further peers may appear.
+    pub has_gateways: bool,
     /// Never found a cluster, because the streams are stored elsewhere. Joining is allowed.
     pub inhibited: bool,
 }

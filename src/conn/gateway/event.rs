@@ -22,6 +22,13 @@ pub enum GatewayEvent {
         /// The cause.
         error: String,
     },
+    /// An outbound gateway was registered.
+    OutboundRegistered {
+        /// The name of the remote cluster.
+        name: String,
+        /// The remote server has JetStream, and shares it with this one.
+        is_member: bool,
+    },
     /// An outbound gateway closed.
     OutboundClosed {
         /// The name of the remote cluster.

@@ -12,7 +12,7 @@ use crate::base::ids::ConnSlot;
 use crate::conn::peer::{name_hash, new_outbound, reject, start_tls};
 use crate::conn::{ConnectionKind, Disconnect, HandshakeProgress, ProtocolState, Timer};
 use crate::proto::encode;
-use crate::proto::gateway_handshake::GatewayInfo;
+use crate::proto::gateway_handshake::{GatewayInfo, JetStreamRole};
 use crate::proto::route_info::{MESSAGE_TRACES, RouteConnect};
 use crate::routing::mailbox::ListenerKind;
 use crate::routing::router::Peer;
@@ -115,6 +115,7 @@ fn register_inbound(
     let id = &info.server_id;
     let text = format!("Inbound gateway connection from {name:?} ({id}) registered");
     ctx.log_notice(slot, &text);
+    set_jetstream_boundary(ctx, slot, &info);
     let conn = ctx.conn_id(slot);
     ctx.emit_gateway(GatewayEvent::InboundRegistered { name, conn });
     report_urls(ctx, info);
@@ -134,8 +135,26 @@ fn register_outbound(
     open_outbound(ctx, slot, &info);
     let (name, id) = (&cluster.name, &info.server_id);
     ctx.log_notice(slot, &format!("Outbound gateway connection to {name:?} ({id}) registered"));
+    let boundary = set_jetstream_boundary(ctx, slot, &info);
+    if let Some(reason) = boundary.filter(|_| ctx.options().jetstream.is_some()) {
+        ctx.log_notice(slot, &format!("JetStream is not shared with gateway {name:?}: {reason}"));
+    }
+    let is_member =
+        boundary.is_none() && matches!(info.ringmesh_jetstream, Some(JetStreamRole::Member { .. }));
+    ctx.emit_gateway(GatewayEvent::OutboundRegistered { name: name.clone(), is_member });
     report_urls(ctx, info);
     Ok(())
+}
+
+/// Decides whether JetStream's subjects cross a gateway. Returns the reason if they do not.
+fn set_jetstream_boundary(
+    ctx: &mut impl GatewayContext,
+    slot: ConnSlot,
+    info: &GatewayInfo,
+) -> Option<&'static str> {
+    let boundary = ctx.options().gateways.as_ref()?.info.jetstream_boundary(info);
+    ctx.links_mut().at_mut(slot)?.shares_jetstream = boundary.is_none();
+    boundary
 }
 
 /// Checks that the peer belongs to the expected cluster and supports interest-only mode.

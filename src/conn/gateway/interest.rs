@@ -10,7 +10,7 @@ use crate::conn::peer::{LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor, touch_shards};
 use crate::conn::{ConnectionKind, Disconnect};
 use crate::proto::gateway_handshake::encode_account;
 use crate::proto::route::{Interest, encode_interest, interest_len_max};
-use crate::routing::router::{InterestKey, Sum, stays_in_cluster};
+use crate::routing::router::{InterestKey, Sum, crosses_gateway};
 use crate::routing::sublist::Owner;
 
 use super::context::GatewayContext;
@@ -24,9 +24,7 @@ const REPLY_PREFIX: &[u8] = b"_GR_.";
 
 /// Whether interest in a subject crosses gateways.
 fn is_advertised(key: &InterestKey<'_>) -> bool {
-    !key.subject.starts_with(REPLY_PREFIX)
-        && !key.subject.starts_with(LOOP_PREFIX)
-        && !stays_in_cluster(key.account, key.subject)
+    !key.subject.starts_with(REPLY_PREFIX) && !key.subject.starts_with(LOOP_PREFIX)
 }
 
 /// Handles `RS+` or `RS-` from a gateway.
@@ -56,7 +54,7 @@ pub(super) fn on_interest(
         // The peer may have laxer limits, and an error would make it close the gateway.
         Err(_) => return Ok(()),
     };
-    if is_advertised(&key) {
+    if is_advertised(&key) && crosses_gateway(ctx.links(), slot, account, key.subject) {
         set_interest(ctx, slot, key, add);
         touch_shards(ctx, slot, ctx.other_shards());
     }
@@ -122,6 +120,9 @@ fn write_interest(
     key: InterestKey<'_>,
     is_subscribed: bool,
 ) {
+    if !crosses_gateway(ctx.links(), slot, key.account, key.subject) {
+        return;
+    }
     let parts = ctx.parts();
     let Some(rules) = &parts.options.gateways else { return };
     let Some(session) = parts.sessions.get_mut(slot) else { return };

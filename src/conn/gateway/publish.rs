@@ -3,7 +3,7 @@
 use crate::base::ids::ConnSlot;
 use crate::conn::Policy;
 use crate::conn::peer::Frame;
-use crate::routing::router::{Origin, stays_in_cluster};
+use crate::routing::router::{Origin, crosses_gateway};
 
 use super::context::GatewayContext;
 
@@ -16,7 +16,7 @@ pub(crate) fn on_message(ctx: &mut impl GatewayContext, slot: ConnSlot, frame: &
     let Some(account) = account else { return };
     let origin = Origin::Gateway { groups: routed.queues.raw() };
     let Some(message) = frame.message(account, origin, Policy::GATEWAY) else { return };
-    if stays_in_cluster(account, message.subject) {
+    if !crosses_gateway(ctx.links(), slot, account, message.subject) {
         return;
     }
     ctx.ingest(slot, Policy::GATEWAY, &message);

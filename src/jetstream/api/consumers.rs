@@ -205,7 +205,8 @@ impl Stream {
         // Clients poll this count after unsubscribing, so exclude requests without interest.
         core.charge(consumer.waiting.len());
         let waiting = consumer.waiting.iter();
-        info.num_waiting = waiting.filter(|pull| pull.has_interest(bus, self.account)).count();
+        info.num_waiting =
+            waiting.filter(|pull| pull.has_interest(bus, self.account, core.now)).count();
         info.cluster = self.cluster_info(core);
         info
     }

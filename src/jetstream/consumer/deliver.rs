@@ -216,8 +216,9 @@ impl Stream {
             return Flow::Continue;
         }
         if let Some(pull_index) = pull_index
-            && consumer.is_pinned_next(pull_index)
-            && !consumer.waiting[pull_index].has_interest(bus, account)
+            && let pull = &consumer.waiting[pull_index]
+            && (consumer.is_pinned_next(pull_index) || pull.has_gateway_prefix())
+            && !pull.has_interest(bus, account, core.now)
         {
             return consumer.on_no_interest(core, account, self.slot, Some(pull_index));
         }
@@ -597,7 +598,7 @@ impl Consumer {
                 return core.send_status(bus, to, "100 Idle Heartbeat", &last)
                     != PublishOutcome::NoInterest;
             }
-            pull.has_interest(bus, account)
+            pull.has_interest(bus, account, core.now)
         });
     }
 }

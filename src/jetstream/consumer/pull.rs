@@ -5,6 +5,7 @@ use serde::Deserialize;
 use super::Consumer;
 use super::config::PriorityPolicy;
 use crate::base::ids::AccountId;
+use crate::base::subject::without_gateway_prefix;
 use crate::jetstream::bus::MessageBus;
 use crate::jetstream::json;
 use crate::jetstream::quotas::Permit;
@@ -13,6 +14,8 @@ use crate::jetstream::quotas::Permit;
 const NAME_MAX: usize = 64;
 /// The shortest heartbeat interval, in nanoseconds, so that an idle pull cannot keep a shard busy.
 const HEARTBEAT_MIN: u64 = 10_000_000;
+/// How long a pull from another cluster may be ahead of its interest, in nanoseconds.
+const GATEWAY_GRACE: u64 = 2_000_000_000;
 
 /// The body of a pull request. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -68,6 +71,7 @@ pub(crate) struct Pull {
     /// It does not wait for a first message either.
     pub(crate) at_once: bool,
     pub(crate) heartbeat: u64,
+    received_at: u64,
     /// When it last received a message or heartbeat.
     pub(crate) last_sent: u64,
     pub(crate) group: Box<str>,
@@ -96,6 +100,7 @@ impl Pull {
                 0 => 0,
                 interval => interval.max(HEARTBEAT_MIN),
             },
+            received_at: now,
             last_sent: now,
             group: request.group.into(),
             min_pending: request.min_pending,
@@ -132,8 +137,23 @@ impl Pull {
     }
 
     /// Whether its reply subject still has interest.
-    pub(crate) fn has_interest(&self, bus: &mut dyn MessageBus, account: AccountId) -> bool {
-        bus.has_interest(account, &self.reply, None)
+    pub(crate) fn has_interest(
+        &self,
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        now: u64,
+    ) -> bool {
+        match without_gateway_prefix(&self.reply) {
+            Some(inbox) => {
+                now < self.received_at + GATEWAY_GRACE || bus.has_interest(account, inbox, None)
+            }
+            None => bus.has_interest(account, &self.reply, None),
+        }
+    }
+
+    /// Whether its deliveries are routed by a gateway prefix, and so do not fail without interest.
+    pub(crate) fn has_gateway_prefix(&self) -> bool {
+        without_gateway_prefix(&self.reply).is_some()
     }
 
     /// The `Nats-Pending-*` headers for the unfulfilled part of the request.

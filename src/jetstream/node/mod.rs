@@ -215,6 +215,8 @@ impl JetStream {
             peers: peers.members.into_iter().collect(),
             others: peers.others,
             absent: peers.absent,
+            clusters: peers.clusters.into_iter().collect(),
+            has_gateways: peers.has_gateways,
             inhibited: self.has_seen_nats_server || !self.shared.may_found.load(Ordering::Relaxed),
         };
         ctx.node.set_topology(ctx.now, topology);

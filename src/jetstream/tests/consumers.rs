@@ -170,3 +170,21 @@ fn an_acknowledgement_without_a_recorded_delivery_is_not_confirmed() {
     }
     assert_eq!(server.pull("C", 1), [(1, 1)]);
 }
+
+#[test]
+fn a_pull_from_another_cluster_needs_interest_only_after_a_grace_period() {
+    use crate::base::ids::AccountId;
+    use crate::jetstream::consumer::pull::{Pull, PullRequest};
+    let bus = &mut bus::TestBus::default();
+    for (inbox, seconds, has_interest) in [("gone", 1, true), ("gone", 3, false), ("in.1", 3, true)]
+    {
+        let reply = format!("_GR_.aaaaaa.bbbbbb.{inbox}");
+        let pull = Pull::new(PullRequest::default(), reply.as_bytes(), 0);
+        let now = seconds * 1_000_000_000;
+        assert_eq!(
+            pull.has_interest(bus, AccountId::GLOBAL, now),
+            has_interest,
+            "{inbox} {seconds}"
+        );
+    }
+}

@@ -273,6 +273,8 @@ pub struct Link {
     pub leaf: Option<Box<LeafLink>>,
     /// Whether this is a gateway connection.
     pub is_gateway: bool,
+    /// Whether JetStream's subjects cross this gateway.
+    pub shares_jetstream: bool,
     /// MQTT state; `None` for all other connections.
     pub mqtt: Option<Box<MqttLink>>,
     /// Whether protocol lines to the peer include the account name.
@@ -344,6 +346,7 @@ impl Link {
             guard: None,
             leaf: None,
             is_gateway: false,
+            shares_jetstream: false,
             mqtt: None,
             names_accounts: false,
             supports_queues_only: false,

@@ -1,7 +1,9 @@
-//! JetStream and MQTT subjects that do not cross leaf node connections or gateways.
+//! JetStream and MQTT subjects that do not leave their domain through leaf node connections or
+//! gateways.
 
-use crate::base::ids::AccountId;
+use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject;
+use crate::routing::outbound::LinkTable;
 use crate::routing::sublist::{Owner, Subscription};
 
 /// Remote JetStream is addressed by its domain prefix instead.
@@ -15,12 +17,18 @@ pub const SESSIONS: [&str; 4] = ["$MQTT.sess.>", "$MQTT.qos2.>", "$MQTT.out.>", 
 /// The prefix of object store chunks, which is the same for all domains.
 const OBJECTS: &[u8] = b"$O.";
 
-/// Whether a subject, or all that a filter matches, stays in its cluster.
+/// Whether a subject, or any that a filter matches, may cross the gateway in `slot`.
 #[must_use]
-pub fn stays_in_cluster(account: AccountId, subject: &[u8]) -> bool {
-    is_jetstream_subject(account, subject)
+pub fn crosses_gateway(
+    links: &LinkTable,
+    slot: ConnSlot,
+    account: AccountId,
+    subject: &[u8],
+) -> bool {
+    let stays_in_domain = is_jetstream_subject(account, subject)
         || is_mqtt_session_subject(subject)
-        || subject.starts_with(OBJECTS)
+        || subject.starts_with(OBJECTS);
+    !stays_in_domain || links.at(slot).is_some_and(|link| link.shares_jetstream)
 }
 
 /// Whether a subject or filter lies within the MQTT session subjects.

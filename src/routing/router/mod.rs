@@ -47,7 +47,7 @@ pub use directory::{Directory, Peer};
 pub use interest::{InterestKey, WeightedInterest};
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use local_subjects::{
-    SESSIONS, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects, stays_in_cluster,
+    SESSIONS, crosses_gateway, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
 };
 pub use origin::{Cluster, OriginClusters, Provenance, UNNAMED};
 pub use publish::Delivery;

@@ -13,7 +13,7 @@ use crate::routing::outbound::{
 };
 use crate::routing::sublist::{Chosen, Eligible, Importer, Member, Owner, Subscription};
 
-use super::local_subjects::{is_stored_here, stays_in_cluster};
+use super::local_subjects::{crosses_gateway, is_stored_here};
 use super::origin::{Excluded, Provenance};
 use super::shadows::Shadows;
 use super::{
@@ -454,8 +454,8 @@ impl FanOut<'_> {
             Owner::Internal(id) => return self.publish_to_server(id, message),
             _ if owner.leaf_cluster().is_some_and(|it| self.excluded.contains(it)) => {}
             _ if owner.is_routed() && (self.skips_routes || !message.origin.may_leave()) => {}
-            Owner::Gateway(_) | Owner::ShardGateway(..) if !self.may_leave_cluster(message) => {}
-            Owner::Gateway(slot) if !self.links.is_open(slot) => {}
+            Owner::Gateway(_) | Owner::ShardGateway(..) if !message.origin.may_leave_cluster() => {}
+            Owner::Gateway(slot) if !self.may_cross(slot, message) => {}
             Owner::Leaf(slot)
                 if !may_go_to_leaf(self.links, slot, message, self.excluded, None) => {}
             Owner::Route(slot)
@@ -491,9 +491,10 @@ impl FanOut<'_> {
         }
     }
 
-    /// Whether the message may go to other clusters.
-    pub(super) fn may_leave_cluster(&self, message: &Message<'_>) -> bool {
-        message.origin.may_leave_cluster() && !stays_in_cluster(message.account, message.subject)
+    /// Whether a gateway takes the message. The teardown of a closed one may be incomplete.
+    pub(super) fn may_cross(&self, slot: ConnSlot, message: &Message<'_>) -> bool {
+        self.links.is_open(slot)
+            && crosses_gateway(self.links, slot, message.account, message.subject)
     }
 
     /// Whether the inbox has capacity.

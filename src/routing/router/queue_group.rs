@@ -110,7 +110,7 @@ impl FanOut<'_> {
         random: u64,
     ) -> Option<Selected> {
         let directory =
-            self.gateways.filter(|_| allowed.here && self.may_leave_cluster(message))?;
+            self.gateways.filter(|_| allowed.here && message.origin.may_leave_cluster())?;
         directory.gateways().find_map(|gateway| {
             let allowed = Allowed { rank: Rank::Gateway(gateway), ..allowed };
             self.draw(groups, queue, message, allowed, random)
@@ -177,8 +177,8 @@ impl FanOut<'_> {
                 allowed.here
                     && may_go_to_leaf(self.links, slot, message, self.excluded, Some(&queue.name))
             }
+            Owner::Gateway(slot) => self.may_cross(slot, message),
             // The teardown of a closed connection may be incomplete.
-            Owner::Gateway(slot) => self.links.is_open(slot),
             Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
                 allowed.routes && self.links.is_open(slot)
             }

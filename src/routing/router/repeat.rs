@@ -17,7 +17,7 @@ use crate::routing::outbound::{Closing, LinkTable, SHARE_BYTES_MIN};
 use crate::routing::sublist::Owner;
 
 use super::cached_publish::{CachedPublish, Recipient, RecipientGroup};
-use super::{Origin, Router, stays_in_cluster};
+use super::{Origin, Router, crosses_gateway};
 
 /// The maximum number of distinct heads. Beyond it the fast path is disabled.
 const GROUPS_MAX: usize = 256;
@@ -114,8 +114,7 @@ impl Router {
         let (subject, reply) = template.subject.delivered_as(template.reply);
         let origin = template.origin;
         let skips_routes = !origin.may_leave() || self.skips_routes(template.subject);
-        let is_kept =
-            !origin.may_leave_cluster() || stays_in_cluster(template.account, template.subject);
+        let crosses = |slot| crosses_gateway(links, slot, template.account, template.subject);
         let matches = self.sublists[template.account.index()].matches(template.subject);
         if !matches.queues.is_empty() && origin.client().is_some() {
             return false;
@@ -128,7 +127,10 @@ impl Router {
                 Owner::Client(slot) if origin.excluded() == Some(slot) => continue,
                 Owner::Client(slot) => (slot, false),
                 owner if skips_routes && owner.is_routed() => continue,
-                Owner::Gateway(_) | Owner::ShardGateway(..) if is_kept => continue,
+                Owner::Gateway(_) | Owner::ShardGateway(..) if !origin.may_leave_cluster() => {
+                    continue;
+                }
+                Owner::Gateway(slot) if !crosses(slot) => continue,
                 // A reply subject may need a gateway prefix.
                 Owner::Gateway(slot) if template.reply.is_none() => (slot, true),
                 Owner::Route(slot) | Owner::RouteLeafs(slot, _) => (slot, true),

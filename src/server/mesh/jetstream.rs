@@ -36,6 +36,7 @@ impl Mesh {
             absent: self.links().iter().filter(|link| link.conns.is_empty()).count(),
             has_other_domains: !self.options.domain.is_empty()
                 && servers().any(|remote| !self.shares_domain(remote)),
+            ..Peers::default()
         }
     }
 

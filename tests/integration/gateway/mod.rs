@@ -1,5 +1,6 @@
 //! Gateways between every combination of nats-server and Ringmesh clusters.
 
+mod jetstream;
 mod peers;
 mod supercluster;
 
@@ -38,9 +39,9 @@ impl Site {
     }
 
     fn run(kind: Kind, text: &str) -> Self {
-        let home = tempfile::tempdir().unwrap();
+        let home = support::cluster_dir();
         let path = home.path().join("server.conf");
-        std::fs::write(&path, text).unwrap();
+        std::fs::write(&path, text.replace("{dir}", &format!("{:?}", home.path()))).unwrap();
         let broker = Broker::start(kind, &["-m", "-1", "-c", path.to_str().unwrap()]);
         Self { broker, _home: home }
     }

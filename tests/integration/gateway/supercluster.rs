@@ -17,10 +17,10 @@ on_each_kind! {
 }
 
 /// A cluster of several servers.
-struct Cluster(Vec<Site>);
+pub(super) struct Cluster(pub(super) Vec<Site>);
 
 impl Cluster {
-    fn start(name: &str, kinds: &[Kind], others: &[&Site], more: &str) -> Self {
+    pub(super) fn start(name: &str, kinds: &[Kind], others: &[&Site], more: &str) -> Self {
         let mut servers: Vec<Site> = Vec::new();
         let remotes: Vec<_> = others.iter().map(|other| other.remote("")).collect();
         for (number, kind) in kinds.iter().enumerate() {

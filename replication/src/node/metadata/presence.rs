@@ -109,6 +109,7 @@ impl Metadata {
             dissolved: identity.dissolved.clone(),
             servers: self.feed.servers.values().filter(|it| it.state.is_member()).count(),
             is_current: self.is_registered(shard) && shard.view.leader.is_some(),
+            misses_peers: bootstrap::misses_peers(&self.peers),
             is_writable: shard.is_writable(),
             progress: Progress { applied, last, store_bytes, memory_bytes },
         };

@@ -235,3 +235,50 @@ fn malformed_frames_are_dropped() {
     cluster.fill(group);
     cluster.settle();
 }
+
+#[test]
+fn empty_cluster_waits_for_the_heartbeats_of_a_connected_one() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(3));
+    let west = [0; 3].map(|_| cluster.add(ALL));
+    west.iter().for_each(|it| cluster.servers[*it].profile.cluster = "west".into());
+    cluster.partition(&west);
+    cluster.start_all();
+    cluster.run_for(seconds(10));
+    assert!(west.iter().all(|it| !cluster.node(*it).is_metadata_leader()));
+    cluster.network.heal();
+    cluster.settle();
+    assert!(cluster.node(west[0]).catalog().get(group).is_some());
+}
+
+#[test]
+fn new_supercluster_waits_for_a_server_that_only_another_cluster_knows() {
+    for_each_seed(4, |seed| {
+        let mut cluster = Cluster::new(seed, 5, Some(&[0]));
+        (2..5).for_each(|server| cluster.servers[server].profile.cluster = "west".into());
+        cluster.servers[0].routes = Some(vec![]);
+        (2..4).for_each(|server| cluster.servers[server].routes = Some(vec![0, 4]));
+        (0..4).for_each(|server| cluster.start(server));
+        cluster.run_for(seconds(5));
+        assert_eq!(cluster.metadata_leader(), None);
+        cluster.start(4);
+        cluster.settle();
+    });
+}
+
+#[test]
+fn metadata_survives_the_loss_of_the_first_of_three_clusters() {
+    let mut cluster = Cluster::started(0, 3);
+    cluster.create("S", &durable(3));
+    for name in ["west", "north"] {
+        for _ in 0..2 {
+            let server = cluster.add(ALL);
+            cluster.servers[server].profile.cluster = name.into();
+        }
+        cluster.start_all();
+        cluster.settle();
+    }
+    cluster.run_for(seconds(2));
+    (0..3).for_each(|server| cluster.kill(server));
+    cluster.create("T", &durable(2));
+}

@@ -402,15 +402,22 @@ impl Cluster {
         }
         for a in up {
             let connected: Vec<_> = self.links.range((a, 0)..(a + 1, 0)).map(|(_, b)| *b).collect();
-            let peers = connected.iter().map(|it| self.servers[*it].profile.name.clone()).collect();
+            // The servers of other clusters are behind gateways, which reveal no names.
+            let profiles = connected.iter().map(|it| &self.servers[*it].profile);
+            let own = &self.servers[a].profile.cluster;
+            let (local, remote): (Vec<_>, Vec<_>) = profiles.partition(|it| it.cluster == *own);
+            let peers = local.into_iter().map(|it| it.name.clone()).collect();
+            let clusters: Vec<_> = remote.into_iter().map(|it| it.cluster.clone()).collect();
             let server = &mut self.servers[a];
             server
                 .discovered
                 .extend(connected.iter().chain(server.routes.iter().flatten()).chain([&a]));
             let absent = server.discovered.len() - connected.len() - 1;
             let (now, others) = (self.now, self.others);
-            self.node_mut(a)
-                .set_topology(now, Topology { peers, others, absent, inhibited: false });
+            let has_gateways = !clusters.is_empty();
+            let topology =
+                Topology { peers, others, absent, clusters, has_gateways, inhibited: false };
+            self.node_mut(a).set_topology(now, topology);
         }
     }
 }
