@@ -159,19 +159,22 @@ pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[Repl
     voters.len() > 2 && 2 * catalog.servers().filter(is_lost).count() >= voters.len()
 }
 
-/// Whether this server has the latest metadata that is left: every member is back, either intact or
-/// with an empty disk, and none has a later log. Waiting cannot recover more.
+/// Whether this server has the latest metadata that is left: every member is back, and none shows a
+/// later log. Waiting cannot recover more.
 pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog) -> bool {
     let own = peers.own();
     let history = |heartbeat: &Heartbeat| heartbeat.membership.map(|it| (it.cluster, it.epoch));
-    let members = || peers.online().filter(|peer| history(peer) == history(own));
-    let is_back = |server: &Server| match peers.heartbeat(server.id) {
-        Some(peer) => peer.membership.is_some_and(|it| it.metadata == server.metadata),
-        None => members().any(|peer| peer.profile.name == server.profile.name),
+    let members = || peers.online().chain([own]).filter(|peer| history(peer) == history(own));
+    let is_back = |server: &Server| {
+        members().any(|peer| peer.node == server.id || peer.profile.name == server.profile.name)
+    };
+    let merit = |peer: &&Heartbeat| {
+        let listed = catalog.server(peer.node).map(|server| server.metadata);
+        (peer.progress.last, listed == peer.membership.map(|it| it.metadata), peer.node)
     };
     !misses_peers(peers)
         && catalog.servers().all(is_back)
-        && members().all(|peer| (peer.progress.last, peer.node) < (own.progress.last, own.node))
+        && members().max_by_key(merit).is_some_and(|best| best.node == own.node)
 }
 
 fn rank(heartbeat: &Heartbeat) -> Option<(Phase, Reverse<u64>)> {

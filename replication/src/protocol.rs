@@ -76,7 +76,7 @@ pub(crate) struct Heartbeat {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
     pub(crate) applied: u64,
-    /// The term and the index of the last entry of its metadata replica.
+    /// The term and the index of the last entry that its metadata replica has, or had before damage.
     pub(crate) last: (u64, u64),
     pub(crate) store_bytes: u64,
     pub(crate) memory_bytes: u64,
@@ -115,6 +115,8 @@ pub(crate) enum Report {
 pub(crate) struct Position {
     /// The term and the index of its last entry.
     pub(crate) last: (u64, u64),
+    /// The same, including the entries that it has dropped because they follow damage.
+    pub(crate) last_seen: (u64, u64),
     pub(crate) applied: u64,
     /// Both halves of its configuration. Empty if it is not running.
     pub(crate) voters: [Vec<ReplicaId>; 2],

@@ -2,8 +2,8 @@
 //!
 //! While an assignment has lost replicas, the controller probes the others. If their configuration
 //! still allows a quorum, it leaves the group alone. Otherwise it starts a new epoch from the best
-//! survivor, provided that this loses nothing, the group is volatile, the lost replicas were wiped,
-//! or an operator has agreed.
+//! survivor, provided that this loses nothing, no disk shows more than it has, the group is
+//! volatile, or an operator has agreed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -202,7 +202,7 @@ fn judge(
     let may_lose = is_only_copy || !assignment.spec.durable || assignment.may_force;
     let states = || positions.iter().filter_map(|(id, position)| Some((*id, position.as_ref()?)));
     let is_intact = |id: &ReplicaId| assignment.replica(*id).is_some_and(|it| it.loss.is_none());
-    let Some((survivor, _)) = states().max_by_key(|(id, it)| (it.last, is_intact(id))) else {
+    let Some((survivor, best)) = states().max_by_key(|(id, it)| (it.last, is_intact(id))) else {
         return if may_lose { Verdict::RestartEmpty } else { Verdict::Blocked };
     };
     let intact = |voters: &[ReplicaId]| voters.iter().filter(|id| is_intact(id)).count();
@@ -217,9 +217,14 @@ fn judge(
         is_lossless =
             is_intact(&survivor) && halves.all(|voters| 2 * intact(voters) >= voters.len());
     }
-    // A damaged replica may have writes that forcing would delete. A wiped one has none.
-    let has_all_that_is_left =
-        replicas.iter().all(|it| it.loss.is_none_or(|loss| loss == Loss::Wiped));
+    let has_no_more = |replica: &Replica| match replica.loss {
+        None | Some(Loss::Wiped) => true,
+        Some(Loss::Damaged) => {
+            states().any(|(id, it)| id == replica.member.replica && it.last_seen <= best.last)
+        }
+        Some(Loss::Removed) => false,
+    };
+    let has_all_that_is_left = is_intact(&survivor) && replicas.iter().all(has_no_more);
     match is_lossless || may_lose || has_all_that_is_left {
         true => Verdict::Force { survivor, is_lossless },
         false => Verdict::Blocked,

@@ -79,7 +79,7 @@ pub(super) fn config(identity: Identity, founders: Vec<Member>) -> ReplicaConfig
 pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option<Position> {
     let status = shard.groups.status(assignment.group).filter(|it| it.role != Role::Joining)?;
     let last = (status.last_term, status.last_index);
-    Some(Position { last, applied: status.applied, voters: status.voters })
+    Some(Position { last, last_seen: last, applied: status.applied, voters: status.voters })
 }
 
 /// The position of a damaged replica; `None` if nothing is left of it.
@@ -88,7 +88,8 @@ pub(super) fn stored_position(shard: &Shard, member: Member) -> Option<Position>
     let index = partition.last_index().max(partition.applied());
     let term = partition.term(index).unwrap_or_else(|| partition.annotation().term);
     let has_state = index > 0 && !partition.is_importing();
-    has_state.then(|| Position { last: (term, index), ..Position::default() })
+    let last_seen = partition.last_seen().unwrap_or_default().max((term, index));
+    has_state.then(|| Position { last: (term, index), last_seen, ..Position::default() })
 }
 
 /// Whether a replica without state is certain to be new.

@@ -21,6 +21,8 @@ pub(super) struct Seat {
     record: Partition,
     /// Covers the last change of the identity.
     mark: LogMark,
+    /// The last entry that a damaged metadata replica showed before it was renewed.
+    last_seen: (u64, u64),
     rng: fastrand::Rng,
 }
 
@@ -47,7 +49,7 @@ impl Seat {
 
         shard.set_view(View { node: identity.node, ..View::default() });
         let record = stored.unwrap_or_else(|| shard.store.create(IDENTITY));
-        let mut seat = Self { identity, record, mark: LogMark::default(), rng };
+        let mut seat = Self { identity, record, mark: LogMark::default(), last_seen: (0, 0), rng };
         seat.resume(shard, table, partition);
         seat.persist();
         Ok(seat)
@@ -61,6 +63,10 @@ impl Seat {
     /// a crash must not take that back.
     pub(super) fn is_durable(&self) -> bool {
         self.record.durable_mark() >= self.mark
+    }
+
+    pub(super) fn last_seen(&self) -> (u64, u64) {
+        self.last_seen
     }
 
     pub(super) fn seed(&mut self) -> u64 {
@@ -113,6 +119,7 @@ impl Seat {
             return self.rejoin(shard, table);
         };
         let stored = Groups::identity(&partition);
+        self.last_seen = partition.last_seen().unwrap_or_default();
         let has_started = if stored.is_some_and(|stored| stored.epoch < membership.epoch) {
             launch::force(shard, raft_identity(membership), &partition)
         } else if !partition.is_damaged()
@@ -178,6 +185,7 @@ impl Seat {
 
     fn discard(&mut self, shard: &mut Shard) -> Option<Membership> {
         let membership = self.identity.membership.take()?;
+        self.last_seen = (0, 0);
         shard.groups.remove(METADATA);
         shard.remove_later(membership.metadata.partition);
         Some(membership)

@@ -63,6 +63,12 @@ impl Partition {
         self.is_durable() && self.log().is_damaged()
     }
 
+    /// The highest term and index that a damaged log still showed, including the entries after the
+    /// damage, which it has dropped. `None` if it is not damaged.
+    pub fn last_seen(&self) -> Option<(u64, u64)> {
+        self.is_durable().then(|| self.log().last_seen())?
+    }
+
     /// Declares that the caller has dealt with the damage.
     pub fn clear_damage(&self) {
         self.log().clear_damage();

@@ -27,6 +27,8 @@ pub(crate) struct RecoveredLog {
     seen: u64,
     /// The bytes of gaps after that record which may have held its records.
     suspect_bytes: u64,
+    /// The highest term and index of its entries, usable or not.
+    last_seen: (u64, u64),
     /// Whether it differs from the manifest.
     pub(crate) is_changed: bool,
 }
@@ -181,6 +183,7 @@ impl Replay {
                 continue;
             }
             log.state.is_damaged = true;
+            log.state.last_seen = log.state.last_seen.max(log.last_seen);
             log.state.sequences_at_risk += log.suspect_bytes.div_ceil(MESSAGE_BYTES_MIN);
             if self.damage.is_empty() {
                 self.damage.push(Error::corruption(
@@ -222,11 +225,15 @@ impl RecoveredLog {
             slots: BTreeMap::new(),
             seen: 0,
             suspect_bytes: 0,
+            last_seen: (0, 0),
             is_changed: false,
         }
     }
 
     fn on_record(&mut self, Record { header, data }: Record, first_record: u64) {
+        if let Kind::Entry { index, term, .. } | Kind::Relocated { index, term, .. } = header.kind {
+            self.last_seen = self.last_seen.max((term, index));
+        }
         let is_first = self.seen == 0
             && (header.previous < first_record || header.previous <= self.state.since);
         if is_first || header.previous == self.seen {

@@ -95,6 +95,7 @@ impl Metadata {
             it.applied >= if is_alone { it.last_index } else { it.commit }
         });
         let last = status.as_ref().map_or((0, 0), |it| (it.last_term, it.last_index));
+        let last = last.max(self.seat.last_seen());
         let has_state = applied > 0 || status.as_ref().is_some_and(|it| it.role != Role::Joining);
         let phase = if identity.is_bound { Phase::Used } else { self.feed.header.phase };
         let Usage { store_bytes, memory_bytes, .. } = self.usage;
@@ -158,8 +159,8 @@ impl Metadata {
             self.seat.rescue(shard);
         } else if self.must_recover(shard) {
             tracing::error!(
-                "JetStream continues from this server's metadata: a majority of the servers is \
-                 back with empty disks. The latest changes may be lost"
+                "JetStream continues from this server's metadata: a majority of the servers has \
+                 lost its replicas. The latest changes may be lost"
             );
             self.seat.rescue(shard);
         } else {

@@ -178,29 +178,30 @@ fn durable_stream_with_a_wiped_majority_continues_from_the_survivor() {
 }
 
 #[test]
-fn durable_stream_with_damaged_or_no_replicas_waits_for_the_operator() {
-    for loss in [DataLoss::Forced, DataLoss::Emptied] {
-        let mut cluster = Cluster::started(0, 5);
-        cluster.model.next_value = MARKER;
-        let group = cluster.create("S", &durable(3));
-        cluster.fill(group);
-        cluster.run_for(Duration::from_millis(300));
-        let holders = cluster.holders(group);
-        if loss == DataLoss::Forced {
+fn damaged_majority_yields_only_to_a_survivor_that_has_what_it_shows() {
+    for is_behind in [false, true] {
+        for_each_seed(3, |seed| {
+            let mut cluster = Cluster::started(seed, 3);
+            let group = cluster.create("S", &durable(3));
+            cluster.run_for(seconds(5));
+            cluster.model.next_value = MARKER;
+            cluster.fill(group);
+            cluster.run_for(Duration::from_millis(20));
+            if is_behind {
+                cluster.kill(2);
+            }
+            cluster.fill(group);
+            cluster.run_for(Duration::from_millis(20));
             cluster.kill_all();
-            cluster.damage_wal(holders[0], MARKER + 2);
-            cluster.wipe(holders[1]);
-        } else {
-            cluster.model.allow_loss(group);
-            cluster.kill_all();
-            holders.into_iter().for_each(|server| cluster.wipe(server));
-        }
-        cluster.start_all();
-        cluster.run_for(seconds(15));
-        assert_eq!(cluster.leader(group), None);
-        cluster.mutate(|node| node.force(group)).unwrap();
-        cluster.settle();
-        assert_eq!(cluster.assignment(group).data_loss, Some(loss));
+            (0..2).for_each(|server| cluster.damage_wal(server, MARKER + 2));
+            cluster.start_all();
+            if is_behind {
+                cluster.run_for(seconds(15));
+                assert_eq!(cluster.leader(group), None);
+            } else {
+                cluster.settle();
+            }
+        });
     }
 }
 

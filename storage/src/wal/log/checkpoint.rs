@@ -19,6 +19,8 @@ pub(crate) struct LogState {
     pub(crate) last_record: u64,
     pub(crate) is_damaged: bool,
     pub(crate) sequences_at_risk: u64,
+    /// While it is damaged: the highest term and index in the WAL, including those after a gap.
+    pub(crate) last_seen: (u64, u64),
 }
 
 /// A log's contribution to one checkpoint.
@@ -131,6 +133,12 @@ impl Log {
         self.0.state.borrow().is_damaged()
     }
 
+    /// The highest term and index that recovery found in a damaged log.
+    pub(crate) fn last_seen(&self) -> Option<(u64, u64)> {
+        let state = self.0.state.borrow();
+        state.is_damaged().then_some(state.durable.last_seen)
+    }
+
     /// An upper bound on the messages in lost entries.
     pub(crate) fn sequences_at_risk(&self) -> u64 {
         let state = self.0.state.borrow();
@@ -227,7 +235,7 @@ impl Log {
             (next.index, next.term) = (index, state.term(index).expect("`can_publish` holds"));
             state.capture = CaptureState::Writing { reset };
             if state.repair == Repair::Captured {
-                (next.is_damaged, next.sequences_at_risk) = (false, 0);
+                (next.is_damaged, next.sequences_at_risk, next.last_seen) = (false, 0, (0, 0));
             }
         }
         if reset.is_some() {
@@ -253,6 +261,7 @@ impl Log {
             (published.index, published.term, published.since);
         (durable.is_damaged, durable.sequences_at_risk) =
             (published.is_damaged, published.sequences_at_risk);
+        durable.last_seen = published.last_seen;
         if !published.is_damaged {
             state.repair = Repair::None;
         }
