@@ -15,6 +15,8 @@ use crate::protocol::Heartbeat;
 pub(crate) struct Peers {
     own: Heartbeat,
     peers: BTreeMap<NodeId, Peer>,
+    /// The name of a server that has this one's node id, and its last heartbeat.
+    twin: Option<(String, Time)>,
     topology: Topology,
     topology_changed_at: Time,
     started_at: Time,
@@ -39,10 +41,11 @@ pub(crate) struct Peer {
 
 impl Peers {
     pub(crate) fn new(own: Heartbeat, now: Time) -> Self {
-        let (peers, topology) = Default::default();
+        let (peers, twin, topology) = Default::default();
         Self {
             own,
             peers,
+            twin,
             topology,
             topology_changed_at: now,
             started_at: now,
@@ -73,6 +76,14 @@ impl Peers {
         report: Option<Bytes>,
     ) -> bool {
         let node = heartbeat.node;
+        if node == self.own.node && heartbeat.boot != self.own.boot && self.own.boot != 0 {
+            // Under the same name it is a late heartbeat of the previous boot.
+            if heartbeat.profile.name != self.own.profile.name {
+                self.version += u64::from(self.twin.is_none());
+                self.twin = Some((heartbeat.profile.name, now));
+            }
+            return false;
+        }
         if node == self.own.node || (self.peers.len() >= PEERS_MAX && self.get(node).is_none()) {
             return false;
         }
@@ -84,7 +95,7 @@ impl Peers {
             is_suspect: false,
             previous_boot: None,
         });
-        if peer.previous_boot == Some(heartbeat.boot) {
+        if peer.is_online && peer.previous_boot == Some(heartbeat.boot) {
             return false;
         }
         let has_restarted = peer.heartbeat.boot != heartbeat.boot;
@@ -136,7 +147,13 @@ impl Peers {
                 self.version += 1;
             }
         }
+        self.twin.take_if(|(_, last_contact)| now.since(*last_contact) >= OFFLINE_AFTER);
         self.peers.retain(|_, peer| now.since(peer.last_contact) < FORGET_AFTER);
+    }
+
+    /// The name of an online server that runs on a copy of this one's store.
+    pub(crate) fn twin(&self) -> Option<&str> {
+        self.twin.as_ref().map(|(name, _)| name.as_str())
     }
 
     pub(crate) fn version(&self) -> u64 {

@@ -221,6 +221,9 @@ pub enum Unhealthy {
     /// The named server has data of another cluster, which has more servers.
     #[error("server '{0}' belongs to another cluster, and both have data")]
     Conflict(String),
+    /// The named server has this one's node id.
+    #[error("server '{0}' runs on a copy of the same store: restart the copy with an empty one")]
+    Twin(String),
     /// The catalog has records that this version cannot read.
     #[error("the catalog has a newer format")]
     Format,

@@ -242,9 +242,12 @@ impl Metadata {
         let leader =
             leader.filter(|node| if *node == shard.view.node { self.is_leader() } else { is_open });
         let servers = self.feed.servers.values().map(|it| (it.id, it.profile.name.clone()));
+        // Two processes with the same replica ids could vote twice. Without a cluster id, neither
+        // exchanges Raft messages.
+        let membership = self.seat.identity().membership.filter(|_| self.peers.twin().is_none());
         let view = View {
             node: shard.view.node,
-            cluster: self.seat.identity().membership.map_or(0, |membership| membership.cluster),
+            cluster: membership.map_or(0, |membership| membership.cluster),
             leader,
             servers: servers.collect(),
         };

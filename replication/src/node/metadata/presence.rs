@@ -22,11 +22,15 @@ impl Metadata {
             return;
         };
         let (version, node, shards) = (self.peers.version(), heartbeat.node, heartbeat.shards);
+        let had_twin = self.peers.twin().is_some();
         if self.peers.on_heartbeat(now, heartbeat, report.map(Bytes::from)) {
             (self.next_heartbeat, self.next_report) = (now, now);
             // Frames to a shard that no longer exists would get no response.
             shard.groups.set_node(node, shards);
             shard.send_to_other_shards(&Local::Connected(node, shards));
+        }
+        if let Some(name) = self.peers.twin().filter(|_| !had_twin) {
+            tracing::error!("JetStream replication is suspended: {}", Unhealthy::Twin(name.into()));
         }
         self.is_dirty |= self.peers.version() != version;
     }
@@ -67,6 +71,8 @@ impl Metadata {
             bootstrap::conflict(&self.peers).filter(|it| it.servers >= self.peers.own().servers);
         if self.table.has_unknown_records() {
             Err(Unhealthy::Format)
+        } else if let Some(name) = self.peers.twin() {
+            Err(Unhealthy::Twin(name.into()))
         } else if is_detached(shard, status.as_ref()) {
             Err(Unhealthy::Detached)
         } else if own

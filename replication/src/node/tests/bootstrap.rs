@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use super::cluster::Cluster;
 use super::{durable, seconds};
+use crate::protocol::{self, Envelope, Heartbeat, Kind};
 use crate::sim::for_each_seed;
-use crate::{DataLoss, Unhealthy};
+use crate::{DataLoss, Profile, Unhealthy};
 
 const ALL: Option<&[usize]> = Some(&[0, 1, 2]);
 
@@ -281,4 +282,24 @@ fn metadata_survives_the_loss_of_the_first_of_three_clusters() {
     cluster.run_for(seconds(2));
     (0..3).for_each(|server| cluster.kill(server));
     cluster.create("T", &durable(2));
+}
+
+#[test]
+fn server_suspends_replication_while_a_copy_of_its_store_runs() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(3));
+    cluster.settle();
+    let profile = Profile { name: "copy".into(), ..Profile::default() };
+    let heartbeat = Heartbeat { node: cluster.id(2), boot: 1, profile, ..Heartbeat::default() };
+    let header = Envelope { kind: Kind::Heartbeat, cluster: 0, boot: 1 }.encode();
+    let frame = [&header[..], &protocol::encode(&(heartbeat, None::<Vec<u8>>))].concat();
+    for _ in 0..8 {
+        cluster.servers[2].shards[0].inbox.push(frame.clone().into());
+        cluster.run_for(Duration::from_millis(500));
+    }
+    assert_eq!(cluster.node(2).health(), Err(Unhealthy::Twin("copy".into())));
+    let mut replicas = cluster.servers[2].shards.iter().filter_map(|it| it.node.status(group));
+    assert!(replicas.next().unwrap().leader.is_none());
+    cluster.fill(group);
+    cluster.settle();
 }
