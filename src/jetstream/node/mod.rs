@@ -58,6 +58,10 @@ use crate::base::ids::{AccountId, ShardId};
 use crate::base::report::{JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage};
 use crate::routing::router::Delivered;
 
+/// A shard's least snapshot window. It also limits the size of a chunk, and each chunk of a full
+/// window takes a round trip.
+const CATCHUP_BYTES_MIN: u64 = 4096;
+
 /// What the shards of one server share.
 #[derive(Debug)]
 pub struct SharedState {
@@ -131,7 +135,8 @@ impl JetStream {
     ) -> Result<Self, OpenError> {
         let mut random = fastrand::Rng::with_seed(seed);
         let (shard, shards) = (u32::from(shard.0), u32::from(shared.shards));
-        let catchup_bytes = (options.max_outstanding_catchup as u64 / u64::from(shards)).max(1);
+        let catchup_bytes =
+            (options.max_outstanding_catchup as u64 / u64::from(shards)).max(CATCHUP_BYTES_MIN);
         let node_options = replication::Options {
             shard,
             shards,

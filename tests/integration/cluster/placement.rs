@@ -121,8 +121,8 @@ fn placement_honours_tags_zones_and_limits() {
 
 #[test]
 fn a_stream_scales_and_moves_with_its_messages_and_consumers() {
-    // Each chunk fills the window and takes a round trip, so a smaller one makes the test slow.
-    let cluster = start(3, "max_outstanding_catchup: 512");
+    // The smallest window allows one chunk at a time.
+    let cluster = start(3, "max_outstanding_catchup: 1");
     let mut client = cluster.client(1);
     assert_eq!(configure(&mut client, "CREATE", "S", on("a")), None);
     call(
