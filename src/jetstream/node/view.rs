@@ -41,8 +41,9 @@ fn name_of(node: NodeId, ctx: &Context) -> &str {
     ctx.node.server_name(node).unwrap_or_default()
 }
 
+/// Tools read 0 as "not seen", so a contact in this very turn is 1.
 fn nanos(duration: Option<Duration>) -> u64 {
-    duration.map_or(0, |it| u64::try_from(it.as_nanos()).unwrap_or(u64::MAX))
+    duration.map_or(0, |it| u64::try_from(it.as_nanos().max(1)).unwrap_or(u64::MAX))
 }
 
 /// The replicas of a hosted stream other than its leader, including those that are yet to join.
@@ -225,6 +226,11 @@ pub(super) fn raft_group(status: &Status, ctx: &Context) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_contact_in_this_turn_differs_from_none() {
+        assert_eq!([nanos(None), nanos(Some(Duration::ZERO))], [0, 1]);
+    }
 
     #[test]
     fn servers_have_the_peer_ids_that_nats_server_gives_them() {
