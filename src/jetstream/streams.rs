@@ -295,6 +295,7 @@ impl Streams {
         if let Some(slot) = self.groups.get(&group) {
             let stream = &mut self.streams[*slot as usize];
             stream.commits.confirm_read(number);
+            stream.readers.wake(&mut self.core, Wait::Commit);
             stream.settle(&mut self.core, bus);
         }
     }

@@ -7,7 +7,7 @@ use crate::base::api::JsOp;
 use crate::base::duration::show_signed;
 use crate::jetstream::bus::{Destination, MessageBus};
 use crate::jetstream::consumer::Consumer;
-use crate::jetstream::consumer::config::{DeliverPolicy, PriorityPolicy};
+use crate::jetstream::consumer::config::{AckPolicy, DeliverPolicy, PriorityPolicy};
 use crate::jetstream::consumer::pull::{Pull, PullRequest};
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{API_LEVEL, ApiError};
@@ -138,6 +138,11 @@ impl Stream {
                     );
                     return;
                 }
+                // A deposed leader would deliver messages whose acks its successor has confirmed.
+                if consumer.config.ack_policy != AckPolicy::None {
+                    pull.read_barrier = self.request_read_barrier(core);
+                }
+                let consumer = &mut self.consumers[slot];
                 consumer.waiting.push_back(pull);
                 if consumer.config.priority_policy == PriorityPolicy::Prioritized {
                     // A request with a higher priority may arrive in the same turn.

@@ -135,6 +135,12 @@ impl Stream {
             consumer.end_pull(core, bus, self.account, pull_index, "408 Request Timeout");
             return Err(Flow::Continue);
         }
+        if pull_index
+            .is_some_and(|it| !self.commits.is_confirmed(consumer.waiting[it].read_barrier))
+        {
+            consumer.evicted = evicted;
+            return Err(self.park_consumer(core, slot, Wait::Commit));
+        }
         if let Some(evicted) = evicted.filter(|it| consumer.may_deliver(core.now, &it.meta)) {
             return self.next_evicted(core, slot, pull_index, evicted);
         }
@@ -580,7 +586,8 @@ impl Consumer {
         let active_at = &mut self.active_at;
         // As in nats-server, any request's timer also ends `no_wait` requests that are blocked only
         // by `max_ack_pending`. Clients rely on this.
-        let is_due = self.waiting.iter().any(|pull| pull.deadline() <= core.now);
+        let is_due = !self.is_parked[Wait::Commit as usize]
+            && self.waiting.iter().any(|pull| pull.deadline() <= core.now);
         self.waiting.retain_mut(|pull| {
             let to = Destination::response(account, &pull.reply);
             if pull.is_expired(core.now) {

@@ -79,6 +79,8 @@ pub(crate) struct Pull {
     pub(crate) min_ack_pending: u64,
     pub(crate) id: Box<str>,
     pub(crate) priority: u8,
+    /// It receives no message until this read barrier is confirmed.
+    pub(crate) read_barrier: u64,
     /// Covers it once it is queued.
     pub(crate) permit: Option<Permit>,
 }
@@ -107,6 +109,7 @@ impl Pull {
             min_ack_pending: request.min_ack_pending,
             id: request.id.into(),
             priority: u8::try_from(request.priority).unwrap_or(0),
+            read_barrier: 0,
             permit: None,
         }
     }

@@ -33,6 +33,7 @@ pub(crate) enum Reader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
     Disk,
+    /// A commit, or the confirmation of a read barrier.
     Commit,
 }
 

@@ -63,6 +63,10 @@ impl Commits {
         }
     }
 
+    pub(crate) const fn is_confirmed(&self, read_barrier: u64) -> bool {
+        read_barrier <= self.read_confirmed
+    }
+
     pub(crate) fn confirm_read(&mut self, number: u64) {
         self.read_confirmed = self.read_confirmed.max(number);
     }
@@ -151,8 +155,13 @@ impl Stream {
     /// The read barrier for output that only reveals state, or 0 if it needs none.
     fn barrier(&mut self, core: &mut Core, is_read: bool) -> u64 {
         // An entry that is proposed from now on confirms the leader by committing.
-        if !is_read || !core.options.is_replicated || self.is_reader || self.messages.has_changes()
-        {
+        if !is_read || self.messages.has_changes() { 0 } else { self.request_read_barrier(core) }
+    }
+
+    /// Has a quorum confirm that this replica still leads. Returns the number of the barrier, or 0
+    /// if none is needed.
+    pub(crate) fn request_read_barrier(&mut self, core: &mut Core) -> u64 {
+        if !core.options.is_replicated || self.is_reader {
             return 0;
         }
         let number = core.read_barrier;

@@ -48,7 +48,7 @@ const fn is_forgotten(stream: &Stream) -> bool {
     stream.spec.is_memory && !stream.is_strict()
 }
 
-/// Waits until every server passes its health check.
+/// Starts the servers that are down, and waits until all pass their health checks.
 pub fn await_health(world: &mut World) {
     eventually(world, healthy_reports);
 }
@@ -110,7 +110,8 @@ fn eventually<T>(world: &mut World, mut attempt: impl FnMut(&mut World) -> Resul
     }
 }
 
-fn insist(world: &mut World, index: usize, request: &Request) -> Value {
+/// Repeats a request until it succeeds.
+pub fn insist(world: &mut World, index: usize, request: &Request) -> Value {
     eventually(world, |world| match world.call(index, request.clone()) {
         Some(Ok(body)) => Ok(body),
         other => Err(format!("S{index} {request:?} gets {other:?}")),

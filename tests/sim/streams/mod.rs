@@ -18,6 +18,7 @@ mod nemesis;
 mod plan;
 mod process;
 mod request;
+mod scenarios;
 mod workload;
 mod world;
 

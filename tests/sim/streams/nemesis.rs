@@ -292,7 +292,7 @@ fn break_disk(world: &mut World, fault: Fault, server: usize) {
     }
 }
 
-fn partition(world: &mut World, fault: Fault, server: usize) {
+pub fn partition(world: &mut World, fault: Fault, server: usize) {
     let (network, ip) = (world.sim.world(), world.machines[server].ip);
     let mut others: Vec<_> = world.machines.iter().map(|it| it.ip).filter(|it| *it != ip).collect();
     world.rng.shuffle(&mut others);

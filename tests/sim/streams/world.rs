@@ -74,12 +74,7 @@ impl Coverage {
 impl World {
     /// Plays a plan, and returns the hash of its trace. Panics if a promise is broken.
     pub fn run(plan: &Plan) -> (u64, Coverage) {
-        tracing::info!("{plan:?}");
-        // What an earlier run has left on this thread.
-        ringmesh::base::work::take_incurred();
-        let (mut world, mut nemesis) = (Self::new(plan), Nemesis::new(plan));
-        nemesis.heal(&mut world);
-        audit::await_health(&mut world);
+        let (mut world, mut nemesis) = (Self::start(plan), Nemesis::new(plan));
         for _ in 0..plan.rounds {
             workload::prepare(&mut world);
             nemesis.play(&mut world);
@@ -89,6 +84,16 @@ impl World {
         audit::drain_consumers(&mut world);
         world.streams.iter().for_each(Stream::check_keys);
         (world.sim.world().trace_hash(), world.coverage)
+    }
+
+    /// Starts the servers, and waits until they are healthy.
+    pub fn start(plan: &Plan) -> Self {
+        tracing::info!("{plan:?}");
+        // What an earlier run has left on this thread.
+        ringmesh::base::work::take_incurred();
+        let mut world = Self::new(plan);
+        audit::await_health(&mut world);
+        world
     }
 
     fn new(plan: &Plan) -> Self {
