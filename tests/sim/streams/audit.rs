@@ -7,17 +7,24 @@ use serde_json::{Value, json};
 
 use super::model::{Ack, Kind, Phase, SUBJECTS, Stream};
 use super::request::Request;
-use super::workload::{acknowledge_next, live_streams};
+use super::workload::{acknowledge_next, live_streams, publish};
 use super::world::{TIMEOUT, World};
 
 /// How long the servers may take to recover, in simulated time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const OPERATOR_DELAY: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Checks that the servers recover, and reads everything back.
-pub fn check(world: &mut World) {
+pub fn check(world: &mut World, victim: usize) {
     world.deliveries.clear();
-    await_health(world);
+    let mut operator = Some(world.now() + OPERATOR_DELAY);
+    eventually(world, |world| {
+        if operator.take_if(|at| *at < world.now()).is_some() {
+            accept_losses(world, victim);
+        }
+        healthy_reports(world)
+    });
     for index in 0..world.streams.len() {
         match world.streams[index].phase {
             Phase::Creating => create(world, index),
@@ -42,6 +49,18 @@ pub fn check(world: &mut World) {
         world.streams.iter().try_for_each(|stream| compare_replicas(stream, &reports))
     });
     world.streams.iter_mut().for_each(Stream::on_healthy);
+}
+
+/// A file stream that has lost its majority may wait until an operator removes the lost peer.
+fn accept_losses(world: &mut World, victim: usize) {
+    for index in 0..world.streams.len() {
+        let stream = &mut world.streams[index];
+        if !stream.is_strict() && !stream.spec.is_memory && stream.phase != Phase::Deleted {
+            stream.on_unreliable(victim);
+            world.coverage.count("accepted losses");
+            world.send(index, Request::RemovePeer(world.machines[victim].name.clone()));
+        }
+    }
 }
 
 const fn is_forgotten(stream: &Stream) -> bool {
@@ -163,10 +182,9 @@ fn read_back(world: &mut World, index: usize) {
 
 /// Checks that a stream accepts a write.
 fn probe(world: &mut World, index: usize) -> Result<(), String> {
-    let messages = &mut world.streams[index].messages;
-    messages.new_write(0, 0, &mut world.rng);
-    let request = Request::Publish(messages.writes.len() - 1);
-    match world.call(index, request) {
+    let call = publish(world, index);
+    world.run_until(TIMEOUT, |world| world.calls[call].outcome.is_some());
+    match &world.calls[call].outcome {
         Some(Ok(_)) => Ok(()),
         other => Err(format!("a publish to S{index} gets {other:?}")),
     }

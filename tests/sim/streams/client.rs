@@ -32,6 +32,7 @@ pub struct Response {
     pub reply: Option<String>,
     /// The code of a status message.
     pub status: Option<u64>,
+    headers: String,
     pub payload: Vec<u8>,
 }
 
@@ -97,7 +98,14 @@ impl Response {
             subject: message.subject.to_owned(),
             reply: message.reply.map(str::to_owned),
             status: code.map(|it| std::str::from_utf8(&it[..3]).unwrap().parse().unwrap()),
+            headers: String::from_utf8_lossy(message.headers.unwrap_or_default()).into(),
             payload: message.payload.to_vec(),
         }
+    }
+
+    /// The subject and the sequence of the message that a direct get has found.
+    pub fn origin(&self) -> Option<(&str, u64)> {
+        let header = |prefix| self.headers.lines().find_map(|line| line.strip_prefix(prefix));
+        Some((header("Nats-Subject: ")?, header("Nats-Sequence: ")?.parse().unwrap()))
     }
 }

@@ -24,12 +24,11 @@ mod world;
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
 
 use support::scaled;
 
 use self::nemesis::Fault;
-use self::plan::Plan;
+use self::plan::{PathFilter, Plan};
 use self::world::{Coverage, World};
 use crate::cluster::range;
 
@@ -52,7 +51,7 @@ fn the_same_seed_gives_the_same_run() {
 /// Shows that the simulation can fail, and that every class of fsync is needed.
 #[test]
 fn ignoring_any_class_of_fsync_is_detected() {
-    let classes: [(&str, fn(&Path) -> bool); 5] = [
+    let classes: [(&str, PathFilter); 5] = [
         ("WAL", |path| machine::class_of(path) == Some("wal")),
         ("segment", |path| machine::class_of(path) == Some("seg")),
         ("index", |path| machine::class_of(path) == Some("idx")),

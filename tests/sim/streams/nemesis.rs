@@ -108,15 +108,12 @@ impl Nemesis {
     pub fn play(&mut self, world: &mut World) {
         self.work(world, 15);
         for _ in 0..FAULTS_PER_ROUND {
-            // A fault mostly strikes while requests are in flight.
-            workload::act(world);
-            let delay = random_span(&mut world.rng, Duration::from_millis(50));
-            world.run_for(delay);
+            approach(world);
             let fault = self.plan.faults.get(world.rng.below(self.plan.faults.len()));
             let Some(&fault) = fault else { continue };
             let server = world.rng.below(world.machines.len());
             tracing::info!("{:.4?} FAULT {fault:?} n{server}", world.elapsed());
-            world.calm_since = None;
+            world.on_fault();
             world.coverage.count(&format!("{fault:?}"));
             self.strike(world, fault, server);
             let actions = world.rng.between(1, 16);
@@ -267,6 +264,24 @@ impl Nemesis {
             self.stop(world, Fault::Crash, victim);
         }
     }
+}
+
+/// Runs until a bad moment for a fault: requests are in flight, or a write was just acknowledged.
+fn approach(world: &mut World) {
+    workload::act(world);
+    if world.rng.happens(5_000) {
+        let delay = random_span(&mut world.rng, Duration::from_millis(50));
+        return world.run_for(delay);
+    }
+    let streams = workload::live_streams(world).into_iter();
+    let writes: Vec<_> = streams.map(|it| workload::publish(world, it)).collect();
+    let is_acknowledged = |world: &World, call: usize| {
+        matches!(world.calls[call].outcome, Some(Ok(_)))
+            && !world.streams[world.calls[call].stream].spec.is_memory
+    };
+    world.run_until(Duration::from_millis(100), |world| {
+        writes.iter().any(|call| is_acknowledged(world, *call))
+    });
 }
 
 fn break_disk(world: &mut World, fault: Fault, server: usize) {

@@ -7,6 +7,8 @@ use ring::sim::{DiskFaults, Faults, Rng, SimOptions};
 
 use super::nemesis::Fault;
 
+pub type PathFilter = fn(&Path) -> bool;
+
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub world: SimOptions,
@@ -18,7 +20,7 @@ pub struct Plan {
     /// The only server whose data is ever damaged or given up, so that a quorum keeps it.
     pub victim: usize,
     /// The files and directories whose syncs have no effect.
-    pub ignores_sync: fn(&Path) -> bool,
+    pub ignores_sync: PathFilter,
 }
 
 impl Plan {

@@ -18,6 +18,7 @@ pub enum Request {
     Publish(usize),
     Get(u64),
     GetLast(usize),
+    DirectGet(usize),
     Remove(usize),
     CreateConsumer(usize),
     ConsumerInfo(usize),
@@ -67,6 +68,10 @@ impl Request {
             Self::GetLast(subject) => {
                 on_stream("MSG.GET", json!({ "last_by_subj": stream.messages.subject(*subject) }))
             }
+            Self::DirectGet(subject) => api(
+                &format!("DIRECT.GET.{name}.{}", stream.messages.subject(*subject)),
+                &Value::Null,
+            ),
             Self::Remove(id) => match stream.messages.removal(*id) {
                 Removal::Message(seq) => {
                     on_stream("MSG.DELETE", json!({ "seq": seq, "no_erase": id % 4 != 0 }))
@@ -189,8 +194,12 @@ fn config(name: &str, spec: Spec) -> Value {
         "storage": if spec.is_memory { "memory" } else { "file" },
         "compression": if spec.is_compressed && !spec.is_memory { "s2" } else { "none" },
         "num_replicas": spec.replicas,
+        "allow_direct": true,
         "duplicate_window": 3_600_000 * MILLISECOND,
     });
+    if let (Some(max), Kind::Log | Kind::WorkQueue) = (spec.max_msgs, spec.kind) {
+        config["max_msgs"] = json!(max);
+    }
     match spec.kind {
         Kind::Log => {}
         Kind::WorkQueue => config["retention"] = json!("workqueue"),

@@ -4,22 +4,28 @@ use std::time::Duration;
 
 use ring::sim::{DiskFaults, Faults};
 
+use super::audit;
 use super::model::{Ack, Consumer, Kind, Spec, Stream};
 use super::nemesis::{self, Fault};
 use super::plan::Plan;
 use super::request::Request;
 use super::world::World;
-use super::{audit, workload};
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// Three servers with a file stream, its consumer and one message. Also returns the leader.
-fn start(replicas: usize) -> (World, usize) {
+fn start() -> (World, usize) {
     let mut plan = Plan { servers: 3, shards_max: 1, ..Plan::cluster(0) };
     let disk = DiskFaults { latency_max: MILLISECOND, ..DiskFaults::NONE };
     plan.world.faults = Faults { latency_max: MILLISECOND, disk, ..Faults::NONE };
     let mut world = World::start(&plan);
-    let spec = Spec { kind: Kind::Log, is_memory: false, is_compressed: false, replicas };
+    let spec = Spec {
+        kind: Kind::Log,
+        max_msgs: None,
+        is_memory: false,
+        is_compressed: false,
+        replicas: 3,
+    };
     let mut stream = Stream::new("S0".into(), spec);
     stream.consumers.push(Consumer::new("A".into(), None, None));
     stream.messages.new_write(0, 0, &mut world.rng).has_id = true;
@@ -33,21 +39,21 @@ fn start(replicas: usize) -> (World, usize) {
 
 #[test]
 fn a_deposed_leader_does_not_redeliver_after_a_confirmed_ack() {
-    let (mut world, leader) = start(3);
+    let (mut world, leader) = start();
     world.send(0, Request::Pull { consumer: 0, batch: 1 });
     world.run_for(100 * MILLISECOND);
-    let delivery = world.deliveries.pop_front().unwrap();
+    let (.., delivery) = world.deliveries.pop_front().unwrap();
+    let ack = Request::Ack { consumer: 0, delivery, ack: Ack::Done, removal: None };
     nemesis::partition(&mut world, Fault::Isolate, leader);
     let first = world.calls.len();
     while !world.calls[first..].iter().any(|it| matches!(it.outcome, Some(Ok(_)))) {
         assert!(world.calls.len() < 500, "no new leader confirms the ack");
-        world.deliveries.push_back(delivery.clone());
-        workload::acknowledge_next(&mut world, Some(Ack::Done));
+        world.send_to((leader + 1) % 3, 0, ack.clone());
         world.run_for(20 * MILLISECOND);
     }
     // The old leader's ack wait ends before it steps down.
     for _ in 0..50 {
-        world.send(0, Request::Pull { consumer: 0, batch: 1 });
+        world.send_to(leader, 0, Request::Pull { consumer: 0, batch: 1 });
         world.run_for(20 * MILLISECOND);
     }
     assert!(world.deliveries.is_empty());

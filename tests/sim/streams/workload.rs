@@ -44,6 +44,7 @@ pub fn new_stream(world: &mut World) -> usize {
     let kinds = [Kind::Log, bucket, Kind::WorkQueue, Kind::Log];
     let spec = Spec {
         kind: kinds[if index < 2 { index } else { rng.below(kinds.len()) }],
+        max_msgs: rng.happens(2_500).then(|| 5 + rng.below_u64(20)),
         is_memory: rng.happens(2_000),
         is_compressed: rng.happens(2_000),
         replicas: [1, 3, 3, 3, servers][rng.below(5)].min(servers),
@@ -87,6 +88,14 @@ pub fn act(world: &mut World) {
     }
 }
 
+/// Publishes a new message, and returns the index of the call.
+pub fn publish(world: &mut World, index: usize) -> usize {
+    let messages = &mut world.streams[index].messages;
+    messages.new_write(world.rng.below(SUBJECTS), 0, &mut world.rng);
+    let request = Request::Publish(messages.writes.len() - 1);
+    world.send(index, request)
+}
+
 /// Acknowledges the oldest delivery, or leaves it to its ack wait.
 pub fn acknowledge_next(world: &mut World, ack: Option<Ack>) {
     let (Some((index, consumer, delivery)), Some(ack)) = (world.deliveries.pop_front(), ack) else {
@@ -109,6 +118,7 @@ fn bucket_request(world: &mut World, index: usize) -> Request {
     let (subject, len) = (rng.below(SUBJECTS), rng.below(200));
     let known = messages.stored.iter().rfind(|(_, id)| messages.writes[**id].subject == subject);
     let expected = match rng.below(5) {
+        0 | 1 if rng.happens(2_000) => return Request::DirectGet(subject),
         0 | 1 => return Request::GetLast(subject),
         2 => None,
         _ => Some(known.map_or(0, |(revision, _)| *revision)),
@@ -135,6 +145,7 @@ fn stream_request(world: &mut World, index: usize) -> Request {
             let below = (!rng.happens(2_000)).then(|| 2 + rng.below_u64(last)).filter(|_| last > 0);
             Request::Remove(messages.new_removal(Removal::Purge { below, subject }))
         }
+        (58..61, _) => Request::DirectGet(rng.below(SUBJECTS)),
         (51..58, Some(id)) => Request::Publish(id),
         _ => {
             let (len, has_id) = ([20, 100, 600, 3_000][rng.below(4)], rng.happens(5_000));

@@ -29,7 +29,7 @@ pub struct World {
     pub deliveries: VecDeque<(usize, usize, Delivery)>,
     /// The sum of all clock jumps, which bounds how far any server's clock is ahead.
     pub skew: Duration,
-    /// Since when no leader can have changed: the cluster was healthy, and has had no fault.
+    /// Since when no leader can have changed.
     pub calm_since: Option<Tick>,
     /// A server that may yet find damage or be removed, and then lose even its later replicas.
     pub unreliable: Option<usize>,
@@ -79,7 +79,7 @@ impl World {
             workload::prepare(&mut world);
             nemesis.play(&mut world);
             nemesis.heal(&mut world);
-            audit::check(&mut world);
+            audit::check(&mut world, plan.victim);
         }
         audit::drain_consumers(&mut world);
         world.streams.iter().for_each(Stream::check_keys);
@@ -164,19 +164,34 @@ impl World {
         self.streams.iter_mut().for_each(|stream| stream.on_unreliable(server));
     }
 
+    /// A fault may change any leader of a cluster, at any time until it is healthy again.
+    pub fn on_fault(&mut self) {
+        self.calm_since = self.calm_since.filter(|_| self.machines.len() == 1);
+    }
+
     fn on_exit(&mut self, server: usize) {
+        self.calm_since = Some(self.next_tick());
+        self.on_fault();
         let volatile = self.streams.iter_mut().filter(|it| it.spec.is_memory);
         volatile.for_each(|stream| stream.on_casualty(server));
     }
 
     /// Sends a request to any server that is up, and returns its index in `calls`.
     pub fn send(&mut self, stream: usize, request: Request) -> usize {
+        let mut up: Vec<_> = (0..self.machines.len()).collect();
+        up.retain(|server| self.machines[*server].process.is_some());
+        let server = up.get(self.rng.below(up.len())).copied().unwrap_or(0);
+        self.send_to(server, stream, request)
+    }
+
+    /// The request is lost if the server is down.
+    pub fn send_to(&mut self, server: usize, stream: usize, request: Request) -> usize {
         let (number, sent, sent_at) = (self.calls.len(), self.next_tick(), self.now());
         let message = request.encode(&self.streams[stream]);
         request.on_sent(&mut self.streams[stream], sent);
         let (name, elapsed) = (self.streams[stream].name.clone(), self.elapsed());
         let user = if matches!(request, Request::System(..)) { "sys" } else { "app" };
-        if let Some((server, client)) = self.pick_client(user) {
+        if let Some(client) = self.client(server, user) {
             tracing::info!("{elapsed:.4?} #{number} to n{server}: {name} {request:?}");
             match request {
                 Request::Pull { .. } => client.pull(number, &message),
@@ -194,17 +209,15 @@ impl World {
         self.calls[number].outcome.clone()
     }
 
-    /// The connection to a random server, which is made or renewed as needed.
-    fn pick_client(&mut self, user: &'static str) -> Option<(usize, &Client)> {
-        let processes = self.machines.iter().map(|it| it.process.as_ref().map(|it| it.id));
-        let up: Vec<_> = processes.enumerate().filter_map(|(at, id)| Some((at, id?))).collect();
-        let (server, process) = *up.get(self.rng.below(up.len()))?;
+    /// The connection to a server, which is made or renewed as needed.
+    fn client(&mut self, server: usize, user: &'static str) -> Option<&Client> {
+        let process = self.machines[server].process.as_ref()?.id;
         let known = self.clients.get(&(server, user));
         if known.is_none_or(|it| it.process != process || it.is_closed()) {
             let client = Client::connect(self.sim.world(), &self.machines[server], user, self.tick);
             self.clients.insert((server, user), client?);
         }
-        Some((server, &self.clients[&(server, user)]))
+        self.clients.get(&(server, user))
     }
 
     fn on_response(&mut self, response: Response) {
@@ -213,6 +226,14 @@ impl World {
         if response.reply.is_some() {
             tracing::info!("{elapsed:.4?} #{number} receives {:?}", response.reply);
             return self.on_delivery(span, response);
+        }
+        let call = &mut self.calls[number];
+        if let (Request::DirectGet(_), Some((subject, seq))) = (&call.request, response.origin()) {
+            // It may be stale, but must have been committed.
+            let span = Span { sent: 0, received };
+            self.streams[call.stream].messages.on_found(span, seq, subject, &response.payload);
+            call.outcome = Some(Ok(serde_json::Value::Null));
+            return self.coverage.count("direct gets");
         }
         let text = String::from_utf8_lossy(&response.payload[..response.payload.len().min(1_000)]);
         tracing::info!("{elapsed:.4?} #{number} receives {:?} {text}", response.status);

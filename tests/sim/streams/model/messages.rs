@@ -9,8 +9,8 @@ use super::{Span, Tick, Watermark};
 pub struct Messages {
     pub name: String,
     pub(super) is_strict: bool,
-    /// A limit may remove any message.
-    has_limits: bool,
+    /// A limit may remove a message that this many others follow.
+    retained: Option<u64>,
     /// A write's id is its index.
     pub writes: Vec<Write>,
     /// Write ids by sequence.
@@ -47,10 +47,10 @@ pub enum Removal {
 }
 
 impl Messages {
-    pub(super) fn new(name: &str, has_limits: bool) -> Self {
+    pub(super) fn new(name: &str, retained: Option<u64>) -> Self {
         let (name, (writes, stored, last_seq, removals, removed)) =
             (name.to_owned(), Default::default());
-        Self { name, is_strict: true, has_limits, writes, stored, last_seq, removals, removed }
+        Self { name, is_strict: true, retained, writes, stored, last_seq, removals, removed }
     }
 
     /// Makes a write whose payload starts with its id.
@@ -158,7 +158,8 @@ impl Messages {
                     })
             }
         };
-        self.has_limits || self.removals.iter().any(covers)
+        self.retained.is_some_and(|it| seq + it <= self.writes.len() as u64)
+            || self.removals.iter().any(covers)
     }
 
     pub fn write_at(&self, seq: u64) -> Option<&Write> {

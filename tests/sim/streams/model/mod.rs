@@ -47,6 +47,8 @@ pub enum Phase {
 #[derive(Clone, Copy, Debug)]
 pub struct Spec {
     pub kind: Kind,
+    /// Ignored for a bucket.
+    pub max_msgs: Option<u64>,
     pub is_memory: bool,
     pub is_compressed: bool,
     pub replicas: usize,
@@ -70,8 +72,9 @@ pub struct Stream {
 
 impl Stream {
     pub fn new(name: String, spec: Spec) -> Self {
+        let retained = if matches!(spec.kind, Kind::KeyValue(_)) { Some(0) } else { spec.max_msgs };
         Self {
-            messages: Messages::new(&name, matches!(spec.kind, Kind::KeyValue(_))),
+            messages: Messages::new(&name, retained),
             name,
             spec,
             phase: Phase::Creating,
