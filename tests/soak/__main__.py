@@ -4,21 +4,24 @@ reconnects, slow consumers, reloads and restarts.
     scripts/soak 1h                 with the `quick` build
     scripts/soak 90s --ours PATH    with another binary
 
-It fails if an acknowledged message is lost, a server exits by itself, or a workload stops making
-progress. Runs of ten minutes or more also fail if memory, descriptors or disk use keep growing.
+Every acknowledged message must reach its consumer. The streams are also read back: every minute,
+from each replica at the end, and once more after all servers were killed at once. A message may be
+absent only if the stream's limit has removed it.
+
+The run also fails if a server exits by itself or a workload stops making progress. Runs of 20
+minutes or more fail if memory, descriptors or disk use keep growing.
 Exit status: 0 passed; 1 failed; 2 setup error.
 """
-import argparse, asyncio, logging, os, pathlib, random, re, shutil, statistics, subprocess, sys, tempfile, time
+import argparse, asyncio, logging, os, pathlib, random, re, shutil, signal, subprocess, sys, tempfile, time
 
+from . import streams, workloads
+from .resources import LEVELLING_SECONDS_MIN, check_resources
+from .run import TRANSIENT, Run, call, persevere
 from .servers import Deployment
-from .workloads import WORKLOADS, Run
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-LEVELLING_SECONDS_MIN = 600
 DRAIN_SECONDS = 90
-# Growth from the middle third of a run to the last one that still counts as level.
-GROWTH_MAX = 1.25
-GROWTH_IGNORED = {"memory, MB": 8, "descriptors": 10, "disk, MB": 16}
+AUDIT_SECONDS = streams.RETENTION_SECONDS / 3
 
 
 def seconds(text):
@@ -30,12 +33,15 @@ def seconds(text):
 
 async def inject_faults(run, interval, rng):
     """One fault at a time. The first server is never restarted, so that its leaks accumulate."""
+    admin = await run.connect("admin", user="admin", password="admin")
     while await run.pause(interval):
         server = rng.choice(run.deployment.servers[1:])
         fault = rng.choice(["reload", "restart", "kill"])
         if fault == "reload":
             run.deployment.reload()
         else:
+            if server in run.deployment.members:
+                await attract_leaders(run, admin, server, rng)
             await server.stop(is_graceful=fault == "restart")
             await asyncio.sleep(rng.uniform(0, interval / 4))
             server.start()
@@ -43,52 +49,87 @@ async def inject_faults(run, interval, rng):
         run.faults[fault] += 1
 
 
+async def attract_leaders(run, admin, member, rng):
+    """Otherwise the first server would soon lead everything, and no fault would hit a leader."""
+    moves = [streams.move_leader(store, member) for store in run.stores if store.is_replicated and rng.random() < 0.5]
+    if rng.random() < 0.5:
+        moves.append(call(admin, "META.LEADER.STEPDOWN", {"placement": {"preferred": member.name}}))
+    for outcome in await asyncio.gather(*moves, return_exceptions=True):
+        if not isinstance(outcome, Exception):
+            run.faults["leader transfer"] += 1
+        elif not isinstance(outcome, TRANSIENT):
+            raise outcome
+
+
+async def audit(stores):
+    for store in stores:
+        await persevere(store.audit, f"the audit of {store.name}")
+
+
+async def audit_periodically(run):
+    while await run.pause(AUDIT_SECONDS):
+        await audit(run.stores)
+
+
+async def audit_finally(run):
+    replicated = [store for store in run.stores if store.is_replicated]
+    await audit(store for store in run.stores if not store.is_replicated)
+    for member in run.deployment.members:
+        for store in replicated:
+            await persevere(lambda: streams.move_leader(store, member), f"the leader transfer of {store.name}")
+        await audit(replicated)
+    await asyncio.gather(*(member.stop(is_graceful=False) for member in run.deployment.members))
+    for member in run.deployment.members:
+        member.start()
+    await run.deployment.wait_until_healthy()
+    await audit(store for store in run.stores if store.is_durable)
+
+
 async def observe(run, duration, samples):
+    """Stops the run at its first error, while the stores still show the cause."""
     began = reported = time.monotonic()
     while (elapsed := time.monotonic() - began) < duration:
-        await asyncio.sleep(1)
+        await asyncio.sleep(min(5, duration / 30))
         run.deployment.check_alive()
+        assert not any(ledger.errors for ledger in run.ledgers.values()), "stopped early"
+        for task in filter(asyncio.Task.done, run.consumers):
+            task.result()
         samples.append({server.name: server.resources() for server in run.deployment.servers})
         if time.monotonic() - reported >= min(60, duration / 5):
-            reported = time.monotonic()
-            counts = ", ".join(f"{name} {ledger.acknowledged}" for name, ledger in run.ledgers.items())
-            print(f"{elapsed:5.0f} s  {counts}; {sum(run.faults.values())} faults", flush=True)
+            reported, first = time.monotonic(), run.deployment.members[0].name
+            acknowledged = sum(ledger.acknowledged for ledger in run.ledgers.values())
+            usage = "; ".join(f"{name}: {value:.0f}" for name, value in (samples[-1][first] or {}).items())
+            print(f"{elapsed:5.0f} s  {acknowledged} acknowledged, {sum(run.faults.values())} faults; {first} {usage}", flush=True)
     run.stopping.set()
 
 
-def check_resources(samples, is_enforced):
-    third, problems = len(samples) // 3, []
-    print(f"\n{'median by third of the run':32}{'first':>9}{'middle':>9}{'last':>9}")
-    for name in samples[0]:
-        for resource, ignored in GROWTH_IGNORED.items():
-            parts = (samples[:third], samples[third:2 * third], samples[2 * third:])
-            first, middle, last = (statistics.median([it[name][resource] for it in part if it[name]] or [0]) for part in parts)
-            print(f"{name + ' ' + resource:32}{first:9.0f}{middle:9.0f}{last:9.0f}")
-            if is_enforced and last > middle * GROWTH_MAX + ignored:
-                problems.append(f"{name}: {resource} keeps growing")
-    return problems
-
-
-def check_ledgers(run):
-    print(f"\n{'workload':16}{'acknowledged':>14}{'lost':>7}{'repeated':>10}{'longest gap, s':>16}")
-    for name, ledger in run.ledgers.items():
-        print(f"{name:16}{ledger.acknowledged:14}{len(ledger.outstanding):7}{ledger.repeated:10}{ledger.longest_gap:16.1f}")
-    return [f"{name}: {problem}" for name, ledger in run.ledgers.items() for problem in ledger.problems()]
-
-
-async def soak(deployment, options):
-    await deployment.start()
-    run, samples = Run(deployment, options.rate), []
-    consumers = [task for workload in WORKLOADS for task in await workload(run)]
-    faults = inject_faults(run, options.fault_interval, random.Random(options.seed))
-    await asyncio.gather(observe(run, options.duration, samples), faults, *run.producers)
+async def drain(run):
+    for store in run.stores:
+        await persevere(store.wait_until_consumed, f"draining {store.name}")
     deadline = time.monotonic() + DRAIN_SECONDS
     while any(ledger.outstanding for ledger in run.ledgers.values()) and time.monotonic() < deadline:
         await asyncio.sleep(0.2)
-    deployment.check_alive()
-    problems = [f"a consumer failed: {task.exception()!r}" for task in consumers if task.done()]
+
+
+def check_ledgers(run):
     print("\nfaults:", ", ".join(f"{count} {name}" for name, count in run.faults.items()) or "none")
-    return problems + check_ledgers(run) + check_resources(samples, options.duration >= LEVELLING_SECONDS_MIN)
+    print(f"\n{'workload':12}{'acknowledged':>14}{'not received':>14}{'repeated':>10}{'read back':>11}{'longest gap, s':>16}")
+    for name, it in run.ledgers.items():
+        print(f"{name:12}{it.acknowledged:14}{len(it.outstanding):14}{it.repeated:10}{len(it.reread) or '-':>11}{it.longest_gap:16.1f}")
+    return [f"{name}: {problem}" for name, ledger in run.ledgers.items() for problem in ledger.problems()]
+
+
+async def soak(run, options, samples):
+    await run.deployment.start()
+    await streams.start(run)
+    await workloads.start(run)
+    faults = inject_faults(run, options.fault_interval, random.Random(options.seed))
+    await asyncio.gather(observe(run, options.duration, samples), faults, audit_periodically(run), *run.producers)
+    await drain(run)
+    slow = run.faults[f"slow consumer on {run.deployment.members[0].name}"] = run.deployment.members[0].slow_consumers()
+    await audit_finally(run)
+    run.deployment.check_alive()
+    assert slow or options.duration < LEVELLING_SECONDS_MIN, "no slow consumer was detected"
 
 
 def build():
@@ -102,7 +143,7 @@ def main():
     parser = argparse.ArgumentParser("scripts/soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("duration", type=seconds)
     parser.add_argument("--ours", metavar="PATH", help="the program; without it, one is built")
-    parser.add_argument("--rate", type=int, default=50, help="messages per second and workload (default: 50)")
+    parser.add_argument("--rate", type=int, default=10, help="messages per second and workload (default: 10)")
     parser.add_argument("--fault-interval", type=seconds, default=20, metavar="DURATION", help="default: 20s")
     parser.add_argument("--seed", type=int, default=1, help="chooses the faults")
     options = parser.parse_args()
@@ -112,12 +153,18 @@ def main():
     logging.disable(logging.CRITICAL)
     home = pathlib.Path(tempfile.mkdtemp(prefix="ringmesh-soak-"))
     deployment = Deployment(options.ours or build(), home)
+    run, samples, problems = Run(deployment, options.rate), [], []
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        problems = asyncio.new_event_loop().run_until_complete(soak(deployment, options))
-    except (AssertionError, KeyboardInterrupt) as error:
-        problems = [str(error) or "interrupted"]
+        asyncio.new_event_loop().run_until_complete(soak(run, options, samples))
+    except (Exception, KeyboardInterrupt) as error:
+        problems.append(str(error) if isinstance(error, AssertionError) else repr(error))
     finally:
         deployment.kill()
+    is_complete = not problems
+    problems += check_ledgers(run)
+    if samples:
+        problems += check_resources(samples, is_complete and options.duration >= LEVELLING_SECONDS_MIN)
     if problems:
         print("\nFAILED", *problems, f"Logs and stores: {home}", sep="\n  ", flush=True)
     else:

@@ -1,5 +1,5 @@
 """The server processes of a soak run."""
-import asyncio, contextlib, os, pathlib, signal, socket, subprocess, time, urllib.request
+import asyncio, contextlib, json, os, pathlib, signal, socket, subprocess, time, urllib.request
 
 HEALTHY_SECONDS = 120
 
@@ -14,7 +14,7 @@ def reserve_port():
 
 class Server:
     def __init__(self, program, home, name):
-        self.program, self.name, self.process = program, name, None
+        self.program, self.name, self.process, self.is_stopping = program, name, None, False
         self.store, self.config, self.log = (home / f"{name}{suffix}" for suffix in ("", ".conf", ".log"))
         self.holders = {kind: reserve_port() for kind in ("client", "monitor", "route", "leaf", "mqtt")}
         self.ports = {kind: holder.getsockname()[1] for kind, holder in self.holders.items()}
@@ -32,9 +32,14 @@ class Server:
             self.process = subprocess.Popen([self.program, "-c", self.config], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 
     async def stop(self, is_graceful):
-        process, self.process = self.process, None
-        process.send_signal(signal.SIGTERM if is_graceful else signal.SIGKILL)
-        await asyncio.to_thread(process.wait, HEALTHY_SECONDS)
+        self.is_stopping = True
+        self.process.send_signal(signal.SIGTERM if is_graceful else signal.SIGKILL)
+        status = await asyncio.to_thread(self.process.wait, HEALTHY_SECONDS)
+        assert status == (0 if is_graceful else -signal.SIGKILL), f"{self.name} exited with {status}"
+        self.process, self.is_stopping = None, False
+
+    def slow_consumers(self):
+        return json.load(urllib.request.urlopen(f"http://{self.address('monitor')}/varz", timeout=30))["slow_consumers"]
 
     def is_healthy(self):
         with contextlib.suppress(OSError):
@@ -62,6 +67,8 @@ class Deployment:
         changing = f"max_connections: {10_000 + self.reloads}\n"
         for member in self.members:
             member.configure(changing + f"""
+                server_tags: [{member.name}]
+                accounts {{ $SYS {{ users: [{{ user: admin, password: admin }}] }} }}
                 jetstream {{ store_dir: "{member.store}" }}
                 cluster {{ name: soak, listen: {member.address("route")}, routes: [{urls("route")}] }}
                 leafnodes {{ listen: {member.address("leaf")} }}
@@ -91,7 +98,7 @@ class Deployment:
 
     def check_alive(self):
         for server in self.servers:
-            assert not server.process or server.process.poll() is None, f"{server.name} exited with {server.process.returncode}"
+            assert not server.process or server.is_stopping or server.process.poll() is None, f"{server.name} exited with {server.process.returncode}"
 
     def kill(self):
         for process in filter(None, (server.process for server in self.servers)):
