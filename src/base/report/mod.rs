@@ -47,6 +47,8 @@ pub struct ReportRequest {
     pub subscriptions: Option<Slots>,
     /// All routes, unpaged.
     pub routes: bool,
+    /// Sends PING on the routes, for the next report.
+    pub probe_routes: bool,
     /// All gateways, unpaged.
     pub gateways: bool,
     /// Reports of the remote subscriptions in these slots.

@@ -28,6 +28,8 @@ pub struct RouteReport {
     pub last_activity: Time,
     /// The last measured round trip; zero when none was measured.
     pub rtt: Duration,
+    /// How long a PING has been outstanding without any input from the peer.
+    pub silence: Duration,
     /// Bytes queued for it.
     pub pending_bytes: u64,
     /// Messages that came in.

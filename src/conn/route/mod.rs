@@ -33,7 +33,7 @@ pub(crate) use context::RouteContext;
 pub(crate) use digest::{expire_retained, on_lost_route, retain_interest, start_requested_syncs};
 pub(crate) use handshake::{RouteDial, on_connected, on_tls_timeout};
 pub(crate) use interest::send_interest;
-pub(crate) use ping::{PINGS_MAX, on_barrier_done, on_ping_timer, send_ping};
+pub(crate) use ping::{PINGS_MAX, on_barrier_done, on_ping_timer, probe_all, send_ping};
 pub(crate) use publish::on_message;
 pub(crate) use read::{decode_deferred, limit_buffered_input, on_encoded_input, read_operation};
 pub(crate) use reload::on_reload;

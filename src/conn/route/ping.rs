@@ -77,7 +77,7 @@ pub(super) fn on_pong(ctx: &mut impl RouteContext, slot: ConnSlot) {
     let Some(route) = parts.sessions.route_mut(slot) else { return };
     let Some(ping) = route.pings.pop_front() else { return };
     route.rtt = parts.now - ping.at;
-    if ping.is_superseded {
+    if ping.is_superseded || ping.is_probe {
         return;
     }
     if let Some(round) = ping.round {
@@ -90,9 +90,23 @@ pub(super) fn on_pong(ctx: &mut impl RouteContext, slot: ConnSlot) {
 
 /// Sends PING, for a barrier round or as a keepalive.
 pub(crate) fn send_ping(ctx: &mut impl RouteContext, slot: ConnSlot, round: Option<Token>) {
-    let parts = ctx.parts();
-    if let Some(route) = parts.sessions.route_mut(slot) {
-        route.pings.push_back(PingSent { at: parts.now, round, is_superseded: false });
+    send(ctx, slot, PingSent { at: ctx.now(), round, is_superseded: false, is_probe: false });
+}
+
+/// Sends PING on each route that has none outstanding, so that later reports have a recent RTT, and
+/// show a silent peer long before the keepalive closes its route.
+pub(crate) fn probe_all(ctx: &mut impl RouteContext) {
+    let ping = PingSent { at: ctx.now(), round: None, is_superseded: false, is_probe: true };
+    for slot in ctx.routes().registered().to_vec() {
+        if ctx.sessions().route(slot).is_some_and(|route| route.pings.is_empty()) {
+            send(ctx, slot, ping);
+        }
+    }
+}
+
+fn send(ctx: &mut impl RouteContext, slot: ConnSlot, ping: PingSent) {
+    if let Some(route) = ctx.sessions_mut().route_mut(slot) {
+        route.pings.push_back(ping);
         ctx.send_static(slot, encode::PING);
     }
 }

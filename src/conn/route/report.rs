@@ -53,6 +53,7 @@ fn route_report(ctx: &impl RouteContext, slot: ConnSlot) -> Option<RouteReport> 
         start: route.start,
         last_activity: route.publisher.active_at.max(link.active_at),
         rtt: route.rtt,
+        silence: route.silence(ctx.now()),
         pending_bytes: link.pending_bytes() as u64,
         in_msgs: route.publisher.in_msgs,
         out_msgs: link.out_msgs,

@@ -90,6 +90,8 @@ pub struct PingSent {
     pub round: Option<Token>,
     /// A resync has superseded this PING, and the round waits for a later one.
     pub is_superseded: bool,
+    /// Monitoring has requested it, so it does not count towards `ping_max`.
+    pub is_probe: bool,
 }
 
 /// The session of a route.
@@ -206,7 +208,14 @@ impl Route {
     /// The number of outstanding keepalive PINGs.
     #[must_use]
     pub fn pings_outstanding(&self) -> usize {
-        self.pings.iter().filter(|ping| ping.round.is_none()).count()
+        self.pings.iter().filter(|ping| ping.round.is_none() && !ping.is_probe).count()
+    }
+
+    /// How long a PING has been outstanding without any input from the peer.
+    #[must_use]
+    pub fn silence(&self, now: Time) -> Duration {
+        let since = self.pings.front().map_or(now, |ping| ping.at.max(self.publisher.last_read_at));
+        now.since(since)
     }
 
     /// Whether control lines include the account.

@@ -1,6 +1,7 @@
 //! `/routez`: connected and missing routes.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use ring::Time;
 use serde::{Deserialize, Serialize};
@@ -12,12 +13,16 @@ use super::subsz::SubscriptionDetail;
 use super::{LIST_MAX, Source, gather};
 use crate::base::report::{ReportRequest, RouteReport, ShardReport, SubscriptionReport};
 
+/// More than the RTT of any usable network.
+const SILENCE_MIN: Duration = Duration::from_millis(1500);
+
 /// The request options.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Params {
     subscriptions: bool,
     subscriptions_detail: bool,
+    ping: bool,
 }
 
 impl Params {
@@ -30,6 +35,7 @@ impl Params {
         Ok(Self {
             subscriptions: subs == Subs::Subjects,
             subscriptions_detail: subs == Subs::Detail,
+            ping: query.boolean("ping")?,
         })
     }
 
@@ -41,7 +47,7 @@ impl Params {
 
 /// Builds the response.
 pub(super) async fn routez(source: &impl Source, params: &Params) -> Routez {
-    let mut reports = routes(source).await;
+    let mut reports = routes(source, params.ping).await;
     reports.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
     let subs = Subs::new(params.subscriptions, params.subscriptions_detail);
     let mut subscriptions = match subs {
@@ -68,8 +74,8 @@ pub(super) async fn routez(source: &impl Source, params: &Params) -> Routez {
 }
 
 /// All routes of all shards.
-async fn routes(source: &impl Source) -> Vec<RouteReport> {
-    let request = ReportRequest { routes: true, ..ReportRequest::default() };
+async fn routes(source: &impl Source, probe_routes: bool) -> Vec<RouteReport> {
+    let request = ReportRequest { routes: true, probe_routes, ..ReportRequest::default() };
     let reports = source.reports(request).await;
     reports.into_iter().flat_map(|report: ShardReport| report.routes).collect()
 }
@@ -177,6 +183,9 @@ struct RouteExtensions {
     ns_per_byte: Float,
     /// The latency added by compression and encryption.
     added_delay_us: Float,
+    /// How long a PING has been outstanding without any input; absent below [`SILENCE_MIN`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    silence: Option<String>,
 }
 
 impl Route {
@@ -218,6 +227,7 @@ impl RouteExtensions {
             ratio: if none { Float(1.0) } else { ratio(wire.plain_out, wire.wire_out).rounded() },
             ns_per_byte: ratio(sealing.nanos, sealing.bytes).rounded(),
             added_delay_us: Float(sealing.delay().as_secs_f64() * 1e6).rounded(),
+            silence: (report.silence >= SILENCE_MIN).then(|| duration(report.silence)),
         }
     }
 }

@@ -14,6 +14,9 @@ use crate::shard::{Engine, dispatch};
 
 impl Engine {
     pub(crate) fn report(&mut self, request: &ReportRequest) -> ShardReport {
+        if request.probe_routes {
+            conn::route::probe_all(self);
+        }
         let jetstream = request.jetstream.as_ref().and_then(|it| self.jetstream_host.report(it));
         let page = request.jetstream_metrics.as_ref();
         let jetstream_metrics = page.and_then(|it| self.jetstream_host.metrics(it));

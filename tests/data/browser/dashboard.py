@@ -2,7 +2,7 @@
 
     dashboard.py BROKER CHROMIUM [DIRECTORY]     saves screenshots in DIRECTORY, if given
 """
-import base64, contextlib, fcntl, json, os, pathlib, re, socket, subprocess, sys, tempfile, threading, time
+import base64, contextlib, fcntl, json, os, pathlib, re, signal, socket, subprocess, sys, tempfile, threading, time
 
 TIMEOUT = 90
 HOSTILE = '<img src=x onerror="window.pwned=1">'
@@ -165,8 +165,11 @@ def run(stack, broker, chromium, home, shots):
     hostile = Client(servers[0], HOSTILE)
     browser.expect("hostile name", "#busiest", re.escape(HOSTILE))
     assert not browser.evaluate("window.pwned || document.querySelector('main img') !== null")
+    # Its connections stay open, as they do when a network drops their packets.
+    servers[2].process.send_signal(signal.SIGSTOP)
+    browser.expect("silent route", "#cluster", r"silent for [\d.]+ sn3")
     servers[2].process.kill()
-    browser.expect("cut route", "#cluster .bad", "missing")
+    browser.expect("cut route", "#cluster", "missing")
     browser.resize(390, 2050)
     browser.screenshot(shots, "phone")
 

@@ -95,6 +95,7 @@ fn route(rid: u64, remote: &str, pool_index: Option<u16>, account: Option<&str>)
         start: at(0),
         last_activity: at(90),
         rtt: Duration::from_micros(459),
+        silence: Duration::ZERO,
         pending_bytes: 7,
         in_msgs: 1,
         out_msgs: 2,

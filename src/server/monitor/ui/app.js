@@ -84,13 +84,14 @@ async function updateLatency() {
 }
 
 async function updateCluster() {
-  const routez = await get("routez");
+  const routez = await get("routez?ping=1");
   const peers = (routez.mesh ?? []).map((peer) => {
     const routes = routez.routes.filter((route) => route.remote_id === peer.id);
     const rtts = routes.map((route) => parseDuration(route.rtt)).filter(Number.isFinite);
-    const rtt = duration(Math.max(...rtts));
-    const label = peer.missing > 0 ? `${peer.missing} of ${peer.expected} missing` : rtt;
-    return { name: peer.name || peer.url, label, isBroken: peer.missing > 0 };
+    // A route whose packets are dropped stays open until its keepalive times out.
+    const silence = Math.max(...routes.map((route) => parseDuration(route.ringmesh.silence) || 0));
+    const problem = peer.missing > 0 ? `${peer.missing} of ${peer.expected} missing` : silence > 0 && `silent for ${duration(silence)}`;
+    return { name: peer.name || peer.url, label: problem || duration(Math.max(...rtts)), isBroken: Boolean(problem) };
   });
   if (peers.length === 0) return showEmpty("cluster", "This server has no peers.");
   showGraph("cluster", routez.server_name, peers.sort((a, b) => a.name.localeCompare(b.name)));
