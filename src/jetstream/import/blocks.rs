@@ -17,6 +17,7 @@ use super::source::list;
 use super::{Error, Result};
 use crate::jetstream::backup::archive::{StoredMessage, read_varint};
 use crate::jetstream::backup::legacy_archive::Record;
+use crate::jetstream::stream::headers::PublishHeaders;
 use crate::transport::s2::{Decoder, Progress};
 
 /// The blocks of a replica. One at a time is in memory.
@@ -32,6 +33,8 @@ pub(super) struct Blocks {
 pub(super) enum Event {
     Message(StoredMessage),
     Removed(u64),
+    /// The preceding message replaces the earlier ones: of this subject, or else all.
+    RolledUp(Option<Vec<u8>>),
     /// The files are read up to this many bytes.
     Read(u64),
 }
@@ -44,6 +47,10 @@ pub(super) struct Summary {
     pub(super) torn_bytes: usize,
     /// Messages that are in no block, although the index has them and is otherwise current.
     pub(super) missing: u64,
+    /// Whether several of those were in one block.
+    pub(super) lacks_block: bool,
+    /// When the index was written; `None` unless it is current.
+    pub(super) indexed: Option<u64>,
 }
 
 /// The beginning of a block that is compressed with S2. Its size and an S2 stream follow, and then
@@ -64,7 +71,11 @@ impl Blocks {
         let mut files = Vec::new();
         for (file, path) in list(&directory)? {
             if let Some(number) = file.strip_suffix(".blk").and_then(|it| it.parse().ok()) {
-                files.push((number, path.metadata().map_err(Error::io(&path))?.len()));
+                let metadata = path.metadata().map_err(Error::io(&path))?;
+                if !metadata.is_file() || metadata.len() > BLOCK_BYTES_MAX as u64 {
+                    return Err(Error::corrupt(&path, "it is too large, or not a regular file"));
+                }
+                files.push((number, metadata.len()));
             }
         }
         files.sort_unstable();
@@ -106,7 +117,7 @@ impl Blocks {
         let removed =
             if is_current { RoaringTreemap::new() } else { self.tombstones_before(configured)? };
         let mut summary = Summary::default();
-        let (mut messages, mut last_message, mut bytes) = (0, 0, 0);
+        let (mut found, mut bytes) = (RoaringTreemap::new(), 0);
         for (number, len) in &self.files {
             summary.torn_bytes = self.visit(*number, &mut |record| {
                 let seq = record.seq();
@@ -115,9 +126,10 @@ impl Blocks {
                     (seq > index.last_seq || index.contains(seq)) && !removed.contains(seq);
                 if record.is_tombstone() && is_live && !is_current {
                     emit(Event::Removed(seq))?;
-                } else if record.is_message() && is_live && seq > last_message {
-                    (messages, last_message) = (messages + 1, seq);
-                    emit(Event::Message(record.to_message()))?;
+                } else if record.is_message() && is_live && found.try_push(seq).is_ok() {
+                    let message = record.to_message();
+                    let rollup = if is_current { None } else { rollup(&message) };
+                    [Event::Message(message)].into_iter().chain(rollup).try_for_each(&mut *emit)?;
                 }
                 Ok(())
             })?;
@@ -129,8 +141,12 @@ impl Blocks {
                 format!("messages {} to {} are missing", summary.last_seq + 1, index.last_seq);
             return Err(Error::corrupt(&self.directory, reason));
         }
-        let missing = if is_current { index.messages.saturating_sub(messages) } else { 0 };
-        Ok(Summary { last_seq: summary.last_seq.max(index.last_seq), missing, ..summary })
+        if is_current {
+            summary.indexed = Some(index.written);
+            summary.missing = index.messages.saturating_sub(found.len());
+            summary.lacks_block = summary.missing > 1 && index.missing(&found).any(|it| it > 1);
+        }
+        Ok(Summary { last_seq: summary.last_seq.max(index.last_seq), ..summary })
     }
 
     /// The index; an empty one if there is none.
@@ -211,6 +227,15 @@ fn verified<'a>(bytes: &'a [u8], hasher: &HighwayHasher) -> Option<Record<'a>> {
     (hasher.finalize64().to_le_bytes() == record.checksum).then_some(record)
 }
 
+/// Version 2.10 writes no tombstones for what a rollup removes from the start of a stream.
+fn rollup(message: &StoredMessage) -> Option<Event> {
+    match PublishHeaders::of(&message.body[..message.header_len as usize]).rollup? {
+        b"sub" => Some(Event::RolledUp(Some(message.subject.clone()))),
+        b"all" => Some(Event::RolledUp(None)),
+        _ => None,
+    }
+}
+
 fn decompress(file: Vec<u8>) -> std::result::Result<Vec<u8>, String> {
     let Some(mut rest) = file.strip_prefix(COMPRESSED) else { return Ok(file) };
     // The length of a record can look like the prefix.
@@ -220,7 +245,11 @@ fn decompress(file: Vec<u8>) -> std::result::Result<Vec<u8>, String> {
     let (stream, checksum) = rest.split_last_chunk::<8>().ok_or("it is truncated")?;
     let (mut decoder, mut block) = (Decoder::new(BLOCK_BYTES_MAX), Vec::new());
     decoder.keep(stream);
-    while decoder.open(&[], &mut block).map_err(|error| error.to_string())? == Progress::Paused {}
+    while decoder.open(&[], &mut block).map_err(|error| error.to_string())? == Progress::Paused {
+        if block.len() > BLOCK_BYTES_MAX {
+            return Err("it is too large".into());
+        }
+    }
     if decoder.buffered_bytes() > 0 {
         return Err("it is truncated".into());
     }

@@ -11,11 +11,15 @@ use highway::{HighwayHash, HighwayHasher, Key};
 use roaring::RoaringTreemap;
 use sha2::{Digest, Sha256};
 
+use super::source::modified;
+
 /// The decoded file, without its subjects.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub(super) messages: u64,
     pub(super) last_seq: u64,
+    /// When the file was written.
+    pub(super) written: u64,
     /// The first and last sequence of each block that has messages, in ascending order.
     ranges: Vec<(u64, u64)>,
     /// The gaps within those ranges.
@@ -45,7 +49,8 @@ impl Index {
         let index = File::open(path).and_then(|mut file| {
             verify(&mut file, name)?;
             file.rewind()?;
-            Self::parse(&mut Input(BufReader::new(file)))
+            let written = modified(&file.metadata()?);
+            Ok(Self { written, ..Self::parse(&mut Input(BufReader::new(file)))? })
         });
         match index {
             Err(error) if matches!(error.kind(), NotFound | InvalidData | UnexpectedEof) => {
@@ -59,6 +64,14 @@ impl Index {
     pub(super) fn contains(&self, seq: u64) -> bool {
         let at = self.ranges.partition_point(|(_, last)| *last < seq);
         self.ranges.get(at).is_some_and(|(first, _)| *first <= seq) && !self.deleted.contains(seq)
+    }
+
+    /// For each block, how many of its messages are not among `found`.
+    pub(super) fn missing(&self, found: &RoaringTreemap) -> impl Iterator<Item = u64> {
+        self.ranges.iter().map(|(first, last)| {
+            let count = |set: &RoaringTreemap| set.rank(*last) - set.rank(first - 1);
+            (last - first + 1).saturating_sub(count(&self.deleted) + count(found))
+        })
     }
 
     fn parse(input: &mut Input) -> io::Result<Self> {

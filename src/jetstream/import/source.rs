@@ -54,6 +54,8 @@ pub(super) struct SourceConsumer {
 const META: &str = "meta.inf";
 const PARTIAL_BATCH: &str = "nats-server was killed while it stored an atomic batch. Start it \
     once, so that it completes the batch, and stop it cleanly";
+const UNCLEAN: &str = "nats-server was not stopped cleanly. Before 2.14 it does not record every \
+    removal until then, so removed messages may be back, as they would be in nats-server";
 
 impl Source {
     pub(super) fn scan(directories: &[PathBuf]) -> Result<Self> {
@@ -106,7 +108,8 @@ impl SourceStream {
                     mqtt::convert_message(&self.config.name, message);
                     is_within_batch = self.config.allow_atomic && is_uncommitted(message);
                 }
-                Event::Removed(_) => {}
+                Event::RolledUp(_) if !self.applies_rollups() => return Ok(()),
+                Event::Removed(_) | Event::RolledUp(_) => {}
             }
             emit(event)
         })?;
@@ -117,23 +120,33 @@ impl SourceStream {
         Ok(summary.last_seq)
     }
 
+    /// A mirrored or sourced message may have the header without its effect.
+    fn applies_rollups(&self) -> bool {
+        let config = &self.config;
+        config.allow_rollup_hdrs && config.mirror.is_none() && config.sources.is_empty()
+    }
+
     fn check(&self, summary: &Summary, report: &mut dyn FnMut(Progress)) -> Result<()> {
-        let Summary { torn_bytes, missing, .. } = summary;
+        let Summary { torn_bytes, missing, lacks_block, indexed, .. } = summary;
         let (config, path) = (&self.config, self.directory.display());
         if *torn_bytes > 0 {
             let text = format!("{path}: ignored an incomplete last record of {torn_bytes} bytes");
             report(Progress::Warning(text));
         }
-        // A limit, or the removal of a block's only message, deletes a block without a trace.
-        let limits =
-            [config.max_age, config.max_msgs, config.max_bytes, config.max_msgs_per_subject];
-        let has_limits = config.allow_msg_ttl || limits.iter().any(|limit| *limit > 0);
+        if indexed.is_none() && self.blocks.bytes() > 0 {
+            report(Progress::Warning(format!("{path}: {UNCLEAN}")));
+        }
+        // Without an append, a block is deleted by expiry, a lowered limit, or the removal of its
+        // only message.
+        let limits = [config.max_msgs, config.max_bytes, config.max_msgs_per_subject];
+        let is_lowered = Some(self.configured) >= *indexed && limits.iter().any(|it| *it > 0);
+        let may_have_expired = config.allow_msg_ttl || config.max_age > 0 || is_lowered;
         let text = format!("{missing} messages of its index are in no block");
-        if *missing > 1 && !has_limits {
+        if *lacks_block && !may_have_expired {
             return Err(Error::corrupt(&self.directory, text));
         }
         if *missing > 0 {
-            report(Progress::Warning(format!("{path}: {text}. They may have expired")));
+            report(Progress::Warning(format!("{path}: {text}. They may have been removed")));
         }
         Ok(())
     }
@@ -306,7 +319,7 @@ fn unsupported(path: &Path) -> impl Fn(ApiError) -> Error {
 }
 
 /// In nanoseconds since the Unix epoch.
-fn modified(metadata: &std::fs::Metadata) -> u64 {
+pub(super) fn modified(metadata: &std::fs::Metadata) -> u64 {
     let seconds = u64::try_from(metadata.mtime()).unwrap_or(0);
     seconds.saturating_mul(SECOND).saturating_add(metadata.mtime_nsec().unsigned_abs())
 }

@@ -158,7 +158,6 @@ impl Writer {
     ) -> Result<()> {
         let (mut bytes, mut source_bytes) = (0, 0);
         let last_seq = source.read(report, &mut |event| {
-            bytes += EVENT_BYTES;
             match event {
                 Event::Message(message) => {
                     bytes += message.subject.len() + message.body.len();
@@ -169,13 +168,15 @@ impl Writer {
                     })?;
                 }
                 Event::Removed(seq) => drop(stream.take(core, seq)),
+                Event::RolledUp(subject) => {
+                    while let Some(seq) = replaced(&stream.messages, subject.as_deref()) {
+                        stream.take(core, seq);
+                        self.commit_if_full(&stream.messages, &mut bytes)?;
+                    }
+                }
                 Event::Read(_) => {}
             }
-            if bytes >= ENTRY_BYTES {
-                bytes = 0;
-                self.commit(&stream.messages)?;
-            }
-            Ok(())
+            self.commit_if_full(&stream.messages, &mut bytes)
         })?;
         stream.messages.skip_to(last_seq.max(stream.config.first_seq.saturating_sub(1)));
         Ok(())
@@ -195,6 +196,16 @@ impl Writer {
             }
             self.commit(&stream.messages)?;
         }
+    }
+
+    /// Counts an event towards the `bytes` of the current entry.
+    fn commit_if_full(&mut self, partition: &Partition, bytes: &mut usize) -> Result<()> {
+        *bytes += EVENT_BYTES;
+        if *bytes < ENTRY_BYTES {
+            return Ok(());
+        }
+        *bytes = 0;
+        self.commit(partition)
     }
 
     fn commit(&mut self, partition: &Partition) -> Result<()> {
@@ -247,6 +258,15 @@ impl Writer {
     fn now(&self) -> Time {
         self.started.0 + self.started.1.elapsed()
     }
+}
+
+/// The oldest message, of a subject or of all, unless it is the stream's last.
+fn replaced(messages: &Partition, subject: Option<&[u8]>) -> Option<u64> {
+    let first = blocking(|| match subject {
+        Some(subject) => messages.subject_next(subject, 0),
+        None => messages.next_seq(0),
+    });
+    first.filter(|seq| *seq < messages.totals().last_seq)
 }
 
 fn is_serving(node: &Node, group: GroupId) -> bool {

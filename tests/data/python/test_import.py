@@ -114,11 +114,13 @@ class Workloads(Stores):
         originals = digest(store / "jetstream")
 
         server = await self.start(PEER, copy)
-        after, consumers = await self.dump(server), await workload.drain_consumers(server.a)
+        recovered = await self.dump(server) if how == signal.SIGKILL and self.minor < 14 else None
+        consumers = await workload.drain_consumers(server.a)
         await self.stop(server)
 
         server = await self.start(COMMAND, store)
-        self.compare(await self.dump(server), before, after)
+        self.compare(await self.dump(server), before, recovered)
+        self.assertEqual(b"not stopped cleanly" in server.log, how == signal.SIGKILL)
         self.assertEqual(await workload.drain_consumers(server.a), consumers)
         await self.check_clients(server)
         await call(server.a, "STREAM.DELETE.PLAIN")
@@ -145,7 +147,8 @@ class Workloads(Stores):
         await workload.churn(server.b, rng, 30)
         await workload.consume(server.a, rng)
         await workload.edge_cases(server.b)
-        if server.a.connected_server_version.minor > 10:
+        self.minor = server.a.connected_server_version.minor
+        if self.minor > 10:
             await workload.expiry(server.b)
         await self.write_with_clients(server)
         before = await self.dump(server)
@@ -184,19 +187,26 @@ class Workloads(Stores):
         self.assertEqual(await within(device.events.get()), ("kept", b"retained", 1, True))
         await device.end()
 
-    def compare(self, ours, before, after):
-        """After a kill, nats-server can bring back removed messages, which displace others."""
+    def compare(self, ours, before, recovered):
+        """The reference is what nats-server served last; its own recovery is less exact."""
         for account, streams in before.items():
             self.assertEqual(ours[account].keys(), streams.keys())
             for name, (settings, last_seq, messages) in streams.items():
-                found, recovered = ours[account][name], after[account][name][2]
-                self.assertEqual(found[:2], (settings, last_seq))
-                if name.startswith("KV_"):
-                    recovered = messages
-                self.assertEqual(set(messages) & set(recovered) - set(found[2]), set(), name)
-                self.assertEqual(set(found[2]) - set(messages) - set(recovered), set(), name)
-                for seq, message in found[2].items():
-                    self.assertEqual(message, messages.get(seq) or recovered[seq], name)
+                found = ours[account][name][2]
+                if recovered and name in workload.STREAMS:
+                    found = self.without_unrecorded(name, found, messages, recovered[account][name][2])
+                self.assertEqual(ours[account][name][:2], (settings, last_seq))
+                self.assertEqual(set(found), set(messages), name)
+                self.assertEqual(found, messages, name)
+
+    def without_unrecorded(self, name, found, live, recovered):
+        """Drops the messages whose removal a killed nats-server before 2.14 has no record of."""
+        # It deletes a block that has only tombstones left. Blocks of buckets are too large for that.
+        unrecorded = set() if name.startswith("KV_") else set(recovered) - set(live)
+        if self.minor == 10:
+            # A purge writes no tombstones below the new first sequence.
+            unrecorded.update(range(min(live)))
+        return {seq: message for seq, message in found.items() if seq not in unrecorded}
 
 
 class Procedures(Stores):
@@ -238,6 +248,28 @@ class Procedures(Stores):
         block.write_bytes(block.read_bytes()[:-5])
         await self.refused(store, "messages 3 to 3 are missing")
 
+    async def test_a_missing_block_is_refused_unless_it_had_one_message(self):
+        for size, is_refused in (10_000, True), (30_000, False):
+            store = self.home / str(size)
+            server = await self.start(PEER, store)
+            await create(server.a, "S", max_bytes=120_000)
+            for _ in range(120_000 // size - 1):
+                await publish(server.a, "S.a", bytes(size))
+            await self.stop(server)
+            # Timestamps are coarse, and a limit that is newer than the index may have been lowered.
+            os.utime(store / "jetstream/A/streams/S/meta.inf", (1, 1))
+            for block in "1.blk", "2.blk":
+                (store / "jetstream/A/streams/S/msgs" / block).unlink()
+            if is_refused:
+                await self.refused(store, "messages of its index are in no block")
+            else:
+                self.assertEqual(await self.counts(store), {"S": 1})
+
+    async def test_an_oversized_block_is_not_read(self):
+        store = self.home / "store"
+        os.truncate(await self.write(store), 1 << 40)
+        self.assertIn("it is too large", await self.ringmesh("store", "import", store, code=1))
+
     async def test_encrypted_and_clustered_stores_are_refused(self):
         await self.write(self.home / "encrypted", jetstream="key: secret")
         await self.refused(self.home / "encrypted", "nats backup stream")
@@ -247,6 +279,21 @@ class Procedures(Stores):
         await self.refused(store, "ringmesh store import", cluster)
         (store / "jetstream/$SYS/_js_/_meta_").mkdir(parents=True)
         await self.refused(store, "ringmesh store import")
+
+    async def test_mirrors_and_sources_continue_where_they_were(self):
+        store, server = self.home / "store", await self.start(PEER, self.home / "store")
+        await create(server.a, "S")
+        await create(server.a, "MIRROR", subjects=[], mirror={"name": "S"})
+        await create(server.a, "SOURCED", sources=[{"name": "S"}])
+        for count in 1, 2:
+            await publish(server.a, "S.a", b"%d" % count)
+            for name in "MIRROR", "SOURCED":
+                await workload.await_count(server.a, name, count)
+            streams = await dump_streams(server.a)
+            await self.stop(server)
+            server = await self.start(COMMAND, store)
+        payloads = {name: [it[3] for it in found[2].values()] for name, found in streams.items()}
+        self.assertEqual(payloads, dict.fromkeys(["S", "MIRROR", "SOURCED"], ["MQ==", "Mg=="]))
 
     async def test_the_most_advanced_replica_is_imported_and_encrypted(self):
         behind, ahead, new = (self.home / name for name in ["behind", "ahead", "new"])

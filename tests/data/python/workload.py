@@ -92,6 +92,10 @@ async def edge_cases(client):
     for key in ["kept", "gone", "gone"]:
         await publish(client, f"KV_gone.{key}", b"secret")
     await call(client, "STREAM.PURGE.KV_gone", {"filter": "KV_gone.gone"})
+    # At the start of a stream, version 2.10 leaves no tombstone for a rollup.
+    await create(client, "KV_rolled", **KV, max_msgs_per_subject=5)
+    for headers in [None, None, {"Nats-Rollup": "sub", "KV-Operation": "PURGE"}]:
+        await publish(client, "KV_rolled.key", b"" if headers else b"secret", headers)
 
 
 async def expiry(client):

@@ -1,6 +1,6 @@
 //! The import of nats-server's stores: runs `tests/data/python/test_import.py`.
 
-use support::{Kind, nats_server, run_nats_py};
+use support::{Kind, nats_cli, nats_server, run_nats_py};
 
 fn run(class: &str) {
     let (peer, seeds) = (nats_server(), if support::is_full() { "5" } else { "1" });
@@ -16,4 +16,18 @@ fn random_workloads_are_imported() {
 #[test]
 fn imports_resume_choose_replicas_and_refuse_what_they_cannot_read() {
     run("Procedures");
+}
+
+#[test]
+fn the_commands_of_the_migration_guide_work() {
+    let Some(cli) = nats_cli() else {
+        return support::skipped("docs/migration.md: Go is not installed");
+    };
+    let (peer, is_clustered) = (nats_server(), if support::is_full() { "1" } else { "" });
+    let more = [
+        ("PEER", peer.as_os_str()),
+        ("CLI", cli.as_os_str()),
+        ("CLUSTERED", is_clustered.as_ref()),
+    ];
+    run_nats_py(Kind::Ringmesh { shards: 2 }, &["test_migration_guide.Guide"], &more);
 }
