@@ -31,7 +31,7 @@ pub fn run(command: &StoreCommand, encryption: Option<Encryption>) -> Result<(),
             let sources: Vec<_> = sources.iter().map(|it| jetstream_directory(it)).collect();
             let encryption = encryption.as_ref();
             run_import(Import { sources: &sources, target: &target, encryption }, *dry_run, &bar)
-                .map_err(|error| error.to_string())?
+                .map_err(|error| printable(&error.to_string()))?
         }
         StoreCommand::Verify { directory } => verify(directory, encryption, &bar)?,
     };
@@ -101,5 +101,10 @@ fn advance(bar: &ProgressBar, done: u64, total: u64) {
 
 /// Ignores errors such as a closed pipe.
 fn print(bar: &ProgressBar, line: &str) {
-    bar.suspend(|| drop(writeln!(std::io::stdout(), "{line}")));
+    bar.suspend(|| drop(writeln!(std::io::stdout(), "{}", printable(line))));
+}
+
+/// Tenants choose the names of streams, which must not control the operator's terminal.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, "\u{fffd}")
 }

@@ -25,7 +25,8 @@ class Server:
 
     def configure(self, blocks):
         common = f"server_name: {self.name}\nlisten: {self.address('client')}\nhttp: {self.address('monitor')}\n"
-        self.config.write_text(common + 'max_pending: 8MB\nwrite_deadline: "2s"\n' + blocks)
+        # The default list of closed connections would take hours to fill, and look like a leak.
+        self.config.write_text(common + 'max_closed_clients: 100\nmax_pending: 8MB\nwrite_deadline: "2s"\n' + blocks)
 
     def start(self):
         with self.log.open("a") as log:

@@ -59,6 +59,8 @@ const COMPRESSED: &[u8] = b"cmp\x01";
 const S2_IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
 /// More than a full block and a message of the largest `max_payload`.
 const BLOCK_BYTES_MAX: usize = 256 << 20;
+/// Bounds the search for records in a damaged tail, which a payload can make quadratic.
+const SEARCH_BYTES_MAX: usize = 256 << 20;
 
 impl Blocks {
     pub(super) fn list(stream: &Path, name: &str) -> Result<Self> {
@@ -80,6 +82,11 @@ impl Blocks {
         }
         files.sort_unstable();
         Ok(Self { directory, name: name.into(), files })
+    }
+
+    /// nats-server keeps a block even for an empty stream.
+    pub(super) const fn is_absent(&self) -> bool {
+        self.files.is_empty()
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -207,13 +214,21 @@ impl Blocks {
 
     /// Whether the invalid end of the last block was once written completely.
     fn was_complete(&self, tail: &[u8], hasher: &HighwayHasher) -> Result<bool> {
-        let has_record = (1..tail.len()).any(|at| verified(&tail[at..], hasher).is_some());
-        Ok(has_record || self.is_current(&self.index()?)?)
+        Ok(may_have_record(tail, hasher) || self.is_current(&self.index()?)?)
     }
 
     fn path(&self, number: u64) -> PathBuf {
         self.directory.join(format!("{number}.blk"))
     }
+}
+
+/// Whether a valid record begins after the first byte, or there are too many candidates to tell.
+fn may_have_record(bytes: &[u8], hasher: &HighwayHasher) -> bool {
+    let mut hashed = 0;
+    (1..bytes.len()).map(|at| &bytes[at..]).any(|rest| {
+        hashed += Record::parse(rest).map_or(0, |record| record.len);
+        hashed > SEARCH_BYTES_MAX || verified(rest, hasher).is_some()
+    })
 }
 
 /// The record at the start of `bytes`, if it is complete and has the right checksum.

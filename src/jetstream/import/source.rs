@@ -9,12 +9,14 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use highway::HighwayHash;
+use roaring::RoaringTreemap;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
 use super::blocks::{Blocks, Event, Summary};
 use super::index::hasher;
 use super::{Error, Progress, Result, mqtt};
+use crate::base::subject::Subject;
 use crate::jetstream::backup::archive::{ConsumerState, StoredMessage};
 use crate::jetstream::backup::legacy_archive::read_progress;
 use crate::jetstream::consumer::config::ConsumerConfig;
@@ -51,6 +53,8 @@ pub(super) struct SourceConsumer {
     pub(super) state: Option<ConsumerState>,
 }
 
+/// The sequences that an error names.
+const LISTED_MAX: usize = 100;
 const META: &str = "meta.inf";
 const PARTIAL_BATCH: &str = "nats-server was killed while it stored an atomic batch. Start it \
     once, so that it completes the batch, and stop it cleanly";
@@ -100,21 +104,33 @@ impl SourceStream {
         report: &mut dyn FnMut(Progress),
         emit: &mut dyn FnMut(Event) -> Result<()>,
     ) -> Result<u64> {
-        let mut is_within_batch = false;
+        let (mut is_within_batch, mut invalid) = (false, RoaringTreemap::new());
+        let mut is_skipped = false;
         let summary = self.blocks.read(self.configured, &mut |mut event| {
+            let was_skipped = std::mem::take(&mut is_skipped);
             match &mut event {
                 Event::Read(bytes) => report(Progress::Read(*bytes, self.blocks.bytes())),
+                Event::Message(message) if Subject::parse(&message.subject).is_err() => {
+                    is_skipped = invalid.insert(message.seq);
+                    return Ok(());
+                }
                 Event::Message(message) => {
                     mqtt::convert_message(&self.config.name, message);
                     is_within_batch = self.config.allow_atomic && is_uncommitted(message);
                 }
-                Event::RolledUp(_) if !self.applies_rollups() => return Ok(()),
-                Event::Removed(_) | Event::RolledUp(_) => {}
+                Event::RolledUp(_) if !self.applies_rollups() || was_skipped => return Ok(()),
+                Event::RolledUp(_) => {}
+                Event::Removed(seq) => _ = invalid.remove(*seq),
             }
             emit(event)
         })?;
         if is_within_batch && !list(&self.directory.join("batches"))?.is_empty() {
             return Err(Error::Refused(self.directory.clone(), PARTIAL_BATCH));
+        }
+        if !invalid.is_empty() {
+            let (count, first) = (invalid.len(), Vec::from_iter(invalid.iter().take(LISTED_MAX)));
+            let text = format!("{count} messages have invalid subjects, among them {first:?}");
+            return Err(Error::Unsupported(self.directory.clone(), text));
         }
         self.check(&summary, report)?;
         Ok(summary.last_seq)
@@ -133,7 +149,9 @@ impl SourceStream {
             let text = format!("{path}: ignored an incomplete last record of {torn_bytes} bytes");
             report(Progress::Warning(text));
         }
-        if indexed.is_none() && self.blocks.bytes() > 0 {
+        if self.blocks.is_absent() {
+            report(Progress::Warning(format!("{path} has no message block, and starts empty")));
+        } else if indexed.is_none() && self.blocks.bytes() > 0 {
             report(Progress::Warning(format!("{path}: {UNCLEAN}")));
         }
         // Without an append, a block is deleted by expiry, a lowered limit, or the removal of its

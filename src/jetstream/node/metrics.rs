@@ -22,8 +22,8 @@ use crate::jetstream::stream::Stream;
 const PAGE_WORK: u64 = 256;
 /// The consumers and sources that are reported of one stream, so that it cannot hide all others.
 const CHILDREN_PER_STREAM_MAX: usize = 500;
-/// The characters that are kept of free text in a label.
-const LABEL_CHARS_MAX: usize = 256;
+/// The bytes that are kept of free text in a label.
+const LABEL_BYTES_MAX: usize = 256;
 
 /// The page that `request` selects; `None` if this shard has reported everything.
 pub(super) fn page(
@@ -222,5 +222,6 @@ fn consumer_metrics(consumer: &Consumer, now: u64) -> ConsumerMetrics {
 }
 
 fn label(text: &str) -> String {
-    text.chars().take(LABEL_CHARS_MAX).collect()
+    let fits = |(at, it): &(usize, char)| at + it.len_utf8() <= LABEL_BYTES_MAX;
+    text.char_indices().take_while(fits).map(|(_, it)| it).collect()
 }

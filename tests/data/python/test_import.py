@@ -265,6 +265,17 @@ class Procedures(Stores):
             else:
                 self.assertEqual(await self.counts(store), {"S": 1})
 
+    async def test_a_dry_run_names_the_messages_with_invalid_subjects(self):
+        server = await self.start(PEER, self.home / "store")
+        await create(server.a, "S")
+        for subject in "S.a\0", "S.a", "S.b\0":
+            await publish(server.a, subject)
+        await self.stop(server)
+        store = (self.home / "store").rename(self.home / "store\x1b")
+        output = await self.ringmesh("store", "import", "--dry-run", store, code=1)
+        self.assertIn("[1, 3]", output)
+        self.assertNotIn("\x1b", output)
+
     async def test_an_oversized_block_is_not_read(self):
         store = self.home / "store"
         os.truncate(await self.write(store), 1 << 40)
