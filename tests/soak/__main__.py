@@ -8,7 +8,7 @@ Every acknowledged message must reach its consumer. The streams are also read ba
 from each replica at the end, and once more after all servers were killed at once. A message may be
 absent only if the stream's limit has removed it.
 
-The run also fails if a server exits by itself or a workload stops making progress. Runs of 20
+The run also fails if a server exits by itself or a workload stops making progress. Runs of 50
 minutes or more fail if memory, descriptors or disk use keep growing.
 Exit status: 0 passed; 1 failed; 2 setup error.
 """

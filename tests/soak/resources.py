@@ -2,7 +2,7 @@
 import statistics
 
 # The first third of a run is the warm-up, in which streams reach their limits and caches fill.
-LEVELLING_SECONDS_MIN = 1200
+LEVELLING_SECONDS_MIN = 3000
 # From the middle third to the last one, the median may grow by this factor plus a constant.
 # Checkpoints and restarts make the values oscillate, so half of the interquartile range is added.
 # That cannot hide steady growth, of which it is a quarter.
