@@ -209,6 +209,9 @@ impl Nemesis {
             }
             Fault::Isolate | Fault::Partition | Fault::OneWayPartition => {
                 partition(world, fault, server);
+                if world.rng.happens(4_000) {
+                    exercise_failover(world);
+                }
                 self.schedule(world, server, Repair::Network);
             }
             Fault::BitFlip => self.flip_bit(world),
@@ -282,6 +285,15 @@ fn approach(world: &mut World) {
     world.run_until(Duration::from_millis(100), |world| {
         writes.iter().any(|call| is_acknowledged(world, *call))
     });
+}
+
+/// Keeps the clients busy while a leader that is cut off and its successor both serve.
+fn exercise_failover(world: &mut World) {
+    world.run_for(Duration::from_millis(650));
+    for _ in 0..30 {
+        workload::act(world);
+        world.run_for(Duration::from_millis(25));
+    }
 }
 
 fn break_disk(world: &mut World, fault: Fault, server: usize) {

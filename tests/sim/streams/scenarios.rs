@@ -37,6 +37,27 @@ fn start() -> (World, usize) {
     (world, leader.unwrap())
 }
 
+/// Cuts the leader off, and repeats a request until its successor confirms it.
+fn depose(world: &mut World, leader: usize, request: &Request) {
+    nemesis::partition(world, Fault::Isolate, leader);
+    let first = world.calls.len();
+    while !world.calls[first..].iter().any(|it| matches!(it.outcome, Some(Ok(_)))) {
+        assert!(world.calls.len() < 500, "no new leader confirms {request:?}");
+        world.send_to((leader + 1) % 3, 0, request.clone());
+        world.run_for(20 * MILLISECOND);
+    }
+}
+
+#[test]
+fn a_deposed_leader_serves_no_stale_read() {
+    let (mut world, leader) = start();
+    world.streams[0].messages.new_write(0, 0, &mut world.rng).has_id = true;
+    depose(&mut world, leader, &Request::Publish(1));
+    world.send_to(leader, 0, Request::GetLast(0));
+    world.run_for(1_000 * MILLISECOND);
+    world.streams[0].check_keys();
+}
+
 #[test]
 fn a_deposed_leader_does_not_redeliver_after_a_confirmed_ack() {
     let (mut world, leader) = start();
@@ -44,13 +65,7 @@ fn a_deposed_leader_does_not_redeliver_after_a_confirmed_ack() {
     world.run_for(100 * MILLISECOND);
     let (.., delivery) = world.deliveries.pop_front().unwrap();
     let ack = Request::Ack { consumer: 0, delivery, ack: Ack::Done, removal: None };
-    nemesis::partition(&mut world, Fault::Isolate, leader);
-    let first = world.calls.len();
-    while !world.calls[first..].iter().any(|it| matches!(it.outcome, Some(Ok(_)))) {
-        assert!(world.calls.len() < 500, "no new leader confirms the ack");
-        world.send_to((leader + 1) % 3, 0, ack.clone());
-        world.run_for(20 * MILLISECOND);
-    }
+    depose(&mut world, leader, &ack);
     // The old leader's ack wait ends before it steps down.
     for _ in 0..50 {
         world.send_to(leader, 0, Request::Pull { consumer: 0, batch: 1 });
