@@ -106,7 +106,7 @@ impl Stream {
                 if checked.as_ref().is_err_and(is_crowded) {
                     // Nothing else notices abandoned requests while there is no message for them.
                     core.charge(consumer.waiting.len());
-                    consumer.waiting.retain(|pull| pull.has_interest(bus, account));
+                    consumer.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
                     checked = consumer.check_pull(core, &request);
                 }
                 match checked {
