@@ -161,6 +161,7 @@ impl Fs {
                 Err(error) if error.is_out_of_descriptors() => {}
                 result => return result,
             }
+            #[expect(clippy::disallowed_methods, reason = "only background threads wait")]
             std::thread::sleep(DESCRIPTOR_RETRY_DELAY);
         }
         attempt()
