@@ -386,11 +386,7 @@ impl Events {
             }
             (Purpose::AccountStats(reply), QueryResult::Body(Ok(stats))) => {
                 // Only servers with statistics for the account respond.
-                if stats
-                    .get("account_statz")
-                    .and_then(Value::as_array)
-                    .is_some_and(|all| !all.is_empty())
-                {
+                if stats["account_statz"].as_array().is_some_and(|all| !all.is_empty()) {
                     self.respond_encoded(now, &reply, &stats, out);
                 }
             }

@@ -149,9 +149,10 @@ fn a_node_that_joins_learns_every_one_of_many_subscriptions() {
         });
         assert!(all_known.is_some(), "{layout}: subscriptions are missing");
         await_interest(&mut publisher, &mut subscriber);
+        let publications = lines(|n| format!("PUB orders.{n}.created 0\r\n\r\n"));
         std::thread::scope(|scope| {
-            let publications = lines(|n| format!("PUB orders.{n}.created 0\r\n\r\n"));
-            scope.spawn(move || publisher.send(publications.as_bytes()));
+            // Borrowed, because a close with an unread PING resets the connection and loses data.
+            scope.spawn(|| publisher.send(publications.as_bytes()));
             for number in 0..SUBJECTS {
                 assert_eq!(subscriber.message().subject, format!("orders.{number}.created"));
             }
