@@ -35,6 +35,10 @@ impl Margin {
     }
 
     /// Admits a change in the size of a persisted definition. Shrinking always succeeds.
+    ///
+    /// # Errors
+    /// `STORAGE_MAX` if the definitions would have grown by more than `GROWTH_BYTES_MAX` since the
+    /// disk became full.
     pub(crate) fn resize(&self, old_bytes: usize, new_bytes: usize) -> Result<(), ApiError> {
         if self.is_full {
             let growth = (self.growth_bytes.get() + new_bytes).saturating_sub(old_bytes);

@@ -43,6 +43,7 @@ impl MissingAccounts {
             if *at > ctx.now {
                 return true;
             }
+            // The first lookup is unconditional: the account may have a request but no stream yet.
             let is_needed = *delay == RETRY_MIN || ctx.index.account(name).is_some();
             if !is_needed || !is_missing(name, &ctx.streams.core.accounts) {
                 return false;

@@ -2,7 +2,7 @@
 //!
 //! The store reports `Full` while a margin is still free, because removals need WAL blocks and a
 //! checkpoint before they free anything. If something else takes that margin, a reserve file is
-//! given up in its place.
+//! deleted to replace it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::io::{Access, Fs, Io, Queue, Task};
 use crate::wal::RETRY_INTERVAL;
 
-/// How old the free space may be while the store is written to.
+/// The maximum age of the free space measurement while the store is written to.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Space {
