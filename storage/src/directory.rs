@@ -164,7 +164,7 @@ impl Directory {
 
     fn create(&self, fs: &Fs) -> Result<()> {
         let root = &self.options.directory;
-        fs.replace(&root.join(SHARDS).join("README"), README.into())?;
+        fs.replace(&readme_path(root), README.into())?;
         // The caller may just have created them. Those that cannot be opened are older.
         for ancestor in root.ancestors().skip(1) {
             let _ = fs.sync_directory(ancestor);
@@ -241,6 +241,11 @@ impl Layout {
     fn name_of(self, shard: usize) -> String {
         format!("{}-{shard}", self.generation)
     }
+}
+
+/// A file that every store has, and that is never replaced.
+pub(crate) fn readme_path(root: &Path) -> PathBuf {
+    root.join(SHARDS).join("README")
 }
 
 /// The current shard directories of an existing store.

@@ -12,7 +12,7 @@ use super::batch::{Batch, Records, encode};
 use super::directory::{encode_directory, parse_directory};
 use super::format::Extent;
 use super::live::{encode_bitmap, parse_bitmap};
-use super::segment::{Part, Phase, Segment, Summary};
+use super::segment::{Erasure, Part, Phase, Segment, Summary};
 use super::state::State;
 use super::writer::{Removal, SyncMark};
 use crate::{Lost, Settings};
@@ -113,6 +113,7 @@ impl State {
             self.writer.remove(obsolete.removal);
         }
         self.needs_checkpoint |= !self.obsolete.is_empty();
+        self.release_excised(before);
         for index in 0..self.segments.len() {
             let segment = &mut self.segments[index];
             let Phase::Recovered { epoch } = segment.phase else { continue };
@@ -299,7 +300,7 @@ fn load(StoredSegment { summary, directory, bitmap }: StoredSegment) -> Option<S
         bitmap,
         is_referenced: true,
         is_damaged: false,
-        first_erasure: 0,
+        erasures: summary.needs_wipe.then(Erasure::default).into_iter().collect(),
     })
 }
 

@@ -15,7 +15,7 @@ use super::directory::Directory;
 use super::format::{Appender, Extent};
 use super::load::Miss;
 use super::reader::Reader;
-use super::segment::{Part, Phase, Segment, Summary};
+use super::segment::{Erasure, Part, Phase, Segment, Summary};
 use super::state::State;
 use super::writer::Removal;
 use crate::error::Result;
@@ -52,9 +52,13 @@ struct Output {
 }
 
 impl Compaction {
-    pub(super) fn on_erase(&mut self, key: u64, number: u64) {
+    pub(super) const fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    pub(super) fn on_erase(&mut self, key: u64, erasure: Erasure) {
         if let Some(running) = self.running.as_mut().filter(|it| it.inputs.contains(&key)) {
-            running.output.on_erase(number);
+            running.output.on_erase(erasure);
         }
     }
 
@@ -71,7 +75,10 @@ impl Compaction {
 impl State {
     /// Starts a job if one is worthwhile. It holds `permit` until it ends.
     pub(super) fn start_compaction(&mut self, permit: &Rc<()>) {
-        if self.compaction.running.is_some() || self.compaction.retry_at.is_some() {
+        if self.compaction.is_running()
+            || self.compaction.retry_at.is_some()
+            || self.excision.is_busy()
+        {
             return;
         }
         let Some(range) = self.plan() else { return };
@@ -146,6 +153,7 @@ impl State {
         let is_small = |index: usize| is_eligible(index) && summary(index).len < small / 2;
         let is_due = |index: usize| {
             summary(index).needs_rewrite
+                || summary(index).needs_wipe
                 || summary(index).fingerprint != self.shared.files.codec.fingerprint()
                 || self.is_sparse(index)
                 || is_small(index) && is_small(index + 1)
@@ -205,7 +213,7 @@ impl State {
     fn on_compaction_error(&mut self, running: &Running, error: &crate::Error) {
         self.discard(running);
         self.compaction.retry_at = Some(self.io.now() + RETRY_DELAY);
-        if !error.is_disk_full() {
+        if !error.is_disk_full() && !error.is_out_of_descriptors() {
             // The salvage finds out whether an input is at fault.
             self.inputs(running).into_iter().for_each(|index| self.mark_damaged(index));
         }

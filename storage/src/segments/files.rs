@@ -1,11 +1,15 @@
 //! The names of segment files, and a cache of their descriptors. All methods block.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hashlink::LruCache;
 
+use super::reader::Reader;
+use crate::directory::readme_path;
 use crate::error::Result;
 use crate::frame::{Codec, Sealer};
 use crate::io::{Access, File, Fs};
@@ -19,6 +23,15 @@ pub(super) struct Files {
     pub(super) sealer: Sealer,
     directory: PathBuf,
     open: Mutex<LruCache<Key, File>>,
+}
+
+/// A descriptor that is held for the shard's blocking reads. They cannot wait until one is free,
+/// because the shard closes the connections that have taken them.
+pub(super) struct Spare {
+    /// Its files close at once.
+    fs: Fs,
+    path: PathBuf,
+    file: RefCell<Option<File>>,
 }
 
 /// A partition, a file number, and whether the descriptor has the kernel's read-ahead enabled.
@@ -89,16 +102,24 @@ impl Files {
         result
     }
 
-    /// Durably overwrites a file with zeros.
-    pub(super) fn wipe(&self, partition: PartitionId, file: u64) -> Result<()> {
+    /// Durably overwrites ranges of a file with zeros, up to its end.
+    pub(super) fn wipe(
+        &self,
+        partition: PartitionId,
+        file: u64,
+        ranges: &[Range<u64>],
+    ) -> Result<()> {
         let (handle, size) =
             match self.fs.for_worker().open(&self.path(partition, file), Access::Random) {
                 Err(error) if error.is_not_found() => return Ok(()),
                 result => result?,
             };
         let zeros = vec![0; to_usize(size).min(1 << 20)];
-        for offset in (0..size).step_by(1 << 20) {
-            handle.write(offset, &zeros[..zeros.len().min(to_usize(size - offset))])?;
+        for range in ranges {
+            let end = range.end.min(size);
+            for offset in (range.start..end).step_by(1 << 20) {
+                handle.write(offset, &zeros[..zeros.len().min(to_usize(end - offset))])?;
+            }
         }
         handle.sync()
     }
@@ -124,6 +145,42 @@ impl Files {
 
     fn lock(&self) -> MutexGuard<'_, LruCache<Key, File>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Spare {
+    pub(super) fn new(fs: &Fs, options: &Options) -> Self {
+        let (fs, path) = (Fs::new(fs.disk().clone()), readme_path(&options.directory));
+        let spare = Self { fs, path, file: RefCell::default() };
+        spare.acquire();
+        spare
+    }
+
+    /// Runs `read` while a file is open, in place of the spare if no other descriptor is free.
+    pub(super) fn with_open<T>(&self, reader: &Reader, read: impl FnOnce() -> T) -> T {
+        let Reader { files, partition, file, .. } = reader;
+        let is_lent =
+            files.open(*partition, *file, false).is_err_and(|it| it.is_out_of_descriptors());
+        let key = (*partition, *file, false);
+        if is_lent {
+            self.file.take();
+            if let Ok((handle, _)) = self.fs.open(&files.path(*partition, *file), Access::Random) {
+                files.lock().insert(key, handle);
+            }
+        }
+        let result = read();
+        if is_lent {
+            files.lock().remove(&key);
+        }
+        self.acquire();
+        result
+    }
+
+    fn acquire(&self) {
+        let mut file = self.file.borrow_mut();
+        if file.is_none() {
+            *file = self.fs.open(&self.path, Access::Cached).ok().map(|(file, _)| file);
+        }
     }
 }
 

@@ -158,7 +158,8 @@ impl State {
         self.io.blocking();
         let Some(request) = request else { return self.salvage_now(index) };
         let (key, summary) = (self.segments[index].key, &self.segments[index].summary);
-        let response = request.run(&self.writer.reader(summary));
+        let reader = self.writer.reader(summary);
+        let response = self.shared.spare.with_open(&reader, || request.run(&reader));
         self.on_loaded(key, response);
         Ok(())
     }

@@ -10,6 +10,7 @@ mod checkpoint;
 mod compaction;
 mod direct;
 mod directory;
+mod excision;
 mod files;
 mod format;
 mod live;

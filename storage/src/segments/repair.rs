@@ -118,7 +118,7 @@ impl State {
     }
 
     /// Replaces entries of a resident directory with batches of `messages`.
-    fn splice<'a>(
+    pub(super) fn splice<'a>(
         &mut self,
         index: usize,
         replaced: std::ops::Range<usize>,

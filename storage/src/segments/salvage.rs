@@ -63,7 +63,8 @@ impl State {
     pub(super) fn salvage_now(&mut self, index: usize) -> Result<()> {
         self.mark_damaged(index);
         let segment = &self.segments[index];
-        let salvaged = inspect(&self.writer.reader(&segment.summary), segment)?;
+        let reader = self.writer.reader(&segment.summary);
+        let salvaged = self.shared.spare.with_open(&reader, || inspect(&reader, segment))?;
         // The result of a job would be out of date by the time it arrives.
         self.salvage.running = None;
         self.on_salvaged(index, salvaged);

@@ -132,9 +132,14 @@ impl Pass {
 
     /// Returns the bytes that were verified.
     fn on_step(&mut self, partitions: &Partitions, key: u64, result: Result<Step>) -> u64 {
-        if let Ok(step) = result {
-            self.seq = step.next_seq;
-            return step.bytes;
+        match result {
+            Ok(step) => {
+                self.seq = step.next_seq;
+                return step.bytes;
+            }
+            // Otherwise every segment in turn would be unreadable until its salvage.
+            Err(error) if error.is_out_of_descriptors() => return 0,
+            Err(_) => {}
         }
         if let Some(segments) = partitions.get(&self.partition) {
             let mut state = segments.0.borrow_mut();

@@ -24,8 +24,15 @@ pub(super) struct Segment {
     pub(super) is_referenced: bool,
     /// A read failed. Reads and removals wait until the segment has been salvaged.
     pub(super) is_damaged: bool,
-    /// If it needs a wipe, the number of its first erasure; 0 if that preceded its checkpoint.
-    pub(super) first_erasure: u64,
+    /// The erased messages that its file may hold, oldest first. It needs a wipe if there is one.
+    pub(super) erasures: Vec<Erasure>,
+}
+
+/// The default stands for all those that preceded the checkpoint that was opened.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Erasure {
+    pub(super) number: u64,
+    pub(super) seq: Option<u64>,
 }
 
 /// The counters of a segment, as a checkpoint stores them.
@@ -85,15 +92,13 @@ impl Segment {
             bitmap: None,
             is_referenced: false,
             is_damaged: false,
-            first_erasure: 0,
+            erasures: Vec::new(),
         }
     }
 
-    pub(super) const fn on_erase(&mut self, number: u64) {
-        if !self.summary.needs_wipe {
-            self.first_erasure = number;
-        }
-        (self.summary.needs_rewrite, self.summary.needs_wipe) = (true, true);
+    pub(super) fn on_erase(&mut self, erasure: Erasure) {
+        self.erasures.push(erasure);
+        self.summary.needs_wipe = true;
     }
 
     /// The first erasure whose message the file may hold.
@@ -102,7 +107,7 @@ impl Segment {
         if matches!(self.phase, Phase::Recovered { .. }) {
             return Some(0);
         }
-        self.summary.needs_wipe.then_some(self.first_erasure)
+        self.erasures.first().map(|erasure| erasure.number)
     }
 
     pub(super) const fn live_set(&self, bitmap: Option<Arc<RoaringTreemap>>) -> LiveSet {

@@ -9,10 +9,11 @@ use roaring::RoaringTreemap;
 use super::batch::{Batch, Usage};
 use super::checkpoint::Obsolete;
 use super::compaction::Compaction;
+use super::excision::Excision;
 use super::live::LiveSet;
 use super::load::{Loads, Miss};
 use super::salvage::Salvage;
-use super::segment::{Part, Phase, Segment, Summary};
+use super::segment::{Erasure, Part, Phase, Segment, Summary};
 use super::store::Shared;
 use super::writer::{Removal, Writer};
 use crate::io::Io;
@@ -54,6 +55,7 @@ pub(super) struct State {
     pub(super) writer: Writer,
     pub(super) loads: Loads,
     pub(super) compaction: Compaction,
+    pub(super) excision: Excision,
     pub(super) salvage: Salvage,
 }
 
@@ -83,6 +85,7 @@ impl State {
             is_destroyed: false,
             loads: Loads::default(),
             compaction: Compaction::default(),
+            excision: Excision::default(),
             salvage: Salvage::default(),
         }
     }
@@ -131,7 +134,7 @@ impl State {
         self.usage -= usage;
         self.segments[index].summary.usage -= usage;
         if is_erasure {
-            self.on_erase(index);
+            self.on_erase(index, seq);
         }
         if self.segments[index].summary.usage.messages == 0 {
             self.drop_segment(index);
@@ -157,11 +160,12 @@ impl State {
         self.poll_loads();
         let is_salvaging = self.poll_salvage();
         let is_compacting = self.poll_compaction();
+        let is_excising = self.poll_excision();
         let is_writing = self.writer.poll();
         if self.is_erasing() {
             self.complete_erasures();
         }
-        is_salvaging || is_compacting || is_writing || !self.loads.is_empty()
+        is_salvaging || is_compacting || is_excising || is_writing || !self.loads.is_empty()
     }
 
     /// Writes the open batch, and continues with `next`.
@@ -302,11 +306,12 @@ impl State {
         self.erased < self.erasures
     }
 
-    fn on_erase(&mut self, index: usize) {
+    fn on_erase(&mut self, index: usize, seq: u64) {
         self.erasures += 1;
         let (segment, number) = (&mut self.segments[index], self.erasures);
-        segment.on_erase(number);
-        self.compaction.on_erase(segment.key, number);
+        let erasure = Erasure { number, seq: Some(seq) };
+        segment.on_erase(erasure);
+        self.compaction.on_erase(segment.key, erasure);
         self.obsolete.iter_mut().for_each(|it| it.removal.on_erase(number));
         self.writer.on_erase(number);
         self.shared.request_compaction(self.id);

@@ -10,7 +10,7 @@ use ring::Time;
 use super::Segments;
 use super::cache::Caches;
 use super::checkpoint::Image;
-use super::files::Files;
+use super::files::{Files, Spare};
 use super::scrub::Scrubber;
 use super::state::State;
 use crate::error::Result;
@@ -35,6 +35,7 @@ pub(super) struct Shared {
     pub(super) io: Io,
     pub(super) options: Options,
     pub(super) files: Arc<Files>,
+    pub(super) spare: Spare,
     pub(super) caches: RefCell<Caches>,
     /// Bytes that are too few to write yet.
     pub(super) buffered_bytes: Cell<u64>,
@@ -64,6 +65,7 @@ impl SegmentStore {
             io: io.clone(),
             options: options.clone(),
             files,
+            spare: Spare::new(io.fs(), options),
             caches: RefCell::new(Caches::new(options.cache_bytes)),
             buffered_bytes: Cell::new(0),
             queued_bytes: Cell::new(0),

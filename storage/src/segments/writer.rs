@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -372,7 +373,7 @@ fn remove(files: &Files, partition: PartitionId, removals: &[Removal]) -> Result
     for removal in removals {
         // Overwriting needs space on a copy-on-write file system, and achieves nothing there.
         if removal.needs_wipe
-            && let Err(error) = files.wipe(partition, removal.file)
+            && let Err(error) = files.wipe(partition, removal.file, &[WHOLE_FILE])
             && !error.is_disk_full()
         {
             return Err(error);
@@ -386,6 +387,7 @@ fn remove(files: &Files, partition: PartitionId, removals: &[Removal]) -> Result
     }
 }
 
+const WHOLE_FILE: Range<u64> = 0..u64::MAX;
 const BATCHES_PER_WRITE_MIN: usize = 8;
 const WRITE_BYTES_MAX: usize = 1 << 20;
 const OPS_PER_JOB_MAX: usize = 64;

@@ -288,6 +288,12 @@ impl Checkpointer {
             let position = if members.contains_key(&id) { 0 } else { updates.len() };
             updates.insert(position, Update::Remove(id));
         }
+        for Member { log, .. } in
+            publication.removed.iter().filter(|it| it.log.has_unpublished_erasure())
+        {
+            // The WAL still holds the body. A new partition with the same id takes precedence.
+            publication.report.erased.insert(0, (log.clone(), log.erasures().0));
+        }
         publication.is_rewrite = std::mem::take(&mut self.needs_rewrite);
         let (shard, needs_rewrite) = (&mut publication.shard, publication.is_rewrite);
         (shard.start, shard.last_file) = (self.wal.cursor_of(first_needed), self.wal.last_file());

@@ -48,8 +48,11 @@ impl Durable {
         io.set_now(now);
         let (codec, options) = (&directory.codec, &directory.options);
         let (manifest, mut recovered, damage) = recover(directory, shard)?;
-        let needs_scrub =
-            manifest.shard().needs_scrub || manifest.was_outdated() || recovered.is_outdated;
+        // The entries of a removed partition are not applied, and may include an erasure.
+        let needs_scrub = manifest.shard().needs_scrub
+            || manifest.was_outdated()
+            || recovered.is_outdated
+            || !recovered.removed.is_empty();
         let wal = Wal::resume(&io, codec, options, &mut recovered)?;
         let subjects =
             SubjectStore::open(&io, codec, options, &path, &manifest.shard().subjects_root);

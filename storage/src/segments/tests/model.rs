@@ -47,6 +47,7 @@ impl Run {
         options.segment_bytes <<= seed % 4 * 2;
         options.cache_bytes >>= seed % 7;
         let (model, checkpointed, capture, references) = Default::default();
+        options.reserve_bytes = 0;
         let (shard, rng, may_corrupt) = (Shard::new(options), Rng::with_seed(seed), seed % 3 == 1);
         Self { shard, rng, model, checkpointed, capture, references, may_corrupt }
     }
@@ -202,6 +203,9 @@ impl Run {
     /// Completes some operations, in any order.
     fn turn(&mut self) {
         self.shard.io.set_now(self.shard.io.now() + Duration::from_millis(20));
+        // With little space, erasures happen in place.
+        let is_tight = self.shard.options.seed % 2 == 1;
+        self.shard.store.set_free_bytes(if is_tight { 3000 } else { u64::MAX });
         for _ in 0..self.rng.u8(..4) {
             if self.shard.submit() {
                 self.shard.complete(self.rng.usize(..self.shard.ops.len()));

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use ring::file::Disk;
@@ -11,7 +11,7 @@ use ring::sim::SimDisk;
 use ring::{Errno, File, FileOp, FileOutcome};
 
 use super::{A, Server};
-use crate::{Directory, Health, Store};
+use crate::{Directory, Health, Store, blocking};
 
 /// Once it is armed, every second operation that needs a descriptor fails.
 #[derive(Debug)]
@@ -19,11 +19,23 @@ struct Scarce {
     disk: SimDisk,
     is_armed: AtomicBool,
     has_failed: AtomicBool,
+    /// How many more files can be opened.
+    free: AtomicUsize,
 }
 
 impl Disk for Scarce {
     fn run(&self, op: FileOp) -> FileOutcome {
+        let take = |free: usize| free.checked_sub(1);
         match op {
+            FileOp::Close { .. } => {
+                self.free.fetch_add(1, Ordering::Relaxed);
+                self.disk.run(op)
+            }
+            FileOp::Open { .. }
+                if self.free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() =>
+            {
+                op.refused(Errno::NO_DESCRIPTORS)
+            }
             // Segments have their own retries, between jobs.
             FileOp::Open { ref path, .. } | FileOp::CreateEmpty { ref path, .. }
                 if path.extension() == Some("seg".as_ref()) =>
@@ -64,19 +76,42 @@ impl Disk for Scarce {
     }
 }
 
+fn reopen(server: &mut Server) -> Arc<Scarce> {
+    server.lose_power();
+    let ((is_armed, has_failed), free) = (Default::default(), AtomicUsize::new(1 << 20));
+    let disk = Arc::new(Scarce { disk: server.disk.clone(), is_armed, has_failed, free });
+    let directory = Directory::open(disk.clone(), server.options.clone(), 1).unwrap();
+    server.stores.push(Store::open(&directory, 0, server.now).unwrap());
+    disk
+}
+
 #[test]
 fn a_lack_of_descriptors_does_not_fail_the_store() {
     let mut server = Server::new();
-    server.lose_power();
-    let (is_armed, has_failed) = Default::default();
-    let disk = Arc::new(Scarce { disk: server.disk.clone(), is_armed, has_failed });
-    let directory = Directory::open(disk.clone(), server.options.clone(), 1).unwrap();
-    server.stores.push(Store::open(&directory, 0, server.now).unwrap());
-    disk.is_armed.store(true, Ordering::Relaxed);
+    reopen(&mut server).is_armed.store(true, Ordering::Relaxed);
     let partition = server.create(A);
     (0..3).for_each(|_| server.publish(&partition, &[1; 2000]));
     partition.erase(1);
     server.commit(&partition);
     server.wait(Duration::from_millis(50));
     assert_eq!((server.stores[0].health(), partition.has_pending_erasure()), (Health::Ok, false));
+}
+
+#[test]
+fn a_blocking_read_succeeds_without_a_free_descriptor() {
+    let mut server = Server::new();
+    let partition = server.create(A);
+    (0..20).for_each(|_| server.publish(&partition, &[1; 2000]));
+    server.shut_down();
+    let disk = reopen(&mut server);
+    server.wait(Duration::from_millis(500));
+    let partition = server.partition(A);
+    for seq in 1..=20 {
+        // Connections take whatever is closed.
+        disk.free.store(0, Ordering::Relaxed);
+        assert!(blocking(|| partition.get(seq)).is_some(), "{seq}");
+    }
+    disk.free.store(1 << 20, Ordering::Relaxed);
+    server.run();
+    assert_eq!(server.stores[0].health(), Health::Ok);
 }

@@ -1,10 +1,10 @@
-//! Continuous erasure: its progress, and its cost for the rest of the shard.
+//! Erasure: its progress, also on a full disk, and its cost for the rest of the shard.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::{A, B, Server, append, propose};
-use crate::Options;
+use crate::{Health, Options, Partition, blocking};
 
 const STEP: Duration = Duration::from_millis(2);
 
@@ -62,4 +62,96 @@ fn erasures_renew_a_busy_wal_at_a_bounded_rate() {
     assert!(server.stores[0].stats().checkpoints < 30, "{:?}", server.stores[0]);
     server.wait(Duration::from_secs(2));
     assert!(!eraser.has_pending_erasure() && server.find(b"secret").is_none());
+}
+
+#[test]
+fn an_erasure_completes_after_its_partition_is_removed() {
+    for crashes in [false, true] {
+        let mut server = Server::new();
+        let partition = server.create(A);
+        server.publish(&partition, &marker(1));
+        partition.erase(1);
+        propose(&partition);
+        server.stores[0].remove(A);
+        if crashes {
+            // The WAL has the removal, and the manifest does not.
+            let (store, mut ops) = (&mut server.stores[0], Vec::new());
+            store.take_ops(server.now, &mut ops);
+            for (_, op) in ops {
+                let ring::Op::File(op) = op else { unreachable!() };
+                ring::file::Disk::run(&server.disk, op);
+            }
+            server.restart();
+        }
+        server.wait(Duration::from_secs(5));
+        assert!(server.stores[0].partition(A).is_none());
+        assert_eq!(server.find(&marker(1)), None, "crashes: {crashes}");
+    }
+}
+
+/// A server with a segment of about 400 KB, and with less free space than that.
+fn crowded_server() -> (Server, Partition) {
+    let options = Options { segment_bytes: 8 << 20, ..Options::tiny("/store".into(), 1) };
+    let mut server = Server::with(options, 1);
+    let partition = server.create(A);
+    for seq in 1..=CROWDED_MESSAGES {
+        append(&partition, &marker(seq).repeat(20));
+    }
+    assert!(server.commit(&partition));
+    server.shut_down();
+    server.disk.set_free_space(Some(200_000));
+    server.restart();
+    server.wait(Duration::from_secs(1));
+    let partition = server.partition(A);
+    (server, partition)
+}
+
+const CROWDED_MESSAGES: u64 = 1600;
+
+/// Checks that only erased messages are missing, and returns them.
+fn missing(partition: &Partition) -> Vec<u64> {
+    let mut body = Vec::new();
+    let is_missing = |seq: &u64| {
+        let is_found = blocking(|| partition.read_body(*seq, &mut body));
+        assert!(!is_found || body == marker(*seq).repeat(20), "{seq}");
+        !is_found
+    };
+    let missing = (1..=CROWDED_MESSAGES).filter(is_missing).collect();
+    assert_eq!(partition.lost(), []);
+    missing
+}
+
+#[test]
+fn an_erasure_completes_without_space_for_a_copy_of_its_segment() {
+    let (mut server, partition) = crowded_server();
+    for seqs in [&[800][..], &[799, 801], &[1, CROWDED_MESSAGES]] {
+        seqs.iter().for_each(|seq| _ = partition.erase(*seq));
+        assert!(server.commit(&partition));
+        server.wait(Duration::from_secs(1));
+        assert!(!partition.has_pending_erasure(), "{seqs:?}");
+        seqs.iter().for_each(|seq| assert_eq!(server.find(&marker(*seq)), None, "{seq}"));
+    }
+    assert!(!matches!(server.stores[0].health(), Health::Failed(_)));
+    server.restart();
+    assert_eq!(missing(&server.partition(A)), [1, 799, 800, 801, CROWDED_MESSAGES]);
+}
+
+#[test]
+fn an_erasure_in_place_survives_power_loss_at_any_point() {
+    for mutations in 0.. {
+        let (mut server, partition) = crowded_server();
+        server.disk.cut_power_after(mutations);
+        partition.erase(800);
+        let is_committed = server.commit(&partition) && !server.disk.is_off();
+        server.wait(Duration::from_millis(300));
+        let (is_erased, has_survived) = (!partition.has_pending_erasure(), !server.disk.is_off());
+        server.restart();
+        assert!(!is_erased || server.find(&marker(800)).is_none(), "{mutations}");
+        let missing = missing(&server.partition(A));
+        assert!(missing == [800] || (missing.is_empty() && !is_committed), "{mutations}");
+        if has_survived {
+            assert!(is_erased);
+            return;
+        }
+    }
 }

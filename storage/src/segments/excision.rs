@@ -1,0 +1,195 @@
+//! Erasure in place, for a segment whose copy does not fit on the disk.
+//!
+//! The batches that hold erased messages are appended again without them, with a new footer. Once a
+//! checkpoint names that footer, everything before it that it does not list is overwritten with
+//! zeros. No checkpoint refers to those bytes, so a crash at any point loses nothing.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use ring::Time;
+
+use super::cache::CachedBatch;
+use super::directory::{Entry, position};
+use super::format::Extent;
+use super::load::Miss;
+use super::segment::{Part, Phase, Segment};
+use super::state::State;
+use crate::frame::FILE_HEADER;
+use crate::io::{Queue, Task};
+
+/// The excision state of a partition. It excludes a compaction.
+#[derive(Default)]
+pub(super) struct Excision {
+    running: Option<Running>,
+    /// It waits for a load, which must not let a compaction start.
+    is_loading: bool,
+    retry_at: Option<Time>,
+}
+
+struct Running {
+    key: u64,
+    footer: Extent,
+    /// How many of the segment's erasures it completes.
+    count: usize,
+    /// The ranges of the file to overwrite.
+    gaps: Vec<Range<u64>>,
+    /// A checkpoint that begins after this epoch names the footer.
+    epoch: u64,
+    task: Option<Task<()>>,
+}
+
+impl Excision {
+    pub(super) const fn is_busy(&self) -> bool {
+        self.running.is_some() || self.is_loading
+    }
+}
+
+impl State {
+    /// Returns whether work remains that no checkpoint will schedule.
+    pub(super) fn poll_excision(&mut self) -> bool {
+        if let Some(running) = &self.excision.running {
+            match running.task.as_ref().map(Task::take) {
+                Some(Some(result)) => self.on_overwritten(result),
+                Some(None) => return true,
+                None if self.position_of(running.key).is_some() => return false,
+                None => {}
+            }
+        }
+        if self.excision.is_busy() {
+            (self.excision.running, self.excision.is_loading) = (None, false);
+            self.shared.request_compaction(self.id);
+        }
+        let is_needed = self.is_erasing() && !self.compaction.is_running();
+        let candidates = || self.segments.iter().position(|it| self.needs_excision(it));
+        let Some(index) = is_needed.then(candidates).flatten() else { return false };
+        if self.shared.is_due(&mut self.excision.retry_at)
+            && let Err(miss) = self.replace_batches(index)
+        {
+            self.request(miss);
+            self.excision.is_loading = true;
+        }
+        true
+    }
+
+    /// Whether a segment has erasures that only an excision has the space to complete.
+    fn needs_excision(&self, segment: &Segment) -> bool {
+        segment.erasures.first().is_some_and(|it| it.seq.is_some())
+            && segment.phase == Phase::Sealed
+            && !segment.is_damaged
+            && segment.summary.live_bytes() > self.usable_bytes()
+    }
+
+    /// The space that one erasure may take. Half of the margin stays for removals.
+    fn usable_bytes(&self) -> u64 {
+        self.shared.free_bytes.get().saturating_sub(self.shared.options.reserve_bytes / 2) / 2
+    }
+
+    /// Overwrites the gaps, if a checkpoint from before this epoch has made them obsolete.
+    pub(super) fn release_excised(&mut self, before: u64) {
+        let is_due = |it: &mut Running| it.task.is_none() && it.epoch < before;
+        let Some(mut running) = self.excision.running.take_if(is_due) else {
+            self.needs_checkpoint |= self.excision.running.iter().any(|it| it.task.is_none());
+            return;
+        };
+        // A salvage or a repair may have put the gaps to use. The excision then starts over.
+        let is_current = |it: &&Segment| {
+            !it.is_damaged && matches!(it.directory, Part::Stored(at) if at == running.footer)
+        };
+        let segment = self.segments.iter().find(|it| it.key == running.key).filter(is_current);
+        let Some(file) = segment.map(|it| it.summary.file) else { return };
+        let (files, id, gaps) = (self.shared.files.clone(), self.id, running.gaps.split_off(0));
+        running.task = Some(self.io.spawn(Queue::Long, move |_| files.wipe(id, file, &gaps)));
+        self.excision.running = Some(running);
+    }
+
+    /// Replaces the batches of as many erasures as are cached and fit on the disk.
+    fn replace_batches(&mut self, index: usize) -> Result<(), Miss> {
+        let (live, directory) = (self.live_set(index)?.to_bitmap(), self.directory(index)?);
+        let (count, batches) = self.erased_batches(index, &directory)?;
+        if count == 0 {
+            self.excision.retry_at = Some(self.io.now() + RETRY_DELAY);
+            self.shared.is_due(&mut self.excision.retry_at);
+            return Ok(());
+        }
+        let segment = &mut self.segments[index];
+        // After a crash, the file may have copies of messages beyond its valid length.
+        self.writer.truncate(segment.summary.file, segment.summary.len);
+        segment.directory = Part::Resident(directory);
+        // A stored bitmap would be in a gap.
+        segment.set_live(live.clone());
+        for (at, (records, bodies)) in batches.into_iter().rev() {
+            let bodies = bodies.expect("a sealed segment has no open batch");
+            let kept = records.messages(&bodies).filter(|message| live.contains(message.seq));
+            self.splice(index, at..at + 1, kept, live.clone());
+        }
+        self.shared.caches.borrow_mut().recent = None;
+        let segment = &mut self.segments[index];
+        let (key, end) = (segment.key, segment.summary.len);
+        let gaps = gaps(segment.directory_mut(), end);
+        self.retired_seq = self.retired_seq.max(segment.summary.last);
+        self.write_footer(index);
+        let Part::Stored(footer) = self.segments[index].directory else { unreachable!("sealed") };
+        let epoch = self.epoch;
+        self.excision.running = Some(Running { key, footer, count, gaps, epoch, task: None });
+        self.needs_checkpoint = true;
+        self.io.wake();
+        Ok(())
+    }
+
+    /// A number of the segment's first erasures, and their batches by position in the directory.
+    fn erased_batches(
+        &mut self,
+        index: usize,
+        directory: &[Entry],
+    ) -> Result<(usize, BTreeMap<usize, CachedBatch>), Miss> {
+        let budget = self.usable_bytes().min(BYTES_MAX);
+        let (mut count, mut batches) = (0, BTreeMap::new());
+        let mut bytes = directory.len() as u64 * FOOTER_ENTRY_BYTES;
+        while let Some(seq) = self.segments[index].erasures.get(count).and_then(|it| it.seq) {
+            let at = position(directory, seq);
+            let entry =
+                directory.get(at).filter(|it| it.first <= seq && !batches.contains_key(&at));
+            if let Some(entry) = entry {
+                // Nothing is copied of a batch with one message, which may be large.
+                bytes += if entry.first < entry.last { entry.len(true) } else { 0 };
+                match self.batch(index, seq, true) {
+                    Ok(batch) if bytes <= budget => batches.insert(at, batch),
+                    Err(miss) if count == 0 => return Err(miss),
+                    Ok(_) | Err(_) => break,
+                };
+            }
+            count += 1;
+        }
+        Ok((count, batches))
+    }
+
+    fn on_overwritten(&mut self, result: crate::error::Result<()>) {
+        let Some(Running { key, count, .. }) = self.excision.running else { return };
+        if let Err(error) = result {
+            self.excision.retry_at = Some(self.io.now() + RETRY_DELAY);
+            return self.io.report(error);
+        }
+        if let Some(segment) = self.segments.iter_mut().find(|it| it.key == key) {
+            segment.erasures.drain(..count);
+            segment.summary.needs_wipe = !segment.erasures.is_empty();
+            self.needs_checkpoint = true;
+        }
+    }
+}
+
+/// The ranges between the file's header and `end` that belong to no batch.
+fn gaps(directory: &[Entry], end: u64) -> Vec<Range<u64>> {
+    let mut used: Vec<_> = directory.iter().map(|entry| entry.offset..entry.end()).collect();
+    used.sort_unstable_by_key(|range| range.start);
+    let starts = std::iter::once(FILE_HEADER as u64).chain(used.iter().map(|range| range.end));
+    let ends = used.iter().map(|range| range.start).chain([end]);
+    starts.zip(ends).map(|(start, end)| start..end).filter(|gap| !gap.is_empty()).collect()
+}
+
+/// The most that one excision copies, which bounds its work in a turn.
+const BYTES_MAX: u64 = 256 << 10;
+/// An estimate of the footer's size per batch.
+const FOOTER_ENTRY_BYTES: u64 = 12;
+const RETRY_DELAY: Duration = Duration::from_millis(500);
