@@ -251,8 +251,12 @@ impl Stream {
             return Ok(());
         }
         // Unless there was only one candidate, the selection may reveal a removal.
-        let is_only_candidate = params.next_by_subj.is_empty()
-            && (params.seq > 0 || (selected.is_none() && self.config.max_msgs_per_subject == 1));
+        let key = params.last_by_subj.as_bytes();
+        let is_only_candidate = if key.is_empty() {
+            params.seq > 0 && params.next_by_subj.is_empty()
+        } else {
+            self.config.max_msgs_per_subject == 1 && !subject::has_wildcard(key)
+        };
         let is_held =
             !self.is_visible(meta.seq) || (!is_only_candidate && self.has_uncommitted_removal());
         if is_held && !self.may_hold_get() {

@@ -39,7 +39,7 @@ use self::dedup::DedupWindow;
 use self::fast_batch::FastBatches;
 use self::messages::{Incoming, MARKER, Messages, message_size};
 use self::schedules::Schedules;
-use self::table::Definition;
+use self::table::{Definition, Key};
 use self::tasks::Tasks;
 use super::bus::{ACK_ID, DIRECT_ID, FLOW_ID, MIRROR_GETS, MessageBus, STREAMS, subscribe};
 use super::consumer::table::Consumers;
@@ -391,6 +391,10 @@ impl Stream {
     pub(crate) fn erase(&mut self, core: &mut Core, seq: u64) -> Option<Meta> {
         let meta = self.messages.erase(seq)?;
         self.commits.has_erased = self.messages.is_durable();
+        if seq == self.messages.last_seq() {
+            // It is one of the message's headers.
+            self.delete_key(Key::LastMessageId);
+        }
         self.on_removed(core, &meta, false);
         Some(meta)
     }

@@ -198,6 +198,28 @@ fn a_get_that_waited_for_the_disk_does_not_reveal_an_uncommitted_removal() {
 }
 
 #[test]
+fn a_get_among_several_keys_does_not_reveal_an_uncommitted_removal() {
+    let mut server = Server::new(&json!({"max_msgs_per_subject": 1, "allow_direct": true}));
+    server.publish(["s.a", "s.b"]);
+    server.request("STREAM.MSG.DELETE.S", &json!({"seq": 2, "no_erase": true}));
+    let get = server.request("DIRECT.GET.S.s.*", &Value::Null);
+    assert_eq!(server.response(get), None);
+    server.settle();
+    assert!(server.response(get).is_some());
+}
+
+#[test]
+fn an_erasure_includes_the_id_of_the_last_message() {
+    let mut server = Server::new(&json!({}));
+    server.process.send_with(b"s.a", "NATS/1.0\r\nNats-Msg-Id: secret\r\n\r\n", "");
+    server.call("STREAM.MSG.DELETE.S", &json!({"seq": 1}));
+    let disk = server.process.ring.disk();
+    for (path, _) in disk.files() {
+        assert_eq!(memchr::memmem::find(&disk.content(&path), b"secret"), None, "{path:?}");
+    }
+}
+
+#[test]
 fn an_erasure_is_confirmed_while_later_ones_arrive() {
     let mut server = Server::new(&json!({}));
     server.publish(["s.a"; 1000]);
