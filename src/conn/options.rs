@@ -151,7 +151,9 @@ impl EngineOptions {
         self.jetstream.is_some() && !self.has_remote_mqtt_store(account)
     }
 
-    fn own_domain(&self) -> &str {
+    /// The JetStream domain of this server; empty for none.
+    #[must_use]
+    pub fn own_domain(&self) -> &str {
         self.jetstream.as_ref().map_or("", |it| &it.domain)
     }
 

@@ -84,7 +84,7 @@ pub(crate) fn on_authenticated(ctx: &mut impl LeafContext, slot: ConnSlot) {
     leaf.has_joined = true;
     set_jetstream_scope(leaf, parts.options, account);
     let name = parts.router.origins.cluster_name(leaf.cluster);
-    let rules = Some(Box::new(link_rules(leaf, account, name)));
+    let rules = Some(Box::new(link_rules(leaf, parts.options, account, name)));
     let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;
     if let Some(link) = parts.links.at_mut(slot) {
         (link.leaf, link.supports_trace_only) = (rules, supports_trace_only);

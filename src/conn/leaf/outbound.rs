@@ -279,7 +279,7 @@ fn complete_handshake(
         is_hub: !acts_as_hub,
         hub_cluster: Name::parse(info.cluster.as_bytes()).ok().map(Into::into),
         max_payload,
-        ..link_rules(leaf, account, parts.router.origins.cluster_name(cluster))
+        ..link_rules(leaf, parts.options, account, parts.router.origins.cluster_name(cluster))
     }));
     if let Some(link) = parts.links.at_mut(slot) {
         (link.leaf, link.headers) = (rules, info.headers && parts.options.headers);
@@ -290,6 +290,14 @@ fn complete_handshake(
         tracing::info!(
             "{label} - JetStream using domains: local \"{domain}\", remote \"{remote}\""
         );
+        // nats-server would join the hub's JetStream here.
+        if account == AccountId::SYSTEM && info.jetstream && domain == *remote {
+            tracing::warn!(
+                "{label} - Extending the hub's JetStream is not supported: its streams are not \
+                 shared with this server. Give the hub a domain of its own, and address it by \
+                 that domain or with default_js_domain"
+            );
+        }
     }
     lift_decompression_limit(ctx, slot);
     ctx.schedule_first_ping(ctx.links().token(slot), ctx.options().ping_interval);

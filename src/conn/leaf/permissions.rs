@@ -39,12 +39,16 @@ pub(crate) fn is_local_only(leaf: &Leaf, account: AccountId, subject: &[u8]) -> 
 /// The delivery restrictions of a leaf node, which apply whatever it subscribes to.
 pub(super) fn link_rules(
     leaf: &Leaf,
+    options: &EngineOptions,
     account: AccountId,
     cluster_name: Option<SharedName>,
 ) -> LeafLink {
     let sessions = SESSIONS.iter().filter(|_| leaf.has_local_mqtt_sessions);
     let streams = jetstream_subjects(account).filter(|_| !leaf.shares_jetstream_api);
     let denied = streams.chain(sessions.copied()).map(str::to_owned);
+    // A peer with the same domain would serve these requests a second time.
+    let domain = options.own_domain();
+    let denied = denied.chain((!domain.is_empty()).then(|| format!("$JS.{domain}.API.>")));
     LeafLink {
         cluster: leaf.cluster,
         cluster_name,

@@ -10,6 +10,7 @@ on_each_kind! {
     default_js_domain_leads_requests_to_the_hub
     an_empty_default_js_domain_shares_the_api
     mqtt_keeps_its_state_in_js_domain
+    a_domain_on_both_sides_is_served_locally
 }
 
 fn hub(kind: Kind, domain: &str, more: &str) -> Broker {
@@ -70,6 +71,35 @@ fn mqtt_keeps_its_state_in_js_domain(kind: Kind) {
         assert!(is_present, "{of_hub} {local}");
         assert!(device.receive().starts_with("PUBLISH news x qos 1"));
     }
+}
+
+fn a_domain_on_both_sides_is_served_locally(kind: Kind) {
+    let hub = hub(kind, "same", "");
+    let more = "jetstream { store_dir: {dir}, domain: same }";
+    let leaf = leaf(kind, &hub, more, "$JS.same.API.INFO");
+    for (server, name) in [(&leaf, "L"), (&hub, "H")] {
+        let subject = format!("$JS.same.API.STREAM.CREATE.{name}");
+        let response = server.client().request(&subject, &json!({"name": name}).to_string());
+        assert!(response.json()["error"].is_null(), "{}", response.text());
+    }
+    // Anything that has crossed is ahead of these messages.
+    await_interest(&mut leaf.client(), &mut hub.client());
+    await_interest(&mut hub.client(), &mut leaf.client());
+    for (server, name) in [(&leaf, "L"), (&hub, "H")] {
+        assert_eq!(server.client().js_ok("STREAM.NAMES", "")["streams"], json!([name]));
+    }
+}
+
+#[test]
+fn an_attempt_to_extend_the_hub_is_reported() {
+    let system = "accounts { SYS { users: [ { user: sys, password: p } ] } }\nsystem_account: SYS";
+    let hub = hub(Kind::Ringmesh { shards: 2 }, "hub", system);
+    let url = format!("nats-leaf://sys:p@{}", hub.address(Listener::Leaf));
+    let leaf = Broker::new(&format!(
+        "{system}\njetstream {{ store_dir: {{dir}}, domain: hub }}\n\
+         leafnodes {{ remotes: [ {{ url: {url:?}, account: SYS }} ] }}"
+    ));
+    leaf.await_log("Extending the hub's JetStream is not supported");
 }
 
 #[test]
