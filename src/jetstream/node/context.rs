@@ -7,6 +7,7 @@ use replication::{Address, Node};
 use ring::Time;
 use serde::Serialize;
 
+use super::alerts::Alerts;
 use super::calls::{Call, Calls, Network, Owner, Target};
 use super::envelope::{Caller, Method, Outcome};
 use super::index::Index;
@@ -37,6 +38,7 @@ pub(super) struct Context {
     pub(super) transport: Transport,
     pub(super) calls: Calls,
     pub(super) responses: Responses,
+    pub(super) alerts: Alerts,
 }
 
 impl Context {

@@ -108,6 +108,7 @@ impl Frontend {
         let (account, size) = (message.account, message.memory_size() + OVERHEAD_BYTES);
         let quotas = &mut ctx.streams.core.quotas;
         if !quotas.allows(account, Resource::ForwardedBytes, 1) {
+            ctx.alerts.on_request_rejected();
             return ctx.respond(&message, Err(TOO_MANY_REQUESTS), bus);
         }
         let permit = quotas.charge(account, Resource::ForwardedBytes, size);

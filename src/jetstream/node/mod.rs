@@ -8,9 +8,10 @@
 //! | `replicas` | starts and stops streams, and serves their requests | all |
 //! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
 //! | `missing_accounts` | loads accounts from an on-demand resolver | all |
-//! | `usage`, `view`, `report`, `metrics` | accounting and monitoring | all |
+//! | `usage`, `view`, `report`, `metrics`, `alerts` | accounting and monitoring | all |
 
 mod admin;
+mod alerts;
 mod calls;
 mod context;
 mod definitions;
@@ -160,6 +161,7 @@ impl JetStream {
             transport,
             calls: Calls::new(random.u64(..)),
             responses: Responses::new(random.u64(..)),
+            alerts: alerts::Alerts::default(),
         };
         let (handlers, subscriptions, reporter) = Default::default();
         Ok(Self {
@@ -278,6 +280,8 @@ impl JetStream {
         ctx.streams.core.margin.must_pause = ctx.node.store().must_pause();
         ctx.streams.core.message_bytes_max = ctx.node.store().message_bytes_max();
         self.handlers.dispatch(ctx, bus);
+        ctx.alerts.set_health(&health);
+        alerts::poll(ctx, bus);
         ctx.with_streams(bus, |streams, bus| streams.set_health(health, bus));
         ctx.with_calls(Calls::expire);
         ctx.responses.expire(ctx.now, &mut ctx.transport);
@@ -304,6 +308,9 @@ impl JetStream {
     pub fn reject(&mut self, mut message: Delivered, bus: &mut dyn MessageBus) {
         if message.subscription == FORWARDED_ID {
             message.subscription = API_ID;
+        }
+        if matches!(message.subscription, API_ID | DOMAIN_ID) {
+            self.ctx.alerts.on_request_rejected();
         }
         self.ctx.with_streams(bus, |streams, bus| streams.reject(&message, bus));
     }
@@ -391,6 +398,7 @@ impl JetStream {
         let deadlines = [
             ctx.node.next_deadline(),
             ctx.streams.next_deadline(),
+            ctx.alerts.next_deadline(),
             ctx.calls.next_deadline(),
             ctx.responses.next_deadline(),
             ctx.transport.next_deadline(),

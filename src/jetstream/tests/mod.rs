@@ -1,5 +1,6 @@
 //! Tests of streams and consumers on a simulated disk and clock.
 
+mod alerts;
 mod bus;
 mod consumers;
 mod crashes;

@@ -267,7 +267,7 @@ fn replay(partition: &Partition) {
     }
 }
 
-fn server_options() -> JetStreamOptions {
+pub(super) fn server_options() -> JetStreamOptions {
     JetStreamOptions {
         inbox_limits: InboxLimits::default(),
         max_memory: 1 << 30,
