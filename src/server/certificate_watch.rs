@@ -7,9 +7,10 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
+use ring::Time;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::tls::Certificates;
+use super::tls::{Certificates, Rejection};
 use crate::config::{Options, TlsOptions};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +34,8 @@ impl Fingerprint {
     }
 }
 
-fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
+/// All `tls` blocks.
+pub(super) fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
     let listeners = [
         options.tls.as_ref(),
         options.operator.as_ref().and_then(|operator| operator.resolver_tls.as_ref()),
@@ -57,13 +59,15 @@ fn paths(tls: &TlsOptions) -> impl Iterator<Item = &String> {
 pub(super) struct CertificateWatch {
     interval: Interval,
     changes: Changes,
+    /// When the rejected files become valid.
+    retry_at: Option<Time>,
 }
 
 impl CertificateWatch {
     pub(super) fn new() -> Self {
         let mut interval = tokio::time::interval(POLL_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { interval, changes: Changes::default() }
+        Self { interval, changes: Changes::default(), retry_at: None }
     }
 
     /// Completes when the next [`poll`](Self::poll) is due.
@@ -77,20 +81,27 @@ impl CertificateWatch {
         &mut self,
         options: &Options,
         current: &Certificates,
+        now: Time,
     ) -> Option<Certificates> {
+        if self.retry_at.take_if(|at| *at <= now).is_some() {
+            self.changes.is_attempted = false;
+        }
         let found = Fingerprint::read(options)?;
         if !self.changes.should_load(found, current.fingerprint?) {
             return None;
         }
-        let renewed = Certificates::read(options);
+        let renewed = current.renew(options, now);
         if Fingerprint::read(options) != Some(found) {
             // A write began meanwhile, so what was read had not settled.
             self.changes = Changes::default();
             return None;
         }
         renewed
-            .inspect_err(|error| {
-                tracing::error!("Failed to reload TLS certificates, keeping the old ones: {error}");
+            .map_err(|Rejection { reason, retry_at }| {
+                tracing::error!(
+                    "Failed to reload TLS certificates, keeping the old ones: {reason}"
+                );
+                self.retry_at = retry_at;
             })
             .ok()
     }

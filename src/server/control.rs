@@ -544,7 +544,7 @@ impl Control {
 
     /// Switches new connections to certificates whose files have changed.
     fn poll_certificates(&self, watch: &mut CertificateWatch) -> Next {
-        let renewed = watch.poll(&self.options(), &self.derived().tls);
+        let renewed = watch.poll(&self.options(), &self.derived().tls, wall_clock());
         if let Some(tls) = renewed {
             self.derived.borrow_mut().tls = tls;
             let loaded_at = self.details.borrow().config_load_time;
@@ -562,7 +562,7 @@ impl Control {
     fn reload(self: &Rc<Self>, logging: &Logging) -> Result<(), String> {
         let reloaded = config::reload(&self.loaded.borrow()).and_then(|mut reloaded| {
             let options = &mut reloaded.loaded.options;
-            let tls = Certificates::read(options)?;
+            let tls = self.derived().tls.renew(options, wall_clock()).map_err(|it| it.reason)?;
             let store = AccountStore::apply(options, self.accounts.borrow().as_ref())?;
             let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
             let store_dir = self.open_store_if_enabled(options)?;

@@ -1,10 +1,13 @@
 //! Loads the configured certificates and keys.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::certificate_watch::Fingerprint;
+use ring::Time;
+
+use super::certificate_watch::{Fingerprint, blocks};
 use crate::config::{
     HandshakeFirst, LeafRemote, Options, Resolver, RouteUrl, TlsOptions, TlsVersion,
 };
@@ -12,7 +15,7 @@ use crate::conn::ClientTls;
 use crate::conn::peer::OutboundTls;
 use crate::conn::route::RouteTls;
 use crate::transport::tls::user::ServerNames;
-use crate::transport::tls::{self, TlsAcceptor, TlsConnector, TlsFileError};
+use crate::transport::tls::{self, Chain, ChainError, TlsAcceptor, TlsConnector, TlsFileError};
 
 /// Certificates, by kind of connection.
 #[derive(Clone, Default)]
@@ -39,6 +42,15 @@ pub(super) struct Certificates {
     pub(super) monitor: Option<TlsAcceptor>,
     /// The files that were read; `None` if there are none.
     pub(super) fingerprint: Option<Fingerprint>,
+    /// The content of each `cert_file`.
+    chains: BTreeMap<String, Chain>,
+}
+
+/// Why new files do not replace the certificates in use.
+pub(super) struct Rejection {
+    pub(super) reason: String,
+    /// When a certificate that is not valid yet becomes so.
+    pub(super) retry_at: Option<Time>,
 }
 
 impl Certificates {
@@ -53,6 +65,7 @@ impl Certificates {
         Ok(Self {
             // First, so that a change during the reads below causes another reload.
             fingerprint: Fingerprint::read(options),
+            chains: chains(options),
             routes: routes(options)?,
             clients: clients(options.tls.as_ref(), options.allow_non_tls)?,
             websockets: clients(websocket, false)?,
@@ -65,6 +78,38 @@ impl Certificates {
             monitor: monitor(options)?,
         })
     }
+
+    /// Reads the certificates that replace these.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read), and if peers would reject a chain at `now`. One that is unchanged is
+    /// not checked, so that its expiry does not prevent the renewal of others.
+    pub(super) fn renew(&self, options: &Options, now: Time) -> Result<Self, Rejection> {
+        let renewed = Self::read(options).map_err(|reason| Rejection { reason, retry_at: None })?;
+        let now = now.since(Time::ZERO).as_secs().cast_signed();
+        for (file, chain) in &renewed.chains {
+            if self.chains.get(file) != Some(chain)
+                && let Err(error) = chain.check(now)
+            {
+                let retry_at = match error {
+                    ChainError::NotYetValid(_, at) => u32::try_from(at.timestamp()).ok(),
+                    ChainError::Malformed(_) | ChainError::Expired(..) => None,
+                };
+                let retry_at = retry_at.map(|it| Time::ZERO + Duration::from_secs(it.into()));
+                return Err(Rejection { reason: format!("tls: {file}: {error}"), retry_at });
+            }
+        }
+        Ok(renewed)
+    }
+}
+
+/// Omits unreadable files, which the acceptors and connectors report.
+fn chains(options: &Options) -> BTreeMap<String, Chain> {
+    let files =
+        blocks(options).flat_map(|tls| &tls.certificates).map(|it| Path::new(&it.cert_file));
+    // A pipe can be read only once.
+    let files = files.filter(|file| file.is_file());
+    files.filter_map(|file| Some((file.display().to_string(), Chain::read(file).ok()?))).collect()
 }
 
 fn resolver(options: &Options) -> Result<Option<TlsConnector>, String> {

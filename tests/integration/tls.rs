@@ -7,8 +7,9 @@ use std::net::TcpStream;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
-use rcgen::SanType;
+use rcgen::{CertificateParams, SanType, date_time_ymd};
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use support::tls::{Authority, TlsStream, secure};
@@ -317,6 +318,47 @@ fn certificates_are_reloaded_when_their_files_change() {
     support::eventually("the renewed certificate is served", || shown(&connect()) == renewed);
     before.write_all(b"PING\r\n").unwrap();
     while line(&mut before).unwrap() != "PONG\r\n" {}
+}
+
+#[test]
+fn a_certificate_that_peers_would_reject_does_not_replace_a_valid_one() {
+    let ca = Authority::new();
+    let broker = start(&ca, Kind::DEFAULT, "timeout: 30", "");
+    let shown = || {
+        let stream = connect_tls(&broker, &ca.client(None), "").unwrap();
+        stream.conn.peer_certificates().unwrap()[0].clone()
+    };
+    let (before, read) = (shown(), |name: &str| std::fs::read_to_string(ca.path(name)).unwrap());
+    let sign = |name: &str, not_before, not_after| {
+        let mut params = CertificateParams::default();
+        (params.not_before, params.not_after) = (not_before, not_after);
+        ca.sign_with(name, vec![SanType::IpAddress([127, 0, 0, 1].into())], params)
+    };
+    let install = |name: &str, issuers: &str| {
+        std::fs::write(ca.path("server.pem"), read(&format!("{name}.pem")) + issuers).unwrap();
+        std::fs::write(ca.path("server.key"), read(&format!("{name}.key"))).unwrap();
+    };
+    let [epoch, past, future] = [1970, 2000, 2100].map(|year| date_time_ymd(year, 1, 1));
+    sign("expired", epoch, past);
+    sign("valid", past, future);
+    let garbage = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    for (name, issuers, reason) in [
+        ("expired", "", "certificate 1 expired on"),
+        ("valid", garbage, "certificate 2 is malformed"),
+    ] {
+        install(name, issuers);
+        let reason = format!("tls: {}: {reason}", ca.path("server.pem").display());
+        broker.await_log(&format!("keeping the old ones: {reason}"));
+        broker.signal("HUP");
+        broker.await_log(&format!("Failed to reload server configuration: {reason}"));
+        assert_eq!(shown(), before, "{name}");
+    }
+
+    // `connect_tls` would fail if it were served too early.
+    let soon = epoch + UNIX_EPOCH.elapsed().unwrap() + Duration::from_secs(4);
+    let early = sign("early", soon, future);
+    install("early", "");
+    support::eventually("it is served once it is valid", || shown() == early);
 }
 
 fn monitoring_reports_tls_details(kind: Kind) {

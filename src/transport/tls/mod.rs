@@ -4,6 +4,7 @@
 //! handshake records and alerts. Invariant: a connection buffers at most one record or handshake
 //! message, plus 64 KiB of output during the handshake. Between records it holds no buffer.
 
+mod chain;
 pub mod names;
 mod options;
 #[cfg(test)]
@@ -21,6 +22,7 @@ use rustls_pki_types::ServerName;
 
 use crate::base::report::TlsReport;
 
+pub use chain::{Chain, ChainError};
 pub use verify::is_pinned;
 
 pub use options::{

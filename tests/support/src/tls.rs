@@ -45,8 +45,17 @@ impl Authority {
 
     /// Writes `name.pem` and `name.key`.
     pub fn sign(&self, name: &str, names: Vec<SanType>) -> CertificateDer<'static> {
+        self.sign_with(name, names, CertificateParams::default())
+    }
+
+    /// Like [`sign`](Self::sign), with other fields such as the validity period from `params`.
+    pub fn sign_with(
+        &self,
+        name: &str,
+        names: Vec<SanType>,
+        mut params: CertificateParams,
+    ) -> CertificateDer<'static> {
         let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);
         params.subject_alt_names = names;
