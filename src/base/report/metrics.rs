@@ -5,21 +5,13 @@ use std::time::Duration;
 use super::JetStreamReport;
 
 /// Requests one page from each shard.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MetricsRequest {
-    /// Where each shard continues; `None` once it is done. Empty for the first page.
-    pub cursors: Vec<Option<MetricsCursor>>,
-}
-
-/// The position of a shard in a scrape.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MetricsCursor {
-    /// The next group.
-    pub group: u64,
-    /// The streams that it has reported in detail.
-    pub streams: usize,
-    /// The consumers, sources and mirrors that it has reported in detail.
-    pub children: usize,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MetricsRequest {
+    /// The replicas, without their consumers and sources. For each shard, the group with which it
+    /// continues, or `None` once it is done. Empty for the first page.
+    Streams(Vec<Option<u64>>),
+    /// The consumers and sources of streams: a group, and how many of them at most.
+    Children(Vec<(u64, usize)>),
 }
 
 /// One page of a shard.
@@ -33,12 +25,12 @@ pub struct MetricsPage {
     pub store: Option<StoreMetrics>,
     /// The state of the server, on the first page of the first shard.
     pub server: Option<ServerMetrics>,
-    /// The replicas that are reported in detail.
+    /// The replicas.
     pub streams: Vec<StreamMetrics>,
-    /// The consumers, sources and mirrors of the streams that the shard leads, reported or not.
-    pub children: [u64; 2],
-    /// Where the next page begins; `None` on the last one.
-    pub next: Option<MetricsCursor>,
+    /// The requested consumers and sources of the streams that the shard leads, by group.
+    pub children: Vec<(u64, Children)>,
+    /// The group with which the next page begins; `None` on the last one.
+    pub next: Option<u64>,
 }
 
 /// Counts problems over all replicas, including those without series of their own.
@@ -109,6 +101,8 @@ pub struct StreamMetrics {
     pub leader: String,
     /// The name of its Raft group; empty if it is not replicated.
     pub raft_group: String,
+    /// The configured number of replicas.
+    pub replicas: usize,
     /// Its messages.
     pub messages: u64,
     /// Their bytes.
@@ -132,11 +126,33 @@ pub struct LeaderMetrics {
     pub max_messages: i64,
     /// `max_bytes`; -1 for no limit.
     pub max_bytes: i64,
-    /// The server of each follower, and its lag in log entries.
-    pub followers: Vec<(String, u64)>,
-    /// Its first sources, or its mirror's origin.
+    /// The other replicas.
+    pub followers: Vec<FollowerMetrics>,
+    /// The number of its sources; 1 for a mirror.
+    pub source_count: u64,
+    /// Empty until they are requested.
+    pub children: Children,
+}
+
+/// A follower, as its leader sees it.
+#[derive(Clone, Debug)]
+pub struct FollowerMetrics {
+    /// The name of its server.
+    pub name: String,
+    /// The committed log entries that it lacks.
+    pub lag: u64,
+    /// Whether it is a voter that keeps up.
+    pub is_current: bool,
+    /// Whether it has stopped responding.
+    pub is_offline: bool,
+}
+
+/// The first sources and consumers of a stream.
+#[derive(Clone, Debug, Default)]
+pub struct Children {
+    /// Its sources, or its mirror's origin.
     pub sources: Vec<SourceMetrics>,
-    /// Its first consumers by name.
+    /// Its consumers by name.
     pub consumers: Vec<ConsumerMetrics>,
 }
 
@@ -187,7 +203,5 @@ pub struct ConsumerPosition {
 
 /// The accounts of a server that get series of their own.
 pub const METRICS_ACCOUNTS_MAX: usize = 1000;
-/// The streams of a server that get series of their own.
-pub const METRICS_STREAMS_MAX: usize = 1000;
-/// The consumers, sources and mirrors of a server that get series of their own.
-pub const METRICS_CHILDREN_MAX: usize = 2000;
+/// The work after which a page ends. A replica or a consumer is one unit, about a microsecond.
+pub const METRICS_PAGE_WORK: usize = 256;

@@ -28,9 +28,9 @@ pub use jetstream::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
 };
 pub use metrics::{
-    ConsumerMetrics, ConsumerPosition, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_CHILDREN_MAX,
-    METRICS_STREAMS_MAX, MetricsCursor, MetricsPage, MetricsRequest, ReplicaHealth, ServerMetrics,
-    SourceMetrics, StoreMetrics, StreamMetrics,
+    Children, ConsumerMetrics, ConsumerPosition, FollowerMetrics, LeaderMetrics,
+    METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage, MetricsRequest, ReplicaHealth,
+    ServerMetrics, SourceMetrics, StoreMetrics, StreamMetrics,
 };
 pub use route::{RouteReport, TransportCost, WireCounts};
 pub use trace::{MessageTrace, Peer, Step};

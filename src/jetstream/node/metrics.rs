@@ -1,4 +1,4 @@
-//! One shard's part of `/metrics`. A page takes bounded work and reads no messages.
+//! One shard's part of `/metrics` and the dashboard. A page takes bounded work and reads no messages.
 
 use std::time::Duration;
 
@@ -10,18 +10,14 @@ use super::replicas::Replicas;
 use super::{report, view};
 use crate::base::ids::AccountId;
 use crate::base::report::{
-    ConsumerMetrics, ConsumerPosition, JetStreamReport, JetStreamRequest, LeaderMetrics,
-    METRICS_ACCOUNTS_MAX, METRICS_CHILDREN_MAX, METRICS_STREAMS_MAX, MetricsCursor, MetricsPage,
+    Children, ConsumerMetrics, ConsumerPosition, FollowerMetrics, JetStreamReport,
+    JetStreamRequest, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage,
     MetricsRequest, ReplicaHealth, ServerMetrics, SourceMetrics, StoreMetrics, StreamMetrics,
 };
 use crate::jetstream::consumer::{Consumer, SequencePair};
 use crate::jetstream::mirror::upstream::Upstream;
 use crate::jetstream::stream::Stream;
 
-/// The work after which a page ends. A replica or a consumer is one unit, about a microsecond.
-const PAGE_WORK: u64 = 256;
-/// The consumers and sources that are reported of one stream, so that it cannot hide all others.
-const CHILDREN_PER_STREAM_MAX: usize = 500;
 /// The bytes that are kept of free text in a label.
 const LABEL_BYTES_MAX: usize = 256;
 
@@ -31,18 +27,28 @@ pub(super) fn page(
     replicas: &Replicas,
     ctx: &mut Context,
 ) -> Option<MetricsPage> {
-    let (mut page, mut cursor) = match request.cursors.get(ctx.address().shard as usize) {
+    let cursors = match request {
+        MetricsRequest::Streams(cursors) => cursors,
+        MetricsRequest::Children(limits) => {
+            let children = limits.iter().filter_map(|&(group, limit)| {
+                let stream = ctx.streams.stream(group).filter(|it| !it.is_reader)?;
+                Some((group, children(stream, limit, ctx.now.nanos())))
+            });
+            return Some(MetricsPage { children: children.collect(), ..MetricsPage::default() });
+        }
+    };
+    let (mut page, from) = match cursors.get(ctx.address().shard as usize) {
         Some(cursor) => (MetricsPage::default(), (*cursor)?),
-        None if request.cursors.is_empty() => (first_page(ctx), MetricsCursor::default()),
+        None if cursors.is_empty() => (first_page(ctx), 0),
         None => return None,
     };
     let mut work = 0;
-    for assignment in ctx.node.hosted_groups_from(GroupId(cursor.group)) {
-        if work >= PAGE_WORK {
-            page.next = Some(MetricsCursor { group: assignment.group.0, ..cursor });
+    for assignment in ctx.node.hosted_groups_from(GroupId(from)) {
+        if work >= METRICS_PAGE_WORK as u64 {
+            page.next = Some(assignment.group.0);
             break;
         }
-        work += add_replica(&mut page, &mut cursor, assignment, replicas, ctx);
+        work += add_replica(&mut page, assignment, replicas, ctx);
     }
     Some(page)
 }
@@ -89,10 +95,9 @@ fn server_metrics(ctx: &Context) -> ServerMetrics {
     }
 }
 
-/// Adds a replica to the totals and, within the limits, in detail. Returns the work.
+/// Adds a replica to the page. Returns the work.
 fn add_replica(
     page: &mut MetricsPage,
-    cursor: &mut MetricsCursor,
     assignment: &Assignment,
     replicas: &Replicas,
     ctx: &Context,
@@ -104,34 +109,23 @@ fn add_replica(
     let followers = check_health(&mut page.health, assignment, status.as_ref(), replicas, ctx);
     let stream = ctx.streams.stream(assignment.group.0).filter(|it| !it.is_reader);
     // A follower has scanned its table to count the consumers.
-    let mut work = 1 + if stream.is_none() { own.consumers / 8 } else { 0 };
-    if let Some(stream) = stream {
-        page.children[0] += own.consumers;
-        page.children[1] += stream.upstreams.len() as u64;
-    }
-    if cursor.streams < METRICS_STREAMS_MAX
-        && let Some(mut metrics) = stream_metrics(assignment, status.as_ref(), &own, ctx)
-    {
-        let limit = (METRICS_CHILDREN_MAX - cursor.children).min(CHILDREN_PER_STREAM_MAX);
-        metrics.led = stream.map(|it| leader_metrics(it, followers, limit, ctx.now.nanos()));
-        let children = metrics.led.as_ref().map_or(0, |it| it.sources.len() + it.consumers.len());
-        cursor.streams += 1;
-        cursor.children += children;
-        work += 1 + children as u64;
-        page.streams.push(metrics);
+    let work = 2 + if stream.is_none() { own.consumers / 8 } else { 0 };
+    if let Some(metrics) = stream_metrics(assignment, status.as_ref(), &own, ctx) {
+        let led = stream.map(|it| leader_metrics(it, followers));
+        page.streams.push(StreamMetrics { led, ..metrics });
     }
     page.totals = std::mem::take(&mut page.totals).merge(own);
     work
 }
 
-/// Counts the problems of a replica. On a leader, returns the lag of each follower.
+/// Counts the problems of a replica. On a leader, returns its followers.
 fn check_health(
     health: &mut ReplicaHealth,
     assignment: &Assignment,
     status: Option<&Status>,
     replicas: &Replicas,
     ctx: &Context,
-) -> Vec<(String, u64)> {
+) -> Vec<FollowerMetrics> {
     let group = assignment.group;
     let has_leader = status.is_some_and(|it| it.leader.is_some());
     health.leaderless += u64::from(!has_leader || replicas.error_of(group).is_some());
@@ -144,7 +138,13 @@ fn check_health(
     let online = 1 + followers.iter().filter(|it| !it.offline).count();
     health.under_replicated += u64::from(online < assignment.spec.replicas);
     health.lag_max = followers.iter().map(|it| it.lag).fold(health.lag_max, u64::max);
-    followers.iter().map(|it| (it.name.to_owned(), it.lag)).collect()
+    let followers = followers.iter().map(|it| FollowerMetrics {
+        name: it.name.to_owned(),
+        lag: it.lag,
+        is_current: it.current,
+        is_offline: it.offline,
+    });
+    followers.collect()
 }
 
 fn stream_metrics(
@@ -163,6 +163,7 @@ fn stream_metrics(
         name: assignment.name.clone(),
         leader: leader.unwrap_or_default().to_owned(),
         raft_group: if is_replicated { view::group_name(assignment) } else { String::new() },
+        replicas: assignment.spec.replicas,
         messages: own.messages,
         bytes: own.bytes,
         first_seq: if is_drained { totals.last_seq + 1 } else { totals.first_seq },
@@ -172,25 +173,24 @@ fn stream_metrics(
     })
 }
 
-/// Describes at most `limit` sources and consumers.
-fn leader_metrics(
-    stream: &Stream,
-    followers: Vec<(String, u64)>,
-    limit: usize,
-    now: u64,
-) -> LeaderMetrics {
-    let sources: Vec<_> =
-        stream.upstreams.values().take(limit).map(|it| source_metrics(it, now)).collect();
-    let consumers = stream.consumers.by_name().take(limit - sources.len());
-    let consumers = consumers.filter(|it| !it.config.direct);
+fn leader_metrics(stream: &Stream, followers: Vec<FollowerMetrics>) -> LeaderMetrics {
     LeaderMetrics {
         subjects: stream.messages.recent_subject_count(),
         max_messages: stream.config.max_msgs,
         max_bytes: stream.config.max_bytes,
         followers,
-        consumers: consumers.map(|it| consumer_metrics(it, now)).collect(),
-        sources,
+        source_count: stream.upstreams.len() as u64,
+        children: Children::default(),
     }
+}
+
+/// Describes at most `limit` sources and consumers.
+fn children(stream: &Stream, limit: usize, now: u64) -> Children {
+    let sources: Vec<_> =
+        stream.upstreams.values().take(limit).map(|it| source_metrics(it, now)).collect();
+    let consumers = stream.consumers.by_name().filter(|it| !it.config.direct);
+    let consumers = consumers.take(limit - sources.len()).map(|it| consumer_metrics(it, now));
+    Children { consumers: consumers.collect(), sources }
 }
 
 fn source_metrics(upstream: &Upstream, now: u64) -> SourceMetrics {

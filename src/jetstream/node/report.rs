@@ -45,11 +45,17 @@ pub(super) fn report(
                 .insert("_meta_".into(), view::raft_group(&status, ctx));
         }
     }
-    for assignment in ctx.node.hosted_groups().cloned().collect::<Vec<_>>() {
-        add_totals(&mut report, &assignment, replicas, ctx);
+    // Probes and `/varz` must not copy the assignments, whose size tenants choose.
+    let mut detailed = Vec::new();
+    for assignment in ctx.node.hosted_groups() {
+        add_totals(&mut report, assignment, replicas, ctx);
         if request.account.is_empty() || request.account == assignment.namespace {
-            add_details(&mut report, request, &assignment, replicas, ctx);
+            add_status(&mut report, request, assignment, replicas, ctx);
+            detailed.extend(request.streams.then(|| assignment.clone()));
         }
+    }
+    for assignment in &detailed {
+        add_details(&mut report, request, assignment, replicas, ctx);
     }
     report
 }
@@ -126,7 +132,7 @@ pub(super) fn add_totals(
     report.streams_led += u64::from(leads);
     let stream = ctx.streams.stream(assignment.group.0).filter(|_| leads);
     report.consumers +=
-        stream.map_or_else(|| consumer_names(partition).len(), |it| it.consumer_count()) as u64;
+        stream.map_or_else(|| consumer_count(partition), |it| it.consumer_count()) as u64;
     if let Some(account) = report.details.get_mut(&assignment.namespace) {
         *if assignment.spec.durable { &mut account.storage } else { &mut account.memory } += bytes;
     }
@@ -141,9 +147,7 @@ fn add_details(
 ) {
     let (group, account, name) = (assignment.group, &assignment.namespace, &assignment.name);
     let leads = replicas.leader_since(group).is_some();
-    if let Some(details) =
-        report.details.get_mut(account).filter(|_| request.streams && (leads || !request.led_only))
-    {
+    if let Some(details) = report.details.get_mut(account).filter(|_| leads || !request.led_only) {
         let detail = if leads {
             replicas.refresh_view(group, ctx);
             ctx.streams.stream_detail(group.0, request)
@@ -152,6 +156,17 @@ fn add_details(
         };
         details.streams.extend(detail.map(|detail| (name.clone(), detail)));
     }
+}
+
+/// Adds the state of the Raft group and the result of the health check, if they are requested.
+fn add_status(
+    report: &mut JetStreamReport,
+    request: &JetStreamRequest,
+    assignment: &Assignment,
+    replicas: &Replicas,
+    ctx: &Context,
+) {
+    let (group, account, name) = (assignment.group, &assignment.namespace, &assignment.name);
     if let Some(status) =
         (request.raft && assignment.replicas.len() > 1).then(|| ctx.node.status(group)).flatten()
     {
@@ -168,6 +183,12 @@ fn add_details(
             .problems
             .push(JetStreamProblem { stream: Some((account.clone(), name.clone())), error });
     }
+}
+
+fn consumer_count(partition: &Partition) -> usize {
+    let mut count = 0;
+    partition.for_each(&Key::Consumer("").encode(), &mut |_, _| count += 1);
+    count
 }
 
 /// The consumers that a partition has persisted.

@@ -20,7 +20,7 @@ const OFFLINE_AFTER: Duration = Duration::from_secs(3);
 #[derive(Serialize)]
 pub(super) struct PeerInfo<'a> {
     pub(super) name: &'a str,
-    current: bool,
+    pub(super) current: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub(super) offline: bool,
     /// Nanoseconds since the last contact.

@@ -29,7 +29,7 @@ use super::accountz::StatsParams;
 use super::body::{Body, HttpRenderer, Params, Renderer};
 use super::lenient::Lenient;
 use super::limiter::{ConnectionLimiter, ConnectionState, Permit};
-use super::metrics::{JetStreamMetrics, Scrape};
+use super::metrics::{self, Scrape};
 use super::process::{self, ProcessMeter};
 use super::query::Query;
 use super::varz::{ProcessStats, Varz};
@@ -179,6 +179,7 @@ impl<S: Source> Monitor<S> {
         let body = match endpoint {
             Endpoint::Index => return index::reply(info),
             Endpoint::Metrics => return self.metrics(info).await,
+            Endpoint::Streams => return ui::streams(&self.source).await,
             Endpoint::Body(body) => body,
         };
         match Params::from_query(body, query, &self.source) {
@@ -206,7 +207,7 @@ impl<S: Source> Monitor<S> {
             routes: true,
             ..ReportRequest::default()
         };
-        let jetstream = JetStreamMetrics::collect(&self.source).await;
+        let jetstream = metrics::collect(&self.source).await;
         let mut reports = self.source.reports(request).await;
         if let Some(first) = reports.first_mut() {
             // For the `jetstream` section of `/varz`.
@@ -252,6 +253,8 @@ impl<S: Source> Monitor<S> {
 enum Endpoint {
     Index,
     Metrics,
+    /// The dashboard's table of streams.
+    Streams,
     Body(Body),
 }
 
@@ -262,6 +265,7 @@ impl Endpoint {
             "/" => Self::Index,
             "" if has_base => Self::Index,
             "/metrics" => Self::Metrics,
+            "/ui/streams" => Self::Streams,
             "/varz" => Self::Body(Body::Varz),
             "/connz" => Self::Body(Body::Connz),
             "/subsz" | "/subscriptionsz" => Self::Body(Body::Subsz),
@@ -284,6 +288,7 @@ impl Endpoint {
         match self {
             Self::Index => "/",
             Self::Metrics => "/metrics",
+            Self::Streams => "/ui/streams",
             Self::Body(body) => body.path(),
         }
     }

@@ -16,6 +16,7 @@ mod gather;
 mod healthz;
 mod http;
 mod index;
+mod inventory;
 mod jsz;
 mod latencyz;
 mod leafz;

@@ -152,6 +152,7 @@ def run(stack, broker, chromium, home, shots):
     browser.expect("latency", "#totals dd", r"\d [nµm]?s")
     browser.expect("busiest connections", "#busiest", "checkout")
     browser.expect("replicas", "#streams", r"ORDERS.*R3, leader n\d")
+    browser.expect("consumers", "#streams", r"billing|1 on n\d")
     browser.expect("round-trip times", "#cluster", r"sn2.*sn3")
 
     stalled = Client(servers[0], "analytics", "ticks.>")

@@ -105,6 +105,40 @@ fn series_are_bounded_and_totals_are_not() {
 }
 
 #[test]
+fn one_account_cannot_crowd_out_another_or_inflate_the_responses() {
+    let account =
+        |name| format!("{name} {{ jetstream: on, users: [{{user: {name}, password: p}}] }}");
+    let broker =
+        Broker::new(&format!("{CONFIG}, accounts {{ {}, {} }}", account("a"), account("b")));
+    let create = |client: &mut Client, name: &str, consumers: usize| {
+        client.js_ok(&format!("STREAM.CREATE.{name}"), json!({"name": name, "storage": "memory"}));
+        (0..consumers).for_each(|it| add_consumer(client, name, &format!("{it}{name}")));
+    };
+    // With its escapes, such a name counts twice, and a consumer four times.
+    let mut greedy = broker.login("a", "p");
+    for number in 0..510 {
+        create(
+            &mut greedy,
+            &format!("{number}{}", "\"".repeat(240)),
+            if number < 2 { 260 } else { 0 },
+        );
+    }
+    create(&mut broker.login("b", "p"), "S", 2);
+
+    let scrape = Scrape::of(&broker);
+    let counts =
+        |name| ["a", "b"].map(|it| scrape.values(name, &format!("account=\"{it}\"")).len());
+    assert_eq!(counts("jetstream_stream_last_seq"), [499, 1]);
+    assert_eq!(counts("jetstream_consumer_num_pending"), [499, 2]);
+    assert_eq!(scrape.values("ringmesh_jetstream_metrics_omitted", ""), [0, 11, 21, 0]);
+
+    let dashboard = broker.monitor("/ui/streams");
+    let last = dashboard["streams"].as_array().unwrap().last().unwrap();
+    assert_eq!((&last["name"], &last["consumers"][1]["name"]), (&json!("S"), &json!("1S")));
+    assert!(dashboard.to_string().len() < 32 << 10, "{dashboard}");
+}
+
+#[test]
 fn metrics_show_the_loss_of_a_replica_and_of_the_quorum() {
     let mut cluster = Cluster::new(3, "jetstream { store_dir: {dir} }");
     let mut client = cluster.client(0);

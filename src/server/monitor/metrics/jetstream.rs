@@ -1,85 +1,26 @@
 //! The JetStream metrics. Those that start with `jetstream_` have the names, types and labels of
 //! prometheus-nats-exporter with `-jsz=all`.
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
 
 use super::{Text, escape, float};
 use crate::base::report::{
-    ConsumerMetrics, JetStreamReport, LeaderMetrics, METRICS_CHILDREN_MAX, METRICS_STREAMS_MAX,
-    MetricsPage, MetricsRequest, ReplicaHealth, ReportRequest, ServerMetrics, SourceMetrics,
-    StoreMetrics, StreamMetrics,
+    ConsumerMetrics, JetStreamReport, LeaderMetrics, ReplicaHealth, SourceMetrics, StoreMetrics,
+    StreamMetrics,
 };
 use crate::server::monitor::Source;
+use crate::server::monitor::inventory::Inventory;
 
-/// The merged pages of all shards.
-#[derive(Default)]
-pub(in crate::server::monitor) struct JetStreamMetrics {
-    /// `None` if JetStream is disabled.
-    pub(in crate::server::monitor) totals: Option<JetStreamReport>,
-    health: ReplicaHealth,
-    server: ServerMetrics,
-    /// By shard.
-    stores: Vec<(String, StoreMetrics)>,
-    streams: Vec<StreamMetrics>,
-    /// The consumers and the sources of the led streams, before any are omitted.
-    children: [u64; 2],
+/// The streams of a server that get series of their own.
+const STREAMS_MAX: usize = 1000;
+
+/// Selects the oldest streams, so that consecutive scrapes have the same series.
+pub(in crate::server::monitor) async fn collect(source: &impl Source) -> Inventory {
+    Inventory::collect(source, STREAMS_MAX, |it| it.group).await
 }
 
-impl JetStreamMetrics {
-    /// Requests pages until every shard is done.
-    pub(in crate::server::monitor) async fn collect(source: &impl Source) -> Self {
-        let (mut metrics, mut cursors) = (Self::default(), Vec::new());
-        loop {
-            let jetstream_metrics = Some(MetricsRequest { cursors: std::mem::take(&mut cursors) });
-            let request = ReportRequest { jetstream_metrics, ..ReportRequest::default() };
-            for report in source.reports(request).await {
-                let Some(page) = report.jetstream_metrics else { continue };
-                cursors.resize(usize::from(report.shard.0), None);
-                cursors.push(page.next);
-                metrics.add(report.shard.to_string(), page);
-            }
-            if cursors.iter().all(Option::is_none) {
-                metrics.apply_limits();
-                return metrics;
-            }
-        }
-    }
-
-    fn add(&mut self, shard: String, page: MetricsPage) {
-        self.totals = Some(match self.totals.take() {
-            Some(totals) => totals.merge(page.totals),
-            None => page.totals,
-        });
-        self.health.merge(&page.health);
-        if let Some(server) = page.server {
-            self.server = server;
-        }
-        self.stores.extend(page.store.map(|store| (shard, store)));
-        self.streams.extend(page.streams);
-        self.children[0] += page.children[0];
-        self.children[1] += page.children[1];
-    }
-
-    /// Keeps the oldest streams, so that consecutive scrapes have the same series.
-    fn apply_limits(&mut self) {
-        self.streams.sort_unstable_by_key(|it| it.group);
-        self.streams.truncate(METRICS_STREAMS_MAX);
-        // Prometheus rejects duplicate series. Shards can briefly have two streams of one name, and
-        // sources may differ only in their filters.
-        let mut names = BTreeSet::new();
-        self.streams.retain(|it| names.insert((it.account.clone(), it.name.clone())));
-        let mut remaining = METRICS_CHILDREN_MAX;
-        for led in self.streams.iter_mut().filter_map(|it| it.led.as_mut()) {
-            led.sources.sort_by(|a, b| a.labels.cmp(&b.labels).then(b.lag.cmp(&a.lag)));
-            led.sources.dedup_by(|a, b| a.labels == b.labels);
-            led.sources.truncate(remaining);
-            led.consumers.truncate(remaining - led.sources.len());
-            remaining -= led.sources.len() + led.consumers.len();
-        }
-    }
-
+impl Inventory {
     pub(super) fn write(&self, text: &mut Text, server_id: &str, server_name: &str) {
         let labels = self.server_labels(server_id, server_name);
         let disabled = [(labels.clone(), self.totals.is_none())];
@@ -128,10 +69,10 @@ impl JetStreamMetrics {
             let labels = stream_labels(server, stream, server_name);
             streams.push((labels.clone(), stream));
             let Some(led) = &stream.led else { continue };
-            for consumer in &led.consumers {
+            for consumer in &led.children.consumers {
                 consumers.push((consumer_labels(&labels, consumer, server_name), consumer));
             }
-            for source in &led.sources {
+            for source in &led.children.sources {
                 let list = if source.is_mirror { &mut mirrors } else { &mut sources };
                 list.push((source_labels(&labels, source), source));
             }
@@ -149,10 +90,11 @@ impl JetStreamMetrics {
         let name = "ringmesh_stream_replica_lag";
         text.describe(name, "Committed log entries that a follower lacks.", "gauge");
         for stream in &self.streams {
-            for (replica, lag) in stream.led.iter().flat_map(|it| &it.followers) {
+            for follower in stream.led.iter().flat_map(|it| &it.followers) {
                 let (account, stream) = (stream.account.as_str(), stream.name.as_str());
-                let labels = [("account", account), ("stream_name", stream), ("replica", replica)];
-                text.sample(name, &labels, lag);
+                let labels =
+                    [("account", account), ("stream_name", stream), ("replica", &follower.name)];
+                text.sample(name, &labels, &follower.lag);
             }
         }
     }
@@ -189,7 +131,7 @@ impl JetStreamMetrics {
     }
 
     fn write_omitted(&self, text: &mut Text, server_name: &str, totals: &JetStreamReport) {
-        let led = || self.streams.iter().filter_map(|it| it.led.as_ref());
+        let led = || self.streams.iter().filter_map(|it| Some(&it.led.as_ref()?.children));
         let name = "ringmesh_jetstream_metrics_omitted";
         text.describe(name, "Objects whose series are omitted to bound cardinality.", "gauge");
         for (kind, all, exported) in [

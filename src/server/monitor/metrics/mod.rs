@@ -12,8 +12,9 @@ use ring::{PoolState, Time};
 use serde::Serialize;
 use serde_json::Value;
 
-pub(super) use self::jetstream::JetStreamMetrics;
+pub(super) use self::jetstream::collect;
 use super::account_stats::AccountStats;
+use super::inventory::Inventory;
 use super::subsz::{self, Subsz};
 use super::varz::Varz;
 use super::{ContentType, HttpReply, LIST_DEFAULT};
@@ -34,7 +35,7 @@ pub(super) struct Scrape<'a> {
     /// The accounts to report.
     pub(super) accounts: &'a [AccountStats],
     /// The streams and stores.
-    pub(super) jetstream: &'a JetStreamMetrics,
+    pub(super) jetstream: &'a Inventory,
     /// Whether clients are served.
     pub(super) healthy: bool,
     /// The number of missing routes; `None` outside a cluster.

@@ -8,10 +8,6 @@ import {
 
 const TIMEOUT_MS = 4000;
 const ROWS_MAX = 8;
-const STREAMS_MAX = 50;
-const CONSUMERS_PER_STREAM_MAX = 5;
-// Beyond this many consumers on the server, their details are not requested.
-const CONSUMERS_MAX = 5000;
 
 const latency = new Chart("latency", ["p50", "p99", "p99.9"], duration, LOGARITHMIC);
 const rates = new Chart("rates", ["in", "out"], count);
@@ -19,7 +15,7 @@ const stage = document.getElementById("stage");
 stage.addEventListener("change", () => latency.clear());
 
 // The previous responses, from which rates are computed.
-const last = { varz: null, stages: new Map(), connections: new Map(), p99: NaN };
+const last = { varz: null, stages: new Map(), connections: new Map(), p99: NaN, assets: 0 };
 
 async function get(path) {
   const response = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), cache: "no-store" });
@@ -42,12 +38,16 @@ function rate(before, after, field) {
   return seconds > 0 && after[field] >= before[field] ? (after[field] - before[field]) / seconds : null;
 }
 
+// Health checks and totals visit every stream, and on a follower every consumer.
+const scanSeconds = () => Math.min(10, Math.max(1, last.assets / 2000));
+
 async function updateHealth() {
   const health = await get("healthz").catch(() => null);
   const isOk = health?.status === "ok";
   const text = isOk ? "healthy" : (health?.error ?? health?.status ?? "server unreachable");
   show("health", element("span", { class: isOk ? "good" : "bad" }, `● ${text}`));
   document.body.classList.toggle("stale", health === null);
+  return scanSeconds();
 }
 
 async function updateTotals() {
@@ -69,6 +69,7 @@ async function updateTotals() {
   };
   const card = ([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value));
   show("totals", ...Object.entries(totals).map(card));
+  return scanSeconds();
 }
 
 async function updateLatency() {
@@ -142,38 +143,35 @@ async function updateIncidents() {
   showTable("incidents", headings, rows, "None since the server started.");
 }
 
-function replicaState({ leader, replicas = [] } = {}) {
-  if (!leader) return replicas.length ? ["no leader", "bad"] : "–";
-  // Only the leader knows the progress of the other replicas.
-  const behind = leader === last.varz?.server_name ? replicas.filter((it) => !it.current) : [];
-  const problems = behind.map((it) => `${it.name} ${it.offline ? "offline" : `lags ${count(it.lag ?? 0)}`}`);
-  return [[`R${replicas.length + 1}, leader ${leader}`, ...problems].join(", "), behind.length ? "bad" : "good"];
+function replicaState({ leader, replicas, behind }) {
+  if (!leader) return ["no leader", "bad"];
+  const problems = behind.map((it) => `${it.name} ${it.offline ? "offline" : `lags ${count(it.lag)}`}`);
+  return [[`R${replicas}, leader ${leader}`, ...problems].join(", "), behind.length ? "bad" : "good"];
 }
 
-function streamRows(account, stream) {
-  const lag = (consumer) => consumer.num_pending + consumer.num_ack_pending;
-  const consumers = (stream.consumer_detail ?? []).sort((a, b) => lag(b) - lag(a));
-  const name = account.name === "$G" ? stream.name : `${account.name} / ${stream.name}`;
-  const nested = (it) => Object.assign([it.name, "", "", count(it.num_pending), count(it.num_ack_pending), ""], { nested: true });
+function streamRows(stream) {
+  const name = stream.account === "$G" ? stream.name : `${stream.account} / ${stream.name}`;
+  const nested = (text, lag = "", unacked = "") => Object.assign([text, "", "", lag, unacked, ""], { nested: true });
+  // Only the leader knows the lag of consumers.
+  const hidden = stream.consumer_count - stream.consumers.length;
+  const more = stream.is_leader ? `${count(hidden)} more` : `${count(hidden)} on ${stream.leader || "its leader"}`;
   return [
-    [name, count(stream.state.messages), bytes(stream.state.bytes), "", "", replicaState(stream.cluster)],
-    ...consumers.slice(0, CONSUMERS_PER_STREAM_MAX).map(nested),
+    [name, count(stream.messages), bytes(stream.bytes), "", "", replicaState(stream)],
+    ...stream.consumers.map((it) => nested(it.name, count(it.lag), count(it.unacked))),
+    ...(hidden > 0 ? [nested(more)] : []),
   ];
 }
 
 async function updateStreams() {
-  const totals = await get("jsz");
-  if (totals.disabled) {
+  const { totals, streams } = await get("ui/streams");
+  if (!totals) {
     showEmpty("streams", "JetStream is not enabled.");
     return 10;
   }
-  const hasDetails = totals.consumers <= CONSUMERS_MAX;
-  const jsz = await get(`jsz?accounts=1&streams=1&consumers=${+hasDetails}`);
-  const streams = (jsz.account_details ?? []).flatMap((it) => (it.stream_detail ?? []).map((stream) => [it, stream]));
-  streams.sort(([, a], [, b]) => b.state.bytes - a.state.bytes);
-  const rows = streams.slice(0, STREAMS_MAX).flatMap(([account, stream]) => streamRows(account, stream));
-  showTable("streams", ["stream, consumer", ">messages", ">size", ">lag", ">unacked", "replicas"], rows, "No streams.");
-  return Math.max(2, (totals.streams + hasDetails * totals.consumers) / 100);
+  last.assets = totals.streams + totals.consumers;
+  const headings = ["stream, consumer", ">messages", ">size", ">lag", ">unacked", "replicas"];
+  showTable("streams", headings, streams.flatMap(streamRows), "No streams.");
+  return 2 * scanSeconds();
 }
 
 [updateHealth, updateLatency, updateTotals, updateCluster, updateConnections, updateIncidents, updateStreams].forEach(poll);

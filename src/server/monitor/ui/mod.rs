@@ -3,6 +3,17 @@
 //! Its files are embedded, and its content security policy allows no other origin. `uplot/` has
 //! unmodified files from version 1.6.32 of that npm package, so that building needs no npm.
 
+use std::cmp::Reverse;
+
+use serde_json::{Value, json};
+
+use super::inventory::Inventory;
+use super::{HttpReply, Source};
+use crate::base::report::{ConsumerMetrics, FollowerMetrics, StreamMetrics};
+
+const STREAMS_MAX: usize = 50;
+const CONSUMERS_PER_STREAM_MAX: usize = 5;
+
 /// Forbids inline code and other origins, in case a name that a client chose is not escaped.
 pub(super) const CONTENT_SECURITY_POLICY: &str =
     "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'";
@@ -31,4 +42,37 @@ impl Asset {
         };
         Some(Self { content_type, body })
     }
+}
+
+/// `/ui/streams`: the rows that the page shows. Unlike `/jsz`, its size does not depend on tenants.
+pub(super) async fn streams(source: &impl Source) -> HttpReply {
+    let inventory = Inventory::collect(source, STREAMS_MAX, |it| Reverse(it.bytes)).await;
+    let totals = inventory.totals.as_ref();
+    HttpReply::json(&json!({
+        "totals": totals.map(|it| json!({ "streams": it.streams, "consumers": it.consumers })),
+        "streams": inventory.streams.iter().map(stream_row).collect::<Value>(),
+    }))
+}
+
+fn stream_row(stream: &StreamMetrics) -> Value {
+    let led = stream.led.as_ref();
+    let mut consumers: Vec<_> = led.iter().flat_map(|it| &it.children.consumers).collect();
+    consumers.sort_by_key(|it| Reverse(it.pending.saturating_add(it.ack_pending)));
+    consumers.truncate(CONSUMERS_PER_STREAM_MAX);
+    let consumer = |ConsumerMetrics { name, pending, ack_pending, .. }: &ConsumerMetrics| json!({ "name": name, "lag": pending, "unacked": ack_pending });
+    let follower =
+        |it: &FollowerMetrics| json!({"name": it.name, "lag": it.lag, "offline": it.is_offline});
+    let behind = led.iter().flat_map(|it| &it.followers).filter(|it| !it.is_current);
+    json!({
+        "account": stream.account,
+        "name": stream.name,
+        "messages": stream.messages,
+        "bytes": stream.bytes,
+        "replicas": stream.replicas,
+        "leader": stream.leader,
+        "is_leader": led.is_some(),
+        "behind": behind.map(follower).collect::<Value>(),
+        "consumer_count": stream.consumer_count,
+        "consumers": consumers.into_iter().map(consumer).collect::<Value>(),
+    })
 }
