@@ -459,28 +459,27 @@ impl Stream {
             self.messages.skip_to(message.seq);
             return Ok(());
         }
-        self.store_restored(core, message, source_bytes)
+        self.check_restored(core, &message, source_bytes)?;
+        self.store_restored(core, message)
     }
 
-    /// Stores a message with its original sequence and timestamp, and enforces the limits.
-    pub(crate) fn store_restored(
+    /// Validates a message of a backup or an import, and records the progress of its source.
+    pub(crate) fn check_restored(
         &mut self,
-        core: &mut Core,
-        message: StoredMessage,
+        core: &Core,
+        message: &StoredMessage,
         source_bytes: &mut usize,
     ) -> Result<(), ApiError> {
-        let bytes = self.size_of(&message);
-        let StoredMessage { seq, time, subject, header_len, body } = message;
+        let StoredMessage { seq, time, ref subject, header_len, ref body } = *message;
         // A stored subject may contain wildcards.
-        Subject::parse(&subject)
+        Subject::parse(subject)
             .map_err(|error| failed(format!("subject of message {seq} {error}")))?;
         if seq <= self.messages.last_seq() {
             return Err(failed(format!("message sequence {seq} out of order")));
         }
         let headers = PublishHeaders::of(&body[..header_len as usize]);
-        let expires = self.restored_expiry(&headers, time);
         if self.config.allow_msg_schedules && headers.schedule.is_some_and(|it| !it.is_empty()) {
-            self.check_schedule(&headers, &subject, time.min(core.now))?;
+            self.check_schedule(&headers, subject, time.min(core.now))?;
         }
         if let Some((key, progress)) = headers.source.and_then(read_header) {
             let before =
@@ -491,6 +490,19 @@ impl Stream {
             }
             self.set_source_progress(&key, progress);
         }
+        Ok(())
+    }
+
+    /// Stores a [checked](Self::check_restored) message with its original sequence and timestamp.
+    pub(crate) fn store_restored(
+        &mut self,
+        core: &mut Core,
+        message: StoredMessage,
+    ) -> Result<(), ApiError> {
+        let bytes = self.size_of(&message);
+        let StoredMessage { seq, time, subject, header_len, body } = message;
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
+        let expires = self.restored_expiry(&headers, time);
         let id = headers.msg_id.unwrap_or_default();
         let window = self.config.duplicate_window.unsigned_abs();
         let tracks_id = !id.is_empty() && window > 0 && time.saturating_add(window) > core.now;

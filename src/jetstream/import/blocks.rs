@@ -13,7 +13,7 @@ use highway::{HighwayHash, HighwayHasher};
 use roaring::RoaringTreemap;
 
 use super::index::{Index, hasher};
-use super::source::list;
+use super::layout::list;
 use super::{Error, Result};
 use crate::jetstream::backup::archive::{StoredMessage, read_varint};
 use crate::jetstream::backup::legacy_archive::Record;
@@ -99,18 +99,32 @@ impl Blocks {
         if self.is_current(&index)? {
             return Ok((index.last_seq, Some(std::cmp::Reverse(index.messages))));
         }
-        let (mut last_seq, mut has_message) = (index.last_seq, false);
+        let mut last_seq = index.last_seq;
+        self.visit_tail(&mut |record| {
+            last_seq = last_seq.max(record.seq());
+            Ok(())
+        })?;
+        Ok((last_seq, None))
+    }
+
+    /// Visits the blocks from the last one backwards, until one has more than tombstones.
+    pub(super) fn visit_tail(&self, visit: &mut dyn FnMut(Record<'_>) -> Result<()>) -> Result<()> {
+        let mut has_message = false;
         for (number, _) in self.files.iter().rev() {
             self.visit(*number, &mut |record| {
-                last_seq = last_seq.max(record.seq());
                 has_message |= !record.is_tombstone();
-                Ok(())
+                visit(record)
             })?;
             if has_message {
                 break;
             }
         }
-        Ok((last_seq, None))
+        Ok(())
+    }
+
+    /// Visits all records in order, those of removed messages included.
+    pub(super) fn visit_all(&self, visit: &mut dyn FnMut(Record<'_>) -> Result<()>) -> Result<()> {
+        self.files.iter().try_for_each(|(number, _)| self.visit(*number, visit).map(drop))
     }
 
     /// Yields the history. The stream has had its present limits since the time `configured`.
@@ -244,7 +258,8 @@ fn verified<'a>(bytes: &'a [u8], hasher: &HighwayHasher) -> Option<Record<'a>> {
 
 /// Version 2.10 writes no tombstones for what a rollup removes from the start of a stream.
 fn rollup(message: &StoredMessage) -> Option<Event> {
-    match PublishHeaders::of(&message.body[..message.header_len as usize]).rollup? {
+    let value = PublishHeaders::of(&message.body[..message.header_len as usize]).rollup?;
+    match &value.to_ascii_lowercase()[..] {
         b"sub" => Some(Event::RolledUp(Some(message.subject.clone()))),
         b"all" => Some(Event::RolledUp(None)),
         _ => None,
@@ -258,6 +273,13 @@ fn decompress(file: Vec<u8>) -> std::result::Result<Vec<u8>, String> {
         return Ok(file);
     }
     let (stream, checksum) = rest.split_last_chunk::<8>().ok_or("it is truncated")?;
+    let mut block = decompress_stream(stream)?;
+    block.extend_from_slice(checksum);
+    Ok(block)
+}
+
+/// Decodes a complete S2 stream.
+pub(super) fn decompress_stream(stream: &[u8]) -> std::result::Result<Vec<u8>, String> {
     let (mut decoder, mut block) = (Decoder::new(BLOCK_BYTES_MAX), Vec::new());
     decoder.keep(stream);
     while decoder.open(&[], &mut block).map_err(|error| error.to_string())? == Progress::Paused {
@@ -268,6 +290,5 @@ fn decompress(file: Vec<u8>) -> std::result::Result<Vec<u8>, String> {
     if decoder.buffered_bytes() > 0 {
         return Err("it is truncated".into());
     }
-    block.extend_from_slice(checksum);
     Ok(block)
 }

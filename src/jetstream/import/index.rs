@@ -11,7 +11,7 @@ use highway::{HighwayHash, HighwayHasher, Key};
 use roaring::RoaringTreemap;
 use sha2::{Digest, Sha256};
 
-use super::source::modified;
+use super::layout::modified;
 
 /// The decoded file, without its subjects.
 #[derive(Debug, Default)]

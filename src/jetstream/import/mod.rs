@@ -1,12 +1,16 @@
 //! Converts the file store of a stopped nats-server, or those of a cluster, into a Ringmesh store.
 //!
-//! `source` finds the streams and consumers, `blocks` and `index` read the messages, `writer` stores
-//! them, and `target` makes the result appear atomically. The originals are only read. All of it
-//! blocks, and runs before there is a shard.
+//! `layout` finds the files, `source` chooses among replicas with the metadata from `cluster`,
+//! `blocks` and `index` read the messages, `writer` stores them, and `target` makes the result
+//! appear atomically. The originals are only read. All of it blocks, and runs before there is a
+//! shard.
 
 mod blocks;
+mod cluster;
 mod index;
+mod layout;
 mod mqtt;
+mod raft;
 mod source;
 mod target;
 mod writer;
@@ -17,6 +21,7 @@ use std::path::{Path, PathBuf};
 use storage::Encryption;
 
 use self::blocks::Event;
+use self::layout::Layout;
 use self::source::{Source, SourceStream};
 use self::target::Staging;
 pub use self::target::{STORE, disk_usage, home};
@@ -52,6 +57,8 @@ pub enum Error {
     Io(PathBuf, std::io::Error),
     /// A file is damaged, for this reason.
     Corrupt(PathBuf, String),
+    /// A server's metadata of its cluster is damaged, for this reason.
+    Metadata(PathBuf, String),
     /// A stream is encrypted.
     Encrypted(PathBuf),
     /// A stream or consumer is intact, but Ringmesh rejects it for this reason.
@@ -98,7 +105,7 @@ impl Import<'_> {
     /// As [`run`](Self::run).
     pub fn dry_run(&self, report: &mut dyn FnMut(Progress)) -> Result<usize> {
         target::check_unused(self.target)?;
-        let source = self.scan()?;
+        let source = self.scan(report)?;
         target::check_space(self.target, source.bytes())?;
         for_each_stream(&source, report, |stream, report| {
             let mut messages = 0_u64;
@@ -106,30 +113,30 @@ impl Import<'_> {
                 messages += u64::from(matches!(event, Event::Message(_)));
                 Ok(())
             })?;
-            let consumers = stream.consumers()?.len();
+            let consumers = stream.consumers.len();
             Ok(format!(
                 "up to {messages} messages, last sequence {last_seq}, {consumers} consumers"
             ))
         })
     }
 
-    fn scan(&self) -> Result<Source> {
+    fn scan(&self, report: &mut dyn FnMut(Progress)) -> Result<Source> {
         for directory in self.sources {
-            if !source::is_store(directory)? {
+            if Layout::read(directory)?.is_empty() {
                 return Err(Error::Refused(directory.clone(), EMPTY));
             }
         }
-        Source::scan(self.sources)
+        Source::scan(self.sources, report)
     }
 
     fn write(&self, staging: &Staging, report: &mut dyn FnMut(Progress)) -> Result<usize> {
-        let fingerprint = source::fingerprint(self.sources)?;
-        let source = self.scan()?;
+        let fingerprint = layout::fingerprint(self.sources)?;
+        let source = self.scan(report)?;
         staging.prepare(&fingerprint)?;
         target::check_space(self.target, source.bytes())?;
         let mut writer = Writer::open(staging.store(), self.encryption.cloned())?;
         let count = for_each_stream(&source, report, |stream, report| writer.write(stream, report));
-        if source::fingerprint(self.sources)? != fingerprint {
+        if layout::fingerprint(self.sources)? != fingerprint {
             return Err(Error::Refused(self.sources[0].clone(), CHANGED));
         }
         count.and_then(|count| writer.close().map(|()| count))
@@ -150,10 +157,11 @@ pub fn at_startup(
         warn_if_changed(directory);
         return Ok(());
     }
-    if !source::is_store(directory)? {
+    let layout = Layout::read(directory)?;
+    if layout.is_empty() {
         return Ok(());
     }
-    if is_clustered || source::is_clustered(directory)? {
+    if is_clustered || !layout.groups.is_empty() {
         return Err(Error::Refused(directory.into(), CLUSTERED));
     }
     if target::is_mount_point(directory) {
@@ -171,8 +179,8 @@ pub fn at_startup(
 }
 
 fn warn_if_changed(directory: &Path) {
-    if source::is_store(directory).unwrap_or(false)
-        && let Ok(fingerprint) = source::fingerprint(&[directory.into()])
+    if Layout::read(directory).is_ok_and(|it| !it.is_empty())
+        && let Ok(fingerprint) = layout::fingerprint(&[directory.into()])
         && !target::was_imported(directory, &fingerprint)
     {
         tracing::warn!(
@@ -235,6 +243,12 @@ impl fmt::Display for Error {
                  stream's msgs/index.db",
                 path.display()
             ),
+            Self::Metadata(path, reason) => write!(
+                f,
+                "{} is corrupt: {reason}. Run the cluster until this server is healthy and stop it \
+                 cleanly, or import without this server's directory",
+                path.display()
+            ),
             Self::Encrypted(path) => write!(
                 f,
                 "{} is encrypted, and cannot be imported. Back up each stream from nats-server \
@@ -244,7 +258,8 @@ impl fmt::Display for Error {
             ),
             Self::Unsupported(path, reason) => write!(
                 f,
-                "{} cannot be imported: {reason}. Change or delete it with nats-server",
+                "{} cannot be imported: {reason}. Change or delete it with nats-server, or move its \
+                 directory out of store_dir",
                 path.display()
             ),
             Self::NoSpace(path, bytes) => {

@@ -1,20 +1,19 @@
-//! The streams and consumers in `jetstream/<account>/streams/<stream>/`, and the choice among their
-//! replicas.
+//! The streams and consumers to import, and the choice among their replicas.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use data_encoding::HEXLOWER;
 use highway::HighwayHash;
 use roaring::RoaringTreemap;
 use serde::de::DeserializeOwned;
-use sha2::{Digest, Sha256};
 
 use super::blocks::{Blocks, Event, Summary};
+use super::cluster::{Asset, Cluster, Standing};
 use super::index::hasher;
+use super::layout::{Layout, META, is_absence, is_absent, list, modified};
 use super::{Error, Progress, Result, mqtt};
 use crate::base::subject::Subject;
 use crate::jetstream::backup::archive::{ConsumerState, StoredMessage};
@@ -23,11 +22,18 @@ use crate::jetstream::consumer::config::ConsumerConfig;
 use crate::jetstream::error::ApiError;
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::stream::config::StreamConfig;
-use crate::jetstream::time::SECOND;
 
 /// The streams of a server or a cluster, by account and name.
 pub(super) struct Source {
     pub(super) streams: Vec<SourceStream>,
+}
+
+/// One server's files of a stream or consumer.
+struct Replica {
+    /// The index of the server's directory.
+    server: usize,
+    directory: PathBuf,
+    standing: Standing,
 }
 
 /// A stream, as its most advanced replica has it.
@@ -40,8 +46,8 @@ pub(super) struct SourceStream {
     pub(super) blocks: Blocks,
     /// When its configuration was last written.
     configured: u64,
-    /// The directories of all replicas. A consumer need not be on each of them.
-    replicas: Vec<PathBuf>,
+    /// The name of each consumer, and the directory of its most advanced replica.
+    pub(super) consumers: Vec<(String, PathBuf)>,
 }
 
 /// A consumer, as its most advanced replica has it.
@@ -53,26 +59,47 @@ pub(super) struct SourceConsumer {
     pub(super) state: Option<ConsumerState>,
 }
 
-/// The sequences that an error names.
-const LISTED_MAX: usize = 100;
-const META: &str = "meta.inf";
 const PARTIAL_BATCH: &str = "nats-server was killed while it stored an atomic batch. Start it \
     once, so that it completes the batch, and stop it cleanly";
 const UNCLEAN: &str = "nats-server was not stopped cleanly. Before 2.14 it does not record every \
     removal until then, so removed messages may be back, as they would be in nats-server";
+const UNRELATED: &str = "another directory has a different stream of this name, and neither is \
+    from a cluster. Import each standalone server into a store_dir of its own";
 
 impl Source {
-    pub(super) fn scan(directories: &[PathBuf]) -> Result<Self> {
-        let mut replicas = BTreeMap::<_, Vec<_>>::new();
-        for directory in directories {
-            for (account, name, path) in stream_directories(directory)? {
-                replicas.entry((account, name)).or_default().push(path);
+    /// Checks all configurations before any message is read, and reports each one that is rejected.
+    pub(super) fn scan(directories: &[PathBuf], report: &mut dyn FnMut(Progress)) -> Result<Self> {
+        let layouts = directories.iter().map(|it| Layout::read(it)).collect::<Result<Vec<_>>>()?;
+        let cluster = Cluster::read(&layouts)?;
+        let mut found = BTreeMap::<_, Vec<_>>::new();
+        for (server, layout) in layouts.into_iter().enumerate() {
+            for (account, name, directory) in layout.streams {
+                let asset = Asset { account: &account, stream: &name, consumer: None };
+                if let Some(replica) = Replica::new(&cluster, server, asset, directory, report)? {
+                    found.entry((account, name)).or_default().push(replica);
+                }
             }
         }
-        let streams = replicas.into_iter();
-        let streams =
-            streams.map(|((account, name), paths)| SourceStream::open(account, &name, paths));
-        Ok(Self { streams: streams.collect::<Result<_>>()? })
+        for (account, name) in cluster.file_streams().filter(|it| !found.contains_key(it)) {
+            let text = "is in none of the directories, and is not imported. Is a server missing?";
+            report(Progress::Warning(format!("the cluster's stream '{account} > {name}' {text}")));
+        }
+        let (mut streams, mut errors) = (Vec::new(), Vec::new());
+        for ((account, name), replicas) in found {
+            match SourceStream::open(account, &name, &replicas, &cluster, report) {
+                Ok(stream) => {
+                    errors.extend(stream.read_consumers().filter_map(Result::err));
+                    streams.push(stream);
+                }
+                Err(error @ Error::Unsupported(..)) => errors.push(error),
+                Err(error) => return Err(error),
+            }
+        }
+        let last = errors.pop();
+        for error in errors {
+            report(Progress::Warning(error.to_string()));
+        }
+        last.map_or(Ok(Self { streams }), Err)
     }
 
     /// The size of the message blocks to read.
@@ -81,21 +108,69 @@ impl Source {
     }
 }
 
-impl SourceStream {
-    fn open(account: String, name: &str, replicas: Vec<PathBuf>) -> Result<Self> {
-        if let Some(path) = replicas.iter().find(|path| path.join("meta.key").exists()) {
-            return Err(Error::Encrypted(path.clone()));
+impl Replica {
+    /// `None` if the files are those of a deleted stream or consumer.
+    fn new(
+        cluster: &Cluster,
+        server: usize,
+        asset: Asset<'_>,
+        directory: PathBuf,
+        report: &mut dyn FnMut(Progress),
+    ) -> Result<Option<Self>> {
+        if directory.join("meta.key").exists() {
+            return Err(Error::Encrypted(directory));
         }
+        let standing = cluster.standing(server, asset)?;
+        if standing.is_none() {
+            let text = format!("ignored {}, which the cluster has deleted", directory.display());
+            report(Progress::Warning(text));
+        }
+        Ok(standing.map(|standing| Self { server, directory, standing }))
+    }
+
+    /// The replica with the highest rank. A single one is not ranked.
+    fn best<K: Ord>(replicas: &[Self], rank: impl Fn(&Self) -> Result<K>) -> Result<&Self> {
         let mut best = (None, &replicas[0]);
-        for path in replicas.iter().filter(|_| replicas.len() > 1) {
-            best = best.max((Some(Blocks::list(path, name)?.position()?), path));
+        for replica in replicas.iter().filter(|_| replicas.len() > 1) {
+            let rank = Some((replica.standing.is_assigned, rank(replica)?));
+            if rank > best.0 {
+                best = (rank, replica);
+            }
         }
-        let directory = best.1.clone();
+        Ok(best.1)
+    }
+}
+
+impl SourceStream {
+    fn open(
+        account: String,
+        name: &str,
+        replicas: &[Replica],
+        cluster: &Cluster,
+        report: &mut dyn FnMut(Progress),
+    ) -> Result<Self> {
+        // Deletions and purges advance the Raft log, but not the last sequence.
+        let best = Replica::best(replicas, |Replica { directory, standing, .. }| {
+            let (last_seq, removals) = Blocks::list(directory, name)?.position()?;
+            Ok((last_seq, standing.log, standing.is_current, removals))
+        })?;
+        let directory = best.directory.clone();
+        if !best.standing.is_current {
+            let text = "may be out of date: its server has missed a change of the stream";
+            report(Progress::Warning(format!("{} {text}", directory.display())));
+        }
         let (config, created) = read_stream_config(&directory, name)?;
+        for other in replicas.iter().filter(|it| cluster.is_absent() && it.server != best.server) {
+            if read_stream_config(&other.directory, name)?.1 != created {
+                return Err(Error::Refused(other.directory.clone(), UNRELATED));
+            }
+        }
         let meta = directory.join(META);
         let configured = modified(&meta.metadata().map_err(Error::io(&meta))?);
         let blocks = Blocks::list(&directory, name)?;
-        Ok(Self { account, config, created, directory, blocks, configured, replicas })
+        let stream = Asset { account: &account, stream: name, consumer: None };
+        let consumers = find_consumers(stream, replicas, cluster, report)?;
+        Ok(Self { account, config, created, directory, blocks, configured, consumers })
     }
 
     /// Yields the messages and their removals, and returns the last sequence.
@@ -104,21 +179,22 @@ impl SourceStream {
         report: &mut dyn FnMut(Progress),
         emit: &mut dyn FnMut(Event) -> Result<()>,
     ) -> Result<u64> {
-        let (mut is_within_batch, mut invalid) = (false, RoaringTreemap::new());
-        let mut is_skipped = false;
+        let (mut is_within_batch, mut may_roll_up) = (false, false);
+        let mut invalid = RoaringTreemap::new();
         let summary = self.blocks.read(self.configured, &mut |mut event| {
-            let was_skipped = std::mem::take(&mut is_skipped);
             match &mut event {
                 Event::Read(bytes) => report(Progress::Read(*bytes, self.blocks.bytes())),
                 Event::Message(message) if Subject::parse(&message.subject).is_err() => {
-                    is_skipped = invalid.insert(message.seq);
+                    invalid.insert(message.seq);
+                    may_roll_up = false;
                     return Ok(());
                 }
                 Event::Message(message) => {
                     mqtt::convert_message(&self.config.name, message);
                     is_within_batch = self.config.allow_atomic && is_uncommitted(message);
+                    may_roll_up = self.allowed_rollups_at(message.time);
                 }
-                Event::RolledUp(_) if !self.applies_rollups() || was_skipped => return Ok(()),
+                Event::RolledUp(_) if !may_roll_up => return Ok(()),
                 Event::RolledUp(_) => {}
                 Event::Removed(seq) => _ = invalid.remove(*seq),
             }
@@ -127,19 +203,35 @@ impl SourceStream {
         if is_within_batch && !list(&self.directory.join("batches"))?.is_empty() {
             return Err(Error::Refused(self.directory.clone(), PARTIAL_BATCH));
         }
-        if !invalid.is_empty() {
-            let (count, first) = (invalid.len(), Vec::from_iter(invalid.iter().take(LISTED_MAX)));
-            let text = format!("{count} messages have invalid subjects, among them {first:?}");
-            return Err(Error::Unsupported(self.directory.clone(), text));
-        }
+        self.report_skipped(&invalid, "subjects", report);
         self.check(&summary, report)?;
         Ok(summary.last_seq)
     }
 
-    /// A mirrored or sourced message may have the header without its effect.
-    fn applies_rollups(&self) -> bool {
-        let config = &self.config;
-        config.allow_rollup_hdrs && config.mirror.is_none() && config.sources.is_empty()
+    /// Warns of messages that Ringmesh cannot store. They do not stop the import, because any
+    /// publisher could then prevent it for all accounts.
+    pub(super) fn report_skipped(
+        &self,
+        seqs: &RoaringTreemap,
+        what: &str,
+        report: &mut dyn FnMut(Progress),
+    ) {
+        const LISTED_MAX: usize = 100;
+        if !seqs.is_empty() {
+            let (path, count) = (self.directory.display(), seqs.len());
+            let first = Vec::from_iter(seqs.iter().take(LISTED_MAX));
+            report(Progress::Warning(format!(
+                "{path}: {count} messages have invalid {what} and are not imported, among them \
+                 {first:?}"
+            )));
+        }
+    }
+
+    /// While rollups are not allowed, a publish with the header is rejected, but a mirrored or
+    /// sourced message is stored without the effect.
+    fn allowed_rollups_at(&self, time: u64) -> bool {
+        let is_origin = self.config.mirror.is_none() && self.config.sources.is_empty();
+        self.config.allow_rollup_hdrs && (is_origin || time > self.configured)
     }
 
     fn check(&self, summary: &Summary, report: &mut dyn FnMut(Progress)) -> Result<()> {
@@ -169,25 +261,45 @@ impl SourceStream {
         Ok(())
     }
 
-    pub(super) fn consumers(&self) -> Result<Vec<SourceConsumer>> {
-        let mut best = BTreeMap::<String, SourceConsumer>::new();
-        for replica in &self.replicas {
-            // One without a configuration was being created or deleted.
-            let all = list(&replica.join("obs"))?.into_iter();
-            for (name, path) in all.filter(|(_, path)| !is_absent(&path.join(META))) {
-                let consumer = SourceConsumer::read(&path, &name, &self.config)?;
-                if best.get(&name).is_none_or(|other| other.position() < consumer.position()) {
-                    best.insert(name, consumer);
-                }
+    pub(super) fn read_consumers(&self) -> impl Iterator<Item = Result<SourceConsumer>> {
+        self.consumers.iter().map(|(name, path)| SourceConsumer::read(path, name, &self.config))
+    }
+}
+
+/// Chooses a replica of each consumer. A consumer need not be on every replica of its stream.
+fn find_consumers(
+    stream: Asset<'_>,
+    replicas: &[Replica],
+    cluster: &Cluster,
+    report: &mut dyn FnMut(Progress),
+) -> Result<Vec<(String, PathBuf)>> {
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for Replica { server, directory, .. } in replicas {
+        // One without a configuration was being created or deleted.
+        let all = list(&directory.join("obs"))?.into_iter();
+        for (name, path) in all.filter(|(_, path)| !is_absent(&path.join(META))) {
+            let asset = Asset { consumer: Some(&name), ..stream };
+            if let Some(replica) = Replica::new(cluster, *server, asset, path, report)? {
+                found.entry(name).or_default().push(replica);
             }
         }
-        Ok(best.into_values().collect())
     }
+    let rank = |Replica { directory, standing, .. }: &Replica| {
+        let progress = read_consumer_state(directory)?.map(|state| {
+            let ConsumerState { delivered, pending, .. } = state;
+            (delivered.consumer_seq, delivered.stream_seq, Reverse(pending.len()))
+        });
+        Ok((standing.log, progress, standing.is_current))
+    };
+    let best = |(name, replicas): (String, Vec<Replica>)| {
+        Ok((name, Replica::best(&replicas, rank)?.directory.clone()))
+    };
+    found.into_iter().map(best).collect()
 }
 
 impl SourceConsumer {
     fn read(directory: &Path, name: &str, stream: &StreamConfig) -> Result<Self> {
-        let (meta, path) = (directory.join(META), directory.join("o.dat"));
+        let meta = directory.join(META);
         let text = std::fs::read(&meta).map_err(Error::io(&meta))?;
         let (mut config, created): (ConsumerConfig, _) = parse_meta(&meta, &text)?;
         config.name = name.into();
@@ -195,115 +307,22 @@ impl SourceConsumer {
             config.num_replicas = 0;
         }
         let config = config.check(stream, false).map_err(unsupported(directory))?;
-        let state = match std::fs::read(&path) {
-            Ok(bytes) if bytes.is_empty() => None,
-            Ok(bytes) => Some(read_progress(&bytes).map_err(|it| Error::corrupt(&path, it))?),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => return Err(Error::Io(path, error)),
-        };
-        if state.as_ref().is_some_and(|state| !state.is_valid()) {
-            return Err(Error::corrupt(&path, "a sequence is out of range"));
-        }
-        Ok(Self { config, created, state })
-    }
-
-    /// Orders replicas: by deliveries, and then by acknowledgements.
-    fn position(&self) -> Option<(u64, u64, Reverse<usize>)> {
-        let ConsumerState { delivered, pending, .. } = self.state.as_ref()?;
-        Some((delivered.consumer_seq, delivered.stream_seq, Reverse(pending.len())))
+        Ok(Self { config, created, state: read_consumer_state(directory)? })
     }
 }
 
-/// Whether nats-server has streams or Raft groups in a `jetstream` directory.
-pub(super) fn is_store(directory: &Path) -> Result<bool> {
-    Ok(!stream_directories(directory)?.is_empty() || is_clustered(directory)?)
-}
-
-/// Whether nats-server has Raft groups there.
-pub(super) fn is_clustered(directory: &Path) -> Result<bool> {
-    for (_, account) in accounts(directory)? {
-        if !list(&account.join("_js_"))?.is_empty() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// One line for each directory, which changes whenever a file of its streams does.
-pub(super) fn fingerprint(directories: &[PathBuf]) -> Result<String> {
-    let mut lines = String::new();
-    for directory in directories {
-        let mut digest = Sha256::new();
-        for (account, name, path) in stream_directories(directory)? {
-            digest.update(format!("{account}/{name}\n"));
-            digest_files(&path, &mut digest)?;
-        }
-        lines += &(HEXLOWER.encode(&digest.finalize()) + "\n");
-    }
-    Ok(lines)
-}
-
-fn digest_files(directory: &Path, digest: &mut Sha256) -> Result<()> {
-    for (name, path) in list(directory)? {
-        let metadata = path.metadata().map_err(Error::io(&path))?;
-        if metadata.is_dir() {
-            digest_files(&path, digest)?;
-        } else {
-            digest.update(format!("{name} {} {}\n", metadata.len(), modified(&metadata)));
-        }
-    }
-    Ok(())
-}
-
-/// The names and paths in a directory, sorted; none if there is no such directory.
-pub(super) fn list(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
-    let entries = match std::fs::read_dir(directory) {
-        Err(error) if is_absence(&error) => return Ok(Vec::new()),
-        other => other.map_err(Error::io(directory))?,
+fn read_consumer_state(directory: &Path) -> Result<Option<ConsumerState>> {
+    let path = directory.join("o.dat");
+    let state = match std::fs::read(&path) {
+        Ok(bytes) if bytes.is_empty() => None,
+        Ok(bytes) => Some(read_progress(&bytes).map_err(|it| Error::corrupt(&path, it))?),
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        Err(error) => return Err(Error::Io(path, error)),
     };
-    let mut all = Vec::new();
-    for entry in entries {
-        let entry = entry.map_err(Error::io(directory))?;
-        all.push((entry.file_name().to_string_lossy().into_owned(), entry.path()));
+    if state.as_ref().is_some_and(|state| !state.is_valid()) {
+        return Err(Error::corrupt(&path, "a sequence is out of range"));
     }
-    all.sort_unstable();
-    Ok(all)
-}
-
-fn is_absence(error: &std::io::Error) -> bool {
-    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
-}
-
-/// Unlike `!exists()`, false for a file that this user may not see.
-fn is_absent(path: &Path) -> bool {
-    path.metadata().is_err_and(|error| is_absence(&error))
-}
-
-fn accounts(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
-    let mut accounts = list(directory)?;
-    // The second has the stores of Ringmesh servers that share this store_dir.
-    accounts.retain(|(name, path)| {
-        name != "lost+found"
-            && !["streams/lock", "_js_/lock"].iter().any(|it| path.join(it).is_file())
-    });
-    Ok(accounts)
-}
-
-/// The account, name and directory of each stream.
-fn stream_directories(directory: &Path) -> Result<Vec<(String, String, PathBuf)>> {
-    let mut streams = Vec::new();
-    for (account, path) in accounts(directory)? {
-        for (name, path) in list(&path.join("streams"))? {
-            // A dot marks a stream that was being deleted.
-            if name.starts_with('.') {
-                continue;
-            }
-            if !is_absent(&path.join(META)) || Blocks::list(&path, &name)?.bytes() > 0 {
-                streams.push((account.clone(), name, path));
-            }
-        }
-    }
-    Ok(streams)
+    Ok(state)
 }
 
 fn read_stream_config(directory: &Path, name: &str) -> Result<(StreamConfig, u64)> {
@@ -334,12 +353,6 @@ fn parse_meta<T: DeserializeOwned>(path: &Path, text: &[u8]) -> Result<(T, u64)>
 
 fn unsupported(path: &Path) -> impl Fn(ApiError) -> Error {
     move |error| Error::Unsupported(path.into(), error.description.to_string())
-}
-
-/// In nanoseconds since the Unix epoch.
-pub(super) fn modified(metadata: &std::fs::Metadata) -> u64 {
-    let seconds = u64::try_from(metadata.mtime()).unwrap_or(0);
-    seconds.saturating_mul(SECOND).saturating_add(metadata.mtime_nsec().unsigned_abs())
 }
 
 /// Whether a message belongs to an atomic batch, and is not its last.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use replication::{Create, Destination, GroupId, Limits, Node, Profile, Spec};
 use ring::file::{Disk, LocalDisk};
 use ring::{Op, Time};
+use roaring::RoaringTreemap;
 use storage::{Directory, Encryption, Health, Partition, Store, blocking};
 
 use super::blocks::Event;
@@ -82,13 +83,12 @@ impl Writer {
         if self.resume(source)? {
             return Ok("done before an interruption".into());
         }
-        let consumers = source.consumers()?;
         let mut core = new_core(self.now());
         let mut stream = self.create(source, &mut core)?;
         self.write_messages(source, &mut core, &mut stream, report)?;
-        let count = consumers.len();
-        for consumer in consumers {
-            add_consumer(&mut core, &mut stream, consumer);
+        let count = source.consumers.len();
+        for consumer in source.read_consumers() {
+            add_consumer(&mut core, &mut stream, consumer?);
             if stream.messages.uncommitted_bytes() > ENTRY_BYTES as u64 {
                 self.commit(&stream.messages)?;
             }
@@ -156,18 +156,27 @@ impl Writer {
         stream: &mut Stream,
         report: &mut dyn FnMut(Progress),
     ) -> Result<()> {
-        let (mut bytes, mut source_bytes) = (0, 0);
+        let (mut bytes, mut source_bytes, mut invalid) = (0, 0, RoaringTreemap::new());
         let last_seq = source.read(report, &mut |event| {
             match event {
                 Event::Message(message) => {
                     bytes += message.subject.len() + message.body.len();
                     // What had expired by then did not count towards the limits.
                     stream.remove_expired_by(core, message.time.min(core.now));
-                    stream.store_restored(core, message, &mut source_bytes).map_err(|error| {
+                    if stream.check_restored(core, &message, &mut source_bytes).is_err() {
+                        invalid.insert(message.seq);
+                        return Ok(());
+                    }
+                    stream.store_restored(core, message).map_err(|error| {
                         Error::Unsupported(source.directory.clone(), error.description.to_string())
                     })?;
                 }
-                Event::Removed(seq) => drop(stream.take(core, seq)),
+                Event::Removed(seq) => {
+                    invalid.remove(seq);
+                    stream.take(core, seq);
+                }
+                // The message with the header was skipped.
+                Event::RolledUp(_) if invalid.max() > Some(stream.messages.last_seq()) => {}
                 Event::RolledUp(subject) => {
                     while let Some(seq) = replaced(&stream.messages, subject.as_deref()) {
                         stream.take(core, seq);
@@ -178,6 +187,7 @@ impl Writer {
             }
             self.commit_if_full(&stream.messages, &mut bytes)
         })?;
+        source.report_skipped(&invalid, "schedule or source headers", report);
         stream.messages.skip_to(last_seq.max(stream.config.first_seq.saturating_sub(1)));
         Ok(())
     }

@@ -82,6 +82,17 @@ pub enum S2Error {
     },
 }
 
+/// Decodes one block that has no framing.
+///
+/// # Errors
+/// If it is corrupt, or its content is longer than `bytes_max`.
+pub fn decode_block(encoded: &[u8], bytes_max: usize) -> Result<Vec<u8>, S2Error> {
+    let (bytes, start) = block::plain_len(encoded)?.ok_or(S2Error::CorruptBlock)?;
+    let len = usize::try_from(bytes).ok().filter(|len| *len <= bytes_max);
+    let mut plain = vec![0; len.ok_or(S2Error::BlockTooLarge { bytes })?];
+    block::decode(&encoded[start..], &mut plain).map(|()| plain)
+}
+
 impl fmt::Display for S2Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -8,6 +8,7 @@ import random
 import re
 import shutil
 import signal
+import tarfile
 import tempfile
 import unittest
 import urllib.error
@@ -21,13 +22,15 @@ from test_mqtt import MQTT, Client
 from workload import call, create, dump_streams, publish
 
 PEER = [os.environ["PEER"]]
+# Written by `stale_cluster.py`.
+STORES = Path(__file__).parents[1] / "stores"
 CONFIG = """
 server_name: one
 http: "127.0.0.1:-1"
 mqtt { listen: "127.0.0.1:-1" }
 accounts {
   A { jetstream: enabled, users: [{user: a, password: p}] }
-  B { jetstream: enabled, users: [{user: b, password: p}] }
+  "team/B" { jetstream: enabled, users: [{user: b, password: p}] }
 }
 no_auth_user: a
 authorization { timeout: 60 }
@@ -265,16 +268,65 @@ class Procedures(Stores):
             else:
                 self.assertEqual(await self.counts(store), {"S": 1})
 
-    async def test_a_dry_run_names_the_messages_with_invalid_subjects(self):
+    async def test_invalid_messages_are_named_and_skipped(self):
         server = await self.start(PEER, self.home / "store")
         await create(server.a, "S")
-        for subject in "S.a\0", "S.a", "S.b\0":
+        for subject in "S.a\0", "S.a", "S.b\x01":
             await publish(server.a, subject)
+        await create(server.a, "T")
+        for number in range(10):
+            await publish(server.a, "T.a", headers={"Nats-Stream-Source": f"{number}{'x' * 30_000} 1"})
         await self.stop(server)
         store = (self.home / "store").rename(self.home / "store\x1b")
-        output = await self.ringmesh("store", "import", "--dry-run", store, code=1)
-        self.assertIn("[1, 3]", output)
-        self.assertNotIn("\x1b", output)
+        for flags in ["--dry-run"], []:
+            output = await self.ringmesh("store", "import", *flags, store)
+            self.assertIn("invalid subjects and are not imported, among them [1, 3]", output)
+            self.assertNotIn("\x1b", output)
+        self.assertIn("source headers and are not imported, among them [9, 10]", output)
+        server = await self.start(COMMAND, store.rename(self.home / "store"))
+        self.assertEqual(list((await dump_streams(server.a))["S"][2]), [2])
+        self.assertEqual(await publish(server.a, "S.a"), 4)
+
+    async def test_all_rejected_configurations_are_named_at_once(self):
+        store = self.home / "store"
+        server = await self.start(PEER, store)
+        for name in "S", "T\x01", "U\x01":
+            await create(server.a, name, subjects=[name[0]])
+        await self.stop(server)
+        output = await self.ringmesh("store", "import", store, code=1)
+        self.assertEqual(output.count("cannot be imported"), 2, output)
+        self.assertNotIn("messages, last sequence", output)
+
+    async def test_a_stale_server_of_a_cluster_brings_nothing_back(self):
+        for archive in sorted(STORES.glob("*.tar.xz")):
+            home = self.home / archive.name
+            with tarfile.open(archive) as tar:
+                tar.extraction_filter = lambda member, _: member
+                tar.extractall(home)
+            stores = [home / name for name in "abdc"]
+            output = await self.ringmesh("store", "import", "--into", home / "new", *stores)
+            self.assertIn("streams/GONE, which the cluster has deleted", output)
+            self.assertNotIn("out of date", output)
+            server = Broker("-js", "-sd", str(home / "new"))
+            await server.start()
+            self.addAsyncCleanup(server.kill)
+            client = await nats.connect(server.url, allow_reconnect=False, connect_timeout=LIMIT)
+            streams = await dump_streams(client)
+            consumers = (await call(client, "CONSUMER.LIST.KEPT"))["consumers"]
+            await client.close()
+            seqs = {"KEPT": [1, 3], "AGAIN": [1], "EDITED": [1, 2, 3], "SHRUNK": [3], "ALONE": [1, 2, 3]}
+            self.assertEqual({name: list(it[2]) for name, it in streams.items()}, seqs, archive)
+            self.assertEqual(streams["EDITED"][0]["subjects"], ["edited"], archive)
+            pending = {it["name"]: it["num_ack_pending"] for it in consumers}
+            self.assertEqual(pending, {"kept": 1, "again": 0}, archive)
+            output = await self.ringmesh("store", "import", "--dry-run", "--into", home, *stores[:3])
+            self.assertIn("'$G > ALONE' is in none of the directories", output)
+
+        for name in "one", "two":
+            await self.write(self.home / name)
+        for other, text in (stores[0], "not a server of the same cluster"), (self.home / "two", "different stream"):
+            command = ["store", "import", "--into", home, self.home / "one", other]
+            self.assertIn(text, await self.ringmesh(*command, code=1))
 
     async def test_an_oversized_block_is_not_read(self):
         store = self.home / "store"

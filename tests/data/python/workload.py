@@ -94,8 +94,11 @@ async def edge_cases(client):
     await call(client, "STREAM.PURGE.KV_gone", {"filter": "KV_gone.gone"})
     # At the start of a stream, version 2.10 leaves no tombstone for a rollup.
     await create(client, "KV_rolled", **KV, max_msgs_per_subject=5)
-    for headers in [None, None, {"Nats-Rollup": "sub", "KV-Operation": "PURGE"}]:
+    # A rollup also applies to a mirror, and its value is case-insensitive.
+    await create(client, "KV_mirror", **KV, subjects=[], mirror={"name": "KV_rolled"})
+    for count, headers in [(1, None), (2, None), (1, {"Nats-Rollup": "SUB", "KV-Operation": "PURGE"})]:
         await publish(client, "KV_rolled.key", b"" if headers else b"secret", headers)
+        await await_count(client, "KV_mirror", count)
 
 
 async def expiry(client):

@@ -1,0 +1,119 @@
+//! The files of a Raft group of nats-server: `<system account>/_js_/<group>/`.
+//!
+//! The log has the format of a stream, with one message for each index.
+
+use std::path::{Path, PathBuf};
+
+use highway::HighwayHash;
+
+use super::blocks::Blocks;
+use super::index::hasher;
+use super::layout::list;
+use super::{Error, Result};
+
+/// One server's member of a group.
+pub(super) struct RaftGroup {
+    directory: PathBuf,
+    name: String,
+    log: Blocks,
+    /// The latest snapshot.
+    snapshot: Option<(Position, PathBuf)>,
+}
+
+/// The term and index of a log entry. As in an election, a greater one is more up to date.
+pub(super) type Position = (u64, u64);
+
+/// The id of a server.
+pub(super) type Peer = [u8; 8];
+
+/// The bytes before the commands of an entry: its leader, its term, the commit index, the position
+/// of the previous entry, and the number of commands.
+const ENTRY_HEADER_LEN: usize = 42;
+/// The type of a command for the state machine. The other types concern Raft itself.
+const NORMAL: u8 = 0;
+
+impl RaftGroup {
+    /// Opens the group `name` among the `groups` of a server. One that is absent is empty.
+    pub(super) fn open(groups: &Path, name: &str) -> Result<Self> {
+        let directory = groups.join(name);
+        if directory.join("meta.key").exists() {
+            return Err(Error::Encrypted(directory));
+        }
+        let parse = |(file, path): (String, PathBuf)| {
+            let (term, index) = file.strip_prefix("snap.")?.split_once('.')?;
+            Some(((term.parse().ok()?, index.parse().ok()?), path))
+        };
+        let snapshot = list(&directory.join("snapshots"))?.into_iter().filter_map(parse).max();
+        Ok(Self { log: Blocks::list(&directory, name)?, directory, name: name.into(), snapshot })
+    }
+
+    /// The position of the last entry.
+    pub(super) fn position(&self) -> Result<Position> {
+        let mut last = self.snapshot_position();
+        self.log.visit_tail(&mut |record| {
+            let term = record.body.get(8..).and_then(<[u8]>::first_chunk);
+            if let Some(term) = term.filter(|_| record.is_message()) {
+                last = last.max((u64::from_le_bytes(*term), record.seq()));
+            }
+            Ok(())
+        })?;
+        Ok(last)
+    }
+
+    /// The members that this one knows.
+    pub(super) fn peers(&self) -> Result<Vec<Peer>> {
+        let path = self.directory.join("peers.idx");
+        let bytes = std::fs::read(&path).map_err(Error::io(&path))?;
+        // Two counts precede them.
+        Ok(bytes.get(8..).unwrap_or_default().as_chunks().0.to_vec())
+    }
+
+    /// The state in the snapshot; empty without one.
+    pub(super) fn snapshot(&self) -> Result<Vec<u8>> {
+        let Some((_, path)) = &self.snapshot else { return Ok(Vec::new()) };
+        let bytes = std::fs::read(path).map_err(Error::io(path))?;
+        let state = bytes.split_last_chunk().and_then(|(body, checksum)| {
+            let is_valid = hasher(&self.name).hash64(body).to_le_bytes() == *checksum;
+            // The position and the peers precede it.
+            split_prefixed(body.get(16..)?).map(|(_, state)| state).filter(|_| is_valid)
+        });
+        state.map(<[u8]>::to_vec).ok_or_else(|| Error::corrupt(path, "it fails its checksum"))
+    }
+
+    /// Yields the commands after the snapshot. The last ones may be uncommitted.
+    pub(super) fn replay(&self, apply: &mut dyn FnMut(&[u8]) -> Result<()>) -> Result<()> {
+        let (_, mut applied) = self.snapshot_position();
+        self.log.visit_all(&mut |record| {
+            if !record.is_message() || record.seq() <= applied {
+                return Ok(());
+            }
+            applied += 1;
+            let commands = commands(record.body).filter(|_| record.seq() == applied);
+            let commands = commands.ok_or_else(|| {
+                Error::corrupt(&self.directory, format!("entry {applied} is missing or invalid"))
+            })?;
+            commands.iter().filter_map(|it| it.strip_prefix(&[NORMAL])).try_for_each(&mut *apply)
+        })
+    }
+
+    fn snapshot_position(&self) -> Position {
+        self.snapshot.as_ref().map_or((0, 0), |(position, _)| *position)
+    }
+}
+
+fn commands(entry: &[u8]) -> Option<Vec<&[u8]>> {
+    let (header, mut rest) = entry.split_at_checked(ENTRY_HEADER_LEN)?;
+    let mut commands = Vec::new();
+    for _ in 0..u16::from_le_bytes(*header.last_chunk()?) {
+        let command;
+        (command, rest) = split_prefixed(rest)?;
+        commands.push(command);
+    }
+    Some(commands)
+}
+
+/// Splits off a field that begins with its 32-bit length.
+fn split_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (len, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*len) as usize)
+}
