@@ -30,7 +30,7 @@ http: "127.0.0.1:-1"
 mqtt { listen: "127.0.0.1:-1" }
 accounts {
   A { jetstream: enabled, users: [{user: a, password: p}] }
-  "team/B" { jetstream: enabled, users: [{user: b, password: p}] }
+  B { jetstream: enabled, users: [{user: b, password: p}] }
 }
 no_auth_user: a
 authorization { timeout: 60 }
@@ -275,17 +275,28 @@ class Procedures(Stores):
             await publish(server.a, subject)
         await create(server.a, "T")
         for number in range(10):
-            await publish(server.a, "T.a", headers={"Nats-Stream-Source": f"{number}{'x' * 30_000} 1"})
+            headers = {"Nats-Stream-Source": f"{number}{'x' * 30_000} 1 > >"}
+            # Version 2.15 rejects it.
+            is_forged = await publish(server.a, "T.a", headers=headers) > 0
         await self.stop(server)
         store = (self.home / "store").rename(self.home / "store\x1b")
         for flags in ["--dry-run"], []:
             output = await self.ringmesh("store", "import", *flags, store)
             self.assertIn("invalid subjects and are not imported, among them [1, 3]", output)
             self.assertNotIn("\x1b", output)
-        self.assertIn("source headers and are not imported, among them [9, 10]", output)
+        self.assertEqual("source headers and are not imported, among them [9, 10]" in output, is_forged)
         server = await self.start(COMMAND, store.rename(self.home / "store"))
         self.assertEqual(list((await dump_streams(server.a))["S"][2]), [2])
         self.assertEqual(await publish(server.a, "S.a"), 4)
+
+    async def test_an_account_may_have_slashes_in_its_name(self):
+        store = self.home / "store"
+        await self.write(store)
+        for account in "A/b", "x/streams/y":
+            shutil.copytree(store / "jetstream/A/streams/S", store / "jetstream" / account / "streams/S")
+        output = await self.ringmesh("store", "import", store)
+        for account in "A", "A/b", "x/streams/y":
+            self.assertIn(f"'{account} > S': 3 messages", output)
 
     async def test_all_rejected_configurations_are_named_at_once(self):
         store = self.home / "store"
@@ -315,6 +326,9 @@ class Procedures(Stores):
             consumers = (await call(client, "CONSUMER.LIST.KEPT"))["consumers"]
             await client.close()
             seqs = {"KEPT": [1, 3], "AGAIN": [1], "EDITED": [1, 2, 3], "SHRUNK": [3], "ALONE": [1, 2, 3]}
+            if archive.name.startswith("2.10-KILL"):
+                # That version has no record of a purge until it stops.
+                seqs["SHRUNK"] = [1, 2, 3]
             self.assertEqual({name: list(it[2]) for name, it in streams.items()}, seqs, archive)
             self.assertEqual(streams["EDITED"][0]["subjects"], ["edited"], archive)
             pending = {it["name"]: it["num_ack_pending"] for it in consumers}
