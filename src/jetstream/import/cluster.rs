@@ -113,15 +113,24 @@ const UPDATE_STREAM: u8 = 11;
 
 const FOREIGN: &str = "this is not a server of the same cluster as the other directories. Import \
     each cluster or standalone server into a store_dir of its own";
+const SEVERAL_GROUPS: &str = "another account has cluster metadata, too, as after a change of \
+    system_account. On every server, move `_js_` of all but the present system account out of \
+    store_dir";
+const UNASSIGNED: &str = "the cluster's metadata does not list this stream. If it was deleted, \
+    move it out of store_dir. If the server has since run standalone, move `_js_` away instead";
 
 impl Cluster {
     pub(super) fn read(layouts: &[Layout]) -> Result<Self> {
-        let mut servers = BTreeMap::new();
-        for (index, layout) in layouts.iter().enumerate() {
-            // A former system account may have left a group behind.
-            let all = layout.groups.iter().filter(|it| it.join(METADATA_GROUP).is_dir());
-            let all = all.map(|it| Server::read(it)).collect::<Result<Vec<_>>>()?;
-            servers.extend(all.into_iter().max_by_key(|it| it.position).map(|it| (index, it)));
+        let (mut servers, mut system_account) = (BTreeMap::new(), None);
+        for (index, Layout { directory, groups, .. }) in layouts.iter().enumerate() {
+            for path in groups.iter().filter(|it| it.join(METADATA_GROUP).is_dir()) {
+                // The positions of unrelated groups are not comparable.
+                let account = path.strip_prefix(directory).ok();
+                if *system_account.get_or_insert(account) != account {
+                    return Err(Error::Refused(path.clone(), SEVERAL_GROUPS));
+                }
+                servers.insert(index, Server::read(path)?);
+            }
         }
         let Some((&latest, server)) = servers.iter().max_by_key(|(_, it)| it.position) else {
             return Ok(Self::default());
@@ -146,13 +155,25 @@ impl Cluster {
         streams.filter(|(_, it)| it.stream.group.store == "file").map(|(key, _)| key)
     }
 
-    /// `None` if the server's files are those of a deleted asset.
-    pub(super) fn standing(&self, server: usize, asset: Asset<'_>) -> Result<Option<Standing>> {
+    /// `None` if the server's files in `directory` are those of a deleted asset.
+    pub(super) fn standing(
+        &self,
+        server: usize,
+        asset: Asset<'_>,
+        directory: &Path,
+    ) -> Result<Option<Standing>> {
         let Some(server) = self.servers.get(&server) else {
             return Ok(Some(Standing { is_current: true, ..Standing::default() }));
         };
-        let Some(latest) = self.servers[&self.latest].find(asset) else { return Ok(None) };
-        let Some(own) = server.find(asset) else { return Ok(Some(Standing::default())) };
+        let (own, latest) = match (server.find(asset), self.servers[&self.latest].find(asset)) {
+            (Some(own), Some(latest)) => (own, latest),
+            (None, Some(_)) => return Ok(Some(Standing::default())),
+            // Nothing shows that the cluster ever had it, so it may be live.
+            (None, None) if asset.consumer.is_none() => {
+                return Err(Error::Refused(directory.into(), UNASSIGNED));
+            }
+            (_, None) => return Ok(None),
+        };
         if !own.is_same_asset(latest) {
             return Ok(None);
         }

@@ -120,7 +120,7 @@ impl Replica {
         if directory.join("meta.key").exists() {
             return Err(Error::Encrypted(directory));
         }
-        let standing = cluster.standing(server, asset)?;
+        let standing = cluster.standing(server, asset, &directory)?;
         if standing.is_none() {
             let text = format!("ignored {}, which the cluster has deleted", directory.display());
             report(Progress::Warning(text));

@@ -336,6 +336,16 @@ class Procedures(Stores):
             output = await self.ringmesh("store", "import", "--dry-run", "--into", home, *stores[:3])
             self.assertIn("'$G > ALONE' is in none of the directories", output)
 
+        # Metadata that may not describe the files must not decide to drop them.
+        root = stores[0] / "jetstream"
+        for original, copy, text in [
+            ("$G/streams/KEPT", "other/streams/KEPT", "does not list this stream"),
+            ("$SYS/_js_", "former/_js_", "change of system_account"),
+        ]:
+            shutil.copytree(root / original, root / copy)
+            self.assertIn(text, await self.ringmesh("store", "import", "--into", home, *stores, code=1))
+            shutil.rmtree(root / copy)
+
         for name in "one", "two":
             await self.write(self.home / name)
         for other, text in (stores[0], "not a server of the same cluster"), (self.home / "two", "different stream"):
