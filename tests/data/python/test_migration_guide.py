@@ -16,7 +16,7 @@ from pathlib import Path
 import nats
 from broker import COMMAND, LIMIT, Broker
 from test_import import PEER, Stores
-from workload import call, create, dump_streams, publish
+from workload import KV, call, create, dump_streams, publish
 
 GUIDE = (Path(__file__).parents[3] / "docs/migration.md").read_text()
 CHECK, START, IMPORT, MERGE, SCALE, BACKUP = (
@@ -73,9 +73,10 @@ class Guide(Stores):
 
     async def fill(self, client, replicas=1):
         await eventually(lambda: create(client, "ORDERS", num_replicas=replicas))
-        bucket = {"bucket": "CONFIG", "history": 5, "replicas": replicas}
-        values = await eventually(lambda: client.jetstream(timeout=LIMIT).create_key_value(**bucket))
-        await values.put("key", b"value")
+        # Not with nats-py, which sets `allow_msg_ttl`: `nats kv edit` cannot preserve that.
+        bucket = {**KV, "subjects": ["$KV.CONFIG.>"], "max_msgs_per_subject": 5, "deny_delete": True}
+        await eventually(lambda: create(client, "KV_CONFIG", num_replicas=replicas, **bucket))
+        await publish(client, "$KV.CONFIG.key", b"value")
         await publish(client, "ORDERS.new", b"first")
 
     async def messages(self, server):
