@@ -198,8 +198,7 @@ impl Consumer {
         stream_slot: u32,
     ) {
         let count = self.terminated.len().min(ADVISORIES_PER_TURN);
-        for Terminated { deliveries, stream_seq, consumer_seq } in self.terminated[..count].to_vec()
-        {
+        for &Terminated { deliveries, stream_seq, consumer_seq } in &self.terminated[..count] {
             let consumer = &self.name;
             let ack =
                 AckSubject { stream: stream.name, consumer, deliveries, stream_seq, consumer_seq };
