@@ -143,7 +143,8 @@ fn healthy_reports(world: &mut World) -> Result<Vec<JetStreamReport>, String> {
         let machine = &mut world.machines[server];
         machine.start(&mut world.sim);
         let process = machine.process.as_ref().filter(|it| it.is_running());
-        let report = process.ok_or(format!("n{server} is shutting down"))?.report(&mut world.sim);
+        let report =
+            process.ok_or_else(|| format!("n{server} is shutting down"))?.report(&mut world.sim);
         if report.problems.iter().any(|it| it.error.contains("was removed")) {
             // It joins as a new member when it restarts.
             world.kill(server, false);
