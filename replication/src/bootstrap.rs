@@ -138,12 +138,15 @@ pub(crate) fn has_lost_partner(peers: &Peers, catalog: &Catalog) -> bool {
     let own = peers.own();
     let mut others = catalog.servers().filter(|server| server.id != own.node);
     let (Some(partner), None) = (others.next(), others.next()) else { return false };
-    let history = |heartbeat: &Heartbeat| heartbeat.membership.map(|it| (it.cluster, it.epoch));
+    is_back_without_replica(peers, partner)
+}
+
+fn is_back_without_replica(peers: &Peers, server: &Server) -> bool {
     peers.online().any(|peer| {
-        let is_wiped = peer.profile.name == partner.profile.name && !peers.is_online(partner.id);
-        (peer.node == partner.id || is_wiped)
-            && history(peer) == history(own)
-            && peer.membership.is_some_and(|it| it.metadata != partner.metadata)
+        let is_wiped = peer.profile.name == server.profile.name && !peers.is_online(server.id);
+        (peer.node == server.id || is_wiped)
+            && history(peer) == history(peers.own())
+            && peer.membership.is_some_and(|it| it.metadata != server.metadata)
     })
 }
 
@@ -151,10 +154,7 @@ pub(crate) fn has_lost_partner(peers: &Peers, catalog: &Catalog) -> bool {
 /// elect a leader.
 pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[ReplicaId]) -> bool {
     let is_lost = |server: &&Server| {
-        let mut namesakes = peers.online().filter(|it| it.profile.name == server.profile.name);
-        voters.contains(&server.metadata.replica)
-            && namesakes
-                .any(|peer| peer.membership.is_some_and(|it| it.metadata != server.metadata))
+        voters.contains(&server.metadata.replica) && is_back_without_replica(peers, server)
     };
     voters.len() > 2 && 2 * catalog.servers().filter(is_lost).count() >= voters.len()
 }
@@ -163,7 +163,6 @@ pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[Repl
 /// later log. Waiting cannot recover more.
 pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog) -> bool {
     let own = peers.own();
-    let history = |heartbeat: &Heartbeat| heartbeat.membership.map(|it| (it.cluster, it.epoch));
     let members = || peers.online().chain([own]).filter(|peer| history(peer) == history(own));
     let is_back = |server: &Server| {
         members().any(|peer| peer.node == server.id || peer.profile.name == server.profile.name)
@@ -175,6 +174,22 @@ pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog) -> bool {
     !misses_peers(peers)
         && catalog.servers().all(is_back)
         && members().max_by_key(merit).is_some_and(|best| best.node == own.node)
+}
+
+/// The online server with the latest metadata, if it has committed changes that this one lacks.
+pub(crate) fn better_survivor(peers: &Peers) -> Option<&Heartbeat> {
+    let own = peers.own();
+    let is_ahead = |peer: &&Heartbeat| {
+        history(peer) == history(own)
+            && peer.progress.last > own.progress.last
+            && peer.progress.applied > own.progress.applied
+    };
+    peers.online().filter(is_ahead).max_by_key(|peer| peer.progress.applied)
+}
+
+/// The cluster and the epoch. Log positions are comparable only within one.
+fn history(heartbeat: &Heartbeat) -> Option<(u64, u64)> {
+    heartbeat.membership.map(|it| (it.cluster, it.epoch))
 }
 
 fn rank(heartbeat: &Heartbeat) -> Option<(Phase, Reverse<u64>)> {

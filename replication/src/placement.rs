@@ -28,7 +28,7 @@ impl Placement<'_> {
     ) -> Result<Vec<NodeId>, PlacementError> {
         let mut error = PlacementError::default();
         let mut candidates: Vec<&Server> = (self.catalog.servers())
-            .filter(|it| it.state == ServerState::Active && it.profile.cluster == cluster)
+            .filter(|it| it.state.takes_replicas() && it.profile.cluster == cluster)
             .filter(|it| !kept.contains(&it.id) && !self.excluded.contains(&it.id))
             .filter(|it| self.matches_tags(it, &mut error) && self.has_capacity(it, &mut error))
             .collect();
@@ -125,7 +125,8 @@ impl Placement<'_> {
         let (load, available) = (self.catalog.load(server.id), self.available_bytes(server));
         let ha_assets = if self.spec.replicas > 1 { load.ha_assets } else { 0 };
         let is_unusable = (!self.peers.is_online(server.id), self.peers.is_suspect(server.id));
-        (is_unusable, available == 0, ha_assets, load.replicas, u64::MAX - available)
+        let is_evacuated = server.state == ServerState::Evacuated;
+        (is_unusable, is_evacuated, available == 0, ha_assets, load.replicas, u64::MAX - available)
     }
 
     fn is_unique(&self, server: &Server, chosen: &[NodeId]) -> bool {

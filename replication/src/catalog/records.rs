@@ -207,17 +207,23 @@ pub enum ServerState {
     Evacuating,
     /// An operator removed it. It may register again after a restart.
     Removed,
-    /// A server with an empty store has taken its name.
+    /// Another server has its name.
     Replaced,
+    /// It was evacuated, and is the last choice until it restarts: it is probably being retired.
+    Evacuated,
 }
 
 impl ServerState {
     /// Whether the server counts as a member of the cluster.
     pub fn is_member(self) -> bool {
         match self {
-            Self::Active | Self::Evacuating => true,
+            Self::Active | Self::Evacuating | Self::Evacuated => true,
             Self::Removed | Self::Replaced => false,
         }
+    }
+
+    pub(crate) fn takes_replicas(self) -> bool {
+        matches!(self, Self::Active | Self::Evacuated)
     }
 }
 

@@ -106,15 +106,13 @@ impl Controller<'_> {
         id: ReplicaId,
         position: Option<Position>,
     ) {
-        let (peers, now) = (self.peers, self.now);
         let Some(round) = self.state.recoveries.rounds.get_mut(&current.group) else { return };
         if !current.replica(id).is_some_and(Replica::may_have_data) {
             return;
         }
         round.positions.insert(id, position);
-        let is_overdue = |node| peers.offline_for(node, now) >= SURVIVOR_TIMEOUT;
         let (mut assignment, nodes) = (current.clone(), target_nodes(current));
-        match judge(current, &round.positions, is_overdue) {
+        match judge(current, &round.positions) {
             Verdict::Wait => return,
             Verdict::Blocked if std::mem::replace(&mut round.has_warned, true) => return,
             Verdict::Blocked => {
@@ -181,21 +179,10 @@ impl Controller<'_> {
     }
 }
 
-fn judge(
-    assignment: &Assignment,
-    positions: &Positions,
-    is_overdue: impl Fn(NodeId) -> bool,
-) -> Verdict {
+fn judge(assignment: &Assignment, positions: &Positions) -> Verdict {
     let replicas = &assignment.replicas;
-    let is_silent =
-        |it: &&Replica| it.may_have_data() && !positions.contains_key(&it.member.replica);
-    let silent: Vec<_> = replicas.iter().filter(is_silent).collect();
-    // A volatile group prefers availability, unless the silent replicas could be a quorum.
-    let may_skip = !assignment.spec.durable
-        && assignment.origin.is_none()
-        && 2 * silent.len() <= assignment.spec.replicas
-        && silent.iter().all(|replica| is_overdue(replica.member.node));
-    if !silent.is_empty() && !may_skip {
+    // A silent replica may be the only one that has an acknowledged write.
+    if replicas.iter().any(|it| it.may_have_data() && !positions.contains_key(&it.member.replica)) {
         return Verdict::Wait;
     }
     let is_only_copy = assignment.spec.replicas == 1 && assignment.origin.is_none();
@@ -206,16 +193,21 @@ fn judge(
         return if may_lose { Verdict::RestartEmpty } else { Verdict::Blocked };
     };
     let intact = |voters: &[ReplicaId]| voters.iter().filter(|id| is_intact(id)).count();
-    let latest = states().filter(|(id, _)| is_intact(id)).max_by_key(|(_, it)| it.applied);
-    let mut is_lossless = false;
+    let survivors = || states().filter(|(id, _)| is_intact(id));
+    let latest = survivors().max_by_key(|(_, it)| it.applied);
     if let Some((_, Position { voters, .. })) = latest {
         let mut halves = voters.iter().filter(|voters| !voters.is_empty());
         if halves.clone().all(|voters| 2 * intact(voters) > voters.len()) {
             return Verdict::Wait;
         }
         // Half of the voters intersect every quorum, so one of them has each committed entry.
-        is_lossless =
-            is_intact(&survivor) && halves.all(|voters| 2 * intact(voters) >= voters.len());
+        let complete =
+            |voters: &[ReplicaId]| survivors().filter(|it| voters.contains(&it.0)).count();
+        if halves.all(|voters| 2 * complete(voters) >= voters.len())
+            && let Some((survivor, _)) = survivors().max_by_key(|(_, it)| it.last)
+        {
+            return Verdict::Force { survivor, is_lossless: true };
+        }
     }
     let has_no_more = |replica: &Replica| match replica.loss {
         None | Some(Loss::Wiped) => true,
@@ -225,14 +217,12 @@ fn judge(
         Some(Loss::Removed) => false,
     };
     let has_all_that_is_left = is_intact(&survivor) && replicas.iter().all(has_no_more);
-    match is_lossless || may_lose || has_all_that_is_left {
-        true => Verdict::Force { survivor, is_lossless },
+    match may_lose || has_all_that_is_left {
+        true => Verdict::Force { survivor, is_lossless: false },
         false => Verdict::Blocked,
     }
 }
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const PROBES_PER_TURN: usize = 256;
-/// How long a volatile group waits for an offline replica that may have its data.
-const SURVIVOR_TIMEOUT: Duration = Duration::from_secs(10);
 const ABANDONED_MAX: usize = 16;

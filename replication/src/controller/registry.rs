@@ -21,8 +21,11 @@ impl Controller<'_> {
     /// The membership that the metadata group should have.
     pub(crate) fn metadata_target(&self) -> Target {
         let voters = self.choose_voters();
-        let learners = self.catalog().records().filter(|it| !it.is_gone).map(|it| it.metadata);
-        let learners = learners.filter(|member| !voters.contains(member)).collect();
+        // A server that was given up serves its old replicas until it learns of that.
+        let learners =
+            self.catalog().records().filter(|it| !it.is_gone || self.peers.is_online(it.id));
+        let learners =
+            learners.map(|it| it.metadata).filter(|member| !voters.contains(member)).collect();
         Target { version: self.table.partition().map_or(0, |it| it.committed()), voters, learners }
     }
 
@@ -44,7 +47,7 @@ impl Controller<'_> {
         for mut server in self.catalog().records().cloned().collect::<Vec<_>>() {
             server.is_settled = true;
             if server.state == ServerState::Evacuating {
-                server.state = ServerState::Active;
+                server.state = ServerState::Evacuated;
             }
             self.table.put_server(server);
         }
@@ -71,41 +74,59 @@ impl Controller<'_> {
         {
             return;
         }
-        let (state, is_settled) = match self.catalog().server(heartbeat.node) {
-            Some(known) if known.state.is_member() => (known.state, known.is_settled),
-            Some(known) if known.boot == heartbeat.boot && known.state == ServerState::Removed => {
-                return;
-            }
-            Some(_) | None => (ServerState::Active, false),
-        };
-        let is_member = self.catalog().servers().any(|server| server.id == heartbeat.node);
-        if !is_member && !self.claim_name(heartbeat) {
-            return;
-        }
-        self.change_server(Server {
+        let announced = Server {
             id: heartbeat.node,
             profile: heartbeat.profile.clone(),
             shards: heartbeat.shards,
-            state,
+            state: ServerState::Active,
             is_gone: false,
-            is_settled,
+            is_settled: false,
             boot: heartbeat.boot,
             metadata: theirs.metadata,
             format: heartbeat.format,
-        });
+        };
+        let server = match self.catalog().server(heartbeat.node).cloned() {
+            Some(Server { state, is_settled, boot, .. }) if state.is_member() => {
+                let is_back = state == ServerState::Evacuated && boot != heartbeat.boot;
+                let state = if is_back { ServerState::Active } else { state };
+                Server { state, is_settled, ..announced }
+            }
+            Some(known) if known.boot == heartbeat.boot && known.state == ServerState::Removed => {
+                Server { metadata: theirs.metadata, ..known }
+            }
+            Some(_) | None if self.claim_name(heartbeat) => announced,
+            Some(known) => Server { metadata: theirs.metadata, ..known },
+            // A wiped server may be back before its old identity counts as offline.
+            None if heartbeat.servers == 0 && self.is_in_holders_cluster(heartbeat) => return,
+            None => Server { state: ServerState::Replaced, is_gone: true, ..announced },
+        };
+        self.change_server(server);
     }
 
-    /// Replaces the member that has a new server's name. Returns false if that one is online.
+    /// Replaces the member that has a new server's name. Returns false if that one is online, or
+    /// belongs to another cluster.
     fn claim_name(&mut self, heartbeat: &Heartbeat) -> bool {
         let name = &heartbeat.profile.name;
-        let holder = self.catalog().servers().find(|server| server.profile.name == *name);
-        let Some(holder) = holder.cloned() else { return true };
-        if self.peers.is_online(holder.id) {
+        let Some(holder) = self.holder_of(name).cloned() else { return true };
+        if self.peers.is_online(holder.id) || !self.is_in_holders_cluster(heartbeat) {
             return false;
         }
         tracing::warn!("JetStream server '{name}' has a new store, and replaces its old identity");
         self.change_server(Server { state: ServerState::Replaced, is_gone: true, ..holder });
         true
+    }
+
+    fn holder_of(&self, name: &str) -> Option<&Server> {
+        self.catalog().servers().find(|server| server.profile.name == name)
+    }
+
+    /// A cluster in which no other member is left has been renamed.
+    fn is_in_holders_cluster(&self, heartbeat: &Heartbeat) -> bool {
+        self.holder_of(&heartbeat.profile.name).is_none_or(|holder| {
+            let cluster = &holder.profile.cluster;
+            let mut others = self.catalog().servers().filter(|it| it.id != holder.id);
+            *cluster == heartbeat.profile.cluster || others.all(|it| it.profile.cluster != *cluster)
+        })
     }
 
     /// Forgets former members that are offline and have no replicas.

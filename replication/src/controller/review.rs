@@ -11,8 +11,7 @@ impl Controller<'_> {
             let server = self.catalog().server(replica.member.node);
             replica.loss.or_else(|| self.loss_of(assignment, replica)).is_none()
                 && server.is_some_and(|server| {
-                    server.state == ServerState::Active
-                        && server.profile.cluster == assignment.cluster
+                    server.state.takes_replicas() && server.profile.cluster == assignment.cluster
                 })
         };
         assignment.target().count() < assignment.spec.replicas
@@ -67,7 +66,11 @@ impl Controller<'_> {
         let (mut nodes, mut leaving) = (Vec::new(), Vec::new());
         for node in assignment.target().filter_map(|replica| self.successor(replica)) {
             let state = self.catalog().server(node).map(|server| server.state);
-            let list = if state == Some(ServerState::Active) { &mut nodes } else { &mut leaving };
+            let list = if state.is_some_and(ServerState::takes_replicas) {
+                &mut nodes
+            } else {
+                &mut leaving
+            };
             if !list.contains(&node) {
                 list.push(node);
             }
@@ -112,9 +115,13 @@ impl Controller<'_> {
             (ServerState::Replaced, _) => {
                 self.catalog().server_named(&server.profile.name).map(|server| server.id)
             }
-            (ServerState::Active | ServerState::Evacuating | ServerState::Removed, _) => {
-                Some(server.id)
-            }
+            (
+                ServerState::Active
+                | ServerState::Evacuating
+                | ServerState::Evacuated
+                | ServerState::Removed,
+                _,
+            ) => Some(server.id),
         }
     }
 }

@@ -7,7 +7,7 @@ use super::launch;
 use super::shard::Shard;
 use crate::bootstrap::{Identity, Step};
 use crate::catalog::{self, FORMAT, Table, is_managed};
-use crate::group::{self, GroupId, Groups, Member, NodeId, ReplicaId};
+use crate::group::{self, GroupId, Groups, Member, NodeId, ReplicaId, Role};
 use crate::protocol::{self, Membership, View};
 
 /// The metadata group. The catalog never allocates this id.
@@ -136,7 +136,10 @@ impl Seat {
             self.renew(shard, membership, &partition)
         };
         if has_started {
-            partition.clear_damage();
+            // Until a snapshot replaces it, a damaged log shows how far the catalog had advanced.
+            if shard.groups.status(METADATA).is_some_and(|it| it.role != Role::Joining) {
+                partition.clear_damage();
+            }
             shard.groups.watch(METADATA);
             table.attach(Some(partition));
         } else {

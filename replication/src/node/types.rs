@@ -179,6 +179,9 @@ pub enum Error {
     /// A rescue was requested although there is a leader.
     #[error("the group has a leader")]
     HasLeader,
+    /// A rescue would discard catalog changes that the named server has.
+    #[error("server '{0}' has later metadata: send the request to that server")]
+    Behind(String),
     /// The store is full or has failed.
     #[error("the store accepts no writes")]
     Storage,
@@ -215,6 +218,9 @@ pub enum Unhealthy {
     /// An operator removed this server.
     #[error("this server was removed from the cluster")]
     Removed,
+    /// Another member has this server's name.
+    #[error("another server has this server's name: rename one of them, or remove the other")]
+    NameTaken,
     /// The store belongs to a cluster, but the server runs standalone.
     #[error("the store belongs to a cluster: restore the cluster configuration, or rescue it")]
     Detached,

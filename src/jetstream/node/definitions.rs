@@ -322,7 +322,7 @@ pub(super) fn api_error(error: Error) -> ApiError {
         Error::NotReconfiguring => NOT_RECONFIGURING,
         Error::Storage => STORAGE_MAX,
         Error::Placement(reasons) => ApiError::new(400, 10005, reasons.to_string()),
-        Error::NoSuccessor | Error::NoQuorum | Error::HasLeader => {
+        Error::NoSuccessor | Error::NoQuorum | Error::HasLeader | Error::Behind(_) => {
             ApiError::new(500, 10041, error.to_string())
         }
         Error::Invalid(text) => ApiError::new(400, 10003, format!("bad request: {text}")),

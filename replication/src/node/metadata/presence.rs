@@ -58,6 +58,9 @@ impl Metadata {
         if !self.table.partition().is_some_and(is_usable) {
             return Err(Error::Invalid("this server has no replica of the metadata"));
         }
+        if let Some(peer) = bootstrap::better_survivor(&self.peers) {
+            return Err(Error::Behind(peer.profile.name.clone()));
+        }
         tracing::warn!("JetStream metadata is rescued from this server's replica");
         self.seat.rescue(shard);
         self.is_dirty = true;
@@ -79,6 +82,8 @@ impl Metadata {
             .is_some_and(|it| it.state == ServerState::Removed && it.boot == shard.options.boot_id)
         {
             Err(Unhealthy::Removed)
+        } else if own.is_some_and(|it| it.state == ServerState::Replaced) {
+            Err(Unhealthy::NameTaken)
         } else if let Some(rival) = rival {
             Err(Unhealthy::Conflict(rival.profile.name.clone()))
         } else if self.has_lost_majority(shard) {

@@ -256,3 +256,72 @@ fn server_that_restarts_with_fewer_shards_gets_new_replicas() {
     cluster.update(group, &tagged(durable(1), &["n1"])).unwrap();
     cluster.settle();
 }
+
+#[test]
+fn evacuated_server_is_the_last_choice_until_it_restarts() {
+    let mut cluster = Cluster::started(0, 3);
+    cluster.create("S", &tagged(durable(1), &["n1"]));
+    cluster.create("T", &tagged(durable(1), &["n2"]));
+    let evacuated = cluster.id(0);
+    cluster.mutate(|node| node.evacuate_server(evacuated)).unwrap();
+    cluster.run_for(seconds(2));
+    let group = cluster.create("U", &durable(2));
+    assert_eq!(cluster.holders(group), [1, 2]);
+    cluster.create("V", &durable(3));
+    cluster.restart(0);
+    cluster.settle();
+    let group = cluster.create("W", &durable(1));
+    assert_eq!(cluster.holders(group), [0]);
+}
+
+#[test]
+fn server_that_was_removed_during_a_partition_stops_serving_when_it_heals() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(1));
+    let server = cluster.holders(group)[0];
+    let removed = cluster.id(server);
+    cluster.partition(&[server]);
+    cluster.run_for(seconds(4));
+    cluster.mutate(|node| node.remove_server(removed)).unwrap();
+    cluster.run_for(seconds(2));
+    cluster.network.heal();
+    cluster.run_for(seconds(3));
+    assert_eq!(cluster.node(server).health(), Err(Unhealthy::Removed));
+    assert!(!cluster.holders(group).contains(&server));
+    assert_eq!(cluster.stored(server), 1, "the abandoned partition is kept");
+}
+
+#[test]
+fn server_whose_name_was_taken_stops_serving_when_it_returns() {
+    // After a minute the catalog has forgotten it.
+    for absence in [5, 70] {
+        let mut cluster = Cluster::started(0, 3);
+        let group = cluster.create("S", &tagged(durable(1), &["n0"]));
+        cluster.kill(0);
+        let namesake = cluster.add(Some(&[1, 2]));
+        cluster.servers[namesake].profile = cluster.servers[0].profile.clone();
+        cluster.start(namesake);
+        cluster.run_for(seconds(absence));
+        cluster.start(0);
+        cluster.run_for(seconds(3));
+        assert_eq!(cluster.node(0).health(), Err(Unhealthy::NameTaken));
+        assert_eq!((cluster.holders(group), cluster.stored(0)), (vec![namesake], 1));
+    }
+}
+
+#[test]
+fn server_of_another_cluster_does_not_replace_its_namesake() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &tagged(durable(1), &["n0"]));
+    cluster.kill(0);
+    let namesake = cluster.add(Some(&[1, 2]));
+    let profile = &mut cluster.servers[namesake].profile;
+    (profile.name, profile.cluster) = ("n0".into(), "west".into());
+    cluster.start(namesake);
+    cluster.run_for(seconds(5));
+    assert_eq!(cluster.node(namesake).health(), Err(Unhealthy::NameTaken));
+    cluster.kill(namesake);
+    cluster.start(0);
+    cluster.settle();
+    assert_eq!(cluster.assignment(group).data_loss, None);
+}

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::cluster::{Cluster, request};
 use super::{durable, seconds, tagged, volatile};
 use crate::sim::for_each_seed;
-use crate::{DataLoss, Error};
+use crate::{DataLoss, Error, Unhealthy};
 
 impl Cluster {
     /// Flips a bit in the WAL copy of a message that was acknowledged a while ago.
@@ -86,13 +86,25 @@ fn volatile_stream_survives_on_any_one_replica() {
 }
 
 #[test]
-fn volatile_stream_does_not_wait_forever_for_an_offline_replica() {
-    let mut cluster = Cluster::started(0, 3);
-    let group = cluster.create("M", &volatile(3));
-    cluster.model.allow_loss(group);
-    cluster.kill_all();
-    (0..2).for_each(|server| cluster.start(server));
-    cluster.fill(group);
+fn volatile_stream_waits_for_an_offline_replica_until_it_is_removed() {
+    for is_removed in [false, true] {
+        let mut cluster = Cluster::started(0, 3);
+        let group = cluster.create("M", &volatile(3));
+        cluster.settle();
+        cluster.partition(&[2]);
+        (0..2).for_each(|server| cluster.restart(server));
+        cluster.run_for(seconds(20));
+        assert_eq!(cluster.leader(group), None);
+        if is_removed {
+            let absent = cluster.id(2);
+            cluster.kill(2);
+            cluster.model.allow_loss(group);
+            cluster.mutate(|node| node.remove_server(absent)).unwrap();
+        }
+        cluster.network.heal();
+        cluster.fill(group);
+        cluster.settle();
+    }
 }
 
 #[test]
@@ -203,6 +215,67 @@ fn damaged_majority_yields_only_to_a_survivor_that_has_what_it_shows() {
             }
         });
     }
+}
+
+#[test]
+fn intact_one_of_two_continues_although_the_damaged_one_has_uncommitted_entries() {
+    let mut cluster = Cluster::started(0, 2);
+    cluster.servers.iter_mut().for_each(|server| server.shard_count = 1);
+    cluster.kill_all();
+    cluster.start_all();
+    let group = cluster.create("S", &durable(2));
+    cluster.run_for(seconds(5));
+    let leader = cluster.leader(group).unwrap();
+    cluster.partition(&[leader]);
+    for value in [0, MARKER, 0] {
+        cluster.model.next_value = value;
+        cluster.write(group);
+        cluster.run_for(Duration::from_millis(20));
+    }
+    cluster.kill_all();
+    cluster.network.heal();
+    cluster.damage_wal(leader, MARKER + 1);
+    cluster.start_all();
+    cluster.settle();
+    assert_eq!(cluster.assignment(group).data_loss, None);
+}
+
+#[test]
+fn damaged_metadata_still_shows_later_entries_after_a_restart() {
+    let mut cluster = Cluster::started(0, 3);
+    cluster.create("S", &durable(3));
+    cluster.run_for(seconds(5));
+    cluster.kill(2);
+    for name in ["MARKER-1", "T", "U"] {
+        cluster.try_create(name, &volatile(1)).unwrap();
+    }
+    cluster.run_for(Duration::from_millis(20));
+    cluster.kill_all();
+    (0..2).for_each(|server| cluster.damage_wal(server, u64::from_le_bytes(*b"MARKER-1")));
+    for _ in 0..2 {
+        cluster.kill_all();
+        cluster.start_all();
+        cluster.run_for(seconds(70));
+        assert_eq!(cluster.node(2).health(), Err(Unhealthy::MajorityLost));
+    }
+    cluster.node_mut(2).rescue().unwrap();
+    cluster.model.streams.retain(|_, name| name == "S");
+    cluster.wait(|it| it.node(0).health().map_err(|error| error.to_string()));
+}
+
+#[test]
+fn rescue_is_refused_while_another_survivor_has_a_later_catalog() {
+    let mut cluster = Cluster::started(0, 5);
+    cluster.create("S", &durable(5));
+    cluster.kill(0);
+    let missed = cluster.create("T", &tagged(durable(1), &["n1"]));
+    cluster.run_for(seconds(2));
+    cluster.kill_all();
+    (0..2).for_each(|server| cluster.start(server));
+    cluster.run_for(seconds(2));
+    assert_eq!(cluster.node_mut(0).rescue(), Err(Error::Behind("n1".into())));
+    cluster.node_mut(1).rescue().unwrap();
+    cluster.wait(|it| it.node(0).catalog().get(missed).map(drop).ok_or_else(String::new));
 }
 
 #[test]
