@@ -265,13 +265,16 @@ impl Group {
         mut budget: u64,
     ) -> Result<(), PowerCut> {
         let partition = self.partition(at);
+        let mut last_read = None;
         while self.accepts_entries(at) && budget > 0 {
             let next = index(partition.committed()) + 1;
             if next > self.commit.min(self.replicas[at].matched) {
                 break;
             }
             let entry = &self.log[next].0;
-            if self.is_durable {
+            // A replica keeps its entry across retries. Reading it again takes turns, in which the
+            // data that the apply has waited for may be evicted.
+            if self.is_durable && last_read.replace(next) != Some(next) {
                 let read =
                     server.read(self.id, || partition.entries(entry.index..entry.index + 1, 1))?;
                 if index(partition.committed()) + 1 != next {
