@@ -54,6 +54,8 @@ pub(crate) struct Replica {
     /// It must not append entries until the snapshot of this mark is durable.
     pub(crate) snapshot_mark: LogMark,
     pub(crate) may_lose: bool,
+    /// The commit index at the last chunk of a repair, which may have included those removals.
+    pub(crate) repaired_at: usize,
     /// The end of its log at the last start.
     recovered_index: u64,
 }
@@ -316,7 +318,10 @@ impl Group {
         assert_eq!((annotation.index, annotation.term), (entry.index, entry.term));
         assert_eq!(partition.committed_seq(), committed.last_seq);
         let leader = self.leader.as_ref().filter(|_| self.is_serving(at));
-        let ahead = (!partition.is_consistent()).then(|| &self.log[self.commit].1);
+        // The partition learns how far ahead it is only at the end of a repair.
+        let is_repairing = index(partition.committed()) < self.replicas[at].repaired_at
+            && self.transfer.as_ref().is_some_and(|it| it.to == at && !it.is_snapshot);
+        let ahead = (!partition.is_consistent() || is_repairing).then(|| &self.log[self.commit].1);
         let tolerance = Tolerance { ahead, may_lose: self.replicas[at].may_lose };
         let mut check = Check { server, partition: &partition, random: &mut self.random };
         check.run(leader.map_or(committed, |leader| &leader.model), tolerance)

@@ -57,6 +57,9 @@ impl Group {
             },
         };
         let result = transfer.import.apply(&chunk, &mut self.random.u64(..20_000));
+        if !transfer.is_snapshot {
+            self.replicas[transfer.to].repaired_at = self.commit;
+        }
         servers.iter().try_for_each(Server::check_power)?;
         match result {
             Ok(Imported::Chunk) => self.transfer = Some(transfer),
