@@ -2,7 +2,8 @@
 
 use ring::{Time, Token};
 
-use crate::base::ids::{ConnSlot, ShardId};
+use crate::base::ids::{ConnSlot, ShardId, ShardSet};
+use crate::base::subject::Name;
 use crate::conn;
 use crate::routing::mailbox::{
     BatchedMessage, GroupLists, MessageBatch, RequestId, Run, ShardMessage, UnansweredRequest,
@@ -54,8 +55,9 @@ const MESSAGES_PER_TURN: usize = 256;
 const BATCHES_PER_TURN: usize = 8;
 /// Mailboxes get the turn's budget divided by this.
 const BUDGET_DIVISOR: u64 = 2;
-/// How often a queue message may be redirected between shards before it is dropped.
-const HOPS_MAX: u8 = 8;
+/// Redirections of a queue message beyond one per shard, for members that leave while it is in
+/// flight. It then goes to another server, and is dropped after twice as many.
+const SPARE_HOPS: usize = 6;
 
 impl Engine {
     /// Processes commands and mailbox messages within the turn's budget.
@@ -260,7 +262,7 @@ impl Engine {
         let Origin::Shard { groups, route_groups, .. } = batched.message.origin else {
             return false;
         };
-        if batched.source.hops >= HOPS_MAX {
+        if usize::from(batched.source.hops) >= self.mail.shards() + 2 * SPARE_HOPS {
             return false;
         }
         if batched.message.traced.is_some_and(|it| it.is_trace_only) {
@@ -273,7 +275,7 @@ impl Engine {
             if self.router.targets.is_served(group) {
                 continue;
             }
-            let target = self.router.redirect(&mut self.links, &batched.message, group);
+            let target = self.redirect_group(batched, group);
             redirected |= target.is_some();
             if let Some((shard, groups)) =
                 target.and_then(|target| GroupLists::remote(target, group))
@@ -283,6 +285,32 @@ impl Engine {
             }
         }
         redirected
+    }
+
+    /// Picks the next target of a queue message that no local member has accepted.
+    ///
+    /// Members whose permissions deny the message keep their interest, so repeated random draws can
+    /// miss the only eligible one. After the first, the message visits the shards in cyclic order.
+    fn redirect_group(
+        &mut self,
+        batched: &BatchedMessage<'_>,
+        group: &Name,
+    ) -> Option<RemoteTarget> {
+        let (router, links, message) = (&mut self.router, &mut self.links, &batched.message);
+        let hops = usize::from(batched.source.hops);
+        if hops == 0 {
+            return router.redirect(links, message, group);
+        }
+        let has_visited_all = hops >= self.mail.shards() + SPARE_HOPS;
+        let others = if has_visited_all { ShardSet::NONE } else { self.mail.others() };
+        let is_later = |shard: &ShardId| *shard > self.mail.shard;
+        let mut order =
+            others.iter().filter(is_later).chain(others.iter().filter(|it| !is_later(it)));
+        let next = order.find_map(|shard| {
+            router.redirect_among(links, message, group, |it| it == RemoteTarget::Shard(shard))
+        });
+        let is_remote = |target| !matches!(target, RemoteTarget::Shard(_));
+        next.or_else(|| router.redirect_among(links, message, group, is_remote))
     }
 
     /// Notifies the publisher's shard that its request had no responder here.

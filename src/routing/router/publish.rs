@@ -270,7 +270,18 @@ impl Router {
         message: &Message<'_>,
         group: &Name,
     ) -> Option<RemoteTarget> {
-        let target = self.other_target(links, message, group)?;
+        self.redirect_among(links, message, group, |_| true)
+    }
+
+    /// Like [`Self::redirect`], but only to a target that `is_candidate` accepts.
+    pub fn redirect_among(
+        &mut self,
+        links: &mut LinkTable,
+        message: &Message<'_>,
+        group: &Name,
+        is_candidate: impl Fn(RemoteTarget) -> bool,
+    ) -> Option<RemoteTarget> {
+        let target = self.other_target(links, message, group, &is_candidate)?;
         if let RemoteTarget::Route(slot) = target {
             let groups = std::iter::once(group);
             let (accounts, leafs) = (&*self.accounts, message.origin.provenance().leaf_cluster());
@@ -296,6 +307,7 @@ impl Router {
         links: &LinkTable,
         message: &Message<'_>,
         group: &Name,
+        is_candidate: &dyn Fn(RemoteTarget) -> bool,
     ) -> Option<RemoteTarget> {
         let skips_routes = self.skips_routes(message.subject);
         let excluded = self.origins.excluded(message.origin.provenance());
@@ -322,7 +334,7 @@ impl Router {
             }
             Owner::Client(_) | Owner::Import(_) | Owner::Internal(_) => None,
         };
-        let others = |member| target(member).is_some();
+        let others = |member| target(member).is_some_and(is_candidate);
         let eligible = Eligible { clients: false, except: None, others };
         target(groups.choose(queue, &eligible, self.random.u64(..))?.member)
     }

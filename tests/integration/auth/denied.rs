@@ -8,6 +8,7 @@ use support::{Kind, on_each_kind};
 on_each_kind! {
     no_subscription_bypasses_a_deny_rule
     request_denied_to_all_subscribers_gets_no_responders
+    the_only_permitted_member_gets_every_queue_message
 }
 
 /// Each round starts a server with new random users and subscriptions.
@@ -156,4 +157,24 @@ fn request_denied_to_all_subscribers_gets_no_responders(kind: Kind) {
     for client in &mut listeners {
         assert_eq!(client.ping(), "MSG x.open 1 _INBOX.a 2\r\nhi\r\n");
     }
+}
+
+fn the_only_permitted_member_gets_every_queue_message(kind: Kind) {
+    const MESSAGES: usize = 2_000;
+    // With two shards there is only one other shard to redirect to.
+    let kind = if kind == Kind::NatsServer { kind } else { Kind::Ringmesh { shards: 4 } };
+    let config = "authorization { users: [{user: all, password: p}
+        {user: denied, password: p, permissions: {subscribe: {deny: [jobs.secret]}}}] }";
+    let server = Broker::with_config(kind, config);
+    let mut members: Vec<_> = (0..16).map(|_| server.login("denied", "p")).collect();
+    members.push(server.login("all", "p"));
+    for member in &mut members {
+        member.send_lines("SUB jobs.* workers 1");
+        member.drain();
+    }
+    let mut publisher = server.login("all", "p");
+    publisher.send("PUB jobs.secret 0\r\n\r\n".repeat(MESSAGES));
+    publisher.drain();
+    let counts: Vec<_> = members.iter_mut().map(|it| it.drain().matches("MSG ").count()).collect();
+    assert_eq!(counts, [vec![0; 16], vec![MESSAGES]].concat());
 }
