@@ -73,3 +73,23 @@ fn a_deposed_leader_does_not_redeliver_after_a_confirmed_ack() {
     }
     assert!(world.deliveries.is_empty());
 }
+
+#[test]
+fn a_follower_acknowledges_only_persisted_entries() {
+    let (mut world, leader) = start();
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    followers.iter().for_each(|it| world.machines[*it].disk.set_stalled(true));
+    for _ in 0..2 {
+        world.streams[0].messages.new_write(0, 0, &mut world.rng).has_id = true;
+    }
+    world.send_to(leader, 0, Request::Publish(1));
+    world.run_for(200 * MILLISECOND);
+    (0..3).for_each(|server| world.kill(server, true));
+    // The followers form a quorum, so an entry that only the leader has persisted is overwritten.
+    for follower in followers {
+        world.machines[follower].disk.set_stalled(false);
+        world.machines[follower].start(&mut world.sim);
+    }
+    audit::insist(&mut world, 0, &Request::Publish(2));
+    audit::check(&mut world, leader);
+}
