@@ -394,7 +394,9 @@ fn the_server_sleeps_between_the_messages_of_encrypted_clients() {
     line(&mut stream).unwrap();
     for _ in 0..2000 {
         stream.write_all(b"PING\r\n").unwrap();
-        assert_eq!(line(&mut stream).unwrap(), "PONG\r\n");
+        // The server sends a PING of its own two seconds after CONNECT.
+        let mut lines = std::iter::repeat_with(|| line(&mut stream).unwrap());
+        assert_eq!(lines.find(|it| it != "PING\r\n").unwrap(), "PONG\r\n");
     }
     let text =
         http::text(TcpStream::connect(broker.monitor_address()).unwrap(), "/metrics").unwrap();

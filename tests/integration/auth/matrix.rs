@@ -216,13 +216,13 @@ impl Case {
             probe_all(kind, &config, &[Endpoint::Clients, Endpoint::Routes], trust, &mut responses);
         }
         let websocket = match self.websocket.unwrap_or_default() {
-            MAPPED => trust.ca.block("verify_and_map: true"),
+            MAPPED => trust.ca.block("timeout: 30\nverify_and_map: true"),
             lines => format!("no_tls: true\n{lines}"),
         };
         let config = format!(
             "{}allow_non_tls: true\n{}websocket {{ listen: \"127.0.0.1:-1\"\n{websocket}\n}}\n",
             self.config,
-            trust.ca.block(self.tls)
+            trust.ca.block(&format!("timeout: 30\n{}", self.tls))
         );
         let endpoints = [Endpoint::Clients, Endpoint::Tls, Endpoint::WebSockets];
         probe_all(kind, &config, &endpoints, trust, &mut responses);

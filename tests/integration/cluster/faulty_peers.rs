@@ -581,7 +581,8 @@ fn highly_compressed_burst_disconnects_no_subscriber() {
         while missing > 0 {
             let len = subscriber.read(&mut received).unwrap();
             assert!(len > 0, "{layout}: the subscriber is cut, {missing} bytes are missing");
-            missing -= len;
+            // On a slow machine the server's first PING arrives in between.
+            missing = missing.saturating_sub(len);
         }
     });
 }

@@ -164,8 +164,8 @@ fn authorization_timeouts_close_silent_connections(kind: Kind) {
     WebSocket::connect(broker.dial(Listener::WebSocket), "").await_text("Authentication Timeout");
 }
 
-/// The short timeouts of the other tests cannot be told from the defaults without a clock. Here a
-/// connection with the longest default is the clock, and connections with long timeouts outlive it.
+/// Shows that configured timeouts replace the defaults, without measuring time: the connections
+/// with long timeouts are still open when one with the longest default has timed out.
 #[test]
 fn long_timeouts_outlast_the_defaults() {
     const LOGIN: &str = "authorization { user: a, password: p, timeout: 3600 }";

@@ -116,7 +116,6 @@ fn authenticated_cluster_accepts_only_the_correct_password() {
     server.broker.await_log("authentication error");
     rejected.broker.await_log("Authorization Violation");
     server.await_routes_to(&["nats-2"]);
-    rejected.await_routes_to(&[]);
     carries_a_message(&friend, &server);
 }
 

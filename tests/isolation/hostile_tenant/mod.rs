@@ -15,8 +15,10 @@ use support::{
     Broker, Client, Cluster, Event, Message, OnPanic, TIMEOUT, await_interest, eventually,
 };
 
+/// Some clients are idle for a whole test, and do not respond to PINGs meanwhile.
 const CONFIG: &str = r"
     max_control_line: 1MB
+    ping_interval: 3600
     jetstream { store_dir: {dir} }
     leafnodes { listen: {leaf} }
     mqtt { listen: {mqtt} }
