@@ -82,6 +82,8 @@ pub trait MessageBus {
     fn max_payload(&self) -> u32 {
         crate::base::limits::MAX_PAYLOAD_DEFAULT
     }
+    /// Adds what a stream's leader sends to the other replicas to the account's traffic.
+    fn count_replicated(&mut self, _account: AccountId, _messages: u64, _bytes: u64) {}
     /// Publishes a message.
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome;
     /// Completes JetStream's part of a message trace. `step` is `None` if no stream was involved.

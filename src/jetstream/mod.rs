@@ -36,6 +36,7 @@ mod streams;
 mod tests;
 mod time;
 
+pub use api::reject_system_account;
 pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome, is_stream_id};
 pub use node::{JetStream, SharedState};
 pub use options::{ConsumerLimits, InboxLimits, JetStreamOptions, Peers};

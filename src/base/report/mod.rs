@@ -160,6 +160,10 @@ pub struct AccountReport {
     pub out_msgs: u64,
     /// Payload bytes that they received.
     pub out_bytes: u64,
+    /// Messages that the leaders of its streams sent to other replicas.
+    pub replicated_msgs: u64,
+    /// Their stored size.
+    pub replicated_bytes: u64,
     /// Connections closed as slow consumers.
     pub slow_consumers: u64,
 }
@@ -214,6 +218,8 @@ impl AccountReport {
         self.in_bytes += other.in_bytes;
         self.out_msgs += other.out_msgs;
         self.out_bytes += other.out_bytes;
+        self.replicated_msgs += other.replicated_msgs;
+        self.replicated_bytes += other.replicated_bytes;
         self.slow_consumers += other.slow_consumers;
     }
 }

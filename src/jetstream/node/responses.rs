@@ -216,6 +216,10 @@ impl MessageBus for Intercept<'_> {
         self.bus.unsubscribe(id);
     }
 
+    fn count_replicated(&mut self, account: AccountId, messages: u64, bytes: u64) {
+        self.bus.count_replicated(account, messages, bytes);
+    }
+
     fn discard_queued(&mut self, account: AccountId, id: u32) {
         self.bus.discard_queued(account, id);
     }

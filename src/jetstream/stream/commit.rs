@@ -34,6 +34,8 @@ pub(crate) struct Commits {
     pub(crate) removed_at: Ticket,
     /// The responses to direct gets that were held since the last commit, in bytes.
     pub(crate) held_get_bytes: usize,
+    /// The messages that the current operation has stored, and their size in bytes.
+    pub(crate) stored: (u64, u64),
     /// The current operation has erased a message.
     pub(crate) has_erased: bool,
     /// Commits need the reserve of a replica's full disk, which is for removals.
@@ -55,6 +57,7 @@ impl Commits {
             read_confirmed: 0,
             removed_at: Ticket::default(),
             held_get_bytes: 0,
+            stored: (0, 0),
             has_erased: false,
             is_full: false,
             timed: VecDeque::new(),
@@ -119,6 +122,11 @@ impl Stream {
         }
         if !self.commits.erasures.is_empty() {
             self.confirm_erasures(reached, bus);
+        }
+        let (messages, bytes) = std::mem::take(&mut self.commits.stored);
+        let followers = self.config.num_replicas.unsigned_abs().saturating_sub(1);
+        if messages > 0 && followers > 0 {
+            bus.count_replicated(self.account, messages * followers, bytes * followers);
         }
         self.charge_uncommitted(core);
         self.time_commits(core);

@@ -372,6 +372,8 @@ impl Stream {
         let size =
             message_size(self.config.storage, subject.len(), header_len as usize, body.len() - 2);
         admission.spend(core, self, size);
+        self.commits.stored.0 += 1;
+        self.commits.stored.1 += size;
         seq
     }
 

@@ -19,7 +19,7 @@ pub struct AccountStats {
     pub(super) slow_consumers: u64,
 }
 
-/// Total traffic. The gateway, route and leaf breakdowns are not tracked per account and stay zero.
+/// Total traffic. Of the breakdowns, only the replication of streams is tracked, under `routes`.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct ByKind {
     #[serde(flatten)]
@@ -43,6 +43,7 @@ impl AccountStats {
     #[must_use]
     pub fn new(accounts: &Accounts, report: &AccountReport) -> Self {
         let kinds = |msgs, bytes| ByKind { all: Traffic { msgs, bytes }, ..ByKind::default() };
+        let routes = Traffic { msgs: report.replicated_msgs, bytes: report.replicated_bytes };
         Self {
             acc: accounts.name(report.account).to_owned(),
             name: accounts.title(report.account).to_owned(),
@@ -50,7 +51,10 @@ impl AccountStats {
             leafnodes: report.leafs,
             total_conns: report.clients + report.leafs,
             num_subscriptions: report.subscriptions,
-            sent: kinds(report.out_msgs, report.out_bytes),
+            sent: ByKind {
+                routes,
+                ..kinds(report.out_msgs + routes.msgs, report.out_bytes + routes.bytes)
+            },
             received: kinds(report.in_msgs, report.in_bytes),
             slow_consumers: report.slow_consumers,
         }

@@ -461,6 +461,12 @@ impl MessageBus for Engine {
         }
     }
 
+    fn count_replicated(&mut self, account: AccountId, messages: u64, bytes: u64) {
+        let counters = self.account_counters.of(account);
+        counters.replicated_msgs += messages;
+        counters.replicated_bytes += bytes;
+    }
+
     fn is_backlogged(&self, account: AccountId) -> bool {
         self.backpressure.full_routes.contains(account)
     }

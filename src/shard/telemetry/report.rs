@@ -8,6 +8,7 @@ use crate::base::report::{
 use crate::base::stats::Counters;
 use crate::base::subject::Name;
 use crate::conn::{self, Session};
+use crate::jetstream::is_stream_id;
 use crate::routing::outbound::Link;
 use crate::routing::sublist::{self, Owner, Subscription};
 use crate::shard::{Engine, dispatch};
@@ -115,6 +116,9 @@ impl Engine {
 
     fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
         let subscription = self.router.subscriptions.get(id)?;
+        if matches!(subscription.owner, Owner::Internal(id) if is_stream_id(id)) {
+            return Some(self.subscription_report(subscription, 0));
+        }
         let (Owner::Client(slot) | Owner::Leaf(slot)) = subscription.owner else { return None };
         let cid = self.sessions.get(slot)?.cid;
         Some(self.subscription_report(subscription, cid))

@@ -305,6 +305,7 @@ fn with_accounts() -> FakeServer {
         out_msgs: 1,
         out_bytes: 5,
         slow_consumers: 1,
+        ..AccountReport::default()
     };
     let shard = |accounts| ShardReport {
         accounts,
