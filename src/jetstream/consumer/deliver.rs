@@ -110,6 +110,9 @@ impl Stream {
         }
         self.release(core, &acked);
         let consumer = &mut self.consumers[slot];
+        if self.config.num_replicas > 1 {
+            consumer.record_skipped(core);
+        }
         consumer.end_no_wait_pulls(core, bus, self.account);
         consumer.arm(core, stream_slot);
     }
@@ -281,6 +284,21 @@ fn headers_size(stored: &Meta) -> usize {
 }
 
 impl Consumer {
+    /// Persists the cursor if it has passed the last delivery and nothing is left to deliver. As in
+    /// nats-server, a replicated consumer then reports the skipped messages as delivered.
+    fn record_skipped(&mut self, core: &mut Core) {
+        let seq = self.next.saturating_sub(1);
+        if self.persistence.is_some()
+            && self.num_pending == 0
+            && self.listed.is_empty()
+            && self.evicted.is_none()
+            && self.skipped_from.is_none()
+            && seq > self.delivered.stream_seq
+        {
+            self.record(core, Change::Skipped { seq });
+        }
+    }
+
     /// Whether `max_ack_pending` and the pacing allow a first delivery now.
     fn may_deliver(&self, now: u64, meta: &Meta) -> bool {
         !self.is_full() && self.listed.is_empty() && self.paced_until(now, meta.time).is_none()

@@ -151,6 +151,7 @@ fn encode_change(fields: &mut Fields<'_>, change: Change) {
         Change::InProgress { seq, at } => &[5, seq, at],
         Change::Exhausted { seq } => &[6, seq],
         Change::Purged { first } => &[7, first],
+        Change::Skipped { seq } => &[8, seq],
     };
     encode_numbers(fields, numbers);
 }
@@ -166,6 +167,7 @@ fn decode_change(fields: &mut Reader<'_>) -> Result<Change, String> {
         5 => Change::InProgress { seq, at: fields.number()? },
         6 => Change::Exhausted { seq },
         7 => Change::Purged { first: seq },
+        8 => Change::Skipped { seq },
         other => return Err(format!("unknown consumer change {other}")),
     })
 }

@@ -29,6 +29,8 @@ pub(crate) enum Change {
     Exhausted { seq: u64 },
     /// The stream was purged below `first`.
     Purged { first: u64 },
+    /// No message after the last delivery, up to `seq`, is for this consumer.
+    Skipped { seq: u64 },
 }
 
 /// A checkpoint of a consumer's delivery state.
@@ -96,6 +98,13 @@ impl Consumer {
                 }
             }
             Change::Purged { first } => self.skip_below(first),
+            Change::Skipped { seq } => {
+                self.advance_past(seq);
+                self.delivered.stream_seq = seq;
+                if self.config.ack_policy == AckPolicy::None {
+                    self.ack_floor.stream_seq = seq;
+                }
+            }
         }
     }
 
