@@ -45,12 +45,13 @@ impl Subscriptions {
             let covers_api = |it: &Arc<ServiceImport>| it.request(b"$JS.API.INFO").is_some();
             if id != AccountId::SYSTEM
                 && !account.jetstream
-                && account.services.iter().any(covers_api)
+                && (account.shares_jetstream_api() || account.services.iter().any(covers_api))
             {
-                // The exporter responds.
+                // The other side of a leaf node connection responds, or the exporter.
                 held.drain(..).for_each(|id| bus.unsubscribe(id));
             } else if held.is_empty() {
                 for (subject, tag) in if id == AccountId::SYSTEM { &system } else { &tenant } {
+                    let queue = queue.filter(|_| *tag != RESCUE_ID);
                     held.extend(subscribe(bus, id, subject, queue, *tag));
                 }
             }

@@ -9,6 +9,7 @@ use support::{Broker, Kind, Listener, await_interest, eventually, on_each_kind};
 on_each_kind! {
     default_js_domain_leads_requests_to_the_hub
     an_empty_default_js_domain_shares_the_api
+    an_account_without_jetstream_leaves_a_shared_api_to_the_leaf_node
     mqtt_keeps_its_state_in_js_domain
     a_domain_on_both_sides_is_served_locally
 }
@@ -51,6 +52,16 @@ fn an_empty_default_js_domain_shares_the_api(kind: Kind) {
         let hub = hub(of_hub, "", SHARED);
         store_a_key(&hub, &leaf(kind, &hub, SHARED, "$JS.API.INFO"));
     }
+}
+
+fn an_account_without_jetstream_leaves_a_shared_api_to_the_leaf_node(kind: Kind) {
+    let account = "accounts { A { users: [{ user: a, password: p }] } }\nno_auth_user: a";
+    let hub = hub(kind, "", &format!("{account}\ndefault_js_domain {{ A: \"\" }}"));
+    let more = "jetstream { store_dir: {dir} }\ndefault_js_domain { \"$G\": \"\" }";
+    let _leaf = leaf(kind, &hub, more, "$JS.API.INFO");
+    let mut client = hub.client();
+    eventually("the API is reachable", || !client.has_no_responders("$JS.API.INFO"));
+    assert_eq!(client.js_ok("STREAM.CREATE.S", json!({"name": "S"}))["config"]["name"], "S");
 }
 
 fn mqtt_keeps_its_state_in_js_domain(kind: Kind) {
