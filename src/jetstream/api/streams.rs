@@ -245,7 +245,7 @@ impl Stream {
         }
     }
 
-    fn send_action_advisory(
+    pub(crate) fn send_action_advisory(
         &self,
         core: &mut Core,
         bus: &mut dyn MessageBus,

@@ -330,6 +330,7 @@ impl Streams {
         stream.is_complete = true;
         stream.save_definition();
         stream.open(core, bus);
+        stream.send_action_advisory(core, bus, "CREATED", "create");
         core.events.push(Event::Restored(stream.group));
     }
 }

@@ -86,8 +86,10 @@ impl Replicas {
         ctx.streams.set_full(group.0, ctx.node.is_full(group));
         self.led.insert(group, Led { since: ctx.now, is_draining: false, error });
         self.refresh_view(group, ctx);
-        if ctx.node.hosted(group).is_some_and(|it| it.spec.replicas > 1) {
-            announce(group, "LEADER_ELECTED", ctx, bus);
+        // A stream that is being restored is hidden, and announced at the end.
+        let definition = ctx.node.hosted(group).and_then(|it| index::decode(it));
+        if !definition.is_some_and(|it| it.is_restoring) {
+            announce_leader(group, ctx, bus);
         }
     }
 
@@ -319,6 +321,7 @@ impl Replicas {
                 ctx.node.partition(*group).is_some_and(|it| it.committed_ticket() >= *ticket);
             if is_committed {
                 end_restore(*group, true, ctx);
+                announce_leader(*group, ctx, bus);
             }
             !is_committed
         });
@@ -362,6 +365,12 @@ fn start(
 
 fn end_restore(group: GroupId, is_complete: bool, ctx: &mut Context) {
     ctx.notify_metadata_leader(Method::EndRestore { group, is_complete }, END_RESTORE_TIMEOUT);
+}
+
+fn announce_leader(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus) {
+    if ctx.node.hosted(group).is_some_and(|it| it.spec.replicas > 1) {
+        announce(group, "LEADER_ELECTED", ctx, bus);
+    }
 }
 
 /// Sends an advisory about a group's leadership to its account and to the system account.

@@ -49,7 +49,13 @@ fn interrupted_backup_leaves_no_state() {
     client.broker.kill();
     let mut client = Fixture::begin(RINGMESH, directory.path());
     assert_eq!(client.json("$JS.API.STREAM.INFO.S", b"")["error"]["err_code"], 10059);
+    let mut observer = client.broker.client();
+    observer.subscribe("$JS.EVENT.ADVISORY.STREAM.*.S");
+    observer.flush();
     client.restore(&backup, "");
+    for event in ["RESTORE_CREATE", "CREATED", "RESTORE_COMPLETE"] {
+        assert_eq!(observer.message().subject, format!("$JS.EVENT.ADVISORY.STREAM.{event}.S"));
+    }
     client.restore_is_refused(&backup, 10130);
 }
 
