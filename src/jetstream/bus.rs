@@ -26,6 +26,8 @@ pub(crate) const GROUP_ID: u32 = FIRST_ID + 6;
 pub const DISCARDED_ID: u32 = FIRST_ID + 7;
 /// API requests that another shard or server has forwarded.
 pub(crate) const FORWARDED_ID: u32 = FIRST_ID + 8;
+/// The copies of `META.RESCUE` that every server receives.
+pub(crate) const RESCUE_ID: u32 = FIRST_ID + 9;
 /// Messages published to a stream; offset by the stream's slot.
 pub(crate) const STREAMS: u32 = FIRST_ID + 0x100;
 /// Snapshot acknowledgements and restore chunks; offset by the job's slot.

@@ -120,6 +120,7 @@ errors! {
     MAX_BYTES_MISSING = 400, 10113, "account requires a stream config to have max bytes set";
     MAX_EXPIRES_SHORT = 400, 10115, "consumer max request expires needs to be >= 1ms";
     BACKOFF_LONG = 400, 10116, "max deliver is required to be > length of backoff values";
+    STREAM_OFFLINE = 500, 10118, "stream is offline";
     NO_TIER = 400, 10120, "no JetStream default or applicable tiered limit present";
     STREAM_BYTES_MAX = 400, 10122, "stream max bytes exceeds account limit max stream bytes";
     CONSUMER_REPLICAS = 400, 10126, "consumer config replica count exceeds parent stream";
@@ -129,6 +130,8 @@ errors! {
     TWO_NAMES = 400, 10132, "Consumer Durable and Name have to be equal if both are provided";
     NAME_TAKEN_FOR_RESTORE = 400, 10130, "stream name already in use, cannot restore";
     REPLICAS_NEGATIVE = 400, 10133, "replicas count cannot be negative";
+    CONSUMER_REPLICAS_DIFFER = 400, 10134,
+        "consumer config replicas must match interest retention stream's replicas";
     TWO_FILTER_FORMS = 400, 10136, "consumer cannot have both FilterSubject and FilterSubjects specified";
     FILTERS_WITH_SUBJECT = 400, 10137, "consumer with multiple subject filters cannot use subject based API";
     FILTERS_OVERLAP = 400, 10138, "consumer subject filters cannot overlap";

@@ -70,7 +70,7 @@ INTENDED = (
         lambda _, it: (it.reference, it.ours) == (1, 0),
     ),
     Intended(
-        "Deleting a message that does not exist always fails with error 10043",
+        "Deleting a message from a gap between others always fails with error 10043",
         r"^call/error/",
         lambda _, it: (
             (it.reference, it.ours) in [(500, 400), (10057, 10043)]

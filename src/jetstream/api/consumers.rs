@@ -1,6 +1,9 @@
 //! The consumer API: create, update, info, list, pause, unpin and delete.
 
+use std::borrow::Cow;
+
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::streams::{INFOS_PER_PAGE, NAMES_PER_PAGE};
 use super::{ApiResult, Completion, Page, PageRequest, Request, json_response};
@@ -14,9 +17,9 @@ use crate::jetstream::consumer::{Consumer, SequencePair, StreamRef};
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{
     ACCOUNT_MAX, ApiError, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
-    CONSUMER_NOT_FOUND, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET, EPHEMERAL_WITH_DURABLE,
-    FILTER_IS_NOT_SUBJECTS, FILTERS_WITH_SUBJECT, GROUP_INVALID, GROUP_UNKNOWN,
-    NAME_IS_NOT_SUBJECTS, NOT_EMPTY, REPLICAS, STREAM_NAME_MISMATCH, WORKQUEUE_ACK,
+    CONSUMER_NOT_FOUND, CONSUMER_REPLICAS_DIFFER, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET,
+    EPHEMERAL_WITH_DURABLE, FILTER_IS_NOT_SUBJECTS, FILTERS_WITH_SUBJECT, GROUP_INVALID,
+    GROUP_UNKNOWN, NAME_IS_NOT_SUBJECTS, NOT_EMPTY, REPLICAS, STREAM_NAME_MISMATCH, WORKQUEUE_ACK,
     WORKQUEUE_DELIVER_ALL, WORKQUEUE_FILTERS, WORKQUEUE_UNFILTERED,
 };
 use crate::jetstream::json::{self, Stamp, is_default};
@@ -34,7 +37,7 @@ pub(crate) struct ConsumerInfo<'a> {
     created: Stamp,
     config: ConsumerConfig,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) cluster: Option<&'a serde_json::Value>,
+    pub(super) cluster: Option<Cow<'a, Value>>,
     delivered: SequencePair,
     ack_floor: SequencePair,
     num_ack_pending: usize,
@@ -113,6 +116,15 @@ struct UnpinRequest {
 }
 
 impl Consumer {
+    /// The `cluster` block, given that of its stream. Only the leader has a consumer that is not
+    /// persisted.
+    pub(super) fn cluster_info<'a>(&self, of_stream: &'a Value) -> Cow<'a, Value> {
+        if self.persistence.is_some() || of_stream.get("replicas").is_none() {
+            return Cow::Borrowed(of_stream);
+        }
+        Cow::Owned(serde_json::json!({ "name": of_stream["name"], "leader": of_stream["leader"] }))
+    }
+
     pub(crate) fn info<'a>(
         &'a self,
         core: &Core,
@@ -207,7 +219,7 @@ impl Stream {
         let waiting = consumer.waiting.iter();
         info.num_waiting =
             waiting.filter(|pull| pull.has_interest(bus, self.account, core.now)).count();
-        info.cluster = self.cluster_info(core);
+        info.cluster = self.cluster_info(core).map(|it| consumer.cluster_info(it));
         info
     }
 
@@ -227,7 +239,7 @@ impl Stream {
 
     /// Enforces the work queue rules: explicit acks, deliver all, and disjoint filters.
     fn check_work_queue(&self, config: &ConsumerConfig, own: Option<u32>) -> Result<(), ApiError> {
-        if self.config.retention != Retention::WorkQueue || config.direct || config.is_sourcing() {
+        if self.config.retention != Retention::WorkQueue || config.direct || config.sourcing {
             return Ok(());
         }
         if !matches!(config.ack_policy, AckPolicy::Explicit | AckPolicy::FlowControl) {
@@ -240,7 +252,7 @@ impl Stream {
         let index = OverlapIndex::new(&filters);
         let others = self.consumers.iter();
         let others = others.filter(|it| Some(it.slot) != own && !it.config.direct);
-        for other in others.filter(|it| !it.config.is_sourcing()) {
+        for other in others.filter(|it| !it.config.sourcing) {
             if filters.is_empty() {
                 return Err(WORKQUEUE_UNFILTERED);
             }
@@ -342,6 +354,13 @@ impl Streams {
             config.pause_until = stream.consumers[slot].config.pause_until;
         }
         let mut config = config.check(&stream.config, pedantic)?;
+        // A consumer may keep the count that it had before its stream was scaled.
+        let kept = known.map_or(0, |slot| stream.consumers[slot].config.num_replicas);
+        if stream.config.retention != Retention::Limits
+            && ![0, kept, stream.config.num_replicas].contains(&config.num_replicas)
+        {
+            return Err(CONSUMER_REPLICAS_DIFFER);
+        }
         if let Some(slot) = known
             && config.inactive_threshold == 0
             && stream.consumers[slot].config.durable_name.is_empty()
@@ -352,8 +371,10 @@ impl Streams {
         let slot = match known {
             Some(slot) => {
                 let consumer = &stream.consumers[slot];
-                // For action `create`, a defaulted threshold counts as a different configuration.
+                // For action `create`, a standalone nats-server counts a defaulted threshold as a
+                // different configuration.
                 let is_new = action == Action::Create
+                    && !self.core.options.is_replicated
                     && requested_threshold == 0
                     && consumer.config.inactive_threshold > 0;
                 if *consumer.config == config && !is_new {

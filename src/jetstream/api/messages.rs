@@ -577,6 +577,9 @@ impl Streams {
         if params.seq > stream.messages.last_seq() && stream.messages.is_durable() {
             return Err(ApiError::new(500, 10057, "stream store EOF"));
         }
+        if params.seq < stream.messages.first_seq().max(1) && stream.messages.is_durable() {
+            return Err(ApiError::new(500, 10057, "no message found"));
+        }
         let taken = if params.no_erase {
             stream.take(&mut self.core, params.seq)
         } else {

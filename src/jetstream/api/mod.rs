@@ -18,6 +18,7 @@ use super::stream::headers::has_level;
 use super::stream::select::Selected;
 use super::streams::Streams;
 use crate::base::api::{self, Call, JsOp};
+use crate::base::ids::AccountId;
 use crate::routing::router::Delivered;
 
 /// JSON that costs as much to parse and validate, or to build, as one subject visit.
@@ -357,6 +358,13 @@ impl Streams {
         let (subject, kind) = ("ADVISORY.API", "advisory.v1.api_audit");
         self.core.send_advisory(bus, message.account, subject, kind, &audit);
     }
+}
+
+/// Responds to a tenant's kind of request in the system account, which has no streams.
+pub fn reject_system_account(op: JsOp, reply: &[u8], bus: &mut dyn MessageBus) {
+    let kind = if op == JsOp::AccountInfo { response_type(op) } else { "system" };
+    let to = Destination::response(AccountId::SYSTEM, reply);
+    super::bus::publish(bus, to, None, 0, &encode_response(kind, &Err(NOT_ENABLED)));
 }
 
 /// Encodes a response with its `type` field and a trailing CR LF.

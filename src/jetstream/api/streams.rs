@@ -288,7 +288,7 @@ impl Streams {
         if std::mem::take(&mut stream.is_new) {
             stream.send_action_advisory(&mut self.core, bus, "CREATED", "create");
         }
-        json_response(&StreamInfo { did_create: true, ..stream.info(&self.core) })
+        json_response(&StreamInfo { did_create: true, domain: "", ..stream.info(&self.core) })
     }
 
     /// Responds to the request that has updated a stream.
@@ -336,7 +336,7 @@ impl Streams {
             let info = |consumer: &Consumer| {
                 let is_bound = consumer.push.as_ref().is_some_and(|push| push.is_bound);
                 let mut info = consumer.info(&self.core, &stream.config.name, is_bound);
-                info.cluster = stream.cluster_info(&self.core);
+                info.cluster = stream.cluster_info(&self.core).map(|it| consumer.cluster_info(it));
                 json!(info)
             };
             detail["consumer_detail"] = stream.consumers.by_name().map(info).collect();

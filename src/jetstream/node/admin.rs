@@ -240,31 +240,6 @@ fn choose_successor(
         .ok_or_else(|| rejected("no replacement peer connected".into()))
 }
 
-/// Handles `META.RESCUE` on the server that has received it, whose catalog becomes authoritative.
-pub(super) fn rescue(message: &Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
-    let voters =
-        ctx.node.metadata_status().map_or(0, |it| it.members.iter().filter(|it| it.voter).count());
-    let options = ctx.options();
-    let mut fields = json!({
-        "server": options.server_name,
-        "server_id": options.server_id,
-        "prev_quorum": voters / 2 + 1,
-        "new_quorum": 1,
-    });
-    let refused =
-        |error| ApiError::new(400, 10224, format!("JetStream system rescue not applied: {error}"));
-    let result = match Parsed::new(message) {
-        Some(request) if !json::is_empty(request.body) => ctx.node.rescue().map_err(refused),
-        Some(_) | None => Err(BAD_REQUEST),
-    };
-    let is_applied = result.is_ok();
-    ctx.respond(message, result.and_then(|()| json_response(&fields)), bus);
-    if is_applied {
-        fields["cluster"] = json!(ctx.cluster);
-        ctx.send_advisory((AccountId::SYSTEM, "SERVER.META_RESCUE"), "meta_rescue", &fields, bus);
-    }
-}
-
 /// Whether a request was published in the system account rather than imported into it.
 pub(super) fn is_authorized(message: &Delivered, ctx: &Context) -> bool {
     originates_in(&message.body[..message.header_len as usize], ctx.account_name(AccountId::SYSTEM))

@@ -6,13 +6,14 @@ use serde::Deserialize;
 use super::context::Context;
 use super::index::{self, Tier};
 use super::operations::Parsed;
+use super::view;
 use crate::base::ids::AccountId;
 use crate::jetstream::backup::archive::StoredState;
 use crate::jetstream::error::{
     ACCOUNT_MAX, ApiError, BAD_REQUEST, CONSUMERS_MAX, MAX_BYTES_MISSING, MEMORY_MAX,
     MIRROR_CHANGED, NAME_TAKEN_FOR_RESTORE, NOT_MEMBER, NOT_RECONFIGURING, RECONFIGURING, REPLICAS,
     STORAGE_MAX, STREAM_BYTES_MAX, STREAM_NAME_IN_USE, STREAM_NAME_MISMATCH, STREAM_NOT_FOUND,
-    STREAMS_MAX, SUBJECTS_OVERLAP, TOO_MANY_REQUESTS, UNAVAILABLE,
+    STREAM_OFFLINE, STREAMS_MAX, SUBJECTS_OVERLAP, TOO_MANY_REQUESTS, UNAVAILABLE,
 };
 use crate::jetstream::json;
 use crate::jetstream::ledger::{bytes_max, replicas};
@@ -123,6 +124,9 @@ pub(super) fn check_update(
     let mut config = check_config(request.account, config, pedantic, ctx)?;
     check_name(request, &config)?;
     let (group, old) = find(ctx.account_name(request.account), &config.name, ctx)?;
+    if view::is_offline(group, ctx) {
+        return Err(STREAM_OFFLINE);
+    }
     check_replicas(request.account, &config, ctx)?;
     // Removing `mirror` is allowed: it promotes the mirror to an ordinary stream.
     if config.mirror.is_some() && config.mirror != old.config.mirror {
@@ -308,7 +312,9 @@ fn demand(tiers: &[Tier], config: &StreamConfig, is_tiered: bool) -> (usize, u12
     let reserved: u128 =
         (0..).zip(tiers).map(|(copies, tier)| copies * tier.reserved[storage]).sum();
     let streams: usize = tiers.iter().map(|tier| tier.streams).sum();
-    (streams + 1, reserved + own * replicas(config) as u128)
+    // As in nats-server, the highest limit admits one stream of any size.
+    let own = (own * replicas(config) as u128).min(i64::MAX.unsigned_abs().into());
+    (streams + 1, reserved + own)
 }
 
 /// The API's form of a refusal by the replication layer.

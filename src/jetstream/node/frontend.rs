@@ -20,12 +20,12 @@ use super::calls::{Call, Finished, Owner, Target};
 use super::context::{Context, HOLD};
 use super::envelope::{Forwarded, Method, Outcome};
 use super::operations::{Route, is_idempotent, route_of};
-use super::{admin, view};
+use super::{admin, rescue, view};
 use crate::base::api::{self, JsOp};
 use crate::base::ids::AccountId;
 use crate::jetstream::api::Request;
 use crate::jetstream::bus::{self, API_ID, Destination, MessageBus};
-use crate::jetstream::error::{NOT_CLUSTERED, TOO_MANY_REQUESTS, UNAVAILABLE};
+use crate::jetstream::error::{NOT_CLUSTERED, STREAM_OFFLINE, TOO_MANY_REQUESTS, UNAVAILABLE};
 use crate::jetstream::quotas::{Permit, Resource};
 use crate::routing::router::Delivered;
 
@@ -98,7 +98,7 @@ impl Frontend {
             return ctx.respond(&message, Err(error), bus);
         }
         match route_of(op) {
-            Route::Server => return admin::rescue(&message, ctx, bus),
+            Route::Server => return rescue::handle(&message, ctx, bus),
             Route::Membership | Route::StepDown if !ctx.is_clustered() => {
                 return ctx.respond(&message, Err(NOT_CLUSTERED), bus);
             }
@@ -225,7 +225,10 @@ impl Frontend {
             }
             Outcome::Retry(_) | Outcome::Unavailable => {
                 routed.message.body = routed.payload.as_ref().into();
-                ctx.respond(&routed.message, Err(UNAVAILABLE), bus);
+                let is_offline = routed.op == JsOp::StreamInfo
+                    && find(account, &routed.lane, ctx).is_some_and(|it| view::is_offline(it, ctx));
+                let error = if is_offline { STREAM_OFFLINE } else { UNAVAILABLE };
+                ctx.respond(&routed.message, Err(error), bus);
             }
         }
         self.release(&mut routed, finished.outcome == Outcome::Unavailable, ctx);

@@ -3,7 +3,7 @@
 //!
 //! | module | role | shard |
 //! |---|---|---|
-//! | `subscriptions`, `frontend` | receive API requests and route them | first |
+//! | `subscriptions`, `frontend`, `rescue` | receive API requests and route them | first |
 //! | `metadata`, `definitions`, `admin`, `gather` | the metadata leader's API | first |
 //! | `replicas` | starts and stops streams, and serves their requests | all |
 //! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
@@ -27,6 +27,7 @@ mod missing_accounts;
 mod operations;
 mod replicas;
 mod report;
+mod rescue;
 mod responses;
 mod subscriptions;
 mod transport;
@@ -48,7 +49,7 @@ use self::responses::Responses;
 use self::subscriptions::Subscriptions;
 use self::transport::Transport;
 use self::usage::Reporter;
-use super::bus::{API_ID, DOMAIN_ID, FORWARDED_ID, GROUP_ID, MessageBus};
+use super::bus::{API_ID, DOMAIN_ID, FORWARDED_ID, GROUP_ID, MessageBus, RESCUE_ID};
 use super::ledger::SharedUsage;
 use super::options::{JetStreamOptions, Peers};
 use super::stream::config::LEVEL;
@@ -298,6 +299,7 @@ impl JetStream {
             API_ID => handlers.frontend.handle(message, ctx, bus),
             DOMAIN_ID => handlers.frontend.handle_prefixed(message, ctx, bus),
             FORWARDED_ID => handlers.handle_forwarded(message, ctx, bus),
+            RESCUE_ID => rescue::observe(&message, ctx, bus),
             _ => return ctx.with_streams(bus, |streams, bus| streams.handle(message, bus)),
         }
         // A request for this shard takes effect before the client's next message.

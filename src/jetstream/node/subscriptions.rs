@@ -10,7 +10,7 @@ use crate::auth::account::imports::ServiceImport;
 use crate::base::api::{ENDPOINTS, JsOp, Operation, Scope};
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::subject::API_QUEUE;
-use crate::jetstream::bus::{API_ID, DOMAIN_ID, MessageBus, subscribe};
+use crate::jetstream::bus::{API_ID, DOMAIN_ID, MessageBus, RESCUE_ID, subscribe};
 
 /// Each account's interest under `$JS.API.`. It is coarser than [`ENDPOINTS`], which decides what is
 /// served, to keep the number of subscriptions low. It leaves out what streams subscribe to.
@@ -74,8 +74,10 @@ fn system_subjects(ctx: &Context) -> Vec<(String, u32)> {
     let rows = ENDPOINTS.iter().filter(|row| {
         matches!(row.operation, Operation::JetStream(op) if row.scope == Scope::System && is_served(op))
     });
-    let rows = rows.filter(|_| !ctx.options().requires_domain_prefix);
-    rows.map(|row| (row.pattern.to_owned(), API_ID)).chain(domain_subject(ctx)).collect()
+    let copies = JsOp::MetaRescue.patterns().filter(|_| ctx.is_clustered());
+    let all = rows.map(|row| (row.pattern, API_ID)).chain(copies.map(|it| (it, RESCUE_ID)));
+    let all = all.filter(|_| !ctx.options().requires_domain_prefix);
+    all.map(|(subject, id)| (subject.to_owned(), id)).chain(domain_subject(ctx)).collect()
 }
 
 fn domain_subject(ctx: &Context) -> Option<(String, u32)> {

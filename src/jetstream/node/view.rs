@@ -145,6 +145,15 @@ pub(super) fn alternates(group: GroupId, ctx: &Context) -> Value {
     all.into_iter().map(|it| describe(it)).collect()
 }
 
+/// Whether all servers of a stream are offline. A server without a metadata leader cannot know,
+/// because it may be the one that is cut off.
+pub(super) fn is_offline(group: GroupId, ctx: &Context) -> bool {
+    let is_online = |node| node == ctx.address().node || ctx.node.is_online(node);
+    let assignment = ctx.node.catalog().get(group).filter(|_| ctx.is_clustered());
+    ctx.node.metadata_leader().is_some_and(is_online)
+        && assignment.is_some_and(|it| !it.replicas.iter().any(|it| is_online(it.member.node)))
+}
+
 /// The other members of the cluster.
 pub(super) fn servers(ctx: &Context) -> Vec<PeerInfo<'_>> {
     let others = ctx.node.servers().into_iter().filter(|it| it.server.id != ctx.address().node);
@@ -174,14 +183,11 @@ pub(super) fn meta_cluster(ctx: &Context) -> Value {
         "cluster_size": members.len(),
         "quorum_needed": members.iter().filter(|it| it.voter).count() / 2 + 1,
         "pending": status.map_or(0, |it| it.last_index.saturating_sub(it.applied)),
+        "replicas": servers(ctx),
     });
     if let Some(leader) = ctx.node.metadata_leader().and_then(|it| ctx.node.server_name(it)) {
         view["leader"] = json!(leader);
         view["peer"] = json!(peer_id(leader));
-    }
-    // `nats server cluster rescue` counts the survivors here.
-    if ctx.node.is_metadata_leader() || ctx.node.metadata_leader().is_none() {
-        view["replicas"] = json!(servers(ctx));
     }
     view
 }

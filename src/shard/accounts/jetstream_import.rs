@@ -19,6 +19,7 @@ use crate::base::api::{self, JsOp};
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::SubjectBuf;
 use crate::conn::Timer;
+use crate::jetstream;
 use crate::proto::headers;
 use crate::routing::router::{Delivery, Message, Origin};
 use crate::shard::Engine;
@@ -122,6 +123,25 @@ impl Engine {
         }
         self.backpressure.note_shards(delivery.shards);
         delivery
+    }
+
+    /// Handles a client's API request that is outside the scope of its account, and so has no
+    /// subscriber. Returns whether it is one.
+    ///
+    /// As in nats-server, the system account gets an error and a tenant no response. A subscription
+    /// in the system account would also receive the requests that servers forward for tenants.
+    pub(crate) fn reject_out_of_scope(&mut self, message: &Message<'_>) -> bool {
+        if !message.subject.starts_with(PREFIX) || !self.jetstream_host.serves_api() {
+            return false;
+        }
+        if message.account != AccountId::SYSTEM {
+            return api::resolve(AccountId::SYSTEM, message.subject).is_some();
+        }
+        let Some(op) = tenant_operation(message.subject) else { return false };
+        if let Some(reply) = message.reply.filter(|_| message.traced.is_none()) {
+            jetstream::reject_system_account(op, reply, self);
+        }
+        true
     }
 
     /// Schedules a retry for a request without responders. Returns whether it did.

@@ -285,7 +285,7 @@ impl Engine {
         wants_responders: bool,
         message: &Message<'_>,
     ) {
-        if wants_responders && self.defer(slot, message) {
+        if self.reject_out_of_scope(message) || (wants_responders && self.defer(slot, message)) {
             return;
         }
         self.counters.unrouted_msgs += 1;

@@ -238,6 +238,109 @@ fn account_limits_count_every_replica_on_every_server() {
 }
 
 #[test]
+fn a_stream_whose_servers_are_offline_is_reported_and_not_updated() {
+    let mut cluster = start(3, "");
+    let mut client = cluster.client(0);
+    assert_eq!(configure(&mut client, "CREATE", "S", on("c")), None);
+    cluster.kill(2);
+    // It changes no replicas, in case the metadata leader has not noticed the loss yet.
+    let update = json!({ "name": "S", "placement": { "tags": ["c"] } }).to_string();
+    for (endpoint, body) in [("STREAM.INFO.S", ""), ("STREAM.UPDATE.S", &*update)] {
+        eventually(endpoint, || client.js(endpoint, body)["error"]["err_code"] == 10118);
+    }
+}
+
+#[test]
+fn every_server_reports_the_metadata_group_and_refuses_a_needless_rescue() {
+    let cluster = start(3, "");
+    for node in &cluster.nodes {
+        let replicas = node.monitor("/jsz")["meta_cluster"]["replicas"].take();
+        assert_eq!(replicas.as_array().map(Vec::len), Some(2), "{replicas}");
+    }
+    let mut system = cluster.nodes[1].login("sys", "p");
+    assert_eq!(system.js("STREAM.NAMES", "")["error"]["err_code"], 10039);
+    // A valid request would be applied during an election.
+    for (body, code) in [("", 10003), ("[]x", 10025), (r#"{"quorum_needed":4}"#, 10224)] {
+        let inbox = format!("responses.{code}");
+        let sid = system.subscribe(&inbox);
+        system.publish_with_reply("$JS.API.META.RESCUE", &inbox, body);
+        let mut servers = [(); 3].map(|()| {
+            let response = system.message_of(sid).json();
+            assert_eq!(response["error"]["err_code"], code, "{response}");
+            response["server"].as_str().unwrap().to_owned()
+        });
+        servers.sort();
+        assert_eq!(servers, ["a", "b", "c"]);
+    }
+}
+
+#[test]
+fn consumers_of_replicated_streams_are_validated_and_reported() {
+    let cluster = start(3, "");
+    let mut client = cluster.client(0);
+    let replicated = json!({ "num_replicas": 3, "subjects": ["s.*"] });
+    assert_eq!(configure(&mut client, "CREATE", "S", replicated), None);
+    let interest = json!({ "num_replicas": 3, "retention": "interest" });
+    assert_eq!(configure(&mut client, "CREATE", "I", interest), None);
+    let mut create = |stream: &str, name: &str, config: Value| {
+        let request = json!({ "stream_name": stream, "config": config, "action": "create" });
+        call(&mut client, &format!("CONSUMER.CREATE.{stream}.{name}"), &request)
+    };
+    let single = json!({ "durable_name": "C", "num_replicas": 1 });
+    assert_eq!(create("I", "C", single)["error"]["err_code"], 10134);
+    let ordered = create("S", "O", json!({ "num_replicas": 1, "mem_storage": true }));
+    assert!(ordered["cluster"]["leader"].is_string(), "{ordered}");
+    assert!(ordered["cluster"]["replicas"].is_null(), "{ordered}");
+    for _ in 0..2 {
+        assert_eq!(create("S", "E", json!({}))["name"], "E", "a creation is idempotent");
+    }
+    let filtered =
+        json!({ "durable_name": "F", "filter_subject": "s.a", "ack_policy": "explicit" });
+    assert_eq!(create("S", "F", filtered)["name"], "F");
+
+    (1..=3).for_each(|seq| client.store("s.b", seq, "x"));
+    let mut puller = cluster.client(0);
+    puller.subscribe("pulled");
+    let has_skipped = |node: usize| {
+        let mut report = cluster.nodes[node].monitor("/jsz?acc=A&consumers=true");
+        let streams = report["account_details"][0]["stream_detail"].take();
+        let streams = streams.as_array().into_iter().flatten();
+        let mut consumers = streams.filter_map(|it| it["consumer_detail"].as_array()).flatten();
+        consumers.any(|it| it["name"] == "F" && it["delivered"]["stream_seq"] == 3)
+    };
+    let mut pull = || puller.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.S.F", "pulled", "1");
+    // An election would end a pull request.
+    eventually("every replica reports the skipped messages", || {
+        pull();
+        (0..3).all(has_skipped)
+    });
+    client.store("s.a", 4, "x");
+    eventually("the next message is delivered", || {
+        pull();
+        call(&mut client, "CONSUMER.INFO.S.F", &Value::Null)["delivered"]["stream_seq"] == 4
+    });
+}
+
+#[test]
+fn monitoring_shows_the_subscriptions_and_the_replication_of_streams() {
+    let cluster = start(2, "");
+    let mut client = cluster.client(0);
+    assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 2 })), None);
+    client.store("S", 1, "x");
+    let sum = |path: &str, pointer: &str| -> u64 {
+        let reports = cluster.nodes.iter().map(|node| node.monitor(path));
+        reports.filter_map(|report| report.pointer(pointer)?.as_u64()).sum()
+    };
+    eventually("the leader's subscription", || sum("/subsz?subs=true&test=S", "/total") == 1);
+    let replicated = cluster.nodes.iter().any(|node| {
+        let accounts = node.monitor("/accstatz?unused=true")["account_statz"].take();
+        let is_counted = |it: &Value| it["acc"] == "A" && it["sent"]["routes"]["msgs"] != 0;
+        accounts.as_array().unwrap().iter().any(is_counted)
+    });
+    assert!(replicated);
+}
+
+#[test]
 fn a_minority_serves_its_own_streams_and_can_be_rescued() {
     let mut cluster = start(3, "");
     let mut client = cluster.client(0);

@@ -33,7 +33,8 @@ fn leaf(kind: Kind, hub: &Broker, more: &str, probe: &str) -> Broker {
 
 fn store_a_key(hub: &Broker, leaf: &Broker) {
     let mut client = leaf.client();
-    client.js_ok("STREAM.CREATE.KV_b", json!({"name": "KV_b", "subjects": ["$KV.b.>"]}));
+    let config = json!({"name": "KV_b", "subjects": ["$KV.b.>"]});
+    assert!(client.js_ok("STREAM.CREATE.KV_b", config)["domain"].is_null());
     eventually("the key is stored", || !client.request("$KV.b.key", "v").is_no_responders());
     assert_eq!(hub.client().js_ok("STREAM.INFO.KV_b", "")["state"]["messages"], 1);
 }

@@ -14,6 +14,8 @@ use crate::poll;
 
 /// JetStream is temporarily unavailable. The request may have taken effect.
 const UNAVAILABLE: u64 = 10008;
+/// All servers of a stream seem to be offline.
+const OFFLINE: u64 = 10118;
 /// Removals, and the error that their repetition gets.
 const ALREADY_REMOVED: [(&str, u64); 3] =
     [("STREAM.DELETE.", 10059), ("CONSUMER.DELETE.", 10014), ("SERVER.REMOVE", 10044)];
@@ -51,7 +53,9 @@ impl Client {
         if self.info["cluster"].is_string() {
             poll(|| {
                 let is_unavailable = response["error"]["err_code"] == UNAVAILABLE;
-                if !is_unavailable && !response["error"].to_string().contains("peer offline") {
+                let is_offline = response["error"]["err_code"] == OFFLINE
+                    || response["error"].to_string().contains("peer offline");
+                if !is_unavailable && !is_offline {
                     return Some(());
                 }
                 is_repeated |= is_unavailable;
