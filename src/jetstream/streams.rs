@@ -252,9 +252,13 @@ impl Streams {
         accounts[stream.account.index()].streams.remove(&*stream.config.name);
         stream.release_bytes(core);
         stream.consumers.iter().for_each(|it| core.unbound.remove(stream.account, slot, it));
-        // Their stream is gone, so they are dropped when they resume.
         stream.readers.wake(core, Wait::Disk);
         stream.readers.wake(core, Wait::Commit);
+        if reason != Stop::Deleted {
+            // A retry would report that the stream does not exist.
+            core.ready_readers
+                .retain(|it| !matches!(it.reader, Reader::Request(_, of) if of == slot));
+        }
         bus.discard_queued(stream.account, STREAMS + slot);
         if reason == Stop::Deleted && !stream.is_reader {
             stream.on_deleted(core, bus);
@@ -603,7 +607,7 @@ impl Streams {
                     }
                 }
                 Reader::Job(job) => self.jobs.wake(job),
-                Reader::Request(message) => self.retry(*message, bus),
+                Reader::Request(message, _) => self.retry(*message, bus),
                 Reader::Batched(get) => self.resume_batched_get(get, bus),
             }
         }

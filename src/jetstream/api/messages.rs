@@ -510,8 +510,8 @@ impl Streams {
     ) {
         if self.core.may_wait(message.account) {
             // The caller completes the trace.
-            let reader = Reader::Request(Box::new(Delivered { traced: None, ..message.clone() }));
-            self.streams[slot as usize].park(&mut self.core, wait, reader);
+            let message = Box::new(Delivered { traced: None, ..message.clone() });
+            self.streams[slot as usize].park(&mut self.core, wait, Reader::Request(message, slot));
         } else {
             self.reject(&Delivered { traced: None, ..message.clone() }, bus);
         }

@@ -23,8 +23,8 @@ pub(crate) enum Reader {
     /// A consumer, by stream slot and consumer slot. Waking another one instead is harmless.
     Consumer(u32, u32, Wait),
     Job(Job),
-    /// A request to retry.
-    Request(Box<Delivered>),
+    /// A request to retry, and the slot of its stream.
+    Request(Box<Delivered>, u32),
     /// A partly completed direct get.
     Batched(Box<BatchedGet>),
 }
@@ -158,7 +158,7 @@ impl Stream {
     /// Parks a reader.
     pub(crate) fn park(&mut self, core: &mut Core, wait: Wait, reader: Reader) {
         let size = match &reader {
-            Reader::Request(message) => Some(message.memory_size()),
+            Reader::Request(message, _) => Some(message.memory_size()),
             Reader::Batched(get) => Some(get.memory_size()),
             Reader::Consumer(..) | Reader::Job(_) => None,
         };

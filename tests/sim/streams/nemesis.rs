@@ -307,6 +307,8 @@ fn break_disk(world: &mut World, fault: Fault, server: usize) {
         Fault::IoErrors if machine.process.is_some() => {
             machine.disk.set_error_rate(300);
             machine.faults.has_failed = true;
+            // A failed shard rolls its streams back to their committed state, as a restart does.
+            world.calm_since = None;
         }
         Fault::NoSpace => {
             let faults = network.faults();
