@@ -79,17 +79,20 @@ fn a_follower_acknowledges_only_persisted_entries() {
     let (mut world, leader) = start();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     followers.iter().for_each(|it| world.machines[*it].disk.set_stalled(true));
-    for _ in 0..2 {
+    for _ in 0..3 {
         world.streams[0].messages.new_write(0, 0, &mut world.rng).has_id = true;
     }
-    world.send_to(leader, 0, Request::Publish(1));
-    world.run_for(200 * MILLISECOND);
+    // The write in flight may survive the power loss, but the one that waits behind it cannot.
+    for write in 1..=2 {
+        world.send_to(leader, 0, Request::Publish(write));
+        world.run_for(100 * MILLISECOND);
+    }
     (0..3).for_each(|server| world.kill(server, true));
     // The followers form a quorum, so an entry that only the leader has persisted is overwritten.
     for follower in followers {
         world.machines[follower].disk.set_stalled(false);
         world.machines[follower].start(&mut world.sim);
     }
-    audit::insist(&mut world, 0, &Request::Publish(2));
+    audit::insist(&mut world, 0, &Request::Publish(3));
     audit::check(&mut world, leader);
 }
