@@ -617,13 +617,13 @@ fn options_of(jwt: &Jwt<jwt::Account>) -> Result<AccountOptions, String> {
 
 fn storage_limits(limits: &jwt::JetStreamLimits) -> StorageLimits {
     // For these limits, unlike the others, 0 means unlimited.
-    let or_none = |bytes: i64| if bytes == 0 { -1 } else { bytes };
+    let or_none = |limit: i64| if limit == 0 { -1 } else { limit };
     StorageLimits {
         max_memory: limits.mem_storage,
         max_storage: limits.disk_storage,
         max_streams: limits.streams,
         max_consumers: limits.consumer,
-        max_ack_pending: limits.max_ack_pending,
+        max_ack_pending: or_none(limits.max_ack_pending),
         memory_max_stream_bytes: or_none(limits.mem_max_stream_bytes),
         storage_max_stream_bytes: or_none(limits.disk_max_stream_bytes),
         max_bytes_required: limits.max_bytes_required,

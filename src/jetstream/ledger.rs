@@ -155,6 +155,18 @@ impl Ledger {
         }
     }
 
+    /// The tier that a consumer counts towards: that of its own `num_replicas` if the account has
+    /// it, or else its stream's.
+    pub(crate) fn tier_of(
+        &self,
+        account: AccountId,
+        stream: &StreamConfig,
+        consumer: &ConsumerConfig,
+    ) -> i64 {
+        let has_own = self.tiers(account).is_some_and(|it| it.contains_key(&consumer.num_replicas));
+        if has_own { consumer.num_replicas } else { stream.num_replicas }
+    }
+
     /// Bytes of all replicas on this server.
     pub(crate) fn used(&self, storage: Storage) -> u64 {
         self.used[storage as usize].total(&self.shared.used[storage as usize])

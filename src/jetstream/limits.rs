@@ -11,6 +11,7 @@ use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT};
 use super::quotas::{Resource, metadata_size};
 use super::stream::Stream;
 use super::stream::config::Storage;
+use crate::auth::account::StorageLimits;
 use crate::auth::permissions::Principal;
 
 /// Consumers of a stream for which no limit is configured.
@@ -70,8 +71,7 @@ impl Stream {
         config: &ConsumerConfig,
         creator: Principal,
     ) -> Result<(), ApiError> {
-        let positive = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0);
-        let of_account = positive(core.ledger.limits_of(self.account, &self.config)?.max_consumers);
+        let of_account = self.account_consumers_max(core, config)?;
         let limit = positive(self.config.max_consumers).into_iter().chain(of_account).min();
         let limit = limit.unwrap_or(CONSUMERS_DEFAULT_MAX);
         let total = self.consumers.len();
@@ -96,6 +96,30 @@ impl Stream {
         }
         let fits = core.quotas.allows(self.account, Resource::MetadataBytes, config.memory_size());
         if fits { Ok(()) } else { Err(ACCOUNT_MAX) }
+    }
+
+    /// The account's `max_consumers` for a new consumer, raised by the consumers that count towards
+    /// other tiers. An update can overfill a tier, which raises nothing.
+    fn account_consumers_max(
+        &self,
+        core: &Core,
+        config: &ConsumerConfig,
+    ) -> Result<Option<usize>, ApiError> {
+        let limits = core.ledger.limits_of(self.account, &self.config)?;
+        let Some(tiers) = core.ledger.tiers(self.account) else {
+            return Ok(positive(limits.max_consumers));
+        };
+        let tier_of = |it: &ConsumerConfig| core.ledger.tier_of(self.account, &self.config, it);
+        let share = |(tier, limits): (&i64, &StorageLimits)| {
+            let max = positive(limits.max_consumers);
+            if *tier == tier_of(config) {
+                return max;
+            }
+            core.charge(self.consumers.len());
+            let count = self.consumers.iter().filter(|it| tier_of(&it.config) == *tier).count();
+            Some(max.map_or(count, |max| max.min(count)))
+        };
+        Ok(tiers.iter().map(share).sum())
     }
 
     /// Admits the creation, update or deletion of a consumer on a disk that may be full.
@@ -126,4 +150,8 @@ impl Stream {
     pub(crate) fn release_bytes(&mut self, core: &mut Core) {
         core.ledger.remove(self.account, &self.config, std::mem::take(&mut self.charged_bytes));
     }
+}
+
+fn positive(limit: i64) -> Option<usize> {
+    usize::try_from(limit).ok().filter(|limit| *limit > 0)
 }

@@ -29,7 +29,7 @@ const REPORT_BYTES_MAX: usize = 256 << 10;
 #[serde(default)]
 pub(super) struct ShardUsage {
     bytes: Table,
-    /// By the replica count of their streams.
+    /// By tier.
     consumers: [usize; REPLICAS_MAX + 1],
     requests: u64,
     errors: u64,
@@ -44,9 +44,18 @@ impl ShardUsage {
             errors,
             ..Self::default()
         };
+        let core = &ctx.streams.core;
         for stream in ctx.streams.of_account(account) {
-            ctx.streams.core.charge(1);
-            usage.consumers[replicas(&stream.config)] += stream.consumer_count();
+            core.charge(1);
+            if core.ledger.tiers(account).is_none() {
+                usage.consumers[replicas(&stream.config)] += stream.consumer_count();
+                continue;
+            }
+            core.charge(stream.consumers.len());
+            for consumer in stream.consumers.iter().filter(|it| !it.config.direct) {
+                let tier = core.ledger.tier_of(account, &stream.config, &consumer.config);
+                usage.consumers[usize::try_from(tier).unwrap_or(0).min(REPLICAS_MAX)] += 1;
+            }
         }
         usage
     }
@@ -122,9 +131,15 @@ pub(super) fn account_info(account: AccountId, replies: &[Listed], ctx: &Context
         }
     };
     let ledger = &ctx.streams.core.ledger;
-    let tiers = ledger.tiers(account).into_iter().flatten();
+    let mut tiers = ledger.tiers(account).cloned().unwrap_or_default();
+    if !tiers.is_empty() {
+        // Streams outlive the removal of their tier.
+        for (tier, _) in (0..).zip(&catalog).filter(|(_, it)| it.streams > 0) {
+            tiers.entry(tier).or_insert(StorageLimits::TIERED);
+        }
+    }
     let tiers: BTreeMap<_, _> =
-        tiers.map(|(tier, limits)| (format!("R{tier}"), usage(*limits, Some(*tier)))).collect();
+        tiers.iter().map(|(tier, it)| (format!("R{tier}"), usage(*it, Some(*tier)))).collect();
     let limits = if tiers.is_empty() { ledger.limits(account) } else { StorageLimits::TIERED };
     let api =
         ApiStats { level: LEVEL, total: total(&|it| it.requests), errors: total(&|it| it.errors) };

@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 
 use super::operator::greet;
 use support::Broker;
-use support::Kind;
 use support::client::Client;
 use support::jwt::{Operator, jwt, key};
+use support::{Cluster, Kind};
 
 const REQUESTS: [(&str, &str); 14] = [
     ("INFO", ""),
@@ -68,4 +68,32 @@ fn tiered_limits_match_nats_server() {
     for ((request, reference), ours) in REQUESTS.iter().zip(reference).zip(ours) {
         assert_eq!(ours, reference, "{request:?}");
     }
+}
+
+#[test]
+fn consumers_count_towards_the_tier_of_their_own_replicas() {
+    let tree = Operator::new();
+    let tier = |consumers: u32| json!({"disk_storage": 1000, "streams": 1, "consumer": consumers});
+    let limits = json!({"limits": {"tiered_limits": {"R1": tier(2), "R2": tier(1)}}});
+    let account = key(KeyPairType::Account, 9);
+    let config = tree.config(&[(&account, tree.account_jwt(&account, "T", &limits))]);
+    let cluster = Cluster::new(2, &(config + "jetstream { store_dir: {dir} }"));
+    let rights = json!({"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1,
+        "bearer_token": true});
+    let user = jwt(&account, &tree.user, "ann", &json!({}), &rights);
+    let mut client = cluster.client_with(0, &format!(r#""jwt":"{user}""#));
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "num_replicas": 2}));
+    for (name, replicas, fits) in
+        [("A", 1, true), ("B", 0, true), ("C", 2, false), ("D", 1, true), ("E", 1, false)]
+    {
+        let config = json!({"durable_name": name, "num_replicas": replicas});
+        let request = json!({"stream_name": "S", "config": config});
+        let response = client.js_settled(&format!("CONSUMER.CREATE.S.{name}"), request);
+        assert_eq!(response["error"].is_null(), fits, "{name}: {response}");
+    }
+    support::eventually("the usage of both tiers", || {
+        let tiers = client.js_ok("INFO", "")["tiers"].take();
+        assert_eq!(tiers["R1"]["limits"]["max_ack_pending"], -1);
+        tiers["R1"]["consumers"] == 2 && tiers["R2"]["consumers"] == 1
+    });
 }
