@@ -157,8 +157,7 @@ impl Stream {
         let reply = upstream.inbox.as_bytes();
         let dest = Destination::new(Principal::Source, account, &to);
         if publish(bus, dest, Some(reply), header_len, &body) == PublishOutcome::NoInterest {
-            // Routes may not be connected yet just after startup.
-            upstream.fail(core, bus, None);
+            upstream.fail_unreachable(core, bus);
         }
         upstream.arm(core, self.slot);
     }
@@ -431,5 +430,10 @@ mod tests {
             process.end_turn();
         }
         assert_eq!(process.undeliverable(), 4);
+        for _ in 0..100 {
+            sim.advance(Duration::from_millis(100));
+            process.end_turn();
+        }
+        assert!((13..=15).contains(&process.undeliverable()), "one attempt per second");
     }
 }

@@ -147,6 +147,8 @@ const ACK_WAIT: i64 = 22 * 3600 * 1_000_000_000;
 /// The initial and maximum retry backoff.
 const BACKOFF_INITIAL: u64 = 250_000_000;
 const BACKOFF_MAX: u64 = 10_000_000_000;
+/// Limits the backoff to one second while the origin is unreachable.
+const UNREACHABLE_DOUBLINGS_MAX: u32 = 2;
 
 impl<'a> Delivery<'a> {
     /// Parses an acknowledgement subject, with or without the domain and account hash.
@@ -271,6 +273,13 @@ impl Upstream {
         self.phase = Phase::Backoff;
         self.due = core.now + (BACKOFF_INITIAL << self.failures.min(16)).min(BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Records that a request had no recipient. It has cost the origin nothing, so it is repeated
+    /// soon, and copying resumes shortly after a route or leaf node has reconnected.
+    pub(crate) fn fail_unreachable(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        self.failures = self.failures.min(UNREACHABLE_DOUBLINGS_MAX);
+        self.fail(core, bus, None);
     }
 
     /// Marks the link as established.
