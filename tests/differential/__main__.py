@@ -20,7 +20,7 @@ from .plan import SEEDS_PER_PLAN, TOPOLOGIES, Plan
 from .runner import Runner, without_frame
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-VERDICTS = ("same", "different", "unstable", "inconclusive")
+VERDICTS = ("same", "documented", "different", "unstable", "inconclusive")
 
 # Signatures that this worker has shrunk already.
 shrunk = set()
@@ -59,7 +59,7 @@ def main():
                 plan = Plan.of_seed(min(done))
                 print(f"[{len(results)}/{len(seeds)}] {plan}: {tally(done)}", flush=True)
     print_summary(results)
-    failing = VERDICTS[1:] if options.strict else ("different",)
+    failing = VERDICTS[2:] if options.strict else ("different",)
     verdicts = {result.verdict for result in results.values()}
     return int(
         len(results) < len(seeds) or "same" not in verdicts or not verdicts.isdisjoint(failing)
@@ -162,7 +162,8 @@ def run_seed(runner, seed, options):
     if not outcome.differences:
         if outcome.inconclusive:
             print_report(seed, "inconclusive", outcome, options)
-        return Result("inconclusive" if outcome.inconclusive else "same", pairs, "")
+            return Result("inconclusive", pairs, "")
+        return Result("documented" if outcome.has_diverged else "same", pairs, "")
     signature = outcome.differences[0].signature
     # A crash counts even if it does not happen again.
     is_confirmed = options.no_confirm or "exited with" in signature or runner.confirm(outcome)

@@ -100,12 +100,84 @@ INTENDED = (
 )
 
 
+# Differences after which the states of the two servers stay apart, so that the program ends.
+# Their conditions take the steps so far instead of the plan.
+DIVERGENT = (
+    Intended(
+        "With `ack_policy: all`, removing a message does not acknowledge earlier ones",
+        r"^consumers/\w+/ack_floor/consumer_seq$",
+        lambda steps, it: (
+            is_less(it.ours, it.reference)
+            and it.context["config"]["ack_policy"] == "all"
+            and steps[-1].action in ("call", "store", "publish", "update_stream")
+        ),
+    ),
+    Intended(
+        "It does not move the `ack_floor` past an unacknowledged message",
+        r"^consumers/\w+/ack_floor/consumer_seq$",
+        lambda steps, it: (
+            is_less(it.ours, it.reference)
+            and it.context["num_ack_pending"] > 0
+            and ends_with_purge(steps)
+        ),
+    ),
+    Intended(
+        "A purge updates `num_pending` and `num_ack_pending` at once",
+        r"^consumers/\w+/num_(ack_)?pending$",
+        lambda steps, it: (
+            is_less(it.ours, it.reference)
+            and ends_with_purge(steps)
+        ),
+    ),
+    Intended(
+        "An unacknowledged message that a consumer's new filter does not match stays",
+        r"^consumers/\w+/num_ack_pending$",
+        lambda steps, it: (
+            is_less(it.reference, it.ours) and changes_filter(steps, it.context["name"])
+        ),
+    ),
+    Intended(
+        "A work queue also rejects an update that makes the filters of two consumers overlap",
+        r"^update_consumer/error$",
+        lambda _, it: isinstance(it.ours, dict) and it.ours["err_code"] == 10100,
+    ),
+    Intended(
+        "a full stream accepts a message that replaces one under `max_msgs_per_subject`",
+        r"^store/error$",
+        lambda _, it: (
+            isinstance(it.reference, dict)
+            and it.reference["description"] == "maximum messages exceeded"
+            and it.context["config"].get("max_msgs_per_subject", 0) > 0
+            and it.context["config"].get("num_replicas") == 3
+        ),
+    ),
+)
+
+# Sessions skip a purge while a redelivery is queued.
+PURGED_REDELIVERIES = "keeps the redeliveries of the remaining messages"
 LEAF_DENY = "A leaf node's subscribe deny list applies only to messages from the hub"
 
 
 def avoids_publish(plan, server, subject):
     """A message that would make all later state differ; see `LEAF_DENY`."""
     return "permissions" in plan.setup and is_leaf(server) and subject == "ev.private"
+
+
+def is_purge(operation, headers):
+    return operation == "PURGE" or "Nats-Rollup" in (headers or ())
+
+
+def ends_with_purge(steps):
+    return is_purge(steps[-1].arguments.get("operation"), steps[-1].arguments.get("headers"))
+
+
+def changes_filter(steps, consumer):
+    updates = (step.arguments for step in steps if step.action == "update_consumer")
+    return any(
+        update["consumer"] == consumer and name.startswith("filter")
+        for update in updates
+        for name in update["changes"]
+    )
 
 
 def is_less(left, right):
@@ -123,8 +195,15 @@ def is_intended(plan, difference):
     )
 
 
+def is_divergent(steps, difference):
+    return any(
+        re.search(entry.path, difference.path) and entry.applies(steps, difference)
+        for entry in DIVERGENT
+    )
+
+
 def undocumented():
     """The quotations that the document no longer contains."""
     text = " ".join(DOCUMENT.read_text().split())
-    quotations = [LEAF_DENY, *(entry.quotation for entry in INTENDED)]
+    quotations = [LEAF_DENY, PURGED_REDELIVERIES, *(it.quotation for it in INTENDED + DIVERGENT)]
     return [quotation for quotation in quotations if quotation not in text]

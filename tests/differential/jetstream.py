@@ -5,7 +5,7 @@ import collections
 import json
 from dataclasses import dataclass, field
 
-from . import normalise
+from . import intended, normalise
 from .plan import is_leaf
 from .polling import TIMEOUT_SECONDS, Stalled, attempts
 
@@ -42,6 +42,7 @@ class Consumer:
     config: dict
     info: dict = field(default_factory=dict)
     unacknowledged: dict = field(default_factory=dict)  # stream sequence -> reply subject
+    naked: set = field(default_factory=set)  # stream sequences that await their redelivery
 
 
 class JetStream:
@@ -109,11 +110,19 @@ class JetStream:
 
     def call(self, client, stream, operation, body):
         self.stream(stream)
+        self.avoid_purged_redeliveries(stream, operation=operation)
         return normalise.document(self.api(client, f"STREAM.{operation}.{stream}", body))
 
     def store(self, client, stream, subject, payload, headers=None):
         self.stream(stream)
+        self.avoid_purged_redeliveries(stream, headers=headers)
         return json.loads(self.request(client, subject, payload, headers).payload)
+
+    def avoid_purged_redeliveries(self, stream, operation=None, headers=None):
+        """See `intended.PURGED_REDELIVERIES`."""
+        consumers = (each for each in self.consumers.values() if each.stream == stream)
+        if intended.is_purge(operation, headers) and any(each.naked for each in consumers):
+            raise Skipped
 
     def expect_event(self, accounts):
         """Notes a message on `ev.>` that is about to be published without a reply subject."""
@@ -206,6 +215,7 @@ class JetStream:
         delivery = normalise.parse_ack(message.reply)
         if consumer := self.consumers.get(delivery["consumer"]):
             consumer.unacknowledged[delivery["stream_seq"]] = message.reply
+            consumer.naked.discard(delivery["stream_seq"])
 
     def ack(self, client, consumer, index, kind):
         state = self.consumer(consumer)
@@ -215,6 +225,8 @@ class JetStream:
         reply = (
             state.unacknowledged[sequence] if kind == "+WPI" else state.unacknowledged.pop(sequence)
         )
+        if kind == "-NAK":
+            state.naked.add(sequence)
         return {
             "stream_seq": sequence,
             "response": normalise.message(self.request(client, reply, kind)),
@@ -317,6 +329,9 @@ class JetStream:
             return False
         origin = origin_of(stream.config)
         if origin and origin["name"] in self.streams:
+            # After a restart, the first request of nats-server can precede the origin's recovery.
+            if "error" in (origin_of(stream.info) or {}):
+                return False
             return self.last_payload(name, ">") >= self.last_payload(
                 origin["name"], origin.get("filter_subject", ">")
             )

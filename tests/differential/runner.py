@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from .deployment import Deployment
 from .generator import Step
-from .intended import is_intended
+from .intended import is_divergent, is_intended
 from .polling import Stalled, attempts
 from .session import SKIPPED, Session
 
@@ -38,6 +38,7 @@ class Difference:
 class Outcome:
     steps: list = field(default_factory=list)  # those that ran, up to the first difference
     differences: list = field(default_factory=list)
+    has_diverged: bool = False  # a documented difference has ended it
     inconclusive: str = ""  # why the reference gave nothing to compare with
 
     @property
@@ -103,10 +104,14 @@ class Runner:
             if responses == [SKIPPED, SKIPPED]:
                 outcome.steps.pop()
                 continue
-            outcome.differences = self.compare(step.action, *responses) or self.converge(
+            stream = sessions[0].jetstream.streams.get(step.arguments.get("stream"))
+            context = {"config": stream.config} if stream else None
+            outcome.differences = self.compare(step.action, *responses, context) or self.converge(
                 sessions, lag_seconds
             )
-            if outcome.differences:
+            if any(is_divergent(outcome.steps, each) for each in outcome.differences):
+                outcome.differences, outcome.has_diverged = [], True
+            if outcome.differences or outcome.has_diverged:
                 return
 
     def converge(self, sessions, lag_seconds):
@@ -126,10 +131,10 @@ class Runner:
                 break
         return differences
 
-    def compare(self, path, reference, ours):
+    def compare(self, path, reference, ours, context=None):
         return [
             difference
-            for difference in diff(path, reference, ours)
+            for difference in diff(path, reference, ours, context)
             if not is_intended(self.plan, difference)
             and not any(re.search(pattern, difference.path) for pattern in self.ignored)
         ]

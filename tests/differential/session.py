@@ -107,7 +107,11 @@ class Session:
         )
 
         def handle(message):
-            self.deliveries[f"{owner} on {subscription.subject}"].append(normalise.message(message))
+            record = f"{owner} on {subscription.subject}"
+            if message.reply.startswith("$JS.ACK."):
+                # The deliveries of different consumers have no order.
+                record += f" from {normalise.parse_ack(message.reply)['consumer']}"
+            self.deliveries[record].append(normalise.message(message))
             if message.payload == "request":
                 # All responses are equal, because an import passes on only the first to arrive.
                 client.publish(message.reply, "response")
