@@ -17,6 +17,7 @@ use std::time::Duration;
 use data_encoding::{BASE32_NOPAD, BASE64};
 use nkeys::{KeyPair, XKey};
 use ring::Time;
+use rustls_pki_types::CertificateDer;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512_256};
 
@@ -27,6 +28,7 @@ use crate::auth::permissions::{Permissions, Rules};
 use crate::base::ids::AccountId;
 use crate::proto::quote::Quoted;
 use crate::proto::redact;
+use crate::transport::tls::TlsAcceptor;
 
 /// The request subject. Clients of the service's account may not publish to it.
 pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
@@ -118,8 +120,10 @@ pub struct CalloutClientTls {
     pub version: &'static str,
     /// The cipher suite.
     pub cipher: &'static str,
-    /// Its certificates, which were verified, in DER.
-    pub certificates: Vec<Vec<u8>>,
+    /// The certificates that it presented. The handshake has not verified all of them.
+    pub certificates: Vec<CertificateDer<'static>>,
+    /// The TLS configuration of its listener, unless a reload has removed that.
+    pub acceptor: Option<TlsAcceptor>,
 }
 
 /// An authorization request.
@@ -252,7 +256,7 @@ impl Callout {
             "version": 2,
         });
         if let Some(tls) = &callout_client.tls {
-            nats["client_tls"] = tls.claims();
+            nats["client_tls"] = tls.claims(now);
         }
         let mut claims = json!({
             "aud": "nats-authorization-request",
@@ -552,10 +556,12 @@ fn insert_if_set(object: &mut Map<String, Value>, key: &str, text: &str) {
 }
 
 impl CalloutClientTls {
-    fn claims(&self) -> Value {
+    fn claims(&self, now: Time) -> Value {
         let mut claims = json!({ "version": self.version, "cipher": self.cipher });
-        if !self.certificates.is_empty() {
-            let chain: Vec<String> = self.certificates.iter().map(|it| pem(it)).collect();
+        let path =
+            self.acceptor.as_ref().map(|it| it.verified_path(&self.certificates, now - Time::ZERO));
+        let chain: Vec<String> = path.iter().flatten().map(|it| pem(it)).collect();
+        if !chain.is_empty() {
             claims["verified_chains"] = json!([chain]);
         }
         claims
@@ -613,7 +619,8 @@ mod tests {
             tls: Some(CalloutClientTls {
                 version: "1.3",
                 cipher: "C",
-                certificates: vec![vec![1; 49]],
+                certificates: Vec::new(),
+                acceptor: None,
             }),
         };
         (callout, issuer, sealing, callout_client)
@@ -649,7 +656,8 @@ mod tests {
         assert_eq!((&request["exp"], &request["sub"]), (&json!(1002), &json!(callout.signers[0])));
         assert_eq!(request["nats"]["connect_opts"]["pass"], "secret");
         assert_eq!(request["nats"]["client_info"].get("nonce"), None, "nothing was signed");
-        let pem = request["nats"]["client_tls"]["verified_chains"][0][0].as_str().unwrap();
+        assert_eq!(request["nats"]["client_tls"], json!({"version": "1.3", "cipher": "C"}));
+        let pem = pem(&[1; 49]);
         assert_eq!(pem.lines().map(str::len).collect::<Vec<_>>(), [27, 64, 4, 25]);
 
         let rights = json!({"pub": {"allow": ["x"]}, "src": ["127.0.0.0/8"], "payload": 3});

@@ -11,7 +11,7 @@ use crate::auth::callout::{Admission, CalloutClient, CalloutClientTls};
 use crate::auth::{Identity, Login, Recheck, Verdict};
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot, ShardId};
-use crate::conn::{Claim, Disconnect, PauseReason, Phase, Session};
+use crate::conn::{Claim, ConnectionKind, Disconnect, PauseReason, Phase, Session};
 use crate::shard::{Engine, ShardEvent};
 
 /// Callouts in flight per shard and auth service. Further clients of that service are rejected.
@@ -94,8 +94,14 @@ impl Engine {
         }
         let tls = self.tls_session(slot).map(|tls| {
             let (version, cipher) = tls.agreed();
-            let certificates = tls.peer_certificates().iter().map(|it| it.to_vec()).collect();
-            CalloutClientTls { version, cipher, certificates }
+            let kind = if client.is_tunnelled() { ConnectionKind::WebSocket } else { client.kind };
+            let acceptor = self.options.tls_of(kind).map(|it| it.acceptor.clone());
+            CalloutClientTls {
+                version,
+                cipher,
+                certificates: tls.peer_certificates().to_vec(),
+                acceptor,
+            }
         });
         Some(CalloutClient {
             cid: client.cid,

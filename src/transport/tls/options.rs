@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::server::danger::ClientCertVerifier;
+use rustls::server::danger::ClientCertVerifier as _;
 use rustls::server::{
     ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier,
 };
@@ -81,7 +81,8 @@ pub enum HandshakeFirst {
 #[derive(Clone)]
 pub struct TlsAcceptor {
     config: Arc<ServerConfig>,
-    verifier: Arc<dyn ClientCertVerifier>,
+    /// `None` if clients need no certificate.
+    verifier: Option<Arc<ClientVerifier>>,
 }
 
 /// The TLS configuration for outbound connections.
@@ -263,16 +264,19 @@ impl TlsAcceptor {
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(options.versions())
             .map_err(|error| options.bad_pair(&error))?;
-        let verifier: Arc<dyn ClientCertVerifier> = if verify {
+        let verifier = if verify {
             let (roots, anchors) = options.roots()?;
             let inner = WebPkiClientVerifier::builder_with_provider(roots, provider)
                 .build()
                 .map_err(|error| options.bad_ca(&error))?;
-            Arc::new(ClientVerifier { inner, anchors, pins })
+            Some(Arc::new(ClientVerifier { inner, anchors, pins }))
         } else {
-            WebPkiClientVerifier::no_client_auth()
+            None
         };
-        let builder = builder.with_client_cert_verifier(Arc::clone(&verifier));
+        let builder = match verifier.clone() {
+            Some(verifier) => builder.with_client_cert_verifier(verifier),
+            None => builder.with_no_client_auth(),
+        };
         let mut config = builder.with_cert_resolver(Arc::new(certified));
         // Disable session resumption, so that reloaded CAs and pins apply to every new connection.
         config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -285,10 +289,21 @@ impl TlsAcceptor {
     #[must_use]
     pub fn accepts(&self, chain: &[CertificateDer<'_>], now: Duration) -> bool {
         let now = UnixTime::since_unix_epoch(now);
-        !self.verifier.offer_client_auth()
-            || chain
-                .split_first()
-                .is_some_and(|(own, rest)| self.verifier.verify_client_cert(own, rest, now).is_ok())
+        let Some(verifier) = &self.verifier else { return true };
+        chain
+            .split_first()
+            .is_some_and(|(own, rest)| verifier.verify_client_cert(own, rest, now).is_ok())
+    }
+
+    /// The certification path within a chain that a handshake has accepted, in DER, from the
+    /// client's certificate to its CA. Only the former if no path is valid at `now`, the time since
+    /// the Unix epoch. It verifies many signatures, and must not run on a shard.
+    #[must_use]
+    pub fn verified_path(&self, chain: &[CertificateDer<'_>], now: Duration) -> Vec<Vec<u8>> {
+        let Some((verifier, (own, rest))) = self.verifier.as_ref().zip(chain.split_first()) else {
+            return Vec::new();
+        };
+        verifier.path(own, rest, UnixTime::since_unix_epoch(now))
     }
 
     /// The rustls configuration, for callers that do not use [`Tls`](super::Tls).

@@ -10,8 +10,8 @@ use rustls::client::verify_server_name;
 use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
-use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,
@@ -95,6 +95,12 @@ impl Anchors {
         self.0.insert(certificate.as_ref().into());
     }
 
+    /// The certificates with this subject.
+    fn named<'a>(&'a self, subject: &'a [u8]) -> impl Iterator<Item = CertificateDer<'a>> {
+        let all = self.0.iter().map(|der| CertificateDer::from(&**der));
+        all.filter(move |it| names(it).is_some_and(|(own, _)| own == subject))
+    }
+
     /// Whether the certificate is itself a trust anchor. If so, checks its validity period and
     /// extended key usage.
     fn trusts(
@@ -149,6 +155,59 @@ pub(super) struct ClientVerifier {
     pub(super) inner: Arc<dyn ClientCertVerifier>,
     pub(super) anchors: Anchors,
     pub(super) pins: Pins,
+}
+
+impl ClientVerifier {
+    /// The certification path of `leaf`, up to its CA in `ca_file`.
+    ///
+    /// A client may present any certificates beside those that its path needs, and rustls does not
+    /// report which it used. The others are found by verifying without them.
+    pub(super) fn path(
+        &self,
+        leaf: &CertificateDer<'_>,
+        presented: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Vec<Vec<u8>> {
+        /// Bounds the number of verifications.
+        const INTERMEDIATES_MAX: usize = 8;
+        let mut path = vec![leaf.to_vec()];
+        let mut needed: Vec<_> = presented.iter().take(INTERMEDIATES_MAX).cloned().collect();
+        if self.inner.verify_client_cert(leaf, &needed, now).is_err() {
+            return path;
+        }
+        for index in (0..needed.len()).rev() {
+            let removed = needed.remove(index);
+            if self.inner.verify_client_cert(leaf, &needed, now).is_err() {
+                needed.insert(index, removed);
+            }
+        }
+        let issuer_of = |der: &[u8]| names(der).map(|(_, issuer)| issuer).unwrap_or_default();
+        let (mut unordered, mut issuer) = (needed.clone(), issuer_of(leaf));
+        while let Some(index) =
+            unordered.iter().position(|it| names(it).is_some_and(|(own, _)| own == issuer))
+        {
+            let next = unordered.remove(index);
+            issuer = issuer_of(&next);
+            path.push(next.to_vec());
+        }
+        // Several CAs may have the same name.
+        let is_root = |ca: &CertificateDer<'_>| {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates([ca.clone()]);
+            let provider = rustls::crypto::ring::default_provider().into();
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
+            verifier.build().is_ok_and(|it| it.verify_client_cert(leaf, &needed, now).is_ok())
+        };
+        let root = self.anchors.named(&issuer).find(|ca| **ca != **leaf && is_root(ca));
+        path.extend(root.map(|ca| ca.to_vec()));
+        path
+    }
+}
+
+/// The subject and the issuer of a certificate, in DER.
+fn names(certificate: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    Some((parsed.subject().as_raw().to_vec(), parsed.issuer().as_raw().to_vec()))
 }
 
 impl ClientCertVerifier for ClientVerifier {

@@ -5,6 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use data_encoding::BASE64URL_NOPAD;
 use nkeys::{KeyPair, KeyPairType, XKey};
+use rcgen::CertificateParams;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 
 use support::Event;
@@ -12,6 +15,7 @@ use support::Listener;
 use support::client::encode_pub;
 use support::http;
 use support::jwt::now;
+use support::tls::Authority;
 use support::{Broker, Kind, on_each_kind, poll};
 
 /// The bcrypt hash of `hashed`.
@@ -379,6 +383,7 @@ fn callout_responses_are_handled_like_nats_server() {
 
 on_each_kind! {
     callout_authenticates_leaf_nodes
+    the_verified_chain_has_only_the_certification_path
     unresponsive_callout_service_does_not_delay_other_clients
     client_is_disconnected_when_its_jwt_expires
 }
@@ -525,4 +530,27 @@ fn a_refusal_is_published_in_the_account_of_the_service() {
     let event = event.json();
     assert_eq!(event["client"]["user"], "empty", "{event}");
     assert!(event["reason"].as_str().unwrap().contains("no reason supplied"), "{event}");
+}
+
+/// A service may authorize by issuer, so a client must not be able to add certificates.
+fn the_verified_chain_has_only_the_certification_path(kind: Kind) {
+    let ca = Authority::new();
+    let (team, admins) = (ca.intermediate("team"), ca.intermediate("admins"));
+    let key = rcgen::KeyPair::generate().unwrap();
+    let own = CertificateParams::default().signed_by(&key, &team).unwrap();
+    std::fs::write(ca.path("ann.pem"), own.pem() + &admins.pem() + &team.pem()).unwrap();
+    std::fs::write(ca.path("ann.key"), key.serialize_pem()).unwrap();
+    let websocket = format!("websocket {{ port: -1, {} }}", ca.block("verify: true"));
+    let config = Keys::PLAIN.config(60, "");
+    let config = config.replace("websocket { port: -1, no_tls: true }", &websocket);
+    let server = Broker::with_config(kind, &config);
+    let service = Service::start(&server, &Keys::PLAIN);
+    let client = server.connect_tls(Listener::WebSocket, &ca.client(Some("ann")));
+    client.handshake(&login("ok", "x")[1..]).unwrap();
+    let request = decode(&service.requests.lock().unwrap()[0]);
+    let chain = request["nats"]["client_tls"]["verified_chains"][0].as_array().unwrap();
+    let der = |pem: &Value| CertificateDer::from_pem_slice(pem.as_str().unwrap().as_bytes());
+    let chain: Vec<_> = chain.iter().map(|pem| der(pem).unwrap()).collect();
+    let root = CertificateDer::from_pem_file(ca.path("ca.pem")).unwrap();
+    assert_eq!(chain, [own.der().clone(), team.der().clone(), root]);
 }

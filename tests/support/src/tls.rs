@@ -65,6 +65,14 @@ impl Authority {
         certificate.der().clone()
     }
 
+    /// An intermediate CA.
+    pub fn intermediate(&self, name: &str) -> CertifiedIssuer<'static, KeyPair> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &self.issuer).unwrap()
+    }
+
     /// A `tls` block with the server certificate, this CA and the options in `inside`.
     pub fn block(&self, inside: &str) -> String {
         let [cert, key, ca] = ["server.pem", "server.key", "ca.pem"].map(|name| self.path(name));
@@ -86,9 +94,9 @@ impl Authority {
             None => builder.with_no_client_auth(),
             Some(name) => {
                 let chain =
-                    CertificateDer::from_pem_file(self.path(&format!("{name}.pem"))).unwrap();
+                    CertificateDer::pem_file_iter(self.path(&format!("{name}.pem"))).unwrap();
                 let key = PrivateKeyDer::from_pem_file(self.path(&format!("{name}.key"))).unwrap();
-                builder.with_client_auth_cert(vec![chain], key).unwrap()
+                builder.with_client_auth_cert(chain.map(Result::unwrap).collect(), key).unwrap()
             }
         })
     }
