@@ -530,10 +530,14 @@ impl CalloutClient {
 
     fn options(&self) -> Value {
         let presented = self.login.credentials();
+        // MQTT has no field for a JWT, and outside operator mode the login keeps none.
+        let is_mqtt = matches!(self.connection, ConnectionTypes::MQTT | ConnectionTypes::MQTT_WS);
+        let is_jwt = |text: &&str| is_mqtt && Jwt::<User>::decode(text).is_ok();
+        let jwt = presented.jwt.or_else(|| presented.pass.filter(is_jwt));
         let mut options = Map::new();
         options.insert("protocol".into(), self.protocol.into());
         for (key, text) in [
-            ("jwt", presented.jwt),
+            ("jwt", jwt),
             ("nkey", presented.nkey),
             ("sig", presented.signature),
             ("auth_token", presented.token),

@@ -245,7 +245,9 @@ impl Engine {
                 if self.protocol(slot) == Some(Protocol::Mqtt) {
                     conn::mqtt::establish_session(self, slot);
                 }
-                self.acknowledge(slot);
+                if self.sessions.get(slot).is_some_and(Session::has_connected) {
+                    self.acknowledge(slot);
+                }
             }
         }
         Ok(())

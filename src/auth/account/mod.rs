@@ -142,6 +142,12 @@ impl ConnectionQuota {
         self.local_max().is_some_and(|max| self.counts.local.load(Ordering::Relaxed) > max)
     }
 
+    /// Whether another connection would exceed the limit.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.local_max().is_some_and(|max| self.counts.local.load(Ordering::Relaxed) >= max)
+    }
+
     /// Releases a counted connection.
     pub fn leave(&self) {
         self.counts.local.fetch_sub(1, Ordering::Relaxed);

@@ -5,7 +5,7 @@ use ring::{Time, Token};
 
 use crate::auth::{Authenticator, Credentials, HashJob, Identity, JwtRejection, Login, Verdict};
 use crate::base::close::CloseReason;
-use crate::base::ids::ConnSlot;
+use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::work;
 use crate::conn::{ConnectionKind, Disconnect, PauseReason, Phase, Session, Timer};
 use crate::proto::client::may_be_connect;
@@ -101,6 +101,9 @@ impl Engine {
             (kind, Phase::Unauthenticated)
                 if !kind.profile().requires_connect && !may_be_connect(bytes) =>
             {
+                if let Some(account) = self.implicit_callout_account(slot) {
+                    return self.request_callout(slot, account).map(|()| false);
+                }
                 self.admit_anonymous(slot)?;
                 // Omitting CONNECT must not bypass the account's connection limit.
                 if !self.note_connected(slot) {
@@ -117,6 +120,13 @@ impl Engine {
                 Ok(false)
             }
         }
+    }
+
+    /// The account of the auth service, if that decides on a client that has sent no CONNECT.
+    fn implicit_callout_account(&self, slot: ConnSlot) -> Option<AccountId> {
+        let (auth, credentials) = self.credentials(slot)?;
+        let account = self.callout_account(slot, &self.check_credentials(slot));
+        account.filter(|_| auth.allows_implicit_login(credentials.connection))
     }
 
     /// Logs in a client that has sent no CONNECT, if its listener allows that.
@@ -139,6 +149,9 @@ impl Engine {
         verdict: Verdict,
     ) -> Result<(), Disconnect> {
         if let Some(account) = self.callout_account(slot, &verdict) {
+            if self.is_of_full_account(slot, &verdict) {
+                return Err(CloseReason::MaxAccountConnectionsExceeded.into());
+            }
             return self.request_callout(slot, account);
         }
         let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
@@ -175,6 +188,15 @@ impl Engine {
             }
         }
         Ok(())
+    }
+
+    /// Whether a client is a configured user of an account that has reached its connection limit.
+    /// As in nats-server, it causes no callout.
+    fn is_of_full_account(&self, slot: ConnSlot, verdict: &Verdict) -> bool {
+        let Verdict::Accepted(identity) = verdict else { return false };
+        identity.issuer.is_none()
+            && self.sessions.get(slot).is_some_and(|client| !client.kind.is_leaf())
+            && self.options.accounts.get(identity.account).connections.is_full()
     }
 
     /// Opens the session of an authenticated connection.

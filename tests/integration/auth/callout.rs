@@ -1,6 +1,7 @@
 //! Auth callout (`auth_callout`), compared with nats-server.
 
 use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use data_encoding::BASE64URL_NOPAD;
@@ -14,7 +15,8 @@ use support::Event;
 use support::Listener;
 use support::client::encode_pub;
 use support::http;
-use support::jwt::now;
+use support::jwt::{Operator, now};
+use support::mqtt;
 use support::tls::Authority;
 use support::{Broker, Kind, on_each_kind, poll};
 
@@ -383,6 +385,8 @@ fn callout_responses_are_handled_like_nats_server() {
 
 on_each_kind! {
     callout_authenticates_leaf_nodes
+    a_user_of_a_full_account_causes_no_callout
+    the_jwt_of_an_mqtt_client_is_passed_on
     the_verified_chain_has_only_the_certification_path
     unresponsive_callout_service_does_not_delay_other_clients
     client_is_disconnected_when_its_jwt_expires
@@ -553,4 +557,49 @@ fn the_verified_chain_has_only_the_certification_path(kind: Kind) {
     let chain: Vec<_> = chain.iter().map(|pem| der(pem).unwrap()).collect();
     let root = CertificateDer::from_pem_file(ca.path("ca.pem")).unwrap();
     assert_eq!(chain, [own.der().clone(), team.der().clone(), root]);
+}
+
+fn a_user_of_a_full_account_causes_no_callout(kind: Kind) {
+    let config = Keys::PLAIN.config(60, "").replace("APP {", "APP { limits { max_conn: 1 },");
+    let server = Broker::with_config(kind, &config);
+    let service = Service::start(&server, &Keys::PLAIN);
+    let _first = server.login("app", "app");
+    let second = server.connect(Listener::Client).handshake(&login("app", "app")[1..]);
+    assert!(second.err().unwrap().contains("maximum account active connections exceeded"));
+    assert_eq!(service.requests.lock().unwrap().len(), 1);
+}
+
+fn the_jwt_of_an_mqtt_client_is_passed_on(kind: Kind) {
+    let more = "server_name: A\njetstream { store_dir: \"{dir}\" }\nmqtt { port: -1 }\n";
+    let config = Keys::PLAIN.config(60, "").replace("APP {", "APP { jetstream: true,") + more;
+    let server = Broker::with_config(kind, &config);
+    let service = Service::start(&server, &Keys::PLAIN);
+    let tree = Operator::new();
+    let jwt = tree.user_jwt(&tree.account, &json!({}), &json!({}));
+    for (password, expected) in [(&*jwt, json!(jwt)), ("secret", Value::Null)] {
+        let options = mqtt::Options { login: Some(("ok", password)), ..mqtt::Options::new("a") };
+        mqtt::Client::connect(&server, &options).disconnect();
+        let request = decode(&service.requests.lock().unwrap().pop().unwrap());
+        assert_eq!(request["nats"]["connect_opts"]["jwt"], expected);
+    }
+}
+
+#[test]
+fn the_service_decides_on_a_client_that_omits_connect() {
+    let server = Broker::new(&(Keys::PLAIN.config(60, "") + "no_auth_user: app\n"));
+    let is_allowed = Arc::new(AtomicBool::new(false));
+    let allows = Arc::clone(&is_allowed);
+    let respond = move |request: &Value| {
+        let name = if allows.load(Ordering::Relaxed) { "rights" } else { "empty" };
+        let mut request = request.clone();
+        request["nats"]["connect_opts"]["user"] = name.into();
+        response(&Keys::PLAIN, &request)
+    };
+    let _service = Service::run(&server, |_| login("auth", "auth"), None, respond);
+    let refused = server.connect(Listener::Client).ping();
+    assert_eq!(refused, "-ERR 'Authorization Violation'\r\n<closed>");
+    is_allowed.store(true, Ordering::Relaxed);
+    let mut client = server.connect(Listener::Client);
+    assert_eq!(client.ping(), "");
+    assert!(client.exchange("PUB other 0\n").contains("Permissions Violation"));
 }
