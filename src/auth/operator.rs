@@ -16,7 +16,9 @@ use super::connect_times;
 use super::nkey::{self, SignatureError};
 use super::template::TemplateContext;
 use super::{ConnectionTypes, Credentials, Expiry, Identity, Recheck, SessionLimits};
-use crate::auth::jwt::{Account, Invalid, Jwt, JwtError, Lists, Rights, Signer, User, Validity};
+use crate::auth::jwt::{
+    Account, Invalid, Jwt, JwtError, Lists, Rights, Signer, SigningKey, User, Validity,
+};
 use crate::auth::permissions::{self, Permissions, Responses, Rules};
 use crate::base::ids::AccountId;
 use crate::base::subject::is_valid_filter;
@@ -199,12 +201,26 @@ impl Trust {
             return Recheck::Unchanged;
         }
         match self.identity(credentials, Signatures::Checked) {
-            Ok(identity) if identity.account == id => Recheck::Valid(identity),
+            // As in nats-server, a client reconnects to learn the new limits of its role.
+            Ok(identity)
+                if identity.account == id && self.scope(&identity) == earlier.scope(&identity) =>
+            {
+                Recheck::Valid(identity)
+            }
             Ok(_) | Err(JwtRejection::UnknownIssuer) => Recheck::Moved,
             Err(JwtRejection::Revoked) => Recheck::Revoked,
             Err(JwtRejection::User(Invalid::Expired)) => Recheck::Expired { is_account: false },
             Err(JwtRejection::Account(Invalid::Expired)) => Recheck::Expired { is_account: true },
             Err(_) => Recheck::Invalid,
+        }
+    }
+
+    /// The template of the scoped signing key that has signed a user, if one has.
+    fn scope(&self, identity: &Identity) -> Option<&Rights> {
+        let mut keys = self.account(identity.account)?.jwt.claims.signing_keys.iter();
+        match keys.find(|key| Some(key.key()) == identity.issuer.as_deref())? {
+            SigningKey::Plain(_) => None,
+            SigningKey::Scoped { template, .. } => Some(template),
         }
     }
 

@@ -170,6 +170,11 @@ impl CloseReason {
         }
     }
 
+    /// Whether the peer's credentials were rejected.
+    pub const fn is_authentication_failure(self) -> bool {
+        matches!(self, Self::AuthenticationFailure | Self::ProxyRequired)
+    }
+
     /// The `-ERR` that precedes this close, where the reason alone decides it.
     ///
     /// `None` for protocol violations, where the parser's error selects the text, and for a wrong
@@ -177,7 +182,9 @@ impl CloseReason {
     pub const fn error(self) -> Option<ErrorText> {
         match self {
             Self::AuthenticationTimeout => Some(ErrorText::AuthenticationTimeout),
-            Self::AuthenticationFailure => Some(ErrorText::AuthorizationViolation),
+            Self::AuthenticationFailure | Self::ProxyRequired => {
+                Some(ErrorText::AuthorizationViolation)
+            }
             Self::StaleConnection => Some(ErrorText::StaleConnection),
             Self::BadClientProtocolVersion => Some(ErrorText::InvalidClientProtocol),
             Self::MaxConnectionsExceeded => Some(ErrorText::MaxConnectionsExceeded),
@@ -211,8 +218,7 @@ impl CloseReason {
             | Self::MinimumVersionRequired
             | Self::ClusterNamesIdentical
             | Self::Kicked
-            | Self::ProxyNotTrusted
-            | Self::ProxyRequired => None,
+            | Self::ProxyNotTrusted => None,
         }
     }
 }

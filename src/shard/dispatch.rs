@@ -373,7 +373,7 @@ impl Engine {
         conn::leaf::on_closing(self, slot);
         conn::gateway::on_closing(self, slot);
         self.set_peer(slot, None);
-        if end.reason == CloseReason::AuthenticationFailure {
+        if end.reason.is_authentication_failure() {
             self.counters.auth_errors += 1;
         }
         self.record_closed(slot, end.reason);

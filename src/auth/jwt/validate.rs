@@ -27,6 +27,10 @@ pub enum Invalid {
 }
 
 impl Invalid {
+    /// The user has `proxy_required`.
+    pub const PROXY_REQUIRED: Self =
+        Self::Claims("proxy connection required, and trusted proxies are not supported yet");
+
     /// The reason, for logs and API responses.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -193,7 +197,9 @@ impl Rights {
     /// # Errors
     /// The first such restriction.
     pub fn validate(&self) -> Result<(), Invalid> {
-        require(!self.proxy_required, "proxy_required is not supported yet")?;
+        if self.proxy_required {
+            return Err(Invalid::PROXY_REQUIRED);
+        }
         data_limit(self.data)
     }
 }

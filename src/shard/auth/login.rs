@@ -3,6 +3,7 @@
 
 use ring::{Time, Token};
 
+use crate::auth::jwt::Invalid;
 use crate::auth::{Authenticator, Credentials, HashJob, Identity, JwtRejection, Login, Verdict};
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot};
@@ -171,8 +172,13 @@ impl Engine {
             }
             Verdict::Untrusted(refusal) => {
                 self.counters.pinned_account_fails += u64::from(refusal == JwtRejection::NotPinned);
+                let reason = if refusal == JwtRejection::User(Invalid::PROXY_REQUIRED) {
+                    CloseReason::ProxyRequired
+                } else {
+                    CloseReason::AuthenticationFailure
+                };
                 self.log_debug(slot, refusal);
-                return Err(CloseReason::AuthenticationFailure.into());
+                return Err(reason.into());
             }
             Verdict::Hash(job) => {
                 client.show_claimed_user();

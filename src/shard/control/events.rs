@@ -152,7 +152,7 @@ impl Engine {
         let is_leaf = client.kind == conn::ConnectionKind::InboundLeaf
             && client.state.leaf().is_some_and(|leaf| leaf.has_joined);
         let (account, was_announced) = (client.account, client.is_counted || is_leaf);
-        let refused = reason == CloseReason::AuthenticationFailure && !client.is_open();
+        let refused = reason.is_authentication_failure() && !client.is_open();
         if refused && self.has_auth_error_interest() {
             self.push_client_event(slot, ClientChange::Refused, Some(reason));
         }

@@ -79,7 +79,7 @@ impl Engine {
             let account = self.options.accounts.label(client.account);
             let who = metadata.and_then(member).map_or_else(String::new, |who| format!(" - {who}"));
             self.log_error(slot, format_args!("{error} - Account:{account}{who}"));
-        } else if reason == CloseReason::AuthenticationFailure {
+        } else if reason.is_authentication_failure() {
             self.log_error(slot, format_args!("authentication error{}", Who(metadata)));
         } else if is_full
             || reason == CloseReason::BadClientProtocolVersion

@@ -14,6 +14,9 @@ use support::{Client, Listener};
 on_each_kind! {
     jwt_permissions_are_enforced
     a_role_without_limits_has_none
+    a_changed_role_disconnects_its_users
+    user_info_has_only_the_expiry_of_the_user
+    a_user_that_requires_a_proxy_is_rejected
     a_name_with_a_space_allows_nothing
     reload_revokes_users
     users_get_an_error_when_their_account_is_removed
@@ -503,4 +506,47 @@ fn accounts_are_pushed_to_a_running_server(kind: Kind) {
         packed.push(tool.read_until("\r\n"));
     }
     assert!(packed.contains(&format!("{account}|{newer}")) && packed.len() == 3, "{packed:?}");
+}
+
+fn a_changed_role_disconnects_its_users(kind: Kind) {
+    let (tree, none) = (Operator::new(), json!({}));
+    let config = |payload: u32, name: &str| {
+        let template = json!({"pub": {}, "sub": {}, "payload": payload});
+        let key = tree.scope.public_key();
+        let scope = json!({"kind": "user_scope", "key": key, "role": "r", "template": template});
+        let account = tree.account_jwt(&tree.account, name, &json!({ "signing_keys": [scope] }));
+        tree.config(&[(&tree.account, account)])
+    };
+    let server = Broker::with_config(kind, &config(5, "A"));
+    let (mut scoped, _) = login(&server, &tree.user_jwt(&tree.scope, &none, &none), &tree.user);
+    let (mut other, _) = login(&server, &tree.user_jwt(&tree.account, &none, &none), &tree.user);
+    server.reload(&config(5, "B"));
+    assert_eq!(without_info(&scoped.ping()), "");
+    server.reload(&config(50, "B"));
+    scoped.read_until_closed();
+    assert!(!other.ping().contains("<closed>"));
+}
+
+fn user_info_has_only_the_expiry_of_the_user(kind: Kind) {
+    let (tree, none) = (Operator::new(), json!({}));
+    let account = tree.account_until(&tree.account, "Acme", now() + 9000, &none);
+    let server = Broker::with_config(kind, &tree.config(&[(&tree.account, account)]));
+    for (standard, expires) in [(json!({}), false), (json!({"exp": now() + 900}), true)] {
+        let jwt = tree.user_jwt(&tree.account, &standard, &none);
+        let mut client = server.connect(Listener::Client).jwt_handshake(&jwt, &tree.user).unwrap();
+        let info = client.request("$SYS.REQ.USER.INFO", "").json();
+        assert_eq!(info["data"].get("expires").is_some(), expires, "{info}");
+    }
+}
+
+fn a_user_that_requires_a_proxy_is_rejected(kind: Kind) {
+    let (tree, none) = (Operator::new(), json!({}));
+    let config = tree.config(&[(&tree.account, tree.usual_account(&none))]);
+    let server = Broker::with_config(kind, &(config + "http: 127.0.0.1:-1"));
+    let jwt = tree.user_jwt(&tree.account, &none, &json!({"proxy_required": true}));
+    let refused = server.connect(Listener::Client).jwt_handshake(&jwt, &tree.user);
+    assert!(refused.err().unwrap().contains("Authorization Violation"));
+    support::eventually("the reason is reported", || {
+        server.monitor("/connz?state=closed").to_string().contains("Proxy Required")
+    });
 }
