@@ -312,11 +312,16 @@ impl Control {
 
     /// Completes a system query.
     fn on_query_message(self: &Rc<Self>, message: QueryMessage, logging: &Logging) -> Next {
+        let accounts = Arc::clone(&self.derived().accounts);
         let (query_id, response) = match message {
             QueryMessage::QueryResult(query_id, response) => (query_id, response),
             QueryMessage::Reload(query_id) => (query_id, QueryResult::Done(self.reload(logging))),
             QueryMessage::Claims(query_id, request) => (query_id, self.handle_claims(request)),
         };
+        if !Arc::ptr_eq(&accounts, &self.derived().accounts) {
+            self.complete_when_applied(query_id, response);
+            return Next::Wait;
+        }
         self.step_events(Some(events::Event::QueryResult { query_id, response }))
     }
 

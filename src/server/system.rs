@@ -177,6 +177,20 @@ impl Control {
         });
     }
 
+    /// Completes a query that has changed the accounts, once all shards enforce the change. The
+    /// requester may rely on a revocation as soon as it has the response.
+    pub(super) fn complete_when_applied(self: &Rc<Self>, query_id: u64, response: QueryResult) {
+        let Some(system) = &self.system else { return };
+        let (control, sender) = (Rc::clone(self), system.sender.clone());
+        tokio::task::spawn_local(async move {
+            // A shard executes its commands in order.
+            let applied = timeout(QUERY_TIMEOUT, control.reports(ReportRequest::default())).await;
+            let response = applied.map_or(QueryResult::Nothing, |_| response);
+            // The loop may have ended meanwhile.
+            let _ = sender.send(QueryMessage::QueryResult(query_id, response));
+        });
+    }
+
     async fn run_query(self: &Rc<Self>, query: Query) -> QueryResult {
         match query {
             Query::Statistics => {

@@ -550,3 +550,26 @@ fn a_user_that_requires_a_proxy_is_rejected(kind: Kind) {
         server.monitor("/connz?state=closed").to_string().contains("Proxy Required")
     });
 }
+
+#[test]
+fn a_push_is_in_effect_on_all_shards_when_it_is_acknowledged() {
+    let (tree, home, none) = (Operator::new(), tempfile::tempdir().unwrap(), json!({}));
+    let config = tree.with_directory(home.path(), "2m");
+    let server = Broker::with_config(Kind::Ringmesh { shards: 4 }, &config);
+    let mut tool = system_client(&tree, &server);
+    let mut push = |subject: &str| {
+        let rights = json!({"default_permissions": {"pub": {"deny": [subject]}}});
+        let jwt = tree.account_jwt(&tree.account, "Acme", &rights);
+        assert_eq!(tool.request("$SYS.REQ.CLAIMS.UPDATE", &jwt).json()["data"]["code"], 200);
+    };
+    push("first");
+    let jwt = tree.user_jwt(&tree.account, &none, &none);
+    let mut clients: Vec<_> = (0..4).map(|_| login(&server, &jwt, &tree.user).0).collect();
+    for round in 0..20 {
+        push(&format!("s{round}"));
+        for client in &mut clients {
+            let response = client.exchange(&format!("PUB s{round} 0\n"));
+            assert!(response.contains("Permissions Violation"), "round {round}: {response}");
+        }
+    }
+}
