@@ -9,6 +9,7 @@ use std::fmt;
 
 use super::accounts::SYSTEM_ACCOUNT_DEFAULT;
 use super::options::Options;
+use super::resolver::Resolver;
 use super::settings::Settings;
 use super::syntax::duration::show;
 use super::tls::{HandshakeFirst, TlsOptions};
@@ -251,7 +252,12 @@ impl Changes {
         let resolver = |options: &Options| {
             options.operator.as_ref().map(|it| it.resolver.to_string()).unwrap_or_default()
         };
-        require_unchanged("AccountResolver", resolver(old), resolver(new))?;
+        let has_url = |options: &Options| {
+            options.operator.as_ref().is_some_and(|it| matches!(it.resolver, Resolver::Url(_)))
+        };
+        if !(has_url(old) && has_url(new)) {
+            require_unchanged("AccountResolver", resolver(old), resolver(new))?;
+        }
         // The default name is displayed as empty.
         let system = |options: &Options| match options.system_account.as_str() {
             SYSTEM_ACCOUNT_DEFAULT => String::new(),

@@ -236,3 +236,16 @@ fn clustered_jetstream_loads_the_accounts_of_its_streams() {
         assert_eq!(broker.monitor("/jsz")["accounts"], 1);
     }
 }
+
+#[test]
+fn a_reload_changes_the_url_of_the_resolver() {
+    let tree = Operator::new();
+    let servers = [(); 2].map(|()| AccountServer::start(&tree, None));
+    servers[1].set(&tree.account, tree.account_jwt(&tree.account, "A", &json!({})));
+    let [old, new] =
+        servers.map(|it| config(&tree, &format!("resolver: URL(http://{}/accounts)", it.address)));
+    let broker = start(Kind::DEFAULT, &old);
+    assert!(login(&broker, &tree.account, &json!({})).is_err());
+    broker.reload(&new);
+    await_login(&broker, &tree.account);
+}
