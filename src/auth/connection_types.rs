@@ -38,12 +38,6 @@ impl ConnectionTypes {
         Self(self.0 | other.0)
     }
 
-    /// Whether the two sets have a type in common.
-    #[must_use]
-    pub const fn intersects(self, other: Self) -> bool {
-        self.0 & other.0 != 0
-    }
-
     /// Whether `other` is a subset.
     #[must_use]
     pub const fn allow(self, other: Self) -> bool {

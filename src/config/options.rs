@@ -239,7 +239,24 @@ impl Options {
     /// Whether some listener may map a certificate to this user.
     #[must_use]
     pub fn maps_certificates_to(&self, user: &User) -> bool {
-        self.mapped_connection_types().intersects(user.connection_types)
+        use ConnectionTypes as C;
+        let websocket = self.websocket.as_ref().and_then(|it| it.tls.as_ref());
+        let tunnels = websocket.is_some_and(|tls| tls.verify || tls.verify_and_map);
+        // Leaf nodes with users of their own are mapped to those.
+        let leafs = self.leafnodes.as_ref().is_some_and(|it| it.users.is_empty());
+        let mapped = self.mapped_connection_types();
+        [
+            (C::STANDARD, true),
+            (C::WEBSOCKET, true),
+            (C::MQTT, true),
+            (C::MQTT_WS, tunnels),
+            (C::LEAFNODE, leafs),
+            (C::LEAFNODE_WS, leafs && tunnels),
+        ]
+        .into_iter()
+        .any(|(kind, has_certificates)| {
+            has_certificates && mapped.allow(kind) && user.connection_types.allow(kind)
+        })
     }
 
     /// Whether anonymous clients join the global account: only the system account has users, and

@@ -457,3 +457,22 @@ fn tls_flags_match_the_config_options(kind: Kind) {
         assert!(text.contains(expected) && output.status.code() == Some(1), "{text}");
     }
 }
+
+#[test]
+fn a_user_needs_a_certificate_only_if_a_listener_can_map_one_to_it() {
+    let ca = support::tls::Authority::new();
+    let (mapping, plain) = (ca.block("verify_and_map: true"), "no_tls: true");
+    for (leaf_users, websocket, types, is_accepted) in [
+        ("", plain, "LEAFNODE", false),
+        ("authorization { users: [{user: leaf}] }", plain, "LEAFNODE", true),
+        ("", plain, "LEAFNODE_WS", true),
+        ("", &ca.block("verify: true"), "LEAFNODE_WS", false),
+    ] {
+        let broker = Broker::new(&format!(
+            "leafnodes {{ port: -1, {mapping} {leaf_users} }}\nwebsocket {{ port: -1, {websocket} }}
+             authorization {{ users: [{{user: ann, allowed_connection_types: [STANDARD, {types}]}}] }}"
+        ));
+        let login = broker.connect(Listener::Client).handshake(r#""user":"ann""#);
+        assert_eq!(login.is_ok(), is_accepted, "{leaf_users} {websocket} {types}");
+    }
+}
