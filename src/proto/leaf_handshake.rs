@@ -83,7 +83,7 @@ impl LeafConnect {
 }
 
 /// The INFO for leaf nodes, in nats-server's field order.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LeafInfo {
     /// The server's public nkey.
     pub server_id: String,
@@ -98,7 +98,7 @@ pub struct LeafInfo {
     pub port: u16,
     /// Whether messages may have headers.
     pub headers: bool,
-    /// Whether leaf nodes must authenticate.
+    /// Set in the INFO of a listener, because CONNECT is mandatory even without credentials.
     pub auth_required: bool,
     /// Whether TLS is required.
     #[serde(skip_serializing_if = "is_default")]
@@ -137,7 +137,7 @@ pub struct LeafInfo {
 }
 
 /// This server's version and capabilities.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LeafVersion {
     version: &'static str,
     proto: i64,
@@ -161,7 +161,7 @@ impl Default for LeafVersion {
 }
 
 /// The account and permissions of an authenticated leaf node.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LeafBinding {
     connect_info: bool,
     /// The bound account.

@@ -43,7 +43,7 @@ pub(super) fn rules(
         host,
         port,
         headers: info.headers,
-        auth_required: auth.required(),
+        auth_required: true,
         tls_required: tls.is_some(),
         tls_verify: leafnodes.tls.as_ref().is_some_and(|tls| tls.verify),
         max_payload: info.max_payload,

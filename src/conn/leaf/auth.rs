@@ -22,6 +22,9 @@ use super::permissions::{link_rules, set_jetstream_scope};
 use super::registry::LimitExceeded;
 use super::session::Leaf;
 
+/// The error for a cluster name that would break a control line.
+pub(super) const CLUSTER_NAME_HAS_SPACES: &str = "cluster name cannot contain spaces";
+
 /// Why an authenticated peer is not admitted.
 struct Rejection {
     reason: CloseReason,
@@ -114,7 +117,7 @@ fn validate_connect(ctx: &impl LeafContext, slot: ConnSlot) -> Result<(), Reject
     if connect.cluster.contains(|c: char| c.is_whitespace() || c.is_control()) {
         return Err(Rejection {
             reason: CloseReason::ProtocolViolation,
-            text: "cluster name cannot contain spaces",
+            text: CLUSTER_NAME_HAS_SPACES,
         });
     }
     if !connect.cluster.is_empty() && Name::parse(connect.cluster.as_bytes()).is_err() {

@@ -56,6 +56,9 @@ pub(crate) trait LeafContext: PeerContext {
     /// Sends a WebSocket upgrade request.
     fn request_upgrade(&mut self, slot: ConnSlot, handshake: &ClientHandshake, key: &Key);
 
+    /// Publishes the connect event of an outbound connection.
+    fn note_connected(&mut self, slot: ConnSlot);
+
     /// Starts the keepalive.
     fn schedule_first_ping(&mut self, token: Token, interval: Duration);
 }

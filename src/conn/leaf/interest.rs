@@ -111,7 +111,7 @@ pub(super) fn on_interest(
             && !std::mem::replace(&mut leaf.has_subscribed, true)
             && let Some(leaf) = ctx.sessions().get(slot).and_then(|it| it.state.leaf())
         {
-            ctx.leaf_registry().of(account).note_subscribed(&leaf.connect);
+            ctx.leaf_registry().of(account).note_subscribed(ctx.conn_id(slot), &leaf.connect);
         }
     }
     Ok(())

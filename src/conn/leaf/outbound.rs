@@ -17,7 +17,7 @@ use crate::auth::Identity;
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Name;
-use crate::conn::peer::{Dialect, lift_decompression_limit, new_outbound, start_tls};
+use crate::conn::peer::{Dialect, lift_decompression_limit, new_outbound, reject, start_tls};
 use crate::conn::{ConnectionKind, Disconnect, HandshakeProgress, Phase, Timer};
 use crate::proto::encode;
 use crate::proto::hub_handshake::{HubConnect, HubInfo};
@@ -29,6 +29,7 @@ use crate::routing::outbound::LeafLink;
 use crate::routing::router::UNNAMED;
 use crate::transport::Transport;
 
+use super::auth::CLUSTER_NAME_HAS_SPACES;
 use super::compression::negotiate_outbound;
 use super::context::LeafContext;
 use super::interest::register;
@@ -162,15 +163,21 @@ pub(super) fn on_hub_error(
     Ok(())
 }
 
-/// Advances the handshake on a hub's INFO. INFO from an inbound leaf node is ignored.
+/// Advances the handshake on a hub's INFO. INFO from an inbound leaf node is only validated.
 pub(super) fn on_hub_info(
     ctx: &mut impl LeafContext,
     slot: ConnSlot,
     json: &[u8],
 ) -> Result<(), Disconnect> {
     let has_tls = ctx.tls_session(slot).is_some();
+    let info = HubInfo::parse(json);
+    if info.as_ref().is_some_and(|info| info.cluster.contains(' '))
+        && !ctx.leafs().is_outbound(slot)
+    {
+        return Err(reject(ctx, slot, CloseReason::ProtocolViolation, CLUSTER_NAME_HAS_SPACES));
+    }
     let Some(link) = ctx.leafs_mut().hub_mut(slot) else { return Ok(()) };
-    let Some(mut info) = HubInfo::parse(json) else { return Err(protocol_violation()) };
+    let Some(mut info) = info else { return Err(protocol_violation()) };
     if ![&info.import, &info.export].into_iter().all(are_valid) {
         ctx.log_error(slot, "Invalid subject in the permissions of the hub's INFO");
         return Err(protocol_violation());
@@ -302,6 +309,7 @@ fn complete_handshake(
     lift_decompression_limit(ctx, slot);
     ctx.schedule_first_ping(ctx.links().token(slot), ctx.options().ping_interval);
     register(ctx, slot, account);
+    ctx.note_connected(slot);
     Ok(())
 }
 

@@ -30,6 +30,8 @@ struct LeafId {
     name: String,
     cluster: String,
     remote_account: String,
+    /// Peers without a name cannot be recognised, so each connection is a different one.
+    unnamed: Option<ConnId>,
 }
 
 #[derive(Debug)]
@@ -61,7 +63,7 @@ impl Connections {
         connect: &LeafConnect,
         max: Option<u32>,
     ) -> Result<Option<ConnId>, LimitExceeded> {
-        let id = LeafId::of(connect);
+        let id = LeafId::of(conn, connect);
         let others =
             self.inbound.len() + self.outbound.len() - usize::from(self.inbound.contains_key(&id));
         if max.is_some_and(|max| others >= max as usize) {
@@ -83,15 +85,15 @@ impl Connections {
     /// Removes a connection, unless a newer one has replaced it.
     pub(super) fn remove(&mut self, conn: ConnId, connect: &LeafConnect) {
         self.outbound.retain(|(other, _)| *other != conn);
-        let id = LeafId::of(connect);
+        let id = LeafId::of(conn, connect);
         if self.inbound.get(&id).is_some_and(|it| it.conn == conn) {
             self.inbound.remove(&id);
         }
     }
 
     /// Records the first subscription of an inbound leaf node.
-    pub(super) fn note_subscribed(&mut self, connect: &LeafConnect) {
-        if let Some(inbound) = self.inbound.get_mut(&LeafId::of(connect)) {
+    pub(super) fn note_subscribed(&mut self, conn: ConnId, connect: &LeafConnect) {
+        if let Some(inbound) = self.inbound.get_mut(&LeafId::of(conn, connect)) {
             inbound.has_subscribed = true;
         }
     }
@@ -106,11 +108,12 @@ impl Connections {
 }
 
 impl LeafId {
-    fn of(connect: &LeafConnect) -> Self {
+    fn of(conn: ConnId, connect: &LeafConnect) -> Self {
         Self {
             name: connect.name.clone(),
             cluster: connect.cluster.clone(),
             remote_account: connect.remote_account.clone(),
+            unnamed: connect.name.is_empty().then_some(conn),
         }
     }
 }

@@ -49,6 +49,11 @@ impl LeafContext for Engine {
     }
 
     #[inline]
+    fn note_connected(&mut self, slot: ConnSlot) {
+        self.note_leaf_connected(slot);
+    }
+
+    #[inline]
     fn count_connection(&mut self) {
         self.shared.clients.fetch_add(1, Ordering::Relaxed);
         self.counters.total_connections += 1;

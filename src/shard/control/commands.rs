@@ -71,12 +71,12 @@ impl Engine {
             self.recheck_clients(&before);
         }
         if announce {
-            self.announce_info();
+            self.announce_info(&before);
         }
     }
 
     /// Sends the updated INFO to leaf nodes, gateways and clients that support asynchronous INFO.
-    fn announce_info(&mut self) {
+    fn announce_info(&mut self, before: &EngineOptions) {
         let is_listening = |client: &Session| {
             client.options.async_info && client.handshake == HandshakeProgress::Complete
         };
@@ -88,7 +88,10 @@ impl Engine {
         for slot in listening {
             self.send_info(slot);
         }
-        conn::leaf::resend_info(self);
+        let [now, before] = [&*self.options, before].map(|it| Some(&it.leafnodes.as_ref()?.info));
+        if now != before {
+            conn::leaf::resend_info(self);
+        }
         conn::gateway::resend_info(self);
     }
 }

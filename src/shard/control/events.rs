@@ -122,7 +122,7 @@ impl Engine {
         true
     }
 
-    /// Queues the connect event of an inbound leaf node, unless it was rejected.
+    /// Queues the connect event of a leaf node connection, unless it was rejected.
     pub(crate) fn note_leaf_connected(&mut self, slot: ConnSlot) {
         let Some(account) = self.sessions.get(slot).map(|leaf| leaf.account) else { return };
         self.note_account(account);
@@ -149,8 +149,7 @@ impl Engine {
     /// Queues the events of a closing connection.
     pub(crate) fn note_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
         let Some(client) = self.sessions.get(slot) else { return };
-        let is_leaf = client.kind == conn::ConnectionKind::InboundLeaf
-            && client.state.leaf().is_some_and(|leaf| leaf.has_joined);
+        let is_leaf = client.state.leaf().is_some_and(|leaf| leaf.has_joined);
         let (account, was_announced) = (client.account, client.is_counted || is_leaf);
         let refused = reason.is_authentication_failure() && !client.is_open();
         if refused && self.has_auth_error_interest() {

@@ -4,6 +4,7 @@ mod clusters;
 mod combinations;
 mod compression;
 mod domains;
+mod handshake;
 mod hubs;
 mod limits;
 mod multiple_remotes;

@@ -1,0 +1,46 @@
+//! The leaf node handshake, and what servers report about it.
+
+use support::{Broker, Kind, Listener, eventually, on_each_kind};
+
+on_each_kind! {
+    unnamed_leaf_nodes_do_not_replace_each_other
+    a_later_info_with_an_invalid_cluster_name_is_rejected
+    a_leaf_node_publishes_events_of_its_hub_connection
+}
+
+const HUB: &str = "http: 127.0.0.1:-1\nleafnodes { listen: 127.0.0.1:-1 }";
+
+fn unnamed_leaf_nodes_do_not_replace_each_other(kind: Kind) {
+    let hub = Broker::with_config(kind, HUB);
+    assert_eq!(hub.connect(Listener::Leaf).info["auth_required"], true);
+    let _leafs = [hub.leaf(""), hub.leaf("")];
+    eventually("both are connected", || hub.monitor("/varz")["leafnodes"] == 2);
+}
+
+fn a_later_info_with_an_invalid_cluster_name_is_rejected(kind: Kind) {
+    let hub = Broker::with_config(kind, HUB);
+    let mut leaf = hub.leaf("");
+    leaf.send_lines("INFO {}\nINFO {\"cluster\":\"a b\"}");
+    leaf.await_text("cluster name cannot contain spaces");
+}
+
+fn a_leaf_node_publishes_events_of_its_hub_connection(kind: Kind) {
+    let port = support::ports::Port::reserve();
+    let address = port.address();
+    let leaf = Broker::with_config(
+        kind,
+        &format!(
+            "accounts {{ SYS {{ users: [{{user: sys, password: sys}}] }}, APP {{}} }}
+             system_account: SYS
+             leafnodes {{ reconnect: \"50ms\", remotes: [{{url: \"nats://{address}\", account: APP}}] }}"
+        ),
+    );
+    let mut system = leaf.login("sys", "sys");
+    let [connects, disconnects] =
+        ["CONNECT", "DISCONNECT"].map(|it| system.subscribe(&format!("$SYS.ACCOUNT.APP.{it}")));
+    system.flush();
+    let mut hub = Broker::with_config(kind, &format!("leafnodes {{ listen: {address} }}"));
+    assert_eq!(system.message_of(connects).json()["client"]["kind"], "Leafnode");
+    hub.stop();
+    assert_eq!(system.message_of(disconnects).json()["client"]["kind"], "Leafnode");
+}
