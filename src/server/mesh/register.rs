@@ -332,10 +332,7 @@ impl Mesh {
     }
 
     fn apply_client_urls(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
-        if self.options.no_advertise {
-            return;
-        }
-        let urls = ClientUrls::of(info);
+        let urls = ClientUrls::of(info).advertised(self.options.no_advertise);
         if self.urls.add(&urls) {
             step.out.push(Action::ClientUrls(self.urls.list()));
         }

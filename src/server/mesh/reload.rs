@@ -147,8 +147,9 @@ impl Mesh {
             for remote in self.remotes.values_mut() {
                 let had = std::mem::take(&mut remote.client_urls);
                 self.urls.remove(&had);
-                if !self.options.no_advertise && !remote.is_lame_duck {
-                    remote.client_urls = super::ClientUrls::of(&remote.info);
+                if !remote.is_lame_duck {
+                    remote.client_urls =
+                        super::ClientUrls::of(&remote.info).advertised(self.options.no_advertise);
                     self.urls.add(&remote.client_urls);
                 }
             }

@@ -166,8 +166,7 @@ impl Mesh {
     pub(super) fn own_info(&self) -> RouteInfo {
         let options = &self.options;
         let (host, port) = options.advertised();
-        let urls = Some(options.client_urls.clone()).filter(|_| !options.no_advertise);
-        let urls = urls.unwrap_or_default();
+        let urls = options.client_urls.clone().advertised(options.no_advertise);
         let ip = match &options.advertise {
             Some((host, port)) => Endpoint::new(host, *port).url(),
             None => String::new(),

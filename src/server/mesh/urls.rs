@@ -18,6 +18,12 @@ pub struct ClientUrls {
 }
 
 impl ClientUrls {
+    /// Applies `cluster.no_advertise`, which hides servers from clients, but not from leaf nodes
+    /// and gateways.
+    pub(super) fn advertised(self, no_advertise: bool) -> Self {
+        if no_advertise { Self { plain: Vec::new(), websocket: Vec::new(), ..self } } else { self }
+    }
+
     /// Extracts the valid URLs from a peer's INFO.
     pub(super) fn of(info: &RouteInfo) -> Self {
         Self {

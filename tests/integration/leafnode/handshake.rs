@@ -44,3 +44,18 @@ fn a_leaf_node_publishes_events_of_its_hub_connection(kind: Kind) {
     hub.stop();
     assert_eq!(system.message_of(disconnects).json()["client"]["kind"], "Leafnode");
 }
+
+#[test]
+fn cluster_no_advertise_does_not_hide_servers_from_leaf_nodes() {
+    let first = Broker::new(&format!(
+        "{HUB}\ncluster {{ name: C, listen: 127.0.0.1:-1, no_advertise: true }}"
+    ));
+    let route = first.monitor("/varz")["cluster"]["cluster_port"].take();
+    let _second = Broker::new(&format!(
+        "{HUB}\ncluster {{ name: C, listen: 127.0.0.1:-1, no_advertise: true, routes: [\"nats://127.0.0.1:{route}\"] }}"
+    ));
+    eventually("both listeners are advertised", || {
+        let urls = first.connect(Listener::Leaf).info["leafnode_urls"].take();
+        urls.as_array().is_some_and(|urls| urls.len() == 2)
+    });
+}
