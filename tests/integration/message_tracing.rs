@@ -10,6 +10,7 @@ on_each_kind! {
     each_stage_records_a_trace_event
     trace_only_messages_are_not_delivered
     streams_record_trace_events
+    each_import_of_a_chain_reports_its_own_subject
     traceparent_enables_tracing
     traces_cross_leaf_nodes_routes_and_gateways
 }
@@ -338,4 +339,25 @@ fn check_multi_hop_traces(inner: Kind, outer: Kind) {
         }
         at_leaf.take_all();
     }
+}
+
+fn each_import_of_a_chain_reports_its_own_subject(kind: Kind) {
+    let config = "no_auth_user: a
+        accounts {
+          A { users: [{user: a}], imports: [{service: {account: B, subject: two}, to: one}] }
+          B {
+            exports: [{service: two, allow_trace: true}]
+            imports: [{service: {account: C, subject: three}, to: two}]
+          }
+          C { exports: [{service: three, allow_trace: true}] }
+        }";
+    let broker = Broker::with_config(kind, config);
+    let mut client = broker.client();
+    let traces = client.subscribe("traces");
+    client.publish_with_headers("one", &["Nats-Trace-Dest: traces"], "");
+    let trace = client.message_of(traces).json();
+    let imports = trace["events"].as_array().unwrap().iter().filter(|it| it["type"] == "si");
+    let mut steps: Vec<_> = imports.map(|it| [&it["from"], &it["to"]].map(Value::as_str)).collect();
+    steps.sort_unstable();
+    assert_eq!(steps, [["one", "two"], ["two", "three"]].map(|it| it.map(Some)));
 }

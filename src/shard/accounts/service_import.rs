@@ -27,6 +27,8 @@ struct Request<'a> {
     /// The requester; `None` for an advisory.
     slot: Option<ConnSlot>,
     message: &'a Message<'a>,
+    /// Its subject in the importing account, which earlier imports of a chain may have changed.
+    subject: &'a Subject,
     /// The client has enabled `no_responders`.
     wants_responders: bool,
     /// The trace, unless an earlier import in the chain does not allow tracing.
@@ -51,7 +53,7 @@ impl Engine {
         let subject = self.subject_for_imports(message);
         let mut next = vec![(message.account, subject, message.traced)];
         while let Some((account, subject, traced)) = next.pop() {
-            let request = Request { slot, message, wants_responders, traced };
+            let request = Request { slot, message, subject: &subject, wants_responders, traced };
             for service in &accounts.get(account).services {
                 if used.iter().any(|other| Arc::ptr_eq(other, service)) {
                     continue;
@@ -159,8 +161,8 @@ impl Engine {
         exporter: AccountId,
         subject: &Subject,
     ) -> Delivery {
-        let Request { slot, message, wants_responders, traced } = *request;
-        self.record_trace_step(traced, |it| it.service_event(exporter, message.subject, subject));
+        let Request { slot, message, subject: from, wants_responders, traced } = *request;
+        self.record_trace_step(traced, |it| it.service_event(exporter, from, subject));
         let traced = traced.filter(|_| service.allow_trace);
         if traced.is_none() && message.traced.is_some_and(|it| it.is_trace_only) {
             return Delivery::default();
