@@ -9,6 +9,7 @@
 //! side is therefore shut down first, and input is discarded until EOF or the linger timeout.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use ring::{Direction, Op};
 
@@ -22,6 +23,9 @@ use crate::shard::handshake::websocket;
 use crate::shard::scheduling::timers::LINGER;
 use crate::shard::subscriptions::teardown::EndedSession;
 use crate::shard::telemetry::incidents::Recipient;
+
+/// A stale peer has no input in flight and will not send EOF, so only the `-ERR` needs time.
+const STALE_LINGER: Duration = Duration::from_millis(10);
 
 impl Engine {
     /// Closes a connection: stops its deliveries and sends the `-ERR`, if there is one.
@@ -65,7 +69,9 @@ impl Engine {
             }
             self.abort(slot);
         } else {
-            self.timers.schedule(self.now + LINGER, token, Timer::Linger);
+            let is_stale = end.reason == CloseReason::StaleConnection;
+            let linger = if is_stale { STALE_LINGER } else { LINGER };
+            self.timers.schedule(self.now + linger, token, Timer::Linger);
             self.links.touch(slot);
             if end.reason != CloseReason::ClientClosed {
                 // Keep reading, because unread input would reset the connection.
