@@ -476,3 +476,12 @@ fn a_user_needs_a_certificate_only_if_a_listener_can_map_one_to_it() {
         assert_eq!(login.is_ok(), is_accepted, "{leaf_users} {websocket} {types}");
     }
 }
+
+#[test]
+fn plaintext_on_a_secure_websocket_listener_gets_status_400() {
+    let ca = support::tls::Authority::new();
+    let broker = Broker::new(&format!("websocket {{ port: -1, {} }}", ca.block("")));
+    let mut client = support::Client::new(broker.dial(Listener::WebSocket));
+    client.send("GET / HTTP/1.1\r\n\r\n");
+    assert_eq!(client.line().unwrap().trim_end(), "HTTP/1.0 400 Bad Request");
+}

@@ -35,6 +35,9 @@ use crate::transport::{Progress, Transport};
 const DECODE_CAPACITY: usize = 1 << 20;
 /// The first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 0x16;
+/// The response to plaintext on a WebSocket listener with TLS.
+const HTTPS_REQUIRED: &[u8] =
+    b"HTTP/1.0 400 Bad Request\r\n\r\nThis port requires TLS: use a wss:// URL.\n";
 /// The window of the handshake rate limit, and the interval of its warning.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
@@ -283,12 +286,19 @@ impl Engine {
             self.continue_plaintext(token);
             return self.received(token, bytes);
         };
-        let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
+        let Some(entry) = self.handshakes.entries.get(&slot) else { return };
         let is_plain = bytes.first() != Some(&HANDSHAKE_RECORD);
         if is_plain && options.is_optional && entry.has_sent_info {
             self.continue_plaintext(token);
             return self.received(token, bytes);
         }
+        if is_plain
+            && self.sessions.get(slot).is_some_and(|it| it.kind == ConnectionKind::WebSocket)
+        {
+            self.send_static(slot, HTTPS_REQUIRED);
+            return self.fail_handshake(slot, &TlsError::NotTls);
+        }
+        let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
         match Tls::accept(&options.acceptor) {
             Ok(tls) => {
                 entry.stage = Stage::InProgress { tls: None, waiting: Vec::new() };
