@@ -41,6 +41,8 @@ pub struct GatewayOptions {
     pub rejects_unknown: bool,
     /// `gateways`: the clusters to dial.
     pub remotes: Vec<GatewayRemote>,
+    /// The URLs that `gateways` lists for the local cluster. Only monitoring uses them.
+    pub own_urls: Vec<RouteUrl>,
 }
 
 /// A user and a password.
@@ -260,6 +262,8 @@ impl GatewaySettings {
         };
         check_mapped_user("gateway", self.tls.as_ref(), self.login.is_some())?;
         let mut remotes: Vec<GatewayRemote> = Vec::with_capacity(self.remotes.len());
+        let own = self.remotes.iter().rfind(|remote| remote.name == self.name);
+        let own_urls = own.map(|remote| remote.urls.clone()).unwrap_or_default();
         // Skip the local cluster, so that all clusters can share one list.
         for remote in self.remotes.into_iter().filter(|remote| remote.name != self.name) {
             match remotes.iter_mut().find(|known| known.name == remote.name) {
@@ -281,6 +285,7 @@ impl GatewaySettings {
             connect_backoff: self.connect_backoff,
             rejects_unknown: self.rejects_unknown,
             remotes,
+            own_urls,
         }))
     }
 }

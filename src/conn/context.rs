@@ -16,7 +16,8 @@ use std::fmt;
 use ring::{Time, Token};
 
 use crate::base::close::ErrorText;
-use crate::base::ids::{ConnId, ConnSlot, ShardId, ShardSet, SubscriptionId};
+use crate::base::ids::{AccountId, ConnId, ConnSlot, ShardId, ShardSet, SubscriptionId};
+use crate::base::report::AccountReport;
 use crate::base::stats::Counters;
 use crate::proto::client::PublishLimits;
 use crate::proto::connect::Connect;
@@ -98,6 +99,9 @@ pub(crate) trait Context {
 
     /// Counts inbound messages and the bytes of their headers and payloads.
     fn count_in(&mut self, slot: ConnSlot, messages: u64, bytes: u64);
+
+    /// The statistics of an account on this shard.
+    fn account_stats_mut(&mut self, account: AccountId) -> &mut AccountReport;
 
     /// Waits for the rest of a payload of `len` bytes, CRLF included, of which `rest` has arrived.
     /// Returns the bytes consumed: all if the payload gets its own buffer, otherwise 0.

@@ -225,6 +225,14 @@ impl Control {
             ..derived::monitoring(&loaded, &self.identity, &derived, before.shards)
         };
         *self.details.borrow_mut() = Arc::new(details);
+        self.refresh_gateway_urls();
+    }
+
+    /// Updates the URLs of remote gateways in the server details.
+    pub(super) fn refresh_gateway_urls(&self) {
+        if let Some(settings) = &mut Arc::make_mut(&mut self.details.borrow_mut()).gateway {
+            self.gateways.report_urls(settings);
+        }
     }
 
     /// Records the bound monitoring port.

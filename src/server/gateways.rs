@@ -112,6 +112,15 @@ impl Gateways {
         known.iter().map(|(name, known)| (name.clone(), urls(known))).collect()
     }
 
+    /// Adds the discovered URLs of the configured clusters to their settings.
+    pub(super) fn report_urls(&self, settings: &mut GatewaySettings) {
+        for (name, urls) in &mut settings.remotes {
+            if let Some(known) = self.known.borrow().get(name) {
+                *urls = known.urls().map(RouteUrl::address).collect();
+            }
+        }
+    }
+
     /// All URLs of a cluster.
     fn urls_of(&self, name: &str) -> Vec<RouteUrl> {
         self.known.borrow().get(name).into_iter().flat_map(Remote::urls).cloned().collect()
@@ -259,6 +268,7 @@ impl Control {
             self.add_gateway(name.to_owned(), Vec::new(), discovered);
         }
         if changed != Some(false) {
+            self.refresh_gateway_urls();
             self.gossip_gateways();
         }
     }
@@ -446,10 +456,9 @@ pub(super) fn settings(gateway: &GatewayOptions, derived: &DerivedOptions) -> Ga
             .unwrap_or_default(),
         connect_retries: gateway.connect_retries,
         rejects_unknown: gateway.rejects_unknown,
-        remotes: gateway
-            .remotes
-            .iter()
-            .map(|it| (it.name.clone(), it.urls.iter().map(RouteUrl::address).collect()))
+        remotes: (gateway.remotes.iter().map(|it| (&it.name, &it.urls)))
+            .chain((!gateway.own_urls.is_empty()).then_some((&gateway.name, &gateway.own_urls)))
+            .map(|(name, urls)| (name.clone(), urls.iter().map(RouteUrl::address).collect()))
             .collect(),
         tls_cert_not_after: derived.tls.gateways.as_ref().and_then(|(tls, _)| tls.not_after),
     }

@@ -455,3 +455,26 @@ fn an_account_that_imports_its_own_service_gets_other_requests_once() {
     worker.flush();
     assert_eq!(worker.take_all().len(), 1);
 }
+
+#[test]
+fn subsz_lists_the_subscriptions_of_imports() {
+    let broker = Broker::new(
+        "http: 127.0.0.1:-1
+         no_auth_user: b
+         accounts {
+           A { exports: [{stream: news}, {service: time}] }
+           B {
+             users: [{user: b}]
+             imports: [{stream: {account: A, subject: news}, prefix: a}, {service: {account: A, subject: time}}]
+           }
+         }",
+    );
+    let mut client = broker.client();
+    client.subscribe("a.news");
+    client.flush();
+    for query in ["acc=A&test=news", "acc=B&test=time"] {
+        assert_eq!(broker.monitor(&format!("/subsz?subs=1&{query}"))["total"], 1, "{query}");
+    }
+    let connections = broker.monitor("/connz?subs=1");
+    assert_eq!(connections["connections"][0]["subscriptions_list"], serde_json::json!(["a.news"]));
+}

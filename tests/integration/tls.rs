@@ -13,7 +13,7 @@ use rcgen::{CertificateParams, SanType, date_time_ymd};
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use support::tls::{Authority, TlsStream, secure};
-use support::{Broker, Kind, TIMEOUT, http, on_each_kind};
+use support::{Broker, Kind, Listener, TIMEOUT, http, on_each_kind};
 
 on_each_kind! {
     only_the_first_info_is_plaintext
@@ -460,13 +460,13 @@ fn tls_flags_match_the_config_options(kind: Kind) {
 
 #[test]
 fn a_user_needs_a_certificate_only_if_a_listener_can_map_one_to_it() {
-    let ca = support::tls::Authority::new();
+    let ca = Authority::new();
     let (mapping, plain) = (ca.block("verify_and_map: true"), "no_tls: true");
     for (leaf_users, websocket, types, is_accepted) in [
         ("", plain, "LEAFNODE", false),
         ("authorization { users: [{user: leaf}] }", plain, "LEAFNODE", true),
         ("", plain, "LEAFNODE_WS", true),
-        ("", &ca.block("verify: true"), "LEAFNODE_WS", false),
+        ("", &*ca.block("verify: true"), "LEAFNODE_WS", false),
     ] {
         let broker = Broker::new(&format!(
             "leafnodes {{ port: -1, {mapping} {leaf_users} }}\nwebsocket {{ port: -1, {websocket} }}
@@ -479,7 +479,7 @@ fn a_user_needs_a_certificate_only_if_a_listener_can_map_one_to_it() {
 
 #[test]
 fn plaintext_on_a_secure_websocket_listener_gets_status_400() {
-    let ca = support::tls::Authority::new();
+    let ca = Authority::new();
     let broker = Broker::new(&format!("websocket {{ port: -1, {} }}", ca.block("")));
     let mut client = support::Client::new(broker.dial(Listener::WebSocket));
     client.send("GET / HTTP/1.1\r\n\r\n");

@@ -321,6 +321,9 @@ fn check_accounts(report: &ShardReport) {
         out_msgs: clients(|client| client.out_msgs),
         out_bytes: clients(|client| client.out_bytes),
         slow_consumers: report.counters.slow_consumers_clients,
+        from_routes: sum.from_routes,
+        from_gateways: sum.from_gateways,
+        from_leafs: sum.from_leafs,
         ..AccountReport::default()
     };
     assert_eq!(sum, all, "accounts and clients count differently");

@@ -185,11 +185,19 @@ pub fn is_public_key(text: &str, prefixes: &[char]) -> bool {
     text.starts_with(prefixes) && KeyPair::from_public_key(text).is_ok()
 }
 
-/// All claims of a verified token, as they were issued.
+/// All claims of a verified token. The type and tags of version 1 move to where version 2 has them.
 #[must_use]
 pub fn raw_claims(text: &str) -> Option<Value> {
     let body = undecorated(text).split('.').nth(1)?;
-    serde_json::from_slice(&BASE64URL_NOPAD.decode(body.as_bytes()).ok()?).ok()
+    let mut claims: Map<String, Value> =
+        serde_json::from_slice(&BASE64URL_NOPAD.decode(body.as_bytes()).ok()?).ok()?;
+    if claims.contains_key("type") {
+        let moved = ["type", "tags"].map(|key| Some((key.to_owned(), claims.remove(key)?)));
+        let nats = claims.entry("nats").or_insert_with(|| Map::new().into()).as_object_mut()?;
+        nats.extend(moved.into_iter().flatten());
+        nats.insert("version".to_owned(), 1.into());
+    }
+    Some(claims.into())
 }
 
 /// Encodes these claims as a JWT, signed with their issuer's key.

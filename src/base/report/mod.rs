@@ -166,6 +166,30 @@ pub struct AccountReport {
     pub replicated_bytes: u64,
     /// Connections closed as slow consumers.
     pub slow_consumers: u64,
+    /// What routes have sent in this account. It is not part of `in_msgs` and `in_bytes`.
+    pub from_routes: Received,
+    /// What gateways have sent in this account. It is not part of them either.
+    pub from_gateways: Received,
+    /// The part of `in_msgs` and `in_bytes` that leaf node connections have sent.
+    pub from_leafs: Received,
+}
+
+/// Inbound traffic from other servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Received {
+    /// Messages.
+    pub msgs: u64,
+    /// Their header and payload bytes.
+    pub bytes: u64,
+}
+
+impl Received {
+    /// Counts messages.
+    #[inline]
+    pub const fn count(&mut self, msgs: u64, bytes: u64) {
+        self.msgs += msgs;
+        self.bytes += bytes;
+    }
 }
 
 impl AccountReport {
@@ -221,6 +245,9 @@ impl AccountReport {
         self.replicated_msgs += other.replicated_msgs;
         self.replicated_bytes += other.replicated_bytes;
         self.slow_consumers += other.slow_consumers;
+        self.from_routes.count(other.from_routes.msgs, other.from_routes.bytes);
+        self.from_gateways.count(other.from_gateways.msgs, other.from_gateways.bytes);
+        self.from_leafs.count(other.from_leafs.msgs, other.from_leafs.bytes);
     }
 }
 
@@ -672,4 +699,6 @@ pub struct SubscriptionReport {
     pub max: u64,
     /// The id of the client that it belongs to.
     pub cid: u64,
+    /// It stands for a subscription of that client in an account that imports a stream.
+    pub is_shadow: bool,
 }

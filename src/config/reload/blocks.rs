@@ -131,7 +131,7 @@ fn gateway(old: &GatewayOptions, new: &GatewayOptions) -> Option<&'static str> {
             connect_retries: "connect_retries",
             connect_backoff: "connect_backoff",
             rejects_unknown: "reject_unknown_cluster",
-            ..[tls, remotes]
+            ..[tls, remotes, own_urls]
         }
     )
     .or_else(|| switched(old.tls.as_ref(), new.tls.as_ref()))

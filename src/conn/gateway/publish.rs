@@ -14,6 +14,7 @@ pub(crate) fn on_message(ctx: &mut impl GatewayContext, slot: ConnSlot, frame: &
     // An unknown account has no local clients.
     let account = routed.account.and_then(|name| ctx.options().accounts.find(name));
     let Some(account) = account else { return };
+    ctx.account_stats_mut(account).from_gateways.count(1, routed.size.into());
     let origin = Origin::Gateway { groups: routed.queues.raw() };
     let Some(message) = frame.message(account, origin, Policy::GATEWAY) else { return };
     if !crosses_gateway(ctx.links(), slot, account, message.subject) {
@@ -22,7 +23,7 @@ pub(crate) fn on_message(ctx: &mut impl GatewayContext, slot: ConnSlot, frame: &
     ctx.ingest(slot, Policy::GATEWAY, &message);
 }
 
-/// Counts an inbound gateway message, which is not attributed to any account.
+/// Counts an inbound gateway message, whose account may be unknown.
 fn count_inbound(ctx: &mut impl GatewayContext, slot: ConnSlot, bytes: u64) {
     let parts = ctx.parts();
     parts.counters.in_msgs += 1;

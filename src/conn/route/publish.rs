@@ -23,6 +23,7 @@ pub(crate) fn on_message(ctx: &mut impl RouteContext, slot: ConnSlot, frame: &Fr
         return;
     }
     let Some(account) = account_of(ctx, slot, routed.account) else { return };
+    ctx.account_stats_mut(account).from_routes.count(1, routed.size.into());
     let groups = routed.queues.raw();
     let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
     let origin = Origin::Route { groups, is_redirected: routed.queues_only, leaf_cluster };

@@ -2,6 +2,7 @@
 
 use crate::base::ids::ConnSlot;
 use crate::base::report::{RouteReport, SubscriptionReport, WireCounts};
+use crate::base::subject::Name;
 use crate::routing::router::RouteLane;
 use crate::routing::sublist::{Owner, Subscription};
 use crate::transport::{Level, Mode};
@@ -26,10 +27,13 @@ pub(crate) fn subscription_report(
     id: usize,
 ) -> Option<SubscriptionReport> {
     let subscription = ctx.router().subscriptions.get(id)?;
-    let Owner::Route(slot) = subscription.owner else { return None };
+    let (Owner::Route(slot) | Owner::RouteLeafs(slot, _)) = subscription.owner else { return None };
     let route = ctx.sessions().route(slot)?;
     let report = ctx.subscription_report(subscription, route.rid);
-    Some(SubscriptionReport { sid: route_sid(route, subscription, &report.account), ..report })
+    let origin =
+        subscription.owner.leaf_cluster().and_then(|it| ctx.router().origins.cluster_name(it));
+    let sid = route_sid(route, subscription, &report.account, origin.as_deref());
+    Some(SubscriptionReport { sid, ..report })
 }
 
 fn route_report(ctx: &impl RouteContext, slot: ConnSlot) -> Option<RouteReport> {
@@ -79,13 +83,23 @@ fn route_report(ctx: &impl RouteContext, slot: ConnSlot) -> Option<RouteReport> 
     })
 }
 
-/// The sid that nats-server reports for a route subscription.
-fn route_sid(route: &Route, subscription: &Subscription, account: &str) -> String {
+/// The sid that nats-server reports for a route subscription. That of a leaf node has an `origin`.
+fn route_sid(
+    route: &Route,
+    subscription: &Subscription,
+    account: &str,
+    origin: Option<&Name>,
+) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let mut sid = "R".to_owned();
+    let mut sid = if origin.is_some() { "L" } else { "R" }.to_owned();
     let account = route.names_accounts().then(|| account.to_owned());
     let queue = subscription.queue.as_deref().map(|queue| text(queue));
-    for part in account.into_iter().chain([text(&subscription.subject)]).chain(queue) {
+    for part in account
+        .into_iter()
+        .chain([text(&subscription.subject)])
+        .chain(queue)
+        .chain(origin.map(|it| text(it)))
+    {
         sid.push(' ');
         sid.push_str(&part);
     }

@@ -19,7 +19,8 @@ pub struct AccountStats {
     pub(super) slow_consumers: u64,
 }
 
-/// Total traffic. Of the breakdowns, only the replication of streams is tracked, under `routes`.
+/// Total traffic. Of the outbound breakdowns, only the replication of streams is tracked, under
+/// `routes`.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct ByKind {
     #[serde(flatten)]
@@ -43,7 +44,10 @@ impl AccountStats {
     #[must_use]
     pub fn new(accounts: &Accounts, report: &AccountReport) -> Self {
         let kinds = |msgs, bytes| ByKind { all: Traffic { msgs, bytes }, ..ByKind::default() };
-        let routes = Traffic { msgs: report.replicated_msgs, bytes: report.replicated_bytes };
+        let replicated = Traffic { msgs: report.replicated_msgs, bytes: report.replicated_bytes };
+        let [routes, gateways, leafs] =
+            [report.from_routes, report.from_gateways, report.from_leafs]
+                .map(|it| Traffic { msgs: it.msgs, bytes: it.bytes });
         Self {
             acc: accounts.name(report.account).to_owned(),
             name: accounts.title(report.account).to_owned(),
@@ -52,10 +56,18 @@ impl AccountStats {
             total_conns: report.clients + report.leafs,
             num_subscriptions: report.subscriptions,
             sent: ByKind {
-                routes,
-                ..kinds(report.out_msgs + routes.msgs, report.out_bytes + routes.bytes)
+                routes: replicated,
+                ..kinds(report.out_msgs + replicated.msgs, report.out_bytes + replicated.bytes)
             },
-            received: kinds(report.in_msgs, report.in_bytes),
+            received: ByKind {
+                gateways,
+                routes,
+                leafs,
+                ..kinds(
+                    report.in_msgs + routes.msgs + gateways.msgs,
+                    report.in_bytes + routes.bytes + gateways.bytes,
+                )
+            },
             slow_consumers: report.slow_consumers,
         }
     }

@@ -25,8 +25,21 @@ pub(super) async fn closed(source: &impl Source, mut visit: impl FnMut(Connectio
     .await;
 }
 
-/// Calls `visit` for every subscription.
+/// Calls `visit` for every subscription that a connection has made.
 pub(super) async fn subscriptions(source: &impl Source, mut visit: impl FnMut(SubscriptionReport)) {
+    subscriptions_and_shadows(source, |report| {
+        if !report.is_shadow {
+            visit(report);
+        }
+    })
+    .await;
+}
+
+/// Calls `visit` for every subscription, and for its shadows in exporting accounts.
+pub(super) async fn subscriptions_and_shadows(
+    source: &impl Source,
+    mut visit: impl FnMut(SubscriptionReport),
+) {
     let request = |slots| ReportRequest { subscriptions: Some(slots), ..ReportRequest::default() };
     scan(source, request, |report| {
         report.subscriptions.into_iter().for_each(&mut visit);

@@ -81,7 +81,7 @@ impl Params {
     /// Returns the number of matching subscriptions and the requested page.
     async fn gather(&self, source: &impl Source) -> (usize, Vec<SubscriptionDetail>) {
         let (mut total, mut page) = (0, Vec::new());
-        gather::subscriptions(source, |subscription| {
+        let mut visit = |subscription: SubscriptionReport| {
             if !self.selects(&subscription) {
                 return;
             }
@@ -89,8 +89,19 @@ impl Params {
                 page.push(SubscriptionDetail::new(subscription));
             }
             total += 1;
-        })
-        .await;
+        };
+        gather::subscriptions_and_shadows(source, &mut visit).await;
+        // As in nats-server, a service import counts as a subscription in the importing account.
+        let accounts = source.accounts();
+        for (id, account) in accounts.iter() {
+            for service in &account.services {
+                visit(SubscriptionReport {
+                    account: accounts.name(id).to_owned(),
+                    subject: String::from_utf8_lossy(service.local().as_bytes()).into_owned(),
+                    ..SubscriptionReport::default()
+                });
+            }
+        }
         (total, page)
     }
 

@@ -12,7 +12,8 @@ use std::fmt;
 use ring::{Time, Token};
 
 use crate::base::close::ErrorText;
-use crate::base::ids::{ConnId, ConnSlot, ShardId, ShardSet, SubscriptionId};
+use crate::base::ids::{AccountId, ConnId, ConnSlot, ShardId, ShardSet, SubscriptionId};
+use crate::base::report::AccountReport;
 use crate::base::stats::Counters;
 use crate::conn::{
     Context, Disconnect, EngineOptions, Ingested, Label, Parts, Policy, Session, SessionTable,
@@ -116,6 +117,11 @@ impl Context for Engine {
     #[inline]
     fn publish_limits(&self, slot: ConnSlot) -> PublishLimits {
         Self::publish_limits(self, slot)
+    }
+
+    #[inline]
+    fn account_stats_mut(&mut self, account: AccountId) -> &mut AccountReport {
+        self.account_counters.of(account)
     }
 
     #[inline]

@@ -71,6 +71,9 @@ impl Engine {
             publisher.touched_shards |= shards;
         }
         self.count_in(slot, messages, messages * size);
+        if self.sessions.is_route(slot) {
+            self.account_counters.of(account).from_routes.count(messages, messages * size);
+        }
         self.counters.routed_msgs += messages;
         self.count_out(account, delivered.clients, delivered.clients * size);
         self.count_out_routes(delivered.routes, delivered.routes * size);
@@ -343,7 +346,11 @@ impl Engine {
         self.counters.in_bytes += bytes;
         if let Some(client) = self.sessions.get_mut(slot) {
             client.publisher.count_in(messages, bytes);
-            self.account_counters.of(client.account).count_in(messages, bytes);
+            let account = self.account_counters.of(client.account);
+            account.count_in(messages, bytes);
+            if client.kind.is_leaf() {
+                account.from_leafs.count(messages, bytes);
+            }
         } else if let Some(publisher) = self.sessions.publisher_mut(slot) {
             publisher.count_in(messages, bytes);
         }

@@ -10,7 +10,7 @@ use crate::base::subject::Name;
 use crate::conn::{self, Session};
 use crate::jetstream::is_stream_id;
 use crate::routing::outbound::Link;
-use crate::routing::sublist::{self, Owner, Subscription};
+use crate::routing::sublist::{self, Importer, Owner, Subscription};
 use crate::shard::{Engine, dispatch};
 
 impl Engine {
@@ -119,7 +119,12 @@ impl Engine {
         if matches!(subscription.owner, Owner::Internal(id) if is_stream_id(id)) {
             return Some(self.subscription_report(subscription, 0));
         }
-        let (Owner::Client(slot) | Owner::Leaf(slot)) = subscription.owner else { return None };
+        let (Owner::Client(slot)
+        | Owner::Leaf(slot)
+        | Owner::Import(Importer::Client(slot) | Importer::Leaf(slot, _))) = subscription.owner
+        else {
+            return None;
+        };
         let cid = self.sessions.get(slot)?.cid;
         Some(self.subscription_report(subscription, cid))
     }
@@ -172,6 +177,7 @@ impl Engine {
             msgs: subscription.delivered,
             max: subscription.max,
             cid,
+            is_shadow: matches!(subscription.owner, Owner::Import(_)),
         }
     }
 

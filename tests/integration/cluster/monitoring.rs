@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use support::client::encode_pub;
-use support::poll;
 use support::{Cluster, Plan, on_each_layout};
+use support::{await_interest, eventually, poll};
 
 /// The values of a key in each pooled route of `/routez` to another node.
 fn pooled<'a>(routez: &'a Value, remote: &str, key: &str) -> Vec<&'a Value> {
@@ -177,5 +177,34 @@ fn a_lame_duck_is_not_ready() {
         assert_eq!(output["status"], "error");
         assert_eq!(output["error"], "failed to be ready for connections after 1ms: server");
         assert_eq!(health(0)["status"], "ok");
+    });
+}
+
+#[test]
+fn accstatz_counts_messages_from_routes() {
+    let cluster = Cluster::new(2, "");
+    let (mut publisher, mut subscriber) = (cluster.client(0), cluster.client(1));
+    subscriber.subscribe("a");
+    await_interest(&mut publisher, &mut subscriber);
+    let received = || {
+        let stats = cluster.nodes[1].monitor("/accstatz");
+        let mut accounts = stats["account_statz"].as_array().unwrap().iter();
+        let received = &accounts.find(|it| it["acc"] == "$G").unwrap()["received"];
+        received["routes"]["bytes"].as_u64().unwrap()
+    };
+    let before = received();
+    // All but the first take the fast path. Probes that are still in flight are much smaller.
+    publisher.send(encode_pub("a", "", &[b'x'; 1000]).repeat(10));
+    subscriber.messages(10);
+    assert_eq!((received() - before) / 1000, 10);
+}
+
+#[test]
+fn routez_lists_the_interest_of_leaf_nodes() {
+    let cluster = Cluster::new(2, "leafnodes { listen: 127.0.0.1:-1 }");
+    let mut leaf = cluster.nodes[0].leaf(r#""name":"L","cluster":"EDGE""#);
+    leaf.send_lines("LS+ far");
+    eventually("the interest is listed", || {
+        cluster.nodes[1].monitor("/routez?subs=detail").to_string().contains("L $G far EDGE")
     });
 }

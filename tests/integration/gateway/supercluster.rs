@@ -222,3 +222,13 @@ fn gateway_fails_over_to_another_server(kind: Kind) {
         await_interest_all(&mut clients);
     }
 }
+
+#[test]
+fn varz_lists_the_discovered_urls_of_a_gateway() {
+    let far = Cluster::start("B", &[Kind::DEFAULT; 2], &[], "");
+    let near = Site::start(Kind::DEFAULT, "A", &[&far.0[0]], "");
+    support::eventually("both servers are listed", || {
+        let urls = near.monitor_json("/varz")["gateway"]["gateways"][0]["urls"].take();
+        urls.as_array().is_some_and(|urls| urls.len() == 2)
+    });
+}
