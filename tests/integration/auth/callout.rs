@@ -544,7 +544,7 @@ fn the_verified_chain_has_only_the_certification_path(kind: Kind) {
     let own = CertificateParams::default().signed_by(&key, &team).unwrap();
     std::fs::write(ca.path("ann.pem"), own.pem() + &admins.pem() + &team.pem()).unwrap();
     std::fs::write(ca.path("ann.key"), key.serialize_pem()).unwrap();
-    let websocket = format!("websocket {{ port: -1, {} }}", ca.block("verify: true"));
+    let websocket = format!("websocket {{ port: -1, {} }}", ca.block("verify: true, timeout: 60"));
     let config = Keys::PLAIN.config(60, "");
     let config = config.replace("websocket { port: -1, no_tls: true }", &websocket);
     let server = Broker::with_config(kind, &config);
@@ -570,7 +570,7 @@ fn a_user_of_a_full_account_causes_no_callout(kind: Kind) {
 }
 
 fn the_jwt_of_an_mqtt_client_is_passed_on(kind: Kind) {
-    let more = "server_name: A\njetstream { store_dir: \"{dir}\" }\nmqtt { port: -1 }\n";
+    let more = "server_name: A\njetstream { store_dir: {dir} }\nmqtt { port: -1 }\n";
     let config = Keys::PLAIN.config(60, "").replace("APP {", "APP { jetstream: true,") + more;
     let server = Broker::with_config(kind, &config);
     let service = Service::start(&server, &Keys::PLAIN);

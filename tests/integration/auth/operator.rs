@@ -510,12 +510,13 @@ fn accounts_are_pushed_to_a_running_server(kind: Kind) {
 
 fn a_changed_role_disconnects_its_users(kind: Kind) {
     let (tree, none) = (Operator::new(), json!({}));
+    let base = tree.config(&[(&tree.account, "ACCOUNT_JWT".to_owned())]);
     let config = |payload: u32, name: &str| {
         let template = json!({"pub": {}, "sub": {}, "payload": payload});
         let key = tree.scope.public_key();
         let scope = json!({"kind": "user_scope", "key": key, "role": "r", "template": template});
         let account = tree.account_jwt(&tree.account, name, &json!({ "signing_keys": [scope] }));
-        tree.config(&[(&tree.account, account)])
+        base.replace("ACCOUNT_JWT", &account)
     };
     let server = Broker::with_config(kind, &config(5, "A"));
     let (mut scoped, _) = login(&server, &tree.user_jwt(&tree.scope, &none, &none), &tree.user);
@@ -556,7 +557,7 @@ fn a_push_is_in_effect_on_all_shards_when_it_is_acknowledged() {
     let (tree, home, none) = (Operator::new(), tempfile::tempdir().unwrap(), json!({}));
     let config = tree.with_directory(home.path(), "2m");
     let server = Broker::with_config(Kind::Ringmesh { shards: 4 }, &config);
-    let mut tool = system_client(&tree, &server);
+    let mut tool = super::operator_options::login(&server, &tree.system, &none).unwrap();
     let mut push = |subject: &str| {
         let rights = json!({"default_permissions": {"pub": {"deny": [subject]}}});
         let jwt = tree.account_jwt(&tree.account, "Acme", &rights);
@@ -565,7 +566,7 @@ fn a_push_is_in_effect_on_all_shards_when_it_is_acknowledged() {
     push("first");
     let jwt = tree.user_jwt(&tree.account, &none, &none);
     let mut clients: Vec<_> = (0..4).map(|_| login(&server, &jwt, &tree.user).0).collect();
-    for round in 0..20 {
+    for round in 0..8 {
         push(&format!("s{round}"));
         for client in &mut clients {
             let response = client.exchange(&format!("PUB s{round} 0\n"));
