@@ -2,7 +2,7 @@
 
 use ring::{Time, Token};
 
-use crate::base::ids::{ConnSlot, ShardId, ShardSet};
+use crate::base::ids::{ConnSlot, ShardId};
 use crate::base::subject::Name;
 use crate::conn;
 use crate::routing::mailbox::{
@@ -301,16 +301,12 @@ impl Engine {
         if hops == 0 {
             return router.redirect(links, message, group);
         }
-        let has_visited_all = hops >= self.mail.shards() + SPARE_HOPS;
-        let others = if has_visited_all { ShardSet::NONE } else { self.mail.others() };
-        let is_later = |shard: &ShardId| *shard > self.mail.shard;
-        let mut order =
-            others.iter().filter(is_later).chain(others.iter().filter(|it| !is_later(it)));
-        let next = order.find_map(|shard| {
-            router.redirect_among(links, message, group, |it| it == RemoteTarget::Shard(shard))
-        });
-        let is_remote = |target| !matches!(target, RemoteTarget::Shard(_));
-        next.or_else(|| router.redirect_among(links, message, group, is_remote))
+        let shards = router.shards_with_members(links, message, group);
+        let next = shards.iter().find(|it| *it > self.mail.shard).or_else(|| shards.iter().next());
+        if hops <= shards.len() as usize + SPARE_HOPS && next.is_some() {
+            return next.map(RemoteTarget::Shard);
+        }
+        router.redirect_among(links, message, group, |it| !matches!(it, RemoteTarget::Shard(_)))
     }
 
     /// Notifies the publisher's shard that its request had no responder here.

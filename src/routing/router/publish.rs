@@ -1,5 +1,7 @@
 //! Fan-out of a single message.
 
+use std::cell::Cell;
+
 use crate::auth::account::Accounts;
 use crate::auth::permissions::namespace::{self, Namespace};
 use crate::base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
@@ -298,6 +300,24 @@ impl Router {
             write_to_route(links, slot, message, &names, &self.route_marks, &mut self.load);
         }
         Some(target)
+    }
+
+    /// The other shards that have a member of a queue group.
+    pub fn shards_with_members(
+        &mut self,
+        links: &LinkTable,
+        message: &Message<'_>,
+        group: &Name,
+    ) -> ShardSet {
+        let shards = Cell::new(ShardSet::NONE);
+        // A draw without an eligible member visits all of them.
+        self.other_target(links, message, group, &|target| {
+            if let RemoteTarget::Shard(shard) = target {
+                shards.set(shards.get() | ShardSet::of(shard));
+            }
+            false
+        });
+        shards.get()
     }
 
     /// Picks a remote member of a queue group. As an exception to the one-hop rule, this applies to
