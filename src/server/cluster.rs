@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use crate::auth::HashJob;
 use crate::base::files;
 use crate::base::ids::{ConnId, ShardId};
-use crate::config::{Advertise, ClusterOptions, Options};
+use crate::config::{Advertise, ClusterOptions, GatewayOptions, Options};
 use crate::proto::info::COMPATIBLE_VERSION;
 use crate::proto::route_info;
 use crate::server::mesh::{self, Action, ClientUrls, Event, Mesh, MeshOptions, Task};
@@ -292,12 +292,15 @@ pub(super) fn client_urls(options: &Options) -> ClientUrls {
             .filter(|leafnodes| !leafnodes.no_advertise)
             .map(|it| advertised_addresses(it.advertise.as_ref(), &it.host, it.port))
             .unwrap_or_default(),
-        gateways: options
-            .gateway
-            .as_ref()
-            .map(|it| advertised_addresses(it.advertise.as_ref(), &it.host, it.port))
-            .unwrap_or_default(),
+        gateways: options.gateway.as_ref().map(gateway_urls).unwrap_or_default(),
     }
+}
+
+/// A cluster that gets no URL cannot connect back, so a host with only a loopback interface
+/// advertises its wildcard address, as nats-server does.
+fn gateway_urls(gateway: &GatewayOptions) -> Vec<String> {
+    let urls = advertised_addresses(gateway.advertise.as_ref(), &gateway.host, gateway.port);
+    if urls.is_empty() { vec![address(&gateway.host, gateway.port)] } else { urls }
 }
 
 /// The advertised addresses of a listener.
