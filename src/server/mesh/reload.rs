@@ -142,7 +142,7 @@ impl Mesh {
 
     fn change_client_urls(&mut self, before: &MeshOptions, step: &mut Step<'_>) {
         let earlier = self.urls.list();
-        self.urls.set_own(self.options.client_urls.clone());
+        self.urls.set_own(self.options.client_urls.clone().advertised(self.options.no_advertise));
         if before.no_advertise != self.options.no_advertise {
             for remote in self.remotes.values_mut() {
                 let had = std::mem::take(&mut remote.client_urls);

@@ -77,7 +77,7 @@ impl Mesh {
             targets: BTreeMap::new(),
             attempts: BTreeMap::new(),
             names: BTreeMap::new(),
-            urls: KnownUrls::new(options.client_urls.clone()),
+            urls: KnownUrls::new(options.client_urls.clone().advertised(options.no_advertise)),
             gateways: RemoteGateways::new(),
             peer_pinned: BTreeSet::new(),
             pin_requests: BTreeMap::new(),
@@ -109,7 +109,7 @@ impl Mesh {
             Event::Resolved { lookup, addresses } => self.handle_resolved(lookup, addresses, step),
             Event::ClientUrls(urls) => {
                 self.options.client_urls.clone_from(&urls);
-                if self.urls.set_own(urls) {
+                if self.urls.set_own(urls.advertised(self.options.no_advertise)) {
                     step.out.push(Action::ClientUrls(self.urls.list()));
                 }
             }

@@ -58,4 +58,5 @@ fn cluster_no_advertise_does_not_hide_servers_from_leaf_nodes() {
         let urls = first.connect(Listener::Leaf).info["leafnode_urls"].take();
         urls.as_array().is_some_and(|urls| urls.len() == 2)
     });
+    assert_eq!(first.connect(Listener::Client).info.get("connect_urls"), None);
 }
