@@ -187,6 +187,8 @@ pub struct Expiry {
     pub at: Time,
     /// The account expires, rather than the user.
     pub is_account: bool,
+    /// When the user expires, even if the account does so first.
+    pub user_at: Option<Time>,
 }
 
 /// Credentials retained for reauthentication.

@@ -347,9 +347,12 @@ impl JwtAccount {
 impl Expiry {
     /// The earlier of two expiry times in Unix seconds.
     pub(super) fn first(user: Option<i64>, account: Option<i64>) -> Option<Self> {
+        let time = |seconds: i64| {
+            Time::from_nanos(u64::try_from(seconds).unwrap_or(0).saturating_mul(NANOS))
+        };
+        let user_at = user.map(time);
         let of = |seconds: Option<i64>, is_account| {
-            let seconds = u64::try_from(seconds?).unwrap_or(0);
-            Some(Self { at: Time::from_nanos(seconds.saturating_mul(NANOS)), is_account })
+            Some(Self { at: time(seconds?), is_account, user_at })
         };
         let both = [of(user, false), of(account, true)];
         both.into_iter().flatten().min_by_key(|expiry| expiry.at)

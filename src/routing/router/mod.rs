@@ -440,7 +440,7 @@ pub struct Requester {
     pub user: Box<str>,
     /// The name in its JWT; empty without one.
     pub display_name: Box<str>,
-    /// When its user JWT expires, unless its account expires first.
+    /// When its user expires.
     pub expires_at: Option<ring::Time>,
     /// The permissions of its user, if it has any.
     pub permissions: Option<Arc<Permissions>>,

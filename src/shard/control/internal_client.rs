@@ -124,7 +124,7 @@ impl Engine {
             cid: client.cid,
             user: metadata.map(|it| it.user.clone()).unwrap_or_default(),
             display_name: metadata.map(|it| it.display_name.clone()).unwrap_or_default(),
-            expires_at: client.expiry.filter(|it| !it.is_account).map(|it| it.at),
+            expires_at: client.expiry.and_then(|expiry| expiry.user_at),
             permissions: client.permissions.clone(),
         })
     }

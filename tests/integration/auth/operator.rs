@@ -532,7 +532,7 @@ fn user_info_has_only_the_expiry_of_the_user(kind: Kind) {
     let (tree, none) = (Operator::new(), json!({}));
     let account = tree.account_until(&tree.account, "Acme", now() + 9000, &none);
     let server = Broker::with_config(kind, &tree.config(&[(&tree.account, account)]));
-    for (standard, expires) in [(json!({}), false), (json!({"exp": now() + 900}), true)] {
+    for (standard, expires) in [(json!({}), false), (json!({"exp": now() + 90_000}), true)] {
         let jwt = tree.user_jwt(&tree.account, &standard, &none);
         let mut client = server.connect(Listener::Client).jwt_handshake(&jwt, &tree.user).unwrap();
         let info = client.request("$SYS.REQ.USER.INFO", "").json();
