@@ -6,7 +6,7 @@ use super::keys::{ConfigReader, decode};
 use super::syntax::duration::quote;
 use super::syntax::tree::{ConfigError, Node, Value};
 use super::unsupported;
-use crate::jetstream::InboxLimits;
+use crate::jetstream::{InboxLimits, StreamLimits};
 
 /// Unvalidated JetStream settings.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +21,12 @@ pub(super) struct JetStreamSettings {
     max_ack_pending: Option<i64>,
     max_request_batch: Option<i64>,
     max_ha_assets: Option<i64>,
+    duplicate_window: Option<i64>,
+    default_max_consumers: Option<i64>,
+    batch_messages: Option<i64>,
+    batches_per_stream: Option<i64>,
+    batches_total: Option<i64>,
+    batch_timeout: Option<i64>,
     unique_tag: Option<String>,
     max_outstanding_catchup: Option<i64>,
     key: Option<String>,
@@ -45,6 +51,8 @@ pub struct JetStreamConfig {
     pub max_ack_pending: i64,
     /// The server's limit of each consumer's `max_batch`; 0 for none.
     pub max_request_batch: i64,
+    /// `duplicate_window`, `default_max_consumers` and `batch` in `limits`.
+    pub stream_limits: StreamLimits,
     /// `limits.max_ha_assets`: the replicated streams that this server may host; 0 for no limit.
     pub max_ha_assets: usize,
     /// `unique_tag`, in lowercase: the replicas of a stream differ in their tag with this prefix.
@@ -61,6 +69,7 @@ impl JetStreamSettings {
         if !self.enabled.unwrap_or(false) {
             return None;
         }
+        let stream_limits = self.stream_limits();
         let limit = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
         let given = |text: Option<String>| text.filter(|text| !text.is_empty());
         let root = given(self.store_dir)
@@ -70,7 +79,6 @@ impl JetStreamSettings {
             key: key.into(),
             previous: given(self.previous_key).map(Into::into),
         });
-        let positive = |number: Option<i64>| usize::try_from(number?).ok().filter(|it| *it > 0);
         let default = InboxLimits::default();
         Some(JetStreamConfig {
             inbox_limits: InboxLimits {
@@ -83,12 +91,32 @@ impl JetStreamSettings {
             domain: self.domain.unwrap_or_default(),
             max_ack_pending: self.max_ack_pending.unwrap_or_default(),
             max_request_batch: self.max_request_batch.unwrap_or_default(),
+            stream_limits,
             max_ha_assets: positive(self.max_ha_assets).unwrap_or_default(),
             unique_tag: self.unique_tag.unwrap_or_default().trim().to_lowercase(),
             max_outstanding_catchup: positive(self.max_outstanding_catchup).unwrap_or(64 << 20),
             encryption,
         })
     }
+
+    fn stream_limits(&self) -> StreamLimits {
+        let default = StreamLimits::default();
+        StreamLimits {
+            duplicate_window: positive(self.duplicate_window).unwrap_or(default.duplicate_window),
+            default_max_consumers: positive(self.default_max_consumers)
+                .unwrap_or(default.default_max_consumers),
+            batch_messages: positive(self.batch_messages).unwrap_or(default.batch_messages),
+            batches_per_stream: positive(self.batches_per_stream),
+            batches_per_account: positive(self.batches_total)
+                .unwrap_or(default.batches_per_account),
+            batch_timeout: positive(self.batch_timeout).unwrap_or(default.batch_timeout),
+        }
+    }
+}
+
+/// A limit of 0 or less counts as unset.
+fn positive<T: TryFrom<i64>>(number: Option<i64>) -> Option<T> {
+    number.filter(|it| *it > 0)?.try_into().ok()
 }
 
 impl ConfigReader {
@@ -153,6 +181,8 @@ impl ConfigReader {
             }
             // Writes are durable before they are acknowledged, which satisfies any interval.
             "sync_interval" | "sync" => {}
+            // The catalog's log is compacted with the checkpoints of its shard.
+            "meta_compact" | "meta_compact_size" | "meta_compact_sync" => {}
             "max_buffered_msgs" => self.set(node, |s| &mut s.jetstream.max_buffered_msgs),
             "max_buffered_size" => self.set(node, |s| &mut s.jetstream.max_buffered_size),
             "unique_tag" => self.set(node, |s| &mut s.jetstream.unique_tag),
@@ -174,7 +204,27 @@ impl ConfigReader {
             "max_ack_pending" => self.set(node, |s| &mut s.jetstream.max_ack_pending),
             "max_ha_assets" => self.set(node, |s| &mut s.jetstream.max_ha_assets),
             "max_request_batch" => self.set(node, |s| &mut s.jetstream.max_request_batch),
-            name => self.unknown(key, name, node, unsupported::JETSTREAM_LIMITS),
+            "default_max_consumers" => self.set(node, |s| &mut s.jetstream.default_max_consumers),
+            "duplicate_window" => {
+                self.settings.jetstream.duplicate_window = self.duration("duplicate_window", node);
+            }
+            "batch" if matches!(node.value, Value::Map(_)) => {
+                for (key, value) in node.entries() {
+                    self.batch_limit(key, value);
+                }
+            }
+            "batch" => self.errors.push(node.error("expected a map to define batch limits")),
+            name => self.unknown(key, name, node, &[]),
+        }
+    }
+
+    fn batch_limit(&mut self, key: &str, node: &Node) {
+        match key.to_lowercase().as_str() {
+            "max_msgs" => self.set(node, |s| &mut s.jetstream.batch_messages),
+            "max_inflight_per_stream" => self.set(node, |s| &mut s.jetstream.batches_per_stream),
+            "max_inflight_total" => self.set(node, |s| &mut s.jetstream.batches_total),
+            "timeout" => self.settings.jetstream.batch_timeout = self.duration("timeout", node),
+            name => self.unknown(key, name, node, &[]),
         }
     }
 }

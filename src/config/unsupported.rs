@@ -108,17 +108,8 @@ pub(super) const JETSTREAM: &[Unsupported] = &[
         &["request_queue_limit", "info_queue_limit"],
         "use max_buffered_msgs, which limits each account's queued requests and messages",
     ),
-    not_yet(
-        &["meta_compact", "meta_compact_size", "meta_compact_sync", "max_concurrent_io"],
-        "remove it, there is no equivalent setting",
-    ),
+    not_yet(&["max_concurrent_io"], "remove it, there is no equivalent setting"),
 ];
-
-/// In `limits` in the `jetstream` block.
-pub(super) const JETSTREAM_LIMITS: &[Unsupported] = &[not_yet(
-    &["duplicate_window", "default_max_consumers", "batch"],
-    "remove it, and limit streams one by one",
-)];
 
 /// In the authorization block of a cluster.
 pub(super) const ROUTE_AUTHORIZATION: &[Unsupported] =

@@ -8,14 +8,14 @@ use storage::Health;
 use super::consumer::config::{ConsumerConfig, DeliverPolicy};
 use super::core::Core;
 use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT};
-use super::quotas::{Resource, metadata_size};
+use super::quotas::{Permit, Resource, metadata_size};
 use super::stream::Stream;
 use super::stream::config::Storage;
 use crate::auth::account::StorageLimits;
 use crate::auth::permissions::Principal;
 
-/// Consumers of a stream for which no limit is configured.
-const CONSUMERS_DEFAULT_MAX: usize = 100_000;
+/// Consumers of a stream, including those of mirrors and sources, unless a limit is higher.
+const CONSUMERS_CEILING: usize = 100_000;
 /// Consumers that mirrors and sources may add to a stream beyond the account's `max_consumers`.
 /// nats-server does not count these, but a client of another server can imitate their requests.
 const SOURCING_ALLOWANCE: usize = 64;
@@ -73,12 +73,12 @@ impl Stream {
     ) -> Result<(), ApiError> {
         let of_account = self.account_consumers_max(core, config)?;
         let limit = positive(self.config.max_consumers).into_iter().chain(of_account).min();
-        let limit = limit.unwrap_or(CONSUMERS_DEFAULT_MAX);
+        let limit = limit.unwrap_or(core.options.stream_limits.default_max_consumers);
         let total = self.consumers.len();
         if total >= limit {
             core.charge(total);
             let ordinary = self.consumers.iter().filter(|it| !it.config.is_sourcing());
-            let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_DEFAULT_MAX));
+            let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_CEILING));
             let is_rejected = if config.is_sourcing() {
                 creator == Principal::User
             } else {
@@ -120,6 +120,14 @@ impl Stream {
             Some(max.map_or(count, |max| max.min(count)))
         };
         Ok(tiers.iter().map(share).sum())
+    }
+
+    /// Takes the account's slot for one more batch of a kind.
+    pub(crate) fn admit_batch(&self, core: &mut Core, kind: Resource) -> Option<Permit> {
+        if core.quotas.used(self.account, kind) >= core.options.stream_limits.batches_per_account {
+            return None;
+        }
+        core.quotas.acquire(self.account, kind, 1)
     }
 
     /// Admits the creation, update or deletion of a consumer on a disk that may be full.

@@ -14,6 +14,36 @@ pub struct ConsumerLimits {
     pub max_request_batch: i64,
 }
 
+/// Server-wide limits on streams and their batches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamLimits {
+    /// The longest `duplicate_window`, in nanoseconds; 0 means unlimited.
+    pub duplicate_window: i64,
+    /// Consumers of a stream, unless the stream or its account sets a limit.
+    pub default_max_consumers: usize,
+    /// Messages per atomic batch.
+    pub batch_messages: u64,
+    /// Open batches of each kind per stream; `None` for the default of that kind.
+    pub batches_per_stream: Option<usize>,
+    /// Open batches of each kind per account and shard, within the fixed quota.
+    pub batches_per_account: usize,
+    /// How long a batch waits for its next message, in nanoseconds.
+    pub batch_timeout: u64,
+}
+
+impl Default for StreamLimits {
+    fn default() -> Self {
+        Self {
+            duplicate_window: 0,
+            default_max_consumers: 100_000,
+            batch_messages: 1000,
+            batches_per_stream: None,
+            batches_per_account: usize::MAX,
+            batch_timeout: 10_000_000_000,
+        }
+    }
+}
+
 /// Limits of each account's queue of requests and publications; both are at least 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InboxLimits {
@@ -54,6 +84,8 @@ pub struct JetStreamOptions {
     pub requires_domain_prefix: bool,
     /// Limits on consumer configurations.
     pub consumer_limits: ConsumerLimits,
+    /// Limits on streams and batches.
+    pub stream_limits: StreamLimits,
     /// The server is a member of a cluster.
     pub is_replicated: bool,
     /// The name reported as `leader` in responses.

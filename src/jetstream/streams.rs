@@ -124,6 +124,7 @@ impl Streams {
         let own = Arc::make_mut(&mut self.core.options);
         (own.max_memory, own.max_storage) = (options.max_memory, options.max_storage);
         (own.consumer_limits, own.max_ha_assets) = (options.consumer_limits, options.max_ha_assets);
+        own.stream_limits = options.stream_limits;
         self.core.ledger.consumers = options.consumer_limits;
     }
 

@@ -292,6 +292,7 @@ pub(super) fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<Je
             max_ack_pending: config.max_ack_pending,
             max_request_batch: config.max_request_batch,
         },
+        stream_limits: config.stream_limits,
         requires_domain_prefix: false,
         is_replicated: has_routes,
         server_name: identity.info.server_name.clone(),

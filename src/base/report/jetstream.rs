@@ -107,6 +107,8 @@ pub struct JetStreamReport {
     pub max_storage: u64,
     /// `max_ha_assets`; 0 for no limit.
     pub max_ha_assets: u64,
+    /// Consumers of a stream without a limit of its own or of its account.
+    pub default_max_consumers: u64,
     /// `unique_tag`; empty for none.
     pub unique_tag: String,
     /// The storage directory.

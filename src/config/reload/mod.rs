@@ -403,6 +403,7 @@ impl Changes {
             inbox_limits: _,
             max_ack_pending: _,
             max_request_batch: _,
+            stream_limits: _,
             max_ha_assets: _,
             unique_tag,
             max_outstanding_catchup,
@@ -411,8 +412,10 @@ impl Changes {
         let catchup = (old.max_outstanding_catchup, *max_outstanding_catchup);
         require_unchanged("JetStreamMaxCatchup", catchup.0, catchup.1)?;
         require_unchanged("JetStreamDomain", &old.domain, domain)?;
-        require_unchanged("StoreDir", &old.store_dir, store_dir)?;
         let fixed = |what: &str| Err(format!("config reload not supported for {what}"));
+        if old.store_dir != *store_dir {
+            return fixed("jetstream storage directory: a change of store_dir needs a restart");
+        }
         if old.encryption != *encryption {
             return fixed("JetStreamKey: key, prev_key and cipher need a restart");
         }

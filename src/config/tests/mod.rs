@@ -224,6 +224,7 @@ fn jetstream_is_on_or_off_and_has_limits() {
         domain: "hub".into(),
         max_ack_pending: 5,
         max_request_batch: 6,
+        stream_limits: crate::jetstream::StreamLimits::default(),
         max_ha_assets: 0,
         max_outstanding_catchup: 64 << 20,
         unique_tag: String::new(),

@@ -340,7 +340,7 @@ fn read_stream_config(directory: &Path, name: &str) -> Result<(StreamConfig, u64
     config.num_replicas = 1;
     config.placement.iter_mut().for_each(|placement| placement.preferred.clear());
     mqtt::convert_config(&mut config);
-    Ok((config.check(false, &|_| None).map_err(unsupported(directory))?, created))
+    Ok((config.check(false, 0, &|_| None).map_err(unsupported(directory))?, created))
 }
 
 /// Splits `meta.inf` into a configuration and the creation time.

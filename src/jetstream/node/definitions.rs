@@ -193,7 +193,8 @@ fn check_config(
     pedantic: bool,
     ctx: &Context,
 ) -> Result<StreamConfig, ApiError> {
-    let config = config.check(pedantic, &|name| {
+    let window_max = ctx.options().stream_limits.duplicate_window;
+    let config = config.check(pedantic, window_max, &|name| {
         let config = &find(ctx.account_name(account), name, ctx).ok()?.1.config;
         // Source validation walks these lists.
         ctx.streams.core.charge((1 + config.sources.len()) * (1 + config.subjects.len()));

@@ -24,17 +24,12 @@ use crate::jetstream::error::{
 };
 use crate::jetstream::limits::Demand;
 use crate::jetstream::quotas::{Permit, Resource};
-use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
 
-/// Messages per batch.
-const MESSAGES_MAX: u64 = 1000;
 /// Bytes per batch, which is stored in one turn.
 const BATCH_BYTES_MAX: usize = 7 << 20;
-/// Open batches per stream.
+/// Open batches per stream, unless a limit is configured.
 const PER_STREAM_MAX: usize = 50;
-/// How long a batch waits for its next message.
-const IDLE_TIMEOUT: u64 = 10 * SECOND;
 const ID_MAX: usize = 64;
 
 /// A stream's uncommitted batches, by id.
@@ -49,8 +44,8 @@ struct Batch {
     memory: Permit,
     messages: Vec<Staged>,
     bytes: usize,
-    /// When its latest message arrived.
-    last_activity: u64,
+    /// It is abandoned unless another message arrives by then.
+    deadline: u64,
 }
 
 #[derive(Debug)]
@@ -120,8 +115,7 @@ struct AbandonedAdvisory<'a> {
 impl Batches {
     /// When the next batch times out.
     pub(crate) fn deadline(&self) -> u64 {
-        let ends = self.open.values().map(|batch| batch.last_activity.saturating_add(IDLE_TIMEOUT));
-        ends.min().unwrap_or(u64::MAX)
+        self.open.values().map(|batch| batch.deadline).min().unwrap_or(u64::MAX)
     }
 }
 
@@ -168,7 +162,7 @@ impl Stream {
         }
         let part = BatchHeaders::of(&headers)?;
         self.open_batch(core, &id, &part)?;
-        let mut staged = self.check_part(&id, &part, &body[..header_len as usize]);
+        let mut staged = self.check_part(core, &id, &part, &body[..header_len as usize]);
         if staged.is_ok() && part.end != CommitMode::EndOfBatch {
             staged = self.add_to_batch(core, &id, Staged { subject, header_len, body });
         }
@@ -217,29 +211,36 @@ impl Stream {
         id: &[u8],
         part: &BatchHeaders,
     ) -> Result<(), ApiError> {
-        let open = &mut self.batches.open;
-        if !open.contains_key(id) {
+        let limits = core.options.stream_limits;
+        if !self.batches.open.contains_key(id) {
             if part.seq != 1 {
-                return Err(if part.size > MESSAGES_MAX { too_large() } else { BATCH_INCOMPLETE });
+                let is_large = part.size > limits.batch_messages;
+                return Err(if is_large { too_large(core) } else { BATCH_INCOMPLETE });
             }
-            if open.len() >= PER_STREAM_MAX {
+            if self.batches.open.len() >= limits.batches_per_stream.unwrap_or(PER_STREAM_MAX) {
                 return Err(BATCHES_MAX);
             }
-            let slot = core.quotas.acquire(self.account, Resource::AtomicBatches, 1);
+            let slot = self.admit_batch(core, Resource::AtomicBatches);
             let batch = Batch {
                 _slot: slot.ok_or(BATCHES_MAX)?,
                 memory: core.quotas.charge(self.account, Resource::StagedBytes, 0),
                 messages: Vec::new(),
                 bytes: 0,
-                last_activity: core.now,
+                deadline: core.now.saturating_add(limits.batch_timeout),
             };
-            open.insert(id.into(), batch);
+            self.batches.open.insert(id.into(), batch);
         }
         Ok(())
     }
 
     /// Checks that a message continues its batch. A failure aborts the batch.
-    fn check_part(&self, id: &[u8], part: &BatchHeaders, headers: &[u8]) -> Result<(), Failure> {
+    fn check_part(
+        &self,
+        core: &Core,
+        id: &[u8],
+        part: &BatchHeaders,
+        headers: &[u8],
+    ) -> Result<(), Failure> {
         let before = self.batches.open.get(id).map_or(0, |batch| batch.messages.len() as u64);
         if part.end == CommitMode::Unknown {
             Err((BATCH_COMMIT, None))
@@ -247,8 +248,8 @@ impl Stream {
             Err((API_LEVEL, Some("unsupported")))
         } else if part.seq != before + 1 || part.size == 0 {
             Err((BATCH_INCOMPLETE, Some("incomplete")))
-        } else if part.size > MESSAGES_MAX {
-            Err((too_large(), Some("large")))
+        } else if part.size > core.options.stream_limits.batch_messages {
+            Err((too_large(core), Some("large")))
         } else {
             Ok(())
         }
@@ -258,20 +259,19 @@ impl Stream {
         let bytes = staged.subject.len() + staged.body.len();
         let batch = self.batches.open.get_mut(id);
         let batch = batch.filter(|batch| batch.bytes + bytes <= BATCH_BYTES_MAX);
-        let batch = batch.ok_or_else(|| (too_large(), Some("large")))?;
+        let batch = batch.ok_or_else(|| (too_large(core), Some("large")))?;
         if !batch.memory.try_resize(batch.memory.amount() + size_of::<Staged>() + bytes) {
             return Err((BATCHES_MAX, Some("large")));
         }
         batch.bytes += bytes;
-        batch.last_activity = core.now;
+        batch.deadline = core.now.saturating_add(core.options.stream_limits.batch_timeout);
         batch.messages.push(staged);
         Ok(())
     }
 
     /// Abandons idle batches.
     pub(crate) fn expire_batches(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
-        let is_over = |batch: &Batch| batch.last_activity.saturating_add(IDLE_TIMEOUT) <= core.now;
-        let expired = self.batches.open.iter().filter(|(_, batch)| is_over(batch));
+        let expired = self.batches.open.iter().filter(|(_, batch)| batch.deadline <= core.now);
         let expired: Vec<Box<[u8]>> = expired.map(|(id, _)| id.clone()).collect();
         for id in expired {
             self.batches.open.remove(&id);
@@ -443,8 +443,9 @@ impl Draft {
     }
 }
 
-fn too_large() -> ApiError {
-    ApiError::new(400, 10199, format!("atomic publish batch is too large: {MESSAGES_MAX}"))
+fn too_large(core: &Core) -> ApiError {
+    let max = core.options.stream_limits.batch_messages;
+    ApiError::new(400, 10199, format!("atomic publish batch is too large: {max}"))
 }
 
 #[cfg(test)]

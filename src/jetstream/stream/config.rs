@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::filters::OverlapIndex;
+use crate::base::duration::show_signed;
 use crate::base::subject;
 use crate::base::subject::transform::Transform;
 use crate::jetstream::error::{ApiError, REPLICAS_NEGATIVE, STREAM_PATH};
@@ -173,11 +174,17 @@ const REQUIRED_LEVEL: &str = "_nats.req.level";
 
 impl StreamConfig {
     /// Applies defaults and validates. `pedantic` rejects values that would otherwise be corrected.
-    /// `find` looks up the account's other streams.
-    pub(crate) fn check(mut self, pedantic: bool, find: Lookup<'_>) -> Result<Self, ApiError> {
+    /// `find` looks up the account's other streams. `window_max` is the server's limit on
+    /// `duplicate_window`, or 0.
+    pub(crate) fn check(
+        mut self,
+        pedantic: bool,
+        window_max: i64,
+        find: Lookup<'_>,
+    ) -> Result<Self, ApiError> {
         self.check_names()?;
         self.check_limits(pedantic)?;
-        self.check_window(pedantic)?;
+        self.check_window(pedantic, window_max)?;
         self.check_counter()?;
         self.check_modes()?;
         self.check_markers(pedantic)?;
@@ -244,10 +251,18 @@ impl StreamConfig {
         }
     }
 
-    fn check_window(&mut self, pedantic: bool) -> Result<(), ApiError> {
+    fn check_window(&mut self, pedantic: bool, window_max: i64) -> Result<(), ApiError> {
         if self.duplicate_window == 0 && self.mirror.is_none() && self.sources.is_empty() {
             self.duplicate_window = DUPLICATE_WINDOW;
-            if self.max_age != 0 && self.max_age < DUPLICATE_WINDOW {
+            if (1..DUPLICATE_WINDOW).contains(&window_max) {
+                if pedantic {
+                    return Err(pedantic_error(
+                        "duplicate window limits are higher than current limits",
+                    ));
+                }
+                self.duplicate_window = window_max;
+            }
+            if self.max_age != 0 && self.max_age < self.duplicate_window {
                 if pedantic {
                     return Err(pedantic_error("duplicate window cannot be bigger than max age"));
                 }
@@ -259,6 +274,10 @@ impl StreamConfig {
             window if self.max_age != 0 && window > self.max_age => {
                 "duplicates window can not be larger then max age"
             }
+            window if window_max > 0 && window > window_max => &format!(
+                "duplicates window can not be larger then server limit of {}",
+                show_signed(window_max)
+            ),
             1..SHORTEST => "duplicates window needs to be >= 100ms",
             _ => return Ok(()),
         };

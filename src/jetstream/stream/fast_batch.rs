@@ -20,13 +20,10 @@ use crate::jetstream::error::{
 };
 use crate::jetstream::json;
 use crate::jetstream::quotas::{Permit, Resource};
-use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
 
-/// Open batches per stream.
+/// Open batches per stream, unless a limit is configured.
 const PER_STREAM_MAX: usize = 1000;
-/// How long a batch waits for its next message.
-const IDLE_TIMEOUT: u64 = 10 * SECOND;
 const ID_MAX: usize = 64;
 /// The ack interval in messages, divided among a stream's open batches.
 const FLOW_MAX: u64 = 500;
@@ -216,17 +213,16 @@ impl Stream {
         if part.id.len() > ID_MAX {
             return Err(FAST_BATCH_ID);
         }
-        let batches = &mut self.fast_batches;
-        let others = batches.open.len();
-        if let Some(batch) = batches.open.get_mut(part.id) {
+        let (others, limits) = (self.fast_batches.open.len(), core.options.stream_limits);
+        if let Some(batch) = self.fast_batches.open.get_mut(part.id) {
             batch.last_activity = core.now;
             return Ok(());
         }
         if part.seq != 1 || part.operation == Operation::Ping {
             return Err(FAST_BATCH_UNKNOWN);
         }
-        let slot = core.quotas.acquire(self.account, Resource::FastBatches, 1);
-        if others >= PER_STREAM_MAX || slot.is_none() {
+        let slot = self.admit_batch(core, Resource::FastBatches);
+        if others >= limits.batches_per_stream.unwrap_or(PER_STREAM_MAX) || slot.is_none() {
             return Err(FAST_BATCHES_MAX);
         }
         let batch = FastBatch {
@@ -238,8 +234,9 @@ impl Stream {
             last_activity: core.now,
             ..FastBatch::default()
         };
+        let batches = &mut self.fast_batches;
         batches.open.insert(part.id.into(), batch);
-        batches.check_at.get_or_insert_with(|| core.now.saturating_add(IDLE_TIMEOUT));
+        batches.check_at.get_or_insert_with(|| core.now.saturating_add(limits.batch_timeout));
         Ok(())
     }
 
@@ -357,7 +354,8 @@ impl Stream {
         if batches.deadline() > core.now {
             return;
         }
-        let end = |batch: &FastBatch| batch.last_activity.saturating_add(IDLE_TIMEOUT);
+        let timeout = core.options.stream_limits.batch_timeout;
+        let end = |batch: &FastBatch| batch.last_activity.saturating_add(timeout);
         batches.open.retain(|_, batch| end(batch) > core.now);
         batches.check_at = batches.open.values().map(end).min();
     }

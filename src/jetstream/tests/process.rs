@@ -19,7 +19,7 @@ use crate::jetstream::bus::API_ID;
 use crate::jetstream::stream::config::{Storage, StreamConfig};
 use crate::jetstream::stream::table::Definition;
 use crate::jetstream::streams::{Role, Stop, Streams};
-use crate::jetstream::{ConsumerLimits, InboxLimits, JetStreamOptions};
+use crate::jetstream::{ConsumerLimits, InboxLimits, JetStreamOptions, StreamLimits};
 use crate::routing::router::Delivered;
 
 pub(crate) struct Process {
@@ -276,6 +276,7 @@ pub(super) fn server_options() -> JetStreamOptions {
         domain: String::new(),
         requires_domain_prefix: false,
         consumer_limits: ConsumerLimits::default(),
+        stream_limits: StreamLimits::default(),
         is_replicated: false,
         server_name: String::new(),
         server_id: String::new(),

@@ -280,6 +280,9 @@ struct Limits {
 
 impl Limits {
     const fn new(report: &JetStreamReport) -> Self {
-        Self { max_ha_assets: report.max_ha_assets, default_max_consumers: 100_000 }
+        Self {
+            max_ha_assets: report.max_ha_assets,
+            default_max_consumers: report.default_max_consumers,
+        }
     }
 }

@@ -5,6 +5,7 @@ use support::{Broker, Kind, on_each_kind};
 
 on_each_kind! {
     a_reload_raises_the_storage_limits
+    an_idle_batch_is_abandoned_after_the_configured_timeout
     healthz_checks_the_stream_and_consumer_that_it_names
 }
 
@@ -45,6 +46,16 @@ fn a_reload_applies_consumer_limits_and_names_the_option_that_it_refuses() {
     client.js_ok("STREAM.CREATE.S", json!({"name": "S", "storage": "memory"}));
     let consumer = json!({"stream_name": "S", "config": {"name": "C", "ack_policy": "explicit"}});
     assert_eq!(client.js_ok("CONSUMER.CREATE.S.C", consumer)["config"]["max_ack_pending"], 5);
+}
+
+fn an_idle_batch_is_abandoned_after_the_configured_timeout(kind: Kind) {
+    let broker = Broker::with_config(kind, &config("limits { batch { timeout: \"50ms\" } }"));
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "allow_atomic": true}));
+    client.subscribe("$JS.EVENT.ADVISORY.STREAM.BATCH_ABANDONED.S");
+    client.flush();
+    client.publish_message("S", "", &["Nats-Batch-Id: a", "Nats-Batch-Sequence: 1"], b"");
+    assert_eq!(client.message().json()["reason"], "timeout");
 }
 
 fn healthz_checks_the_stream_and_consumer_that_it_names(kind: Kind) {
