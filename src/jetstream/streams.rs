@@ -539,10 +539,13 @@ impl Streams {
             return;
         };
         if consumer.on_timer(core, bus, parent, stream_slot) {
-            self.remove_consumer(stream_slot, slot, bus);
-        } else {
-            stream.serve(slot, core, bus);
+            return self.remove_consumer(stream_slot, slot, bus);
         }
+        if !consumer.is_paused(core.now) && std::mem::take(&mut consumer.was_paused) {
+            let pause_until = consumer.config.pause_until;
+            stream.send_pause_advisory(core, bus, slot, pause_until);
+        }
+        stream.serve(slot, core, bus);
     }
 
     /// Resumes push consumers whose deliver subject has gained interest.

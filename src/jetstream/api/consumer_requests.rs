@@ -96,7 +96,7 @@ impl Stream {
         let consumer = &mut self.consumers[slot];
         consumer.active_at = core.now;
         core.charge(body.len() / 16);
-        let rejected = match PullRequest::parse(body) {
+        let rejected = match consumer.parse_pull(body) {
             Err(text) => Err(format!("400 Bad Request - {text}")),
             Ok(request) => {
                 let has_heartbeat = request.idle_heartbeat > 0;
@@ -177,6 +177,15 @@ const EXCEEDED_WAITING: &str = "409 Exceeded MaxWaiting";
 const REQUESTS_PENDING: &str = "408 Requests Pending";
 
 impl Consumer {
+    /// Parses a pull request. One that cannot name a priority group joins the first.
+    fn parse_pull(&self, body: &[u8]) -> Result<PullRequest, String> {
+        let mut request = PullRequest::parse(body)?;
+        if let Some(group) = self.config.priority_groups.first().filter(|_| request.is_plain) {
+            request.group.clone_from(group);
+        }
+        Ok(request)
+    }
+
     /// Validates a pull request. The error is the status line to respond with.
     fn check_pull(&mut self, core: &Core, request: &PullRequest) -> Result<(), String> {
         let config = &self.config;

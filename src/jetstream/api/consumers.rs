@@ -223,7 +223,7 @@ impl Stream {
         info
     }
 
-    fn send_pause_advisory(
+    pub(crate) fn send_pause_advisory(
         &self,
         core: &mut Core,
         bus: &mut dyn MessageBus,
@@ -551,6 +551,7 @@ impl Streams {
         let consumer = &mut stream.consumers[slot];
         let paused = params.pause_until.0 > core.now;
         consumer.config.pause_until = if paused { params.pause_until } else { Stamp::default() };
+        consumer.was_paused = paused;
         let is_level_1 = paused || consumer.config.priority_policy != PriorityPolicy::None;
         require_level(&mut consumer.config.metadata, u64::from(is_level_1));
         consumer.wake(core, stream_slot);

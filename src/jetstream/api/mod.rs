@@ -225,7 +225,7 @@ impl Streams {
         match completion {
             Completion::Success => success(),
             Completion::Get => unreachable!("a get request is dispatched again"),
-            Completion::Purged => stream.purge_response(),
+            Completion::Purged => self.complete_purge(request, stream_slot),
             Completion::StreamUpdated => self.describe_stream(stream_slot),
             Completion::StreamInfo => self.stream_info_response(request, stream_slot),
             Completion::ConsumerInfo(slot) => {

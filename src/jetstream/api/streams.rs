@@ -9,8 +9,10 @@ use super::messages::DeleteRequest;
 use super::{ApiResult, Completion, Page, Request, json_response};
 use crate::base::api::JsOp;
 use crate::base::report::JetStreamRequest;
+use crate::base::subject;
 use crate::jetstream::bus::MessageBus;
 use crate::jetstream::consumer::Consumer;
+use crate::jetstream::consumer::state::Change;
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{ApiError, BAD_REQUEST, SEALED, STREAM_NOT_FOUND};
 use crate::jetstream::json::{self, Stamp, is_default};
@@ -169,10 +171,6 @@ impl Stream {
             ts: Stamp(core.now),
             did_create: false,
         }
-    }
-
-    pub(super) fn purge_response(&self) -> ApiResult {
-        json_response(&Purged { success: true, purged: self.tasks.purged })
     }
 
     /// Rejects new consumer limits that existing consumers would violate.
@@ -381,6 +379,24 @@ impl Streams {
         }
         info.page = Some(page);
         json_response(&info)
+    }
+
+    /// Ends a purge. Consumers whose messages it has all removed move to the end of the stream.
+    pub(super) fn complete_purge(&mut self, request: &Request<'_>, stream_slot: u32) -> ApiResult {
+        let PurgeRequest { filter, .. } = json::read_optional(request.body)?;
+        let stream = &mut self.streams[stream_slot as usize];
+        let (purged, first) = (stream.tasks.purged, stream.messages.last_seq() + 1);
+        if purged > 0 && !filter.is_empty() {
+            for consumer in stream.consumers.iter_mut() {
+                self.core.charge(1 + consumer.filters.len());
+                let is_covered = !consumer.filters.is_empty()
+                    && consumer.filters.iter().all(|it| subject::covers(filter.as_bytes(), it));
+                if is_covered && consumer.is_drained() {
+                    consumer.record(&mut self.core, Change::Purged { first });
+                }
+            }
+        }
+        json_response(&Purged { success: true, purged })
     }
 
     pub(crate) fn purge_stream(

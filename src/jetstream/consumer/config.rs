@@ -281,9 +281,6 @@ impl ConsumerConfig {
             }
             self.ack_wait = *first;
         }
-        if usize::try_from(self.max_deliver).is_ok_and(|max| max < self.backoff.len()) {
-            return Err(BACKOFF_LONG);
-        }
         match self.ack_policy {
             AckPolicy::None => {}
             AckPolicy::All | AckPolicy::Explicit => {
@@ -292,6 +289,9 @@ impl ConsumerConfig {
                 }
             }
             AckPolicy::FlowControl => self.check_flow_acks(pedantic)?,
+        }
+        if usize::try_from(self.max_deliver).is_ok_and(|max| max < self.backoff.len()) {
+            return Err(BACKOFF_LONG);
         }
         Ok(())
     }

@@ -533,6 +533,7 @@ impl Consumer {
             at = at.min(pin.until);
         }
         if self.is_paused(core.now) {
+            self.was_paused = true;
             at = at.min(self.config.pause_until.0);
         }
         if self.delayed_until > core.now {
@@ -574,6 +575,10 @@ impl Consumer {
         self.armed = None;
         // What exceeds the budget stays overdue, so the timer fires again in the next turn.
         while let Some(seq) = self.expire_next(core.now) {
+            if self.push.is_none() {
+                // The inactivity threshold starts only once the last ack wait has ended.
+                self.active_at = core.now;
+            }
             if self.has_reached_max_deliver(seq) {
                 self.exhaust(core, bus, stream, seq);
             }

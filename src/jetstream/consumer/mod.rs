@@ -100,6 +100,8 @@ pub(crate) struct Consumer {
     pub(crate) is_parked: [bool; 2],
     /// The time of its last activity.
     pub(crate) active_at: u64,
+    /// The advisory for the end of its pause has not been sent yet.
+    pub(crate) was_paused: bool,
     /// Delivery is delayed until then, by a slow subscriber or by pacing.
     pub(crate) delayed_until: u64,
     pub(crate) pace: Pace,
@@ -167,6 +169,7 @@ impl Consumer {
             is_ready: false,
             is_parked: [false; 2],
             active_at: core.now,
+            was_paused: false,
             delayed_until: 0,
             pace: Pace::default(),
             start_list_permit: permit.sibling(Resource::StartListBytes),
@@ -263,6 +266,11 @@ impl Consumer {
         self.listed.clear();
         self.charge_start_list();
         (self.num_pending, self.evicted) = (0, None);
+    }
+
+    /// Whether every matching message is acknowledged or gone.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.num_pending == 0 && self.pending.is_empty() && self.exhausted.is_empty()
     }
 
     /// Skips a corrupt message.

@@ -31,6 +31,9 @@ pub(crate) struct PullRequest {
     pub(crate) min_ack_pending: u64,
     pub(crate) id: String,
     pub(crate) priority: i64,
+    /// The body is not JSON, and so cannot name a priority group.
+    #[serde(skip)]
+    pub(crate) is_plain: bool,
 }
 
 impl PullRequest {
@@ -49,7 +52,7 @@ impl PullRequest {
             return Ok(request);
         }
         let number = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-        Ok(Self { batch: number.unwrap_or(1), ..Self::default() })
+        Ok(Self { batch: number.unwrap_or(1), is_plain: true, ..Self::default() })
     }
 }
 

@@ -21,6 +21,8 @@ pub(crate) struct Seek {
     scan: SubjectScan,
     /// The consumer is new, and is persisted once it has its position.
     is_new: bool,
+    /// The first matching message that a count has met, also before the cursor.
+    first: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +45,7 @@ impl Seek {
     /// Recomputes `num_pending`.
     pub(crate) fn recount(consumer: &Consumer) -> Self {
         let scan = SubjectScan::new(consumer.filters.clone());
-        Self { goal: Goal::Count(0), scan, is_new: false }
+        Self { goal: Goal::Count(0), scan, is_new: false, first: None }
     }
 
     /// Positions a new consumer.
@@ -76,6 +78,11 @@ impl Seek {
                 return Ok(ControlFlow::Break(()));
             }
             Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject if self.scan.is_done() => {
+                if self.is_new && consumer.config.deliver_policy == DeliverPolicy::ByStartTime {
+                    // As in nats-server, it starts at its first match unless that is the last message.
+                    let first = self.first.filter(|first| *first < messages.last_seq());
+                    consumer.next = consumer.next.max(first.unwrap_or(0));
+                }
                 self.finish(core, consumer);
                 return Ok(ControlFlow::Break(()));
             }
@@ -89,7 +96,10 @@ impl Seek {
     fn scan(&mut self, consumer: &mut Consumer, messages: &Messages) -> Result<(), Pending> {
         let result = self.scan.step::<()>(messages, |subject, state| {
             match &mut self.goal {
-                Goal::Count(count) => *count += messages.count_of(subject, state, consumer.next)?,
+                Goal::Count(count) => {
+                    *count += messages.count_of(subject, state, consumer.next)?;
+                    self.first = Some(self.first.map_or(state.first, |it| it.min(state.first)));
+                }
                 Goal::Last(last) => *last = Some(state.last).max(*last),
                 Goal::LastPerSubject => {
                     messages.charge(LIST_VISITS);

@@ -63,6 +63,31 @@ fn a_paused_consumer_ends_a_no_wait_request() {
 }
 
 #[test]
+fn the_end_of_a_pause_is_announced_once() {
+    let mut server = Server::new(&json!({}));
+    let subject = "$JS.EVENT.ADVISORY.CONSUMER.PAUSE.S.C";
+    server.process.bus.add_interest(subject);
+    let until = crate::jetstream::json::Stamp(server.process.jetstream.core.now + 2 * SECOND);
+    server.consumer("C", &json!({"pause_until": until}));
+    (0..5).for_each(|_| server.advance(SECOND));
+    let sent = server.take_sent(subject);
+    let paused: Vec<_> = sent.iter().map(|it| it.body.contains("\"paused\":true")).collect();
+    assert_eq!(paused, [true, false]);
+}
+
+#[test]
+fn the_inactivity_threshold_starts_after_the_last_ack_wait() {
+    let mut server = Server::new(&json!({}));
+    server.publish(["s.a"]);
+    server.consumer("C", &json!({"ack_wait": 10 * SECOND, "inactive_threshold": 4 * SECOND}));
+    assert_eq!(server.pull("C", 1), [(1, 1)]);
+    (0..12).for_each(|_| server.advance(SECOND));
+    server.call("CONSUMER.INFO.S.C", &Value::Null);
+    (0..4).for_each(|_| server.advance(SECOND));
+    assert_eq!(server.try_call("CONSUMER.INFO.S.C", &Value::Null)["error"]["err_code"], 10014);
+}
+
+#[test]
 fn a_rollup_without_interest_still_removes_older_messages() {
     let mut server = Server::new(&json!({"retention": "interest", "allow_rollup_hdrs": true}));
     server.consumer("C", &json!({"filter_subject": "s.a"}));
