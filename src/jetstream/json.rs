@@ -6,7 +6,7 @@
 use jiff::Timestamp;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::error::{ApiError, BAD_REQUEST};
 
@@ -84,7 +84,10 @@ pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiErro
 
 /// Whether a body is empty, counting `{}`, `[]` and `null`.
 pub(crate) fn is_empty(body: &[u8]) -> bool {
-    matches!(body.trim_ascii(), b"" | b"{}" | b"[]" | b"null")
+    match body.trim_ascii() {
+        [b'{', inside @ .., b'}'] | [b'[', inside @ .., b']'] => inside.trim_ascii().is_empty(),
+        other => matches!(other, b"" | b"null"),
+    }
 }
 
 /// Appends `value` as JSON, escaping `<`, `>` and `&` as nats-server does.
@@ -120,12 +123,18 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// Removes `null` fields and lowercases field names, except for the user's keys in `metadata`.
+/// A `null` source is one without a name.
 fn normalize(value: &mut Value) {
     match value {
         Value::Object(map) => {
             let fields = std::mem::take(map);
             for (name, mut field) in fields.into_iter().filter(|(_, field)| !field.is_null()) {
                 let name = name.to_lowercase();
+                if name == "sources"
+                    && let Value::Array(sources) = &mut field
+                {
+                    sources.iter_mut().filter(|it| it.is_null()).for_each(|it| *it = json!({}));
+                }
                 if name != "metadata" {
                     normalize(&mut field);
                 }

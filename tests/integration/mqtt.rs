@@ -615,7 +615,7 @@ fn leading_wildcards_do_not_match_reserved_topics(kind: Kind) {
     publisher.publish_with(3, "a/b", "retained", 2);
     publisher.expect("PUBACK 2");
     // nats-server indexes a retained message some time after it has acknowledged it.
-    support::eventually("the retained message", || {
+    eventually("the retained message", || {
         let mut probe = server.connect("probe");
         probe.subscribe("a/b", 0);
         probe.send(&packet(0xc0, &[]));

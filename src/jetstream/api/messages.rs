@@ -35,7 +35,7 @@ struct GetRequest {
     max_bytes: i64,
     multi_last: Vec<String>,
     up_to_seq: u64,
-    up_to_time: Stamp,
+    up_to_time: Option<Stamp>,
 }
 
 impl GetRequest {
@@ -44,7 +44,7 @@ impl GetRequest {
             && self.max_bytes == 0
             && self.multi_last.is_empty()
             && self.up_to_seq == 0
-            && self.up_to_time == Stamp::default()
+            && self.up_to_time.is_none()
     }
 
     /// Whether it selects a first message.
@@ -62,7 +62,7 @@ impl GetRequest {
         (self.has_start() || by_many)
             && !(by_last && (self.seq > 0 || by_next || by_time || by_many || self.batch > 0))
             && !(by_next && by_many)
-            && !(self.up_to_seq > 0 && self.up_to_time != Stamp::default())
+            && !(self.up_to_seq > 0 && self.up_to_time.is_some())
             && !(by_time && self.seq > 0)
     }
 }
@@ -166,8 +166,7 @@ impl Stream {
 
     /// The highest sequence that a `multi_last` request selects.
     fn up_to(&self, params: &GetRequest) -> Result<u64, Pending> {
-        let time = params.up_to_time.0;
-        Ok(if time > 0 {
+        Ok(if let Some(Stamp(time)) = params.up_to_time {
             self.messages.first_at(time)?.saturating_sub(1)
         } else if params.up_to_seq > 0 {
             params.up_to_seq
@@ -593,15 +592,17 @@ impl Streams {
 
     /// The stream that serves a direct get for the stream `name`.
     pub(crate) fn direct_get_target(&self, message: &Delivered, name: &str) -> Option<&Stream> {
-        let named = self.find(message.account, name).map(|index| &self.streams[index as usize]);
-        named.filter(|stream| stream.config.allow_direct).or_else(|| {
-            // The slot may have been reused, even by another account, since the request was queued.
-            let index = message.subscription.checked_sub(MIRROR_GETS)?;
+        // The slot may have been reused, even by another account, since the request was queued.
+        let mirror = message.subscription.checked_sub(MIRROR_GETS).and_then(|index| {
             self.streams.get(index as usize).filter(|stream| {
                 stream.account == message.account
                     && stream.config.mirror_direct
                     && stream.config.mirror.as_ref().is_some_and(|it| it.name == name)
             })
+        });
+        mirror.or_else(|| {
+            let named = &self.streams[self.find(message.account, name)? as usize];
+            named.config.allow_direct.then_some(named)
         })
     }
 

@@ -19,7 +19,7 @@ use super::stream::select::Selected;
 use super::streams::Streams;
 use crate::base::api::{self, Call, JsOp};
 use crate::base::ids::AccountId;
-use crate::routing::router::Delivered;
+use crate::routing::router::{ClientDetails, Delivered};
 
 /// JSON that costs as much to parse and validate, or to build, as one subject visit.
 const JSON_BYTES_PER_VISIT: usize = 2;
@@ -84,7 +84,12 @@ impl<'a> Request<'a> {
     /// The requesting client, for advisories.
     pub(crate) fn client(&self) -> Client {
         let requester = self.message.requester.clone().unwrap_or_default();
-        Client { id: requester.cid, user: requester.user, kind: "Client" }
+        Client {
+            id: requester.cid,
+            user: requester.user,
+            details: requester.details,
+            kind: "Client",
+        }
     }
 
     /// The consumer named in the subject; empty if there is none.
@@ -483,6 +488,8 @@ pub(crate) struct Client {
     id: u64,
     #[serde(skip_serializing_if = "str::is_empty")]
     user: Box<str>,
+    #[serde(flatten)]
+    details: ClientDetails,
     kind: &'static str,
 }
 

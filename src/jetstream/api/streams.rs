@@ -130,7 +130,7 @@ impl StreamState {
             first_seq,
             first_ts: Stamp(blocking(|| messages.first_time())),
             last_seq: messages.last_seq(),
-            last_ts: Stamp(messages.totals().last_time),
+            last_ts: Stamp(messages.last_time()),
             num_subjects: messages.recent_subject_count(),
             subjects: Vec::new(),
             num_deleted: span - messages.len(),

@@ -108,6 +108,10 @@ impl LegacyArchive {
         self.padding = self.left.next_multiple_of(BLOCK as u64) - self.left;
         let kind = header[156];
         let name = self.long_name.take().unwrap_or_else(|| text(&header[..100]));
+        // Nothing is extracted to a path, but no server writes such an archive.
+        if name.split('/').any(|step| step == "..") {
+            return Err("unexpected content".into());
+        }
         self.file = match kind {
             b'x' => File::Attributes,
             b'0' | 0 => File::of(&name),

@@ -16,6 +16,8 @@ pub(crate) struct Unpacker {
     /// Bytes of `plain` already consumed.
     used: usize,
     format: Format,
+    /// Compressed bytes received.
+    received: usize,
     /// The longest message, in bytes of headers and payload.
     message_max: usize,
 }
@@ -34,6 +36,8 @@ enum Format {
     Legacy(Box<LegacyArchive>),
 }
 
+/// Compressed bytes that must reveal the format: the longest S2 chunk, with room for its framing.
+const PREAMBLE_MAX: usize = 17 << 20;
 /// Consumed bytes after which the buffer is compacted.
 const COMPACT_AFTER: usize = 1 << 20;
 
@@ -46,6 +50,7 @@ impl Unpacker {
             plain: Vec::new(),
             used: 0,
             format: Format::Unknown,
+            received: 0,
             message_max,
         }
     }
@@ -58,6 +63,7 @@ impl Unpacker {
     /// Buffers a chunk.
     pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.decoder.keep(bytes);
+        self.received = self.received.saturating_add(bytes.len());
         self.is_paused = true;
     }
 
@@ -69,6 +75,9 @@ impl Unpacker {
             return Ok(Some(Unpacked { entry, bytes: self.used - before }));
         }
         if !self.is_paused {
+            if matches!(self.format, Format::Unknown) && self.received > PREAMBLE_MAX {
+                return Err("snapshot format not detected within size limit".into());
+            }
             return Ok(None);
         }
         if self.used >= COMPACT_AFTER || self.used == self.plain.len() {
@@ -121,6 +130,18 @@ mod tests {
     use super::*;
     use crate::transport::Level;
     use crate::transport::s2::Encoder;
+
+    #[test]
+    fn endless_padding_is_rejected() {
+        let mut unpacker = Unpacker::new(1000);
+        unpacker.feed(b"\xff\x06\x00\x00S2sTwO");
+        let padding = [&[0xfe, 0, 0, 1][..], &vec![0; 1 << 16]].concat();
+        let error = (0..300).find_map(|_| {
+            unpacker.feed(&padding);
+            std::iter::from_fn(|| unpacker.step().transpose()).find_map(Result::err)
+        });
+        assert!(error.unwrap().contains("size limit"));
+    }
 
     #[test]
     fn chunk_boundaries_do_not_matter() {

@@ -79,7 +79,7 @@ impl Seek {
             }
             Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject if self.scan.is_done() => {
                 if self.is_new && consumer.config.deliver_policy == DeliverPolicy::ByStartTime {
-                    // As in nats-server, it starts at its first match unless that is the last message.
+                    // As in nats-server, start at the first match unless it is the last message.
                     let first = self.first.filter(|first| *first < messages.last_seq());
                     consumer.next = consumer.next.max(first.unwrap_or(0));
                 }

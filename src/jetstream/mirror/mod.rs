@@ -243,8 +243,8 @@ impl Stream {
             it.name.len() + identity.len() + error_len <= RETAINED_BYTES_MAX
         });
         let Some(response) = parsed else {
-            // No responders, or a malformed response.
-            upstream.fail(core, bus, None);
+            let is_no_responders = body.trim_ascii().is_empty();
+            upstream.fail(core, bus, (!is_no_responders).then(|| upstream.invalid_response()));
             return upstream.arm(core, self.slot);
         };
         if let Some(error) = response.error {
@@ -259,9 +259,11 @@ impl Stream {
             upstream.fail(core, bus, Some(error));
             return upstream.arm(core, self.slot);
         }
-        if upstream.source.consumer.is_some()
-            && response.config.ack_policy != AckPolicy::FlowControl
-        {
+        let Some(config) = response.config else {
+            upstream.fail(core, bus, Some(upstream.invalid_response()));
+            return upstream.arm(core, self.slot);
+        };
+        if upstream.source.consumer.is_some() && config.ack_policy != AckPolicy::FlowControl {
             let is_mirror = upstream.is_mirror;
             let error =
                 if is_mirror { MIRROR_NEEDS_FLOW_CONTROL } else { SOURCE_NEEDS_FLOW_CONTROL };

@@ -105,7 +105,7 @@ struct CreateRequest<'a> {
 pub(crate) struct CreateResponse {
     pub(crate) error: Option<ApiError>,
     pub(crate) name: String,
-    pub(crate) config: CreatedConfig,
+    pub(crate) config: Option<CreatedConfig>,
     pub(crate) delivered: SequencePair,
 }
 
@@ -280,6 +280,12 @@ impl Upstream {
     pub(crate) fn fail_unreachable(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
         self.failures = self.failures.min(UNREACHABLE_DOUBLINGS_MAX);
         self.fail(core, bus, None);
+    }
+
+    /// The error for a create response that describes neither a consumer nor an error.
+    pub(crate) fn invalid_response(&self) -> ApiError {
+        let err_code = if self.is_mirror { 10029 } else { 10045 };
+        ApiError::new(500, err_code, "invalid response to the request for a consumer")
     }
 
     /// Marks the link as established.

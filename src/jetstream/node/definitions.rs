@@ -18,7 +18,7 @@ use crate::jetstream::error::{
 use crate::jetstream::json;
 use crate::jetstream::ledger::{bytes_max, replicas};
 use crate::jetstream::quotas::{Resource, metadata_size};
-use crate::jetstream::stream::config::{Storage, StreamConfig};
+use crate::jetstream::stream::config::{REQUIRED_LEVEL, Storage, StreamConfig};
 use crate::jetstream::stream::filters::Budget;
 use crate::jetstream::stream::table::Definition;
 
@@ -55,8 +55,10 @@ pub(super) fn create(request: Request<'_>, ctx: &mut Context) -> Result<GroupId,
     check_replicas(request.account, &config, ctx)?;
     if let Some(existing) = ctx.node.catalog().find(ctx.account_name(request.account), &config.name)
     {
-        let is_equal =
-            ctx.index.get(existing.group).is_some_and(|it| !it.is_restoring && it.config == config);
+        let is_equal = ctx
+            .index
+            .get(existing.group)
+            .is_some_and(|it| !it.is_restoring && it.config.is_equivalent(&config));
         return if is_equal { Ok(existing.group) } else { Err(STREAM_NAME_IN_USE) };
     }
     insert(request, config, false, ctx)
@@ -72,7 +74,10 @@ pub(super) fn restore(request: Request<'_>, ctx: &mut Context) -> Result<GroupId
         request.parsed.names[0].clone_into(&mut config.name);
     }
     check_name(request, &config)?;
-    let config = check_config(request.account, config, false, ctx)?;
+    // The metadata of a backup from before API levels is preserved.
+    let has_level = config.metadata.contains_key(REQUIRED_LEVEL);
+    let mut config = check_config(request.account, config, false, ctx)?;
+    config.metadata.retain(|key, _| has_level || key != REQUIRED_LEVEL);
     check_replicas(request.account, &config, ctx)?;
     let name = ctx.account_name(request.account);
     if ctx.node.catalog().find(name, &config.name).is_some() {

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::auth::account::Accounts;
 use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
-use crate::routing::router::{Delivered, Requester};
+use crate::routing::router::{ClientDetails, Delivered, Requester};
 
 /// One message.
 #[derive(Debug)]
@@ -83,6 +83,8 @@ pub(super) struct Forwarded {
     header_len: u32,
     principal: u8,
     requester: Option<(u64, Box<str>)>,
+    #[serde(default)]
+    details: Box<ClientDetails>,
     /// The cluster of the client's server, where new streams go by default.
     pub(super) cluster: String,
     /// Set if the stream responds to the client directly, as it does to pull requests.
@@ -114,6 +116,9 @@ impl Forwarded {
             header_len: message.header_len,
             principal: message.principal as u8,
             requester: message.requester.as_ref().map(|it| (it.cid, it.user.clone())),
+            details: Box::new(
+                message.requester.as_ref().map(|it| it.details.clone()).unwrap_or_default(),
+            ),
             cluster: cluster.into(),
             reply: None,
         }
@@ -128,7 +133,9 @@ impl Forwarded {
     ) -> Option<Delivered> {
         let account: AccountId = accounts.find(self.account.as_bytes())?;
         let content = body.strip_suffix(b"\r\n")?;
-        let requester = |(cid, user)| Box::new(Requester { cid, user, ..Requester::default() });
+        let details = *self.details;
+        let requester =
+            |(cid, user)| Box::new(Requester { cid, user, details, ..Requester::default() });
         (self.header_len as usize <= content.len()).then_some(Delivered {
             subscription: id,
             account,

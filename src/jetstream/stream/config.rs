@@ -170,7 +170,7 @@ const DUPLICATE_WINDOW: i64 = 120_000_000_000;
 const SECOND: i64 = 1_000_000_000;
 const METADATA_BYTES_MAX: usize = 128 << 10;
 
-const REQUIRED_LEVEL: &str = "_nats.req.level";
+pub(crate) const REQUIRED_LEVEL: &str = "_nats.req.level";
 
 impl StreamConfig {
     /// Applies defaults and validates. `pedantic` rejects values that would otherwise be corrected.
@@ -354,7 +354,12 @@ impl StreamConfig {
 
     fn check_transforms(&mut self, pedantic: bool) -> Result<(), ApiError> {
         if let Some(transform) = &self.subject_transform {
-            Transform::new(&transform.src, &transform.dest)
+            let src = &transform.src;
+            if !src.is_empty() && !subject::is_valid_filter(src.as_bytes()) {
+                let text = format!("stream transform source: invalid subject {src}");
+                return Err(ApiError::new(400, 10155, text));
+            }
+            Transform::new(src, &transform.dest)
                 .map_err(|error| ApiError::new(400, 10156, format!("stream transform: {error}")))?;
         }
         let Some(republish) = &mut self.republish else { return Ok(()) };
@@ -421,6 +426,13 @@ impl StreamConfig {
             return Ok(());
         };
         Err(ApiError::config(text))
+    }
+
+    /// Whether two validated configurations are equal. A restored one may lack the required level.
+    pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
+        let mut own = self.clone();
+        require_level(&mut own.metadata, self.level());
+        own == *other
     }
 
     /// The bytes reserved by `max_bytes`; 0 for an unlimited stream.

@@ -219,6 +219,10 @@ impl Stream {
             before.subjects != config.subjects || before.allow_direct != config.allow_direct;
         let has_new_subject_limit = before.max_msgs_per_subject != config.max_msgs_per_subject;
         let has_new_retention = before.retention != config.retention;
+        // Publishers cannot store a TTL while they are disabled, but mirrors and sources can.
+        let has_new_ttls = config.allow_msg_ttl
+            && !before.allow_msg_ttl
+            && (before.mirror.is_some() || !before.sources.is_empty());
         // A different replica count may move the stream to another tier.
         self.release_bytes(core);
         self.version = new.version;
@@ -229,6 +233,9 @@ impl Stream {
             self.enforce_limits(core, has_new_subject_limit);
             if has_new_retention {
                 self.release_acknowledged(core);
+            }
+            if has_new_ttls {
+                self.apply_ttls(core);
             }
             self.expire(core);
             self.arm(core);

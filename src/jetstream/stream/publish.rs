@@ -345,7 +345,7 @@ impl Stream {
                 self.set_source_progress(&key, progress);
             }
         } else {
-            self.messages.skip_to(seq);
+            self.messages.skip(seq, message.time);
             self.roll_up(core, message.subject, seq, rollup);
         }
         if let Some(schedule) = cancelled_schedule {

@@ -66,11 +66,15 @@ impl Stream {
             return;
         }
         self.oldest.get_or_insert((message.time, seq));
-        if message.expires != 0 {
-            self.expiring.insert((message.expires, seq));
+        self.index_ttl(seq, message.expires);
+    }
+
+    pub(super) fn index_ttl(&mut self, seq: u64, expires: u64) {
+        if expires != 0 && expires != NEVER {
+            self.expiring.insert((expires, seq));
             if let Some(table) = self.table() {
                 let mut value = Vec::new();
-                Fields(&mut value).number(message.expires);
+                Fields(&mut value).number(expires);
                 table.put(&Key::Expiry(seq).encode(), &value);
             }
         }

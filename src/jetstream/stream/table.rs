@@ -9,6 +9,7 @@ use storage::Partition;
 
 use super::Stream;
 use super::config::StreamConfig;
+use super::messages::Messages;
 use crate::base::fields::{Fields, Reader};
 use crate::jetstream::core::Core;
 use crate::jetstream::mirror::config::SourceProgress;
@@ -37,6 +38,8 @@ pub(crate) enum Key<'a> {
     /// Removals that have begun.
     Intents,
     LastMessageId,
+    /// When interest retention last dropped a message on arrival.
+    LastSkipped,
     /// A consumer's creation time and configuration.
     Consumer(&'a str),
     /// A checkpoint of a consumer's delivery state, and the changes since.
@@ -63,6 +66,7 @@ impl<'a> Key<'a> {
             Self::DigestSecret => vec![b'k'],
             Self::Intents => vec![b'i'],
             Self::LastMessageId => vec![b'l'],
+            Self::LastSkipped => vec![b't'],
             Self::Consumer(name) => named(b'c', name),
             Self::Progress(name) => named(b'p', name),
             Self::Source(key) => named(b's', key),
@@ -80,6 +84,7 @@ impl<'a> Key<'a> {
             b"k" => Self::DigestSecret,
             b"i" => Self::Intents,
             b"l" => Self::LastMessageId,
+            b"t" => Self::LastSkipped,
             [b'c', rest @ ..] => Self::Consumer(name(rest)?),
             [b'p', rest @ ..] => Self::Progress(name(rest)?),
             [b's', rest @ ..] => Self::Source(name(rest)?),
@@ -97,6 +102,20 @@ impl Definition {
         let value = partition.value(&Key::Definition.encode());
         let definition = value.map(|json| serde_json::from_slice(&json)).transpose();
         definition.map_err(|error| format!("invalid definition: {error}"))
+    }
+}
+
+impl Messages {
+    /// Assigns a sequence to a message that is not stored.
+    pub(crate) fn skip(&self, seq: u64, time: u64) {
+        self.skip_to(seq);
+        self.put(&Key::LastSkipped.encode(), &time.to_le_bytes());
+    }
+
+    /// The timestamp of the last message, even if that was [skipped](Self::skip).
+    pub(crate) fn last_time(&self) -> u64 {
+        let skipped = self.value(&Key::LastSkipped.encode()).and_then(|it| it.try_into().ok());
+        self.totals().last_time.max(skipped.map_or(0, u64::from_le_bytes))
     }
 }
 
@@ -194,7 +213,11 @@ impl Stream {
             }
             Key::Expiry(seq) => drop(self.expiring.insert((fields.number()?, seq))),
             Key::Schedule(seq) => self.schedules.load(seq, fields)?,
-            Key::Definition | Key::DigestSecret | Key::Intents | Key::Progress(_) => {}
+            Key::Definition
+            | Key::DigestSecret
+            | Key::Intents
+            | Key::LastSkipped
+            | Key::Progress(_) => {}
         }
         Ok(())
     }
@@ -208,7 +231,13 @@ mod tests {
     fn keys_round_trip() {
         let named = [Key::Consumer("a"), Key::Progress("a"), Key::Source("a > >")];
         let numbered = [Key::Ids(1), Key::Expiry(u64::MAX), Key::Schedule(256)];
-        let single = [Key::Definition, Key::DigestSecret, Key::Intents, Key::LastMessageId];
+        let single = [
+            Key::Definition,
+            Key::DigestSecret,
+            Key::Intents,
+            Key::LastMessageId,
+            Key::LastSkipped,
+        ];
         for key in named.into_iter().chain(numbered).chain(single) {
             assert_eq!(Key::decode(&key.encode()), Some(key));
         }

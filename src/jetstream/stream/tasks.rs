@@ -17,6 +17,8 @@ use storage::Pending;
 
 use super::Stream;
 use super::config::{Discard, Retention};
+use super::headers::PublishHeaders;
+use super::publish::Origin;
 use super::scan::{MessageScan, Scanned, SubjectScan};
 use super::schedules::Schedules;
 use super::select::{Selected, Selection};
@@ -24,7 +26,7 @@ use super::table::Key;
 use crate::base::fields::{Fields, Reader};
 use crate::jetstream::consumer::seek::Seek;
 use crate::jetstream::consumer::state::Change;
-use crate::jetstream::core::Core;
+use crate::jetstream::core::{Core, MESSAGE_VISITS};
 
 /// The unfinished tasks of a stream.
 #[derive(Default)]
@@ -83,6 +85,8 @@ enum Task {
     Release(VecDeque<u64>),
     /// Loads the per-message keys of the table after this one, and then expires messages.
     Load(Option<Vec<u8>>),
+    /// Applies the TTLs of the messages from this sequence on, which were stored without them.
+    ApplyTtls(u64),
     /// Deletes the keys of purged messages.
     Sweep {
         expiring: BTreeSet<(u64, u64)>,
@@ -124,6 +128,7 @@ impl Task {
             Self::Purge { filter, below, .. } => fields.number(PURGE).bytes(filter).number(*below),
             Self::Limits { .. } => fields.number(LIMITS),
             Self::Interest { .. } => fields.number(INTEREST),
+            Self::ApplyTtls(_) => fields.number(APPLY_TTLS),
             Self::Release(seqs) => {
                 seqs.iter().fold(fields.number(RELEASE).number(seqs.len() as u64), |fields, seq| {
                     fields.number(*seq)
@@ -146,6 +151,7 @@ const PURGE: u64 = 0;
 const LIMITS: u64 = 1;
 const INTEREST: u64 = 2;
 const RELEASE: u64 = 3;
+const APPLY_TTLS: u64 = 4;
 
 fn scan_of(filter: &[u8], below: u64) -> MessageScan {
     let filters = if filter.is_empty() { Vec::new() } else { vec![filter.into()] };
@@ -254,6 +260,11 @@ impl Stream {
         self.start(core, Task::Release(seqs.iter().copied().collect()));
     }
 
+    /// Applies the `Nats-TTL` of the messages that were copied before TTLs were enabled.
+    pub(super) fn apply_ttls(&mut self, core: &mut Core) {
+        self.start(core, Task::ApplyTtls(0));
+    }
+
     /// Drops the TTLs and schedules of all messages.
     pub(super) fn sweep_table(&mut self, core: &mut Core) {
         if !self.expiring.is_empty() || !self.schedules.is_empty() {
@@ -272,6 +283,7 @@ impl Stream {
                 LIMITS => self.limits_task(true),
                 INTEREST => Task::Interest { scan: scan_of(b"", u64::MAX) },
                 RELEASE => Task::Release(fields.numbers()?.into()),
+                APPLY_TTLS => Task::ApplyTtls(0),
                 other => return Err(format!("unknown removal {other}")),
             });
         }
@@ -379,6 +391,7 @@ impl Stream {
             Task::Interest { scan } => self.step_interest(core, scan)?,
             Task::Release(seqs) => self.step_release(core, seqs)?,
             Task::Load(after) => self.step_load(core, after)?,
+            Task::ApplyTtls(from) => self.step_apply_ttls(core, from)?,
             Task::Sweep { expiring, schedules } => {
                 core.charge(4);
                 let expiry = expiring.pop_first().map(|(_, seq)| Key::Expiry(seq));
@@ -478,6 +491,21 @@ impl Stream {
             self.arm(core);
         }
         Ok(is_done)
+    }
+
+    fn step_apply_ttls(&mut self, core: &mut Core, from: &mut u64) -> Result<bool, Pending> {
+        core.charge(MESSAGE_VISITS);
+        let Some(meta) = self.messages.next_from(*from)? else {
+            // The scan is over: expire what is due, as after loading.
+            return self.step_load(core, &mut None);
+        };
+        if meta.header_len > 0 && meta.expires == 0 && self.read_uncommitted_body(core, &meta)? {
+            let headers = PublishHeaders::of(&core.body[..meta.header_len as usize]);
+            let expires = self.expiry_of(meta.time, &headers, Origin::Source).unwrap_or(0);
+            self.index_ttl(meta.seq, expires);
+        }
+        *from = meta.seq + 1;
+        Ok(false)
     }
 
     fn step_list(

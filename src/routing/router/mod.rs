@@ -444,6 +444,26 @@ pub struct Requester {
     pub expires_at: Option<ring::Time>,
     /// The permissions of its user, if it has any.
     pub permissions: Option<Arc<Permissions>>,
+    /// How advisories describe it.
+    pub details: ClientDetails,
+}
+
+/// The address of a client and the fields of its CONNECT, as named in advisories.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct ClientDetails {
+    /// Its IP address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<std::net::IpAddr>,
+    /// `name` of CONNECT.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub name: Box<str>,
+    /// `lang` of CONNECT.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub lang: Box<str>,
+    /// `version` of CONNECT.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub ver: Box<str>,
 }
 
 /// The subscriptions of a shard, and the state of the current delivery.

@@ -4,7 +4,7 @@ use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Subject;
 use crate::conn;
-use crate::routing::router::{InterestKey, Message, Origin, Requester};
+use crate::routing::router::{ClientDetails, InterestKey, Message, Origin, Requester};
 use crate::shard::Engine;
 use crate::shard::accounts::{latency, responses};
 
@@ -126,6 +126,12 @@ impl Engine {
             display_name: metadata.map(|it| it.display_name.clone()).unwrap_or_default(),
             expires_at: client.expiry.and_then(|expiry| expiry.user_at),
             permissions: client.permissions.clone(),
+            details: ClientDetails {
+                host: Some(client.peer.ip()),
+                name: metadata.map(|it| it.name.clone()).unwrap_or_default(),
+                lang: metadata.map(|it| it.lang.clone()).unwrap_or_default(),
+                ver: metadata.map(|it| it.version.clone()).unwrap_or_default(),
+            },
         })
     }
 }

@@ -87,8 +87,10 @@ const CATCH_UP_WORK: u64 = 1_000;
 /// The shortest interval between two warnings about rejected messages.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-fn is_request(message: &Delivered) -> bool {
-    message.subject.starts_with(b"$JS.API.")
+/// Whether a message can cause an advisory that names its client. Pulls and direct gets cannot.
+fn is_audited(message: &Delivered) -> bool {
+    let call = message.subject.strip_prefix(b"$JS.API.");
+    call.is_some_and(|it| !it.starts_with(b"CONSUMER.MSG.NEXT.") && !it.starts_with(b"DIRECT."))
 }
 
 /// Whether an account's messages stay queued. A small request can have a large response, so they
@@ -218,7 +220,7 @@ impl Engine {
     pub(crate) fn enqueue_for_jetstream(&mut self, origin: &Origin<'_>) {
         let is_shared = origin.provenance().is_multiplexed();
         let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
-        let client = origin.client().filter(|_| self.router.inbox.iter().any(is_request));
+        let client = origin.client().filter(|_| self.router.inbox.iter().any(is_audited));
         let requester = client.and_then(|slot| self.requester(slot));
         let requester = requester.map(|it| Box::new(Requester { permissions: None, ..it }));
         for mut message in self.router.inbox.extract_if(.., |it| it.subscription >= WITH_CRLF) {

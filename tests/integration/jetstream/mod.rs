@@ -8,3 +8,4 @@ mod metrics;
 mod operations;
 mod options;
 mod shards;
+mod streams;

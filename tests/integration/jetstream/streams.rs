@@ -1,0 +1,85 @@
+//! Stream behaviour that depends on time or on other clients, which the API scripts cannot compare.
+
+use serde_json::{Value, json};
+use support::{Broker, Client, Kind, eventually, on_each_kind};
+
+on_each_kind! {
+    enabling_ttls_expires_mirrored_messages
+    a_message_without_interest_sets_the_last_timestamp
+    a_mirror_reports_an_invalid_response_from_its_origin
+    audit_advisories_describe_the_client
+}
+
+const CONFIG: &str = "jetstream { store_dir: {dir} }";
+
+fn info(client: &mut Client, stream: &str) -> Value {
+    client.js_ok(&format!("STREAM.INFO.{stream}"), "")
+}
+
+fn enabling_ttls_expires_mirrored_messages(kind: Kind) {
+    let broker = Broker::with_config(kind, CONFIG);
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "allow_msg_ttl": true}));
+    let mut mirror = json!({"name": "M", "mirror": {"name": "S"}});
+    client.js_ok("STREAM.CREATE.M", &mirror);
+    // A stall can let a message expire in the origin before it is copied.
+    eventually("a message with a TTL is copied", || {
+        client.request_idempotent("S", &["Nats-TTL: 1s"], "");
+        info(&mut client, "M")["state"]["messages"] != 0
+    });
+    let last = client.request_idempotent("S", &["Nats-TTL: 1h"], "").json()["seq"].clone();
+    eventually("all is copied", || info(&mut client, "M")["state"]["last_seq"] == last);
+    mirror["allow_msg_ttl"] = json!(true);
+    client.js_ok("STREAM.UPDATE.M", &mirror);
+    eventually("the short TTLs expire", || info(&mut client, "M")["state"]["messages"] == 1);
+}
+
+fn a_message_without_interest_sets_the_last_timestamp(kind: Kind) {
+    let broker = Broker::with_config(kind, CONFIG);
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "retention": "interest"}));
+    let before = info(&mut client, "S")["state"]["last_ts"].clone();
+    client.store("S", 1, "");
+    assert_ne!(info(&mut client, "S")["state"]["last_ts"], before);
+}
+
+fn a_mirror_reports_an_invalid_response_from_its_origin(kind: Kind) {
+    let broker = Broker::with_config(kind, CONFIG);
+    let (mut client, mut origin) = (broker.client(), broker.client());
+    origin.subscribe("other.API.CONSUMER.>");
+    origin.flush();
+    let mirror = json!({"name": "S", "external": {"api": "other.API"}});
+    client.js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": mirror}));
+    // The second request follows the handling of the first response.
+    for _ in 0..2 {
+        let request = origin.message();
+        origin.publish(&request.reply, r#"{"name":"C"}"#);
+    }
+    eventually("the error is reported", || info(&mut client, "M")["mirror"]["error"].is_object());
+}
+
+fn audit_advisories_describe_the_client(kind: Kind) {
+    let broker = Broker::with_config(kind, CONFIG);
+    let mut auditor = broker.client();
+    auditor.subscribe("$JS.EVENT.ADVISORY.API");
+    auditor.flush();
+    let stream = std::net::TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
+    let mut client = Client::login(stream, r#""name":"app","lang":"go""#);
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    let advisory = auditor.message().json();
+    let fields = ["host", "name", "lang"].map(|field| &advisory["client"][field]);
+    assert_eq!(fields, ["127.0.0.1", "app", "go"]);
+}
+
+#[test]
+fn a_mirror_on_the_shard_of_its_origin_serves_direct_gets() {
+    let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, CONFIG);
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "allow_direct": true}));
+    let mirror = json!({"name": "M", "mirror": {"name": "S"}, "mirror_direct": true});
+    client.js_ok("STREAM.CREATE.M", mirror);
+    client.store("S", 1, "");
+    eventually("the mirror responds", || {
+        client.request("$JS.API.DIRECT.GET.S.S", "").header("Nats-Stream") == Some("M")
+    });
+}
