@@ -5,11 +5,11 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use support::mqtt::{Client, Options, dial, packet, text};
 use support::tls::{Authority, secure};
 use support::websocket::{frame, request};
-use support::{Broker, Kind, TIMEOUT, http, now, on_each_kind, poll, run_nats_py};
+use support::{Broker, Kind, TIMEOUT, eventually, http, now, on_each_kind, poll, run_nats_py};
 use tempfile::TempDir;
 
 on_each_kind! {
@@ -34,6 +34,9 @@ on_each_kind! {
     listener_has_its_own_no_auth_user
     leading_wildcards_do_not_match_reserved_topics
     messages_of_qos_1_cross_accounts
+    retained_messages_are_sourced_from_another_account
+    a_client_id_with_the_hash_of_another_is_rejected
+    a_reload_applies_to_new_subscriptions
 }
 
 /// A broker and its store directory.
@@ -599,6 +602,10 @@ fn streams_are_those_of_nats_server() {
             let info: Value = serde_json::from_str(&info).unwrap();
             let mut config = info["config"].clone();
             config.as_object_mut().unwrap().remove("metadata");
+            if stream == "$MQTT_rmsgs" {
+                // Ringmesh enables it for tombstones.
+                config["allow_msg_ttl"].take();
+            }
             config
         })
     });
@@ -650,4 +657,57 @@ fn messages_of_qos_1_cross_accounts(kind: Kind) {
         a.publish("news", "event", (1, 1));
         b.expect("PUBLISH news event qos 0 id 0");
     }
+}
+
+fn retained_messages_are_sourced_from_another_account(kind: Kind) {
+    let accounts = r#"accounts {
+        A { jetstream: on, users: [{user: a, password: x}]
+            exports: [{service: "$JS.API.>", response_type: stream}, {stream: "to.>"}] }
+        B { jetstream: on, users: [{user: b, password: x}]
+            imports: [{service: {account: A, subject: "$JS.API.>"}, to: "A.API.>"}
+                      {stream: {account: A, subject: "to.>"}}] }
+    }"#;
+    let server = Server::start(kind, "", accounts);
+    let [mut a, mut b] = ["a", "b"].map(|user| {
+        Client::connect(&server.broker, &Options { login: Some((user, "x")), ..Options::new("c") })
+    });
+    let mut nats = server.nats_as(r#""user":"b","pass":"x""#);
+    let mut config = nats.js_ok("STREAM.INFO.$MQTT_rmsgs", "")["config"].take();
+    let external = json!({"api": "A.API", "deliver": "to"});
+    config["sources"] = json!([{"name": "$MQTT_rmsgs", "external": external}]);
+    nats.js_ok("STREAM.UPDATE.$MQTT_rmsgs", config);
+    let mut await_retained = |count: u64| {
+        eventually("the change is sourced", || {
+            nats.js_ok("STREAM.INFO.$MQTT_rmsgs", "")["state"]["messages"] == count
+        });
+    };
+    a.publish_with(1, "r", "kept", 0);
+    await_retained(1);
+    // nats-server indexes it asynchronously.
+    if kind != Kind::NatsServer {
+        b.subscribe("r", 0);
+        b.expect("PUBLISH r kept qos 0 id 0 retained");
+    }
+    a.publish_with(1, "r", "", 0);
+    await_retained(0);
+}
+
+fn a_client_id_with_the_hash_of_another_is_rejected(kind: Kind) {
+    let server = Server::start(kind, "", "");
+    Client::connect(&server.broker, &Options::persistent("cid-03579431")).disconnect();
+    let mut client = Client { stream: dial(&server.broker) };
+    client.send(&Options::persistent("cid-09191235").packet());
+    client.expect("CONNACK 0 2");
+}
+
+fn a_reload_applies_to_new_subscriptions(kind: Kind) {
+    let config =
+        "server_name: M\njetstream { store_dir: {dir} }\nmqtt { listen: {mqtt}, ack_wait: 7s }";
+    let broker = Broker::with_config(kind, config);
+    broker.reload(&config.replace("7s", "9s"));
+    // A shard responds to a monitoring request after it has applied the reload.
+    broker.monitor("/jsz");
+    Client::connect(&broker, &Options::persistent("c")).subscribe("a", 1);
+    let list = broker.client().js_ok("CONSUMER.LIST.$MQTT_msgs", "");
+    assert_eq!(list["consumers"][0]["config"]["ack_wait"], 9_000_000_000_u64, "{list}");
 }

@@ -1,5 +1,6 @@
 //! Finds the key that a reload has changed in the block of a listener. Only the contents of their
-//! `tls` blocks, and the remotes of `leafnodes`, may change.
+//! `tls` blocks, the remotes of `leafnodes`, and the settings of new MQTT streams and consumers may
+//! change.
 
 use super::needs_restart;
 use crate::config::{
@@ -77,16 +78,18 @@ fn mqtt(old: &MqttOptions, new: &MqttOptions) -> Option<&'static str> {
             host: "host",
             port: "port",
             auth: "authorization or no_auth_user",
-            ack_wait: "ack_wait",
-            max_ack_pending: "max_ack_pending",
             api_timeout: "js_api_timeout",
             js_domain: "js_domain",
-            stream_replicas: "stream_replicas",
-            keeps_consumers_in_memory: "consumer_memory_storage",
-            consumer_inactive_threshold: "consumer_inactive_threshold",
             rejects_qos2: "reject_qos2_publish",
             downgrades_qos2: "downgrade_qos2_subscribe",
-            ..[tls]
+            ..[
+                tls,
+                ack_wait,
+                max_ack_pending,
+                stream_replicas,
+                keeps_consumers_in_memory,
+                consumer_inactive_threshold
+            ]
         }
     )
     .or_else(|| switched(old.tls.as_ref(), new.tls.as_ref()))

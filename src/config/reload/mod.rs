@@ -121,6 +121,8 @@ pub enum ChangedOption {
     JetStream,
     /// The storage, queue and consumer limits in `jetstream`
     JetStreamLimits,
+    /// The settings of new streams and consumers in `mqtt`
+    Mqtt,
     /// `leafnodes.remotes`
     LeafRemotes,
     /// `pid_file`
@@ -378,6 +380,9 @@ impl Changes {
             (was, is) => require_unchanged("JetStream", was.is_some(), is.is_some())?,
         }
         blocks::require_unchanged(old, new)?;
+        if old.mqtt != new.mqtt {
+            self.add(O::Mqtt, "Reloaded: mqtt");
+        }
         if old.default_js_domain != new.default_js_domain {
             return Err(needs_restart("JsAccDefaultDomain", "default_js_domain"));
         }

@@ -94,6 +94,10 @@ pub(super) fn is_revoked(
     block: &[u8],
 ) -> bool {
     let header = |name: &str| headers::value(block, name.as_bytes());
+    // A message that was sourced from another stream names a user of that stream's account.
+    if header("Nats-Stream-Source").is_some() {
+        return false;
+    }
     let Some(user) = header(SOURCE_HEADER).map(String::from_utf8_lossy) else { return false };
     // Another server may have users that this one does not know.
     let is_local = header(ORIGIN_HEADER) == Some(ctx.state().origin.as_bytes());

@@ -45,10 +45,13 @@ fn streams(replicas: u8) -> [serde_json::Value; 5] {
             "discard_new_per_subject": discard == "new", "num_replicas": replicas,
         })
     };
+    let mut retained = stream("$MQTT_rmsgs", "$MQTT.rmsgs.>", "limits", 1, "old");
+    // Tombstones expire.
+    retained["allow_msg_ttl"] = true.into();
     [
         stream("$MQTT_sess", "$MQTT.sess.>", "limits", 1, "old"),
         stream("$MQTT_msgs", "$MQTT.msgs.>", "interest", -1, "old"),
-        stream("$MQTT_rmsgs", "$MQTT.rmsgs.>", "limits", 1, "old"),
+        retained,
         stream("$MQTT_qos2in", "$MQTT.qos2.in.>", "limits", 1, "new"),
         stream("$MQTT_out", "$MQTT.out.>", "interest", -1, "old"),
     ]
@@ -323,6 +326,7 @@ fn restore_session(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountI
     if let Some(mut earlier) = earlier {
         earlier.sanitize(&mqtt.hash);
         if earlier.id != mqtt.record.id {
+            ctx.send(slot, |out| mqtt::connack(out, Connack::ClientId));
             return fail(ctx, slot, "another client ID has the same hash");
         }
         session_present = !earlier.is_clean && !mqtt.record.is_clean;

@@ -24,7 +24,7 @@ use super::connect::{on_session_persisted, on_step, pause_if_blocked, resume_if_
 use super::context::{MqttContext, account_at, mqtt_mut};
 use super::publish::{on_completed, on_released, on_stored, on_unstaged};
 use super::read::protocol_violation;
-use super::retained::on_retained;
+use super::retained::{on_retained, publish_tombstone};
 use super::session::Mqtt;
 
 /// Internal subscription ids: for this shard's responses, and for the acknowledgements of session
@@ -302,6 +302,11 @@ fn on_reply(
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
     (mqtt.in_flight, mqtt.waiting_since) = (mqtt.in_flight.saturating_sub(1), now);
     mqtt.is_purging &= mqtt.in_flight > 0;
+    if !mqtt.is_purging
+        && let Some(subject) = mqtt.cleared.take()
+    {
+        publish_tombstone(ctx, slot, &subject);
+    }
     match purpose {
         Purpose::Step => on_step(ctx, slot, packet, reply),
         Purpose::Stored => on_stored(ctx, slot, packet, reply),

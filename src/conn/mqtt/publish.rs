@@ -104,6 +104,9 @@ fn publish_packet(
     let is_stored = packet.qos > Qos::AtMostOnce;
     if is_stored || packet.is_retained {
         let reply = if packet.is_retained && packet.payload.is_empty() {
+            if let Some(mqtt) = mqtt_mut(ctx, slot) {
+                mqtt.cleared = Some(subject.into());
+            }
             let purpose = if is_stored { purpose } else { Purpose::Purged };
             Some(begin_purge(ctx, slot, purpose, packet.id))
         } else {
@@ -202,7 +205,10 @@ fn stage_qos2(
         return Err(protocol_violation(ctx, slot, "QoS2 messages are not accepted by the server"));
     }
     let Some((account, staged)) = staging_subject(ctx, slot, packet.id) else { return Ok(()) };
-    if !authorize_qos2(ctx, slot, subject) {
+    // Acknowledgements are ordered, so that of a retransmission waits for the original.
+    if !authorize_qos2(ctx, slot, subject)
+        || mqtt_mut(ctx, slot).is_some_and(|mqtt| !mqtt.staged.insert(packet.id))
+    {
         queue_ack(ctx, slot, packet.id, AckKind::Received, true);
         return Ok(());
     }
@@ -336,7 +342,7 @@ pub(super) fn on_released(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u1
     }
     let Some(stored) = &reply.message else {
         // A retransmitted PUBREL: the message is already published.
-        return ctx.send(slot, |out| mqtt::acknowledge(out, AckKind::Completed, packet));
+        return complete(ctx, slot, packet);
     };
     let block = stored.headers();
     let text =
@@ -370,8 +376,15 @@ fn unstage(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
 pub(super) fn on_unstaged(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16, reply: &Reply) {
     match &reply.error {
         Some(error) => fail(ctx, slot, &error.description),
-        None => ctx.send(slot, |out| mqtt::acknowledge(out, AckKind::Completed, packet)),
+        None => complete(ctx, slot, packet),
     }
+}
+
+fn complete(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
+    if let Some(mqtt) = mqtt_mut(ctx, slot) {
+        mqtt.staged.remove(&packet);
+    }
+    ctx.send(slot, |out| mqtt::acknowledge(out, AckKind::Completed, packet));
 }
 
 /// The header that records the QoS of a publish.

@@ -12,7 +12,7 @@ use crate::routing::router::mqtt::{FLAGS_HEADER, RETAINED, is_wide};
 
 use super::authorize::is_revoked;
 use super::context::{MqttContext, account_at, mqtt_mut};
-use super::jetstream::{Purpose, Reply, Stored, begin_request, request_api};
+use super::jetstream::{Purpose, Reply, Stored, begin_request, publish_with_headers, request_api};
 use super::scans::RetainedScan;
 use super::subscribe::subjects;
 
@@ -34,10 +34,21 @@ pub(super) fn scan_retained(ctx: &mut impl MqttContext, slot: ConnSlot, filter: 
     }
 }
 
-/// Requests the next retained message.
+/// Follows the purge of a retained message with an empty one, because a purge does not reach the
+/// streams that source `$MQTT_rmsgs`. A stream that does not allow TTLs rejects it.
+pub(super) fn publish_tombstone(ctx: &mut impl MqttContext, slot: ConnSlot, subject: &str) {
+    let Some(account) = account_at(ctx, slot) else { return };
+    // It must not replace a message that another client has retained since the purge.
+    let condition = ("Nats-Expected-Last-Subject-Sequence", "0");
+    let headers = [(FLAGS_HEADER, "-1"), ("Nats-TTL", "1s"), condition];
+    publish_with_headers(ctx, account, &format!("{RETAINED}{subject}"), None, &headers, b"");
+}
+
+/// Requests the next retained message. A pending SUBACK goes first, and then resumes the scans.
 pub(crate) fn read_retained(ctx: &mut impl MqttContext, slot: ConnSlot) {
     let Some(account) = account_at(ctx, slot) else { return };
-    let Some(mqtt) = mqtt_mut(ctx, slot).filter(|mqtt| !mqtt.reads_retained) else { return };
+    let mqtt = mqtt_mut(ctx, slot).filter(|mqtt| !mqtt.reads_retained && mqtt.step.is_none());
+    let Some(mqtt) = mqtt else { return };
     let Some(RetainedScan { subject, next, .. }) = mqtt.retained.current() else { return };
     let body = json!({ "seq": next, "next_by_subj": format!("{RETAINED}{subject}") });
     let is_slow =
@@ -79,6 +90,12 @@ fn write_retained(ctx: &mut impl MqttContext, slot: ConnSlot, message: &Stored, 
     if account_at(ctx, slot).is_none_or(|account| is_revoked(ctx, account, subject, &block)) {
         return;
     }
+    let flags = headers::value(&block, FLAGS_HEADER.as_bytes()).and_then(|it| it.first());
+    let qos = flags.and_then(|flags| Qos::from_bits(flags.wrapping_sub(b'0') >> 1 & 3));
+    let rejects_qos2 = ctx.options().mqtt.as_ref().is_some_and(|rules| rules.rejects_qos2);
+    if rejects_qos2 && qos == Some(Qos::ExactlyOnce) {
+        return;
+    }
     let Some((link, pool)) = ctx.links_mut().writer(slot) else { return };
     let permissions = link.guard.as_ref().map(|guard| guard.permissions());
     if permissions.is_some_and(|it| !it.may_subscribe(subject.as_bytes(), None)) {
@@ -88,8 +105,6 @@ fn write_retained(ctx: &mut impl MqttContext, slot: ConnSlot, message: &Stored, 
     if payload.is_empty() || !topic::write(subject.as_bytes(), &mut name) {
         return;
     }
-    let flags = headers::value(&block, FLAGS_HEADER.as_bytes()).and_then(|it| it.first());
-    let qos = flags.and_then(|flags| Qos::from_bits(flags.wrapping_sub(b'0') >> 1 & 3));
     let qos = qos.unwrap_or_default().min(max_qos);
     // Retained messages have no JetStream acknowledgement subject.
     let number = link.mqtt.as_mut().filter(|_| qos > Qos::AtMostOnce).map(|it| it.number(b""));

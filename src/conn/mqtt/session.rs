@@ -1,6 +1,6 @@
 //! Per-connection MQTT state.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use ring::Time;
@@ -35,6 +35,10 @@ pub struct Mqtt {
     /// A purge is in flight. Input waits, because a publish takes a shorter path to its stream and
     /// could be purged.
     pub(super) is_purging: bool,
+    /// The subject whose retained message is being purged.
+    pub(super) cleared: Option<Box<str>>,
+    /// The packet ids of the QoS 2 messages that this connection has staged and not released.
+    pub(super) staged: BTreeSet<u16>,
     /// Unfinished scans for retained messages.
     pub(super) retained: RetainedScans,
     /// Whether a retained message is being read.

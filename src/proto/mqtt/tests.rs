@@ -104,7 +104,8 @@ fn topic_filters_convert_to_subject_filters() {
     check("a//#", Some("a./.>"));
     check("a/#/b", None);
     check("a+", None);
-    check("a/*", None);
+    check("a/*", Some("a.*"));
+    check("a/>/b", None);
 }
 
 proptest! {

@@ -46,7 +46,9 @@ pub fn check(topic: &str) -> Result<(), TopicError> {
     if topic.contains(['+', '#']) {
         return Err(TopicError::Wildcard);
     }
-    check_levels(topic)
+    check_levels(topic)?;
+    let is_wildcard = |level: &str| level == "*" || level == ">";
+    if topic.split('/').any(is_wildcard) { Err(TopicError::Character) } else { Ok(()) }
 }
 
 fn check_levels(topic: &str) -> Result<(), TopicError> {
@@ -59,8 +61,7 @@ fn check_levels(topic: &str) -> Result<(), TopicError> {
         return Err(TopicError::TooLong);
     }
     let is_invalid = |c: char| c == ' ' || c.is_control();
-    let is_wildcard = |level: &str| level == "*" || level == ">";
-    if topic.contains(is_invalid) || topic.split('/').any(is_wildcard) {
+    if topic.contains(is_invalid) {
         return Err(TopicError::Character);
     }
     Ok(())
@@ -75,7 +76,8 @@ pub fn subject(topic: &str) -> Result<String, TopicError> {
     Ok(tokens(topic))
 }
 
-/// Converts a topic filter. In MQTT, a result that ends in `.>` also matches its parent.
+/// Converts a topic filter. In MQTT, a result that ends in `.>` also matches its parent. No topic
+/// has a level `*` or `>`, so in a filter they are wildcards, as in nats-server.
 ///
 /// # Errors
 /// If the filter is invalid.
@@ -83,7 +85,7 @@ pub fn filter(filter: &str) -> Result<String, TopicError> {
     check_levels(filter)?;
     let last = filter.split('/').count() - 1;
     let is_invalid = |(at, level): (usize, &str)| match level {
-        "#" => at != last,
+        "#" | ">" => at != last,
         "+" => false,
         level => level.contains(['+', '#']),
     };

@@ -89,13 +89,13 @@ fn the_first_remote_learns_all_earlier_interest() {
 #[test]
 fn a_rejected_reload_names_the_key() {
     let config = "jetstream { store_dir: {dir} }
-        mqtt { listen: {mqtt}, ack_wait: 1s }
+        mqtt { listen: {mqtt}, js_api_timeout: 1s }
         websocket { listen: {websocket}, no_tls: true, compression: true }
         leafnodes { listen: {leaf}, authorization { user: a, password: secret } }
         gateway { name: A, listen: {gateway}, connect_retries: 1 }";
     let broker = Broker::new(config);
     for (old, new, key) in [
-        ("1s", "2s", "mqtt.ack_wait"),
+        ("1s", "2s", "mqtt.js_api_timeout"),
         ("compression: true", "compression: false", "websocket.compression"),
         ("secret", "hidden", "leafnodes.authorization"),
         ("retries: 1", "retries: 2", "gateway.connect_retries"),
