@@ -703,7 +703,7 @@ fn a_client_id_with_the_hash_of_another_is_rejected(kind: Kind) {
 fn a_reload_applies_to_new_subscriptions(kind: Kind) {
     let config =
         "server_name: M\njetstream { store_dir: {dir} }\nmqtt { listen: {mqtt}, ack_wait: 7s }";
-    let broker = Broker::with_config(kind, config);
+    let broker = Broker::with_args(kind, config, &["-m", "-1"]);
     broker.reload(&config.replace("7s", "9s"));
     // A shard responds to a monitoring request after it has applied the reload.
     broker.monitor("/jsz");

@@ -104,7 +104,7 @@ impl Process {
         let (version, created) = (self.ring.now().nanos() + self.requests as u64, 0);
         let definition = || {
             let config: StreamConfig = serde_json::from_str(body).unwrap();
-            let config = config.check(false, &|_| None).unwrap();
+            let config = config.check(false, 0, &|_| None).unwrap();
             Definition { account: GLOBAL.into(), config, created, version, is_restoring: false }
         };
         match (action, known) {

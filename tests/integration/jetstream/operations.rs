@@ -58,6 +58,19 @@ fn an_idle_batch_is_abandoned_after_the_configured_timeout(kind: Kind) {
     assert_eq!(client.message().json()["reason"], "timeout");
 }
 
+#[test]
+fn open_batches_are_limited_over_all_streams_of_a_shard() {
+    let limits = config("limits { batch { max_inflight_total: 1, timeout: \"1h\" } }");
+    let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, &limits);
+    let mut client = broker.client();
+    let [first, second] = ["A", "B"].map(|name| {
+        client.js_ok(&format!("STREAM.CREATE.{name}"), json!({"name": name, "allow_atomic": true}));
+        client.request_with_headers(name, &["Nats-Batch-Id: a", "Nats-Batch-Sequence: 1"], "")
+    });
+    assert_eq!(first.text(), "");
+    assert_eq!(second.json()["error"]["err_code"], 10210);
+}
+
 fn healthz_checks_the_stream_and_consumer_that_it_names(kind: Kind) {
     let broker = Broker::with_args(kind, &config(""), &["-m", "-1"]);
     let mut client = broker.client();

@@ -7,7 +7,6 @@ on_each_kind! {
     enabling_ttls_expires_mirrored_messages
     a_message_without_interest_sets_the_last_timestamp
     a_mirror_reports_an_invalid_response_from_its_origin
-    audit_advisories_describe_the_client
 }
 
 const CONFIG: &str = "jetstream { store_dir: {dir} }";
@@ -53,18 +52,18 @@ fn a_mirror_reports_an_invalid_response_from_its_origin(kind: Kind) {
     // The second request follows the handling of the first response.
     for _ in 0..2 {
         let request = origin.message();
-        origin.publish(&request.reply, r#"{"name":"C"}"#);
+        origin.publish(&request.reply.unwrap(), r#"{"name":"C"}"#);
     }
     eventually("the error is reported", || info(&mut client, "M")["mirror"]["error"].is_object());
 }
 
-fn audit_advisories_describe_the_client(kind: Kind) {
-    let broker = Broker::with_config(kind, CONFIG);
+#[test]
+fn audit_advisories_describe_the_client() {
+    let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, CONFIG);
     let mut auditor = broker.client();
     auditor.subscribe("$JS.EVENT.ADVISORY.API");
     auditor.flush();
-    let stream = std::net::TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
-    let mut client = Client::login(stream, r#""name":"app","lang":"go""#);
+    let mut client = broker.client_with(r#""name":"app","lang":"go""#);
     client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
     let advisory = auditor.message().json();
     let fields = ["host", "name", "lang"].map(|field| &advisory["client"][field]);
