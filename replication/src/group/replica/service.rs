@@ -112,7 +112,11 @@ impl Replica {
 
     /// A leader's log ends with an entry of its own term, so everything earlier is applied.
     fn can_serve(&self, shard: &Shard) -> bool {
-        let index = if self.is_read_only(shard) { self.committed() } else { self.last_index() };
+        // A restart forgets the commit index. If the disk fails before the new term's first entry
+        // is durable, the known committed state may lack acknowledged writes, and is not served.
+        let persisted = self.node.raft.raft_log.persisted;
+        let is_read_only = self.is_read_only(shard);
+        let index = if is_read_only { self.committed().max(persisted) } else { self.last_index() };
         self.is_leader()
             && self.applied == index
             && self.repair.is_none()
