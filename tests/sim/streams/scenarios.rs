@@ -76,16 +76,17 @@ fn a_deposed_leader_does_not_redeliver_after_a_confirmed_ack() {
 
 #[test]
 fn a_follower_acknowledges_only_persisted_entries() {
+    const WRITES: usize = 20;
     let (mut world, leader) = start();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     followers.iter().for_each(|it| world.machines[*it].disk.set_stalled(true));
-    for _ in 0..3 {
+    for _ in 0..=WRITES {
         world.streams[0].messages.new_write(0, 0, &mut world.rng).has_id = true;
     }
-    // The write in flight may survive the power loss, but the one that waits behind it cannot.
-    for write in 1..=2 {
+    // A write in flight may survive the power loss, but not all of them do.
+    for write in 1..=WRITES {
         world.send_to(leader, 0, Request::Publish(write));
-        world.run_for(100 * MILLISECOND);
+        world.run_for(20 * MILLISECOND);
     }
     (0..3).for_each(|server| world.kill(server, true));
     // The followers form a quorum, so an entry that only the leader has persisted is overwritten.
@@ -93,6 +94,6 @@ fn a_follower_acknowledges_only_persisted_entries() {
         world.machines[follower].disk.set_stalled(false);
         world.machines[follower].start(&mut world.sim);
     }
-    audit::insist(&mut world, 0, &Request::Publish(3));
+    audit::insist(&mut world, 0, &Request::Publish(WRITES + 1));
     audit::check(&mut world, leader);
 }
