@@ -72,6 +72,10 @@ impl Messages {
     }
 
     pub fn on_rejected(&mut self, id: usize) {
+        // The removed peer of a lossy stream may respond as well, until it learns of its removal.
+        if !self.is_strict {
+            return;
+        }
         let write = &mut self.writes[id];
         write.attempts -= 1;
         let is_stored = write.attempts == 0 && write.revealed.is_some();
@@ -81,8 +85,8 @@ impl Messages {
     /// A PubAck, a get or a delivery has revealed the sequence of a write.
     pub fn on_stored(&mut self, now: Tick, id: usize, seq: u64) {
         let (name, write) = (&self.name, &mut self.writes[id]);
-        assert!(write.attempts > 0, "{name}: write {id} was rejected, but is at {seq}");
         if self.is_strict {
+            assert!(write.attempts > 0, "{name}: write {id} was rejected, but is at {seq}");
             let (first, _) = *write.revealed.get_or_insert((seq, now));
             assert!(first == seq, "{name}: write {id} is at both {first} and {seq}");
             let other = *self.stored.entry(seq).or_insert(id);
