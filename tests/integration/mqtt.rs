@@ -683,11 +683,12 @@ fn retained_messages_are_sourced_from_another_account(kind: Kind) {
     };
     a.publish_with(1, "r", "kept", 0);
     await_retained(1);
-    // nats-server indexes it asynchronously.
-    if kind != Kind::NatsServer {
-        b.subscribe("r", 0);
-        b.expect("PUBLISH r kept qos 0 id 0 retained");
+    // nats-server indexes it asynchronously, and may delete a tombstone before it is sourced.
+    if kind == Kind::NatsServer {
+        return;
     }
+    b.subscribe("r", 0);
+    b.expect("PUBLISH r kept qos 0 id 0 retained");
     a.publish_with(1, "r", "", 0);
     await_retained(0);
 }

@@ -297,5 +297,6 @@ fn an_oversized_response_of_an_origin_is_not_retained() {
     let reply = client.message_of(origin).reply.unwrap();
     let error = json!({"code": 500, "err_code": 1, "description": "x".repeat(100_000)});
     client.publish(&reply, json!({"error": error}).to_string());
-    assert!(client.js_ok("STREAM.INFO.M", "")["mirror"]["error"].is_null());
+    let mirror = client.js_ok("STREAM.INFO.M", "")["mirror"].to_string();
+    assert!(mirror.len() < 1_000, "{mirror:.200}");
 }

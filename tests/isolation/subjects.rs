@@ -82,7 +82,8 @@ fn a_source_cannot_inject_headers_through_its_identity() {
     let request = client.message();
     let deliver = request.json()["config"]["deliver_subject"].as_str().unwrap().to_owned();
     let identity = ["Nats-Stream-Identity: i\nForged: 1"];
-    client.publish_message(&request.reply.unwrap(), "", &identity, br#"{"name":"C"}"#);
+    let created = br#"{"name":"C","config":{}}"#;
+    client.publish_message(&request.reply.unwrap(), "", &identity, created);
     // A heartbeat that reveals a gap makes the stream repeat its request, with the identity.
     let heartbeat = "NATS/1.0 100\r\nNats-Last-Consumer: 9\r\n\r\n";
     client.send(format!("HPUB {deliver} {0} {0}\r\n{heartbeat}\r\n", heartbeat.len()));
