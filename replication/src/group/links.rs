@@ -31,7 +31,8 @@ pub(super) struct Links {
 struct Node {
     /// 0 while unknown.
     shards: u32,
-    is_backlogged: bool,
+    /// The bytes per turn that the transport takes, if it has a limit.
+    credit: Option<usize>,
 }
 
 #[derive(Default)]
@@ -71,7 +72,7 @@ impl Links {
             is_leaving: false,
             wants_heartbeats: false,
         };
-        let node = Node { shards: config.shards, is_backlogged: false };
+        let node = Node { shards: config.shards, credit: None };
         Self {
             local,
             frame_bytes: config.limits.frame_bytes.max(FRAME_BYTES_MIN),
@@ -101,7 +102,11 @@ impl Links {
     }
 
     fn is_backlogged(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|node| node.is_backlogged)
+        self.credit(node) == 0
+    }
+
+    fn credit(&self, node: NodeId) -> usize {
+        self.nodes.get(&node).and_then(|node| node.credit).unwrap_or(usize::MAX)
     }
 
     /// Announces this shard's condition at once.
@@ -117,9 +122,8 @@ impl Links {
         }
     }
 
-    pub(super) fn set_backlogged(&mut self, node: NodeId, is_backlogged: bool) {
-        let state = &mut self.nodes.entry(node).or_default().is_backlogged;
-        if mem::replace(state, is_backlogged) && !is_backlogged {
+    pub(super) fn set_credit(&mut self, node: NodeId, bytes: usize) {
+        if self.nodes.entry(node).or_default().credit.replace(bytes) == Some(0) && bytes > 0 {
             self.is_relieved = true;
             let waiting =
                 self.links.range(shards_of(node)).filter(|(_, link)| link.bytes(LANES) > 0);
@@ -241,11 +245,16 @@ impl Links {
 
     pub(super) fn take_frames(&mut self, frames: &mut Vec<(Address, Bytes)>) {
         for address in mem::take(&mut self.pending) {
-            let lanes = if self.is_backlogged(address.node) { 1 } else { LANES };
+            let (lanes, credit) = match self.credit(address.node) {
+                0 => (1, usize::MAX),
+                credit => (LANES, credit),
+            };
+            // Only a whole frame counts as a heartbeat, so a slow link needs small ones.
+            let frame_bytes = (credit / FRAMES_PER_TURN).clamp(FRAME_BYTES_MIN, self.frame_bytes);
             let Some(link) = self.links.get_mut(&address) else { continue };
             let was_congested = link.is_congested();
             for _ in 0..FRAMES_PER_TURN {
-                frames.push((address, link.take_frame(self.local, lanes, self.frame_bytes)));
+                frames.push((address, link.take_frame(self.local, lanes, frame_bytes)));
                 if link.bytes(lanes) == 0 {
                     break;
                 }

@@ -189,10 +189,11 @@ impl Groups {
         self.shard.links.on_disconnect(node);
     }
 
-    /// Reports whether the transport to a server is backlogged. While it is, entries and snapshots
-    /// are held back; heartbeats, votes and acknowledgements are not.
-    pub fn set_backlogged(&mut self, node: NodeId, backlogged: bool) {
-        self.shard.links.set_backlogged(node, backlogged);
+    /// Sets about how many bytes one turn may send to each shard of a server; by default, four
+    /// frames. At 0 the transport is backlogged: entries and snapshots are held back, but
+    /// heartbeats, votes and acknowledgements are not.
+    pub fn set_credit(&mut self, node: NodeId, bytes: usize) {
+        self.shard.links.set_credit(node, bytes);
     }
 
     /// Handles a frame from another shard. It names its sender. Malformed input is dropped.

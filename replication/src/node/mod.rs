@@ -174,9 +174,11 @@ impl Node {
         }
     }
 
-    /// Reports whether the transport from this shard to a server is backlogged.
-    pub fn set_backlogged(&mut self, node: NodeId, backlogged: bool) {
-        self.shard.groups.set_backlogged(node, backlogged);
+    /// Sets the bytes per turn that this shard may send to a server; see [`Groups::set_credit`].
+    ///
+    /// [`Groups::set_credit`]: group::Groups::set_credit
+    pub fn set_credit(&mut self, node: NodeId, bytes: usize) {
+        self.shard.groups.set_credit(node, bytes);
     }
 
     fn begin(&mut self, now: Time) {

@@ -134,7 +134,9 @@ impl Handlers {
             Head::Probe(from, bytes) => {
                 ctx.transport.send(from, Head::ProbeAck(ctx.address().node, bytes), Bytes::new())
             }
-            Head::ProbeAck(from, bytes) => ctx.transport.on_probe_ack(from, bytes, &mut ctx.node),
+            Head::ProbeAck(from, bytes) => {
+                ctx.transport.on_probe_ack(ctx.now, from, bytes, &mut ctx.node);
+            }
         }
     }
 

@@ -33,6 +33,7 @@ mod subscriptions;
 mod transport;
 mod usage;
 mod view;
+mod window;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};

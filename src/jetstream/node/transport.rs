@@ -5,13 +5,13 @@
 //! server acknowledges the frames that it has received.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
 
 use bytes::Bytes;
 use replication::{Address, Destination, Frame, Node, NodeId};
 use ring::Time;
 
 use super::envelope::{Caller, Envelope, Head, Outcome};
+use super::window::Window;
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, ShardId, SubscriptionId};
 use crate::jetstream::bus::{self, GROUP_ID, MessageBus};
@@ -19,12 +19,6 @@ use crate::jetstream::bus::{self, GROUP_ID, MessageBus};
 /// The first byte of a packet.
 const FRAME: u8 = 1;
 const ENVELOPE: u8 = 2;
-/// Unacknowledged bytes per shard and server above which entries and snapshots are held back.
-const WINDOW_BYTES: u64 = 4 << 20;
-/// Bytes between two probes.
-const PROBE_BYTES: u64 = WINDOW_BYTES / 4;
-/// A probe is repeated at this interval while the window is full, because it may have been lost.
-const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What one shard sends to others.
 pub(super) struct Transport {
@@ -43,20 +37,16 @@ pub(super) struct Transport {
     /// The calls of other servers that have no reply yet.
     unanswered: BTreeSet<Caller>,
     frames: Vec<Frame>,
-    windows: BTreeMap<NodeId, Window>,
+    flows: BTreeMap<NodeId, Flow>,
     buffer: Vec<u8>,
 }
 
-/// Cumulative bytes of frames for one server.
+/// The traffic to one server.
 #[derive(Default)]
-struct Window {
+struct Flow {
+    window: Window,
     /// The shard that the last frame went to.
     shard: u32,
-    sent: u64,
-    probed: u64,
-    acknowledged: u64,
-    /// When to repeat the probe; set while the window is full.
-    retry_at: Option<Time>,
 }
 
 impl Transport {
@@ -72,7 +62,7 @@ impl Transport {
             remote: Vec::new(),
             unanswered: BTreeSet::new(),
             frames: Vec::new(),
-            windows: BTreeMap::new(),
+            flows: BTreeMap::new(),
             buffer: Vec::new(),
         }
     }
@@ -152,12 +142,10 @@ impl Transport {
         }
     }
 
-    pub(super) fn on_probe_ack(&mut self, from: NodeId, bytes: u64, node: &mut Node) {
-        let Some(window) = self.windows.get_mut(&from) else { return };
-        window.acknowledged = bytes.clamp(window.acknowledged, window.sent);
-        if window.sent - window.acknowledged < WINDOW_BYTES && window.retry_at.take().is_some() {
-            node.set_backlogged(from, false);
-        }
+    pub(super) fn on_probe_ack(&mut self, now: Time, from: NodeId, bytes: u64, node: &mut Node) {
+        let Some(Flow { window, .. }) = self.flows.get_mut(&from) else { return };
+        window.on_ack(now, bytes);
+        node.set_credit(from, window.credit());
     }
 
     /// Sends the node's frames, then the envelopes. A reply thus follows the commit that it implies.
@@ -182,9 +170,9 @@ impl Transport {
             Destination::Local(shard) => return self.post(shard, parts.concat()),
             Destination::Broadcast => self.broadcast.clone(),
             Destination::Remote(to) => {
-                let window = self.windows.entry(to.node).or_default();
-                window.sent += frame.body.len() as u64;
-                window.shard = to.shard;
+                let flow = self.flows.entry(to.node).or_default();
+                flow.window.on_sent(frame.body.len() as u64);
+                flow.shard = to.shard;
                 self.subject_of(to)
             }
         };
@@ -194,32 +182,26 @@ impl Transport {
     }
 
     fn probe(&mut self, now: Time, node: &mut Node) {
-        self.windows.retain(|id, window| {
-            let is_due = window.retry_at.is_some_and(|at| at <= now);
-            if is_due && node.server_name(*id).is_none() {
-                node.set_backlogged(*id, false);
+        self.flows.retain(|id, Flow { window, shard }| {
+            let is_retry = window.retry_at().is_some_and(|at| at <= now);
+            if is_retry && node.server_name(*id).is_none() {
+                node.set_credit(*id, Window::default().credit());
                 return false;
             }
-            if is_due || window.sent - window.probed >= PROBE_BYTES {
-                window.probed = window.sent;
-                let envelope = Envelope {
-                    head: Head::Probe(self.address, window.sent),
-                    payload: Bytes::new(),
-                };
+            if let Some(bytes) = window.poll_probe(now) {
+                let envelope =
+                    Envelope { head: Head::Probe(self.address, bytes), payload: Bytes::new() };
                 // A restarted server may have fewer shards.
-                let shard = if is_due { 0 } else { window.shard };
+                let shard = if is_retry { 0 } else { *shard };
                 self.remote.push((Address { node: *id, shard }, envelope));
-                if window.sent - window.acknowledged >= WINDOW_BYTES {
-                    window.retry_at = Some(now + PROBE_INTERVAL);
-                    node.set_backlogged(*id, true);
-                }
+                node.set_credit(*id, window.credit());
             }
             true
         });
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        self.windows.values().filter_map(|window| window.retry_at).min()
+        self.flows.values().filter_map(|flow| flow.window.retry_at()).min()
     }
 
     pub(super) fn is_idle(&self) -> bool {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use support::client::{await_interest_all, encode_pub};
 use support::layout::{self, layouts, on_each};
 use support::netns::{Namespace, Switch, Veth, available};
@@ -363,6 +363,35 @@ fn low_bandwidth_route_is_not_treated_as_stalled() {
         cluster.await_full_mesh();
         let log = cluster.nodes[0].log();
         assert!(!log.contains("Router connection closed: Slow"), "the route was closed");
+    });
+}
+
+#[test]
+fn a_snapshot_crosses_a_link_on_which_a_full_frame_takes_longer_than_a_failover() {
+    if !available("a narrow link") {
+        return;
+    }
+    on_each(&[Layout((0..2).map(layout::ringmesh).collect())], |layout| {
+        let (plan, switch) = on_a_switch(layout, "compression: off");
+        if !switch.cables[0].limit(4) {
+            return;
+        }
+        let cluster = plan.top("jetstream { store_dir: {dir} }").start();
+        let mut client = cluster.client(0);
+        let mut config = json!({ "name": "S", "subjects": ["s"], "storage": "memory" });
+        let created = client.js_ok("STREAM.CREATE.S", &config.to_string());
+        let is_leader =
+            |node: &usize| created["cluster"]["leader"] == *cluster.nodes[*node].plan.name;
+        let mut client = cluster.client((0..2).find(is_leader).unwrap());
+        (1..=100).for_each(|seq| client.store("s", seq, &"x".repeat(20_000)));
+        config["num_replicas"] = 2.into();
+        client.js_ok("STREAM.UPDATE.S", &config.to_string());
+        let is_complete = |node: &support::Node| {
+            let report = node.try_monitor("/jsz?streams=true").unwrap_or_default();
+            report["account_details"][0]["stream_detail"][0]["state"]["messages"] == 100
+        };
+        let complete = poll(|| cluster.nodes.iter().all(is_complete).then_some(()));
+        assert!(complete.is_some(), "the new replica has not caught up");
     });
 }
 

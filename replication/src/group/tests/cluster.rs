@@ -285,7 +285,8 @@ impl Cluster {
     pub(super) fn turn(&mut self, server: usize) {
         for other in 0..self.servers.len() {
             let is_backlogged = self.network.is_backlogged(self.now, node(server), node(other));
-            self.process(server).groups.set_backlogged(node(other), is_backlogged);
+            let credit = if is_backlogged { 0 } else { usize::MAX };
+            self.process(server).groups.set_credit(node(other), credit);
         }
         self.servers[server].begin_turn(self.now);
         self.handle_events(server);

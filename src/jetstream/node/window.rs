@@ -1,0 +1,175 @@
+//! The congestion window of replication traffic from one shard to one server.
+//!
+//! Heartbeats and votes share a route with entries and snapshots. A fixed window that suits a LAN
+//! queues seconds of data on a slow link, and the failure detectors then take that for silence. So
+//! the window follows the queueing delay, which probes measure.
+
+use std::time::Duration;
+
+use ring::Time;
+
+/// Byte counts are cumulative.
+pub(super) struct Window {
+    /// Unacknowledged bytes above which entries and snapshots are held back.
+    limit: u64,
+    sent: u64,
+    acknowledged: u64,
+    /// What the last probe has reported as sent.
+    probed: Option<u64>,
+    /// The probe whose round trip is being measured.
+    timed: Option<(u64, Time)>,
+    /// The round-trip time without queueing.
+    rtt_min: Duration,
+    /// Whether the limit may have held the sender back since the last measurement.
+    was_needed: bool,
+    /// When to repeat the probe; set while the window is full.
+    retry_at: Option<Time>,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self {
+            limit: LIMIT_INITIAL,
+            sent: 0,
+            acknowledged: 0,
+            probed: None,
+            timed: None,
+            rtt_min: Duration::MAX,
+            was_needed: false,
+            retry_at: None,
+        }
+    }
+}
+
+impl Window {
+    /// The bytes that one turn may send: none if the window is full.
+    pub(super) fn credit(&self) -> usize {
+        let bytes = if self.retry_at.is_some() { 0 } else { self.limit / 4 };
+        usize::try_from(bytes).expect("the limit is small")
+    }
+
+    pub(super) const fn on_sent(&mut self, bytes: u64) {
+        self.sent += bytes;
+    }
+
+    /// When the probe of a full window must be repeated, because it may have been lost.
+    pub(super) const fn retry_at(&self) -> Option<Time> {
+        self.retry_at
+    }
+
+    /// The byte count to send in a probe, if one is due.
+    pub(super) fn poll_probe(&mut self, now: Time) -> Option<u64> {
+        let is_due = self.retry_at.is_some_and(|at| at <= now)
+            || self.probed.is_none_or(|probed| self.sent - probed >= self.limit / 8);
+        if !is_due {
+            return None;
+        }
+        self.timed.get_or_insert((self.sent, now));
+        self.update_fullness(now + RETRY_INTERVAL);
+        Some(*self.probed.insert(self.sent))
+    }
+
+    /// Handles the response to the probe with this byte count.
+    pub(super) fn on_ack(&mut self, now: Time, bytes: u64) {
+        self.acknowledged = bytes.clamp(self.acknowledged, self.sent);
+        if let Some((_, sent_at)) = self.timed.take_if(|(timed, _)| *timed <= bytes) {
+            self.resize(now.max(sent_at) - sent_at);
+        }
+        self.update_fullness(self.retry_at.unwrap_or(now + RETRY_INTERVAL));
+    }
+
+    fn update_fullness(&mut self, retry_at: Time) {
+        let in_flight = self.sent - self.acknowledged;
+        self.retry_at = (in_flight >= self.limit).then_some(retry_at);
+        // With a short round trip, the credit of a turn is the limit that a sender meets.
+        self.was_needed |= in_flight >= self.limit / 5;
+    }
+
+    fn resize(&mut self, rtt: Duration) {
+        self.rtt_min = self.rtt_min.min(rtt);
+        let (delay, was_needed) = (rtt - self.rtt_min, std::mem::take(&mut self.was_needed));
+        if delay < DELAY_LOW && was_needed {
+            self.limit = (2 * self.limit).min(LIMIT_MAX);
+        } else if delay > DELAY_HIGH && self.limit == LIMIT_MIN {
+            // So little data does not explain the delay: the path has become longer.
+            self.rtt_min = rtt;
+        } else if delay > DELAY_HIGH {
+            let excess = rtt.as_micros().div_ceil((self.rtt_min + DELAY_HIGH).as_micros());
+            self.limit = (self.limit / u64::try_from(excess).unwrap_or(u64::MAX)).max(LIMIT_MIN);
+        }
+    }
+}
+
+const LIMIT_MIN: u64 = 16 << 10;
+const LIMIT_INITIAL: u64 = 64 << 10;
+const LIMIT_MAX: u64 = 4 << 20;
+/// A window that is in use doubles below the first queueing delay, and shrinks above the second.
+const DELAY_LOW: Duration = Duration::from_millis(75);
+const DELAY_HIGH: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    /// A sender that always has data, behind a FIFO bottleneck.
+    #[derive(Default)]
+    struct Link {
+        window: Window,
+        millis: u64,
+        /// When the bottleneck has sent what is queued, in microseconds.
+        idle_at: u64,
+        /// The arrival time of each acknowledgement in milliseconds, and its byte count.
+        acks: VecDeque<(u64, u64)>,
+    }
+
+    impl Link {
+        /// Runs for 20 s. Returns the link's utilisation in percent, and the longest queueing delay.
+        fn run(&mut self, bytes_per_second: u64, rtt_millis: u64) -> (u64, u64) {
+            let (before, mut delay_max) = (self.window.acknowledged, 0);
+            for _ in 0..20_000 {
+                self.millis += 1;
+                let now = Time::ZERO + Duration::from_millis(self.millis);
+                while let Some((_, bytes)) = self.acks.front().filter(|it| it.0 <= self.millis) {
+                    self.window.on_ack(now, *bytes);
+                    self.acks.pop_front();
+                }
+                // The first frame is a heartbeat.
+                let bytes = if self.millis == 1 { 40 } else { self.window.credit() as u64 };
+                self.window.on_sent(bytes);
+                self.idle_at =
+                    self.idle_at.max(self.millis * 1000) + bytes * 1_000_000 / bytes_per_second;
+                delay_max = delay_max.max(self.idle_at / 1000 - self.millis);
+                let probe = self.window.poll_probe(now);
+                self.acks.extend(probe.map(|bytes| (self.idle_at / 1000 + rtt_millis, bytes)));
+            }
+            ((self.window.acknowledged - before) * 5 / bytes_per_second, delay_max)
+        }
+    }
+
+    #[test]
+    fn it_fills_a_link_without_queueing_for_as_long_as_a_failure_detector_waits() {
+        for (bytes_per_second, rtt_millis) in
+            [(125_000, 1), (500_000, 40), (2_000_000, 1), (10_000_000, 200), (1_000_000_000, 1)]
+        {
+            let (utilisation, delay) = Link::default().run(bytes_per_second, rtt_millis);
+            let case = format!("{bytes_per_second} B/s, {rtt_millis} ms");
+            assert!(utilisation >= 80 && delay < 700, "{case}: {utilisation} %, {delay} ms");
+        }
+    }
+
+    #[test]
+    fn it_adapts_to_a_link_that_changes() {
+        let mut link = Link::default();
+        for (bytes_per_second, rtt_millis) in
+            [(100_000_000, 1), (500_000, 1), (100_000_000, 1), (2_000_000, 400)]
+        {
+            link.run(bytes_per_second, rtt_millis);
+            let (utilisation, delay) = link.run(bytes_per_second, rtt_millis);
+            let case = format!("{bytes_per_second} B/s, {rtt_millis} ms");
+            assert!(utilisation >= 80 && delay < 700, "{case}: {utilisation} %, {delay} ms");
+        }
+    }
+}
