@@ -75,6 +75,7 @@ pub(crate) struct PinAdvisory<'a> {
 impl Stream {
     /// Delivers a consumer's available messages, within the turn's budget.
     pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut dyn MessageBus) {
+        self.check_for_losses(core);
         let stream_slot = self.slot;
         let Some(consumer) = self.consumers.get_mut(slot) else { return };
         consumer.is_ready = self.tasks.is_running();

@@ -138,6 +138,8 @@ fn direct_get_subjects(name: &str) -> [String; 2] {
 
 /// The cost of removing a message from the partition, in subject visits.
 const REMOVAL_VISITS: usize = 12;
+/// How long a replicated stream delivers nothing after it has found corrupt messages: 100 ms.
+const LOSS_PAUSE: u64 = 100_000_000;
 
 impl Stream {
     /// A stream without consumers, on the messages of `partition`; see [`load`](Self::load).
@@ -451,6 +453,13 @@ impl Stream {
         if !self.is_reader && self.charged_bytes != self.messages.bytes() {
             self.charge_bytes(core);
             self.recount_all(core);
+            if self.config.num_replicas > 1 {
+                // The group is about to stop this leader and repair it. Mirrors and ordered
+                // consumers would never return to what they skip until then.
+                for consumer in self.consumers.iter_mut() {
+                    consumer.delayed_until = consumer.delayed_until.max(core.now + LOSS_PAUSE);
+                }
+            }
         }
     }
 

@@ -23,6 +23,7 @@ pub(super) struct Outgoing {
     /// The sizes of the chunks in flight.
     window: VecDeque<Charge>,
     silent_ticks: u32,
+    ticks: u32,
 }
 
 enum Stage {
@@ -49,16 +50,16 @@ impl Replica {
                     return self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
                 }
                 let (stage, window) = (Stage::Queued { request: payload }, VecDeque::new());
-                let (to, sent_chunks, silent_ticks) = (from, 0, 0);
                 let export = Outgoing {
-                    to,
+                    to: from,
                     id,
                     is_repair,
                     index_min,
                     stage,
-                    sent_chunks,
+                    sent_chunks: 0,
                     window,
-                    silent_ticks,
+                    silent_ticks: 0,
+                    ticks: 0,
                 };
                 self.queue_export(export);
             }
@@ -165,6 +166,10 @@ impl Replica {
             }
             let index_min =
                 outgoing.index_min.max(self.node.store().applied()).max(self.membership.index);
+            if self.applied < index_min && outgoing.is_repair && outgoing.ticks >= BEHIND_TICKS {
+                // This replica may get no entries for long. The requester turns to another one.
+                return None;
+            }
             if self.applied < index_min || self.is_absent(&outgoing.to, shard) {
                 return Some(());
             }
@@ -216,6 +221,7 @@ impl Replica {
     pub(super) fn tick_exports(&mut self, shard: &Shard) {
         for mut export in std::mem::take(&mut self.exports) {
             export.silent_ticks += 1;
+            export.ticks = export.ticks.saturating_add(1);
             if export.silent_ticks < SILENT_TICKS && !self.is_absent(&export.to, shard) {
                 self.exports.push(export);
             }
@@ -227,5 +233,7 @@ impl Replica {
 pub(super) const WINDOW_CHUNKS: usize = 16;
 /// The receiver probes twice a second.
 const SILENT_TICKS: u32 = 100;
+/// A replica refuses a repair if it has not caught up with the requester after 500 ms.
+const BEHIND_TICKS: u32 = 10;
 /// After this long without a commit, the receiver is needed whatever the links say.
 const STALLED_TICKS: u32 = 100;

@@ -47,6 +47,8 @@ pub(super) struct Repair {
     /// Peers that have lost them too.
     exhausted: Vec<ReplicaId>,
     attempts: usize,
+    /// What was lost when the last request was sent.
+    requested: Vec<(u64, u64)>,
 }
 
 impl Incoming {
@@ -286,7 +288,7 @@ impl Replica {
     }
 
     /// The lost ranges that a peer may still have.
-    fn open_losses(&self) -> Vec<(u64, u64)> {
+    pub(super) fn open_losses(&self) -> Vec<(u64, u64)> {
         let accepted = &self.hard.accepted_losses;
         let ranges = self.partition.lost().into_iter().map(|lost| (lost.first, lost.last));
         ranges.filter(|it| !accepted.iter().any(|all| all.0 <= it.0 && it.1 <= all.1)).collect()
@@ -325,6 +327,7 @@ impl Replica {
             && let Some(import) = self.partition.begin_repair()
         {
             repair.attempts += 1;
+            repair.requested = self.open_losses();
             self.request(candidates[repair.attempts % candidates.len()], import, true, shard);
         }
         self.repair = Some(repair);
@@ -332,7 +335,9 @@ impl Replica {
 
     fn finish_repair(&mut self, incoming: &Incoming, shard: &mut Shard) {
         self.send(&incoming.from, Body::Transfer(incoming.id, Transfer::Done), shard);
-        if let Some(repair) = &mut self.repair {
+        // A request names a limited number of ranges, so a peer that had some may have more.
+        let remaining = self.open_losses();
+        if let Some(repair) = self.repair.as_mut().filter(|it| it.requested == remaining) {
             repair.exhausted.push(incoming.from.replica);
         }
         self.look_for_losses(shard);

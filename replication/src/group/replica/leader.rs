@@ -48,6 +48,14 @@ impl Replica {
         if !self.is_serving() || self.is_read_only(shard) {
             return;
         }
+        if !self.is_alone() && !self.open_losses().is_empty() {
+            // The changes may rest on the absence of messages that a repair will bring back.
+            return self.stop_serving(shard);
+        }
+        self.append_changes(shard);
+    }
+
+    pub(super) fn append_changes(&mut self, shard: &mut Shard) {
         let index = self.last_index() + 1;
         if let Some(data) = self.partition.take_changes(index) {
             self.speculative = Some((index, self.node.raft.term));

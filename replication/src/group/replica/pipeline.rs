@@ -301,7 +301,10 @@ impl Replica {
         if cached == 0 {
             return;
         }
-        let (total, limit) = (shard.cache.total(), shard.limits.cache_bytes);
+        // Dropping the entries that follow a snapshot would only start the next one.
+        let is_exporting = self.exports.iter().any(|export| !export.is_repair);
+        let limit = shard.limits.cache_bytes * if is_exporting { SNAPSHOT_CACHE_FACTOR } else { 1 };
+        let total = shard.cache.total();
         let is_tight = total > limit / 2;
         let mut bytes_max = cached.saturating_sub(total.saturating_sub(limit));
         let index = if self.is_leader() {
@@ -329,3 +332,4 @@ const OUTPACED_TICKS: u32 = 30;
 /// Further responses to a stalled write are dropped. Raft recovers from lost messages.
 const HELD_MESSAGES_MAX: usize = 256;
 const FOLLOWER_CACHE_BYTES: u64 = 256 << 10;
+const SNAPSHOT_CACHE_FACTOR: u64 = 4;

@@ -81,12 +81,13 @@ impl Replica {
                 if self.partition.is_damaged() {
                     // It was forced. Clients may have seen sequences that it has forgotten.
                     self.partition.accept_damage();
-                    self.propose(shard);
+                    if !self.is_read_only(shard) {
+                        self.append_changes(shard);
+                    }
                 }
                 shard.events.push_back(Event::Serving(group));
             }
             (Service::Serving | Service::Draining, _) if self.repair.is_some() => {
-                self.propose(shard);
                 self.stop_serving(shard);
             }
             (Service::Serving, _) if self.speculative.is_some() && self.is_read_only(shard) => {

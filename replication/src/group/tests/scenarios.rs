@@ -1,8 +1,10 @@
 //! Specific faults. Durations are simulated, and so the same in every run.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::cluster::{Cluster, id, node};
+use super::model::body;
 use crate::group::{DiskHealth, Event, Role, Target};
 use crate::sim::for_each_seed;
 
@@ -344,6 +346,75 @@ fn lost_ranges_are_repaired_unless_every_replica_lost_them() {
     }
 }
 
+/// A group whose leader, server 0, has corrupt messages that it has neither cached nor noticed.
+fn cluster_with_damage() -> Cluster {
+    let mut cluster = cluster(0, 1, true, true);
+    (0..20).for_each(|_| _ = commit(&mut cluster, 0, 4000));
+    cluster.run(5000);
+    damage_segments(&cluster, 0, 0);
+    cluster
+}
+
+/// Reads all messages of group 0 on server 0. Returns whether they are intact.
+fn is_intact(cluster: &Cluster) -> bool {
+    cluster.groups[0].model.check_messages(cluster.partition(0, 0))
+}
+
+#[test]
+fn a_repair_does_not_wait_for_a_replica_that_gets_no_entries() {
+    for full in [1, 2] {
+        let mut cluster = cluster_with_damage();
+        cluster.servers[full].health = Some(DiskHealth::Full);
+        cluster.run(1000);
+        commit(&mut cluster, 0, 10);
+        assert!(!is_intact(&cluster));
+        while !is_intact(&cluster) {
+            cluster.process(0);
+            cluster.run(10);
+            cluster.run_until(|it| it.partition(0, 0).lost().is_empty());
+        }
+        cluster.run_until(|it| it.serving(0) == [0]);
+    }
+}
+
+#[test]
+fn a_change_that_follows_the_discovery_of_corruption_does_not_commit() {
+    let mut cluster = cluster_with_damage();
+    assert!(!is_intact(&cluster));
+    cluster.write(0, 10);
+    // As in a turn in which the host has made a blocking read.
+    cluster.servers[0].propose(cluster.now);
+    repair(&mut cluster, 0);
+    assert!(ALL.iter().all(|server| cluster.partition(*server, 0).totals().last_seq == 20));
+    assert!(is_intact(&cluster));
+}
+
+#[test]
+fn a_repair_covers_more_ranges_than_one_request_names() {
+    let mut cluster = Cluster::new(0, 2, true);
+    cluster.create(&[0, 1], true);
+    cluster.settle(0);
+    cluster.messages_max = usize::MAX;
+    (0..2200).for_each(|_| _ = commit(&mut cluster, 0, 1000));
+    cluster.run(5000);
+    let disk = &cluster.servers[0].drive.disk;
+    let mut bodies: BTreeSet<_> = (0..2200).step_by(2).map(|id| body(id, 8)).collect();
+    for (path, _) in disk.files().into_iter().filter(|it| it.0.extension() == Some("seg".as_ref()))
+    {
+        let content = disk.content(&path);
+        let found = content.windows(8).enumerate().filter(|(_, word)| bodies.remove(*word));
+        found.for_each(|(at, _)| disk.damage(&path, at));
+    }
+    let partition = cluster.partition(0, 0);
+    (1..=2200).for_each(|seq| _ = storage::blocking(|| partition.read_body(seq, &mut Vec::new())));
+    assert!(partition.lost().len() > 1024, "{} ranges", partition.lost().len());
+    cluster.process(0);
+    cluster.run(10);
+    cluster.settle(0);
+    assert_eq!(count(&cluster, |event| matches!(event, Event::DataLost(_))), 0);
+    assert!(is_intact(&cluster));
+}
+
 #[test]
 fn a_damaged_wal_costs_a_replica_its_id_and_reuses_no_sequence() {
     for_each_seed(2, |seed| {
@@ -353,7 +424,7 @@ fn a_damaged_wal_costs_a_replica_its_id_and_reuses_no_sequence() {
         (0..40).for_each(|write| _ = commit(&mut cluster, write % 2, 1000));
         cluster.crash(0, true);
         let disk = &cluster.servers[0].drive.disk;
-        let body = super::model::body(8, 8);
+        let body = body(8, 8);
         for (path, _) in disk.files() {
             // Both groups have written this body.
             for (at, _) in disk.content(&path).windows(8).enumerate().filter(|it| it.1 == body) {
