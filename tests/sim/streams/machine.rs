@@ -130,6 +130,8 @@ impl Machine {
 
     /// Replaces the disk of a server that is down.
     pub fn wipe(&mut self) {
+        // A power cut that is still pending would leave half of the store.
+        self.disk.cut_power_after(u64::MAX);
         self.disk.run(FileOp::RemoveDirectory { path: STORE.into() });
         self.disk.run(FileOp::SyncDirectory { path: "/".into() });
     }
