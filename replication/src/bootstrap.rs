@@ -66,10 +66,26 @@ pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
         return Some(Step::Leave { is_dissolved: false });
     }
     // The replica is discarded only in favour of one that has state.
-    let epochs =
-        peers.online().filter(|peer| peer.progress.applied > 0).filter_map(|peer| peer.membership);
+    let is_usable = |peer: &&Heartbeat| peer.progress.applied > 0 && !has_forked(peer, own);
+    let epochs = peers.online().filter(is_usable).filter_map(|peer| peer.membership);
     let latest = epochs.filter(|theirs| theirs.cluster == cluster).map(|it| it.epoch).max()?;
     (latest > epoch).then_some(Step::Join { cluster, epoch: latest, is_bound: identity.is_bound })
+}
+
+/// Whether `peer` continues an automatic recovery that has overlooked this server: the survivor's
+/// catalog was older than this member. What this server has may then be the only copy.
+fn has_forked(peer: &Heartbeat, own: &Heartbeat) -> bool {
+    let (Some(theirs), Some(ours)) = (peer.membership, own.membership) else { return false };
+    theirs.cluster == ours.cluster
+        && theirs.epoch > ours.epoch
+        && theirs.is_unattended()
+        && own.progress.applied > 0
+        && !peer.known.contains(&own.node)
+}
+
+/// A server of a history that has forked from this server's, unless that can be followed.
+pub(crate) fn fork(peers: &Peers) -> Option<&Heartbeat> {
+    peers.online().find(|peer| !peer.known.is_empty() && has_forked(peer, peers.own()))
 }
 
 /// The server with the lowest id founds, which merely makes concurrent founders rare.
@@ -111,8 +127,7 @@ pub(crate) fn misses_peers(peers: &Peers) -> bool {
 }
 
 fn is_alone(peers: &Peers) -> bool {
-    let topology = peers.topology();
-    topology.peers.len() + topology.others == 0 && peers.online().next().is_none()
+    peers.topology().peers.is_empty() && peers.online().next().is_none()
 }
 
 /// Whether a cluster that has never had an assignment should yield. Ranks only rise, so two
@@ -161,7 +176,7 @@ pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[Repl
 
 /// Whether this server has the latest metadata that is left: every member is back, and none shows a
 /// later log. Waiting cannot recover more.
-pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog) -> bool {
+pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog, now: Time) -> bool {
     let own = peers.own();
     let members = || peers.online().chain([own]).filter(|peer| history(peer) == history(own));
     let is_back = |server: &Server| {
@@ -172,6 +187,7 @@ pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog) -> bool {
         (peer.progress.last, listed == peer.membership.map(|it| it.metadata), peer.node)
     };
     !misses_peers(peers)
+        && peers.stable_for(now) >= RECOVERY_SETTLE_TIME
         && catalog.servers().all(is_back)
         && members().max_by_key(merit).is_some_and(|best| best.node == own.node)
 }
@@ -202,3 +218,5 @@ const SETTLE_TIME: Duration = Duration::from_millis(150);
 /// The same with gateways. It spans two heartbeats, because the server at the other end of a gateway
 /// may run no node although others of its cluster do.
 const GATEWAY_SETTLE_TIME: Duration = Duration::from_millis(1200);
+/// The same before a recovery. Running members that the survivor does not know redial every second.
+const RECOVERY_SETTLE_TIME: Duration = Duration::from_secs(3);

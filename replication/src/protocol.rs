@@ -65,6 +65,8 @@ pub(crate) struct Heartbeat {
     pub(crate) dissolved: Vec<u64>,
     /// The number of members in its catalog.
     pub(crate) servers: usize,
+    /// The servers that its catalog has a record of, if its epoch is unattended.
+    pub(crate) known: Vec<NodeId>,
     pub(crate) is_current: bool,
     /// It knows of a server or a cluster whose heartbeats it does not receive.
     pub(crate) misses_peers: bool,
@@ -89,6 +91,14 @@ pub(crate) struct Membership {
     /// The epoch of the metadata group, which every rescue raises.
     pub(crate) epoch: u64,
     pub(crate) metadata: Member,
+}
+
+impl Membership {
+    /// Whether the epoch began with an automatic recovery from the loss of a majority, which no
+    /// operator has agreed to. Such epochs are odd.
+    pub(crate) const fn is_unattended(self) -> bool {
+        self.epoch % 2 == 1
+    }
 }
 
 /// A message between the controller and a shard. All are repeated until they have had an effect.

@@ -93,7 +93,8 @@ pub struct Replica {
     pub stage: Stage,
     /// Why it will never run again, if so.
     pub loss: Option<Loss>,
-    /// The boot id that its server had when it was placed.
+    /// The boot id under which its server may create it. 0 while that server has been offline since
+    /// the placement, so that it is certain not to have run when the server returns.
     pub(crate) boot: u64,
 }
 

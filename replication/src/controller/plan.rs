@@ -53,12 +53,18 @@ impl Controller<'_> {
         id
     }
 
+    /// The boot id of a server, or 0 if it is offline.
+    pub(super) fn boot_of(&self, node: NodeId) -> u64 {
+        let server = self.catalog().server(node).filter(|_| self.peers.is_online(node));
+        server.map_or(0, |server| server.boot)
+    }
+
     fn new_replica(&mut self, node: NodeId, stage: Stage) -> Replica {
         let first = u16::try_from(self.catalog().load(node).replicas & 0xffff).expect("16 bits");
         let next = self.state.slots.entry(node).or_insert(first);
         let slot = std::mem::replace(next, next.wrapping_add(1));
         let partition = self.allocate(slot);
-        let boot = self.catalog().server(node).map_or(0, |server| server.boot);
+        let boot = self.boot_of(node);
         let member = Member { replica: ReplicaId(partition), node, partition };
         Replica { member, stage, loss: None, boot }
     }

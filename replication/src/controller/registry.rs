@@ -213,6 +213,7 @@ fn rivals(voters: &[&Server], server: &Server) -> usize {
     voters.iter().filter(|it| it.profile.cluster == server.profile.cluster).count()
 }
 
-pub(crate) const VOTERS_MAX: usize = 5;
+/// Up to this size, the catalog survives the loss of any minority of the servers.
+pub(crate) const VOTERS_MAX: usize = 15;
 const DEMOTE_AFTER: Duration = Duration::from_secs(10);
 const PRUNE_AFTER: Duration = Duration::from_secs(60);

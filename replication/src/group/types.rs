@@ -179,7 +179,8 @@ pub enum Event {
     LeaderChanged(GroupId, Option<Member>),
     /// This replica leads, and the committed membership equals the target.
     TargetReached(GroupId),
-    /// This replica has known no leader for several seconds. Once per outage.
+    /// This replica has known no leader for 5 s, or for 700 ms while it reaches no quorum. Once
+    /// per outage.
     QuorumLost(GroupId),
     /// No replica has the partition's lost ranges, so the leader serves without them.
     DataLost(GroupId),

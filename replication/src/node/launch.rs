@@ -15,7 +15,7 @@ use crate::protocol::{FeedState, Position};
 #[derive(Clone, Debug)]
 pub(super) enum Run {
     Running(Partition),
-    /// Undecided until the catalog has caught up with the metadata leader.
+    /// Undecided until the catalog has caught up with the metadata leader, or names a boot id.
     Waiting,
     Lost(Loss),
 }
@@ -44,6 +44,7 @@ pub(super) fn launch(
             start(shard, wanted, Vec::new(), partition)
         }
         Some((Some(_), _)) => lost(Loss::Damaged),
+        Some((None, _)) | None if replica.boot == 0 => Run::Waiting,
         Some((None, _)) | None
             if is_survivor || !has_never_run(shard, feed, assignment, replica) =>
         {

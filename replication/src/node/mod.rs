@@ -153,6 +153,11 @@ impl Node {
         self.metadata.as_ref().is_some_and(Metadata::has_history)
     }
 
+    /// Whether this server belongs to a cluster that has accepted or would accept assignments.
+    pub fn has_formed(&self) -> bool {
+        self.has_history() || self.catalog().header().phase.is_open(self.shard.options.clustered)
+    }
+
     /// Reports the mesh, whenever it changes. A peer that drops out is taken to be offline at once.
     pub fn set_topology(&mut self, now: Time, topology: Topology) {
         self.shard.now = now;

@@ -11,7 +11,7 @@ use super::reports::Reports;
 use super::shard::Shard;
 use super::{Event, StopReason, Unhealthy};
 use crate::catalog::{Assignment, Loss, Replica, Seed, Stage, is_managed, shard_of};
-use crate::group::{self, Address, GroupId, Member, ReplicaId, Target};
+use crate::group::{self, Address, GroupId, Member, ReplicaId, Role, Target};
 use crate::protocol::{Control, FeedState, Kind, Position, Report, Update};
 
 /// The assignments that mention this shard.
@@ -179,8 +179,14 @@ impl Replicas {
         };
         // A rolling restart relies on a healthy replica being one that counts toward the quorum.
         let votes = status.voters[0].contains(&member.replica) && status.voters[1].is_empty();
+        // A server is not at fault if the source of a move is down.
+        let awaits_source = status.role == Role::Joining
+            && status.leader.is_none()
+            && assignment.replicas.iter().any(|replica| replica.stage == Stage::Leaving)
+            && assignment.replicas.iter().all(|replica| replica.loss.is_none());
         match assignment.replica(member.replica).map(|replica| replica.stage) {
             Some(Stage::Leaving) => Ok(()),
+            Some(Stage::Joining) if awaits_source => Ok(()),
             Some(_) | None if status.leader.is_none() => Err(Unhealthy::NoLeader),
             Some(Stage::Joining) if !votes => Err(Unhealthy::Behind),
             Some(_) | None => status.current.then_some(()).ok_or(Unhealthy::Behind),

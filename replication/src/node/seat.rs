@@ -108,8 +108,8 @@ impl Seat {
     }
 
     /// Makes the running metadata replica the only voter of a new epoch.
-    pub(super) fn rescue(&mut self, shard: &mut Shard) {
-        if let Some(membership) = self.raise_epoch() {
+    pub(super) fn rescue(&mut self, shard: &mut Shard, is_unattended: bool) {
+        if let Some(membership) = self.raise_epoch(is_unattended) {
             shard.groups.force(METADATA, membership.metadata.replica, membership.epoch);
         }
     }
@@ -129,7 +129,7 @@ impl Seat {
             true
         } else if !shard.options.clustered && is_alone(&partition) {
             tracing::error!("JetStream metadata is damaged: its latest changes may be lost");
-            let raised = self.raise_epoch().expect("it has a membership");
+            let raised = self.raise_epoch(false).expect("it has a membership");
             launch::force(shard, raft_identity(raised), &partition)
         } else {
             tracing::warn!("JetStream metadata is damaged, and will be fetched from the leader");
@@ -195,9 +195,10 @@ impl Seat {
     }
 
     /// The low bits are random, so that concurrent rescues on two servers have one winner.
-    fn raise_epoch(&mut self) -> Option<Membership> {
+    fn raise_epoch(&mut self, is_unattended: bool) -> Option<Membership> {
         let membership = self.identity.membership.as_mut()?;
-        membership.epoch = (membership.epoch | 0xffff).saturating_add(u64::from(self.rng.u16(1..)));
+        let low_bits = u64::from(self.rng.u16(2..) & !1) | u64::from(is_unattended);
+        membership.epoch = (membership.epoch | 0xffff).saturating_add(1 + low_bits);
         membership.metadata.replica = ReplicaId(self.rng.u64(1..));
         self.persist();
         self.identity.membership

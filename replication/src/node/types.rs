@@ -105,7 +105,7 @@ pub enum Event {
     ReadConfirmed(GroupId, u64),
     /// A hosted replica has learned of a new leader, or that there is none.
     LeaderChanged(GroupId, Option<NodeId>),
-    /// A hosted replica has had no leader for several seconds. Once per outage.
+    /// A hosted replica has no leader, and none is about to be elected. Once per outage.
     QuorumLost(GroupId),
     /// Shard 0: this server leads the metadata group and accepts catalog mutations.
     MetadataServing,

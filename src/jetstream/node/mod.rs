@@ -117,6 +117,8 @@ pub struct JetStream {
     shared: Arc<SharedState>,
     /// A nats-server with JetStream has been seen in the cluster.
     has_seen_nats_server: bool,
+    /// One is connected now.
+    has_nats_server: bool,
     /// Handlers have run after the node's turn, and may have left it work.
     needs_turn: bool,
     fsync_latency: Hist,
@@ -173,6 +175,7 @@ impl JetStream {
             reporter,
             shared,
             has_seen_nats_server: false,
+            has_nats_server: false,
             needs_turn: true,
             fsync_latency: Hist::new(),
             is_reencrypting,
@@ -220,6 +223,9 @@ impl JetStream {
             self.has_seen_nats_server = true;
             warn_of_nats_server(name, ctx.node.has_history());
         }
+        self.has_nats_server = !peers.nats_servers.is_empty();
+        // A cluster that has formed without nats-servers does not have them among its routes.
+        self.has_seen_nats_server &= self.has_nats_server || !ctx.node.has_formed();
         let topology = Topology {
             peers: peers.members.into_iter().collect(),
             others: peers.others,
@@ -461,7 +467,7 @@ impl JetStream {
     /// Returns this shard's totals, and the details that `request` selects.
     pub fn report(&mut self, request: &JetStreamRequest) -> JetStreamReport {
         let mut report = report::report(request, &self.handlers.replicas, &mut self.ctx);
-        if !self.shared.serves_api() {
+        if self.has_nats_server && !self.shared.serves_api() {
             // The streams are on nats-server members, so nothing is expected of this one.
             report.problems.clear();
         }

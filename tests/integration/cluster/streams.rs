@@ -195,6 +195,21 @@ fn streams_are_left_to_nats_server_members() {
 }
 
 #[test]
+fn a_cluster_without_streams_resumes_when_a_stray_nats_server_has_left() {
+    on_each(&[Layout(vec![ringmesh(0), ringmesh(1), Kind::NatsServer])], |layout| {
+        let mut plan = plan(layout);
+        let stray = plan.nodes.pop().unwrap();
+        let mut cluster = plan.start();
+        request_until(&mut cluster.client(0), "$JS.API.STREAM.NAMES", "", "\"total\":0");
+        cluster.join(stray);
+        cluster.nodes[0].await_log("JetStream is off here");
+        cluster.kill(2);
+        let config = r#"{"name":"S"}"#;
+        request_until(&mut cluster.client(0), "$JS.API.STREAM.CREATE.S", config, "\"created\"");
+    });
+}
+
+#[test]
 fn a_stray_nats_server_does_not_switch_existing_streams_off() {
     on_each(&[Layout(vec![ringmesh(0), ringmesh(1), Kind::NatsServer])], |layout| {
         let mut plan = plan(layout);

@@ -23,6 +23,7 @@ pub(super) struct Election {
     /// Since the last message from the leader.
     silent_ticks: u32,
     leaderless_ticks: u32,
+    has_reported_quorum_loss: bool,
     /// Until the next campaign, while there is no leader.
     countdown: u32,
     /// The leader has requested a campaign, to transfer its leadership.
@@ -101,7 +102,7 @@ impl Replica {
         let backoff = (election.leaderless_ticks / 4).min(2 * VOTE_TICKS);
         election.countdown = VOTE_TICKS + shard.rng.u32(0..=VOTE_TICKS + backoff);
         if current.1 != INVALID_ID {
-            election.leaderless_ticks = 0;
+            (election.leaderless_ticks, election.has_reported_quorum_loss) = (0, false);
         }
         self.leadership = Leadership::default();
         self.wake();
@@ -150,7 +151,12 @@ impl Replica {
             election.countdown = election.countdown.saturating_sub(1);
         }
         let ticks = election.leaderless_ticks;
-        if ticks == QUORUM_LOST_TICKS && self.hard.has_joined {
+        // By then a deposed leader has rolled back, so the host may read the partition.
+        let is_cut_off = ticks > VOTE_TICKS + 1 && !self.reaches_quorum(shard);
+        if (is_cut_off || ticks >= QUORUM_LOST_TICKS)
+            && self.hard.has_joined
+            && !std::mem::replace(&mut self.election.has_reported_quorum_loss, true)
+        {
             shard.events.push_back(Event::QuorumLost(self.group()));
         }
         if ticks.is_multiple_of(WAKE_TICKS) {

@@ -8,7 +8,7 @@ use super::Replica;
 use crate::group::log::KIND_MEMBERSHIP;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
-use crate::group::{Event, Member};
+use crate::group::{Event, Member, Target};
 
 impl Replica {
     pub(super) fn advance_membership(&mut self, shard: &mut Shard) {
@@ -34,12 +34,31 @@ impl Replica {
             Some(Some(next)) if self.is_ready_for(&next, shard) => {
                 self.propose_membership(&next, shard);
             }
+            Some(Some(_)) => {
+                let partial = target.and_then(|target| self.partial_growth(target, shard));
+                if let Some(next) = partial.filter(|next| self.is_ready_for(next, shard)) {
+                    self.propose_membership(&next, shard);
+                }
+            }
             Some(None) if self.is_membership_settled() => {
                 self.leadership.has_reached_target = true;
                 shard.events.push_back(Event::TargetReached(self.group()));
             }
-            _ => {}
+            Some(None) | None => {}
         }
+    }
+
+    /// The step that promotes the current learners of a growing group while another one is absent.
+    /// Until then, writes would be acknowledged by fewer replicas than are available.
+    fn partial_growth(&self, target: &Target, shard: &Shard) -> Option<Membership> {
+        let (voters, waiting): (Vec<Member>, Vec<Member>) = (target.voters.iter())
+            .partition(|it| self.membership.is_voter(it.replica.0) || self.is_current(it, shard));
+        let removes_none = self.membership.voters().all(|voter| voters.contains(voter));
+        if !removes_none || !waiting.iter().any(|it| self.is_absent(it, shard)) {
+            return None;
+        }
+        let learners = [waiting, target.learners.clone()].concat();
+        self.membership.next(&Target { version: target.version, voters, learners })
     }
 
     pub(in crate::group) fn has_reached_target(&self) -> bool {

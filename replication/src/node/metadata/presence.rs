@@ -13,7 +13,7 @@ use crate::group::{DiskHealth, ReplicaId, Role, Status};
 use crate::node::seat::METADATA;
 use crate::node::shard::Shard;
 use crate::node::{Destination, Error, Topology, Unhealthy, Usage};
-use crate::protocol::{self, Heartbeat, Kind, Local, Progress};
+use crate::protocol::{self, Heartbeat, Kind, Local, Membership, Progress};
 
 impl Metadata {
     pub(in crate::node) fn handle_heartbeat(&mut self, shard: &mut Shard, now: Time, body: &[u8]) {
@@ -62,7 +62,7 @@ impl Metadata {
             return Err(Error::Behind(peer.profile.name.clone()));
         }
         tracing::warn!("JetStream metadata is rescued from this server's replica");
-        self.seat.rescue(shard);
+        self.seat.rescue(shard, false);
         self.is_dirty = true;
         Ok(())
     }
@@ -84,7 +84,7 @@ impl Metadata {
             Err(Unhealthy::Removed)
         } else if own.is_some_and(|it| it.state == ServerState::Replaced) {
             Err(Unhealthy::NameTaken)
-        } else if let Some(rival) = rival {
+        } else if let Some(rival) = rival.or_else(|| bootstrap::fork(&self.peers)) {
             Err(Unhealthy::Conflict(rival.profile.name.clone()))
         } else if self.has_lost_majority(shard) {
             Err(Unhealthy::MajorityLost)
@@ -109,6 +109,7 @@ impl Metadata {
         let last = last.max(self.seat.last_seen());
         let has_state = applied > 0 || status.as_ref().is_some_and(|it| it.role != Role::Joining);
         let phase = if identity.is_bound { Phase::Used } else { self.feed.header.phase };
+        let is_unattended = identity.membership.is_some_and(Membership::is_unattended);
         let Usage { store_bytes, memory_bytes, .. } = self.usage;
         let heartbeat = Heartbeat {
             node: identity.node,
@@ -120,6 +121,7 @@ impl Metadata {
             phase: (has_state || identity.is_bound).then_some(phase),
             dissolved: identity.dissolved.clone(),
             servers: self.feed.servers.values().filter(|it| it.state.is_member()).count(),
+            known: self.feed.servers.keys().copied().filter(|_| is_unattended).collect(),
             is_current: self.is_registered(shard) && shard.view.leader.is_some(),
             misses_peers: bootstrap::misses_peers(&self.peers),
             is_writable: shard.is_writable(),
@@ -167,13 +169,13 @@ impl Metadata {
         } else if self.has_lost_partner(shard) {
             tracing::warn!("JetStream continues from this server: the other has lost its metadata");
             self.stop_leading(shard);
-            self.seat.rescue(shard);
+            self.seat.rescue(shard, false);
         } else if self.must_recover(shard) {
             tracing::error!(
                 "JetStream continues from this server's metadata: a majority of the servers has \
                  lost its replicas. The latest changes may be lost"
             );
-            self.seat.rescue(shard);
+            self.seat.rescue(shard, true);
         } else {
             self.warn_of_absent_servers(shard);
             return self.warn_of_conflict();
@@ -209,7 +211,7 @@ impl Metadata {
         self.has_replayed
             && self.table.is_loaded()
             && self.has_lost_majority(shard)
-            && bootstrap::is_best_survivor(&self.peers, self.table.catalog())
+            && bootstrap::is_best_survivor(&self.peers, self.table.catalog(), shard.now)
     }
 
     fn warn_of_absent_servers(&mut self, shard: &Shard) {
@@ -229,7 +231,7 @@ impl Metadata {
     }
 
     fn warn_of_conflict(&mut self) {
-        let rival = bootstrap::conflict(&self.peers);
+        let rival = bootstrap::conflict(&self.peers).or_else(|| bootstrap::fork(&self.peers));
         if !std::mem::replace(&mut self.has_warned_of_conflict, rival.is_some())
             && let Some(rival) = rival
         {

@@ -22,7 +22,7 @@ fn new_cluster_is_ready_within_half_a_second() {
     for count in [2, 3, 5, 7, 15] {
         let mut cluster = Cluster::started(count as u64, count);
         assert!(cluster.now.nanos() < 500_000_000, "{count} servers took {:?}", cluster.now);
-        assert_eq!(voters(&cluster), count.min(5));
+        assert_eq!(voters(&cluster), count);
         cluster.create("S", &durable(count.min(5)));
     }
 }
@@ -82,11 +82,46 @@ fn wiped_majority_waits_for_every_survivor_and_continues_from_the_best() {
 }
 
 #[test]
-fn servers_without_a_node_count_as_present() {
+fn servers_without_a_node_do_not_vouch_for_a_wiped_seed() {
     let mut cluster = Cluster::new(0, 1, Some(&[0]));
     cluster.others = 2;
     cluster.start(0);
-    cluster.create("S", &durable(1));
+    cluster.run_for(seconds(15));
+    assert_eq!(cluster.metadata_leader(), None);
+}
+
+#[test]
+fn members_that_a_stale_survivor_does_not_know_keep_their_data() {
+    for are_running in [true, false] {
+        let mut cluster = Cluster::started(0, 3);
+        let group = cluster.create("S", &durable(3));
+        cluster.kill(2);
+        let added = [(); 2].map(|()| cluster.add(Some(&[0, 1])));
+        added.into_iter().for_each(|server| cluster.start(server));
+        cluster.run_for(seconds(5));
+        cluster.update(group, &durable(5)).unwrap();
+        cluster.run_for(seconds(5));
+        cluster.fill(group);
+        cluster.run_for(seconds(2));
+        let members =
+            |it: &Cluster| added.map(|server| it.node(server).catalog().servers().count());
+        let epoch = cluster.assignment(group).epoch;
+        cluster.kill_all();
+        (0..2).for_each(|server| cluster.wipe(server));
+        (0..3).for_each(|server| cluster.start(server));
+        cluster.run_for(seconds(if are_running { 1 } else { 15 }));
+        cluster.start_all();
+        if are_running {
+            cluster.settle();
+            continue;
+        }
+        cluster.run_for(seconds(15));
+        assert_eq!(members(&cluster), [5, 5]);
+        for server in added {
+            assert!(matches!(cluster.node(server).health(), Err(Unhealthy::Conflict(_))));
+            assert_eq!(cluster.node(server).catalog().get(group).unwrap().epoch, epoch);
+        }
+    }
 }
 
 #[test]

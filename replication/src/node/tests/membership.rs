@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::cluster::Cluster;
 use super::{durable, seconds, tagged, volatile};
+use crate::controller::VOTERS_MAX;
 use crate::sim::for_each_seed;
 use crate::{Error, Unhealthy, Usage};
 
@@ -191,9 +192,10 @@ fn step_down_honours_the_preferred_server() {
 
 #[test]
 fn offline_voter_gives_way_to_a_learner() {
-    let mut cluster = Cluster::started(0, 6);
+    let mut cluster = Cluster::started(0, VOTERS_MAX + 1);
     let servers = cluster.node(0).servers();
-    let voter = (0..6).find(|it| servers.iter().any(|s| s.voter && s.server.id == cluster.id(*it)));
+    let voter = (0..=VOTERS_MAX)
+        .find(|it| servers.iter().any(|s| s.voter && s.server.id == cluster.id(*it)));
     cluster.kill(voter.unwrap());
     cluster.run_for(seconds(15));
     let servers = cluster.node(cluster.up()[0]).servers();
@@ -324,4 +326,63 @@ fn server_of_another_cluster_does_not_replace_its_namesake() {
     cluster.start(0);
     cluster.settle();
     assert_eq!(cluster.assignment(group).data_loss, None);
+}
+
+#[test]
+fn metadata_survives_the_loss_of_any_minority() {
+    let mut cluster = Cluster::started(0, 3);
+    (0..4).for_each(|_| _ = cluster.add(Some(&[0, 1, 2])));
+    cluster.start_all();
+    cluster.settle();
+    (0..3).for_each(|server| cluster.kill(server));
+    cluster.create("S", &durable(3));
+}
+
+#[test]
+fn replica_that_was_placed_on_an_absent_server_votes_when_that_returns() {
+    for spec in [durable(3), volatile(3)] {
+        let mut cluster = Cluster::started(0, 3);
+        cluster.create("T", &durable(3));
+        cluster.kill(2);
+        cluster.run_for(seconds(3));
+        let group = cluster.create("S", &spec);
+        cluster.run_for(seconds(3));
+        cluster.kill(1);
+        cluster.start(2);
+        cluster.fill(group);
+    }
+}
+
+#[test]
+fn absent_server_does_not_keep_a_growing_group_on_one_replica() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(1));
+    let first = cluster.holders(group)[0];
+    let (second, absent) = ((first + 1) % 3, (first + 2) % 3);
+    cluster.kill(absent);
+    cluster.run_for(seconds(3));
+    cluster.update(group, &durable(3)).unwrap();
+    cluster.run_for(seconds(5));
+    cluster.kill(second);
+    let acknowledged = cluster.model.acknowledged(group);
+    cluster.write(group);
+    cluster.run_for(seconds(3));
+    assert_eq!(cluster.model.acknowledged(group), acknowledged);
+    cluster.start_all();
+    cluster.settle();
+    assert_eq!(cluster.holders(group), [0, 1, 2]);
+}
+
+#[test]
+fn destination_of_a_move_is_healthy_while_the_source_is_down() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(1));
+    let source = cluster.holders(group)[0];
+    let id = cluster.id(source);
+    cluster.kill(source);
+    cluster.mutate(|node| node.evacuate_server(id)).unwrap();
+    cluster.run_for(seconds(5));
+    let shards = cluster.servers.iter().flat_map(|server| &server.shards);
+    let hosts = shards.filter(|it| it.node.hosted(group).is_some());
+    assert!(hosts.map(|it| it.node.group_health(group)).eq([Ok(())]));
 }
