@@ -154,6 +154,10 @@ impl Stream {
         let (seq, deliveries, stored) = match pick {
             Pick::Nothing => return Err(Flow::Stop),
             Pick::Skipped => return Err(Flow::Continue),
+            Pick::Removed { seq } => {
+                consumer.log_removed(core, seq);
+                return Err(Flow::Continue);
+            }
             Pick::Exhausted { seq } => {
                 let parent = StreamRef { account: self.account, name: &self.config.name };
                 consumer.exhaust(core, bus, parent, seq);

@@ -120,6 +120,8 @@ pub(crate) enum Pick {
     Message { seq: u64, deliveries: u32, stored: Meta },
     /// A message that has reached `max_deliver`.
     Exhausted { seq: u64 },
+    /// A message that is due for redelivery, but was evicted before its first delivery.
+    Removed { seq: u64 },
     /// The cursor has passed messages that do not match or are gone. There are more to search.
     Skipped,
     /// Nothing can be delivered now.
@@ -285,7 +287,7 @@ impl Consumer {
         if let Some(seq) = self.redeliveries.first().copied() {
             let Some(stored) = messages.get(seq)? else {
                 self.mark_acked(seq);
-                return Ok(Pick::Skipped);
+                return Ok(Pick::Removed { seq });
             };
             if self.has_reached_max_deliver(seq) {
                 return Ok(Pick::Exhausted { seq });
