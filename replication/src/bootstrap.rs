@@ -4,6 +4,8 @@
 //! The guarded step is the next one: [`may_establish`]. A cluster that has never had an assignment
 //! [yields](should_dissolve) to any that ranks higher, so concurrent founders converge, and empty
 //! servers end up with the one that has data. Clusters with data never merge.
+//!
+//! An observer follows the cluster of the electable servers. They ignore it in all these decisions.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use std::time::Duration;
 use ring::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::{Catalog, Phase, Server};
+use crate::catalog::{self, Catalog, Phase, Server};
 use crate::group::{NodeId, ReplicaId};
 use crate::peers::Peers;
 use crate::protocol::{Heartbeat, Membership};
@@ -26,6 +28,9 @@ pub(crate) struct Identity {
     /// The most recently dissolved clusters that it belonged to. Its heartbeats advertise them to
     /// members that missed the commit.
     pub(crate) dissolved: Vec<u64>,
+    /// Whether it has become an observer. Its membership, if any, is then that of its hub.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "catalog::appended")]
+    pub(crate) is_observer: bool,
 }
 
 /// What a server has to do about its membership.
@@ -43,10 +48,10 @@ pub(crate) enum Step {
 pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
     let own = peers.own();
     let is_dissolved = |cluster: u64| {
-        let mut witnesses = peers.online().chain([own]);
+        let mut witnesses = peers.electable().chain([own]);
         witnesses.any(|heartbeat| heartbeat.dissolved.contains(&cluster))
     };
-    let best = (peers.online())
+    let best = (peers.electable())
         .filter_map(|peer| Some((rank(peer)?, peer.membership?)))
         .filter(|(_, theirs)| !is_dissolved(theirs.cluster))
         .max_by_key(|(rank, theirs)| (*rank, theirs.epoch));
@@ -62,12 +67,14 @@ pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
         return Some(Step::Leave { is_dissolved: true });
     }
     let is_stranded = best.is_none_or(|(_, theirs)| theirs.cluster != cluster);
-    if own.phase.is_none() && is_stranded {
+    // No observer can commit the dissolution of an unused cluster whose voters were wiped.
+    let is_superseded = own.is_observer && best.is_some() && own.phase < Some(Phase::Used);
+    if (own.phase.is_none() || is_superseded) && is_stranded {
         return Some(Step::Leave { is_dissolved: false });
     }
     // The replica is discarded only in favour of one that has state.
     let is_usable = |peer: &&Heartbeat| peer.progress.applied > 0 && !has_forked(peer, own);
-    let epochs = peers.online().filter(is_usable).filter_map(|peer| peer.membership);
+    let epochs = peers.electable().filter(is_usable).filter_map(|peer| peer.membership);
     let latest = epochs.filter(|theirs| theirs.cluster == cluster).map(|it| it.epoch).max()?;
     (latest > epoch).then_some(Step::Join { cluster, epoch: latest, is_bound: identity.is_bound })
 }
@@ -91,11 +98,27 @@ pub(crate) fn fork(peers: &Peers) -> Option<&Heartbeat> {
 /// The server with the lowest id founds, which merely makes concurrent founders rare.
 fn may_found(peers: &Peers) -> bool {
     let topology = peers.topology();
-    let is_online = |name: &String| peers.online().any(|peer| peer.profile.name == *name);
+    let is_online = |name: &String| peers.electable().any(|peer| peer.profile.name == *name);
     !topology.inhibited
+        && !peers.own().is_observer
         && !is_alone(peers)
         && topology.peers.iter().all(is_online)
-        && peers.online().all(|peer| peer.node > peers.own().node)
+        && peers.electable().all(|peer| peer.node > peers.own().node)
+}
+
+/// Whether a server without a cluster may become an observer.
+///
+/// Its own cluster may have streams, which it must then help to serve. It therefore waits until it
+/// has heard from all its peers, or one of them is an observer already.
+pub(crate) fn may_observe(peers: &Peers, now: Time) -> bool {
+    let own = peers.own();
+    let is_precedent = |it: &Heartbeat| it.is_observer && it.profile.cluster == own.profile.cluster;
+    let is_complete = || !misses_peers(peers) && peers.stable_for(now) >= SETTLE_TIME;
+    peers.topology().has_hub
+        && own.membership.is_none()
+        && !own.is_observer
+        && peers.electable().all(|peer| peer.membership.is_none())
+        && (peers.online().any(is_precedent) || is_complete())
 }
 
 /// Whether a forming cluster may start to accept assignments.
@@ -107,7 +130,8 @@ pub(crate) fn may_establish(peers: &Peers, catalog: &Catalog, now: Time) -> bool
     let topology = peers.topology();
     let has_joined =
         |name: &String| catalog.server_named(name).is_some_and(|server| peers.is_online(server.id));
-    let mut remote = peers.online().filter(|it| it.profile.cluster != peers.own().profile.cluster);
+    let mut remote =
+        peers.electable().filter(|it| it.profile.cluster != peers.own().profile.cluster);
     let settle_time = if topology.has_gateways { GATEWAY_SETTLE_TIME } else { SETTLE_TIME };
     !topology.inhibited
         && !is_alone(peers)
@@ -120,23 +144,24 @@ pub(crate) fn may_establish(peers: &Peers, catalog: &Catalog, now: Time) -> bool
 /// Whether a known server, or every server of a known cluster, is absent or silent.
 pub(crate) fn misses_peers(peers: &Peers) -> bool {
     let topology = peers.topology();
-    let profiles = || peers.online().map(|peer| &peer.profile);
+    let profiles = || peers.electable().map(|peer| &peer.profile);
     topology.absent > 0
         || !topology.peers.iter().all(|name| profiles().any(|it| it.name == *name))
         || !topology.clusters.iter().all(|name| profiles().any(|it| it.cluster == *name))
 }
 
 fn is_alone(peers: &Peers) -> bool {
-    peers.topology().peers.is_empty() && peers.online().next().is_none()
+    peers.topology().peers.is_empty() && peers.electable().next().is_none()
 }
 
 /// Whether a cluster that has never had an assignment should yield. Ranks only rise, so two
-/// clusters cannot yield to each other, however stale their views.
+/// clusters cannot yield to each other, however stale their views. A hub outranks all.
 pub(crate) fn should_dissolve(peers: &Peers, phase: Phase) -> bool {
     let Some(Membership { cluster, .. }) = peers.own().membership else { return false };
     let is_foreign = |peer: &&Heartbeat| peer.membership.is_some_and(|it| it.cluster != cluster);
-    let mut ranks = peers.online().filter(is_foreign).filter_map(rank);
-    phase < Phase::Used && ranks.any(|theirs| theirs > (phase, Reverse(cluster)))
+    let mut ranks = peers.electable().filter(is_foreign).filter_map(rank);
+    phase < Phase::Used
+        && (peers.topology().has_hub || ranks.any(|theirs| theirs > (phase, Reverse(cluster))))
 }
 
 /// A server of another cluster with data, if this cluster has data, too.
@@ -144,20 +169,20 @@ pub(crate) fn conflict(peers: &Peers) -> Option<&Heartbeat> {
     let (Phase::Used, own) = rank(peers.own())? else { return None };
     let conflicts =
         |peer: &&Heartbeat| rank(peer).is_some_and(|it| it.0 == Phase::Used && it.1 != own);
-    peers.online().filter(conflicts).max_by_key(|peer| peer.servers)
+    peers.electable().filter(conflicts).max_by_key(|peer| peer.servers)
 }
 
 /// Whether the other of two servers has lost its metadata replica. A quorum of two is both, so
 /// this server has every committed entry and may continue alone.
 pub(crate) fn has_lost_partner(peers: &Peers, catalog: &Catalog) -> bool {
     let own = peers.own();
-    let mut others = catalog.servers().filter(|server| server.id != own.node);
+    let mut others = catalog.electable().filter(|server| server.id != own.node);
     let (Some(partner), None) = (others.next(), others.next()) else { return false };
-    is_back_without_replica(peers, partner)
+    !own.is_observer && is_back_without_replica(peers, partner)
 }
 
 fn is_back_without_replica(peers: &Peers, server: &Server) -> bool {
-    peers.online().any(|peer| {
+    peers.electable().any(|peer| {
         let is_wiped = peer.profile.name == server.profile.name && !peers.is_online(server.id);
         (peer.node == server.id || is_wiped)
             && history(peer) == history(peers.own())
@@ -178,7 +203,7 @@ pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[Repl
 /// later log. Waiting cannot recover more.
 pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog, now: Time) -> bool {
     let own = peers.own();
-    let members = || peers.online().chain([own]).filter(|peer| history(peer) == history(own));
+    let members = || peers.electable().chain([own]).filter(|peer| history(peer) == history(own));
     let is_back = |server: &Server| {
         members().any(|peer| peer.node == server.id || peer.profile.name == server.profile.name)
     };
@@ -186,9 +211,10 @@ pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog, now: Time) -> b
         let listed = catalog.server(peer.node).map(|server| server.metadata);
         (peer.progress.last, listed == peer.membership.map(|it| it.metadata), peer.node)
     };
-    !misses_peers(peers)
+    !own.is_observer
+        && !misses_peers(peers)
         && peers.stable_for(now) >= RECOVERY_SETTLE_TIME
-        && catalog.servers().all(is_back)
+        && catalog.electable().all(is_back)
         && members().max_by_key(merit).is_some_and(|best| best.node == own.node)
 }
 
@@ -200,7 +226,7 @@ pub(crate) fn better_survivor(peers: &Peers) -> Option<&Heartbeat> {
             && peer.progress.last > own.progress.last
             && peer.progress.applied > own.progress.applied
     };
-    peers.online().filter(is_ahead).max_by_key(|peer| peer.progress.applied)
+    peers.electable().filter(is_ahead).max_by_key(|peer| peer.progress.applied)
 }
 
 /// The cluster and the epoch. Log positions are comparable only within one.

@@ -178,6 +178,12 @@ impl Peers {
         self.peers.values().filter(|peer| peer.is_online).map(|peer| &peer.heartbeat)
     }
 
+    /// Like [`online`](Self::online), without observers. Only these servers decide which cluster
+    /// exists, and which catalog survives a loss.
+    pub(crate) fn electable(&self) -> impl Iterator<Item = &Heartbeat> {
+        self.online().filter(|peer| !peer.is_observer)
+    }
+
     /// The heartbeat of a server that is online, which may be this one.
     pub(crate) fn heartbeat(&self, node: NodeId) -> Option<&Heartbeat> {
         let peer = self.get(node).filter(|peer| peer.is_online).map(|peer| &peer.heartbeat);

@@ -72,6 +72,18 @@ pub(crate) struct Heartbeat {
     pub(crate) misses_peers: bool,
     pub(crate) is_writable: bool,
     pub(crate) progress: Progress,
+    /// It never votes in the metadata group. It is encoded in [`Broadcast`].
+    #[serde(skip)]
+    pub(crate) is_observer: bool,
+}
+
+/// The body of a heartbeat frame.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Broadcast<H, R> {
+    pub(crate) heartbeat: H,
+    pub(crate) report: Option<R>,
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "catalog::appended")]
+    pub(crate) is_observer: bool,
 }
 
 /// The part of a heartbeat that changes all the time, and triggers nothing.
@@ -149,6 +161,7 @@ pub(crate) struct View {
     /// The cluster id, or 0.
     pub(crate) cluster: u64,
     pub(crate) leader: Option<NodeId>,
+    pub(crate) is_observer: bool,
     /// The id and name of every registered server.
     pub(crate) servers: Vec<(NodeId, String)>,
 }

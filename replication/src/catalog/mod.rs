@@ -91,6 +91,11 @@ impl Catalog {
         &self.header
     }
 
+    /// The members that are not observers.
+    pub(crate) fn electable(&self) -> impl Iterator<Item = &Server> {
+        self.servers().filter(|server| !server.is_observer)
+    }
+
     /// All server records, including those of former members.
     pub(crate) fn records(&self) -> impl Iterator<Item = &Server> {
         self.servers.values().map(Rc::as_ref)
@@ -258,6 +263,11 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 /// Decodes what [`encode`] wrote. Later versions may append fields without changing the format.
 pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
+}
+
+/// Decodes a flag that was appended to a record or a message, and is written only if it is set.
+pub(crate) fn appended<'de, D: serde::Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
+    bool::deserialize(from).or(Ok(false))
 }
 
 /// The format of records and messages. A later one may be written once `Header::format` allows it.

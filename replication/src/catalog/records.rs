@@ -197,6 +197,9 @@ pub struct Server {
     pub(crate) metadata: Member,
     /// The highest catalog and protocol format that it supports.
     pub(crate) format: u32,
+    /// Whether it follows the catalog and takes replicas, but never votes in the metadata group.
+    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "super::appended")]
+    pub is_observer: bool,
 }
 
 /// Whether a server takes replicas.

@@ -178,7 +178,7 @@ impl Controller<'_> {
     pub(crate) fn remove_server(&mut self, node: NodeId) -> Result<(), Error> {
         let server = self.catalog().server(node).filter(|it| !it.is_gone);
         let server = server.ok_or(Error::NotMember)?.clone();
-        let others = || self.catalog().servers().filter(|other| other.id != node);
+        let others = || self.catalog().electable().filter(|other| other.id != node);
         let online = others().filter(|other| self.peers.is_online(other.id)).count();
         let silent_voters = others().filter(|it| self.votes(it) && !self.peers.is_online(it.id));
         if online <= silent_voters.count() {

@@ -84,6 +84,7 @@ impl Controller<'_> {
             boot: heartbeat.boot,
             metadata: theirs.metadata,
             format: heartbeat.format,
+            is_observer: heartbeat.is_observer,
         };
         let server = match self.catalog().server(heartbeat.node).cloned() {
             Some(Server { state, is_settled, boot, .. }) if state.is_member() => {
@@ -120,12 +121,14 @@ impl Controller<'_> {
         self.catalog().servers().find(|server| server.profile.name == name)
     }
 
-    /// A cluster in which no other member is left has been renamed.
+    /// A cluster in which no other member is left has been renamed, but has not become a leaf.
     fn is_in_holders_cluster(&self, heartbeat: &Heartbeat) -> bool {
         self.holder_of(&heartbeat.profile.name).is_none_or(|holder| {
             let cluster = &holder.profile.cluster;
             let mut others = self.catalog().servers().filter(|it| it.id != holder.id);
-            *cluster == heartbeat.profile.cluster || others.all(|it| it.profile.cluster != *cluster)
+            let is_same = *cluster == heartbeat.profile.cluster;
+            (holder.is_observer || !heartbeat.is_observer)
+                && (is_same || others.all(|it| it.profile.cluster != *cluster))
         })
     }
 
@@ -169,7 +172,7 @@ impl Controller<'_> {
 
     fn has_formed(&self) -> bool {
         let voters = self.catalog().servers().filter(|server| self.votes(server)).count();
-        let online = self.catalog().servers().filter(|it| self.peers.is_writable(it.id)).count();
+        let online = self.catalog().electable().filter(|it| self.peers.is_writable(it.id)).count();
         voters >= online.min(VOTERS_MAX)
             && bootstrap::may_establish(self.peers, self.catalog(), self.now)
     }
@@ -184,7 +187,7 @@ impl Controller<'_> {
     fn choose_voters(&self) -> Vec<Member> {
         let is_absent = |node: NodeId| self.peers.offline_for(node, self.now) >= DEMOTE_AFTER;
         let (voting, mut spare): (Vec<_>, Vec<_>) =
-            self.catalog().servers().partition(|it| self.votes(it));
+            self.catalog().electable().partition(|it| self.votes(it));
         let (absent, mut voters): (Vec<_>, Vec<_>) =
             voting.into_iter().partition(|it| is_absent(it.id));
         spare.retain(|server| self.peers.is_writable(server.id));

@@ -158,6 +158,17 @@ impl Node {
         self.has_history() || self.catalog().header().phase.is_open(self.shard.options.clustered)
     }
 
+    /// The random id of this server's cluster, if it has one. Available on every shard.
+    pub fn cluster_id(&self) -> Option<u64> {
+        Some(self.shard.view.cluster).filter(|id| *id != 0)
+    }
+
+    /// Whether this server is an observer. It stays one until it restarts without
+    /// [`Options::may_observe`]. Available on every shard.
+    pub fn is_observer(&self) -> bool {
+        self.shard.view.is_observer
+    }
+
     /// Reports the mesh, whenever it changes. A peer that drops out is taken to be offline at once.
     pub fn set_topology(&mut self, now: Time, topology: Topology) {
         self.shard.now = now;

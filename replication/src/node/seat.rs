@@ -79,7 +79,18 @@ impl Seat {
         self.record.set_hard_state(protocol::encode(&self.identity));
     }
 
+    pub(super) fn is_observer(&self, shard: &Shard) -> bool {
+        self.identity.is_observer && shard.options.may_observe
+    }
+
+    pub(super) fn become_observer(&mut self) {
+        self.identity.is_observer = true;
+        self.persist();
+    }
+
     pub(super) fn take_step(&mut self, shard: &mut Shard, table: &mut Table, step: Step) {
+        // Until here, a server that was started without its hub by mistake can return to it.
+        self.identity.is_observer = self.is_observer(shard);
         match step {
             Step::Found => {
                 let cluster = self.rng.u64(1..);
@@ -200,6 +211,7 @@ impl Seat {
         let low_bits = u64::from(self.rng.u16(2..) & !1) | u64::from(is_unattended);
         membership.epoch = (membership.epoch | 0xffff).saturating_add(1 + low_bits);
         membership.metadata.replica = ReplicaId(self.rng.u64(1..));
+        self.identity.is_observer = false;
         self.persist();
         self.identity.membership
     }

@@ -22,6 +22,9 @@ pub struct Options {
     pub seed: u64,
     /// False for a standalone server, which has no peers and no timers.
     pub clustered: bool,
+    /// Whether the server may be an observer: a member that takes replicas, but never founds a
+    /// cluster or votes in its metadata group. See [`Topology::has_hub`].
+    pub may_observe: bool,
     /// What the server declares about itself.
     pub profile: Profile,
     /// Resource limits of the shard's groups.
@@ -44,6 +47,10 @@ pub struct Topology {
     pub has_gateways: bool,
     /// Never found a cluster, because the streams are stored elsewhere. Joining is allowed.
     pub inhibited: bool,
+    /// Become an observer of a hub's cluster, unless this server's own has had an assignment. Needs
+    /// [`Options::may_observe`]. The host must exchange no frames with the hub until
+    /// [`is_observer`](super::Node::is_observer) holds.
+    pub has_hub: bool,
 }
 
 /// Where a frame goes.

@@ -59,6 +59,7 @@ impl Writer {
             boot_id: fastrand::u64(..),
             seed: fastrand::u64(..),
             clustered: false,
+            may_observe: false,
             profile: Profile {
                 name: "import".into(),
                 store_bytes_max: UNLIMITED,

@@ -285,8 +285,16 @@ mod tests {
     #[test]
     fn a_lost_call_is_repeated_long_before_its_timeout_and_a_slow_one_is_not() {
         let (profile, limits) = (Profile::default(), Limits::default());
-        let options =
-            Options { shard: 1, shards: 2, boot_id: 1, seed: 1, clustered: true, profile, limits };
+        let options = Options {
+            shard: 1,
+            shards: 2,
+            boot_id: 1,
+            seed: 1,
+            clustered: true,
+            may_observe: false,
+            profile,
+            limits,
+        };
         let node = Node::open(options, Store::without_disk(), Time::ZERO).unwrap();
         let (mut transport, mut callee) = (Transport::new(1, "", 1), Transport::new(0, "", 2));
         callee.address.node = NodeId(2);

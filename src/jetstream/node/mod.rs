@@ -148,6 +148,7 @@ impl JetStream {
             boot_id: shared.boot_id,
             seed: random.u64(..),
             clustered: options.is_replicated,
+            may_observe: false,
             profile: profile(&options, cluster),
             limits: Limits { catchup_bytes, ..Limits::default() },
         };
@@ -232,6 +233,7 @@ impl JetStream {
             absent: peers.absent,
             clusters: peers.clusters.into_iter().collect(),
             has_gateways: peers.has_gateways,
+            has_hub: false,
             inhibited: self.has_seen_nats_server || !self.shared.may_found.load(Ordering::Relaxed),
         };
         ctx.node.set_topology(ctx.now, topology);

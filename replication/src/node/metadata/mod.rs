@@ -249,6 +249,7 @@ impl Metadata {
             node: shard.view.node,
             cluster: membership.map_or(0, |membership| membership.cluster),
             leader,
+            is_observer: self.seat.is_observer(shard),
             servers: servers.collect(),
         };
         if view.leader != shard.view.leader {

@@ -13,14 +13,13 @@ use crate::group::{DiskHealth, ReplicaId, Role, Status};
 use crate::node::seat::METADATA;
 use crate::node::shard::Shard;
 use crate::node::{Destination, Error, Topology, Unhealthy, Usage};
-use crate::protocol::{self, Heartbeat, Kind, Local, Membership, Progress};
+use crate::protocol::{self, Broadcast, Heartbeat, Kind, Local, Membership, Progress};
 
 impl Metadata {
     pub(in crate::node) fn handle_heartbeat(&mut self, shard: &mut Shard, now: Time, body: &[u8]) {
-        let Some((heartbeat, report)) = catalog::decode::<(Heartbeat, Option<Vec<u8>>)>(body)
-        else {
-            return;
-        };
+        let broadcast = catalog::decode::<Broadcast<Heartbeat, Vec<u8>>>(body);
+        let Some(Broadcast { mut heartbeat, report, is_observer }) = broadcast else { return };
+        heartbeat.is_observer = is_observer;
         let (version, node, shards) = (self.peers.version(), heartbeat.node, heartbeat.shards);
         let had_twin = self.peers.twin().is_some();
         if self.peers.on_heartbeat(now, heartbeat, report.map(Bytes::from)) {
@@ -53,6 +52,9 @@ impl Metadata {
     pub(in crate::node) fn rescue(&mut self, shard: &mut Shard) -> Result<(), Error> {
         if shard.groups.leader(METADATA).is_some() {
             return Err(Error::HasLeader);
+        }
+        if self.seat.is_observer(shard) {
+            return Err(Error::Invalid("this server extends a hub: send the request to the hub"));
         }
         let is_usable = |it: &storage::Partition| it.applied() > 0 && !it.is_importing();
         if !self.table.partition().is_some_and(is_usable) {
@@ -90,7 +92,7 @@ impl Metadata {
             Err(Unhealthy::MajorityLost)
         } else if shard.view.leader.is_none() {
             Err(Unhealthy::NoMetadataLeader)
-        } else if self.is_registered(shard) && status.as_ref().is_some_and(is_full_member) {
+        } else if self.is_registered(shard) && status.is_some_and(|it| is_full_member(shard, &it)) {
             Ok(())
         } else {
             Err(Unhealthy::MetadataBehind)
@@ -126,6 +128,7 @@ impl Metadata {
             misses_peers: bootstrap::misses_peers(&self.peers),
             is_writable: shard.is_writable(),
             progress: Progress { applied, last, store_bytes, memory_bytes },
+            is_observer: self.seat.is_observer(shard),
         };
         if self.peers.set_own(heartbeat) {
             self.next_heartbeat = shard.now;
@@ -149,7 +152,8 @@ impl Metadata {
             self.next_report =
                 shard.now + if is_settling { HEARTBEAT_INTERVAL } else { REPORT_INTERVAL };
         }
-        let body = protocol::encode(&(self.peers.own(), report));
+        let (heartbeat, is_observer) = (self.peers.own(), self.peers.own().is_observer);
+        let body = protocol::encode(&Broadcast { heartbeat, report, is_observer });
         shard.push_frame(Destination::Broadcast, Kind::Heartbeat, body);
     }
 
@@ -166,6 +170,8 @@ impl Metadata {
         if let Some(step) = step {
             self.stop_leading(shard);
             self.seat.take_step(shard, &mut self.table, step);
+        } else if shard.options.may_observe && bootstrap::may_observe(&self.peers, shard.now) {
+            self.seat.become_observer();
         } else if self.has_lost_partner(shard) {
             tracing::warn!("JetStream continues from this server: the other has lost its metadata");
             self.stop_leading(shard);
@@ -244,10 +250,11 @@ impl Metadata {
     }
 }
 
-/// Whether the replica is current, and votes unless the group has enough voters.
-fn is_full_member(status: &Status) -> bool {
+/// Whether the replica is current, and votes unless it is an observer or there are enough voters.
+fn is_full_member(shard: &Shard, status: &Status) -> bool {
     let voters = &status.voters[0];
-    status.current && (voters.contains(&status.identity.replica) || voters.len() >= VOTERS_MAX)
+    let needs_no_vote = shard.view.is_observer || voters.len() >= VOTERS_MAX;
+    status.current && (voters.contains(&status.identity.replica) || needs_no_vote)
 }
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);

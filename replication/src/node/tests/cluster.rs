@@ -366,7 +366,9 @@ impl Cluster {
     }
 
     fn route(&mut self, from: usize, frame: &Frame) {
-        for (_, to) in self.links.range((from, 0)..(from + 1, 0)) {
+        let routed = self.links.range((from, 0)..(from + 1, 0)).map(|(_, to)| *to);
+        let extended = (0..self.servers.len()).filter(|to| self.is_extended(from, *to));
+        for to in &routed.chain(extended).collect::<Vec<_>>() {
             let shard = match frame.to {
                 Destination::Remote(address) if address.node == self.id(*to) => address.shard,
                 Destination::Broadcast => 0,
@@ -382,6 +384,19 @@ impl Cluster {
                 frame.to_bytes(),
             );
         }
+    }
+
+    /// Whether leaf node connections carry frames between two servers.
+    fn is_extended(&self, a: usize, b: usize) -> bool {
+        let [one, other] = [a, b].map(|it| &self.servers[it]);
+        let has_hub = || self.servers.iter().any(|it| it.is_up() && !it.is_leaf);
+        let takes_part =
+            |it: &Server| it.is_up() && (!it.is_leaf || it.shards[0].node.is_observer());
+        (one.is_leaf || other.is_leaf)
+            && one.profile.cluster != other.profile.cluster
+            && takes_part(one)
+            && takes_part(other)
+            && has_hub()
     }
 
     /// Connects servers along their routes, and then to whom those are connected to.
@@ -415,8 +430,9 @@ impl Cluster {
             let absent = server.discovered.len() - connected.len() - 1;
             let (now, others) = (self.now, self.others);
             let has_gateways = !clusters.is_empty();
+            let (inhibited, has_hub) = (server.is_leaf, server.is_leaf);
             let topology =
-                Topology { peers, others, absent, clusters, has_gateways, inhibited: false };
+                Topology { peers, others, absent, clusters, has_gateways, inhibited, has_hub };
             self.node_mut(a).set_topology(now, topology);
         }
     }

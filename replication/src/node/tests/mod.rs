@@ -4,6 +4,7 @@ mod bootstrap;
 mod cluster;
 mod membership;
 mod model;
+mod observers;
 mod placement;
 mod random;
 mod recovery;

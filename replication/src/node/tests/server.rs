@@ -16,6 +16,8 @@ pub(super) struct Server {
     pub(super) shard_count: u32,
     /// The servers that it is configured to connect to; `None` if it is standalone.
     pub(super) routes: Option<Vec<usize>>,
+    /// It is a leaf node, whose frames reach other clusters only while it is an observer.
+    pub(super) is_leaf: bool,
     pub(super) drive: Drive,
     /// Empty while it is down.
     pub(super) shards: Vec<Host>,
@@ -49,7 +51,8 @@ impl Server {
         };
         let (shards, discovered, outcomes) = Default::default();
         let shard_count = 1 + u32::try_from(seed % 3).unwrap();
-        Self { profile, shard_count, routes, drive: Drive::new(seed), shards, discovered, outcomes }
+        let (is_leaf, drive) = (false, Drive::new(seed));
+        Self { profile, shard_count, routes, is_leaf, drive, shards, discovered, outcomes }
     }
 
     pub(super) fn is_up(&self) -> bool {
@@ -69,6 +72,7 @@ impl Server {
                 boot_id: seed,
                 seed: seed.rotate_left(17) ^ u64::from(shard),
                 clustered,
+                may_observe: self.is_leaf,
                 profile: Profile { cluster: cluster.clone(), ..self.profile.clone() },
                 limits: Limits::default(),
             };
