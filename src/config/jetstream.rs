@@ -6,7 +6,8 @@ use super::keys::{ConfigReader, decode};
 use super::syntax::duration::quote;
 use super::syntax::tree::{ConfigError, Node, Value};
 use super::unsupported;
-use crate::jetstream::{InboxLimits, StreamLimits};
+use super::{LeafRemote, Options};
+use crate::jetstream::{Extension, InboxLimits, StreamLimits};
 
 /// Unvalidated JetStream settings.
 #[derive(Clone, Debug, Default)]
@@ -18,6 +19,7 @@ pub(super) struct JetStreamSettings {
     max_buffered_msgs: Option<i64>,
     max_buffered_size: Option<i64>,
     domain: Option<String>,
+    extension_hint: Option<Extension>,
     max_ack_pending: Option<i64>,
     max_request_batch: Option<i64>,
     max_ha_assets: Option<i64>,
@@ -47,6 +49,8 @@ pub struct JetStreamConfig {
     pub inbox_limits: InboxLimits,
     /// `domain`; empty for none.
     pub domain: String,
+    /// `extension_hint`; see [`Options::jetstream_extension`] for its effect.
+    pub extension_hint: Extension,
     /// The server's limit of each consumer's `max_ack_pending`; 0 for none.
     pub max_ack_pending: i64,
     /// The server's limit of each consumer's `max_batch`; 0 for none.
@@ -89,6 +93,7 @@ impl JetStreamSettings {
             max_memory: limit(self.max_memory).unwrap_or(memory_bytes / 4 * 3),
             max_storage: limit(self.max_storage),
             domain: self.domain.unwrap_or_default(),
+            extension_hint: self.extension_hint.unwrap_or(Extension::Automatic),
             max_ack_pending: self.max_ack_pending.unwrap_or_default(),
             max_request_batch: self.max_request_batch.unwrap_or_default(),
             stream_limits,
@@ -110,6 +115,54 @@ impl JetStreamSettings {
             batches_per_account: positive(self.batches_total)
                 .unwrap_or(default.batches_per_account),
             batch_timeout: positive(self.batch_timeout).unwrap_or(default.batch_timeout),
+        }
+    }
+}
+
+impl Options {
+    /// Whether this server extends the JetStream of a hub. As in nats-server, a standalone server
+    /// does so only with `will_extend`.
+    #[must_use]
+    pub fn jetstream_extension(&self) -> Extension {
+        match self.jetstream.as_ref().map_or(Extension::Off, |it| it.extension_hint) {
+            Extension::Automatic if !self.has_routes() || self.extension_obstacle().is_some() => {
+                Extension::Off
+            }
+            hint @ (Extension::Off | Extension::Automatic | Extension::Required) => hint,
+        }
+    }
+
+    /// Whether this server's JetStream, if enabled, has peers: over routes, or at its hub.
+    #[must_use]
+    pub fn has_replicated_jetstream(&self) -> bool {
+        self.has_routes() || self.jetstream_extension() != Extension::Off
+    }
+
+    /// Rejects `will_extend` on a server that would wait for its hub forever.
+    pub(super) fn validate_extension(&self) -> Result<(), String> {
+        match self.extension_obstacle() {
+            Some(obstacle) if self.jetstream_extension() == Extension::Required => {
+                Err(format!("jetstream extension_hint \"will_extend\" {obstacle}"))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    fn extension_obstacle(&self) -> Option<&'static str> {
+        let is_suitable = |it: &LeafRemote| {
+            it.account == self.system_account
+                && it.deny_imports.is_empty()
+                && it.deny_exports.is_empty()
+                && !(it.is_hub || it.is_isolated || it.requests_isolation)
+        };
+        if !self.has_system_account() || !self.leaf_remotes.iter().any(is_suitable) {
+            Some("needs a remote for the system account, without deny lists, isolation or hub")
+        } else if self.gateway.is_some() {
+            Some("cannot be combined with a gateway")
+        } else if self.default_js_domain.values().any(String::is_empty) {
+            Some("cannot be combined with an empty default_js_domain")
+        } else {
+            None
         }
     }
 }
@@ -170,6 +223,9 @@ impl ConfigReader {
             }
             "max_file_store" | "max_file" => self.set(node, |s| &mut s.jetstream.max_storage),
             "domain" => self.settings.jetstream.domain = self.take(domain(node)),
+            "extension_hint" => {
+                self.settings.jetstream.extension_hint = self.take(extension_hint(node));
+            }
             "key" | "ek" | "encryption_key" => self.set(node, |s| &mut s.jetstream.key),
             "prev_key" | "prev_ek" | "prev_encryption_key" => {
                 self.set(node, |s| &mut s.jetstream.previous_key);
@@ -235,6 +291,19 @@ fn cipher(node: &Node) -> Result<Algorithm, ConfigError> {
         "chacha" | "chachapoly" => Ok(Algorithm::ChaCha20Poly1305),
         "aes" => Ok(Algorithm::Aes256Gcm),
         _ => Err(node.error(format!("Unknown cipher type: {}", quote(&name)))),
+    }
+}
+
+fn extension_hint(node: &Node) -> Result<Extension, ConfigError> {
+    let hint: String = decode(node)?;
+    match hint.to_lowercase().as_str() {
+        "" => Ok(Extension::Automatic),
+        "will_extend" => Ok(Extension::Required),
+        "no_extend" => Ok(Extension::Off),
+        _ => Err(node.error(format!(
+            "expected 'will_extend' or 'no_extend' for extension_hint, got {}",
+            quote(&hint)
+        ))),
     }
 }
 

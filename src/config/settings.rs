@@ -167,6 +167,7 @@ impl Settings {
         let gateway = gateway.map(|gateway| gateway.into_options(&options)).transpose()?;
         options.gateway = gateway.flatten();
         validate_system_account(system_account.as_deref(), &options)?;
+        options.validate_extension()?;
         Ok(options)
     }
 

@@ -102,7 +102,6 @@ pub(super) const LEAF_REMOTES: &[Unsupported] = &[
 /// In the `jetstream` block.
 pub(super) const JETSTREAM: &[Unsupported] = &[
     not_yet(&["tpm"], "set key from an environment variable"),
-    not_yet(&["extension_hint"], "remove it, no leaf node shares streams"),
     not_yet_even_if_empty(&["strict"], "remove it, unknown fields are refused"),
     not_yet(
         &["request_queue_limit", "info_queue_limit"],

@@ -43,6 +43,9 @@ impl Policy {
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: false };
     pub(crate) const GATEWAY: Self =
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: true };
+    /// Replication messages, and no others, on a leaf node connection that extends JetStream. They
+    /// have end-to-end flow control, and a pause for one slow server would stop all heartbeats.
+    pub(crate) const EXTENSION: Self = Self::ROUTE;
 }
 
 /// The connection that publishes a message.

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::info::COMPATIBLE_VERSION;
+use super::leaf_handshake::{ExtensionRequest, ExtensionVerdict};
 use super::route_info::{MESSAGE_TRACES, SubjectRules, is_default, lenient, line};
 
 /// The relevant fields of a hub's INFO. A leaf node also sends one to negotiate compression.
@@ -66,6 +67,13 @@ pub struct HubInfo {
     /// This server's publish permissions.
     #[serde(deserialize_with = "lenient")]
     pub export: SubjectRules,
+    /// The bound account is the hub's system account.
+    #[serde(deserialize_with = "lenient")]
+    pub acc_is_sys: bool,
+    /// The response to this server's request to extend JetStream.
+    pub ringmesh_extension: Option<ExtensionVerdict>,
+    /// See [`MemberInfo`](super::leaf_handshake::MemberInfo).
+    pub ringmesh_member: Option<String>,
 }
 
 impl HubInfo {
@@ -135,6 +143,9 @@ pub struct HubConnect {
     pub remote_account: String,
     /// The server protocol version.
     pub protocol: i64,
+    /// The request to extend the hub's JetStream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ringmesh_extension: Option<ExtensionRequest>,
 }
 
 impl Default for HubConnect {
@@ -159,6 +170,7 @@ impl Default for HubConnect {
             compress_mode: "off",
             remote_account: String::new(),
             protocol: MESSAGE_TRACES,
+            ringmesh_extension: None,
         }
     }
 }

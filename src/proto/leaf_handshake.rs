@@ -72,6 +72,68 @@ pub struct LeafConnect {
     /// The protocol level.
     #[serde(deserialize_with = "lenient")]
     pub protocol: i64,
+    /// Its JetStream domain.
+    #[serde(deserialize_with = "lenient")]
+    pub domain: String,
+    /// Set by a Ringmesh server that is configured to extend this server's JetStream.
+    pub ringmesh_extension: Option<ExtensionRequest>,
+}
+
+/// A leaf node's request to extend the JetStream of its hub.
+#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
+#[serde(default)]
+pub struct ExtensionRequest {
+    /// The connection is bound to the leaf node's system account.
+    pub is_system: bool,
+}
+
+/// A hub's response to an [`ExtensionRequest`].
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ExtensionVerdict {
+    /// The connection may carry JetStream's subjects.
+    Accepted,
+    /// The hub has no JetStream.
+    NoJetStream,
+    /// Its JetStream has no metadata group that others can join.
+    Standalone,
+    /// The domains differ.
+    OtherDomain,
+    /// Only one end is bound to its system account.
+    OtherAccount,
+    /// Permissions, deny lists, isolation or reversed roles restrict the connection.
+    Restricted,
+    /// The hub gave no verdict that this version knows.
+    #[serde(other)]
+    Unsupported,
+}
+
+impl fmt::Display for ExtensionVerdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Accepted => "accepted",
+            Self::NoJetStream => "the hub has no JetStream",
+            Self::Standalone => "the hub is not a cluster",
+            Self::OtherDomain => "the domains differ",
+            Self::OtherAccount => "the connection is bound to the system account on one side only",
+            Self::Restricted => "permissions, deny lists, isolation or hub restrict the connection",
+            Self::Unsupported => "the hub is a nats-server, or another version of Ringmesh",
+        })
+    }
+}
+
+/// The INFO with which each end starts to share JetStream over an accepted connection.
+#[derive(Debug, Serialize)]
+pub struct MemberInfo<'a> {
+    /// Shows that the sender belongs to the receiver's JetStream cluster.
+    pub ringmesh_member: &'a str,
+}
+
+impl MemberInfo<'_> {
+    /// Appends the line, with its line end.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        line(out, b"INFO ", self, b"\r\n");
+    }
 }
 
 impl LeafConnect {
@@ -175,6 +237,9 @@ pub struct LeafBinding {
     /// Its publish permissions.
     #[serde(skip_serializing_if = "is_default")]
     pub export: SubjectRules,
+    /// The response to its request to extend JetStream, if it made one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ringmesh_extension: Option<ExtensionVerdict>,
 }
 
 impl LeafInfo {

@@ -279,7 +279,6 @@ pub(super) fn engine(
 /// Derives the JetStream options.
 pub(super) fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOptions>> {
     let config = options.jetstream.as_ref()?;
-    let has_routes = options.has_routes();
     Some(Arc::new(JetStreamOptions {
         inbox_limits: config.inbox_limits,
         max_memory: config.max_memory,
@@ -294,7 +293,8 @@ pub(super) fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<Je
         },
         stream_limits: config.stream_limits,
         requires_domain_prefix: false,
-        is_replicated: has_routes,
+        is_replicated: options.has_replicated_jetstream(),
+        extension: options.jetstream_extension(),
         server_name: identity.info.server_name.clone(),
         server_id: identity.info.server_id.clone(),
         tags: options.server_tags.clone(),

@@ -7,6 +7,7 @@ mod accounts;
 mod authentication;
 mod authorization;
 mod durability;
+mod extension;
 mod hostile_tenant;
 mod jetstream_api;
 mod jwt;

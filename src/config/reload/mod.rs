@@ -376,7 +376,9 @@ impl Changes {
         match (&old.jetstream, &new.jetstream) {
             (Some(was), Some(is)) => self.jetstream(was, is)?,
             // A cluster bootstraps from the JetStream servers that it sees at startup.
-            (None, Some(_)) if !new.has_routes() => self.add(O::JetStream, "Reloaded: JetStream"),
+            (None, Some(_)) if !new.has_replicated_jetstream() => {
+                self.add(O::JetStream, "Reloaded: JetStream")
+            }
             (was, is) => require_unchanged("JetStream", was.is_some(), is.is_some())?,
         }
         blocks::require_unchanged(old, new)?;
@@ -402,6 +404,7 @@ impl Changes {
         let JetStreamConfig {
             store_dir,
             domain,
+            extension_hint,
             encryption,
             max_memory,
             max_storage,
@@ -417,6 +420,9 @@ impl Changes {
         let catchup = (old.max_outstanding_catchup, *max_outstanding_catchup);
         require_unchanged("JetStreamMaxCatchup", catchup.0, catchup.1)?;
         require_unchanged("JetStreamDomain", &old.domain, domain)?;
+        if old.extension_hint != *extension_hint {
+            return Err(needs_restart("JetStreamExtHint", "extension_hint"));
+        }
         let fixed = |what: &str| Err(format!("config reload not supported for {what}"));
         if old.store_dir != *store_dir {
             return fixed("jetstream storage directory: a change of store_dir needs a restart");

@@ -16,6 +16,7 @@ use crate::proto::route_info::MESSAGE_TRACES;
 use crate::routing::router::UNNAMED;
 
 use super::context::LeafContext;
+use super::extension;
 use super::info::{login_info, write_info};
 use super::interest::register;
 use super::permissions::{link_rules, set_jetstream_scope};
@@ -93,7 +94,8 @@ pub(crate) fn on_authenticated(ctx: &mut impl LeafContext, slot: ConnSlot) {
         (link.leaf, link.supports_trace_only) = (rules, supports_trace_only);
     }
     lift_decompression_limit(ctx, slot);
-    let joined = login_info(ctx, account, permissions.as_deref());
+    let mut joined = login_info(ctx, account, permissions.as_deref());
+    joined.ringmesh_extension = extension::on_request(ctx, slot);
     write_info(ctx, slot, |info| info.joined = Some(joined));
     if let Some(min) = unmet_min_version(ctx, slot) {
         let text = format!("connection rejected since minimum version required is \"{min}\"");

@@ -13,7 +13,9 @@ use crate::conn::peer::{
 use crate::conn::{Disconnect, note_interest};
 use crate::proto::route::{Interest, encode_leaf_interest, interest_len_max};
 use crate::routing::outbound::{Link, Pool};
-use crate::routing::router::{InterestKey, OriginClusters, Sum, must_announce};
+use crate::routing::router::{
+    InterestKey, OriginClusters, Sum, is_jetstream_subject, must_announce,
+};
 use crate::routing::sublist::Owner;
 
 use super::context::LeafContext;
@@ -55,7 +57,11 @@ pub(crate) fn refresh_imports(ctx: &mut impl LeafContext) {
     let now: Vec<(AccountId, FilterBuf)> = accounts
         .iter()
         .flat_map(|(id, account)| {
-            let services = account.services.iter().map(|service| service.local());
+            // A server that extends JetStream applies its own imports of these subjects.
+            let is_offered = move |subject: &&str| {
+                account.shares_jetstream_api() || !is_jetstream_subject(id, subject.as_bytes())
+            };
+            let services = account.services.iter().map(|it| it.local()).filter(is_offered);
             let mapped = account.mappings.iter().map(|mapping| mapping.source());
             let replies = ctx.options().has_gateways().then_some(GATEWAY_REPLIES);
             // In a cluster the API is an implicit import, without a subscriber in the account.

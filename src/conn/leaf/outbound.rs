@@ -32,6 +32,7 @@ use crate::transport::Transport;
 use super::auth::CLUSTER_NAME_HAS_SPACES;
 use super::compression::negotiate_outbound;
 use super::context::LeafContext;
+use super::extension;
 use super::interest::register;
 use super::loop_detection::{LOOP_RECONNECT_DELAY, reject_loop};
 use super::options::Hub;
@@ -163,14 +164,19 @@ pub(super) fn on_hub_error(
     Ok(())
 }
 
-/// Advances the handshake on a hub's INFO. INFO from an inbound leaf node is only validated.
+/// Advances the handshake on a hub's INFO. INFO from an inbound leaf node is only validated,
+/// unless it has a proof of JetStream membership.
 pub(super) fn on_hub_info(
     ctx: &mut impl LeafContext,
     slot: ConnSlot,
     json: &[u8],
 ) -> Result<(), Disconnect> {
     let has_tls = ctx.tls_session(slot).is_some();
-    let info = HubInfo::parse(json);
+    let mut info = HubInfo::parse(json);
+    if let Some(proof) = info.as_mut().and_then(|info| info.ringmesh_member.take()) {
+        extension::on_proof(ctx, slot, proof);
+        return Ok(());
+    }
     if info.as_ref().is_some_and(|info| info.cluster.contains(' '))
         && !ctx.leafs().is_outbound(slot)
     {
@@ -234,7 +240,9 @@ fn send_connect(
         let sig = hub.key.as_ref().and_then(|key| key.sign(&info.nonce));
         // A hub that sees JetStream here keeps MQTT sessions from crossing.
         let jetstream = ctx.options().has_local_mqtt_store(hub.account);
-        let connect = HubConnect { sig, compress_mode, jetstream, ..hub.connect.clone() };
+        let ringmesh_extension = extension::request(ctx, hub.account);
+        let connect =
+            HubConnect { sig, compress_mode, jetstream, ringmesh_extension, ..hub.connect.clone() };
         ctx.send(slot, |out| connect.encode(out));
         ctx.log_debug(slot, "Remote leafnode connect msg sent");
     }
@@ -297,18 +305,11 @@ fn complete_handshake(
         tracing::info!(
             "{label} - JetStream using domains: local \"{domain}\", remote \"{remote}\""
         );
-        // nats-server would join the hub's JetStream here.
-        if account == AccountId::SYSTEM && info.jetstream && domain == *remote {
-            tracing::warn!(
-                "{label} - Extending the hub's JetStream is not supported: its streams are not \
-                 shared with this server. Give the hub a domain of its own, and address it by \
-                 that domain or with default_js_domain"
-            );
-        }
     }
     lift_decompression_limit(ctx, slot);
     ctx.schedule_first_ping(ctx.links().token(slot), ctx.options().ping_interval);
     register(ctx, slot, account);
+    extension::on_verdict(ctx, slot, &info);
     ctx.note_connected(slot);
     Ok(())
 }

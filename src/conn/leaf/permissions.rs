@@ -43,20 +43,30 @@ pub(super) fn link_rules(
     account: AccountId,
     cluster_name: Option<SharedName>,
 ) -> LeafLink {
+    LeafLink {
+        cluster: leaf.cluster,
+        cluster_name,
+        is_hub: leaf.connect.is_hub,
+        hub_cluster: Name::parse(leaf.connect.cluster.as_bytes()).ok().map(Into::into),
+        denied: denied_subjects(leaf, options, account),
+        max_payload: None,
+        replication: None,
+    }
+}
+
+/// The filters of the messages that are never sent over a connection.
+pub(super) fn denied_subjects(
+    leaf: &Leaf,
+    options: &EngineOptions,
+    account: AccountId,
+) -> Vec<String> {
     let sessions = SESSIONS.iter().filter(|_| leaf.has_local_mqtt_sessions);
     let streams = jetstream_subjects(account).filter(|_| !leaf.shares_jetstream_api);
     let denied = streams.chain(sessions.copied()).map(str::to_owned);
     // A peer with the same domain would serve these requests a second time.
     let domain = options.own_domain();
     let denied = denied.chain((!domain.is_empty()).then(|| format!("$JS.{domain}.API.>")));
-    LeafLink {
-        cluster: leaf.cluster,
-        cluster_name,
-        is_hub: leaf.connect.is_hub,
-        hub_cluster: Name::parse(leaf.connect.cluster.as_bytes()).ok().map(Into::into),
-        denied: denied.chain(leaf.connect.deny_pub.iter().cloned()).collect(),
-        max_payload: None,
-    }
+    denied.chain(leaf.connect.deny_pub.iter().cloned()).collect()
 }
 
 /// Authorizes a subscription and detects loops. Returns false if it is to be ignored. Wildcards are
@@ -116,7 +126,7 @@ pub(super) fn may_publish_to(
         subject::has_wildcard(key.subject)
             || granted.may_subscribe(key.subject, key.queue.map(Name::as_bytes))
     };
-    !is_local_only(leaf, key.account, key.subject)
+    (!is_local_only(leaf, key.account, key.subject) || leaf.replicates(key.subject))
         && permissions.is_none_or(|it| it.may_publish_to_some(key.subject))
         && leaf.granted.as_deref().is_none_or(is_granted)
 }

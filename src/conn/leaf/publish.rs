@@ -17,7 +17,7 @@ pub(super) fn read_publish(
     line_len: usize,
     bytes: &[u8],
 ) -> Result<usize, Disconnect> {
-    if message.size > ctx.publish_limits(slot).max_payload {
+    if message.size > ctx.publish_limits(slot).max_payload && !is_replication(ctx, slot, message) {
         return Err(CloseReason::MaxPayloadExceeded.into());
     }
     read_message(ctx, slot, Dialect::Leaf, message, line_len, bytes, |ctx, frame| {
@@ -34,7 +34,13 @@ pub(crate) fn on_message(
     let routed = frame.routed;
     ctx.count_in(slot, 1, routed.size.into());
     let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
-    let policy = if ctx.leafs().is_outbound(slot) { Policy::HUB } else { Policy::LEAF };
+    let policy = if is_replication(ctx, slot, routed) {
+        Policy::EXTENSION
+    } else if ctx.leafs().is_outbound(slot) {
+        Policy::HUB
+    } else {
+        Policy::LEAF
+    };
     let Some(leaf) = ctx.links().at(slot).and_then(|link| link.leaf.as_ref()) else {
         return Ok(());
     };
@@ -49,4 +55,13 @@ pub(crate) fn on_message(
         Ingested::Published { .. } | Ingested::Dropped => Ok(()),
         Ingested::Fatal => Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None }),
     }
+}
+
+/// Whether a message is replication traffic on a connection that extends JetStream.
+fn is_replication(ctx: &impl LeafContext, slot: ConnSlot, message: &Routed<'_>) -> bool {
+    let leaf = || ctx.sessions().get(slot)?.state.leaf();
+    message.subject.first() == Some(&b'$')
+        && message.reply.is_none()
+        && message.header_len.is_none()
+        && leaf().is_some_and(|leaf| leaf.replicates(message.subject))
 }

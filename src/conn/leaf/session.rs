@@ -4,6 +4,8 @@ use crate::auth::permissions::Permissions;
 use crate::proto::leaf_handshake::LeafConnect;
 use crate::transport::Compression;
 
+use super::extension::Accepted;
+
 /// The session state that is specific to leaf nodes.
 #[derive(Debug, Default)]
 pub struct Leaf {
@@ -25,8 +27,19 @@ pub struct Leaf {
     pub has_local_mqtt_sessions: bool,
     /// JetStream subjects without a domain prefix cross this connection.
     pub shares_jetstream_api: bool,
+    /// Set if both ends have agreed that the leaf node may extend the hub's JetStream.
+    pub(super) extension: Option<Box<Accepted>>,
+    /// The prefix of the replication subjects that cross this connection, if any do.
+    pub replication: Option<Box<str>>,
     /// The compression setting, once negotiated.
     pub compression: Option<Compression>,
     /// Compression starts after the line that was just parsed.
     pub is_switching: bool,
+}
+
+impl Leaf {
+    /// Whether a subject or filter is replication traffic that crosses this connection.
+    pub(super) fn replicates(&self, subject: &[u8]) -> bool {
+        self.replication.as_ref().is_some_and(|prefix| subject.starts_with(prefix.as_bytes()))
+    }
 }

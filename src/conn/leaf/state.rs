@@ -9,6 +9,7 @@ use ring::Time;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::FilterBuf;
 use crate::conn::peer::SyncCursor;
+use crate::jetstream::Membership;
 use crate::proto::route_info::SubjectRules;
 use crate::transport::websocket::upgrade::{ClientHandshake, Key};
 
@@ -24,6 +25,8 @@ pub(crate) struct Leafs {
     /// Mapping sources and imported service subjects, which are advertised without subscribers.
     pub(super) imports: Vec<(AccountId, FilterBuf)>,
     pub(super) syncs: VecDeque<SyncCursor>,
+    /// The state of this server's JetStream, as of the last turn.
+    pub(super) membership: Membership,
 }
 
 impl Leafs {

@@ -7,6 +7,7 @@
 //! | `metadata`, `definitions`, `admin`, `gather` | the metadata leader's API | first |
 //! | `replicas` | starts and stops streams, and serves their requests | all |
 //! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
+//! | `extension` | decides whether a leaf node joins its hub's JetStream | first |
 //! | `missing_accounts` | loads accounts from an on-demand resolver | all |
 //! | `usage`, `view`, `report`, `metrics`, `alerts` | accounting and monitoring | all |
 
@@ -17,6 +18,7 @@ mod context;
 mod definitions;
 mod dispatch;
 mod envelope;
+mod extension;
 mod frontend;
 mod gather;
 mod index;
@@ -46,13 +48,16 @@ use storage::Store;
 use self::calls::Calls;
 use self::context::Context;
 use self::dispatch::Handlers;
+pub use self::extension::Membership;
+use self::extension::{Extender, HubResponses};
 use self::responses::Responses;
 use self::subscriptions::Subscriptions;
 use self::transport::Transport;
+pub use self::transport::replication_prefix;
 use self::usage::Reporter;
 use super::bus::{API_ID, DOMAIN_ID, FORWARDED_ID, GROUP_ID, MessageBus, RESCUE_ID};
 use super::ledger::SharedUsage;
-use super::options::{JetStreamOptions, Peers};
+use super::options::{Extension, JetStreamOptions, Peers};
 use super::stream::config::LEVEL;
 use super::streams::Streams;
 use crate::auth::account::Accounts;
@@ -76,6 +81,7 @@ pub struct SharedState {
     /// Shards whose stores have only the current encryption key.
     reencrypted: AtomicU16,
     may_found: AtomicBool,
+    hubs: HubResponses,
 }
 
 impl SharedState {
@@ -89,12 +95,18 @@ impl SharedState {
             serves_api: AtomicBool::new(true),
             reencrypted: AtomicU16::new(0),
             may_found: AtomicBool::new(true),
+            hubs: HubResponses::default(),
         })
     }
 
     /// Makes an empty server wait for an existing cluster, because it is known to have had data.
     pub fn inhibit_founding(&self) {
         self.may_found.store(false, Ordering::Relaxed);
+    }
+
+    /// Records whether a hub lets this server extend its JetStream.
+    pub fn on_hub_response(&self, is_accepted: bool) {
+        self.hubs.record(is_accepted);
     }
 
     /// Whether this server takes the API requests of its clients.
@@ -114,6 +126,7 @@ pub struct JetStream {
     handlers: Handlers,
     subscriptions: Subscriptions,
     reporter: Reporter,
+    extender: Extender,
     shared: Arc<SharedState>,
     /// A nats-server with JetStream has been seen in the cluster.
     has_seen_nats_server: bool,
@@ -148,19 +161,21 @@ impl JetStream {
             boot_id: shared.boot_id,
             seed: random.u64(..),
             clustered: options.is_replicated,
-            may_observe: false,
+            may_observe: options.extension != Extension::Off,
             profile: profile(&options, cluster),
             limits: Limits { catchup_bytes, ..Limits::default() },
         };
         let transport = Transport::new(shard, &options.domain, shared.boot_id);
         let is_reencrypting = options.encryption.is_some();
+        let mut node = Node::open(node_options, store, now)?;
+        let extender = Extender::new(options.extension, &mut node, now);
         let mut streams = Streams::new(options, random.u64(..), now);
         streams.core.ledger.share(Arc::clone(&shared.usage));
         let ctx = Context {
             now,
             shards,
             cluster: cluster.into(),
-            node: Node::open(node_options, store, now)?,
+            node,
             index: index::Index::default(),
             streams,
             transport,
@@ -174,6 +189,7 @@ impl JetStream {
             handlers,
             subscriptions,
             reporter,
+            extender,
             shared,
             has_seen_nats_server: false,
             has_nats_server: false,
@@ -233,10 +249,10 @@ impl JetStream {
             absent: peers.absent,
             clusters: peers.clusters.into_iter().collect(),
             has_gateways: peers.has_gateways,
-            has_hub: false,
             inhibited: self.has_seen_nats_server || !self.shared.may_found.load(Ordering::Relaxed),
+            has_hub: false,
         };
-        ctx.node.set_topology(ctx.now, topology);
+        self.extender.set_mesh(topology, &mut ctx.node, ctx.now);
         self.update_participation(bus);
         self.subscribe(bus);
         self.needs_turn = true;
@@ -249,6 +265,12 @@ impl JetStream {
             self.subscriptions.clear(bus);
             self.subscribe(bus);
         }
+    }
+
+    /// What leaf node connections need to know of this server's JetStream.
+    #[must_use]
+    pub fn membership(&self) -> Membership {
+        self.extender.membership(&self.ctx.node)
     }
 
     /// What this server's shards share.
@@ -286,6 +308,9 @@ impl JetStream {
     pub fn poll(&mut self, bus: &mut dyn MessageBus) {
         let ctx = &mut self.ctx;
         ctx.node.poll(ctx.now);
+        if ctx.address().shard == 0 {
+            self.extender.poll(&self.shared.hubs, &mut ctx.node, ctx.now);
+        }
         let health = ctx.node.store().health();
         ctx.streams.core.margin.must_pause = ctx.node.store().must_pause();
         ctx.streams.core.message_bytes_max = ctx.node.store().message_bytes_max();

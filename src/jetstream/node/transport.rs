@@ -20,6 +20,12 @@ use crate::jetstream::bus::{self, GROUP_ID, MessageBus};
 const FRAME: u8 = 1;
 const ENVELOPE: u8 = 2;
 
+/// The first tokens of the subjects on which the servers of a domain replicate.
+#[must_use]
+pub fn replication_prefix(domain: &str) -> String {
+    format!("$RM.D{domain}")
+}
+
 /// What one shard sends to others.
 pub(super) struct Transport {
     /// This shard. The node id is 0 until it is known.
@@ -51,7 +57,7 @@ struct Flow {
 
 impl Transport {
     pub(super) fn new(shard: u32, domain: &str, boot_id: u64) -> Self {
-        let prefix = format!("$RM.D{domain}");
+        let prefix = replication_prefix(domain);
         Self {
             address: Address { node: NodeId(0), shard },
             broadcast: format!("{prefix}.all.{boot_id:x}"),

@@ -278,6 +278,7 @@ pub(super) fn server_options() -> JetStreamOptions {
         consumer_limits: ConsumerLimits::default(),
         stream_limits: StreamLimits::default(),
         is_replicated: false,
+        extension: crate::jetstream::Extension::Off,
         server_name: String::new(),
         server_id: String::new(),
         tags: Vec::new(),

@@ -241,6 +241,9 @@ pub struct LeafLink {
     pub denied: Vec<String>,
     /// The remote's `max_payload`, if it advertised one.
     pub max_payload: Option<u32>,
+    /// The prefix of the replication subjects that cross despite `denied` and `max_payload`. Set
+    /// only in the system account, while the connection extends JetStream.
+    pub replication: Option<Box<str>>,
 }
 
 impl LeafLink {

@@ -650,6 +650,9 @@ pub(super) fn may_go_to_leaf(
     {
         return false;
     }
+    if leaf.replication.as_ref().is_some_and(|it| message.subject.starts_with(it.as_bytes())) {
+        return true;
+    }
     // The limit excludes the CRLF.
     let size = message.body.len().saturating_sub(CRLF.len());
     if leaf.max_payload.is_some_and(|limit| size > limit as usize) {

@@ -19,6 +19,7 @@ use crate::base::api::{self, JsOp};
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::SubjectBuf;
 use crate::conn::Timer;
+use crate::conn::leaf::is_imported_by_peer;
 use crate::jetstream;
 use crate::proto::headers;
 use crate::routing::router::{Delivery, Message, Origin};
@@ -84,6 +85,10 @@ impl Engine {
         }
         if self.is_for_jetstream(message.account, message.subject) {
             return self.forward_to_jetstream(slot, message);
+        }
+        let leaf = self.sessions.get(slot).and_then(|session| session.state.leaf());
+        if leaf.is_some_and(|it| is_imported_by_peer(it, message.account, message.subject)) {
+            return Delivery::default();
         }
         self.request_services(Some(slot), wants_responders, message)
     }
@@ -152,7 +157,7 @@ impl Engine {
         let jetstream = message.subject.starts_with(PREFIX)
             && self.options.accounts.get(message.account).jetstream
             && !self.options.has_standalone_jetstream()
-            && self.options.routes.enabled;
+            && (self.options.routes.enabled || self.options.jetstream.is_some());
         let Some(reply) = message.reply.filter(|_| jetstream) else { return false };
         if !tenant_operation(message.subject).is_some_and(JsOp::is_served_by_asset)
             || message.traced.is_some()

@@ -43,6 +43,10 @@ impl LeafContext for Engine {
         self.emit(ShardEvent::Hub { index, event });
     }
 
+    fn on_hub_response(&self, is_accepted: bool) {
+        self.jetstream_host.on_hub_response(is_accepted);
+    }
+
     #[inline]
     fn leaf_count_mut(&mut self, account: AccountId) -> &mut u64 {
         &mut self.account_counters.of(account).leafs

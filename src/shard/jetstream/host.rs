@@ -19,6 +19,7 @@ use crate::base::report::{
     JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage, Step,
 };
 use crate::base::work;
+use crate::conn;
 use crate::jetstream::{JetStream, MessageBus, Peers, PublishOutcome, SharedState};
 use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_CRLF};
@@ -138,6 +139,13 @@ impl JetStreamHost {
     /// Whether this server takes the API requests of its clients.
     pub(crate) fn serves_api(&self) -> bool {
         self.shared.as_ref().is_some_and(|it| it.serves_api())
+    }
+
+    /// Records whether a hub lets this server extend its JetStream.
+    pub(crate) fn on_hub_response(&self, is_accepted: bool) {
+        if let Some(shared) = &self.shared {
+            shared.on_hub_response(is_accepted);
+        }
     }
 
     /// Queues a packet from another shard.
@@ -371,7 +379,9 @@ impl Engine {
         }
         jetstream.take_ops(self.now, &mut self.ops);
         self.advance_phase(&mut jetstream);
+        let membership = jetstream.membership();
         self.jetstream_host.jetstream = Some(jetstream);
+        conn::leaf::set_membership(self, membership);
     }
 
     /// Each forwarding server bounds its requests per account, so they need no throttling.

@@ -103,18 +103,6 @@ fn a_domain_on_both_sides_is_served_locally(kind: Kind) {
 }
 
 #[test]
-fn an_attempt_to_extend_the_hub_is_reported() {
-    let system = "accounts { SYS { users: [ { user: sys, password: p } ] } }\nsystem_account: SYS";
-    let hub = hub(Kind::Ringmesh { shards: 2 }, "hub", system);
-    let url = format!("nats-leaf://sys:p@{}", hub.address(Listener::Leaf));
-    let leaf = Broker::new(&format!(
-        "{system}\njetstream {{ store_dir: {{dir}}, domain: hub }}\n\
-         leafnodes {{ remotes: [ {{ url: {url:?}, account: SYS }} ] }}"
-    ));
-    leaf.await_log("Extending the hub's JetStream is not supported");
-}
-
-#[test]
 fn default_js_domain_is_validated() {
     for (entry, expected) in [
         ("B: hub", "references non existing account \"B\""),

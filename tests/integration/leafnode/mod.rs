@@ -4,6 +4,7 @@ mod clusters;
 mod combinations;
 mod compression;
 mod domains;
+mod extension;
 mod handshake;
 mod hubs;
 mod limits;

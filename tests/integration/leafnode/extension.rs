@@ -1,0 +1,289 @@
+//! Leaf nodes that extend the JetStream of their hub.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use support::client::{Client, Message, await_interest, new_inbox};
+use support::layout::ringmesh;
+use support::mqtt::{Client as Device, Options};
+use support::{Broker, Kind, Listener, eventually, poll};
+
+const ACCOUNTS: &str = "accounts {
+    SYS { users: [ { user: sys, password: p } ] }
+    A {
+      users: [ { user: a, password: p } ]
+      jetstream: enabled
+      exports: [ { service: '$JS.API.>' } ]
+    }
+    B {
+      users: [ { user: b, password: p } ]
+      imports: [ { service { account: A, subject: '$JS.API.>' } } ]
+    }
+  }
+  system_account: SYS
+  no_auth_user: a";
+const WILL_EXTEND: &str = "extension_hint: will_extend";
+const LISTENER: &str = "leafnodes { listen: {leaf}, authorization { timeout: 30 } }";
+
+fn config(name: &str, jetstream: &str, more: &str) -> String {
+    format!(
+        "server_name: {name}\n{ACCOUNTS}\njetstream {{ store_dir: {{dir}}, {jetstream} }}\n{more}"
+    )
+}
+
+fn start(kind: Kind, config: &str) -> Broker {
+    Broker::with_args(kind, config, &["-m", "-1"])
+}
+
+/// Starts servers with 1, 2, ... shards. `more` completes the configuration of each.
+fn cluster(
+    name: &str,
+    size: usize,
+    jetstream: &str,
+    more: impl Fn(usize) -> String,
+) -> Vec<Broker> {
+    let mut servers: Vec<Broker> = Vec::new();
+    for number in 0..size {
+        let seed = servers.first().map(|it| format!("nats://{}", it.address(Listener::Route)));
+        let routes = Vec::from_iter(seed);
+        let block = format!("cluster {{ name: {name}, listen: {{route}}, routes: {routes:?} }}");
+        let more = format!("{block}\n{}", more(number));
+        servers
+            .push(start(ringmesh(number), &config(&format!("{name}{number}"), jetstream, &more)));
+    }
+    servers
+}
+
+fn hubs(jetstream: &str) -> Vec<Broker> {
+    let hubs = cluster("hub", 2, jetstream, |_| LISTENER.into());
+    await_members(&hubs, 2);
+    hubs
+}
+
+/// Remotes for the system account and the tenant, which may lead to different servers.
+fn remotes(system: &Broker, tenant: &Broker) -> String {
+    let [system, tenant] = [system, tenant].map(|it| it.address(Listener::Leaf));
+    format!(
+        "leafnodes {{ reconnect: 1, remotes: [
+           {{ url: \"nats-leaf://sys:p@{system}\", account: SYS }}
+           {{ url: \"nats-leaf://a:p@{tenant}\", account: A }}
+           {{ url: \"nats-leaf://b:p@{tenant}\", account: B }}
+         ] }}"
+    )
+}
+
+#[track_caller]
+fn await_members<'a>(servers: impl IntoIterator<Item = &'a Broker>, count: usize) {
+    for server in servers {
+        eventually("a formed JetStream", || {
+            server.monitor("/healthz")["status"] == "ok"
+                && server.monitor("/jsz")["meta_cluster"]["cluster_size"] == count
+        });
+    }
+}
+
+/// Repeats a request only if no server has received it.
+#[track_caller]
+fn request(client: &mut Client, subject: &str, payload: &str) -> Message {
+    poll(|| Some(client.request(subject, payload)).filter(|it| !it.is_no_responders()))
+        .expect("a responder")
+}
+
+fn create(server: &Broker, name: &str, replicas: usize, placement: &Value) -> Value {
+    let config = json!({
+        "name": format!("KV_{name}"),
+        "subjects": [format!("$KV.{name}.>")],
+        "allow_direct": true,
+        "num_replicas": replicas,
+        "placement": placement,
+    });
+    server.client().js_ok(&format!("STREAM.CREATE.KV_{name}"), config)["cluster"].take()
+}
+
+fn messages(server: &Broker, name: &str) -> Value {
+    server.client().js_ok(&format!("STREAM.INFO.KV_{name}"), "")["state"]["messages"].take()
+}
+
+/// Writes, reads and consumes a new bucket on each server, and checks that nothing happens twice.
+fn use_everywhere(servers: &[&Broker], name: &str) {
+    let config = json!({ "durable_name": "c", "ack_policy": "none" });
+    let body = json!({ "stream_name": format!("KV_{name}"), "config": config });
+    servers[0].client().js_ok(&format!("CONSUMER.CREATE.KV_{name}.c"), body);
+    let mut clients: Vec<_> = servers.iter().map(|it| it.client()).collect();
+    let inbox = new_inbox();
+    for (seq, client) in (1..).zip(&mut clients) {
+        let (key, value) = (format!("$KV.{name}.{seq}"), format!("value {seq}"));
+        assert_eq!(request(client, &key, &value).json()["seq"], seq);
+        let get = format!("$JS.API.DIRECT.GET.KV_{name}.{key}");
+        eventually("a direct get", || request(client, &get, "").text() == value);
+        let pull = format!("$JS.API.CONSUMER.MSG.NEXT.KV_{name}.c");
+        assert_eq!(request(client, &pull, "").text(), value);
+        let reply = format!("{inbox}.{seq}");
+        client.subscribe(&reply);
+        for subject in [get, "$JS.API.STREAM.NAMES".into(), "$JS.hub.API.STREAM.NAMES".into()] {
+            client.publish_with_reply(&subject, &reply, "");
+        }
+        assert!(client.messages(3).iter().all(|it| !it.is_no_responders()));
+    }
+    // A duplicate would be ahead of these messages.
+    support::client::await_interest_all(&mut clients);
+    clients.iter_mut().for_each(|client| assert_eq!(client.take_all(), []));
+    assert_eq!(messages(servers[0], name), servers.len());
+}
+
+#[test]
+fn a_leaf_cluster_extends_its_hub_and_outlives_it() {
+    let mut hubs = hubs("domain: hub");
+    let remotes = |number: usize| remotes(&hubs[number % 2], &hubs[number / 2]);
+    let mut leaves = cluster("edge", 3, "domain: hub", remotes);
+    await_members(hubs.iter().chain(&leaves), 5);
+    assert_eq!(create(&hubs[0], "E", 3, &json!({ "cluster": "edge" }))["name"], "edge");
+    assert_eq!(create(&leaves[1], "H", 2, &json!({ "cluster": "hub" }))["name"], "hub");
+    let all: Vec<_> = hubs.iter().chain(&leaves).collect();
+    ["E", "H"].into_iter().for_each(|name| use_everywhere(&all, name));
+
+    hubs.iter_mut().for_each(Broker::kill);
+    leaves[2].restart();
+    leaves[2].client().store("$KV.E.offline", 6, "");
+    assert_eq!(messages(&leaves[0], "E"), 6);
+    let refused = leaves[0].client().js("STREAM.CREATE.X", json!({ "name": "X" }));
+    assert_eq!(refused["error"]["err_code"], 10008, "{refused}");
+
+    hubs.iter_mut().for_each(Broker::restart);
+    await_members(hubs.iter().chain(&leaves), 5);
+    hubs[1].client().store("$KV.E.online", 7, "");
+    leaves[2].client().store("$KV.H.online", 6, "");
+    assert_eq!(create(&leaves[2], "N", 3, &Value::Null)["name"], "edge");
+    let leader = leaves[0].monitor("/jsz")["meta_cluster"]["leader"].take();
+    assert!(leader.as_str().is_none_or(|it| !it.starts_with("edge")), "{leader}");
+}
+
+#[test]
+fn spokes_reach_each_other_through_the_hub() {
+    // Replication is not subject to `max_payload`.
+    let small = "max_payload: 4096";
+    let hubs = cluster("hub", 2, "domain: hub", |_| format!("{LISTENER}\n{small}"));
+    let mut spokes = [0, 1].map(|number| {
+        let remotes = remotes(&hubs[number], &hubs[1 - number]);
+        let more = format!("{remotes}\n{small}\nserver_tags: [ site{number} ]");
+        let jetstream = format!("domain: hub, {WILL_EXTEND}");
+        start(ringmesh(number + 1), &config(&format!("spoke{number}"), &jetstream, &more))
+    });
+    await_members(hubs.iter().chain(&spokes), 4);
+    assert_eq!(create(&spokes[0], "S", 1, &json!({ "tags": ["site1"] }))["leader"], "spoke1");
+    use_everywhere(&spokes.iter().chain(&hubs).collect::<Vec<_>>(), "S");
+    (5..10).for_each(|seq| spokes[0].client().store("$KV.S.large", seq, &"x".repeat(4000)));
+
+    spokes[1].restart();
+    spokes[0].client().store("$KV.S.restarted", 10, "");
+    let mut client = spokes[0].client();
+    let mut config = client.js_ok("STREAM.INFO.KV_S", "")["config"].take();
+    config["placement"] = json!({ "cluster": "hub" });
+    client.js_ok("STREAM.UPDATE.KV_S", config);
+    eventually("a completed move", || {
+        let cluster = client.js_ok("STREAM.INFO.KV_S", "")["cluster"].take();
+        cluster["name"] == "hub" && cluster["desired"].is_null()
+    });
+    assert_eq!(messages(&hubs[0], "S"), 10);
+}
+
+#[test]
+fn a_formerly_standalone_leaf_node_shares_imports_and_mqtt_sessions() {
+    const MQTT: &str = "mqtt { listen: {mqtt}, stream_replicas: 1 }";
+    let hubs = cluster("hub", 2, "", |_| format!("{LISTENER}\n{MQTT}"));
+    let more = format!("{}\n{MQTT}", remotes(&hubs[0], &hubs[0]));
+    let mut leaf = start(ringmesh(1), &config("edge", "", &more));
+    leaf.write_config(&config("edge", WILL_EXTEND, &more));
+    leaf.restart();
+    await_members(hubs.iter().chain([&leaf]), 3);
+
+    // A wildcard subscriber draws the request across, where the same import exists.
+    let (mut importer, mut other) = (leaf.login("b", "p"), hubs[0].login("b", "p"));
+    let requests = other.subscribe("$JS.API.>");
+    let responses = importer.subscribe("responses");
+    eventually("a request that crosses", || {
+        importer.publish_with_reply("$JS.API.STREAM.NAMES", "responses", "");
+        assert!(importer.message_of(responses).json()["error"].is_null());
+        other.flush();
+        other.message_within(requests, Duration::ZERO).is_some()
+    });
+    other.js_ok("STREAM.NAMES", "");
+    await_interest(&mut other, &mut importer);
+    assert_eq!(importer.take_all(), []);
+
+    create(&hubs[0], "H", 1, &Value::Null);
+    leaf.client().store("$KV.H.key", 1, "");
+    let mut device = Device::connect(&leaf, &Options::persistent("roaming"));
+    device.subscribe("news", 1);
+    device.disconnect();
+    assert!(Device::resume(&hubs[1], &Options::persistent("roaming")).1);
+}
+
+#[test]
+fn a_leaf_node_with_streams_keeps_them() {
+    let hubs = hubs("");
+    create(&hubs[0], "H", 1, &Value::Null);
+    let remotes = remotes(&hubs[0], &hubs[0]);
+    let mut leaf = start(ringmesh(1), &config("edge", "", &remotes));
+    leaf.await_log("JetStream is not extended: this server is not configured for it");
+    create(&leaf, "L", 1, &Value::Null);
+    leaf.client().store("$KV.L.key", 1, "");
+
+    let extending = config("edge", WILL_EXTEND, &remotes);
+    assert!(leaf.try_reload(&extending).unwrap_err().contains("extension_hint"));
+    leaf.restart();
+    leaf.await_log("this server has had streams of its own");
+    await_members([&leaf], 1);
+    await_members(&hubs, 2);
+    leaf.client().store("$KV.L.key", 2, "");
+    await_interest(&mut leaf.client(), &mut hubs[0].client());
+    for (server, name) in [(&leaf, "KV_L"), (&hubs[0], "KV_H")] {
+        assert_eq!(server.client().js_ok("STREAM.NAMES", "")["streams"], json!([name]));
+    }
+}
+
+#[test]
+fn no_extend_needs_no_hub() {
+    let mut hub = start(ringmesh(0), &config("hub", "", LISTENER));
+    let remotes = remotes(&hub, &hub);
+    hub.kill();
+    let leaves = cluster("edge", 2, "extension_hint: no_extend", |_| remotes.clone());
+    await_members(&leaves, 2);
+}
+
+#[test]
+fn a_refused_leaf_cluster_has_its_own_jetstream_unless_it_must_extend() {
+    let cases = [
+        (Kind::NatsServer, config("hub", "", LISTENER), "the hub is a nats-server"),
+        (ringmesh(0), config("hub", "", LISTENER), "the hub is not a cluster"),
+        (ringmesh(0), config("hub", "domain: other", LISTENER), "the domains differ"),
+        (ringmesh(0), format!("{ACCOUNTS}\n{LISTENER}"), "the hub has no JetStream"),
+    ];
+    for (kind, hub, reason) in cases {
+        let hub = start(kind, &hub);
+        let spoke = start(ringmesh(0), &config("spoke", WILL_EXTEND, &remotes(&hub, &hub)));
+        let leaves = cluster("edge", 2, "", |_| remotes(&hub, &hub));
+        for leaf in leaves.iter().chain([&spoke]) {
+            leaf.await_log(&format!("JetStream is not extended: {reason}"));
+        }
+        await_members(&leaves, 2);
+        assert_eq!(create(&leaves[0], "L", 2, &Value::Null)["name"], "edge");
+        assert_ne!(spoke.monitor("/healthz")["status"], "ok");
+    }
+}
+
+#[test]
+fn extension_hint_is_validated() {
+    let remote = |more: &str| {
+        format!("leafnodes {{ remotes: [ {{ url: \"nats://h\", account: SYS, {more} }} ] }}")
+    };
+    for (hint, more, expected) in [
+        ("extension_hint: maybe", String::new(), "expected 'will_extend' or 'no_extend'"),
+        (WILL_EXTEND, String::new(), "needs a remote for the system account"),
+        (WILL_EXTEND, remote("deny_imports: x"), "without deny lists"),
+        (WILL_EXTEND, remote("") + "\ndefault_js_domain { \"$G\": \"\" }", "default_js_domain"),
+    ] {
+        let log = Broker::try_new(&config("edge", hint, &more)).err().expect(expected);
+        assert!(log.contains(expected), "{log}");
+    }
+}
