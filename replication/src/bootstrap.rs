@@ -150,7 +150,8 @@ pub(crate) fn misses_peers(peers: &Peers) -> bool {
         || !topology.clusters.iter().all(|name| profiles().any(|it| it.cluster == *name))
 }
 
-fn is_alone(peers: &Peers) -> bool {
+/// Servers without JetStream do not count: they know nothing of its other members.
+pub(crate) fn is_alone(peers: &Peers) -> bool {
     peers.topology().peers.is_empty() && peers.electable().next().is_none()
 }
 

@@ -65,7 +65,9 @@ pub(crate) struct Heartbeat {
     pub(crate) dissolved: Vec<u64>,
     /// The number of members in its catalog.
     pub(crate) servers: usize,
-    /// The servers that its catalog has a record of, if its epoch is unattended.
+    /// The servers that its catalog has a record of, if its epoch is unattended. It is encoded in
+    /// [`Broadcast`].
+    #[serde(skip)]
     pub(crate) known: Vec<NodeId>,
     pub(crate) is_current: bool,
     /// It knows of a server or a cluster whose heartbeats it does not receive.
@@ -82,8 +84,21 @@ pub(crate) struct Heartbeat {
 pub(crate) struct Broadcast<H, R> {
     pub(crate) heartbeat: H,
     pub(crate) report: Option<R>,
-    #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "catalog::appended")]
+    #[serde(skip_serializing_if = "Appendix::is_empty", deserialize_with = "catalog::appended")]
+    pub(crate) appendix: Appendix,
+}
+
+/// The fields that were added to [`Heartbeat`] within its format. Older servers ignore them.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Appendix {
     pub(crate) is_observer: bool,
+    pub(crate) known: Vec<NodeId>,
+}
+
+impl Appendix {
+    const fn is_empty(&self) -> bool {
+        !self.is_observer && self.known.is_empty()
+    }
 }
 
 /// The part of a heartbeat that changes all the time, and triggers nothing.

@@ -125,8 +125,6 @@ pub struct Peers {
     pub members: BTreeSet<String>,
     /// The names of the connected nats-server members that serve this domain's API.
     pub nats_servers: BTreeSet<String>,
-    /// The number of the other connected servers.
-    pub others: usize,
     /// Configured or discovered servers and remote clusters that are not connected.
     pub absent: usize,
     /// The remote clusters whose gateway ends at a server with JetStream in this domain.

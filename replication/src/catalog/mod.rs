@@ -265,9 +265,13 @@ pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> 
     postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
 }
 
-/// Decodes a flag that was appended to a record or a message, and is written only if it is set.
-pub(crate) fn appended<'de, D: serde::Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
-    bool::deserialize(from).or(Ok(false))
+/// Decodes a last field that was added to a record or a message, and is omitted if it is the default.
+pub(crate) fn appended<'de, D, T>(from: D) -> Result<T, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(T::deserialize(from).unwrap_or_default())
 }
 
 /// The format of records and messages. A later one may be written once `Header::format` allows it.

@@ -36,8 +36,6 @@ pub struct Options {
 pub struct Topology {
     /// The names of the connected servers that run a node of this domain.
     pub peers: Vec<String>,
-    /// The number of connected servers that do not.
-    pub others: usize,
     /// The number of configured or discovered servers and remote clusters that are not connected.
     pub absent: usize,
     /// The connected remote clusters that are known to run nodes of this domain. Their servers are

@@ -113,7 +113,7 @@ impl Extender {
             Extension::Off => (false, false),
             // A server without peers may be the wiped seed of a cluster that has its own streams.
             Extension::Automatic => {
-                (self.verdict != Some(false), is_accepted && mesh.peers.len() + mesh.others > 0)
+                (self.verdict != Some(false), is_accepted && !mesh.peers.is_empty())
             }
             Extension::Required => (true, is_accepted),
         };

@@ -245,7 +245,6 @@ impl JetStream {
         self.has_seen_nats_server &= self.has_nats_server || !ctx.node.has_formed();
         let topology = Topology {
             peers: peers.members.into_iter().collect(),
-            others: peers.others,
             absent: peers.absent,
             clusters: peers.clusters.into_iter().collect(),
             has_gateways: peers.has_gateways,

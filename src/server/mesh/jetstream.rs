@@ -1,8 +1,6 @@
 //! Reports the cluster's JetStream servers. The metadata group bootstraps from this view, and takes
 //! a lost route as a hint that a server has failed.
 
-use std::collections::BTreeSet;
-
 use super::conn::Remote;
 use super::event::Action;
 use super::state::{Mesh, Step};
@@ -28,10 +26,8 @@ impl Mesh {
             let of_kind = in_domain().filter(|remote| remote.is_ringmesh == is_ringmesh);
             of_kind.map(|remote| remote.name.clone()).collect()
         };
-        let members: BTreeSet<_> = names(true);
         Peers {
-            others: self.remotes.len() - members.len(),
-            members,
+            members: names(true),
             nats_servers: names(false),
             absent: self.links().iter().filter(|link| link.conns.is_empty()).count(),
             has_other_domains: !self.options.domain.is_empty()

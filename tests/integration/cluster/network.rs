@@ -386,7 +386,7 @@ fn a_snapshot_crosses_a_link_on_which_a_full_frame_takes_longer_than_a_failover(
         (1..=100).for_each(|seq| client.store("s", seq, &"x".repeat(20_000)));
         config["num_replicas"] = 2.into();
         client.js_ok("STREAM.UPDATE.S", &config.to_string());
-        let is_complete = |node: &support::Node| {
+        let is_complete = |node: &support::node::Node| {
             let report = node.try_monitor("/jsz?streams=true").unwrap_or_default();
             report["account_details"][0]["stream_detail"][0]["state"]["messages"] == 100
         };

@@ -195,6 +195,18 @@ fn streams_are_left_to_nats_server_members() {
 }
 
 #[test]
+fn a_server_without_jetstream_does_not_let_an_empty_one_found_a_cluster() {
+    on_each(&[Layout(vec![ringmesh(0), ringmesh(1)])], |layout| {
+        let mut plan = plan(layout);
+        plan.nodes[1].top.clear();
+        let cluster = plan.start();
+        cluster.nodes[0].await_log("only with a second JetStream server");
+        let response = cluster.client(0).request("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#);
+        assert_eq!(response.json()["error"]["err_code"], 10008);
+    });
+}
+
+#[test]
 fn a_cluster_without_streams_resumes_when_a_stray_nats_server_has_left() {
     on_each(&[Layout(vec![ringmesh(0), ringmesh(1), Kind::NatsServer])], |layout| {
         let mut plan = plan(layout);

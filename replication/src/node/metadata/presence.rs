@@ -13,13 +13,13 @@ use crate::group::{DiskHealth, ReplicaId, Role, Status};
 use crate::node::seat::METADATA;
 use crate::node::shard::Shard;
 use crate::node::{Destination, Error, Topology, Unhealthy, Usage};
-use crate::protocol::{self, Broadcast, Heartbeat, Kind, Local, Membership, Progress};
+use crate::protocol::{self, Appendix, Broadcast, Heartbeat, Kind, Local, Membership, Progress};
 
 impl Metadata {
     pub(in crate::node) fn handle_heartbeat(&mut self, shard: &mut Shard, now: Time, body: &[u8]) {
         let broadcast = catalog::decode::<Broadcast<Heartbeat, Vec<u8>>>(body);
-        let Some(Broadcast { mut heartbeat, report, is_observer }) = broadcast else { return };
-        heartbeat.is_observer = is_observer;
+        let Some(Broadcast { mut heartbeat, report, appendix }) = broadcast else { return };
+        Appendix { is_observer: heartbeat.is_observer, known: heartbeat.known } = appendix;
         let (version, node, shards) = (self.peers.version(), heartbeat.node, heartbeat.shards);
         let had_twin = self.peers.twin().is_some();
         if self.peers.on_heartbeat(now, heartbeat, report.map(Bytes::from)) {
@@ -152,8 +152,10 @@ impl Metadata {
             self.next_report =
                 shard.now + if is_settling { HEARTBEAT_INTERVAL } else { REPORT_INTERVAL };
         }
-        let (heartbeat, is_observer) = (self.peers.own(), self.peers.own().is_observer);
-        let body = protocol::encode(&Broadcast { heartbeat, report, is_observer });
+        let heartbeat = self.peers.own();
+        let appendix =
+            Appendix { is_observer: heartbeat.is_observer, known: heartbeat.known.clone() };
+        let body = protocol::encode(&Broadcast { heartbeat, report, appendix });
         shard.push_frame(Destination::Broadcast, Kind::Heartbeat, body);
     }
 
@@ -222,15 +224,16 @@ impl Metadata {
 
     fn warn_of_absent_servers(&mut self, shard: &Shard) {
         let topology = self.peers.topology();
-        let is_waiting = topology.absent > 0
+        let is_waiting = (topology.absent > 0 || bootstrap::is_alone(&self.peers))
             && !topology.inhibited
             && !self.has_history()
             && !self.feed.header.phase.is_open(shard.options.clustered)
             && self.peers.stable_for(shard.now) >= ABSENCE_WARNING_AFTER;
         if !std::mem::replace(&mut self.has_warned_of_absence, is_waiting) && is_waiting {
             tracing::warn!(
-                "JetStream forms a new cluster only when all routes and gateways are connected, \
-                 because an absent server may have the streams. Not connected: {}",
+                "JetStream forms a new cluster only with a second JetStream server, and when all \
+                 routes and gateways are connected, because an absent server may have the \
+                 streams. Not connected: {}",
                 topology.absent
             );
         }

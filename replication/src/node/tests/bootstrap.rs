@@ -82,15 +82,6 @@ fn wiped_majority_waits_for_every_survivor_and_continues_from_the_best() {
 }
 
 #[test]
-fn servers_without_a_node_do_not_vouch_for_a_wiped_seed() {
-    let mut cluster = Cluster::new(0, 1, Some(&[0]));
-    cluster.others = 2;
-    cluster.start(0);
-    cluster.run_for(seconds(15));
-    assert_eq!(cluster.metadata_leader(), None);
-}
-
-#[test]
 fn members_that_a_stale_survivor_does_not_know_keep_their_data() {
     for are_running in [true, false] {
         let mut cluster = Cluster::started(0, 3);

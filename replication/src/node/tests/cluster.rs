@@ -22,8 +22,6 @@ pub(super) struct Cluster {
     pub(super) model: Model,
     pub(super) rng: fastrand::Rng,
     pub(super) now: Time,
-    /// Connected servers that run no node, as every server sees them.
-    pub(super) others: usize,
     /// A server whose shard 0 receives nothing, so that its catalog goes stale.
     pub(super) deaf: Option<usize>,
     links: BTreeSet<(usize, usize)>,
@@ -39,7 +37,6 @@ impl Cluster {
             model: Model::default(),
             rng: fastrand::Rng::with_seed(seed),
             now: Time::from_nanos(1),
-            others: 0,
             deaf: None,
             links: BTreeSet::new(),
             mutations: 0,
@@ -428,11 +425,10 @@ impl Cluster {
                 .discovered
                 .extend(connected.iter().chain(server.routes.iter().flatten()).chain([&a]));
             let absent = server.discovered.len() - connected.len() - 1;
-            let (now, others) = (self.now, self.others);
+            let now = self.now;
             let has_gateways = !clusters.is_empty();
             let (inhibited, has_hub) = (server.is_leaf, server.is_leaf);
-            let topology =
-                Topology { peers, others, absent, clusters, has_gateways, inhibited, has_hub };
+            let topology = Topology { peers, absent, clusters, has_gateways, inhibited, has_hub };
             self.node_mut(a).set_topology(now, topology);
         }
     }
