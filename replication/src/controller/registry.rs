@@ -34,6 +34,7 @@ impl Controller<'_> {
         for heartbeat in [peers.own()].into_iter().chain(peers.online()) {
             self.register(heartbeat);
         }
+        self.replace_removed_servers();
         self.prune();
         self.update_header();
         let servers = self.catalog().servers().map(|server| server.id);
@@ -130,6 +131,23 @@ impl Controller<'_> {
             (holder.is_observer || !heartbeat.is_observer)
                 && (is_same || others.all(|it| it.profile.cluster != *cluster))
         })
+    }
+
+    /// A removed server that was still handing its replicas over may come back with an empty store.
+    /// Its name then means the new member, so no operator could give the old identity up.
+    fn replace_removed_servers(&mut self) {
+        let is_replaced = |old: &&Server| {
+            let has_successor = self.holder_of(&old.profile.name).is_some_and(|new| {
+                new.profile.cluster == old.profile.cluster && self.peers.is_online(new.id)
+            });
+            old.state == ServerState::Removed
+                && !old.is_gone
+                && !self.peers.is_online(old.id)
+                && has_successor
+        };
+        for old in self.catalog().records().filter(is_replaced).cloned().collect::<Vec<_>>() {
+            self.change_server(Server { state: ServerState::Replaced, is_gone: true, ..old });
+        }
     }
 
     /// Forgets former members that are offline and have no replicas.

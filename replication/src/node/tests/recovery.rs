@@ -346,3 +346,20 @@ fn damaged_standalone_server_serves_what_is_left() {
         assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
     });
 }
+
+#[test]
+fn removed_server_that_is_wiped_during_its_handover_blocks_no_stream() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(1));
+    let source = cluster.holders(group)[0];
+    let id = cluster.id(source);
+    // It can then neither commit the membership change nor send a snapshot.
+    cluster.servers[source].drive.is_stalled = true;
+    cluster.mutate(|node| node.remove_server(id)).unwrap();
+    cluster.wipe(source);
+    cluster.servers[source].drive.is_stalled = false;
+    cluster.model.allow_loss(group);
+    cluster.start(source);
+    cluster.settle();
+    assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Emptied));
+}
