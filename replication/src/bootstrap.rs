@@ -48,7 +48,7 @@ pub(crate) enum Step {
 pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
     let own = peers.own();
     let is_dissolved = |cluster: u64| {
-        let mut witnesses = peers.electable().chain([own]);
+        let mut witnesses = peers.online().chain([own]);
         witnesses.any(|heartbeat| heartbeat.dissolved.contains(&cluster))
     };
     let best = (peers.electable())

@@ -61,6 +61,8 @@ impl Placement<'_> {
     ) -> Result<(String, Vec<NodeId>), PlacementError> {
         let first = self.spec.cluster.as_deref().unwrap_or(preferred);
         let others: BTreeSet<&str> = (self.catalog.servers())
+            // A leaf node may lack the account, and its site may be less trusted.
+            .filter(|server| !server.is_observer || !self.spec.tags.is_empty())
             .map(|server| server.profile.cluster.as_str())
             .filter(|cluster| self.spec.cluster.is_none() && *cluster != first)
             .collect();

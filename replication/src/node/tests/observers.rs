@@ -211,3 +211,12 @@ fn leaf_cluster_without_streams_yields_to_its_hub() {
         cluster.create("S", &at_edge(3));
     });
 }
+
+#[test]
+fn stream_that_does_not_fit_the_hub_is_not_placed_on_observers() {
+    let (mut cluster, ..) = extended(0, 2, 3);
+    cluster.start_all();
+    cluster.settle();
+    assert!(matches!(cluster.try_create("S", &durable(3)), Err(Error::Placement(_))));
+    cluster.create("S", &at_edge(3));
+}
