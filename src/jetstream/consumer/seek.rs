@@ -69,7 +69,7 @@ impl Seek {
         match self.goal {
             Goal::Start => (consumer.next, self.goal) = consumer.start_position(messages)?,
             Goal::Reconcile(from) => {
-                let next = consumer.drop_if_missing(messages, from)?;
+                let next = consumer.drop_if_missing(core, messages, from)?;
                 self.goal = next.map_or(Goal::Count(0), Goal::Reconcile);
             }
             Goal::Count(_) if needs_no_scan => {

@@ -255,6 +255,7 @@ impl Consumer {
     /// longer in the stream. Returns where to continue.
     pub(crate) fn drop_if_missing(
         &mut self,
+        core: &Core,
         messages: &Messages,
         from: u64,
     ) -> Result<Option<u64>, storage::Pending> {
@@ -265,7 +266,9 @@ impl Consumer {
         };
         messages.charge(4);
         if !messages.contains(seq)? {
-            self.mark_acked(seq);
+            if self.mark_acked(seq) {
+                self.log_removed(core, seq);
+            }
             self.listed.remove(&seq);
             self.charge_start_list();
         }

@@ -314,7 +314,7 @@ fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
     consumer.restore(state.into());
     let mut from = Some(0);
     while let Some(seq) = from {
-        from = blocking(|| consumer.drop_if_missing(messages, seq));
+        from = blocking(|| consumer.drop_if_missing(core, messages, seq));
     }
     consumer.log_state(core);
 }
