@@ -36,6 +36,8 @@ pub struct DiskState {
     pub has_failed: bool,
     /// Recovery may report damage.
     pub is_corrupt: bool,
+    /// A snapshot from a corrupt peer may have left ranges that this server has yet to repair.
+    pub has_corrupt_peer: bool,
     /// The other copy must stay intact.
     pub has_corrupt_manifest: bool,
 }
@@ -100,7 +102,8 @@ impl Machine {
         };
         // A crash may tear the copy of the manifest that is being written.
         let is_intact = found.errors.iter().all(|it| it.to_string().contains("manifest"));
-        assert!(is_intact && found.lost.is_empty(), "{} has {found:?}", self.name);
+        let is_complete = found.lost.is_empty() || self.faults.has_corrupt_peer;
+        assert!(is_intact && is_complete, "{} has {found:?}", self.name);
     }
 
     /// Ends the process, with or without the page cache.

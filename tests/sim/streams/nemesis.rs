@@ -260,6 +260,7 @@ impl Nemesis {
         tracing::info!("a bit flips in {} of n{victim}", path.display());
         if matches!(class, "seg" | "wal") {
             world.on_unreliable(victim);
+            world.machines.iter_mut().for_each(|it| it.faults.has_corrupt_peer = true);
         }
         world.run_for(Duration::from_millis(300));
         // Otherwise caches and the next checkpoint mostly hide it.

@@ -82,6 +82,13 @@ impl Namespace {
 
     pub(super) fn sync(&mut self, directory: &Path) {
         for change in self.pending.remove(directory).unwrap_or_default() {
+            let is_directory = |path: &&PathBuf| self.durable.get(*path) == Some(&Node::Directory);
+            let removed = change.unlink.as_ref().filter(is_directory);
+            if let Some(removed) = removed.filter(|path| !self.visible.contains_key(*path)) {
+                // Its entries must not reappear in a later directory of the same name.
+                self.durable.retain(|path, _| !path.starts_with(removed));
+                self.pending.retain(|path, _| !path.starts_with(removed));
+            }
             change.apply(&mut self.durable);
         }
     }
