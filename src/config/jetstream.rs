@@ -1,13 +1,15 @@
 //! The `jetstream {}` block.
 
+use std::collections::BTreeSet;
+
 use storage::{Algorithm, Encryption};
 
 use super::keys::{ConfigReader, decode};
 use super::syntax::duration::quote;
 use super::syntax::tree::{ConfigError, Node, Value};
 use super::unsupported;
-use super::{LeafRemote, Options};
-use crate::jetstream::{Extension, InboxLimits, StreamLimits};
+use super::{LeafRemote, Options, RouteUrl};
+use crate::jetstream::{InboxLimits, StreamLimits};
 
 /// Unvalidated JetStream settings.
 #[derive(Clone, Debug, Default)]
@@ -19,7 +21,7 @@ pub(super) struct JetStreamSettings {
     max_buffered_msgs: Option<i64>,
     max_buffered_size: Option<i64>,
     domain: Option<String>,
-    extension_hint: Option<Extension>,
+    will_extend: Option<bool>,
     max_ack_pending: Option<i64>,
     max_request_batch: Option<i64>,
     max_ha_assets: Option<i64>,
@@ -49,8 +51,8 @@ pub struct JetStreamConfig {
     pub inbox_limits: InboxLimits,
     /// `domain`; empty for none.
     pub domain: String,
-    /// `extension_hint`; see [`Options::jetstream_extension`] for its effect.
-    pub extension_hint: Extension,
+    /// `extension_hint`: true for `will_extend`, false for `no_extend`.
+    pub will_extend: Option<bool>,
     /// The server's limit of each consumer's `max_ack_pending`; 0 for none.
     pub max_ack_pending: i64,
     /// The server's limit of each consumer's `max_batch`; 0 for none.
@@ -93,7 +95,7 @@ impl JetStreamSettings {
             max_memory: limit(self.max_memory).unwrap_or(memory_bytes / 4 * 3),
             max_storage: limit(self.max_storage),
             domain: self.domain.unwrap_or_default(),
-            extension_hint: self.extension_hint.unwrap_or(Extension::Automatic),
+            will_extend: self.will_extend,
             max_ack_pending: self.max_ack_pending.unwrap_or_default(),
             max_request_batch: self.max_request_batch.unwrap_or_default(),
             stream_limits,
@@ -120,50 +122,58 @@ impl JetStreamSettings {
 }
 
 impl Options {
-    /// Whether this server extends the JetStream of a hub. As in nats-server, a standalone server
-    /// does so only with `will_extend`.
+    /// Whether this server extends the JetStream of a hub. That gives the hub the data of all
+    /// accounts, so unlike in nats-server it always takes `will_extend`.
     #[must_use]
-    pub fn jetstream_extension(&self) -> Extension {
-        match self.jetstream.as_ref().map_or(Extension::Off, |it| it.extension_hint) {
-            Extension::Automatic if !self.has_routes() || self.extension_obstacle().is_some() => {
-                Extension::Off
-            }
-            hint @ (Extension::Off | Extension::Automatic | Extension::Required) => hint,
-        }
+    pub fn extends_jetstream(&self) -> bool {
+        self.jetstream.as_ref().is_some_and(|it| it.will_extend == Some(true))
     }
 
     /// Whether this server's JetStream, if enabled, has peers: over routes, or at its hub.
     #[must_use]
     pub fn has_replicated_jetstream(&self) -> bool {
-        self.has_routes() || self.jetstream_extension() != Extension::Off
+        self.has_routes() || self.extends_jetstream()
     }
 
-    /// Rejects `will_extend` on a server that would wait for its hub forever.
+    /// Whether a remote leads to the hub that this server extends: its hosts and ports are those of
+    /// the system account's remote. What a hub says about its identity cannot decide this, because
+    /// another hub could repeat it.
+    #[must_use]
+    pub fn is_extension_remote(&self, remote: &LeafRemote) -> bool {
+        let addresses = |it: &LeafRemote| -> BTreeSet<String> {
+            it.urls.iter().map(RouteUrl::address).collect()
+        };
+        self.extends_jetstream()
+            && self.system_remotes().any(|system| addresses(system) == addresses(remote))
+    }
+
+    /// Rejects `will_extend` on a server that would wait forever, or could join either of two hubs.
     pub(super) fn validate_extension(&self) -> Result<(), String> {
-        match self.extension_obstacle() {
-            Some(obstacle) if self.jetstream_extension() == Extension::Required => {
-                Err(format!("jetstream extension_hint \"will_extend\" {obstacle}"))
-            }
-            Some(_) | None => Ok(()),
-        }
+        let obstacle = if !self.extends_jetstream() {
+            return Ok(());
+        } else if !self.has_system_account() || self.system_remotes().next().is_none() {
+            "needs a remote for the system account, without deny lists, isolation or hub"
+        } else if self.system_remotes().count() > 1 {
+            "allows only one unrestricted remote for the system account: list the servers of one \
+             hub in its urls"
+        } else if self.gateway.is_some() {
+            "cannot be combined with a gateway"
+        } else if self.default_js_domain.values().any(String::is_empty) {
+            "cannot be combined with an empty default_js_domain"
+        } else {
+            return Ok(());
+        };
+        Err(format!("jetstream extension_hint \"will_extend\" {obstacle}"))
     }
 
-    fn extension_obstacle(&self) -> Option<&'static str> {
-        let is_suitable = |it: &LeafRemote| {
+    /// The remotes that could carry replication.
+    fn system_remotes(&self) -> impl Iterator<Item = &LeafRemote> {
+        self.leaf_remotes.iter().filter(|it| {
             it.account == self.system_account
                 && it.deny_imports.is_empty()
                 && it.deny_exports.is_empty()
                 && !(it.is_hub || it.is_isolated || it.requests_isolation)
-        };
-        if !self.has_system_account() || !self.leaf_remotes.iter().any(is_suitable) {
-            Some("needs a remote for the system account, without deny lists, isolation or hub")
-        } else if self.gateway.is_some() {
-            Some("cannot be combined with a gateway")
-        } else if self.default_js_domain.values().any(String::is_empty) {
-            Some("cannot be combined with an empty default_js_domain")
-        } else {
-            None
-        }
+        })
     }
 }
 
@@ -224,7 +234,7 @@ impl ConfigReader {
             "max_file_store" | "max_file" => self.set(node, |s| &mut s.jetstream.max_storage),
             "domain" => self.settings.jetstream.domain = self.take(domain(node)),
             "extension_hint" => {
-                self.settings.jetstream.extension_hint = self.take(extension_hint(node));
+                self.settings.jetstream.will_extend = self.take(will_extend(node)).flatten();
             }
             "key" | "ek" | "encryption_key" => self.set(node, |s| &mut s.jetstream.key),
             "prev_key" | "prev_ek" | "prev_encryption_key" => {
@@ -294,12 +304,12 @@ fn cipher(node: &Node) -> Result<Algorithm, ConfigError> {
     }
 }
 
-fn extension_hint(node: &Node) -> Result<Extension, ConfigError> {
+fn will_extend(node: &Node) -> Result<Option<bool>, ConfigError> {
     let hint: String = decode(node)?;
     match hint.to_lowercase().as_str() {
-        "" => Ok(Extension::Automatic),
-        "will_extend" => Ok(Extension::Required),
-        "no_extend" => Ok(Extension::Off),
+        "" => Ok(None),
+        "will_extend" => Ok(Some(true)),
+        "no_extend" => Ok(Some(false)),
         _ => Err(node.error(format!(
             "expected 'will_extend' or 'no_extend' for extension_hint, got {}",
             quote(&hint)

@@ -67,18 +67,6 @@ impl Default for InboxLimits {
     }
 }
 
-/// Whether a leaf node joins the JetStream of its hub (`extension_hint`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Extension {
-    /// It does not: `no_extend`.
-    #[default]
-    Off,
-    /// It does if the hub accepts, and otherwise has a JetStream of its own.
-    Automatic,
-    /// It waits until a hub accepts: `will_extend`.
-    Required,
-}
-
 /// The `jetstream` configuration block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JetStreamOptions {
@@ -101,7 +89,10 @@ pub struct JetStreamOptions {
     /// The server is a member of a cluster, or extends a hub.
     pub is_replicated: bool,
     /// Whether it extends a hub. The value at startup applies.
-    pub extension: Extension,
+    pub extends_hub: bool,
+    /// Accounts whose remotes may be bound to an account of another name at the hub. They have no
+    /// JetStream while this server is an observer.
+    pub unconfirmed_accounts: Vec<String>,
     /// The name reported as `leader` in responses.
     pub server_name: String,
     /// The server's id, for advisories.

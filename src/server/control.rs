@@ -17,7 +17,7 @@ use crate::auth::jwt::{self, Jwt};
 use crate::base::close::CloseReason;
 use crate::base::files::{self, Ports, PortsFile};
 use crate::base::report::{ReportRequest, ServerDetails, ShardReport};
-use crate::config::{self, AccountOptions, ChangedOption, Loaded, Options, Reloaded};
+use crate::config::{self, AccountOptions, ChangedOption, LeafRemote, Loaded, Options, Reloaded};
 use crate::proto::info::ServerInfo;
 use crate::server::events::{self, ClaimsRequest, QueryResult, ResolverApi};
 use crate::server::logging::Logging;
@@ -445,6 +445,14 @@ impl Control {
             .broadcast(|| ShardCommand::CloseSome { left: Arc::clone(&left), reason });
     }
 
+    /// Records whether the extended hub binds a remote to its account of the same name.
+    pub(super) fn record_binding(&self, remote: &LeafRemote, is_confirmed: bool) {
+        let has_changed = self.derived.borrow_mut().bindings.record(remote, is_confirmed);
+        if has_changed {
+            self.broadcast_options(false, false);
+        }
+    }
+
     fn broadcast_options(&self, recheck: bool, announce: bool) {
         let engine = derived::engine(
             &self.loaded.borrow().options,
@@ -598,7 +606,8 @@ impl Control {
             return Ok(None);
         }
         let shards = self.shards.borrow().count();
-        let store_dir = StoreDir::open(derived::jetstream(new, &self.identity), shards)?;
+        let options = derived::jetstream(new, &self.identity, &self.derived().bindings);
+        let store_dir = StoreDir::open(options, shards)?;
         store_dir.iter().try_for_each(|it| it.check(shards, wall_clock()))?;
         Ok(store_dir)
     }

@@ -30,6 +30,7 @@ use super::authenticators::authenticator;
 use super::cluster::{ClusterInfo, client_urls};
 use super::gateways;
 use super::io::IoChoice;
+use super::leaf_bindings::Bindings;
 use super::leafnodes;
 use super::mqtt;
 use super::shards::shard_count;
@@ -215,6 +216,8 @@ pub(super) struct DerivedOptions {
     pub(super) cluster: ClusterInfo,
     /// Certificates, by kind of connection.
     pub(super) tls: Certificates,
+    /// The remotes that the extended hub has confirmed.
+    pub(super) bindings: Bindings,
 }
 
 /// Derives the shard options.
@@ -224,7 +227,7 @@ pub(super) fn engine(
     derived: &DerivedOptions,
     lame_duck: bool,
 ) -> EngineOptions {
-    let DerivedOptions { accounts, cluster, tls } = derived;
+    let DerivedOptions { accounts, cluster, tls, bindings } = derived;
     let bytes = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
     let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
     let auth = Arc::new(authenticator(options, accounts, ConnectionTypes::STANDARD));
@@ -272,12 +275,16 @@ pub(super) fn engine(
         gateways: gateways::rules(options, &info, derived),
         has_hubs: !options.leaf_remotes.is_empty(),
         routes: routes(options, tls.routes.clone()),
-        jetstream: jetstream(options, identity),
+        jetstream: jetstream(options, identity, bindings),
     }
 }
 
 /// Derives the JetStream options.
-pub(super) fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOptions>> {
+pub(super) fn jetstream(
+    options: &Options,
+    identity: &Identity,
+    bindings: &Bindings,
+) -> Option<Arc<JetStreamOptions>> {
     let config = options.jetstream.as_ref()?;
     Some(Arc::new(JetStreamOptions {
         inbox_limits: config.inbox_limits,
@@ -294,7 +301,8 @@ pub(super) fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<Je
         stream_limits: config.stream_limits,
         requires_domain_prefix: false,
         is_replicated: options.has_replicated_jetstream(),
-        extension: options.jetstream_extension(),
+        extends_hub: options.extends_jetstream(),
+        unconfirmed_accounts: bindings.unconfirmed_accounts(options),
         server_name: identity.info.server_name.clone(),
         server_id: identity.info.server_id.clone(),
         tags: options.server_tags.clone(),

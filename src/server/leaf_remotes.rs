@@ -21,6 +21,7 @@ use crate::config::{LeafRemote, Options, RemoteCredentials, RouteUrl};
 use crate::conn::leaf::{Hub, HubEvent};
 use crate::conn::peer::OutboundTls;
 use crate::proto::hub_handshake::HubConnect;
+use crate::proto::leaf_handshake::ExtensionRequest;
 use crate::server::monitor::Source as _;
 use crate::shard::ShardCommand;
 use crate::transport::websocket::upgrade::ClientHandshake;
@@ -43,6 +44,8 @@ pub(super) struct LeafRemotes {
 
 struct Task {
     remote: LeafRemote,
+    /// The remote leads to the hub whose JetStream this server extends.
+    extends: bool,
     shard: ShardId,
     events: mpsc::UnboundedSender<HubEvent>,
     handle: AbortHandle,
@@ -55,7 +58,8 @@ impl LeafRemotes {
         let configured = control.options().leaf_remotes.clone();
         let mut tasks = self.tasks.borrow_mut();
         tasks.retain(|index, task| {
-            let is_configured = configured.contains(&task.remote);
+            let is_configured = configured.contains(&task.remote)
+                && control.options().is_extension_remote(&task.remote) == task.extends;
             if !is_configured {
                 task.handle.abort();
                 control.send_to(task.shard, ShardCommand::CloseHub { index: *index });
@@ -88,10 +92,20 @@ impl Task {
             random.shuffle(&mut urls);
         }
         let (control, shard) = (Rc::clone(control), control.assign_shard());
-        let dialler =
-            Dialler { control, shard, index, remote: remote.clone(), urls, random, events };
+        let extends = control.options().is_extension_remote(&remote);
+        let dialler = Dialler {
+            control,
+            shard,
+            index,
+            remote: remote.clone(),
+            extends,
+            has_logged_hint: false,
+            urls,
+            random,
+            events,
+        };
         let handle = tokio::task::spawn_local(dialler.run()).abort_handle();
-        Self { remote, shard, events: sender, handle }
+        Self { remote, extends, shard, events: sender, handle }
     }
 }
 
@@ -101,6 +115,8 @@ struct Dialler {
     shard: ShardId,
     index: usize,
     remote: LeafRemote,
+    extends: bool,
+    has_logged_hint: bool,
     /// Rotated after each attempt.
     urls: Vec<RouteUrl>,
     random: fastrand::Rng,
@@ -149,14 +165,70 @@ impl Dialler {
         Lookups::load_missing(&self.control, &self.remote.account).await;
         let hub = Arc::new(self.hub(url)?);
         self.control.send_to(self.shard, ShardCommand::DialHub { dial, address, hub });
-        match self.events.recv().await {
-            Some(HubEvent::Ended { reconnect_delay, urls }) => {
-                self.learn(url, &urls);
-                // Jitter keeps two servers from repeatedly dialling each other at the same time.
-                Ok(reconnect_delay.map_or(self.remote.reconnect, |delay| delay + self.jitter()))
+        loop {
+            match self.events.recv().await.ok_or("the server is shutting down")? {
+                HubEvent::Bound { account, shares_domain } => {
+                    if self.remote.account != self.control.options().system_account {
+                        self.check_binding(&at, &account);
+                    } else if shares_domain {
+                        self.log_missing_hint(&at);
+                    }
+                }
+                HubEvent::Ended { reconnect_delay, urls } => {
+                    self.learn(url, &urls);
+                    // Jitter keeps two servers from repeatedly dialling each other at once.
+                    let delay = reconnect_delay.map(|delay| delay + self.jitter());
+                    return Ok(delay.unwrap_or(self.remote.reconnect));
+                }
+                HubEvent::Failed { error } => return Err(error),
             }
-            Some(HubEvent::Failed { error }) => Err(error),
-            None => Err("the server is shutting down".into()),
+        }
+    }
+
+    /// Compares a tenant's name with that of the account that the hub at `at` has bound it to.
+    fn check_binding(&self, at: &str, bound: &str) {
+        let local = &self.remote.account;
+        if self.extends {
+            self.control.record_binding(&self.remote, bound == local);
+        }
+        let accounts = Arc::clone(&self.control.derived().accounts);
+        let has_jetstream =
+            accounts.find(local.as_bytes()).is_some_and(|id| accounts.get(id).jetstream);
+        if !has_jetstream || !self.control.options().extends_jetstream() {
+            return;
+        }
+        if !self.extends {
+            tracing::warn!(
+                "JetStream is not extended over the remote {at:?} of account {local:?}: its hosts \
+                 and ports are not those of the system account's remote. The account has JetStream \
+                 only if it also has a remote with those"
+            );
+        } else if bound != local {
+            tracing::error!(
+                "JetStream is not extended over the remote {at:?} of account {local:?}: the hub \
+                 binds it to account {bound:?}. The account has JetStream only if its name is the \
+                 same on both sides"
+            );
+        }
+    }
+
+    /// Explains, once, why a hub in this server's domain is not extended.
+    fn log_missing_hint(&mut self, at: &str) {
+        let options = self.control.options();
+        let has_no_hint = options.jetstream.as_ref().is_some_and(|it| it.will_extend.is_none());
+        if !has_no_hint || std::mem::replace(&mut self.has_logged_hint, true) {
+            return;
+        }
+        let text = format!(
+            "JetStream is not extended to the hub {at:?}, and each side serves its own clients. To \
+             extend it, set extension_hint: will_extend on every server of this leaf node, or else \
+             no_extend to silence this message"
+        );
+        // nats-server extends without a hint only in a cluster.
+        if options.has_routes() {
+            tracing::warn!("{text}");
+        } else {
+            tracing::info!("{text}");
         }
     }
 
@@ -177,6 +249,7 @@ impl Dialler {
             no_masking: self.remote.ws_no_masking,
         });
         let handshake_first = tls.handshake_first || (is_required && websocket.is_some());
+        let is_system = self.remote.account == options.system_account;
         Ok(Hub {
             index: self.index,
             account: account
@@ -198,6 +271,7 @@ impl Dialler {
                 deny_pub: self.remote.deny_imports.clone(),
                 isolate: self.remote.requests_isolation,
                 remote_account: self.remote.account.clone(),
+                ringmesh_extension: self.extends.then_some(ExtensionRequest { is_system }),
                 ..HubConnect::default()
             },
             key,

@@ -18,6 +18,7 @@ mod gateways;
 mod handshakers;
 mod hashing;
 mod io;
+mod leaf_bindings;
 mod leaf_remotes;
 mod leafnodes;
 mod listener;
@@ -99,6 +100,7 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
         accounts: Arc::new(derived::accounts(&loaded.options, None)),
         cluster: cluster::info_of(&mesh, &loaded.options, &identity.info.server_name),
         tls: Certificates::read(&loaded.options)?,
+        bindings: leaf_bindings::Bindings::load(&loaded.options),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("The control thread cannot start: {error}"))?;
@@ -149,6 +151,7 @@ pub fn derive_options(options: &Options, id: &str) -> (EngineOptions, Option<mes
         accounts: Arc::new(derived::accounts(options, None)),
         cluster: cluster::info_of(&None, options, &identity.info.server_name),
         tls: Certificates::default(),
+        bindings: leaf_bindings::Bindings::default(),
     };
     let mesh = options.cluster.as_ref().map(|it| cluster::mesh_options(options, it, &identity));
     (derived::engine(options, &identity, &derived, false), mesh)

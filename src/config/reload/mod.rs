@@ -404,7 +404,7 @@ impl Changes {
         let JetStreamConfig {
             store_dir,
             domain,
-            extension_hint,
+            will_extend,
             encryption,
             max_memory,
             max_storage,
@@ -420,7 +420,7 @@ impl Changes {
         let catchup = (old.max_outstanding_catchup, *max_outstanding_catchup);
         require_unchanged("JetStreamMaxCatchup", catchup.0, catchup.1)?;
         require_unchanged("JetStreamDomain", &old.domain, domain)?;
-        if old.extension_hint != *extension_hint {
+        if old.will_extend != *will_extend {
             return Err(needs_restart("JetStreamExtHint", "extension_hint"));
         }
         let fixed = |what: &str| Err(format!("config reload not supported for {what}"));

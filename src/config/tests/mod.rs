@@ -222,7 +222,7 @@ fn jetstream_is_on_or_off_and_has_limits() {
         max_memory: 1_000_000,
         max_storage: Some(2_000_000_000),
         domain: "hub".into(),
-        extension_hint: crate::jetstream::Extension::Automatic,
+        will_extend: None,
         max_ack_pending: 5,
         max_request_batch: 6,
         stream_limits: crate::jetstream::StreamLimits::default(),

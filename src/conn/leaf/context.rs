@@ -34,8 +34,8 @@ pub(crate) trait LeafContext: PeerContext {
     /// Sends an event of the remote with this index to the control plane.
     fn emit_hub(&self, index: usize, event: HubEvent);
 
-    /// Tells JetStream whether a hub lets this server extend its own.
-    fn on_hub_response(&self, is_accepted: bool);
+    /// Notifies JetStream that a hub lets this server extend its own.
+    fn on_hub_accepted(&self);
 
     /// The number of leaf node connections of an account on this shard.
     fn leaf_count_mut(&mut self, account: AccountId) -> &mut u64;

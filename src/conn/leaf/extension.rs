@@ -11,7 +11,9 @@
 //!
 //! The connection of any other account then carries that account's JetStream subjects. Its
 //! credentials say nothing about the server, so each end proves that it knows the id of the
-//! JetStream cluster, which it can have learnt only through replication.
+//! JetStream cluster, which it can have learnt only through replication. A leaf node makes its
+//! request only on remotes with the addresses of the system account's: any other hub could pass on
+//! the real hub's challenge, and present the proof as its own.
 
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
@@ -28,6 +30,7 @@ use crate::proto::leaf_handshake::{ExtensionRequest, ExtensionVerdict, MemberInf
 use crate::routing::router::is_jetstream_subject;
 
 use super::context::LeafContext;
+use super::outbound::HubEvent;
 use super::permissions::denied_subjects;
 use super::session::Leaf;
 
@@ -65,12 +68,6 @@ pub(crate) fn is_imported_by_peer(leaf: &Leaf, account: AccountId, subject: &[u8
     leaf.extension.as_ref().is_some_and(|it| it.is_active) && is_jetstream_subject(account, subject)
 }
 
-/// The request for the CONNECT of a remote, if this server is configured to extend a hub.
-pub(super) fn request(ctx: &impl LeafContext, account: AccountId) -> Option<ExtensionRequest> {
-    let is_system = account == AccountId::SYSTEM;
-    ctx.leafs().membership.may_extend.then_some(ExtensionRequest { is_system })
-}
-
 /// Decides the request of an authenticated leaf node, if it has made one.
 pub(super) fn on_request(ctx: &mut impl LeafContext, slot: ConnSlot) -> Option<ExtensionVerdict> {
     let (options, session) = (ctx.options(), ctx.sessions().get(slot)?);
@@ -90,19 +87,16 @@ pub(super) fn on_request(ctx: &mut impl LeafContext, slot: ConnSlot) -> Option<E
 
 /// Handles the INFO that completes the handshake with a hub. Its verdict is checked again here.
 pub(super) fn on_verdict(ctx: &mut impl LeafContext, slot: ConnSlot, info: &HubInfo) {
-    let acts_as_hub = ctx.leafs_mut().hub_mut(slot).is_none_or(|link| link.hub.connect.is_hub);
+    let Some(link) = ctx.leafs_mut().hub_mut(slot) else { return };
+    let (index, acts_as_hub) = (link.hub.index, link.hub.connect.is_hub);
+    let has_requested = link.hub.connect.ringmesh_extension.is_some();
     let Some(session) = ctx.sessions().get(slot) else { return };
     let Some(leaf) = session.state.leaf() else { return };
     let (options, label) = (ctx.options(), ctx.label(session));
     let is_system = session.account == AccountId::SYSTEM;
-    if !ctx.leafs().membership.may_extend {
-        let has_jetstream = options.jetstream.is_some() && info.jetstream;
-        if is_system && has_jetstream && options.own_domain() == info.domain {
-            tracing::info!(
-                "{label} - JetStream is not extended: this server is not configured for it, see \
-                 extension_hint. Each side serves the domain for its own clients"
-            );
-        }
+    let shares_domain = info.jetstream && info.acc_is_sys && options.own_domain() == info.domain;
+    ctx.emit_hub(index, HubEvent::Bound { account: info.remote_account.clone(), shares_domain });
+    if !has_requested {
         return;
     }
     let verdict = match info.ringmesh_extension.unwrap_or(ExtensionVerdict::Unsupported) {
@@ -112,17 +106,12 @@ pub(super) fn on_verdict(ctx: &mut impl LeafContext, slot: ConnSlot, info: &HubI
     };
     let is_accepted = verdict == ExtensionVerdict::Accepted;
     if is_system && !is_accepted {
-        // Another domain is the usual way to keep a leaf node's JetStream apart.
-        if options.own_domain() == info.domain || ctx.leafs().membership.is_observer {
-            tracing::warn!("{label} - JetStream is not extended: {verdict}");
-        } else {
-            tracing::info!("{label} - JetStream is not extended: {verdict}");
-        }
+        tracing::warn!("{label} - JetStream is not extended: {verdict}");
     }
     let account = options.accounts.name(session.account);
     let accepted = is_accepted.then(|| Accepted::new(&info.server_id, info.client_id, account));
-    if is_system {
-        ctx.on_hub_response(is_accepted);
+    if is_system && is_accepted {
+        ctx.on_hub_accepted();
     }
     if let Some(leaf) = ctx.sessions_mut().get_mut(slot).and_then(|it| it.state.leaf_mut()) {
         leaf.extension = accepted;
@@ -177,7 +166,7 @@ pub(crate) fn set_membership(ctx: &mut impl LeafContext, membership: Membership)
 /// Sends the proof that is due, and activates the connection once the other end's is valid. If that
 /// ceases to be valid, the connection is closed, which withdraws its interest.
 fn reconcile(ctx: &mut impl LeafContext, slot: ConnSlot) {
-    let Membership { is_observer, cluster, .. } = ctx.leafs().membership;
+    let Membership { is_observer, cluster } = ctx.leafs().membership;
     let is_hub = !ctx.leafs().is_outbound(slot);
     let Some(session) = ctx.sessions_mut().get_mut(slot) else { return };
     let account = session.account;

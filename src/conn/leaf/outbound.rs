@@ -49,6 +49,13 @@ pub enum HubEvent {
         /// The cause.
         error: String,
     },
+    /// The handshake is complete.
+    Bound {
+        /// The hub's name for the account that it has bound the connection to.
+        account: String,
+        /// That is its system account, and it has JetStream in this server's domain.
+        shares_domain: bool,
+    },
     /// The connection closed.
     Ended {
         /// Overrides the configured reconnect delay.
@@ -240,9 +247,7 @@ fn send_connect(
         let sig = hub.key.as_ref().and_then(|key| key.sign(&info.nonce));
         // A hub that sees JetStream here keeps MQTT sessions from crossing.
         let jetstream = ctx.options().has_local_mqtt_store(hub.account);
-        let ringmesh_extension = extension::request(ctx, hub.account);
-        let connect =
-            HubConnect { sig, compress_mode, jetstream, ringmesh_extension, ..hub.connect.clone() };
+        let connect = HubConnect { sig, compress_mode, jetstream, ..hub.connect.clone() };
         ctx.send(slot, |out| connect.encode(out));
         ctx.log_debug(slot, "Remote leafnode connect msg sent");
     }

@@ -4,119 +4,132 @@
 //! replication node as part of the topology, and the node decides when it is safe to become an
 //! observer. Only then do the leaf node connections carry JetStream's subjects.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
 use std::time::Duration;
 
 use replication::{Node, Topology};
 use ring::Time;
 
-use crate::jetstream::options::Extension;
+use crate::auth::account::Accounts;
 
-/// How long a server waits for its hub before it logs a warning.
+/// How long a server waits for its hub or its peers before it logs a warning.
 const WARNING_AFTER: Duration = Duration::from_secs(5);
 
 /// What leaf node connections need to know of this server's JetStream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// It is configured to extend a hub.
-    pub may_extend: bool,
-    /// It has decided to, and never votes in the metadata group.
+    /// It extends a hub, and never votes in the metadata group.
     pub is_observer: bool,
     /// The id of its JetStream cluster, which no client or tenant is told.
     pub cluster: Option<u64>,
 }
 
-/// How hubs have responded since this server started.
-#[derive(Debug, Default)]
-pub(super) struct HubResponses {
-    has_accepted: AtomicBool,
-    has_refused: AtomicBool,
+/// Withholds JetStream from the accounts that the hub has not confirmed.
+///
+/// The catalog knows accounts by name. Without this, a local account whose remote is bound to
+/// another account of the hub would reach the streams of its namesake there.
+#[derive(Default)]
+pub(super) struct Access {
+    configured: Arc<Accounts>,
+    unconfirmed: Vec<String>,
+    /// As of the last call of `accounts`. A server that has its own streams withholds nothing.
+    is_observer: bool,
 }
 
-impl HubResponses {
-    pub(super) fn record(&self, is_accepted: bool) {
-        let flag = if is_accepted { &self.has_accepted } else { &self.has_refused };
-        flag.store(true, Ordering::Relaxed);
+impl Access {
+    pub(super) fn configure(&mut self, accounts: &Arc<Accounts>, unconfirmed: &[String]) {
+        (self.configured, self.unconfirmed) = (Arc::clone(accounts), unconfirmed.to_vec());
     }
 
-    /// Whether any hub has accepted; `None` if none has responded.
-    fn verdict(&self) -> Option<bool> {
-        let has_accepted = self.has_accepted.load(Ordering::Relaxed);
-        (has_accepted || self.has_refused.load(Ordering::Relaxed)).then_some(has_accepted)
+    /// Whether the last result of `accounts` is out of date.
+    pub(super) fn is_stale(&self, node: &Node) -> bool {
+        !self.unconfirmed.is_empty() && self.is_observer != node.is_observer()
+    }
+
+    /// The configured accounts, with JetStream disabled for those that must not use it.
+    pub(super) fn accounts(&mut self, node: &Node) -> Arc<Accounts> {
+        self.is_observer = node.is_observer();
+        let mut accounts = Arc::clone(&self.configured);
+        for name in &self.unconfirmed {
+            if self.is_observer && accounts.find(name.as_bytes()).is_some() {
+                Arc::make_mut(&mut accounts).add(name, false);
+            }
+        }
+        accounts
     }
 }
 
 /// Combines the mesh's view and the hub's response into the node's topology.
 pub(super) struct Extender {
-    mode: Extension,
+    extends_hub: bool,
     mesh: Topology,
-    /// The hub's response that the node knows of.
-    verdict: Option<bool>,
-    /// `None` once the wait for the hub has been logged, or is over.
+    /// The node knows that a hub has accepted.
+    has_hub: bool,
+    /// When to check for a stalled start; `None` if that has been done for the current mesh.
     warn_at: Option<Time>,
     has_warned_of_streams: bool,
 }
 
 impl Extender {
-    pub(super) fn new(mode: Extension, node: &mut Node, now: Time) -> Self {
+    pub(super) fn new(extends_hub: bool, node: &mut Node, now: Time) -> Self {
         let (mesh, warn_at) = (Topology::default(), Some(now + WARNING_AFTER));
-        let extender = Self { mode, mesh, verdict: None, warn_at, has_warned_of_streams: false };
-        if mode != Extension::Off {
+        let extender =
+            Self { extends_hub, mesh, has_hub: false, warn_at, has_warned_of_streams: false };
+        if extends_hub {
             node.set_topology(now, extender.topology());
         }
         extender
     }
 
-    pub(super) fn membership(&self, node: &Node) -> Membership {
-        let may_extend = self.mode != Extension::Off;
-        Membership { may_extend, is_observer: node.is_observer(), cluster: node.cluster_id() }
-    }
-
     pub(super) fn set_mesh(&mut self, mesh: Topology, node: &mut Node, now: Time) {
+        if mesh.peers != self.mesh.peers || mesh.absent != self.mesh.absent {
+            self.warn_at = Some(now + WARNING_AFTER);
+        }
         self.mesh = mesh;
         node.set_topology(now, self.topology());
     }
 
     /// Runs on the first shard, at least once per heartbeat.
-    pub(super) fn poll(&mut self, hubs: &HubResponses, node: &mut Node, now: Time) {
-        if self.mode == Extension::Off {
-            return;
-        }
-        let verdict = hubs.verdict();
-        if std::mem::replace(&mut self.verdict, verdict) != verdict {
+    pub(super) fn poll(&mut self, has_hub: bool, node: &mut Node, now: Time) {
+        if std::mem::replace(&mut self.has_hub, has_hub) != has_hub {
             node.set_topology(now, self.topology());
         }
-        if self.warn_at.take_if(|at| *at <= now).is_some() && node.cluster_id().is_none() {
-            tracing::warn!(
-                "JetStream is waiting to extend its hub. That needs the system account's leaf node \
-                 connection and all routes, and will_extend on a server without peers. For a \
-                 JetStream of its own, set extension_hint: no_extend"
-            );
+        if self.warn_at.take_if(|at| *at <= now).is_some() && !node.has_history() {
+            self.warn_if_stalled(node);
         }
-        if verdict == Some(true)
+        if has_hub
             && node.has_history()
             && !node.is_observer()
             && !std::mem::replace(&mut self.has_warned_of_streams, true)
         {
             tracing::warn!(
                 "JetStream does not extend the hub: this server has had streams of its own, and \
-                 clusters cannot merge. Set extension_hint: no_extend, or back up the streams and \
-                 restart with empty stores"
+                 clusters cannot merge. Remove extension_hint, or back up the streams and restart \
+                 with empty stores"
+            );
+        }
+    }
+
+    fn warn_if_stalled(&self, node: &Node) {
+        let Topology { peers, absent, has_gateways, inhibited, .. } = &self.mesh;
+        let is_complete = !peers.is_empty() && *absent == 0 && !has_gateways && !inhibited;
+        if self.extends_hub && !(node.is_observer() && node.cluster_id().is_some()) {
+            tracing::warn!(
+                "JetStream is waiting to extend its hub. That needs the system account's leaf node \
+                 connection, all routes, and will_extend on every server of this cluster. For a \
+                 JetStream of its own, remove extension_hint"
+            );
+        } else if !self.extends_hub && is_complete && !node.has_formed() {
+            tracing::warn!(
+                "JetStream has not formed a cluster although all routes are connected. If other \
+                 servers of this cluster have extension_hint: will_extend, this one needs it too, \
+                 and the same remotes"
             );
         }
     }
 
     fn topology(&self) -> Topology {
         let mesh = self.mesh.clone();
-        let is_accepted = self.verdict == Some(true);
-        let (waits, has_hub) = match self.mode {
-            Extension::Off => (false, false),
-            // A server without peers may be the wiped seed of a cluster that has its own streams.
-            Extension::Automatic => {
-                (self.verdict != Some(false), is_accepted && !mesh.peers.is_empty())
-            }
-            Extension::Required => (true, is_accepted),
-        };
-        Topology { inhibited: mesh.inhibited || waits, has_hub, ..mesh }
+        Topology { inhibited: mesh.inhibited || self.extends_hub, has_hub: self.has_hub, ..mesh }
     }
 }

@@ -7,7 +7,7 @@
 //! | `metadata`, `definitions`, `admin`, `gather` | the metadata leader's API | first |
 //! | `replicas` | starts and stops streams, and serves their requests | all |
 //! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
-//! | `extension` | decides whether a leaf node joins its hub's JetStream | first |
+//! | `extension` | decides whether a leaf node joins its hub's JetStream, and for which accounts | all |
 //! | `missing_accounts` | loads accounts from an on-demand resolver | all |
 //! | `usage`, `view`, `report`, `metrics`, `alerts` | accounting and monitoring | all |
 
@@ -49,7 +49,7 @@ use self::calls::Calls;
 use self::context::Context;
 use self::dispatch::Handlers;
 pub use self::extension::Membership;
-use self::extension::{Extender, HubResponses};
+use self::extension::{Access, Extender};
 use self::responses::Responses;
 use self::subscriptions::Subscriptions;
 use self::transport::Transport;
@@ -57,7 +57,7 @@ pub use self::transport::replication_prefix;
 use self::usage::Reporter;
 use super::bus::{API_ID, DOMAIN_ID, FORWARDED_ID, GROUP_ID, MessageBus, RESCUE_ID};
 use super::ledger::SharedUsage;
-use super::options::{Extension, JetStreamOptions, Peers};
+use super::options::{JetStreamOptions, Peers};
 use super::stream::config::LEVEL;
 use super::streams::Streams;
 use crate::auth::account::Accounts;
@@ -81,7 +81,8 @@ pub struct SharedState {
     /// Shards whose stores have only the current encryption key.
     reencrypted: AtomicU16,
     may_found: AtomicBool,
-    hubs: HubResponses,
+    /// A hub has accepted this server since it started.
+    has_hub: AtomicBool,
 }
 
 impl SharedState {
@@ -95,7 +96,7 @@ impl SharedState {
             serves_api: AtomicBool::new(true),
             reencrypted: AtomicU16::new(0),
             may_found: AtomicBool::new(true),
-            hubs: HubResponses::default(),
+            has_hub: AtomicBool::new(false),
         })
     }
 
@@ -104,9 +105,9 @@ impl SharedState {
         self.may_found.store(false, Ordering::Relaxed);
     }
 
-    /// Records whether a hub lets this server extend its JetStream.
-    pub fn on_hub_response(&self, is_accepted: bool) {
-        self.hubs.record(is_accepted);
+    /// Records that a hub lets this server extend its JetStream.
+    pub fn on_hub_accepted(&self) {
+        self.has_hub.store(true, Ordering::Relaxed);
     }
 
     /// Whether this server takes the API requests of its clients.
@@ -127,6 +128,7 @@ pub struct JetStream {
     subscriptions: Subscriptions,
     reporter: Reporter,
     extender: Extender,
+    access: Access,
     shared: Arc<SharedState>,
     /// A nats-server with JetStream has been seen in the cluster.
     has_seen_nats_server: bool,
@@ -161,14 +163,14 @@ impl JetStream {
             boot_id: shared.boot_id,
             seed: random.u64(..),
             clustered: options.is_replicated,
-            may_observe: options.extension != Extension::Off,
+            may_observe: options.extends_hub,
             profile: profile(&options, cluster),
             limits: Limits { catchup_bytes, ..Limits::default() },
         };
         let transport = Transport::new(shard, &options.domain, shared.boot_id);
         let is_reencrypting = options.encryption.is_some();
         let mut node = Node::open(node_options, store, now)?;
-        let extender = Extender::new(options.extension, &mut node, now);
+        let extender = Extender::new(options.extends_hub, &mut node, now);
         let mut streams = Streams::new(options, random.u64(..), now);
         streams.core.ledger.share(Arc::clone(&shared.usage));
         let ctx = Context {
@@ -190,6 +192,7 @@ impl JetStream {
             subscriptions,
             reporter,
             extender,
+            access: Access::default(),
             shared,
             has_seen_nats_server: false,
             has_nats_server: false,
@@ -211,7 +214,14 @@ impl JetStream {
         ctx.cluster = cluster.into();
         ctx.node.set_profile(profile(options, cluster));
         ctx.streams.set_limits(options);
-        ctx.with_streams(bus, |streams, bus| streams.set_accounts(accounts, bus));
+        self.access.configure(accounts, &options.unconfirmed_accounts);
+        self.apply_accounts(bus);
+    }
+
+    fn apply_accounts(&mut self, bus: &mut dyn MessageBus) {
+        let ctx = &mut self.ctx;
+        let accounts = self.access.accounts(&ctx.node);
+        ctx.with_streams(bus, |streams, bus| streams.set_accounts(&accounts, bus));
         self.handlers.replicas.set_missing_views(ctx);
         self.subscribe(bus);
         self.needs_turn = true;
@@ -269,7 +279,7 @@ impl JetStream {
     /// What leaf node connections need to know of this server's JetStream.
     #[must_use]
     pub fn membership(&self) -> Membership {
-        self.extender.membership(&self.ctx.node)
+        Membership { is_observer: self.ctx.node.is_observer(), cluster: self.ctx.node.cluster_id() }
     }
 
     /// What this server's shards share.
@@ -305,11 +315,15 @@ impl JetStream {
 
     /// Runs timers, and applies what the packets and file completions of this turn allow.
     pub fn poll(&mut self, bus: &mut dyn MessageBus) {
-        let ctx = &mut self.ctx;
-        ctx.node.poll(ctx.now);
-        if ctx.address().shard == 0 {
-            self.extender.poll(&self.shared.hubs, &mut ctx.node, ctx.now);
+        self.ctx.node.poll(self.ctx.now);
+        if self.ctx.address().shard == 0 {
+            let has_hub = self.shared.has_hub.load(Ordering::Relaxed);
+            self.extender.poll(has_hub, &mut self.ctx.node, self.ctx.now);
         }
+        if self.access.is_stale(&self.ctx.node) {
+            self.apply_accounts(bus);
+        }
+        let ctx = &mut self.ctx;
         let health = ctx.node.store().health();
         ctx.streams.core.margin.must_pause = ctx.node.store().must_pause();
         ctx.streams.core.message_bytes_max = ctx.node.store().message_bytes_max();

@@ -43,8 +43,8 @@ impl LeafContext for Engine {
         self.emit(ShardEvent::Hub { index, event });
     }
 
-    fn on_hub_response(&self, is_accepted: bool) {
-        self.jetstream_host.on_hub_response(is_accepted);
+    fn on_hub_accepted(&self) {
+        self.jetstream_host.on_hub_accepted();
     }
 
     #[inline]

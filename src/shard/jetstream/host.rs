@@ -141,10 +141,10 @@ impl JetStreamHost {
         self.shared.as_ref().is_some_and(|it| it.serves_api())
     }
 
-    /// Records whether a hub lets this server extend its JetStream.
-    pub(crate) fn on_hub_response(&self, is_accepted: bool) {
+    /// Records that a hub lets this server extend its JetStream.
+    pub(crate) fn on_hub_accepted(&self) {
         if let Some(shared) = &self.shared {
-            shared.on_hub_response(is_accepted);
+            shared.on_hub_accepted();
         }
     }
 

@@ -1,9 +1,11 @@
 //! Leaf nodes that extend the JetStream of their hub.
 
+use std::io::{BufRead, BufReader, Write};
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use support::client::{Client, Message, await_interest, new_inbox};
+use support::jwt::Operator;
 use support::layout::ringmesh;
 use support::mqtt::{Client as Device, Options};
 use support::{Broker, Kind, Listener, eventually, poll};
@@ -60,16 +62,30 @@ fn hubs(jetstream: &str) -> Vec<Broker> {
     hubs
 }
 
-/// Remotes for the system account and the tenant, which may lead to different servers.
+/// A remote of `account` that logs in as `user`, and tries the servers in order.
+fn remote(user: &str, account: &str, servers: [&Broker; 2]) -> String {
+    let mut urls =
+        servers.map(|it| format!("nats-leaf://{user}:p@{}", it.address(Listener::Leaf))).to_vec();
+    urls.dedup();
+    format!("{{ urls: {urls:?}, account: {account}, no_randomize: true }}")
+}
+
+fn leafnodes(remotes: &[String]) -> String {
+    format!("leafnodes {{ reconnect: 1, remotes: [ {} ] }}", remotes.join("\n"))
+}
+
+/// Remotes for the system account and the tenants, which may prefer different servers.
 fn remotes(system: &Broker, tenant: &Broker) -> String {
-    let [system, tenant] = [system, tenant].map(|it| it.address(Listener::Leaf));
-    format!(
-        "leafnodes {{ reconnect: 1, remotes: [
-           {{ url: \"nats-leaf://sys:p@{system}\", account: SYS }}
-           {{ url: \"nats-leaf://a:p@{tenant}\", account: A }}
-           {{ url: \"nats-leaf://b:p@{tenant}\", account: B }}
-         ] }}"
-    )
+    leafnodes(&[
+        remote("sys", "SYS", [system, tenant]),
+        remote("a", "A", [tenant, system]),
+        remote("b", "B", [tenant, system]),
+    ])
+}
+
+/// The error code of a request for the names of account A's streams, if any.
+fn api_error(server: &Broker) -> Value {
+    server.client().js("STREAM.NAMES", "")["error"]["err_code"].take()
 }
 
 #[track_caller]
@@ -135,7 +151,7 @@ fn use_everywhere(servers: &[&Broker], name: &str) {
 fn a_leaf_cluster_extends_its_hub_and_outlives_it() {
     let mut hubs = hubs("domain: hub");
     let remotes = |number: usize| remotes(&hubs[number % 2], &hubs[number / 2]);
-    let mut leaves = cluster("edge", 3, "domain: hub", remotes);
+    let mut leaves = cluster("edge", 3, &format!("domain: hub, {WILL_EXTEND}"), remotes);
     await_members(hubs.iter().chain(&leaves), 5);
     assert_eq!(create(&hubs[0], "E", 3, &json!({ "cluster": "edge" }))["name"], "edge");
     assert_eq!(create(&leaves[1], "H", 2, &json!({ "cluster": "hub" }))["name"], "hub");
@@ -225,7 +241,7 @@ fn a_leaf_node_with_streams_keeps_them() {
     create(&hubs[0], "H", 1, &Value::Null);
     let remotes = remotes(&hubs[0], &hubs[0]);
     let mut leaf = start(ringmesh(1), &config("edge", "", &remotes));
-    leaf.await_log("JetStream is not extended: this server is not configured for it");
+    leaf.await_log("JetStream is not extended to the hub");
     create(&leaf, "L", 1, &Value::Null);
     leaf.client().store("$KV.L.key", 1, "");
 
@@ -243,16 +259,140 @@ fn a_leaf_node_with_streams_keeps_them() {
 }
 
 #[test]
-fn no_extend_needs_no_hub() {
-    let mut hub = start(ringmesh(0), &config("hub", "", LISTENER));
-    let remotes = remotes(&hub, &hub);
-    hub.kill();
-    let leaves = cluster("edge", 2, "extension_hint: no_extend", |_| remotes.clone());
+fn a_leaf_cluster_without_the_hint_has_its_own_jetstream() {
+    const REMEDY: &str = "set extension_hint: will_extend";
+    let mut hubs = hubs("");
+    create(&hubs[0], "H", 1, &Value::Null);
+    let remotes = remotes(&hubs[0], &hubs[0]);
+    hubs[0].kill();
+    let leaves = cluster("edge", 2, "", |_| remotes.clone());
     await_members(&leaves, 2);
+    hubs[0].restart();
+    leaves.iter().for_each(|leaf| leaf.await_log(REMEDY));
+    assert_eq!(create(&leaves[0], "L", 2, &Value::Null)["name"], "edge");
+    assert_eq!(leaves[1].client().js_ok("STREAM.NAMES", "")["streams"], json!(["KV_L"]));
+    await_members(&hubs, 2);
+    assert_eq!(leaves[0].log().matches(REMEDY).count(), 1);
 }
 
 #[test]
-fn a_refused_leaf_cluster_has_its_own_jetstream_unless_it_must_extend() {
+fn an_account_bound_to_another_name_has_no_jetstream() {
+    let mut hubs = hubs("");
+    let hub = [&hubs[0]; 2];
+    let with_tenant = |tenant: String| {
+        config("edge", WILL_EXTEND, &leafnodes(&[remote("sys", "SYS", hub), tenant]))
+    };
+    let [matching, other, rejected] =
+        ["a", "b", "nobody"].map(|it| with_tenant(remote(it, "A", hub)));
+    let mut leaf = start(ringmesh(1), &matching);
+    await_members(hubs.iter().chain([&leaf]), 3);
+    eventually("a confirmed account", || api_error(&leaf).is_null());
+    create(&hubs[0], "S", 1, &json!({ "cluster": "edge" }));
+    leaf.client().store("$KV.S.key", 1, "secret");
+    let assert_withheld = |leaf: &Broker| {
+        eventually("a withheld account", || api_error(leaf) == 10039);
+        let mut client = leaf.client();
+        let refused = client.js("STREAM.CREATE.X", json!({ "name": "X" }));
+        assert_eq!(refused["error"]["err_code"], 10039, "{refused}");
+        // The stream on this server is out of reach, too.
+        for subject in ["$JS.API.DIRECT.GET.KV_S.$KV.S.key", "$KV.S.key"] {
+            eventually("no responders", || client.request(subject, "").is_no_responders());
+        }
+    };
+
+    leaf.write_config(&other);
+    leaf.restart();
+    leaf.await_log("the hub binds it to account \"B\"");
+    await_members([&leaf], 3);
+    assert_withheld(&leaf);
+
+    // A remote that has never connected confirms nothing.
+    leaf.write_config(&rejected);
+    leaf.restart();
+    await_members([&leaf], 3);
+    assert_withheld(&leaf);
+
+    // The first confirmation has been persisted.
+    hubs.iter_mut().for_each(Broker::kill);
+    leaf.write_config(&matching);
+    leaf.restart();
+    leaf.client().store("$KV.S.key", 2, "");
+
+    // The hub revokes it by binding the same user to another account.
+    let swapped = ACCOUNTS.replace("user: a,", "user: c,").replace("user: b,", "user: a,");
+    hubs.iter_mut().for_each(Broker::restart);
+    hubs[0].reload(&hub_config(&swapped));
+    assert_withheld(&leaf);
+}
+
+/// The configuration of the first of `hubs("")`, with other accounts.
+fn hub_config(accounts: &str) -> String {
+    let more = format!("cluster {{ name: hub, listen: {{route}}, routes: [] }}\n{LISTENER}");
+    config("hub0", "", &more).replace(ACCOUNTS, accounts)
+}
+
+#[test]
+fn another_hub_receives_no_proof_of_membership() {
+    let hubs = hubs("");
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let foreign =
+        format!("{{ url: \"nats-leaf://{}\", account: A }}", listener.local_addr().unwrap());
+    let remotes = leafnodes(&[remote("sys", "SYS", [&hubs[0]; 2]), foreign]);
+    let leaf = start(ringmesh(1), &config("edge", WILL_EXTEND, &remotes));
+    await_members([&leaf], 3);
+
+    // It accepts an extension, as if it were the real hub. Earlier connections may have timed out.
+    let mut info = json!({
+        "server_id": "OTHER", "server_name": "other", "client_id": 5, "version": "2.12.0",
+        "proto": 1, "headers": true, "max_payload": 1024, "jetstream": true, "nonce": "abc",
+        "info_on_connect": true,
+    });
+    let first = format!("INFO {info}\r\n");
+    info["connect_info"] = true.into();
+    info["remote_account"] = "A".into();
+    info["ringmesh_extension"] = "accepted".into();
+    let handshake = || {
+        let (mut socket, _) = listener.accept().unwrap();
+        let mut lines = BufReader::new(socket.try_clone().unwrap()).lines().map_while(Result::ok);
+        socket.write_all(first.as_bytes()).ok()?;
+        let mut received = vec![lines.next()?];
+        socket.write_all(format!("INFO {info}\r\nPING\r\n").as_bytes()).ok()?;
+        received.extend(lines.find(|it| it == "PONG" || it.contains("ringmesh_member")));
+        (received.len() == 2).then_some(received)
+    };
+    let received = poll(handshake).expect("a handshake");
+    assert!(!received[0].contains("ringmesh_extension") && received[1] == "PONG", "{received:?}");
+    leaf.await_log("its hosts and ports are not those of the system account's remote");
+    assert_eq!(api_error(&leaf), 10039);
+}
+
+#[test]
+fn a_member_without_the_hint_stays_out_and_says_why() {
+    let hubs = hubs("");
+    let remotes = remotes(&hubs[0], &hubs[0]);
+    let leaves = cluster("edge", 2, WILL_EXTEND, |_| remotes.clone());
+    await_members(hubs.iter().chain(&leaves), 4);
+    create(&leaves[0], "E", 2, &Value::Null);
+    leaves[0].client().store("$KV.E.key", 1, "");
+
+    let seed = leaves[0].address(Listener::Route);
+    let more = format!(
+        "cluster {{ name: edge, listen: {{route}}, routes: [ \"nats://{seed}\" ] }}\n{remotes}"
+    );
+    let mut odd = start(ringmesh(0), &config("odd", "", &more));
+    odd.await_log("this one needs it too");
+    assert_ne!(odd.monitor("/healthz")["status"], "ok");
+    await_members(hubs.iter().chain(&leaves), 4);
+    leaves[1].client().store("$KV.E.key", 2, "");
+
+    odd.write_config(&config("odd", WILL_EXTEND, &more));
+    odd.restart();
+    await_members([&odd], 5);
+    assert_eq!(messages(&odd, "E"), 2);
+}
+
+#[test]
+fn a_refused_leaf_node_logs_the_reason_and_waits() {
     let cases = [
         (Kind::NatsServer, config("hub", "", LISTENER), "the hub is a nats-server"),
         (ringmesh(0), config("hub", "", LISTENER), "the hub is not a cluster"),
@@ -262,14 +402,46 @@ fn a_refused_leaf_cluster_has_its_own_jetstream_unless_it_must_extend() {
     for (kind, hub, reason) in cases {
         let hub = start(kind, &hub);
         let spoke = start(ringmesh(0), &config("spoke", WILL_EXTEND, &remotes(&hub, &hub)));
-        let leaves = cluster("edge", 2, "", |_| remotes(&hub, &hub));
-        for leaf in leaves.iter().chain([&spoke]) {
-            leaf.await_log(&format!("JetStream is not extended: {reason}"));
-        }
-        await_members(&leaves, 2);
-        assert_eq!(create(&leaves[0], "L", 2, &Value::Null)["name"], "edge");
+        spoke.await_log(&format!("JetStream is not extended: {reason}"));
         assert_ne!(spoke.monitor("/healthz")["status"], "ok");
     }
+}
+
+#[test]
+fn a_leaf_node_extends_its_hub_in_operator_mode() {
+    let (tree, none) = (Operator::new(), json!({}));
+    let limits = json!({ "limits": { "disk_storage": -1, "streams": -1, "consumer": -1 } });
+    let trust = tree.config(&[(&tree.account, tree.account_jwt(&tree.account, "A", &limits))]);
+    let start_trusting = |name: &str, jetstream: &str, more: &str| {
+        start(ringmesh(1), &config(name, jetstream, more).replace(ACCOUNTS, &trust))
+    };
+    let hub = |name: &str, routes: &str| {
+        let cluster = format!("cluster {{ name: hub, listen: {{route}}, routes: [ {routes} ] }}");
+        start_trusting(name, "", &format!("{cluster}\n{LISTENER}"))
+    };
+    let first = hub("hub0", "");
+    let second = hub("hub1", &format!("\"nats://{}\"", first.address(Listener::Route)));
+    let home = tempfile::tempdir().unwrap();
+    let remotes = [&tree.system, &tree.account].map(|account| {
+        let (name, seed) = (account.public_key(), tree.user.seed().unwrap());
+        let jwt = tree.user_jwt(account, &none, &json!({ "issuer_account": "" }));
+        let parts = [("NATS USER JWT", jwt), ("USER NKEY SEED", seed)].map(|(name, text)| {
+            format!("-----BEGIN {name}-----\n{text}\n------END {name}------\n\n")
+        });
+        let (path, at) = (home.path().join(&name), first.address(Listener::Leaf));
+        std::fs::write(&path, parts.concat()).unwrap();
+        format!("{{ url: \"nats-leaf://{at}\", account: {name}, credentials: {path:?} }}")
+    });
+    let leaf = start_trusting("edge", WILL_EXTEND, &leafnodes(&remotes));
+    await_members([&first, &second, &leaf], 3);
+
+    let jwt = tree.user_jwt(&tree.account, &none, &none);
+    let [mut near, mut far] = [&leaf, &second]
+        .map(|it| it.connect(Listener::Client).jwt_handshake(&jwt, &tree.user).unwrap());
+    eventually("a confirmed account", || near.js("STREAM.NAMES", "")["error"].is_null());
+    let created = near.js_ok("STREAM.CREATE.S", json!({ "name": "S" }));
+    assert_eq!(created["cluster"]["leader"], "edge");
+    assert_eq!(request(&mut far, "S", "").json()["seq"], 1);
 }
 
 #[test]
@@ -280,6 +452,7 @@ fn extension_hint_is_validated() {
     for (hint, more, expected) in [
         ("extension_hint: maybe", String::new(), "expected 'will_extend' or 'no_extend'"),
         (WILL_EXTEND, String::new(), "needs a remote for the system account"),
+        (WILL_EXTEND, remote("}, { url: \"nats://i\", account: SYS"), "only one unrestricted"),
         (WILL_EXTEND, remote("deny_imports: x"), "without deny lists"),
         (WILL_EXTEND, remote("") + "\ndefault_js_domain { \"$G\": \"\" }", "default_js_domain"),
     ] {
