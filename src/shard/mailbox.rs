@@ -1,5 +1,7 @@
 //! Messages between this shard and the others.
 
+use std::collections::BTreeMap;
+
 use ring::{Time, Token};
 
 use crate::base::ids::{ConnSlot, ShardId};
@@ -8,7 +10,7 @@ use crate::conn;
 use crate::routing::mailbox::{
     BatchedMessage, GroupLists, MessageBatch, RequestId, Run, ShardMessage, UnansweredRequest,
 };
-use crate::routing::router::{CachedPublish, Message, Origin, RemoteTarget, names};
+use crate::routing::router::{CachedPublish, Message, Origin, RemoteTarget, Requester, names};
 
 use super::accounts::responses::ImportedRequest;
 use super::subscriptions::cluster_barrier::BarrierWaiter;
@@ -24,6 +26,10 @@ pub(super) struct Incoming {
     partial_batch: Option<(ShardId, MessageBatch)>,
     /// The recipients of the last run.
     last_run: Option<Box<CachedPublish>>,
+    /// By sender, the client of the first message in its next batch.
+    requesters: BTreeMap<ShardId, Box<Requester>>,
+    /// The client of the message that is being delivered, if its shard has described it.
+    pub(super) requester: Option<Box<Requester>>,
     /// Until this time the mailboxes count as a bulk source, for which turns are not shortened.
     bulk_until: Time,
     /// The option updates that this shard has applied. Every shard gets the same ones, in order.
@@ -126,6 +132,7 @@ impl Engine {
                 conn::route::on_lost_route(self, lost);
             }
             ShardMessage::Batch(_) => unreachable!("the caller delivers batches"),
+            ShardMessage::Requester(client) => drop(self.incoming.requesters.insert(from, client)),
             ShardMessage::JetStream(packet) => self.jetstream_host.push_packet(packet),
             ShardMessage::Drained => self.backpressure.note_progress(),
             ShardMessage::Barrier { token, hops } => self.on_barrier(from, token, hops),
@@ -170,6 +177,7 @@ impl Engine {
         needs_responder: bool,
         message: &Message<'_>,
     ) {
+        let requester = self.audited_client(message);
         let targets = &self.router.targets;
         let shards = targets.all_shards();
         let request_id = needs_responder.then(|| self.requests.register(shards.len()));
@@ -189,6 +197,9 @@ impl Engine {
                 list.push(b' ');
             }
             let groups = GroupLists { clients: &clients, routes: &routes };
+            if let Some(requester) = &requester {
+                self.mail.post(shard, ShardMessage::Requester(requester.clone()));
+            }
             self.mail.post_message(shard, publisher, request_id, message, groups);
         }
         self.counters.mailbox_out_msgs += 1;
@@ -197,6 +208,7 @@ impl Engine {
     /// Delivers messages of a batch until the budget is spent, but at least one.
     fn on_batch(&mut self, from: ShardId, batch: &mut MessageBatch) {
         if (batch.read, batch.bodies_read) == (0, 0) {
+            self.incoming.requester = self.incoming.requesters.remove(&from);
             self.counters.mailbox_in_msgs += u64::from(batch.messages);
             self.latency.record_mailbox(self.now, batch.posted_at, batch.messages);
             let bulk_until = &mut self.incoming.bulk_until;
@@ -218,6 +230,7 @@ impl Engine {
                 0 => self.deliver_batched(from, &batched),
                 used => used,
             };
+            self.incoming.requester = None;
             if bodies_at == run.bodies.len() {
                 (at, bodies_at) = (run.next, 0);
             }

@@ -89,7 +89,7 @@ pub struct ShardReport {
     pub leafs_open: u64,
     /// Subscriptions of the shard's own connections.
     pub subscriptions_open: u64,
-    /// Subscriptions of other servers over the shard's routes.
+    /// Subscriptions of other servers over the shard's routes and leaf connections.
     pub subscriptions_routed: u64,
     /// Bytes queued for all its connections.
     pub pending_bytes: u64,

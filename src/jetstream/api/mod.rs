@@ -463,7 +463,7 @@ pub(crate) fn response_type(op: JsOp) -> &'static str {
         JsOp::ServerEvacuate => "meta_server_evacuate",
         JsOp::AccountPurge => "account_purge",
         JsOp::AccountStreamMove => "stream_update",
-        JsOp::AccountStreamCancelMove => "stream_update",
+        JsOp::AccountStreamCancelMove => "stream_cancel_move",
         JsOp::ConsumerReset => "consumer_reset",
         JsOp::ConsumerNext | JsOp::DirectGet => {
             unreachable!("streams and consumers write their own responses")

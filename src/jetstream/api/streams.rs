@@ -312,7 +312,12 @@ impl Streams {
     }
 
     /// A stream's entry in `/jsz`.
-    pub(crate) fn stream_detail(&self, group: u64, request: &JetStreamRequest) -> Option<Value> {
+    pub(crate) fn stream_detail(
+        &self,
+        group: u64,
+        request: &JetStreamRequest,
+        bus: &dyn MessageBus,
+    ) -> Option<Value> {
         let stream = self.stream(group).filter(|stream| stream.is_complete)?;
         let info = stream.info(&self.core);
         let mut detail = json!({
@@ -332,7 +337,7 @@ impl Streams {
         }
         if request.consumers {
             let info = |consumer: &Consumer| {
-                let is_bound = consumer.push.as_ref().is_some_and(|push| push.is_bound);
+                let is_bound = consumer.has_push_interest(bus, stream.account);
                 let mut info = consumer.info(&self.core, &stream.config.name, is_bound);
                 info.cluster = stream.cluster_info(&self.core).map(|it| consumer.cluster_info(it));
                 json!(info)

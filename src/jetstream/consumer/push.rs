@@ -92,7 +92,7 @@ impl Consumer {
     /// Whether this is a push consumer with interest in its deliver subject. As in nats-server, a
     /// wildcard subscription or one outside the deliver group does not count: its owner would
     /// consume the messages of an absent client.
-    pub(crate) fn has_push_interest(&self, bus: &mut dyn MessageBus, account: AccountId) -> bool {
+    pub(crate) fn has_push_interest(&self, bus: &dyn MessageBus, account: AccountId) -> bool {
         let group = Some(self.config.deliver_group.as_bytes()).filter(|group| !group.is_empty());
         let subject = self.config.deliver_subject.as_bytes();
         self.push.is_some() && bus.has_literal_interest(account, subject, group)

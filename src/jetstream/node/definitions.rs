@@ -298,11 +298,13 @@ fn check_account_limits(
         Storage::Memory => (limits.memory_max_stream_bytes, MEMORY_MAX),
         Storage::File => (limits.storage_max_stream_bytes, STORAGE_MAX),
     };
-    if stream_bytes_max > 0 && config.max_bytes > stream_bytes_max {
-        return Err(STREAM_BYTES_MAX);
+    let is_full = u128::try_from(bytes_max(&limits, config.storage)).is_ok_and(|it| reserved > it);
+    let is_too_large = stream_bytes_max > 0 && config.max_bytes > stream_bytes_max;
+    // Only a standalone nats-server checks a new stream's reservation before its size.
+    if is_full && (!is_too_large || (own.is_none() && !ctx.is_clustered())) {
+        return Err(full);
     }
-    let max = u128::try_from(bytes_max(&limits, config.storage));
-    if max.is_ok_and(|max| reserved > max) { Err(full) } else { Ok(()) }
+    if is_too_large { Err(STREAM_BYTES_MAX) } else { Ok(()) }
 }
 
 /// The streams and reserved bytes that count towards the limits of a stream, itself included.

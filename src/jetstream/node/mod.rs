@@ -505,8 +505,8 @@ impl JetStream {
     }
 
     /// Returns this shard's totals, and the details that `request` selects.
-    pub fn report(&mut self, request: &JetStreamRequest) -> JetStreamReport {
-        let mut report = report::report(request, &self.handlers.replicas, &mut self.ctx);
+    pub fn report(&mut self, request: &JetStreamRequest, bus: &dyn MessageBus) -> JetStreamReport {
+        let mut report = report::report(request, &self.handlers.replicas, &mut self.ctx, bus);
         if self.has_nats_server && !self.shared.serves_api() {
             // The streams are on nats-server members, so nothing is expected of this one.
             report.problems.clear();

@@ -14,6 +14,7 @@ use crate::base::report::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
 };
 use crate::jetstream::api::streams::StreamState;
+use crate::jetstream::bus::MessageBus;
 use crate::jetstream::consumer::Consumer;
 use crate::jetstream::json::Stamp;
 use crate::jetstream::stream::config::{LEVEL, Storage};
@@ -27,6 +28,7 @@ pub(super) fn report(
     request: &JetStreamRequest,
     replicas: &Replicas,
     ctx: &mut Context,
+    bus: &dyn MessageBus,
 ) -> JetStreamReport {
     let mut report = settings(ctx);
     add_accounts(&mut report, request, ctx);
@@ -55,7 +57,7 @@ pub(super) fn report(
         }
     }
     for assignment in &detailed {
-        add_details(&mut report, request, assignment, replicas, ctx);
+        add_details(&mut report, request, assignment, replicas, ctx, bus);
     }
     report
 }
@@ -145,13 +147,14 @@ fn add_details(
     assignment: &Assignment,
     replicas: &Replicas,
     ctx: &mut Context,
+    bus: &dyn MessageBus,
 ) {
     let (group, account, name) = (assignment.group, &assignment.namespace, &assignment.name);
     let leads = replicas.leader_since(group).is_some();
     if let Some(details) = report.details.get_mut(account).filter(|_| leads || !request.led_only) {
         let detail = if leads {
             replicas.refresh_view(group, ctx);
-            ctx.streams.stream_detail(group.0, request)
+            ctx.streams.stream_detail(group.0, request, bus)
         } else {
             follower_detail(assignment, request, ctx)
         };

@@ -24,7 +24,8 @@ use crate::base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
 use crate::base::report::{MessageTrace, Step};
 use crate::base::subject::{NameBuf, Subject, SubjectBuf};
 use crate::routing::router::{
-    Delivered, LostRoute, Message, Origin, Peer, Provenance, RemoteTarget, Traced, WeightedInterest,
+    Delivered, LostRoute, Message, Origin, Peer, Provenance, RemoteTarget, Requester, Traced,
+    WeightedInterest,
 };
 
 pub use inbound::Inbound;
@@ -69,6 +70,8 @@ pub enum ShardMessage {
     LostRoute(Arc<LostRoute>),
     /// Messages for the receiver's clients.
     Batch(MessageBatch),
+    /// The client of the JetStream API request that begins the next batch, for its advisories.
+    Requester(Box<Requester>),
     /// A packet for the receiver's JetStream.
     JetStream(bytes::Bytes),
     /// The mailbox from the receiver is half empty again, so its publishers may resume.

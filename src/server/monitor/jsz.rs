@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::format::{is_false, is_zero, time};
 use super::query::Query;
 use super::{Source, list_limit};
+use crate::auth::account::Accounts;
 use crate::base::report::{
     JetStreamAccount, JetStreamReport, JetStreamRequest, ReportRequest, ShardReport,
 };
@@ -110,7 +111,7 @@ pub(super) async fn jsz(source: &impl Source, params: Params) -> Jsz {
         account_details: (report.details.into_iter())
             .skip(usize::try_from(offset).unwrap_or(0))
             .take(list_limit(limit))
-            .map(AccountDetail::new)
+            .map(|(id, account)| AccountDetail::new(id, account, &source.accounts()))
             .collect(),
     }
 }
@@ -161,7 +162,7 @@ struct AccountDetail {
 }
 
 impl AccountDetail {
-    fn new((name, account): (String, JetStreamAccount)) -> Self {
+    fn new(id: String, account: JetStreamAccount, accounts: &Accounts) -> Self {
         let stats = Stats {
             memory: account.memory,
             storage: account.storage,
@@ -173,8 +174,8 @@ impl AccountDetail {
             api: Api { level: 0, total: account.requests, errors: account.errors },
         };
         Self {
-            id: name.clone(),
-            name,
+            name: accounts.find(id.as_bytes()).map_or(&*id, |it| accounts.title(it)).to_owned(),
+            id,
             stats,
             stream_detail: account.streams.into_values().collect(),
         }

@@ -94,7 +94,7 @@ impl Engine {
     /// Passes the router's copies of a message to their internal subscribers.
     pub(crate) fn dispatch_internal(&mut self, message: &Message<'_>) {
         let client = message.origin.client();
-        self.enqueue_for_jetstream(&message.origin);
+        self.enqueue_for_jetstream(message);
         if self.router.inbox.is_empty() {
             return;
         }

@@ -22,7 +22,7 @@ use crate::base::work;
 use crate::conn;
 use crate::jetstream::{JetStream, MessageBus, Peers, PublishOutcome, SharedState};
 use crate::routing::mailbox::ShardMessage;
-use crate::routing::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_CRLF};
+use crate::routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
 use crate::shard::scheduling::full_routes::FullRoutes;
 use crate::shard::subscriptions::cluster_barrier::BarrierWaiter;
 use crate::shard::{Engine, ShardEvent};
@@ -89,8 +89,8 @@ const CATCH_UP_WORK: u64 = 1_000;
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether a message can cause an advisory that names its client. Pulls and direct gets cannot.
-fn is_audited(message: &Delivered) -> bool {
-    let call = message.subject.strip_prefix(b"$JS.API.");
+fn is_audited(subject: &[u8]) -> bool {
+    let call = subject.strip_prefix(b"$JS.API.");
     call.is_some_and(|it| !it.starts_with(b"CONSUMER.MSG.NEXT.") && !it.starts_with(b"DIRECT."))
 }
 
@@ -114,11 +114,6 @@ impl JetStreamHost {
         let resigning =
             if let Phase::Resigning(deadline, _) = self.phase { Some(deadline) } else { None };
         self.jetstream.as_ref()?.next_deadline().into_iter().chain(resigning).min()
-    }
-
-    /// A report for monitoring.
-    pub(crate) fn report(&mut self, request: &JetStreamRequest) -> Option<JetStreamReport> {
-        self.jetstream.as_mut().map(|jetstream| jetstream.report(request))
     }
 
     /// A page of `/metrics`.
@@ -225,12 +220,10 @@ impl Engine {
     }
 
     /// Queues the copies of one message that the router has made for JetStream.
-    pub(crate) fn enqueue_for_jetstream(&mut self, origin: &Origin<'_>) {
-        let is_shared = origin.provenance().is_multiplexed();
+    pub(crate) fn enqueue_for_jetstream(&mut self, message: &Message<'_>) {
+        let is_shared = message.origin.provenance().is_multiplexed();
         let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
-        let client = origin.client().filter(|_| self.router.inbox.iter().any(is_audited));
-        let requester = client.and_then(|slot| self.requester(slot));
-        let requester = requester.map(|it| Box::new(Requester { permissions: None, ..it }));
+        let requester = self.incoming.requester.take().or_else(|| self.audited_client(message));
         for mut message in self.router.inbox.extract_if(.., |it| it.subscription >= WITH_CRLF) {
             let account = message.account;
             message.requester.clone_from(&requester);
@@ -238,6 +231,12 @@ impl Engine {
                 self.router.load.congested = Some(account);
             }
         }
+    }
+
+    /// The publisher of a message, if it is a client of this shard that an advisory may name.
+    pub(crate) fn audited_client(&self, message: &Message<'_>) -> Option<Box<Requester>> {
+        let slot = message.origin.client().filter(|_| is_audited(message.subject))?;
+        Some(Box::new(Requester { permissions: None, ..self.requester(slot)? }))
     }
 
     /// Queues a message of another account. Its publisher is not throttled, or an importer could
@@ -279,6 +278,17 @@ impl Engine {
     /// Passes the mesh's view of the cluster to JetStream.
     pub(crate) fn set_jetstream_peers(&mut self, peers: Peers) {
         self.with_jetstream(|jetstream, engine| jetstream.set_peers(peers, engine));
+    }
+
+    /// JetStream's report for monitoring.
+    pub(crate) fn jetstream_report(
+        &mut self,
+        request: &JetStreamRequest,
+    ) -> Option<JetStreamReport> {
+        let mut jetstream = self.jetstream_host.jetstream.take()?;
+        let report = jetstream.report(request, self);
+        self.jetstream_host.jetstream = Some(jetstream);
+        Some(report)
     }
 
     /// Hands this shard's leaderships to other servers.

@@ -18,7 +18,7 @@ impl Engine {
         if request.probe_routes {
             conn::route::probe_all(self);
         }
-        let jetstream = request.jetstream.as_ref().and_then(|it| self.jetstream_host.report(it));
+        let jetstream = request.jetstream.as_ref().and_then(|it| self.jetstream_report(it));
         let page = request.jetstream_metrics.as_ref();
         let jetstream_metrics = page.and_then(|it| self.jetstream_host.metrics(it));
         let pages = |slots: &Slots| slots.from as usize..slots.to as usize;
@@ -31,7 +31,7 @@ impl Engine {
             routes_open: self.routes.registered().len() as u64,
             leafs_open: self.leafs.len() as u64,
             subscriptions_open: self.own_subscriptions(),
-            subscriptions_routed: conn::route::subscription_count(self),
+            subscriptions_routed: conn::route::subscription_count(self) + self.leaf_subscriptions(),
             pending_bytes: self.links.iter().map(|(_, l)| l.pending_bytes() as u64).sum(),
             registered_pool: self.links.pool.registered.usage(),
             paused_publishers: self.backpressure.paused() as u64,
@@ -94,6 +94,12 @@ impl Engine {
     fn own_subscriptions(&self) -> u64 {
         let foreign = self.router.remote_len() + self.teardowns.routed_subscriptions();
         (self.router.subscriptions.len() - foreign - self.internal_subscriptions) as u64
+    }
+
+    /// The subscriptions that this shard's leaf nodes and hubs have sent.
+    fn leaf_subscriptions(&self) -> u64 {
+        let leafs = self.sessions.iter().filter_map(|(_, session)| session.state.leaf());
+        leafs.map(|leaf| u64::from(leaf.subscriptions)).sum()
     }
 
     fn sublist_stats(&self) -> SublistStats {

@@ -97,3 +97,14 @@ fn consumers_count_towards_the_tier_of_their_own_replicas() {
         tiers["R1"]["consumers"] == 2 && tiers["R2"]["consumers"] == 1
     });
 }
+
+#[test]
+fn jsz_names_an_account_as_its_jwt_does() {
+    let tree = Operator::new();
+    let account = key(KeyPairType::Account, 9);
+    let token = tree.account_jwt(&account, "shop", &json!({"limits": {"disk_storage": 1000}}));
+    let config = tree.config(&[(&account, token)]) + "jetstream { store_dir: {dir} }";
+    let server = Broker::new(&config);
+    let detail = server.monitor("/jsz?accounts=1")["account_details"][0].take();
+    assert_eq!([&detail["id"], &detail["name"]], [&account.public_key(), "shop"]);
+}

@@ -197,6 +197,8 @@ fn every_evacuation_request_moves_a_replica() {
         request["server"] = json!(server);
         assert!(call(&mut system, api, &request)["error"].is_object(), "{wrong}");
     }
+    let cancelled = call(&mut system, "ACCOUNT.STREAM.CANCEL_MOVE.A.S", &Value::Null);
+    assert_eq!(cancelled["type"], "io.nats.jetstream.api.v1.stream_cancel_move_response");
     move_off(&mut observer, &server, || call(&mut system, api, &json!({ "server": server })));
 
     let replica = poll(|| {

@@ -7,6 +7,7 @@ on_each_kind! {
     enabling_ttls_expires_mirrored_messages
     a_message_without_interest_sets_the_last_timestamp
     a_mirror_reports_an_invalid_response_from_its_origin
+    jsz_shows_that_an_idle_push_consumer_has_lost_its_subscriber
 }
 
 const CONFIG: &str = "jetstream { store_dir: {dir} }";
@@ -57,17 +58,36 @@ fn a_mirror_reports_an_invalid_response_from_its_origin(kind: Kind) {
     eventually("the error is reported", || info(&mut client, "M")["mirror"]["error"].is_object());
 }
 
+fn jsz_shows_that_an_idle_push_consumer_has_lost_its_subscriber(kind: Kind) {
+    let broker = Broker::with_args(kind, CONFIG, &["-m", "-1"]);
+    let (mut client, mut subscriber) = (broker.client(), broker.client());
+    subscriber.subscribe("out");
+    subscriber.flush();
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    let config = json!({"durable_name": "C", "deliver_subject": "out"});
+    client.js_ok("CONSUMER.CREATE.S.C", json!({"stream_name": "S", "config": config}));
+    let is_bound = || {
+        let jsz = broker.monitor("/jsz?accounts=1&streams=1&consumers=1");
+        jsz["account_details"][0]["stream_detail"][0]["consumer_detail"][0]["push_bound"] == true
+    };
+    eventually("the consumer is bound", is_bound);
+    drop(subscriber);
+    eventually("the consumer is unbound", || !is_bound());
+}
+
 #[test]
-fn audit_advisories_describe_the_client() {
-    let broker = Broker::with_config(Kind::Ringmesh { shards: 1 }, CONFIG);
+fn audit_advisories_describe_the_client_on_every_shard() {
+    let broker = Broker::with_config(Kind::Ringmesh { shards: 4 }, CONFIG);
     let mut auditor = broker.client();
     auditor.subscribe("$JS.EVENT.ADVISORY.API");
     auditor.flush();
-    let mut client = broker.client_with(r#""name":"app","lang":"go""#);
-    client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
-    let advisory = auditor.message().json();
-    let fields = ["host", "name", "lang"].map(|field| &advisory["client"][field]);
-    assert_eq!(fields, ["127.0.0.1", "app", "go"]);
+    for name in ["A", "B", "C", "D"] {
+        let mut client = broker.client_with(&format!(r#""name":"{name}","lang":"go""#));
+        client.js_ok(&format!("STREAM.CREATE.{name}"), json!({"name": name}));
+        let advisory = auditor.message().json();
+        let fields = ["host", "name", "lang"].map(|field| &advisory["client"][field]);
+        assert_eq!(fields, ["127.0.0.1", name, "go"]);
+    }
 }
 
 #[test]

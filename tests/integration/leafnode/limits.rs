@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use super::{Hub, start};
-use support::{Kind, on_each_kind, poll};
+use support::{Broker, Kind, eventually, on_each_kind, poll};
 
 on_each_kind! {
     server_below_min_version_gets_an_error
@@ -75,4 +75,17 @@ fn a_leaf_node_has_a_write_deadline_of_its_own(kind: Kind) {
     });
     assert!(closed.is_some(), "{}", hub.broker.log());
     hub.broker.await_log("Leafnode connection closed: Slow Consumer (Write Deadline)");
+}
+
+#[test]
+fn varz_counts_the_subscriptions_of_leaf_nodes() {
+    let hub = Broker::new("leafnodes { listen: {leaf} }");
+    let count = || hub.monitor("/varz")["subscriptions"].as_u64().unwrap();
+    let mut leaf = hub.leaf("");
+    leaf.flush();
+    let before = count();
+    leaf.send_lines("LS+ one\nLS+ two workers 3");
+    eventually("both are counted", || count() == before + 2);
+    drop(leaf);
+    eventually("neither is counted", || count() <= before);
 }
