@@ -24,6 +24,8 @@ pub const TRACE_DEST: &str = "Nats-Trace-Dest";
 pub const TRACE_DISABLED: &[u8] = b"trace disabled";
 /// The header with the hop id.
 pub const TRACE_HOP: &str = "Nats-Trace-Hop";
+/// The account in which an older nats-server would publish the trace events.
+pub const TRACE_ORIGIN_ACCOUNT: &str = "Nats-Trace-Origin-Account";
 /// The header that identifies the requester to a service in another account.
 pub const REQUEST_INFO: &str = "Nats-Request-Info";
 

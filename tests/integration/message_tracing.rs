@@ -12,6 +12,8 @@ on_each_kind! {
     streams_record_trace_events
     each_import_of_a_chain_reports_its_own_subject
     traceparent_enables_tracing
+    a_message_that_names_an_origin_account_is_not_traced
+    the_egress_to_a_leaf_node_of_another_account_names_it
     traces_cross_leaf_nodes_routes_and_gateways
 }
 
@@ -360,4 +362,43 @@ fn each_import_of_a_chain_reports_its_own_subject(kind: Kind) {
     let mut steps: Vec<_> = imports.map(|it| [&it["from"], &it["to"]].map(Value::as_str)).collect();
     steps.sort_unstable();
     assert_eq!(steps, [["one", "two"], ["two", "three"]].map(|it| it.map(Some)));
+}
+
+fn the_egress_to_a_leaf_node_of_another_account_names_it(kind: Kind) {
+    let config = "leafnodes { listen: \"127.0.0.1:-1\" }
+        accounts {
+          A { users: [{user: a, password: x}], imports: [{service: {account: B, subject: work}}] }
+          B { users: [{user: b, password: x}], exports: [{service: work, allow_trace: true}] }
+        }";
+    let hub = Site::start(kind, config);
+    let address = hub.address("Listening for leafnode connections on ");
+    let leaf = format!("leafnodes {{ remotes: [ {{ url: \"nats://b:x@{address}\" }} ] }}");
+    let leaf = Broker::with_config(kind, &leaf);
+    let mut worker = leaf.client();
+    worker.subscribe("work");
+    await_interest(&mut hub.client("probe", "b"), &mut worker);
+    let mut client = hub.client("pub", "a");
+    let traces = client.subscribe("traces");
+    client.publish_with_headers("work", &["Nats-Trace-Dest: traces"], "");
+    let mut hops = std::iter::repeat_with(|| client.message_of(traces).json());
+    let first = hops.find(|it| it["events"][0]["name"] == "pub").unwrap();
+    let egress = first["events"].as_array().unwrap().iter().find(|it| it["type"] == "eg");
+    assert_eq!(egress.unwrap()["acc"], "B");
+}
+
+fn a_message_that_names_an_origin_account_is_not_traced(kind: Kind) {
+    let broker = Broker::with_config(kind, "");
+    let mut client = broker.client();
+    client.subscribe(">");
+    let headers = ["Nats-Trace-Only: true", "Nats-Trace-Dest: t", "Nats-Trace-Origin-Account: B"];
+    client.publish_with_headers("probe", &headers, "");
+    client.publish_with_headers("message", &headers[1..], "");
+    let delivered = client.message();
+    assert_eq!(delivered.subject, "message");
+    assert_eq!(delivered.header("Nats-Trace-Dest"), Some("trace disabled"));
+    broker.await_log("Nats-Trace-Origin-Account");
+    // As the next server receives a message whose trace the first has disabled.
+    let disabled = ["Nats-Trace-Dest: trace disabled", "traceparent: 00-1-2-01"];
+    client.publish_with_headers("next", &[headers[0], headers[2], disabled[0], disabled[1]], "");
+    assert_eq!(client.message().subject, "next");
 }

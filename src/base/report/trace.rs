@@ -86,7 +86,7 @@ pub enum Step {
         /// The hop id, if the receiver is a server.
         #[serde(skip_serializing_if = "str::is_empty")]
         hop: String,
-        /// The client's account, if it differs from the ingress account.
+        /// The account of a client or leaf node, if it differs from the ingress account.
         #[serde(skip_serializing_if = "str::is_empty")]
         acc: String,
         /// The subject that the client subscribed to.

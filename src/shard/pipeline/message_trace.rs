@@ -74,8 +74,8 @@ pub(crate) struct TraceRequest<'a> {
 pub(crate) enum TraceDecision {
     /// Publish it, with this trace if there is one.
     Publish(Option<Traced>),
-    /// The account's sampling has skipped it, and other servers must skip it too.
-    Unsampled,
+    /// It is not traced, and other servers must skip it too.
+    Disabled,
     /// The sender may not publish to this trace destination.
     Denied(Box<[u8]>),
 }
@@ -104,6 +104,15 @@ impl Engine {
         if let Some(dest) = named.find(|dest| !self.may_trace_to(sender, dest)) {
             return TraceDecision::Denied(dest.into());
         }
+        let is_sampled = || headers::trace_dest(headers).is_none() && headers::is_sampled(headers);
+        if headers::contains(headers, headers::TRACE_ORIGIN_ACCOUNT)
+            && (headers::requests_trace(headers) || is_sampled())
+        {
+            // An older nats-server on the path would publish the events in any account it names.
+            let name = headers::TRACE_ORIGIN_ACCOUNT;
+            self.log_error(slot, format_args!("Message not traced: it has the header {name}"));
+            return TraceDecision::Disabled;
+        }
         let Some((dest, sampling)) = self.dest_of(account, headers) else {
             return TraceDecision::Publish(None);
         };
@@ -117,7 +126,7 @@ impl Engine {
             return TraceDecision::Publish(unreported(headers));
         }
         if is_first_server && sampling < 100 && self.random.u8(..100) >= sampling {
-            return TraceDecision::Unsampled;
+            return TraceDecision::Disabled;
         }
         let is_account_default = headers::trace_dest(headers).is_none();
         if is_account_default && !self.may_trace_to(sender, &dest) {
@@ -256,11 +265,13 @@ impl Engine {
             steps.extend(self.own_service(message));
         }
         for hop in hops {
+            let leaf = self.sessions.get(hop.slot).filter(|it| it.kind.is_leaf());
+            let acc = leaf.map_or("", |it| self.options.accounts.name(it.account));
             steps.push(Step::Egress {
                 ts: self.now,
                 peer: self.peer(hop.slot),
                 hop: hop.name,
-                acc: String::new(),
+                acc: acc.to_owned(),
                 sub: String::new(),
                 queue: String::new(),
                 error: if hop.is_withheld { TRACING_UNSUPPORTED } else { "" },

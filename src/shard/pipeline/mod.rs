@@ -75,17 +75,24 @@ impl Engine {
                 self.close_trace(traced);
                 outcome
             }
-            TraceDecision::Denied(dest)
-                if sender.policy.trust == Trust::Client
-                    || headers::is_trace_only(request.headers) =>
-            {
+            TraceDecision::Denied(dest) if sender.policy.trust == Trust::Client => {
                 self.reject(sender, message, Denial::Rule(Violation::Publish(&dest)))
             }
-            TraceDecision::Denied(_) | TraceDecision::Unsampled => {
-                let body = message.untraced_body();
-                self.map_and_authorize(sender, &message.with_body(Some(&body)), true)
+            TraceDecision::Denied(dest) => {
+                self.log_violation(sender.slot, Violation::Publish(&dest), b"");
+                self.ingest_untraced(sender, message)
             }
+            TraceDecision::Disabled => self.ingest_untraced(sender, message),
         }
+    }
+
+    /// Publishes a message with its trace disabled, unless it is only meant to be traced.
+    fn ingest_untraced(&mut self, sender: Sender, message: &Message<'_>) -> Ingested {
+        if headers::is_trace_only(message.headers()) {
+            return Ingested::Dropped;
+        }
+        let body = message.untraced_body();
+        self.map_and_authorize(sender, &message.with_body(Some(&body)), true)
     }
 
     /// Services trust `Nats-Request-Info`, so senders cannot assert it. A leaf node's header names
