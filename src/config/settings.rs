@@ -147,7 +147,7 @@ impl Settings {
             operator.into_options(&mut options)?;
         }
         validate(&options)?;
-        let system = (!options.no_system_account).then_some(options.system_account.as_str());
+        let system = options.has_system_account().then_some(options.system_account.as_str());
         options.cluster = cluster.into_options(&ParentSettings {
             ping_interval: options.ping_interval,
             ping_max: options.ping_max,

@@ -127,7 +127,7 @@ fn cluster(options: &Options) -> ClusterOptions {
 }
 
 fn system_account(options: &Options) -> Option<String> {
-    (!options.no_system_account).then(|| options.system_account.clone())
+    options.has_system_account().then(|| options.system_account.clone())
 }
 
 /// Changing, adding or removing the cluster listener requires a restart.

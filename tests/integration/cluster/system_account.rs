@@ -148,3 +148,12 @@ fn server_info_and_requests_reach_every_node() {
         });
     });
 }
+
+#[test]
+fn a_named_system_account_has_its_own_route_despite_no_system_account() {
+    let config = "no_system_account: true, system_account: S, accounts { S {} }";
+    let cluster = Cluster::new(2, config);
+    support::eventually("a route for the account", || {
+        cluster.routez(0)["routes"].as_array().unwrap().iter().any(|it| it["account"] == "S")
+    });
+}
