@@ -627,7 +627,7 @@ impl Control {
             tracing::info!("{line}");
         }
         let loaded = self.loaded.borrow();
-        super::warn_of_insecure_routes(&loaded.options);
+        super::warn_of_insecure_tls(&loaded.options);
         self.derived.borrow_mut().accounts = Arc::new(accounts);
         self.derived.borrow_mut().tls = tls;
         self.derived.borrow_mut().cluster = self.cluster_info(&loaded.options);

@@ -6,7 +6,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +32,7 @@ use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
 use super::leaf_remotes::{is_reported, resolve};
 use super::listener::address;
 use super::tls::server_names;
+use super::tls_names::TlsNames;
 
 /// Delays the first connection so that the local cluster can form.
 const FIRST_DIAL_AFTER: Duration = Duration::from_secs(1);
@@ -170,7 +170,8 @@ impl Control {
         known.learn(discovered, true);
         self.gateways.known.borrow_mut().insert(name.clone(), known);
         let (control, shard, random) = (Rc::clone(self), self.assign_shard(), self.random());
-        let dialler = Dialler { control, shard, name, is_configured, random, events };
+        let tls_names = TlsNames::default();
+        let dialler = Dialler { control, shard, name, is_configured, tls_names, random, events };
         tokio::task::spawn_local(dialler.run());
         self.announce_jetstream_peers();
     }
@@ -215,7 +216,7 @@ impl Control {
             GatewayEvent::OutboundRegistered { name, is_member } => {
                 self.set_outbound(&name, Outbound::Registered { is_member });
             }
-            GatewayEvent::OutboundClosed { ref name } => {
+            GatewayEvent::OutboundClosed { ref name, .. } => {
                 self.set_outbound(name, Outbound::Closed);
                 self.gateways.report(&name.clone(), event);
             }
@@ -255,13 +256,18 @@ impl Control {
         discovered: &[String],
         is_complete: bool,
     ) {
-        let is_refused = self.options().gateway.as_ref().is_none_or(|gateway| {
-            let is_configured = gateway.remotes.iter().any(|remote| remote.name == name);
-            gateway.name == name || (gateway.rejects_unknown && !is_configured)
-        });
-        if is_refused {
+        let options = self.options();
+        let Some(gateway) = &options.gateway else {
+            return tracing::error!(
+                "The cluster has a gateway to {name:?}, but gateways are not configured on this \
+                 server: its clients cannot reach that cluster"
+            );
+        };
+        let is_configured = gateway.remotes.iter().any(|remote| remote.name == name);
+        if gateway.name == name || (gateway.rejects_unknown && !is_configured) {
             return;
         }
+        drop(options);
         let learn = |known: &mut Remote| known.learn(discovered, is_complete);
         let changed = self.gateways.known.borrow_mut().get_mut(name).map(learn);
         if changed.is_none() && self.gateways.has_capacity() {
@@ -282,7 +288,13 @@ impl Control {
     }
 
     /// The parameters of an outbound connection.
-    fn outbound_gateway(&self, name: &str, url: &RouteUrl, is_configured: bool) -> RemoteCluster {
+    fn outbound_gateway(
+        &self,
+        name: &str,
+        url: &RouteUrl,
+        is_configured: bool,
+        tls_name: String,
+    ) -> RemoteCluster {
         let (options, derived) = (self.options(), self.derived());
         let gateway = options.gateway.as_ref();
         let login = gateway.and_then(|gateway| gateway.login.as_ref());
@@ -304,17 +316,8 @@ impl Control {
                 gateway: gateway.map(|gateway| gateway.name.clone()).unwrap_or_default(),
                 ..RouteConnect::default()
             },
-            tls: tls
-                .map(|tls| OutboundTls { name: self.tls_server_name(name, url), ..tls.clone() }),
+            tls: tls.map(|tls| OutboundTls { name: tls_name, ..tls.clone() }),
         }
-    }
-
-    /// The TLS server name. A discovered IP address is verified against a host name of its cluster.
-    fn tls_server_name(&self, cluster: &str, url: &RouteUrl) -> String {
-        let is_name = |url: &&RouteUrl| url.host.parse::<IpAddr>().is_err();
-        let urls = self.gateways.urls_of(cluster);
-        let named = Some(url).filter(is_name).or_else(|| urls.iter().find(is_name));
-        named.unwrap_or(url).host.clone()
     }
 }
 
@@ -324,6 +327,7 @@ struct Dialler {
     shard: ShardId,
     name: String,
     is_configured: bool,
+    tls_names: TlsNames,
     random: fastrand::Rng,
     events: mpsc::UnboundedReceiver<GatewayEvent>,
 }
@@ -365,9 +369,9 @@ impl Dialler {
         self.random.shuffle(&mut urls);
         let is_reported = is_reported(&self.control.options(), attempt, is_first);
         let kind = if self.is_configured { "explicit" } else { "implicit" };
-        for url in urls {
+        for url in &urls {
             let what = format!("{kind} gateway {:?} ({})", self.name, url.address());
-            let address = match resolve(&url, &mut self.random).await {
+            let address = match resolve(url, &mut self.random).await {
                 Ok(address) => address,
                 Err(error) => {
                     tracing::error!("Error getting IP for {what}: {error}");
@@ -380,7 +384,9 @@ impl Dialler {
             } else {
                 tracing::debug!("Connecting to {what}");
             }
-            let cluster = self.control.outbound_gateway(&self.name, &url, self.is_configured);
+            let tls_name = self.tls_names.of(url, &urls);
+            let cluster =
+                self.control.outbound_gateway(&self.name, url, self.is_configured, tls_name);
             let (dial, cluster) = (self.control.gateways.next_dial(), Arc::new(cluster));
             self.control.send_to(self.shard, ShardCommand::DialGateway { dial, address, cluster });
             match self.events.recv().await {
@@ -389,6 +395,10 @@ impl Dialler {
                 }
                 Some(GatewayEvent::Failed { error, .. }) => {
                     tracing::debug!("Error connecting to {what}: {error}");
+                }
+                Some(GatewayEvent::OutboundClosed { reason, .. }) => {
+                    self.tls_names.on_closed(url, &urls, reason);
+                    return true;
                 }
                 _ => return true,
             }

@@ -28,6 +28,7 @@ use crate::transport::websocket::upgrade::ClientHandshake;
 
 use super::account_lookup::Lookups;
 use super::control::Control;
+use super::tls_names::TlsNames;
 
 /// Maximum jitter, which prevents synchronized reconnects.
 const JITTER_MAX: Duration = Duration::from_secs(1);
@@ -101,6 +102,7 @@ impl Task {
             extends,
             has_logged_hint: false,
             urls,
+            tls_names: TlsNames::default(),
             random,
             events,
         };
@@ -119,6 +121,7 @@ struct Dialler {
     has_logged_hint: bool,
     /// Rotated after each attempt.
     urls: Vec<RouteUrl>,
+    tls_names: TlsNames,
     random: fastrand::Rng,
     events: mpsc::UnboundedReceiver<HubEvent>,
 }
@@ -174,7 +177,8 @@ impl Dialler {
                         self.log_missing_hint(&at);
                     }
                 }
-                HubEvent::Ended { reconnect_delay, urls } => {
+                HubEvent::Ended { reason, reconnect_delay, urls } => {
+                    self.tls_names.on_closed(url, &self.urls, reason);
                     self.learn(url, &urls);
                     // Jitter keeps two servers from repeatedly dialling each other at once.
                     let delay = reconnect_delay.map(|delay| delay + self.jitter());
@@ -285,7 +289,7 @@ impl Dialler {
             tls: OutboundTls {
                 is_required,
                 handshake_first,
-                name: url.host.clone(),
+                name: self.tls_names.of(url, &self.urls),
                 ..tls.clone()
             },
         })

@@ -32,6 +32,7 @@ pub mod store_commands;
 mod streams;
 mod system;
 mod tls;
+mod tls_names;
 mod websocket;
 
 use std::net::SocketAddr;
@@ -43,7 +44,7 @@ use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
 use crate::base::files;
-use crate::config::{Loaded, Options};
+use crate::config::{Loaded, Options, TlsOptions};
 use crate::conn::EngineOptions;
 use crate::server::logging::{FATAL, LogOptions, Logging};
 use crate::server::monitor::{Monitor, MonitorLimits};
@@ -115,7 +116,7 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
     };
     let shards = Shards::start(&loaded.options, &identity, &derived, listeners, &shard_events)?;
     listener::announce(&loaded.options);
-    warn_of_insecure_routes(&loaded.options);
+    warn_of_insecure_tls(&loaded.options);
     callout::warn(&loaded.options);
     files.write_ports(&loaded.options);
     LocalSet::new().block_on(&runtime, async {
@@ -228,13 +229,21 @@ fn announce(loaded: &Loaded, identity: &Identity) {
 }
 
 /// Warns when the certificates of dialled servers are not checked.
-fn warn_of_insecure_routes(options: &Options) {
-    let tls = options.cluster.as_ref().and_then(|cluster| cluster.tls.as_ref());
-    if tls.is_some_and(|tls| tls.insecure) {
-        tracing::warn!(
-            "TLS certificate chain and hostname of solicited routes will not be verified. \
-             DO NOT USE IN PRODUCTION!"
-        );
+fn warn_of_insecure_tls(options: &Options) {
+    let is_insecure = |tls: &Option<TlsOptions>| tls.as_ref().is_some_and(|it| it.insecure);
+    let routes = options.cluster.as_ref().is_some_and(|it| is_insecure(&it.tls));
+    let hubs = options.leaf_remotes.iter().any(|it| is_insecure(&it.tls))
+        || options.leafnodes.as_ref().is_some_and(|it| is_insecure(&it.tls));
+    let gateways = options.gateway.as_ref().is_some_and(|gateway| {
+        is_insecure(&gateway.tls) || gateway.remotes.iter().any(|it| is_insecure(&it.tls))
+    });
+    for (peers, warns) in [("routes", routes), ("leafnodes", hubs), ("gateways", gateways)] {
+        if warns {
+            tracing::warn!(
+                "TLS certificate chain and hostname of solicited {peers} will not be verified. \
+                 DO NOT USE IN PRODUCTION!"
+            );
+        }
     }
 }
 

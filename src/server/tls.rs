@@ -59,7 +59,11 @@ impl Certificates {
     /// # Errors
     /// A file is missing or invalid.
     pub(super) fn read(options: &Options) -> Result<Self, String> {
-        let websocket = options.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
+        let websocket = options.websocket.as_ref().and_then(|websocket| {
+            let tls = websocket.tls.clone()?;
+            let timeout = tls.timeout.min(websocket.handshake_timeout.unwrap_or(Duration::MAX));
+            Some(TlsOptions { timeout, ..tls })
+        });
         let mqtt = options.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
         let leafnodes = options.leafnodes.as_ref().and_then(|leafnodes| leafnodes.tls.as_ref());
         Ok(Self {
@@ -68,7 +72,7 @@ impl Certificates {
             chains: chains(options),
             routes: routes(options)?,
             clients: clients(options.tls.as_ref(), options.allow_non_tls)?,
-            websockets: clients(websocket, false)?,
+            websockets: clients(websocket.as_ref(), false)?,
             mqtt: clients(mqtt, false)?,
             leafnodes: clients(leafnodes, false)?,
             gateways: gateways(options)?,

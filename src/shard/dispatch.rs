@@ -370,8 +370,8 @@ impl Engine {
     /// Reports a closing connection while its session still exists.
     pub(super) fn on_closing(&mut self, slot: ConnSlot, end: Disconnect) {
         conn::route::on_closing(self, slot, end.reason);
-        conn::leaf::on_closing(self, slot);
-        conn::gateway::on_closing(self, slot);
+        conn::leaf::on_closing(self, slot, end.reason);
+        conn::gateway::on_closing(self, slot, end.reason);
         self.set_peer(slot, None);
         if end.reason.is_authentication_failure() {
             self.counters.auth_errors += 1;

@@ -17,6 +17,7 @@ on_each_kind! {
     close_frame_carries_the_reason
     monitoring_identifies_websocket_clients
     websocket_works_over_tls
+    handshake_timeout_bounds_the_tls_handshake
     listener_has_its_own_credentials
     listener_has_its_own_no_auth_user
     listener_has_its_own_ping_interval
@@ -172,6 +173,15 @@ fn websocket_works_over_tls(kind: Kind) {
 }
 
 /// Sends CONNECT with these fields and returns the error, if any.
+fn handshake_timeout_bounds_the_tls_handshake(kind: Kind) {
+    let ca = Authority::new();
+    let tls = ca.block("timeout: 3600");
+    let config = format!("websocket {{ listen: {{websocket}}, handshake_timeout: 1\n{tls} }}");
+    let broker = Broker::with_config(kind, &config);
+    let mut silent = broker.dial(Listener::WebSocket);
+    silent.read_to_end(&mut Vec::new()).expect("the server closes the connection");
+}
+
 fn log_in(stream: &mut (impl Read + Write), fields: &str) -> String {
     write!(stream, "CONNECT {{\"verbose\":false{fields}}}\r\nPING\r\n").unwrap();
     let mut output = Vec::new();

@@ -1,5 +1,6 @@
 //! Shutdown of gateway connections.
 
+use crate::base::close::CloseReason;
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::conn::ConnectionKind;
 use crate::routing::sublist::Owner;
@@ -8,13 +9,13 @@ use super::context::GatewayContext;
 use super::event::GatewayEvent;
 
 /// Notifies the control plane of a closing gateway.
-pub(crate) fn on_closing(ctx: &mut impl GatewayContext, slot: ConnSlot) {
+pub(crate) fn on_closing(ctx: &mut impl GatewayContext, slot: ConnSlot, reason: CloseReason) {
     let Some(session) = ctx.sessions().get(slot) else { return };
     let (Some(gateway), kind) = (session.state.gateway(), session.kind) else { return };
     let (name, has_joined) = (gateway.name.to_string(), gateway.has_joined);
     ctx.gateways_mut().handshaking.retain(|(handshaking, _)| *handshaking != slot);
     if kind == ConnectionKind::OutboundGateway {
-        ctx.emit_gateway(GatewayEvent::OutboundClosed { name });
+        ctx.emit_gateway(GatewayEvent::OutboundClosed { name, reason });
     } else if has_joined {
         ctx.emit_gateway(GatewayEvent::InboundClosed { name });
     }

@@ -1,5 +1,6 @@
 //! Gateway events for the control plane, including discovered URLs.
 
+use crate::base::close::CloseReason;
 use crate::base::ids::ConnId;
 use crate::proto::gateway_handshake::{GOSSIP, GatewayInfo};
 use crate::routing::mailbox::Inbound;
@@ -33,6 +34,8 @@ pub enum GatewayEvent {
     OutboundClosed {
         /// The name of the remote cluster.
         name: String,
+        /// Why it closed.
+        reason: CloseReason,
     },
     /// An inbound gateway was registered.
     InboundRegistered {

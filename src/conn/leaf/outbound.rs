@@ -58,6 +58,8 @@ pub enum HubEvent {
     },
     /// The connection closed.
     Ended {
+        /// Why it closed.
+        reason: CloseReason,
         /// Overrides the configured reconnect delay.
         reconnect_delay: Option<Duration>,
         /// The leaf node URLs that the hub advertised.
@@ -352,7 +354,7 @@ fn close_redundant(ctx: &mut impl LeafContext, slot: ConnSlot) -> Result<(), Dis
 
 /// Removes a closing connection from the registry, and notifies the control plane if it is
 /// outbound.
-pub(crate) fn on_closing(ctx: &mut impl LeafContext, slot: ConnSlot) {
+pub(crate) fn on_closing(ctx: &mut impl LeafContext, slot: ConnSlot, reason: CloseReason) {
     if let Some(session) = ctx.sessions().get(slot)
         && let Some(leaf) = session.state.leaf().filter(|leaf| leaf.has_joined)
     {
@@ -360,7 +362,7 @@ pub(crate) fn on_closing(ctx: &mut impl LeafContext, slot: ConnSlot) {
     }
     let Some(at) = ctx.leafs().hubs.iter().position(|link| link.slot == slot) else { return };
     let HubLink { hub, reconnect_delay, urls, .. } = ctx.leafs_mut().hubs.swap_remove(at);
-    let event = HubEvent::Ended { reconnect_delay, urls };
+    let event = HubEvent::Ended { reason, reconnect_delay, urls };
     ctx.emit_hub(hub.index, event);
 }
 

@@ -7,6 +7,7 @@ on_each_kind! {
     routes_authenticate_by_certificate_name
     gateways_authenticate_by_certificate_name
     a_remote_gateway_has_its_own_tls_block
+    an_address_is_verified_by_a_host_name_or_by_itself
 }
 
 const VIOLATION: &str = "Authorization Violation";
@@ -81,4 +82,38 @@ fn a_remote_gateway_has_its_own_tls_block(kind: Kind) {
     let inside = format!("{}\ngateways: [ {remote} ]", ours.tls("a", "verify"));
     let server = Broker::with_config(kind, &gateway("A", &inside));
     await_interest(&mut server.client(), &mut other.client());
+}
+
+/// The URL with the host name is dead, as after the loss of the server that advertised the other.
+fn an_address_is_verified_by_a_host_name_or_by_itself(kind: Kind) {
+    let pki = Pki::new();
+    let tls = |name, host| pki.authority.tls(pki.home.path(), name, &[host]);
+    let own = tls("own", "localhost");
+    for certified in ["localhost", "127.0.0.1"] {
+        let tls = tls("peer", certified);
+        let urls = |peer: &Broker, listener| {
+            format!("urls: [\"nats://localhost:1\", \"nats://{}\"]", peer.address(listener))
+        };
+        let hub = Broker::new(&format!("leafnodes {{ listen: {{leaf}}, {tls} }}"));
+        let remote = format!("{{ {}, {own} }}", urls(&hub, Listener::Leaf));
+        let leaf = Broker::with_config(kind, &format!("leafnodes {{ remotes: [ {remote} ] }}"));
+        await_interest(&mut leaf.client(), &mut hub.client());
+
+        let other = Broker::new(&gateway("B", &tls));
+        let remote = format!("{{ name: B, {} }}", urls(&other, Listener::Gateway));
+        let config = gateway("A", &format!("{own}\ngateways: [ {remote} ]"));
+        let server = Broker::with_config(kind, &config);
+        await_interest(&mut server.client(), &mut other.client());
+    }
+}
+
+/// nats-server warns of hubs only if it also listens for leaf nodes.
+#[test]
+fn unverified_hubs_and_gateways_cause_a_warning() {
+    let pki = Pki::new();
+    let tls = pki.tls("a", "insecure");
+    let leaf = format!("leafnodes {{ remotes: [ {{ url: \"nats://127.0.0.1:1\", {tls} }} ] }}");
+    for (config, peers) in [(leaf, "leafnodes"), (gateway("A", &tls), "gateways")] {
+        Broker::new(&config).await_log(&format!("{peers} will not be verified"));
+    }
 }
