@@ -168,6 +168,8 @@ pub enum Denial {
     Misdirected(&'static str),
     /// The signing key is unknown.
     Signer,
+    /// It claims to be issued for this account, which is not that of the service.
+    ResponseAccount(Box<str>),
     /// The service rejected the client with this error.
     Refused(Box<str>),
     /// The user JWT is invalid.
@@ -323,11 +325,14 @@ impl Callout {
         if *response.audience != *self.keys.id() {
             return Err(Denial::Misdirected("server"));
         }
-        let is_signed =
-            self.has_signer(&response.issuer) && self.has_signer(response.issuer_account());
         // Successful decryption already authenticates the service.
-        if opened.is_none() && !is_signed {
-            return Err(Denial::Signer);
+        if opened.is_none() {
+            if !self.has_signer(&response.issuer) {
+                return Err(Denial::Signer);
+            }
+            if !self.has_signer(response.issuer_account()) {
+                return Err(Denial::ResponseAccount(response.issuer_account().into()));
+            }
         }
         if !response.claims.error.is_empty() {
             return Err(Denial::Refused(response.claims.error));
@@ -446,6 +451,10 @@ impl Callout {
                 format!("Auth callout violation: auth callout response is not for {expected}")
             }
             Denial::Signer => "Auth callout signing key is unknown".to_owned(),
+            Denial::ResponseAccount(key) => {
+                let key: String = key.chars().take(64).collect();
+                format!("Auth callout response issuer account {key:?} is not the callout account")
+            }
             Denial::Refused(reason) => {
                 /// Maximum characters logged.
                 const LEN_MAX: usize = 256;

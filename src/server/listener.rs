@@ -174,7 +174,8 @@ pub(super) fn announce(options: &Options) {
 /// Logs whether clients must use TLS.
 fn announce_tls(options: &Options) {
     let Some(tls) = &options.tls else { return };
-    let state = if options.allow_non_tls { "available" } else { "required" };
+    let allows_plain = options.allow_non_tls && tls.handshake_first != HandshakeFirst::Yes;
+    let state = if allows_plain { "available" } else { "required" };
     tracing::info!("TLS {state} for client connections");
     if tls.handshake_first == HandshakeFirst::Yes {
         tracing::warn!(

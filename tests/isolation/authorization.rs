@@ -198,7 +198,7 @@ fn an_unauthorized_trace_destination_does_not_reach_the_next_server() {
     let mut leaf = near.leaf(&credentials("limited", "p"));
     leaf.publish_with_headers("ok", &["Nats-Trace-Dest: private"], "");
     assert_untraced(&receiver.message());
-    near.await_log("Publish Violation - Subject \"private\"");
+    near.await_log("Publish Violation on \"private\"");
 
     let mut service = subscriber(far, "b", "help");
     await_interest(&mut near.login("b", "p"), &mut service);

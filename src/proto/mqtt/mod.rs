@@ -217,6 +217,10 @@ impl fmt::Display for PacketError {
         match self {
             Self::TooLong => f.write_str("maximum packet size exceeded"),
             Self::Truncated => f.write_str("packet is truncated"),
+            // The first letter of an HTTP GET.
+            Self::Unexpected(b'G') => f.write_str(
+                "MQTT clients over websocket must connect to the Websocket port, not the MQTT port",
+            ),
             Self::Unexpected(head) => write!(f, "unexpected packet {:#04x}", head),
             Self::InvalidUtf8 => f.write_str("invalid utf8 in a text"),
             Self::Protocol => f.write_str("expected connect packet with protocol name \"MQTT\""),

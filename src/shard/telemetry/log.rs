@@ -99,7 +99,12 @@ impl Engine {
     /// Logs a permissions violation. `sid` applies to subscriptions.
     pub(crate) fn log_violation(&self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
         let sid = Plain(sid);
+        let is_leaf = self.sessions.get(slot).is_some_and(|it| it.kind.is_leaf());
         match violation {
+            Violation::Publish(subject) if is_leaf => {
+                let (subject, hint) = (Quoted(subject), "Check other side configuration");
+                self.log_error(slot, format_args!("Publish Violation on {subject} - {hint}"));
+            }
             Violation::Publish(subject) => {
                 let subject = Quoted(subject);
                 self.log_error(slot, format_args!("Publish Violation - Subject {subject}"));

@@ -99,6 +99,9 @@ fn response(request: &Value, [auth, other, app, signing]: [&KeyPair; 4]) -> Opti
     standard["iss"] = user_signer.public_key().into();
     standard["nats"] = rights;
     let mut nats = json!({"type": "authorization_response", "version": 2});
+    if name == "for another account" {
+        nats["issuer_account"] = json!(app.public_key());
+    }
     if name == "refused" {
         nats["error"] = json!("no");
     } else {
@@ -110,7 +113,7 @@ fn response(request: &Value, [auth, other, app, signing]: [&KeyPair; 4]) -> Opti
     Some(sign(signer, &all))
 }
 
-const USERS: [&str; 13] = [
+const USERS: [&str; 14] = [
     "ok",
     "unnamed",
     "rights",
@@ -119,6 +122,7 @@ const USERS: [&str; 13] = [
     "elsewhere",
     "by a stranger",
     "answer of another",
+    "for another account",
     "over",
     "by websocket",
     "refused",
@@ -137,6 +141,9 @@ fn run_scenarios(kind: Kind, fixture: &Fixture) -> (Vec<String>, Vec<Value>) {
         // nats-server also reports the sentinel's name.
         let response = run_scenario(&server, &fields).replace(",\"user_name\":\"sentinel\"", "");
         responses.push(format!("{name}: {response}"));
+    }
+    if fixture.sealing.is_none() {
+        server.await_log("is not the callout account");
     }
     // Without a signature there is no callout.
     let unsigned = fixture.user(&fixture.sentinel, "unsigned", &json!({}));

@@ -4,6 +4,7 @@
 //! name `nats-server`, which selects its compatible output.
 
 mod dashboard;
+mod diagnostics;
 mod examples;
 mod logging;
 mod packaging;
