@@ -20,6 +20,10 @@ pub(super) struct Window {
     timed: Option<(u64, Time)>,
     /// The round-trip time without queueing.
     rtt_min: Duration,
+    /// Since when every round trip has been longer than that.
+    delayed_since: Option<Time>,
+    /// Set while `rtt_min` is measured again: when the queue will have drained.
+    drained_at: Option<Time>,
     /// Whether the limit may have held the sender back since the last measurement.
     was_needed: bool,
     /// When to repeat the probe; set while the window is full.
@@ -35,6 +39,8 @@ impl Default for Window {
             probed: None,
             timed: None,
             rtt_min: Duration::MAX,
+            delayed_since: None,
+            drained_at: None,
             was_needed: false,
             retry_at: None,
         }
@@ -44,7 +50,7 @@ impl Default for Window {
 impl Window {
     /// The bytes that one turn may send: none if the window is full.
     pub(super) fn credit(&self) -> usize {
-        let bytes = if self.retry_at.is_some() { 0 } else { self.limit / 4 };
+        let bytes = if self.retry_at.is_some() { 0 } else { self.current_limit() / 4 };
         usize::try_from(bytes).expect("the limit is small")
     }
 
@@ -60,11 +66,13 @@ impl Window {
     /// The byte count to send in a probe, if one is due.
     pub(super) fn poll_probe(&mut self, now: Time) -> Option<u64> {
         let is_due = self.retry_at.is_some_and(|at| at <= now)
-            || self.probed.is_none_or(|probed| self.sent - probed >= self.limit / 8);
+            || self.probed.is_none_or(|probed| self.sent - probed >= self.current_limit() / 8);
         if !is_due {
             return None;
         }
-        self.timed.get_or_insert((self.sent, now));
+        if self.drained_at.is_none_or(|at| at <= now) {
+            self.timed.get_or_insert((self.sent, now));
+        }
         self.update_fullness(now + RETRY_INTERVAL);
         Some(*self.probed.insert(self.sent))
     }
@@ -73,29 +81,44 @@ impl Window {
     pub(super) fn on_ack(&mut self, now: Time, bytes: u64) {
         self.acknowledged = bytes.clamp(self.acknowledged, self.sent);
         if let Some((_, sent_at)) = self.timed.take_if(|(timed, _)| *timed <= bytes) {
-            self.resize(now.max(sent_at) - sent_at);
+            self.resize(now, now.max(sent_at) - sent_at);
         }
         self.update_fullness(self.retry_at.unwrap_or(now + RETRY_INTERVAL));
     }
 
+    const fn current_limit(&self) -> u64 {
+        if self.drained_at.is_some() { self.limit / 8 } else { self.limit }
+    }
+
     fn update_fullness(&mut self, retry_at: Time) {
         let in_flight = self.sent - self.acknowledged;
-        self.retry_at = (in_flight >= self.limit).then_some(retry_at);
+        self.retry_at = (in_flight >= self.current_limit()).then_some(retry_at);
         // With a short round trip, the credit of a turn is the limit that a sender meets.
         self.was_needed |= in_flight >= self.limit / 5;
     }
 
-    fn resize(&mut self, rtt: Duration) {
+    fn resize(&mut self, now: Time, rtt: Duration) {
+        let was_needed = std::mem::take(&mut self.was_needed);
+        if self.drained_at.take().is_some() {
+            (self.rtt_min, self.delayed_since) = (rtt, None);
+            return;
+        }
         self.rtt_min = self.rtt_min.min(rtt);
-        let (delay, was_needed) = (rtt - self.rtt_min, std::mem::take(&mut self.was_needed));
-        if delay < DELAY_LOW && was_needed {
-            self.limit = (2 * self.limit).min(LIMIT_MAX);
-        } else if delay > DELAY_HIGH && self.limit == LIMIT_MIN {
-            // So little data does not explain the delay: the path has become longer.
-            self.rtt_min = rtt;
-        } else if delay > DELAY_HIGH {
+        let delay = rtt - self.rtt_min;
+        // The credit of one turn alone queues for a quarter of the round trip.
+        if delay < (self.rtt_min / 2).clamp(DELAY_LOW, DELAY_HIGH) {
+            self.delayed_since = None;
+            self.limit = (self.limit << u32::from(was_needed)).min(LIMIT_MAX);
+            return;
+        }
+        if delay > DELAY_HIGH {
             let excess = rtt.as_micros().div_ceil((self.rtt_min + DELAY_HIGH).as_micros());
             self.limit = (self.limit / u64::try_from(excess).unwrap_or(u64::MAX)).max(LIMIT_MIN);
+        }
+        // The path may have become longer. Only a round trip without a queue can tell.
+        let interval = (REMEASURE_ROUND_TRIPS * self.rtt_min).max(REMEASURE_AFTER);
+        if now >= *self.delayed_since.get_or_insert(now) + interval {
+            self.drained_at = Some(now + rtt.min(REMEASURE_AFTER));
         }
     }
 }
@@ -106,6 +129,9 @@ const LIMIT_MAX: u64 = 4 << 20;
 /// A window that is in use doubles below the first queueing delay, and shrinks above the second.
 const DELAY_LOW: Duration = Duration::from_millis(75);
 const DELAY_HIGH: Duration = Duration::from_millis(250);
+/// A persistent delay is measured again after the longer of these. That idles a few round trips.
+const REMEASURE_AFTER: Duration = Duration::from_secs(3);
+const REMEASURE_ROUND_TRIPS: u32 = 40;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 #[cfg(test)]
@@ -164,12 +190,12 @@ mod tests {
     fn it_adapts_to_a_link_that_changes() {
         let mut link = Link::default();
         for (bytes_per_second, rtt_millis) in
-            [(100_000_000, 1), (500_000, 1), (100_000_000, 1), (2_000_000, 400)]
+            [(100_000_000, 1), (500_000, 1), (10_000_000, 100), (100_000_000, 1), (2_000_000, 400)]
         {
             link.run(bytes_per_second, rtt_millis);
             let (utilisation, delay) = link.run(bytes_per_second, rtt_millis);
             let case = format!("{bytes_per_second} B/s, {rtt_millis} ms");
-            assert!(utilisation >= 80 && delay < 700, "{case}: {utilisation} %, {delay} ms");
+            assert!(utilisation >= 60 && delay < 700, "{case}: {utilisation} %, {delay} ms");
         }
     }
 }

@@ -379,13 +379,13 @@ fn a_snapshot_crosses_a_link_on_which_a_full_frame_takes_longer_than_a_failover(
         let cluster = plan.top("jetstream { store_dir: {dir} }").start();
         let mut client = cluster.client(0);
         let mut config = json!({ "name": "S", "subjects": ["s"], "storage": "memory" });
-        let created = client.js_ok("STREAM.CREATE.S", &config.to_string());
+        let created = client.js_ok("STREAM.CREATE.S", &config);
         let is_leader =
             |node: &usize| created["cluster"]["leader"] == *cluster.nodes[*node].plan.name;
         let mut client = cluster.client((0..2).find(is_leader).unwrap());
         (1..=100).for_each(|seq| client.store("s", seq, &"x".repeat(20_000)));
         config["num_replicas"] = 2.into();
-        client.js_ok("STREAM.UPDATE.S", &config.to_string());
+        client.js_ok("STREAM.UPDATE.S", &config);
         let is_complete = |node: &support::node::Node| {
             let report = node.try_monitor("/jsz?streams=true").unwrap_or_default();
             report["account_details"][0]["stream_detail"][0]["state"]["messages"] == 100
