@@ -84,12 +84,16 @@ pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option
 }
 
 /// The position of a damaged replica; `None` if nothing is left of it.
-pub(super) fn stored_position(shard: &Shard, member: Member) -> Option<Position> {
+pub(super) fn stored_position(shard: &Shard, member: Member, epoch: u64) -> Option<Position> {
     let partition = shard.store.partition(PartitionId(member.partition))?;
     let index = partition.last_index().max(partition.applied());
     let term = partition.term(index).unwrap_or_else(|| partition.annotation().term);
     let has_state = index > 0 && !partition.is_importing();
     let last_seen = partition.last_seen().unwrap_or_default().max((term, index));
+    // The catalog was rescued, and does not know this epoch. Its terms are not comparable, so the
+    // replica is the last choice, and only an operator may give it up.
+    let is_foreign = Groups::identity(&partition).is_some_and(|stored| stored.epoch > epoch);
+    let (term, last_seen) = if is_foreign { (0, (u64::MAX, index)) } else { (term, last_seen) };
     has_state.then(|| Position { last: (term, index), last_seen, ..Position::default() })
 }
 

@@ -313,7 +313,7 @@ impl Replicas {
                 Some(launch::running_position(shard, assignment))
             }
             Some(_) | None => (replica.loss == Some(Loss::Damaged))
-                .then(|| launch::stored_position(shard, replica.member)),
+                .then(|| launch::stored_position(shard, replica.member, assignment.epoch)),
         }
     }
 

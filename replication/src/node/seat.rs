@@ -13,6 +13,17 @@ use crate::protocol::{self, Membership, View};
 /// The metadata group. The catalog never allocates this id.
 pub(super) const METADATA: GroupId = GroupId(0);
 
+/// Why the metadata group continues from one replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rescue {
+    /// No other server can have more.
+    Safe,
+    /// It is the best that is known to be left of a majority.
+    Unattended,
+    /// An operator has chosen it. That outranks the automatic rescues of other servers.
+    Operator,
+}
+
 /// This server's place in its cluster.
 pub(super) struct Seat {
     identity: Identity,
@@ -119,8 +130,8 @@ impl Seat {
     }
 
     /// Makes the running metadata replica the only voter of a new epoch.
-    pub(super) fn rescue(&mut self, shard: &mut Shard, is_unattended: bool) {
-        if let Some(membership) = self.raise_epoch(is_unattended) {
+    pub(super) fn rescue(&mut self, shard: &mut Shard, rescue: Rescue) {
+        if let Some(membership) = self.raise_epoch(rescue) {
             shard.groups.force(METADATA, membership.metadata.replica, membership.epoch);
         }
     }
@@ -140,7 +151,7 @@ impl Seat {
             true
         } else if !shard.options.clustered && is_alone(&partition) {
             tracing::error!("JetStream metadata is damaged: its latest changes may be lost");
-            let raised = self.raise_epoch(false).expect("it has a membership");
+            let raised = self.raise_epoch(Rescue::Safe).expect("it has a membership");
             launch::force(shard, raft_identity(raised), &partition)
         } else {
             tracing::warn!("JetStream metadata is damaged, and will be fetched from the leader");
@@ -206,10 +217,11 @@ impl Seat {
     }
 
     /// The low bits are random, so that concurrent rescues on two servers have one winner.
-    fn raise_epoch(&mut self, is_unattended: bool) -> Option<Membership> {
+    fn raise_epoch(&mut self, rescue: Rescue) -> Option<Membership> {
         let membership = self.identity.membership.as_mut()?;
-        let low_bits = u64::from(self.rng.u16(2..) & !1) | u64::from(is_unattended);
-        membership.epoch = (membership.epoch | 0xffff).saturating_add(1 + low_bits);
+        let low_bits = u64::from(self.rng.u16(2..) & !1) | u64::from(rescue == Rescue::Unattended);
+        let skipped = if rescue == Rescue::Operator { 0xff_ffff } else { 0xffff };
+        membership.epoch = (membership.epoch | skipped).saturating_add(1 + low_bits);
         membership.metadata.replica = ReplicaId(self.rng.u64(1..));
         self.identity.is_observer = false;
         self.persist();

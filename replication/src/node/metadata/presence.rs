@@ -10,7 +10,7 @@ use crate::bootstrap::{self, Step};
 use crate::catalog::{self, FORMAT, Phase, ServerState};
 use crate::controller::VOTERS_MAX;
 use crate::group::{DiskHealth, ReplicaId, Role, Status};
-use crate::node::seat::METADATA;
+use crate::node::seat::{METADATA, Rescue};
 use crate::node::shard::Shard;
 use crate::node::{Destination, Error, Topology, Unhealthy, Usage};
 use crate::protocol::{self, Appendix, Broadcast, Heartbeat, Kind, Local, Membership, Progress};
@@ -64,7 +64,7 @@ impl Metadata {
             return Err(Error::Behind(peer.profile.name.clone()));
         }
         tracing::warn!("JetStream metadata is rescued from this server's replica");
-        self.seat.rescue(shard, false);
+        self.seat.rescue(shard, Rescue::Operator);
         self.is_dirty = true;
         Ok(())
     }
@@ -177,13 +177,13 @@ impl Metadata {
         } else if self.has_lost_partner(shard) {
             tracing::warn!("JetStream continues from this server: the other has lost its metadata");
             self.stop_leading(shard);
-            self.seat.rescue(shard, false);
+            self.seat.rescue(shard, Rescue::Safe);
         } else if self.must_recover(shard) {
             tracing::error!(
                 "JetStream continues from this server's metadata: a majority of the servers has \
                  lost its replicas. The latest changes may be lost"
             );
-            self.seat.rescue(shard, true);
+            self.seat.rescue(shard, Rescue::Unattended);
         } else {
             self.warn_of_absent_servers(shard);
             return self.warn_of_conflict();

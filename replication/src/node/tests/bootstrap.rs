@@ -112,6 +112,22 @@ fn members_that_a_stale_survivor_does_not_know_keep_their_data() {
             assert!(matches!(cluster.node(server).health(), Err(Unhealthy::Conflict(_))));
             assert_eq!(cluster.node(server).catalog().get(group).unwrap().epoch, epoch);
         }
+        // The operator prefers their side, and the other side returns with its stores.
+        (0..3).for_each(|server| cluster.kill(server));
+        cluster.run_for(seconds(3));
+        cluster
+            .node_mut(added[0])
+            .rescue()
+            .or_else(|_| cluster.node_mut(added[1]).rescue())
+            .unwrap();
+        cluster.start_all();
+        cluster.run_for(seconds(15));
+        assert!(cluster.up().into_iter().all(|server| cluster.node(server).health().is_ok()));
+        assert_eq!(cluster.leader(group), None);
+        let stale = cluster.id(2);
+        cluster.mutate(|node| node.remove_peer(group, stale)).unwrap();
+        cluster.fill(group);
+        assert!(added.contains(&cluster.leader(group).unwrap()));
     }
 }
 
