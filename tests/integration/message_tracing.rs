@@ -14,6 +14,7 @@ on_each_kind! {
     traceparent_enables_tracing
     a_message_that_names_an_origin_account_is_not_traced
     the_egress_to_a_leaf_node_of_another_account_names_it
+    route_import_permissions_apply_to_trace_destinations
     traces_cross_leaf_nodes_routes_and_gateways
 }
 
@@ -401,4 +402,21 @@ fn a_message_that_names_an_origin_account_is_not_traced(kind: Kind) {
     let disabled = ["Nats-Trace-Dest: trace disabled", "traceparent: 00-1-2-01"];
     client.publish_with_headers("next", &[headers[0], headers[2], disabled[0], disabled[1]], "");
     assert_eq!(client.message().subject, "next");
+}
+
+fn route_import_permissions_apply_to_trace_destinations(kind: Kind) {
+    let cluster = |rest: &str| {
+        format!("http: 127.0.0.1:-1\ncluster {{ name: C, listen: 127.0.0.1:-1, {rest} }}")
+    };
+    let guarded = Broker::with_config(kind, &cluster("permissions { import: { deny: [secret] } }"));
+    let port = guarded.monitor("/varz")["cluster"]["cluster_port"].take();
+    let other =
+        Broker::with_config(kind, &cluster(&format!("routes: [\"nats://127.0.0.1:{port}\"]")));
+    let (mut publisher, mut subscriber) = (other.client(), guarded.client());
+    let work = subscriber.subscribe("work");
+    await_interest(&mut publisher, &mut subscriber);
+    publisher.publish_with_headers("work", &["Nats-Trace-Dest: secret"], "denied");
+    publisher.publish_with_headers("work", &["Nats-Trace-Dest: traces"], "permitted");
+    assert_eq!(subscriber.message_of(work).text(), "permitted");
+    guarded.await_log("Publish Violation - Subject \"secret\"");
 }

@@ -172,10 +172,14 @@ impl Engine {
 
     /// Whether servers may publish trace events to `dest` on behalf of the sender.
     pub(crate) fn may_trace_to(&mut self, sender: Sender, dest: &[u8]) -> bool {
-        sender.policy.trust == Trust::Peer
-            || (Namespace::of(sender.account, dest) == Namespace::Application
-                && !subject::is_reserved(dest)
-                && self.authorize_subject(sender, dest, dest).is_ok())
+        if sender.policy.trust == Trust::Peer {
+            // No interest restricts a destination, so `import` has to apply to the message.
+            return !self.sessions.is_route(sender.slot)
+                || self.options.routes.import.permits(dest);
+        }
+        Namespace::of(sender.account, dest) == Namespace::Application
+            && !subject::is_reserved(dest)
+            && self.authorize_subject(sender, dest, dest).is_ok()
     }
 
     fn permissions_of(&self, sender: Sender) -> Option<&Permissions> {

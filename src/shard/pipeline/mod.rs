@@ -78,6 +78,10 @@ impl Engine {
             TraceDecision::Denied(dest) if sender.policy.trust == Trust::Client => {
                 self.reject(sender, message, Denial::Rule(Violation::Publish(&dest)))
             }
+            TraceDecision::Denied(dest) if sender.policy.trust == Trust::Peer => {
+                self.log_route_violation(sender.slot, &dest);
+                Ingested::Dropped
+            }
             TraceDecision::Denied(dest) => {
                 self.log_violation(sender.slot, Violation::Publish(&dest), b"");
                 self.ingest_untraced(sender, message)

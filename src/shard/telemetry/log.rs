@@ -138,6 +138,13 @@ impl Engine {
         }
     }
 
+    /// Logs that a route has named a subject that `import` does not permit.
+    pub(crate) fn log_route_violation(&self, slot: ConnSlot, subject: &[u8]) {
+        if let Some(route) = self.sessions.route(slot) {
+            tracing::error!("rid:{} - Publish Violation - Subject {}", route.rid, Quoted(subject));
+        }
+    }
+
     /// Logs the invalid control line at the start of `bytes`, and returns the disconnect.
     #[cold]
     pub(crate) fn reject_line(
