@@ -36,6 +36,9 @@ pub(super) struct AccountStore {
     accounts: BTreeMap<Box<str>, Stored>,
     /// Tombstones with the issue time of each deleted JWT, so that a sync cannot restore it.
     deleted: BTreeMap<Box<str>, i64>,
+    /// The signature of each JWT that was deleted since startup. Pushing it again, as a script that
+    /// pushes all accounts does, must not undo the deletion.
+    withdrawn: BTreeMap<Box<str>, Box<[u8]>>,
     /// Accounts deleted since startup, kept as expired JWTs so that their clients get an expiry
     /// error.
     expired: BTreeMap<Box<str>, CheckedAccount>,
@@ -143,6 +146,7 @@ impl AccountStore {
             self.importers.entry(exporter.into()).or_default().insert(account.clone());
         }
         self.expired.remove(&account);
+        self.withdrawn.remove(&account);
         self.changed.insert(account.clone());
         self.accounts.insert(account, stored);
     }
@@ -253,7 +257,8 @@ impl AccountStore {
             return (Some(account), Err("subject does not match jwt content".into()));
         }
         let is_in_use = self.contains(&account) || self.expired.contains_key(&account);
-        if self.resolver.is_on_demand() && !is_in_use {
+        let is_withdrawn = self.withdrawn.get(&account) == Some(&jwt.signature);
+        if is_withdrawn || (self.resolver.is_on_demand() && !is_in_use) {
             return (Some(account), Ok(false));
         }
         (Some(account), self.save(operator, jwt, text))
@@ -274,7 +279,8 @@ impl AccountStore {
         self.save(operator, jwt, text)
     }
 
-    /// Deletes the accounts listed in an operator-signed request. Returns how many existed.
+    /// Deletes the accounts listed in an operator-signed request. Returns how many it lists, so
+    /// that a repeated request gets the same response.
     fn delete(
         &mut self,
         operator: &OperatorOptions,
@@ -300,15 +306,12 @@ impl AccountStore {
         if named.iter().any(|account| **account == *system_account) {
             return Err(failed("not allowed to delete system account"));
         }
-        let mut count = 0;
-        for account in named {
-            count += usize::from(self.delete_one(operator, &account)?);
-        }
-        Ok(count)
+        named.iter().try_for_each(|account| self.delete_one(operator, account))?;
+        Ok(named.len())
     }
 
-    fn delete_one(&mut self, operator: &OperatorOptions, account: &str) -> Result<bool, String> {
-        let Some(stored) = self.accounts.get(account) else { return Ok(false) };
+    fn delete_one(&mut self, operator: &OperatorOptions, account: &str) -> Result<(), String> {
+        let Some(stored) = self.accounts.get(account) else { return Ok(()) };
         if let Some(path) = self.path(account) {
             if self.deletion() == AccountDeletion::Soft {
                 write(&path.with_extension(DELETED), &stored.text)?;
@@ -319,11 +322,12 @@ impl AccountStore {
         if let Some((account, Stored { mut jwt, .. })) = self.accounts.remove_entry(account) {
             self.deleted.insert(account.clone(), jwt.issued_at);
             // Clear the signature so that shards see the JWT as changed.
-            (jwt.validity.expires_at, jwt.signature) = (Some(1), Box::default());
+            self.withdrawn.insert(account.clone(), std::mem::take(&mut jwt.signature));
+            jwt.validity.expires_at = Some(1);
             self.changed.insert(account.clone());
             self.expired.insert(account, operator.check_account(&jwt));
         }
-        Ok(true)
+        Ok(())
     }
 
     fn deletion(&self) -> AccountDeletion {
@@ -352,6 +356,7 @@ impl AccountStore {
     ) -> Result<Option<Self>, String> {
         let Some(operator) = &options.operator else { return Ok(None) };
         let Some(mut store) = Self::open(operator)? else { return Ok(None) };
+        store.withdrawn = earlier.map(|it| it.withdrawn.clone()).unwrap_or_default();
         if let Some(earlier) = earlier.filter(|it| it.resolver.is_on_demand()) {
             store.deleted.clone_from(&earlier.deleted);
             for (account, Stored { jwt, text, .. }) in &earlier.accounts {

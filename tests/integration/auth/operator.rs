@@ -435,7 +435,8 @@ fn accounts_are_deleted_where_that_is_allowed(kind: Kind) {
         let config = config.replace("allow_delete: false", &options);
         let server = Broker::with_config(kind, &config);
         let mut tool = system_client(&tree, &server);
-        request(&mut tool, "$SYS.REQ.CLAIMS.UPDATE", &tree.usual_account(&json!({})));
+        let pushed = tree.usual_account(&json!({}));
+        request(&mut tool, "$SYS.REQ.CLAIMS.UPDATE", &pushed);
         let user = tree.user_jwt(&tree.account, &json!({}), &json!({}));
         let (mut client, _) = login(&server, &user, &tree.user);
         let mut send_request = |data: Value| {
@@ -456,11 +457,18 @@ fn accounts_are_deleted_where_that_is_allowed(kind: Kind) {
         assert_eq!(send_request(json!({"accounts": [system]})), refused);
         assert_eq!(client.ping(), "");
         let done = json!({"data": {"code": 200, "message": "deleted 1 accounts"}});
-        assert_eq!(send_request(good), done.to_string());
+        assert_eq!(send_request(good.clone()), done.to_string());
         let output = client.read_until_closed();
         assert!(output.ends_with("-ERR 'Account Authentication Expired'\r\n<closed>"), "{output}");
         assert_eq!(home.path().join(format!("{account}.jwt.deleted")).exists(), !is_hard);
         assert!(!home.path().join(format!("{account}.jwt")).exists());
+        assert_eq!(send_request(good), done.to_string(), "a repeated request");
+        let changed = tree.usual_account(&json!({"description": "back"}));
+        for (token, is_enabled) in [(pushed, false), (changed, true)] {
+            request(&mut tool, "$SYS.REQ.CLAIMS.UPDATE", &token);
+            let session = server.connect(Listener::Client).jwt_handshake(&user, &tree.user);
+            assert_eq!(session.is_ok(), is_enabled);
+        }
     }
 }
 
