@@ -100,3 +100,10 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_token_is_expired_from_the_second_of_its_exp() {
+    let validity = Validity { not_before: 0, expires_at: Some(10) };
+    assert_eq!([9, 10].map(|now| validity.check(now).is_ok()), [true, false]);
+    assert_eq!([9, 10].map(|now| validity.next_transition(now)), [Some(10), None]);
+}

@@ -63,7 +63,7 @@ impl Validity {
     /// # Errors
     /// It lies before or after.
     pub fn check(self, now: i64) -> Result<(), Invalid> {
-        if self.expires_at.is_some_and(|end| now > end) {
+        if self.expires_at.is_some_and(|end| now >= end) {
             Err(Invalid::Expired)
         } else if now < self.not_before {
             Err(Invalid::NotYetValid)
@@ -84,8 +84,7 @@ impl Validity {
     /// The first second after `now` at which the result of [`check`](Self::check) changes.
     #[must_use]
     pub fn next_transition(self, now: i64) -> Option<i64> {
-        let end = self.expires_at.map(|end| end.saturating_add(1));
-        end.into_iter().chain([self.not_before]).filter(|at| *at > now).min()
+        self.expires_at.into_iter().chain([self.not_before]).filter(|at| *at > now).min()
     }
 }
 
