@@ -23,6 +23,9 @@ use crate::auth::account::{AccountLimits, MsgTrace, StorageLimits};
 use crate::auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
 use crate::base::subject;
 
+/// The error for a key of operator mode in a configuration without an operator.
+pub(super) const NEEDS_OPERATOR: &str = "has no effect without an operator: name one";
+
 /// The raw operator mode keys.
 #[derive(Debug, Default)]
 pub(super) struct OperatorKeys {
@@ -219,9 +222,7 @@ impl ConfigReader {
 impl OperatorKeys {
     /// The error for a key that is set although there is no operator.
     fn without_operator(&self, has_sentinel: bool) -> Option<ConfigError> {
-        let no_effect = |key, node: &Node| {
-            node.error(format!("{key} has no effect without an operator: name one"))
-        };
+        let no_effect = |key, node: &Node| node.error(format!("{key} {NEEDS_OPERATOR}"));
         let preload = self.preload.first().map(|(_, node)| no_effect("resolver_preload", node));
         let pinned = self.pinned.as_ref().filter(|(_, keys)| !keys.is_empty());
         let pinned = pinned.map(|(node, _)| no_effect("resolver_pinned_accounts", node));

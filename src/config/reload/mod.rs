@@ -151,8 +151,13 @@ pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
     let Some(path) = &current.config_file else {
         return Err("can only reload config when a file is provided using -c or --config".into());
     };
-    let mut loaded =
-        read_again(current, &path.to_string_lossy()).map_err(|text| text.trim_end().to_owned())?;
+    let mut loaded = read_again(current, &path.to_string_lossy()).or_else(|text| {
+        if text.contains(super::operator::NEEDS_OPERATOR) {
+            // Report the removal of the operator, not a key that it has left behind.
+            require_same_trust(&current.options, false)?;
+        }
+        Err(text.trim_end().to_owned())
+    })?;
     if loaded.options.port == 0 {
         // Keep the ephemeral port that is already bound.
         loaded.options.port = current.options.port;
@@ -249,8 +254,7 @@ impl Changes {
         self.add(O::Users, "Reloaded: authorization users");
         self.add(O::Accounts, "Reloaded: accounts");
         no_auth_user(old, new)?;
-        let by_operator = |options: &Options| options.operator.is_some();
-        require_unchanged("TrustedOperators", by_operator(old), by_operator(new))?;
+        require_same_trust(old, new.operator.is_some())?;
         let resolver = |options: &Options| {
             options.operator.as_ref().map(|it| it.resolver.to_string()).unwrap_or_default()
         };
@@ -477,6 +481,13 @@ fn require_unchanged<T: PartialEq + fmt::Display>(
         return Ok(());
     }
     Err(format!("config reload not supported for {field}: old={old}, new={new}"))
+}
+
+/// Operator mode can be neither entered nor left.
+fn require_same_trust(old: &Options, has_operator: bool) -> Result<(), String> {
+    let has_only_keys = old.operator.as_ref().is_some_and(|it| it.operators.is_empty());
+    let field = if has_only_keys { "TrustedKeys" } else { "TrustedOperators" };
+    require_unchanged(field, old.operator.is_some(), has_operator)
 }
 
 /// `no_auth_user` can only be removed, and only together with its user.

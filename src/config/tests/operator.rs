@@ -141,3 +141,14 @@ fn options_conflicting_with_operator_mode_are_rejected() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
+
+#[test]
+fn a_reload_cannot_remove_the_operator() {
+    let signer = key(KeyPairType::Operator);
+    let rest = preload(&signer, &json!({}));
+    let keys = format!("trusted: {}\n", signer.public_key());
+    for (trust, field) in [(operator(&json!({})), "TrustedOperators"), (keys, "TrustedKeys")] {
+        let error = reloaded(&[], &(trust + &rest), &rest).unwrap_err();
+        assert_eq!(error, format!("config reload not supported for {field}: old=true, new=false"));
+    }
+}
