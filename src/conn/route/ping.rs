@@ -19,7 +19,7 @@ pub(crate) const PINGS_MAX: usize = 1024;
 /// The maximum number of unsent PONGs, equivalent to a client's default `max_pending`.
 const PONGS_UNREAD_MAX: u32 = (64 << 20) / 6;
 
-/// The time within which a route must be registered.
+/// The time within which a route must be registered, unless the keepalive gives up sooner.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay of the first PING, which measures the RTT.
@@ -112,8 +112,9 @@ fn send(ctx: &mut impl RouteContext, slot: ConnSlot, ping: PingSent) {
 }
 
 pub(super) fn schedule_first_ping(ctx: &mut impl RouteContext, token: Token) {
-    let spread = FIRST_PING.mul_f64(ctx.random().f64() * 0.2);
-    ctx.schedule(ctx.now() + FIRST_PING + spread, token, Timer::RoutePing);
+    let delay = FIRST_PING.min(ctx.options().routes.ping_interval);
+    let spread = delay.mul_f64(ctx.random().f64() * 0.2);
+    ctx.schedule(ctx.now() + delay + spread, token, Timer::RoutePing);
 }
 
 pub(crate) fn on_ping_timer(ctx: &mut impl RouteContext, token: Token) {
@@ -121,7 +122,9 @@ pub(crate) fn on_ping_timer(ctx: &mut impl RouteContext, token: Token) {
     let (interval, max) = (ctx.options().routes.ping_interval, ctx.options().routes.ping_max);
     let Some(route) = ctx.sessions().route(slot) else { return };
     if route.phase != RoutePhase::Registered {
-        if ctx.now() - route.start >= HANDSHAKE_TIMEOUT {
+        let is_silent = ctx.now() - route.publisher.last_read_at
+            >= interval.saturating_mul(max.saturating_add(1));
+        if is_silent || ctx.now() - route.start >= HANDSHAKE_TIMEOUT {
             return close_stale_route(ctx, slot);
         }
         let soon = FIRST_PING.min(interval);

@@ -655,3 +655,17 @@ impl fmt::Display for Dialled<'_> {
         write!(f, "{}: {}", self.layout, self.case)
     }
 }
+
+#[test]
+fn the_keepalive_of_routes_also_ends_a_silent_handshake() {
+    let peer = TcpListener::bind("127.0.0.1:0").unwrap();
+    let _broker = support::Broker::new(&format!(
+        "cluster {{ name: C, listen: 127.0.0.1:-1, ping_interval: \"50ms\", ping_max: 1
+           routes: [\"nats://{}\"] }}",
+        peer.local_addr().unwrap()
+    ));
+    let (mut route, _) = peer.accept().unwrap();
+    // Less than the timeout of the handshake itself.
+    route.set_read_timeout(Some(std::time::Duration::from_secs(9))).unwrap();
+    std::io::copy(&mut route, &mut std::io::sink()).unwrap();
+}
