@@ -115,9 +115,13 @@ impl Groups {
         Some(&mut self.groups[group as usize].members)
     }
 
-    /// Adds the list of groups starting at `first` to a result. `stamp` must be unique per result.
+    /// Adds the list of groups starting at `first` to a result, oldest first as in nats-server.
+    /// `stamp` must be unique per result.
     pub(super) fn collect(&mut self, first: u32, stamp: u64, found: &mut Matches) {
         let mut next = first;
+        while next != NIL && self.groups[next as usize].next != NIL {
+            next = self.groups[next as usize].next;
+        }
         while next != NIL {
             let group = &self.groups[next as usize];
             let name = &mut self.names[group.name as usize];
@@ -126,7 +130,7 @@ impl Groups {
                 name.result_index = found.open_queue(&name.text);
             }
             found.queues[name.result_index].groups.push(next);
-            next = group.next;
+            next = group.previous;
         }
     }
 

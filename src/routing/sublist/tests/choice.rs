@@ -82,3 +82,16 @@ fn excluded_client_is_not_selected_until_included_again() {
         }
     }
 }
+
+#[test]
+fn groups_match_in_the_order_of_their_creation() {
+    let names = [&b"m"[..], b"z", b"a"];
+    let mut list = Sublist::new(1);
+    for (number, name) in names.into_iter().enumerate() {
+        let membership = QueueMembership { group: valid::name(name), client: None };
+        let member = Member { id: SubscriptionId::at(number), weight: 1 };
+        list.insert(valid::filter(b"a"), Some(membership), member);
+    }
+    let found = list.matches(valid::subject(b"a"));
+    assert!(found.queues.iter().map(|queue| queue.name.as_bytes()).eq(names));
+}
