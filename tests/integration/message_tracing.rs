@@ -15,6 +15,7 @@ on_each_kind! {
     a_message_that_names_an_origin_account_is_not_traced
     the_egress_to_a_leaf_node_of_another_account_names_it
     route_import_permissions_apply_to_trace_destinations
+    a_trace_names_the_expectation_that_failed
     traces_cross_leaf_nodes_routes_and_gateways
 }
 
@@ -419,4 +420,22 @@ fn route_import_permissions_apply_to_trace_destinations(kind: Kind) {
     publisher.publish_with_headers("work", &["Nats-Trace-Dest: traces"], "permitted");
     assert_eq!(subscriber.message_of(work).text(), "permitted");
     guarded.await_log("Publish Violation - Subject \"secret\"");
+}
+
+fn a_trace_names_the_expectation_that_failed(kind: Kind) {
+    let site = Site::start(kind, "jetstream { store_dir: \"STORE\" }");
+    let mut client = site.broker.client();
+    client.request("$JS.API.STREAM.CREATE.S", r#"{"name": "S", "subjects": ["s"]}"#);
+    client.request_with_headers("s", &["Nats-Msg-Id: a"], "");
+    let traces = client.subscribe("traces");
+    for (header, expected) in [
+        ("Nats-Expected-Last-Sequence: 7", "last sequence mismatch: 7 vs 1"),
+        ("Nats-Expected-Last-Subject-Sequence: 7", "last sequence by subject mismatch: 7 vs 1"),
+        ("Nats-Expected-Last-Msg-Id: b", r#"last msgid mismatch: "b" vs "a""#),
+    ] {
+        client.publish_with_headers("s", &["Nats-Trace-Dest: traces", header], "");
+        let trace = client.message_of(traces).json();
+        let event = trace["events"].as_array().unwrap().iter().find(|it| it["type"] == "js");
+        assert_eq!(event.unwrap()["error"], expected);
+    }
 }

@@ -3,10 +3,12 @@
 use ring::Time;
 
 use super::Stream;
+use super::headers::PublishHeaders;
 use super::publish::{Arrival, Origin};
 use crate::base::report::Step;
 use crate::jetstream::bus::MessageBus;
 use crate::jetstream::core::Core;
+use crate::jetstream::error::{ApiError, MESSAGE_TOO_LARGE, SEALED};
 use crate::proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
 use crate::routing::router::Delivered;
 
@@ -36,7 +38,9 @@ impl Stream {
                 (String::new(), false, "msgid is duplicate".to_owned())
             }
             Ok(accepted) => (stored_as, !accepted.is_stored, String::new()),
-            Err(error) => (String::new(), false, error.description.to_string()),
+            Err(error) => {
+                (String::new(), false, self.rejection(error, &incoming, stored_as.as_bytes()))
+            }
         };
         let would_be_stored = error.is_empty();
         let (ts, stream) = (Time::from_nanos(core.now), self.config.name.clone());
@@ -51,4 +55,31 @@ impl Stream {
             self.send_pub_ack(core, &reply, accepted);
         }
     }
+
+    /// The text of a rejection. That of the PubAck does not say which expectation has failed.
+    fn rejection(&self, error: &ApiError, incoming: &Delivered, subject: &[u8]) -> String {
+        let headers = PublishHeaders::of(&incoming.body[..incoming.header_len as usize]);
+        let found = error.description.split_once(": ").map_or("", |(_, found)| found);
+        let text = |it: Option<&[u8]>| String::from_utf8_lossy(it.unwrap_or_default()).into_owned();
+        match error.err_code {
+            WRONG_LAST_ID => {
+                format!("last msgid mismatch: {:?} vs {found:?}", text(headers.last_msg_id))
+            }
+            WRONG_LAST_SEQUENCE => {
+                let of_stream = text(headers.last_seq);
+                let rest = PublishHeaders { last_seq: None, source: None, ..headers };
+                if self.check_sequences(&rest, subject, 0, false).is_ok() {
+                    return format!("last sequence mismatch: {of_stream} vs {found}");
+                }
+                let of_subject = text(rest.last_subject_seq);
+                format!("last sequence by subject mismatch: {of_subject} vs {found}")
+            }
+            code if code == MESSAGE_TOO_LARGE.err_code => "maximum payload exceeded".to_owned(),
+            code if code == SEALED.err_code => format!("{} ({code})", error.description),
+            _ => error.description.to_string(),
+        }
+    }
 }
+
+const WRONG_LAST_ID: u16 = 10070;
+const WRONG_LAST_SEQUENCE: u16 = 10071;
