@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
 use crate::auth::UserKey;
+use crate::auth::jwt::{self, Jwt};
 use crate::base::ids::ShardId;
 use crate::base::report::ReportRequest;
 use crate::config::{LeafRemote, Options, RemoteCredentials, RouteUrl};
@@ -338,6 +339,36 @@ pub(super) fn is_reported(options: &Options, attempt: u32, is_first: bool) -> bo
     let every =
         if is_first { options.connect_error_reports } else { options.reconnect_error_reports };
     attempt == 1 || attempt.is_multiple_of(u32::try_from(every).unwrap_or(1).max(1))
+}
+
+/// Logs the remotes whose restrictions can silently break JetStream or system requests.
+pub(super) fn log_restrictions(options: &Options) {
+    for remote in &options.leaf_remotes {
+        let is_system = remote.account == options.system_account;
+        for (kind, denied) in [("export", &remote.deny_exports), ("import", &remote.deny_imports)] {
+            if is_system && !denied.is_empty() {
+                tracing::info!("Remote for System Account uses restricted {kind} permissions");
+            }
+        }
+        if let Some(key @ RemoteCredentials::File(path)) = &remote.key
+            && user_key(key).is_ok_and(|key| has_permissions(&key))
+        {
+            let account = &remote.account;
+            let whom =
+                if is_system { "System Account".into() } else { format!("Account {account}") };
+            tracing::info!(
+                "LeafNode Remote for {whom} uses credentials file {path:?} with restricted \
+                 permissions"
+            );
+        }
+    }
+}
+
+fn has_permissions(key: &UserKey) -> bool {
+    key.jwt().and_then(|text| Jwt::<jwt::User>::decode(text).ok()).is_some_and(|user| {
+        let jwt::Rights { r#pub, sub, resp, .. } = user.claims.rights;
+        resp.is_some() || [r#pub, sub].iter().any(|it| !it.allow.is_empty() || !it.deny.is_empty())
+    })
 }
 
 /// The key to log in with. A file is read each time, as its JWT may have been renewed.

@@ -117,6 +117,7 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
     let shards = Shards::start(&loaded.options, &identity, &derived, listeners, &shard_events)?;
     listener::announce(&loaded.options);
     warn_of_insecure_tls(&loaded.options);
+    leaf_remotes::log_restrictions(&loaded.options);
     callout::warn(&loaded.options);
     files.write_ports(&loaded.options);
     LocalSet::new().block_on(&runtime, async {

@@ -485,3 +485,14 @@ fn plaintext_on_a_secure_websocket_listener_gets_status_400() {
     client.send("GET / HTTP/1.1\r\n\r\n");
     assert_eq!(client.line().unwrap().trim_end(), "HTTP/1.0 400 Bad Request");
 }
+
+#[test]
+fn a_websocket_handshake_that_times_out_is_logged() {
+    let tls = Authority::new();
+    let block = tls.block("timeout: 0.05");
+    let broker = Broker::new(&format!(
+        "websocket {{ listen: 127.0.0.1:-1, handshake_timeout: \"50ms\"\n{block} }}"
+    ));
+    let _silent = broker.dial(Listener::WebSocket);
+    broker.await_log("websocket: TLS handshake error from 127.0.0.1:");
+}

@@ -118,10 +118,11 @@ pub(crate) fn on_handshake_timeout(ctx: &mut impl LeafContext, slot: ConnSlot) {
     if matches!(phase, Some(Phase::Open(_))) || !is_late {
         return;
     }
-    if phase == Some(Phase::Verifying) {
-        let text = "Stale Leaf Node Connection - Closing";
-        ctx.send(slot, |out| encode::error_text(out, text));
+    if phase != Some(Phase::Verifying) {
+        // nats-server awaits the first INFO with a read deadline.
+        return ctx.close(slot, Disconnect { reason: CloseReason::ReadError, error: None });
     }
+    ctx.send(slot, |out| encode::error_text(out, "Stale Leaf Node Connection - Closing"));
     ctx.close(slot, Disconnect { reason: CloseReason::StaleConnection, error: None });
 }
 

@@ -266,7 +266,7 @@ impl Streams {
             Ok(Pause::Input) if restore.is_sent && restore.is_read => Ok(()),
             Ok(Pause::Input) if restore.is_sent => Err(failed("EOF")),
             Ok(Pause::Input) if restore.last_activity + CHUNK_TIMEOUT <= now => {
-                Err(failed("timed out waiting for a chunk"))
+                Err(failed("the transfer is stalled: timed out waiting for a chunk"))
             }
             Ok(Pause::Input) => {
                 for reply in restore.replies.drain(..) {
@@ -295,6 +295,8 @@ impl Streams {
                 self.describe_stream(stream_slot)
             }
             Err(error) => {
+                let owner = &self.core.accounts.get(account).name;
+                tracing::warn!("Stream restore failed for '{owner} > {name}': {text:?}");
                 self.core
                     .events
                     .push(Event::RestoreFailed(self.streams[stream_slot as usize].group));

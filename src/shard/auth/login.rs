@@ -78,12 +78,9 @@ impl Engine {
         if let (Verdict::Accepted(identity), Some(claimed)) = (&verdict, credentials.user)
             && auth.maps_certificate(&credentials)
             && identity.user.as_deref() != Some(claimed)
-            && let Some(client) = self.sessions.get(slot)
         {
-            let (label, claimed) = (self.label(client), Quoted(claimed.as_bytes()));
-            tracing::warn!(
-                "{label} - User {claimed} found in connect proto, but user required from cert"
-            );
+            let claimed = Quoted(claimed.as_bytes());
+            tracing::warn!("User {claimed} found in connect proto, but user required from cert");
         }
         verdict
     }

@@ -13,6 +13,7 @@
 //! Invariant: during the handshake only TLS records are queued for the client, and at most two
 //! short reads are buffered: one on a worker and one waiting for it.
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -229,7 +230,12 @@ impl Engine {
         if matches!(entry.stage, Stage::Awaited) && entry.has_sent_info && is_optional {
             return self.continue_plaintext(token);
         }
-        self.log_debug(slot, "TLS handshake error: i/o timeout");
+        match self.sessions.get(slot).map(|it| (it.kind, it.peer)) {
+            Some((ConnectionKind::WebSocket, peer)) => {
+                tracing::error!("websocket: TLS handshake error from {peer}: i/o timeout");
+            }
+            _ => self.log_incomplete_handshake(slot, "i/o timeout"),
+        }
         self.close(slot, CloseReason::TlsHandshakeFailure.into());
     }
 
@@ -428,14 +434,22 @@ impl Engine {
     }
 
     fn fail_handshake(&mut self, slot: ConnSlot, error: &TlsError) {
-        let text = format_args!("TLS handshake error: {error}");
         if *error == TlsError::NotTls {
-            // Usually a health check or a port scan.
-            self.log_debug(slot, text);
+            self.log_incomplete_handshake(slot, error);
         } else {
-            self.log_error(slot, text);
+            self.log_error(slot, format_args!("TLS handshake error: {error}"));
         }
         self.close(slot, CloseReason::TlsHandshakeFailure.into());
+    }
+
+    /// Logs a peer that does not complete TLS. Among clients that is usually a health check or a
+    /// port scan, but among leaf nodes a mismatch of `handshake_first`.
+    pub(crate) fn log_incomplete_handshake(&self, slot: ConnSlot, cause: impl fmt::Display) {
+        if self.sessions.get(slot).is_some_and(|it| it.kind.is_leaf()) {
+            self.log_error(slot, format_args!("TLS leafnode handshake error: {cause}"));
+        } else {
+            self.log_debug(slot, format_args!("TLS handshake error: {cause}"));
+        }
     }
 
     /// The TLS state of a connection, if it has any.

@@ -66,6 +66,10 @@ impl Engine {
 
     /// Logs the close reasons that need no further detail.
     pub(crate) fn log_close(&mut self, slot: ConnSlot, reason: CloseReason) {
+        let has_ended = matches!(reason, CloseReason::ClientClosed | CloseReason::ReadError);
+        if has_ended && self.handshakes.has(slot) {
+            self.log_incomplete_handshake(slot, "EOF");
+        }
         let is_full = reason == CloseReason::MaxConnectionsExceeded;
         if is_full
             && !is_due(&mut self.log_throttle.max_connections, self.now, MAX_CONNECTIONS_EVERY)

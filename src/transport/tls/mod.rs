@@ -456,6 +456,10 @@ impl fmt::Display for TlsError {
             Self::NoCertificate => f.write_str("tls: client didn't provide a certificate"),
             Self::BadCertificate(error) => write!(f, "tls: bad certificate of the peer: {error}"),
             Self::NotPinned => f.write_str("tls: certificate not pinned"),
+            // Go reports an unknown CA in these words too.
+            Self::Refused(
+                alert @ (AlertDescription::BadCertificate | AlertDescription::UnknownCA),
+            ) => write!(f, "tls: refused by the peer: {alert:?} (bad certificate)"),
             Self::Refused(alert) => write!(f, "tls: refused by the peer: {alert:?}"),
             Self::HandshakeBufferFull => {
                 f.write_str("tls: too much data buffered during the handshake")

@@ -40,6 +40,7 @@ fn interrupted_backup_leaves_no_state() {
     let whole = std::mem::take(&mut backup.bytes);
     backup.bytes = whole[..whole.len() / 2].to_vec();
     client.restore(&backup, "restore failed");
+    client.broker.await_log("Stream restore failed for '$G > S'");
     assert_eq!(client.json("$JS.API.STREAM.INFO.S", b"")["error"]["err_code"], 10059);
     backup.bytes = vec![b'x'; 500];
     client.restore(&backup, "restore failed");

@@ -60,3 +60,35 @@ fn cluster_no_advertise_does_not_hide_servers_from_leaf_nodes() {
     });
     assert_eq!(first.connect(Listener::Client).info.get("connect_urls"), None);
 }
+
+#[test]
+fn both_sides_log_a_mismatch_of_handshake_first() {
+    let tls = support::tls::Authority::new();
+    let block = tls.block("handshake_first: true, timeout: 60");
+    let hub = Broker::new(&format!("leafnodes {{ listen: 127.0.0.1:-1\n{block} }}"));
+    let url = format!("nats://{}", hub.address(Listener::Leaf));
+    let leaf = Broker::new(&format!(
+        "leafnodes {{ remotes: [{{url: \"{url}\", first_info_timeout: \"100ms\"}}] }}"
+    ));
+    leaf.await_log("Leafnode connection closed: Read Error");
+    hub.await_log("TLS leafnode handshake error: EOF");
+}
+
+#[test]
+fn restricted_remotes_are_logged_at_startup() {
+    let tree = support::jwt::Operator::new();
+    let rights = serde_json::json!({"pub": {"deny": ["x"]}});
+    let user = tree.user_jwt(&tree.account, &serde_json::json!({}), &rights);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("{user}\n{}\n", tree.user.seed().unwrap())).unwrap();
+    let (port, path) = (support::ports::Port::reserve(), file.path().display());
+    let remote = format!("url: \"nats://{}\", credentials: \"{path}\"", port.address());
+    let leaf = Broker::new(&format!(
+        "accounts {{ SYS {{}}, APP {{}} }}, system_account: SYS
+         leafnodes {{ remotes: [{{{remote}, account: APP}}, {{{remote}, account: SYS, deny_imports: y}}] }}"
+    ));
+    leaf.await_log("LeafNode Remote for Account APP uses credentials file");
+    leaf.await_log("LeafNode Remote for System Account uses credentials file");
+    leaf.await_log("Remote for System Account uses restricted import permissions");
+    assert!(!leaf.log().contains("restricted export"));
+}
