@@ -207,6 +207,29 @@ fn create_streams(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId
     }
 }
 
+/// Requests the replica count of streams that exist with another configuration, because
+/// `stream_replicas` does not change them.
+fn inspect_streams(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId) {
+    if let Some(replicas) = ctx.options().mqtt.as_ref().and_then(|rules| rules.replicas) {
+        let reply = begin_request(ctx, slot, Purpose::Inspected, replicas.into());
+        request_api(ctx, account, "STREAM.INFO.$MQTT_sess", Some(&reply), "");
+    }
+}
+
+/// Warns if the session stream does not have the `configured` number of replicas.
+pub(super) fn on_inspected(ctx: &impl MqttContext, slot: ConnSlot, configured: u16, reply: &Reply) {
+    let current = reply.config.as_ref().map(|config| config.num_replicas);
+    if let Some(current) = current.filter(|it| *it != i64::from(configured))
+        && let Some(client) = ctx.sessions().get(slot)
+    {
+        let account = ctx.options().accounts.name(client.account);
+        tracing::warn!(
+            "MQTT sessions stream replicas mismatch: current is {current} but configuration is \
+             {configured} for '{account} > $MQTT_sess'"
+        );
+    }
+}
+
 fn load_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
     let Some(account) = account_at(ctx, slot) else { return };
     await_responses(ctx, slot, 1, Continuation::Restore);
@@ -249,6 +272,9 @@ pub(super) fn on_step(ctx: &mut impl MqttContext, slot: ConnSlot, attempt: u16, 
         Some(Continuation::Prepare) => prepare_session(ctx, slot),
         Some(Continuation::Load { .. }) => {
             ctx.state_mut().ready.push(account);
+            if reply.error.is_some() {
+                inspect_streams(ctx, slot, account);
+            }
             load_session(ctx, slot);
         }
         Some(Continuation::Restore) => restore_session(ctx, slot, account, reply),

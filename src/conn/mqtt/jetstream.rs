@@ -20,7 +20,9 @@ use crate::proto::headers;
 use crate::proto::route::node_hash;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_CRLF};
 
-use super::connect::{on_session_persisted, on_step, pause_if_blocked, resume_if_unblocked};
+use super::connect::{
+    on_inspected, on_session_persisted, on_step, pause_if_blocked, resume_if_unblocked,
+};
 use super::context::{MqttContext, account_at, mqtt_mut};
 use super::publish::{on_completed, on_released, on_stored, on_unstaged};
 use super::read::protocol_violation;
@@ -53,10 +55,12 @@ pub(super) enum Purpose {
     Retained,
     /// A purge that the client gets no acknowledgement for.
     Purged,
+    /// Reading the configuration of an existing stream.
+    Inspected,
 }
 
 impl Purpose {
-    const ALL: [(char, Self); 7] = [
+    const ALL: [(char, Self); 8] = [
         ('a', Self::Step),
         ('s', Self::Stored),
         ('r', Self::Released),
@@ -64,6 +68,7 @@ impl Purpose {
         ('u', Self::Unstaged),
         ('t', Self::Retained),
         ('p', Self::Purged),
+        ('i', Self::Inspected),
     ];
 
     /// Encodes the last token of a reply subject.
@@ -89,6 +94,14 @@ pub(super) struct Reply {
     /// The stream sequence in a publish acknowledgement.
     pub(super) seq: u64,
     pub(super) message: Option<Stored>,
+    pub(super) config: Option<StreamConfig>,
+}
+
+/// The configuration in a stream's info.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct StreamConfig {
+    pub(super) num_replicas: i64,
 }
 
 impl Reply {
@@ -315,6 +328,7 @@ fn on_reply(
         Purpose::Unstaged => on_unstaged(ctx, slot, packet, reply),
         Purpose::Retained => on_retained(ctx, slot, reply),
         Purpose::Purged => reply.error.iter().for_each(|it| fail(ctx, slot, &it.description)),
+        Purpose::Inspected => on_inspected(ctx, slot, packet, reply),
     }
     resume_if_unblocked(ctx, slot);
 }

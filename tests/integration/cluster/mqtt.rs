@@ -57,3 +57,20 @@ fn sessions_move_between_servers() {
         again.expect("PUBLISH a to one qos 1 id 1");
     });
 }
+
+#[test]
+fn streams_with_other_replicas_than_configured_are_logged() {
+    let home = cluster_dir();
+    let routes = ["nats://{0}", "nats://{1}"].map(str::to_owned);
+    let plan = Plan::new(&Layout((0..2).map(ringmesh).collect())).each(|index, node| {
+        let (directory, replicas) = (home.path().join(index.to_string()), index + 1);
+        node.routes = routes.to_vec();
+        node.top = format!(
+            "jetstream {{ store_dir: {directory:?} }}
+             mqtt {{ listen: \"127.0.0.1:-1\", stream_replicas: {replicas} }}\n"
+        );
+    });
+    let cluster = plan.start();
+    let _clients = [connect(&cluster, 0, "a"), connect(&cluster, 1, "b")];
+    cluster.nodes[1].await_log("replicas mismatch: current is 1 but configuration is 2");
+}
