@@ -4,9 +4,42 @@ use crate::auth::account::mapping;
 use crate::base::close::ErrorText;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{Subject, SubjectBuf};
+use crate::conn::{Sender, Trust};
+use crate::proto::route::node_hash;
 use crate::shard::Engine;
 
+pub(super) const ACK_PREFIX: &[u8] = b"$JS.ACK.";
+/// The tokens of an acknowledgement subject from the stream name on.
+const ACK_FIELDS: usize = 7;
+
 impl Engine {
+    /// Translates a client's `$JS.ACK.<domain>.<account hash>.<stream>.…` for its own domain and
+    /// account into the format without them. Only that has subscribers, so one set of permissions
+    /// covers both.
+    pub(super) fn short_ack_subject(
+        &mut self,
+        sender: Sender,
+        subject: &[u8],
+    ) -> Option<SubjectBuf> {
+        let mut tokens = subject.strip_prefix(ACK_PREFIX)?.split(|byte| *byte == b'.');
+        let own = self.options.jetstream.as_ref().map_or("", |it| &it.domain);
+        let own = if own.is_empty() { "_" } else { own };
+        if tokens.next()? != own.as_bytes() || sender.policy.trust != Trust::Client {
+            return None;
+        }
+        let hash = tokens.next()?;
+        let fields: Vec<_> = tokens.take(ACK_FIELDS).collect();
+        if fields.len() < ACK_FIELDS
+            || hash != node_hash(self.options.accounts.name(sender.account)).as_bytes()
+        {
+            return None;
+        }
+        // The fast path would skip the translation.
+        self.sessions.publisher_mut(sender.slot)?.invalidate_publish_cache();
+        let short = [ACK_PREFIX, &fields.join(&b'.')].concat();
+        Subject::new(&short).ok().map(Into::into)
+    }
+
     /// Maps the subject of a client's message; `None` if no mapping applies.
     #[cold]
     pub(crate) fn map_subject(&mut self, slot: ConnSlot, subject: &[u8]) -> Option<SubjectBuf> {

@@ -28,6 +28,7 @@ use crate::proto::headers;
 use crate::routing::router::{Delivery, Message, Origin};
 
 use self::authorize::Denial;
+use self::mappings::ACK_PREFIX;
 use super::Engine;
 use super::accounts::latency::is_tracked;
 use super::accounts::request_info::Disclosure;
@@ -134,7 +135,13 @@ impl Engine {
         }
         let (slot, original_subject) = (sender.slot, message.subject);
         let has_rules = self.options.accounts.has_rules();
-        let mapped = if has_rules { self.map_subject(slot, original_subject) } else { None };
+        let is_ack = original_subject.starts_with(ACK_PREFIX);
+        let short = if is_ack { self.short_ack_subject(sender, original_subject) } else { None };
+        let mapped = if has_rules {
+            self.map_subject(slot, short.as_deref().unwrap_or(original_subject)).or(short)
+        } else {
+            short
+        };
         let renamed;
         let message = if let Some(subject) = &mapped {
             self.record_trace_step(message.traced, |engine| engine.mapped(subject));
