@@ -249,6 +249,11 @@ impl ConfigReader {
             "sync_interval" | "sync" => {}
             // The catalog's log is compacted with the checkpoints of its shard.
             "meta_compact" | "meta_compact_size" | "meta_compact_sync" => {}
+            // nats-server limits the threads that block on disk I/O, which are fixed here.
+            "max_concurrent_io" if matches!(node.value, Value::Integer(4..=8192)) => {}
+            "max_concurrent_io" => {
+                self.errors.push(node.error("max_concurrent_io must be between 4 and 8192"));
+            }
             "max_buffered_msgs" => self.set(node, |s| &mut s.jetstream.max_buffered_msgs),
             "max_buffered_size" => self.set(node, |s| &mut s.jetstream.max_buffered_size),
             "unique_tag" => self.set(node, |s| &mut s.jetstream.unique_tag),

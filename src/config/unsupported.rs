@@ -107,7 +107,6 @@ pub(super) const JETSTREAM: &[Unsupported] = &[
         &["request_queue_limit", "info_queue_limit"],
         "use max_buffered_msgs, which limits each account's queued requests and messages",
     ),
-    not_yet(&["max_concurrent_io"], "remove it, there is no equivalent setting"),
 ];
 
 /// In the authorization block of a cluster.
