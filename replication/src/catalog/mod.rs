@@ -265,7 +265,7 @@ pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> 
     postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
 }
 
-/// Decodes a last field that was added to a record or a message, and is omitted if it is the default.
+/// Decodes a field that was appended to a record or a message, and is omitted if it is the default.
 pub(crate) fn appended<'de, D, T>(from: D) -> Result<T, D::Error>
 where
     D: serde::Deserializer<'de>,

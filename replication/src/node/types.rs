@@ -73,7 +73,7 @@ pub struct Frame {
     pub to: Destination,
     /// The format version and the cluster id.
     pub header: [u8; FRAME_HEADER_BYTES],
-    /// About 512 KiB at most for another server.
+    /// For another server, its size follows that server's credit, and is about 512 KiB at most.
     pub body: Bytes,
 }
 

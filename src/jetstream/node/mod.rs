@@ -7,7 +7,7 @@
 //! | `metadata`, `definitions`, `admin`, `gather` | the metadata leader's API | first |
 //! | `replicas` | starts and stops streams, and serves their requests | all |
 //! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
-//! | `extension` | decides whether a leaf node joins its hub's JetStream, and for which accounts | all |
+//! | `extension` | whether a leaf node joins its hub's JetStream, and for which accounts | all |
 //! | `missing_accounts` | loads accounts from an on-demand resolver | all |
 //! | `usage`, `view`, `report`, `metrics`, `alerts` | accounting and monitoring | all |
 

@@ -152,7 +152,7 @@ mod tests {
     }
 
     impl Link {
-        /// Runs for 20 s. Returns the link's utilisation in percent, and the longest queueing delay.
+        /// Runs for 20 s. Returns the utilisation in percent, and the longest queueing delay in ms.
         fn run(&mut self, bytes_per_second: u64, rtt_millis: u64) -> (u64, u64) {
             let (before, mut delay_max) = (self.window.acknowledged, 0);
             for _ in 0..20_000 {
