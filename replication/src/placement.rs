@@ -60,9 +60,10 @@ impl Placement<'_> {
         preferred: &str,
     ) -> Result<(String, Vec<NodeId>), PlacementError> {
         let first = self.spec.cluster.as_deref().unwrap_or(preferred);
+        let requires_tag = self.spec.tags.iter().any(|tag| !tag.starts_with('!'));
         let others: BTreeSet<&str> = (self.catalog.servers())
             // A leaf node may lack the account, and its site may be less trusted.
-            .filter(|server| !server.is_observer || !self.spec.tags.is_empty())
+            .filter(|server| !server.is_observer || requires_tag)
             .map(|server| server.profile.cluster.as_str())
             .filter(|cluster| self.spec.cluster.is_none() && *cluster != first)
             .collect();

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::cluster::Cluster;
-use super::{durable, seconds};
+use super::{durable, seconds, tagged};
 use crate::sim::for_each_seed;
 use crate::{Error, Spec, Unhealthy};
 
@@ -217,6 +217,8 @@ fn stream_that_does_not_fit_the_hub_is_not_placed_on_observers() {
     let (mut cluster, ..) = extended(0, 2, 3);
     cluster.start_all();
     cluster.settle();
-    assert!(matches!(cluster.try_create("S", &durable(3)), Err(Error::Placement(_))));
+    for spec in [durable(3), tagged(durable(3), &["!slow"])] {
+        assert!(matches!(cluster.try_create("S", &spec), Err(Error::Placement(_))));
+    }
     cluster.create("S", &at_edge(3));
 }
