@@ -31,14 +31,17 @@ fn subjects(mut received: &str) -> Vec<String> {
 fn crlf_in_a_name_cannot_inject_protocol_lines(kind: Kind) {
     let home = tempfile::tempdir().unwrap();
     // nats-server would wait for more JetStream members.
-    let stores = format!("jetstream {{ domain: one, store_dir: {:?} }}", home.path());
-    let stores = if kind == Kind::NatsServer { "" } else { &stores };
+    let stores = |name: &str| match kind {
+        Kind::NatsServer => String::new(),
+        _ => format!("jetstream {{ domain: one, store_dir: {:?} }}", home.path().join(name)),
+    };
     let cluster = |routes: &str| {
         format!(
             "cluster {{ name: c, listen: \"127.0.0.1:-1\", routes: [{routes}] }}\ndebug: true\n"
         )
     };
-    let one = Broker::with_config(kind, &format!("server_name: one\n{}{stores}", cluster("")));
+    let one =
+        Broker::with_config(kind, &format!("server_name: one\n{}{}", cluster(""), stores("one")));
     // nats-server accepts clients before it accepts routes.
     let address = support::poll(|| {
         let log = one.log();
@@ -47,14 +50,17 @@ fn crlf_in_a_name_cannot_inject_protocol_lines(kind: Kind) {
     })
     .expect("a log line with the address");
     let route = format!("\"nats://{address}\"");
-    let other = Broker::with_config(kind, &format!("server_name: other\n{}", cluster(&route)));
+    let other = Broker::with_config(
+        kind,
+        &format!("server_name: other\n{}{}", cluster(&route), stores("other")),
+    );
     let mut witnesses = [&one, &other].map(|server| {
         let mut client = server.bare_client("\"headers\":true");
         assert_eq!(client.exchange("SUB > 1"), "");
         client
     });
     if kind != Kind::NatsServer {
-        one.await_log("JetStream cluster metadata leader");
+        one.await_log("metadata leader");
     }
     // Wait for interest to propagate before the first injection.
     let mut client = one.bare_client("\"headers\":true,\"no_responders\":true");

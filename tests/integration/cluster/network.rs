@@ -212,10 +212,12 @@ fn producers_wait_for_a_stalled_route() {
     const BODY: usize = 1_000_000;
     const REQUESTS: usize = 400;
     let relay = Relay::new();
+    let store = support::cluster_dir();
+    support::establish_store(store.path());
     let plan = Plan::new(&Layout(vec![Kind::DEFAULT; 2]));
     let plan =
         plan.cluster("write_deadline: 10m\nmax_pending: 8MB").each(|index, node| match index {
-            0 => node.top = "jetstream { store_dir: {dir} }".to_owned(),
+            0 => node.top = format!("jetstream {{ store_dir: {:?} }}", store.path()),
             _ => node.routes = vec![format!("nats://{}", relay.address)],
         });
     let cluster = plan.launch();

@@ -34,6 +34,7 @@ impl Site {
     /// Starts a cluster member with its own JetStream domain; `peer` is another member's port.
     async fn start_member(domain: &str, peer: Option<u16>) -> Self {
         let store = support::cluster_dir();
+        support::establish_store(store.path());
         let (file, path) = (store.path().join("server.conf"), store.path().display());
         let routes =
             peer.map_or(String::new(), |port| format!("routes: [nats://127.0.0.1:{port}]"));

@@ -5,12 +5,22 @@
 //! get no response. A standalone server has no elections, and its errors are never retried.
 
 use std::fmt::Display;
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::client::{Client, Message, new_inbox};
-use crate::poll;
+use crate::{Broker, poll};
+
+/// Makes `store` that of a standalone server which has had a stream. Unlike an empty one, it needs
+/// no second JetStream server when it joins a cluster.
+pub fn establish_store(store: &Path) {
+    let broker = Broker::new(&format!("jetstream {{ store_dir: {store:?} }}"));
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.FIRST", r#"{"name":"FIRST"}"#);
+    client.js_ok("STREAM.DELETE.FIRST", "");
+}
 
 /// JetStream is temporarily unavailable. The request may have taken effect.
 const UNAVAILABLE: u64 = 10008;

@@ -35,6 +35,7 @@ use std::time::{Duration, Instant};
 pub use broker::{Broker, Listener};
 pub use client::{Client, Event, Message, await_interest, credentials};
 pub use cluster::{Cluster, Plan};
+pub use jetstream::establish_store;
 pub use layout::{Layout, on_each_layout};
 pub use matrix::{Kind, is_full, scaled};
 pub use mutate::mutate;
