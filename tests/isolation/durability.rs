@@ -37,11 +37,13 @@ fn members_of_one_domain_form_one_jetstream() {
 
 #[test]
 fn another_domain_in_the_cluster_is_a_separate_jetstream() {
-    let mut cluster = Cluster::new(1, STANDALONE);
-    let mut plan = cluster.nodes[0].plan.clone();
-    (plan.name, plan.routes) = ("edge".into(), vec!["nats://{0}".into()]);
-    plan.top = "jetstream { store_dir: {dir}, domain: edge }\n".into();
-    let edge = cluster.join(plan);
+    let mut cluster = Cluster::new(2, STANDALONE);
+    let [edge, _] = ["edge1", "edge2"].map(|name| {
+        let mut plan = cluster.nodes[0].plan.clone();
+        (plan.name, plan.routes) = (name.into(), vec!["nats://{0}".into()]);
+        plan.top = "jetstream { store_dir: {dir}, domain: edge }\n".into();
+        cluster.join(plan)
+    });
     cluster.await_full_mesh();
     let mut client = cluster.client(edge);
     for info in ["$JS.edge.API.INFO", "$JS.API.INFO"] {
