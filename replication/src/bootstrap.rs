@@ -109,7 +109,7 @@ fn may_found(peers: &Peers) -> bool {
 /// Whether a server without a cluster may become an observer.
 ///
 /// Its own cluster may have streams, which it must then help to serve. It therefore waits until it
-/// has heard from all its peers, or one of them is an observer already.
+/// has received a heartbeat from every peer, or one of them is an observer already.
 pub(crate) fn may_observe(peers: &Peers, now: Time) -> bool {
     let own = peers.own();
     let is_precedent = |it: &Heartbeat| it.is_observer && it.profile.cluster == own.profile.cluster;

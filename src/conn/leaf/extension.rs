@@ -7,7 +7,7 @@
 //!
 //! The system account's connection carries replication, and so the data of all accounts. Both ends
 //! accept it only if nothing restricts it. The leaf node activates it once it is an observer, so
-//! the hub never hears from a server that has a catalog of its own.
+//! a server that has a catalog of its own sends the hub no heartbeats or Raft messages.
 //!
 //! The connection of any other account then carries that account's JetStream subjects. Its
 //! credentials say nothing about the server, so each end proves that it knows the id of the

@@ -20,7 +20,7 @@ const WARNING_AFTER: Duration = Duration::from_secs(5);
 pub struct Membership {
     /// It extends a hub, and never votes in the metadata group.
     pub is_observer: bool,
-    /// The id of its JetStream cluster, which no client or tenant is told.
+    /// The id of its JetStream cluster, which is never disclosed to clients or tenants.
     pub cluster: Option<u64>,
 }
 

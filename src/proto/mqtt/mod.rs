@@ -217,7 +217,7 @@ impl fmt::Display for PacketError {
         match self {
             Self::TooLong => f.write_str("maximum packet size exceeded"),
             Self::Truncated => f.write_str("packet is truncated"),
-            // The first letter of an HTTP GET.
+            // The first byte of an HTTP GET request.
             Self::Unexpected(b'G') => f.write_str(
                 "MQTT clients over websocket must connect to the Websocket port, not the MQTT port",
             ),
