@@ -28,6 +28,8 @@ pub struct Export {
     generation: Option<u64>,
     header: Header,
     receiver_erasures: u64,
+    /// The partition's count of losses when the export began.
+    losses: u64,
     /// The table, and its last key sent.
     table: Option<(View, Option<Key>)>,
     spans: VecDeque<Span>,
@@ -50,7 +52,8 @@ pub enum Exported {
     Last(Bytes),
     /// Poll again when the partition is ready or its commit index has advanced.
     Pending,
-    /// The partition was rolled back, replaced or removed, or is behind the receiver. Start over.
+    /// The partition was rolled back, replaced or removed, or is behind the receiver; or it has
+    /// found corruption during a snapshot. Start over.
     Aborted,
 }
 
@@ -66,6 +69,9 @@ struct Span {
 impl Partition {
     /// Starts the snapshot transfer for an [`Import::request`](super::Import::request), as of
     /// [`committed`](Self::committed).
+    ///
+    /// A snapshot cannot say which messages of a [`lost`](Self::lost) range have been removed, so
+    /// the receiver keeps all that it has there. Repair this partition first if that is possible.
     ///
     /// # Errors
     /// If the request is malformed.
@@ -93,6 +99,7 @@ impl Partition {
                 .then_some(state.generation),
             header,
             receiver_erasures: request.erasures,
+            losses: state.losses(),
             table: request.is_snapshot.then(|| (state.table.view(), None)),
             spans: plan(&request, mark.last_seq),
             has_ended: false,
@@ -142,6 +149,10 @@ impl Export {
         let is_waiting = self.blocks.front().is_none_or(|(ticket, _)| *ticket > committed);
         if is_waiting && !self.has_ended && self.blocks.len() < WAITING_MAX {
             let is_pending = self.fill(&state, max_bytes).is_err();
+            if self.header.is_snapshot && self.losses != state.losses() {
+                self.generation = None;
+                return Exported::Aborted;
+            }
             // An empty chunk keeps the transfer going while nothing differs.
             if !(is_pending && self.encoded.is_empty()) {
                 let block = std::mem::take(&mut self.encoded).into();

@@ -285,7 +285,7 @@ impl Import {
 }
 
 impl State {
-    fn losses(&self) -> u64 {
+    pub(super) fn losses(&self) -> u64 {
         let durable = self.messages.as_durable().inspect(|durable| durable.absorb_losses());
         durable.map_or(0, |durable| durable.losses.get())
     }

@@ -91,10 +91,16 @@ impl Group {
         let mut progress = Imported::Chunk;
         while progress != Imported::Complete {
             let chunk = servers[from].read(self.id, || match export.poll(4096) {
-                Exported::Chunk(chunk) | Exported::Last(chunk) => Ok(chunk),
+                Exported::Chunk(chunk) | Exported::Last(chunk) => Ok(Some(chunk)),
                 Exported::Pending => Err(Pending),
-                Exported::Aborted => panic!("nothing has changed"),
+                Exported::Aborted => Ok(None),
             })?;
+            let Some(chunk) = chunk else {
+                assert!(self.replicas[from].may_lose, "only corruption can abort the export");
+                import = copy.begin_snapshot();
+                export = sender.export(&import.request()).expect("a valid request");
+                continue;
+            };
             progress = servers[1 - from].read(id, || {
                 let progress = import.apply(&chunk, &mut { u64::MAX }).expect("a valid chunk");
                 if progress == Imported::Pending { Err(Pending) } else { Ok(progress) }

@@ -125,8 +125,11 @@ impl Replica {
             return;
         }
         self.unblock_exports(shard);
+        let awaits_repair = self.awaits_repair();
         for mut export in std::mem::take(&mut self.exports) {
-            if self.advance_export(&mut export, shard).is_some() {
+            let is_deferred =
+                awaits_repair && !export.is_repair && matches!(export.stage, Stage::Queued { .. });
+            if is_deferred || self.advance_export(&mut export, shard).is_some() {
                 self.exports.push(export);
             } else {
                 self.send(&export.to, Body::Transfer(export.id, Transfer::Abort), shard);

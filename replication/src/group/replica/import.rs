@@ -49,6 +49,14 @@ pub(super) struct Repair {
     attempts: usize,
     /// What was lost when the last request was sent.
     requested: Vec<(u64, u64)>,
+    /// Since the last chunk from any peer.
+    idle_ticks: u32,
+}
+
+impl Repair {
+    fn covers(&self, ranges: &[(u64, u64)]) -> bool {
+        ranges.iter().all(|it| self.ranges.iter().any(|old| old.0 <= it.0 && it.1 <= old.1))
+    }
 }
 
 impl Incoming {
@@ -120,6 +128,9 @@ impl Replica {
                     && import.chunks.len() < WINDOW_CHUNKS =>
             {
                 import.chunks.push_back((payload, commit));
+                if let Some(repair) = &mut self.repair {
+                    repair.idle_ticks = 0;
+                }
             }
             Transfer::Sent { chunks } if chunks == received => {}
             _ => import.stage = Stage::Failed,
@@ -263,6 +274,9 @@ impl Replica {
     }
 
     pub(super) fn tick_import(&mut self, shard: &mut Shard) {
+        if let Some(repair) = &mut self.repair {
+            repair.idle_ticks = repair.idle_ticks.saturating_add(1);
+        }
         let Some(import) = &mut self.import else { return };
         import.ticks = import.ticks.wrapping_add(1);
         import.silent_ticks = import.silent_ticks.saturating_add(1);
@@ -294,6 +308,30 @@ impl Replica {
         ranges.filter(|it| !accepted.iter().any(|all| all.0 <= it.0 && it.1 <= all.1)).collect()
     }
 
+    /// Whether snapshots must wait, because a peer that needs none may still repair this replica.
+    ///
+    /// The receiver of a snapshot keeps its messages in the sender's lost ranges, even those whose
+    /// removal it has missed. A repair from that receiver would then spread them.
+    pub(super) fn awaits_repair(&self) -> bool {
+        let ranges = self.open_losses();
+        if ranges.is_empty() {
+            return false;
+        }
+        let Some(repair) = self.repair.as_ref().filter(|it| it.covers(&ranges)) else {
+            return true;
+        };
+        let target = self.target.as_ref().filter(|it| it.version >= self.membership.version);
+        self.others().any(|member| {
+            // A replica that is being removed may be gone for good, and its removal may in turn
+            // need the snapshot.
+            let is_permanent = self.membership.is_voter(member.replica.0)
+                && target.is_none_or(|target| target.voters.contains(member));
+            (is_permanent || repair.idle_ticks < REPAIR_IDLE_TICKS)
+                && !repair.exhausted.contains(&member.replica)
+                && !self.exports.iter().any(|it| it.to == *member && !it.is_repair)
+        })
+    }
+
     fn look_for_losses(&mut self, shard: &mut Shard) {
         let ranges = self.open_losses();
         if ranges.is_empty() {
@@ -301,9 +339,7 @@ impl Replica {
             return;
         }
         let mut repair = self.repair.take().unwrap_or_default();
-        let is_known =
-            |it: &(u64, u64)| repair.ranges.iter().any(|old| old.0 <= it.0 && it.1 <= old.1);
-        if !ranges.iter().all(is_known) {
+        if !repair.covers(&ranges) {
             // The repair in progress does not cover the new ranges, so restart it.
             self.import = None;
             *repair = Repair { ranges, ..Repair::default() };
@@ -347,3 +383,5 @@ impl Replica {
 const PROBE_TICKS: u32 = 10;
 /// A repair turns to the next peer after 10 s without a response.
 const REPAIR_SILENT_TICKS: u32 = 200;
+/// After this long without progress, snapshots no longer wait for learners and leaving voters.
+const REPAIR_IDLE_TICKS: u32 = 2 * REPAIR_SILENT_TICKS;

@@ -414,6 +414,52 @@ fn a_change_that_follows_the_discovery_of_corruption_does_not_commit() {
     assert!(is_intact(&cluster));
 }
 
+/// A group whose leader, server 0, has lost a range in which server 1 has missed removals. Server 1
+/// needs a snapshot, and server 2, which is intact, is down.
+fn cluster_with_damage_and_a_stale_replica() -> Cluster {
+    let mut cluster = cluster(0, 1, true, true);
+    (0..24).for_each(|_| _ = commit(&mut cluster, 0, 200));
+    cluster.run(5000);
+    cluster.crash(1, false);
+    (0..9).for_each(|_| _ = commit(&mut cluster, 0, 200));
+    cluster.messages_max = usize::MAX;
+    (0..200).for_each(|_| _ = commit(&mut cluster, 0, 4000));
+    cluster.run(5000);
+    let disk = &cluster.servers[0].drive.disk;
+    let (path, bytes) = (disk.files().into_iter())
+        .find(|(path, _)| path.extension() == Some("seg".as_ref()))
+        .unwrap();
+    (0..usize::try_from(bytes).unwrap()).step_by(16).for_each(|at| disk.damage(&path, at));
+    cluster.crash(0, false);
+    cluster.crash(2, false);
+    cluster.boot(0);
+    assert!(!is_intact(&cluster));
+    cluster.boot(1);
+    cluster.run(60_000);
+    cluster
+}
+
+#[test]
+fn a_stale_replica_does_not_bring_removed_messages_back() {
+    let mut cluster = cluster_with_damage_and_a_stale_replica();
+    cluster.boot(2);
+    repair(&mut cluster, 0);
+    for server in ALL {
+        assert!(cluster.groups[0].model.check_messages(cluster.partition(server, 0)));
+    }
+}
+
+#[test]
+fn a_stale_replica_is_the_last_resort_of_a_repair() {
+    let mut cluster = cluster_with_damage_and_a_stale_replica();
+    assert_eq!(cluster.serving(0), []);
+    cluster.assign(0, &[0, 1], &[]);
+    cluster.run_until(|it| it.serving(0).len() == 1 && it.groups[0].is_stable);
+    cluster.run(1000);
+    assert_eq!(cluster.partition(0, 0).totals(), cluster.partition(1, 0).totals());
+    assert!(cluster.partition(0, 0).totals().messages >= 224);
+}
+
 #[test]
 fn a_repair_covers_more_ranges_than_one_request_names() {
     let mut cluster = Cluster::new(0, 2, true);

@@ -6,7 +6,7 @@ use ring::file::Access;
 
 use super::{A, B, Server};
 use crate::io::Fs;
-use crate::{Error, Health};
+use crate::{Error, Exported, Health, Partition, blocking};
 
 /// Five messages in each of two partitions, all only in the WAL, and confirmed.
 fn stopped_server() -> Server {
@@ -58,7 +58,7 @@ fn a_missing_or_truncated_file_damages_all_partitions() {
         }
         server.open(1).unwrap();
         assert!(!server.stores[0].damage().is_empty(), "{size:?}");
-        assert!(server.stores[0].partitions().iter().all(crate::Partition::is_damaged));
+        assert!(server.stores[0].partitions().iter().all(Partition::is_damaged));
     }
 }
 
@@ -97,6 +97,23 @@ fn a_missing_layout_does_not_start_an_empty_store() {
     let mut server = stopped_server();
     fs(&server).remove(&server.files("layout")[0].0).unwrap();
     assert!(matches!(server.open(1), Err(Error::Corruption { .. })));
+}
+
+#[test]
+fn a_snapshot_is_aborted_if_its_sender_finds_corruption_meanwhile() {
+    let mut server = Server::new();
+    let sender = server.create(A);
+    (0..20).for_each(|_| server.publish(&sender, &[7; 4000]));
+    server.shut_down();
+    server.restart();
+    let sender = server.partition(A);
+    let import = Partition::volatile(B).begin_snapshot();
+    let mut export = sender.export(&import.request()).unwrap();
+    server.disk.damage(&server.files(".seg")[0].0, 600);
+    assert!(!blocking(|| sender.read_body(1, &mut Vec::new())));
+    assert_eq!(export.poll(1 << 20), Exported::Aborted);
+    let mut export = sender.export(&import.request()).unwrap();
+    assert_ne!(export.poll(1 << 20), Exported::Aborted, "known losses are passed on");
 }
 
 #[test]
