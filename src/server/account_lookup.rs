@@ -72,9 +72,7 @@ impl Lookups {
     /// Completes when the account is loaded or its lookup has failed; at once without an
     /// on-demand resolver.
     pub(super) async fn load(control: &Rc<Control>, account: &str) {
-        let Some(mut done) = Self::start(control, account) else { return };
-        // No value is ever sent.
-        let _ = done.changed().await;
+        completion(Self::start(control, account)).await;
     }
 
     /// Like [`load`](Self::load), unless the account is loaded already.
@@ -118,10 +116,7 @@ impl Lookups {
         }
         let control = Rc::clone(control);
         spawn_local(async move {
-            if let Some(mut done) = Self::start_or_join(&control, &account) {
-                // No value is ever sent.
-                let _ = done.changed().await;
-            }
+            completion(Self::start_or_join(&control, &account)).await;
             control.send_to(shard, ShardCommand::AccountResolved(token));
         });
     }
@@ -161,6 +156,14 @@ impl Lookups {
         let response = timeout(limit, receiver.recv()).await;
         self.requests.borrow_mut().remove(&number);
         response.ok().flatten().ok_or_else(|| format!("fetching jwt of {account} timed out"))
+    }
+}
+
+/// Waits for the end of a load, if one was started or joined.
+async fn completion(load: Option<watch::Receiver<()>>) {
+    if let Some(mut load) = load {
+        // No value is ever sent.
+        let _ = load.changed().await;
     }
 }
 

@@ -33,15 +33,19 @@ pub(super) struct PeerInfo<'a> {
 
 /// A group's name in nats-server's format.
 pub(super) fn group_name(assignment: &Assignment) -> String {
+    format!("S-{}-{}", group_class(assignment), peer_id(&assignment.group.0.to_string()))
+}
+
+/// The replica count and the storage type, such as `R3F`.
+fn group_class(assignment: &Assignment) -> String {
     let storage = if assignment.spec.durable { 'F' } else { 'M' };
-    format!("S-R{}{storage}-{}", assignment.spec.replicas, peer_id(&assignment.group.0.to_string()))
+    format!("R{}{storage}", assignment.spec.replicas)
 }
 
 /// Adds the names of Raft groups to a stream of `/jsz`. Consumers share their stream's group, but
 /// each gets a name of its own, because `nats server consumer-check` identifies them by it.
 pub(super) fn add_group_names(detail: &mut Value, assignment: &Assignment) {
-    let stream_group = group_name(assignment);
-    let class = stream_group.split('-').nth(1).unwrap_or_default();
+    let class = group_class(assignment);
     let consumers = detail["consumer_detail"].as_array().into_iter().flatten();
     let describe = |name: &str| {
         let id = peer_id(&format!("{}.{name}", assignment.group.0));
@@ -51,7 +55,7 @@ pub(super) fn add_group_names(detail: &mut Value, assignment: &Assignment) {
     if !groups.is_empty() {
         detail["consumer_raft_groups"] = groups.into();
     }
-    detail["stream_raft_group"] = stream_group.into();
+    detail["stream_raft_group"] = group_name(assignment).into();
 }
 
 fn name_of(node: NodeId, ctx: &Context) -> &str {

@@ -240,8 +240,8 @@ impl Stream {
             before.subjects != config.subjects || before.allow_direct != config.allow_direct;
         let has_new_subject_limit = before.max_msgs_per_subject != config.max_msgs_per_subject;
         let has_new_retention = before.retention != config.retention;
-        // Publishers cannot store a TTL while they are disabled, but mirrors and sources can.
         let has_new_replica_count = before.num_replicas != config.num_replicas;
+        // Publishers cannot store a TTL while they are disabled, but mirrors and sources can.
         let has_new_ttls = config.allow_msg_ttl
             && !before.allow_msg_ttl
             && (before.mirror.is_some() || !before.sources.is_empty());
