@@ -28,8 +28,11 @@ pub(super) struct Shard {
     pub(super) backlog: Meter,
     /// Bytes of unacknowledged chunks.
     pub(super) catchup: Meter,
-    /// The number of running exports.
+    /// The number of snapshots that are being sent.
     pub(super) exports: Meter,
+    /// The number of repairs that are being sent. They have their own limit, because a leader does
+    /// not serve until it is repaired.
+    pub(super) repairs: Meter,
     /// Groups with a write that has been outstanding for too long.
     pub(super) stalled: BTreeSet<GroupId>,
     /// Leaders that hold entries back until a link or a follower's disk has caught up.
@@ -55,6 +58,7 @@ impl Shard {
             backlog: Meter::default(),
             catchup: Meter::default(),
             exports: Meter::default(),
+            repairs: Meter::default(),
             stalled: BTreeSet::new(),
             throttled: BTreeSet::new(),
             queued_exports: BTreeSet::new(),
@@ -63,6 +67,10 @@ impl Shard {
 
     pub(super) fn can_start_export(&self) -> bool {
         self.exports.total() < self.limits.transfers.max(1) as u64 && self.can_send_chunk()
+    }
+
+    pub(super) fn can_start_repair(&self) -> bool {
+        self.repairs.total() < self.limits.transfers.max(1) as u64
     }
 
     pub(super) fn can_send_chunk(&self) -> bool {

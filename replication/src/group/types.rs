@@ -88,7 +88,7 @@ pub struct Limits {
     pub catchup_bytes: u64,
     /// The size of one snapshot chunk.
     pub chunk_bytes: u64,
-    /// Concurrent outgoing transfers.
+    /// Concurrent outgoing snapshot transfers, and as many repairs.
     pub transfers: usize,
     /// The size of a frame.
     pub frame_bytes: usize,

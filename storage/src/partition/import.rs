@@ -54,12 +54,13 @@ impl Partition {
             state.roll_back();
             state.generation += 1;
         }
-        Import::new(self, true)
+        Import::new(self, true, 0)
     }
 
-    /// Starts to receive the lost ranges, if there are any. Entries may be applied meanwhile.
-    pub fn begin_repair(&self) -> Option<Import> {
-        Some(Import::new(self, false)).filter(|import| !import.request.lost.is_empty())
+    /// Starts to receive up to 1,024 lost ranges from sequence `from` on, if there are any. Entries
+    /// may be applied meanwhile.
+    pub fn begin_repair(&self, from: u64) -> Option<Import> {
+        Some(Import::new(self, false, from)).filter(|import| !import.request.lost.is_empty())
     }
 
     /// Whether a snapshot is partly installed, even before a restart. Until another one completes,
@@ -78,16 +79,16 @@ impl Partition {
 }
 
 impl Import {
-    fn new(partition: &Partition, is_snapshot: bool) -> Self {
+    fn new(partition: &Partition, is_snapshot: bool, from: u64) -> Self {
         let state = partition.state();
         let partial = state.cursor.map(|cursor| cursor.index).max(state.importing);
-        let lost = state.messages.lost();
+        let lost = state.messages.lost().into_iter().skip_while(|lost| lost.last < from);
         let request = Request {
             is_snapshot,
             index: state.history.applied.max(partial.unwrap_or(0)),
             last_seq: state.messages.totals().last_seq,
             erasures: state.history.committed.erasures,
-            lost: lost.iter().take(RANGES_MAX).map(|lost| (lost.first, lost.last)).collect(),
+            lost: lost.take(RANGES_MAX).map(|lost| (lost.first, lost.last)).collect(),
         };
         Self {
             partition: partition.clone(),
@@ -107,6 +108,11 @@ impl Import {
     /// What this replica has and lacks, for [`Partition::export`] on the sender. It is small.
     pub fn request(&self) -> Bytes {
         self.request.encode()
+    }
+
+    /// The sequence from which to request further lost ranges, if the request is full.
+    pub fn next_page(&self) -> Option<u64> {
+        self.request.lost.get(RANGES_MAX - 1).map(|(_, last)| last + 1)
     }
 
     /// Installs the next chunk of one export, charging `budget` like [`Partition::apply`].

@@ -200,10 +200,14 @@ impl Segments {
         self.0.borrow().needs_checkpoint
     }
 
-    /// Returns to the state of the last finished checkpoint, or of one that is in progress.
+    /// Returns to the state of the last finished checkpoint, or of one that is in progress. The
+    /// corruption found since then is reported as a new loss.
     pub(crate) fn rollback(&self, state: &[u8]) {
         let image = Image::parse(state).expect("the state of a checkpoint is valid");
-        self.0.borrow_mut().restore(image, &[]);
+        let state = &mut *self.0.borrow_mut();
+        let lost = std::mem::take(&mut state.lost);
+        state.restore(image, &[]);
+        state.salvage_again(lost);
     }
 
     /// Removes all files. Neither the manifest nor the WAL may name the partition any more.

@@ -71,6 +71,25 @@ impl State {
         Ok(())
     }
 
+    /// Salvages the segments that a rollback has restored although they overlap `lost`. Otherwise
+    /// the loss that has caused a rollback would be forgotten, and never be repaired.
+    pub(super) fn salvage_again(&mut self, mut lost: Vec<Lost>) {
+        lost.retain(|it| {
+            let known = self.lost.get(self.lost.partition_point(|known| known.last < it.last));
+            known.is_none_or(|known| known.first > it.first)
+        });
+        // A salvage may drop its segment.
+        for index in (0..self.segments.len()).rev() {
+            let summary = &self.segments[index].summary;
+            let next = lost.get(lost.partition_point(|it| it.last < summary.first));
+            if next.is_some_and(|it| it.first <= summary.last)
+                && let Err(error) = self.salvage_now(index)
+            {
+                self.on_salvage_error(error);
+            }
+        }
+    }
+
     /// Returns whether work remains.
     pub(super) fn poll_salvage(&mut self) -> bool {
         if let Some((key, task)) = &self.salvage.running {

@@ -34,7 +34,7 @@ impl Group {
             return;
         }
         let import =
-            if is_snapshot { Some(receiver.begin_snapshot()) } else { receiver.begin_repair() };
+            if is_snapshot { Some(receiver.begin_snapshot()) } else { receiver.begin_repair(0) };
         let Some(import) = import else { return };
         let export = sender.export(&import.request()).expect("a valid request");
         let chunk_bytes = 64 << self.random.u32(..10);

@@ -176,16 +176,21 @@ impl Replica {
             if self.applied < index_min || self.is_absent(&outgoing.to, shard) {
                 return Some(());
             }
-            if !shard.can_start_export() {
-                shard.queued_exports.insert(self.group());
-                return Some(());
-            }
+            let slot = match outgoing.is_repair {
+                true if shard.can_start_repair() => shard.repairs.charge(1),
+                // The next tick tries again.
+                true => return Some(()),
+                false if shard.can_start_export() => shard.exports.charge(1),
+                false => {
+                    shard.queued_exports.insert(self.group());
+                    return Some(());
+                }
+            };
             let export = self.partition.export(request).ok()?;
             if !outgoing.is_repair {
                 self.pause_follower(&outgoing.to, export.index());
             }
-            outgoing.stage =
-                Stage::Running { export: Box::new(export), _slot: shard.exports.charge(1) };
+            outgoing.stage = Stage::Running { export: Box::new(export), _slot: slot };
         }
         self.send_chunks(outgoing, shard)
     }

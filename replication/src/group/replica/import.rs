@@ -16,7 +16,7 @@ use crate::group::frame::Lane;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
 use crate::group::wire::{Body, INDEX_MAX, Transfer};
-use crate::group::{Event, Failure, Member, ReplicaId};
+use crate::group::{Event, Failure, Member};
 
 pub(super) struct Incoming {
     from: Member,
@@ -38,25 +38,6 @@ enum Stage {
     Installing(LogMark),
     /// It starts over at the next tick.
     Failed,
-}
-
-/// The search for a peer that has the partition's lost ranges.
-#[derive(Default)]
-pub(super) struct Repair {
-    ranges: Vec<(u64, u64)>,
-    /// Peers that have lost them too.
-    exhausted: Vec<ReplicaId>,
-    attempts: usize,
-    /// What was lost when the last request was sent.
-    requested: Vec<(u64, u64)>,
-    /// Since the last chunk from any peer.
-    idle_ticks: u32,
-}
-
-impl Repair {
-    fn covers(&self, ranges: &[(u64, u64)]) -> bool {
-        ranges.iter().all(|it| self.ranges.iter().any(|old| old.0 <= it.0 && it.1 <= old.1))
-    }
 }
 
 impl Incoming {
@@ -129,7 +110,7 @@ impl Replica {
             {
                 import.chunks.push_back((payload, commit));
                 if let Some(repair) = &mut self.repair {
-                    repair.idle_ticks = 0;
+                    repair.on_chunk(from);
                 }
             }
             Transfer::Sent { chunks } if chunks == received => {}
@@ -172,7 +153,13 @@ impl Replica {
         self.request(leader, import, false, shard);
     }
 
-    fn request(&mut self, from: Member, import: Import, is_repair: bool, shard: &mut Shard) {
+    pub(super) fn request(
+        &mut self,
+        from: Member,
+        import: Import,
+        is_repair: bool,
+        shard: &mut Shard,
+    ) {
         let id = shard.rng.u64(..);
         let index_min =
             if is_repair { self.partition.applied() } else { self.hard.snapshot_index_min };
@@ -219,7 +206,10 @@ impl Replica {
         match (is_complete, incoming.is_repair) {
             (false, _) => self.import = Some(incoming),
             (true, false) => self.restore(incoming, shard),
-            (true, true) => self.finish_repair(&incoming, shard),
+            (true, true) => {
+                self.send(&incoming.from, Body::Transfer(incoming.id, Transfer::Done), shard);
+                self.finish_repair(&incoming.from, shard);
+            }
         }
     }
 
@@ -274,9 +264,6 @@ impl Replica {
     }
 
     pub(super) fn tick_import(&mut self, shard: &mut Shard) {
-        if let Some(repair) = &mut self.repair {
-            repair.idle_ticks = repair.idle_ticks.saturating_add(1);
-        }
         let Some(import) = &mut self.import else { return };
         import.ticks = import.ticks.wrapping_add(1);
         import.silent_ticks = import.silent_ticks.saturating_add(1);
@@ -300,88 +287,8 @@ impl Replica {
             }
         }
     }
-
-    /// The lost ranges that a peer may still have.
-    pub(super) fn open_losses(&self) -> Vec<(u64, u64)> {
-        let accepted = &self.hard.accepted_losses;
-        let ranges = self.partition.lost().into_iter().map(|lost| (lost.first, lost.last));
-        ranges.filter(|it| !accepted.iter().any(|all| all.0 <= it.0 && it.1 <= all.1)).collect()
-    }
-
-    /// Whether snapshots must wait, because a peer that needs none may still repair this replica.
-    ///
-    /// The receiver of a snapshot keeps its messages in the sender's lost ranges, even those whose
-    /// removal it has missed. A repair from that receiver would then spread them.
-    pub(super) fn awaits_repair(&self) -> bool {
-        let ranges = self.open_losses();
-        if ranges.is_empty() {
-            return false;
-        }
-        let Some(repair) = self.repair.as_ref().filter(|it| it.covers(&ranges)) else {
-            return true;
-        };
-        let target = self.target.as_ref().filter(|it| it.version >= self.membership.version);
-        self.others().any(|member| {
-            // A replica that is being removed may be gone for good, and its removal may in turn
-            // need the snapshot.
-            let is_permanent = self.membership.is_voter(member.replica.0)
-                && target.is_none_or(|target| target.voters.contains(member));
-            (is_permanent || repair.idle_ticks < REPAIR_IDLE_TICKS)
-                && !repair.exhausted.contains(&member.replica)
-                && !self.exports.iter().any(|it| it.to == *member && !it.is_repair)
-        })
-    }
-
-    fn look_for_losses(&mut self, shard: &mut Shard) {
-        let ranges = self.open_losses();
-        if ranges.is_empty() {
-            self.repair = None;
-            return;
-        }
-        let mut repair = self.repair.take().unwrap_or_default();
-        if !repair.covers(&ranges) {
-            // The repair in progress does not cover the new ranges, so restart it.
-            self.import = None;
-            *repair = Repair { ranges, ..Repair::default() };
-        }
-        if !self.others().all(|member| repair.exhausted.contains(&member.replica)) {
-            self.repair = Some(repair);
-            return;
-        }
-        let lost = self.partition.lost();
-        self.hard.accepted_losses = lost.iter().map(|lost| (lost.first, lost.last)).collect();
-        self.save();
-        shard.events.push_back(Event::DataLost(self.group()));
-    }
-
-    fn request_repair(&mut self, shard: &mut Shard) {
-        let Some(mut repair) = self.repair.take() else { return };
-        let candidates: Vec<Member> = (self.others().copied())
-            .filter(|it| !repair.exhausted.contains(&it.replica) && !shard.links.peer(it).is_down)
-            .collect();
-        if !candidates.is_empty()
-            && let Some(import) = self.partition.begin_repair()
-        {
-            repair.attempts += 1;
-            repair.requested = self.open_losses();
-            self.request(candidates[repair.attempts % candidates.len()], import, true, shard);
-        }
-        self.repair = Some(repair);
-    }
-
-    fn finish_repair(&mut self, incoming: &Incoming, shard: &mut Shard) {
-        self.send(&incoming.from, Body::Transfer(incoming.id, Transfer::Done), shard);
-        // A request names a limited number of ranges, so a peer that had some may have more.
-        let remaining = self.open_losses();
-        if let Some(repair) = self.repair.as_mut().filter(|it| it.requested == remaining) {
-            repair.exhausted.push(incoming.from.replica);
-        }
-        self.look_for_losses(shard);
-    }
 }
 
 const PROBE_TICKS: u32 = 10;
 /// A repair turns to the next peer after 10 s without a response.
-const REPAIR_SILENT_TICKS: u32 = 200;
-/// After this long without progress, snapshots no longer wait for learners and leaving voters.
-const REPAIR_IDLE_TICKS: u32 = 2 * REPAIR_SILENT_TICKS;
+pub(super) const REPAIR_SILENT_TICKS: u32 = 200;

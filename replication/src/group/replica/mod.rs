@@ -9,6 +9,7 @@ mod inbound;
 mod leader;
 mod pipeline;
 mod reconfigure;
+mod repair;
 mod service;
 mod status;
 
@@ -32,9 +33,10 @@ use super::{
 };
 use election::Election;
 use export::Outgoing;
-use import::{Incoming, Repair};
+use import::Incoming;
 use leader::Leadership;
 use pipeline::Write;
+use repair::Repair;
 use service::{Reads, Service};
 
 pub(super) struct Replica {
@@ -204,6 +206,7 @@ impl Replica {
         self.tick_writes(shard);
         self.tick_exports(shard);
         self.tick_import(shard);
+        self.tick_repair();
         if self.is_leader() {
             self.tick_leader(shard);
         } else if !self.is_hibernating {

@@ -18,6 +18,7 @@ impl Replica {
             || !raft.apply_to_current_term()
             || self.is_handing_over()
             || self.partition.is_damaged()
+            || self.awaits_repair()
         {
             return;
         }

@@ -4,5 +4,6 @@ mod cluster;
 mod input;
 mod model;
 mod random;
+mod repair;
 mod scenarios;
 mod server;

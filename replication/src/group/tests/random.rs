@@ -61,9 +61,9 @@ fn corrupt(cluster: &mut Cluster) {
     cluster.settle(0);
     let server = *cluster.groups[0].members.keys().nth(cluster.rng.usize(..3)).unwrap();
     cluster.crash(server, false);
-    super::scenarios::damage_segments(cluster, server, 0);
+    super::repair::damage_segments(cluster, server, 0);
     cluster.boot(server);
-    super::scenarios::repair(cluster, 0);
+    super::repair::repair(cluster, 0);
     assert!(!cluster.events.iter().any(|(_, event)| matches!(event, Event::DataLost(_))));
 }
 

@@ -1,6 +1,5 @@
 //! Specific faults. Durations are simulated, and so the same in every run.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::cluster::{Cluster, id, node};
@@ -8,7 +7,7 @@ use super::model::body;
 use crate::group::{DiskHealth, Event, Role, Target};
 use crate::sim::for_each_seed;
 
-const ALL: [usize; 3] = [0, 1, 2];
+pub(super) const ALL: [usize; 3] = [0, 1, 2];
 
 /// Three servers with `groups` groups, which server 0 leads.
 pub(super) fn cluster(seed: u64, groups: usize, is_durable: bool, is_tiny: bool) -> Cluster {
@@ -24,13 +23,13 @@ pub(super) fn cluster(seed: u64, groups: usize, is_durable: bool, is_tiny: bool)
 
 /// Returns how many milliseconds the commit took.
 #[track_caller]
-fn commit(cluster: &mut Cluster, group: usize, bytes: usize) -> u128 {
+pub(super) fn commit(cluster: &mut Cluster, group: usize, bytes: usize) -> u128 {
     let before = cluster.groups[group].model.acknowledged;
     cluster.write(group, bytes);
     cluster.run_until(|it| it.groups[group].model.acknowledged > before)
 }
 
-fn count(cluster: &Cluster, matches: impl Fn(&Event) -> bool) -> usize {
+pub(super) fn count(cluster: &Cluster, matches: impl Fn(&Event) -> bool) -> usize {
     cluster.events.iter().filter(|(_, event)| matches(event)).count()
 }
 
@@ -325,165 +324,6 @@ fn a_forced_survivor_keeps_its_log_and_ignores_old_members() {
     let status = cluster.status(1, 0).unwrap();
     assert!(status.serving && status.identity.epoch == 1);
     assert_eq!(cluster.partition(1, 0).totals().messages, 1);
-}
-
-/// Flips a bit in each segment of one replica.
-pub(super) fn damage_segments(cluster: &Cluster, server: usize, group: usize) {
-    let disk = &cluster.servers[server].drive.disk;
-    let id = cluster.groups[group].members[&server].partition;
-    for (path, bytes) in disk.files() {
-        let name = path.file_name().unwrap().to_str().unwrap();
-        let owner = name.split_once('-').and_then(|(id, _)| u64::from_str_radix(id, 16).ok());
-        if owner == Some(id) && name.ends_with(".seg") && bytes > 600 {
-            disk.damage(&path, 600);
-        }
-    }
-}
-
-/// Reads everything until no replica finds new damage.
-pub(super) fn repair(cluster: &mut Cluster, group: usize) {
-    for _ in 0..30 {
-        cluster.settle(group);
-        cluster.run(10);
-    }
-}
-
-#[test]
-fn lost_ranges_are_repaired_unless_every_replica_lost_them() {
-    for damaged in [&[0][..], &[1], &[0, 1], &ALL] {
-        let mut cluster = cluster(0, 1, true, true);
-        (0..20).for_each(|_| _ = commit(&mut cluster, 0, 1000));
-        cluster.run(5000);
-        for server in damaged {
-            cluster.crash(*server, false);
-            damage_segments(&cluster, *server, 0);
-            cluster.boot(*server);
-        }
-        repair(&mut cluster, 0);
-        let is_lost = damaged.len() == 3;
-        assert_eq!(count(&cluster, |event| matches!(event, Event::DataLost(_))) > 0, is_lost);
-        for server in ALL {
-            assert_eq!(
-                cluster.groups[0].model.check_messages(cluster.partition(server, 0)),
-                !is_lost
-            );
-        }
-    }
-}
-
-/// A group whose leader, server 0, has corrupt messages that it has neither cached nor noticed.
-fn cluster_with_damage() -> Cluster {
-    let mut cluster = cluster(0, 1, true, true);
-    (0..20).for_each(|_| _ = commit(&mut cluster, 0, 4000));
-    cluster.run(5000);
-    damage_segments(&cluster, 0, 0);
-    cluster
-}
-
-/// Reads all messages of group 0 on server 0. Returns whether they are intact.
-fn is_intact(cluster: &Cluster) -> bool {
-    cluster.groups[0].model.check_messages(cluster.partition(0, 0))
-}
-
-#[test]
-fn a_repair_does_not_wait_for_a_replica_that_gets_no_entries() {
-    for full in [1, 2] {
-        let mut cluster = cluster_with_damage();
-        cluster.servers[full].health = Some(DiskHealth::Full);
-        cluster.run(1000);
-        commit(&mut cluster, 0, 10);
-        assert!(!is_intact(&cluster));
-        while !is_intact(&cluster) {
-            cluster.process(0);
-            cluster.run(10);
-            cluster.run_until(|it| it.partition(0, 0).lost().is_empty());
-        }
-        cluster.run_until(|it| it.serving(0) == [0]);
-    }
-}
-
-#[test]
-fn a_change_that_follows_the_discovery_of_corruption_does_not_commit() {
-    let mut cluster = cluster_with_damage();
-    assert!(!is_intact(&cluster));
-    cluster.write(0, 10);
-    // As in a turn in which the host has made a blocking read.
-    cluster.servers[0].propose(cluster.now);
-    repair(&mut cluster, 0);
-    assert!(ALL.iter().all(|server| cluster.partition(*server, 0).totals().last_seq == 20));
-    assert!(is_intact(&cluster));
-}
-
-/// A group whose leader, server 0, has lost a range in which server 1 has missed removals. Server 1
-/// needs a snapshot, and server 2, which is intact, is down.
-fn cluster_with_damage_and_a_stale_replica() -> Cluster {
-    let mut cluster = cluster(0, 1, true, true);
-    (0..24).for_each(|_| _ = commit(&mut cluster, 0, 200));
-    cluster.run(5000);
-    cluster.crash(1, false);
-    (0..9).for_each(|_| _ = commit(&mut cluster, 0, 200));
-    cluster.messages_max = usize::MAX;
-    (0..200).for_each(|_| _ = commit(&mut cluster, 0, 4000));
-    cluster.run(5000);
-    let disk = &cluster.servers[0].drive.disk;
-    let (path, bytes) = (disk.files().into_iter())
-        .find(|(path, _)| path.extension() == Some("seg".as_ref()))
-        .unwrap();
-    (0..usize::try_from(bytes).unwrap()).step_by(16).for_each(|at| disk.damage(&path, at));
-    cluster.crash(0, false);
-    cluster.crash(2, false);
-    cluster.boot(0);
-    assert!(!is_intact(&cluster));
-    cluster.boot(1);
-    cluster.run(60_000);
-    cluster
-}
-
-#[test]
-fn a_stale_replica_does_not_bring_removed_messages_back() {
-    let mut cluster = cluster_with_damage_and_a_stale_replica();
-    cluster.boot(2);
-    repair(&mut cluster, 0);
-    for server in ALL {
-        assert!(cluster.groups[0].model.check_messages(cluster.partition(server, 0)));
-    }
-}
-
-#[test]
-fn a_stale_replica_is_the_last_resort_of_a_repair() {
-    let mut cluster = cluster_with_damage_and_a_stale_replica();
-    assert_eq!(cluster.serving(0), []);
-    cluster.assign(0, &[0, 1], &[]);
-    cluster.run_until(|it| it.serving(0).len() == 1 && it.groups[0].is_stable);
-    cluster.run(1000);
-    assert_eq!(cluster.partition(0, 0).totals(), cluster.partition(1, 0).totals());
-    assert!(cluster.partition(0, 0).totals().messages >= 224);
-}
-
-#[test]
-fn a_repair_covers_more_ranges_than_one_request_names() {
-    let mut cluster = Cluster::new(0, 2, true);
-    cluster.create(&[0, 1], true);
-    cluster.settle(0);
-    cluster.messages_max = usize::MAX;
-    (0..2200).for_each(|_| _ = commit(&mut cluster, 0, 1000));
-    cluster.run(5000);
-    let disk = &cluster.servers[0].drive.disk;
-    let mut bodies: BTreeSet<_> = (0..2200).step_by(2).map(|id| body(id, 8)).collect();
-    for (path, _) in disk.files().into_iter().filter(|it| it.0.extension() == Some("seg".as_ref()))
-    {
-        let content = disk.content(&path);
-        let found = content.windows(8).enumerate().filter(|(_, word)| bodies.remove(*word));
-        found.for_each(|(at, _)| disk.damage(&path, at));
-    }
-    let partition = cluster.partition(0, 0);
-    (1..=2200).for_each(|seq| _ = storage::blocking(|| partition.read_body(seq, &mut Vec::new())));
-    assert!(partition.lost().len() > 1024, "{} ranges", partition.lost().len());
-    cluster.process(0);
-    cluster.run(10);
-    cluster.settle(0);
-    assert_eq!(count(&cluster, |event| matches!(event, Event::DataLost(_))), 0);
-    assert!(is_intact(&cluster));
 }
 
 #[test]

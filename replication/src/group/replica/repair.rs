@@ -1,0 +1,163 @@
+//! The search for peers that have what this replica has lost to corruption.
+//!
+//! Peers are tried in turn, each with a transfer of the lost ranges. The loss is accepted once every
+//! other member has responded that it has none of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Replica;
+use super::import::REPAIR_SILENT_TICKS;
+use crate::group::shard::Shard;
+use crate::group::{Event, Member, ReplicaId};
+
+/// Inclusive ranges of sequences, ascending and disjoint.
+type Ranges = Vec<(u64, u64)>;
+
+#[derive(Default)]
+pub(super) struct Repair {
+    /// What was lost when the search began.
+    ranges: Ranges,
+    /// For each peer, the sequence below which it has lost the ranges too; [`SEARCHED`] for all.
+    cursors: BTreeMap<ReplicaId, u64>,
+    /// Peers that had none of the ranges when they were last searched to the end.
+    exhausted: BTreeSet<ReplicaId>,
+    attempts: usize,
+    /// What was lost when the last request was sent.
+    requested: Ranges,
+    /// The first sequence that the last request left out.
+    next_page: Option<u64>,
+    /// Since the last chunk from a peer that is not exhausted.
+    idle_ticks: u32,
+}
+
+impl Repair {
+    pub(super) fn on_chunk(&mut self, from: &Member) {
+        if !self.exhausted.contains(&from.replica) {
+            self.idle_ticks = 0;
+        }
+    }
+
+    fn covers(&self, ranges: &Ranges) -> bool {
+        ranges.iter().all(|range| contains(&self.ranges, *range))
+    }
+
+    fn cursor(&self, peer: &Member) -> u64 {
+        self.cursors.get(&peer.replica).copied().unwrap_or(0)
+    }
+}
+
+impl Replica {
+    /// The lost ranges that a peer may still have.
+    pub(super) fn open_losses(&self) -> Ranges {
+        let ranges = self.partition.lost().into_iter().map(|lost| (lost.first, lost.last));
+        ranges.filter(|range| !contains(&self.hard.accepted_losses, *range)).collect()
+    }
+
+    /// Whether a peer that needs no snapshot may still repair this replica.
+    ///
+    /// A leader then changes no membership, which could remove the last intact copy. Nor does it
+    /// send snapshots: their receiver keeps its messages in the sender's lost ranges, even those
+    /// whose removal it has missed, and a repair from there would spread them.
+    pub(super) fn awaits_repair(&self) -> bool {
+        let ranges = self.open_losses();
+        if ranges.is_empty() {
+            return false;
+        }
+        let Some(repair) = self.repair.as_ref().filter(|it| it.covers(&ranges)) else {
+            return true;
+        };
+        let target = self.target.as_ref().filter(|it| it.version >= self.membership.version);
+        self.others().any(|member| {
+            // A replica that is being removed may be gone for good.
+            let is_permanent = self.membership.is_voter(member.replica.0)
+                && target.is_none_or(|target| target.voters.contains(member));
+            (is_permanent || repair.idle_ticks < IDLE_TICKS_MAX)
+                && !repair.exhausted.contains(&member.replica)
+                && !self.exports.iter().any(|it| it.to == *member && !it.is_repair)
+        })
+    }
+
+    /// Starts, restarts or ends the repair, according to what is lost now.
+    pub(super) fn look_for_losses(&mut self, shard: &mut Shard) {
+        let ranges = self.open_losses();
+        if ranges.is_empty() {
+            self.repair = None;
+            return;
+        }
+        let mut repair = self.repair.take().unwrap_or_default();
+        if !repair.covers(&ranges) {
+            self.import = None;
+            *repair = Repair { ranges, ..Repair::default() };
+        }
+        if !self.others().all(|member| repair.exhausted.contains(&member.replica)) {
+            self.repair = Some(repair);
+            return;
+        }
+        let lost = self.partition.lost();
+        self.hard.accepted_losses = lost.iter().map(|lost| (lost.first, lost.last)).collect();
+        self.save();
+        shard.events.push_back(Event::DataLost(self.group()));
+    }
+
+    pub(super) fn request_repair(&mut self, shard: &mut Shard) {
+        let Some(mut repair) = self.repair.take() else { return };
+        let candidates: Vec<Member> = (self.others().copied())
+            .filter(|it| repair.cursor(it) != SEARCHED && !shard.links.peer(it).is_down)
+            .collect();
+        if !candidates.is_empty() {
+            repair.attempts += 1;
+            let peer = candidates[repair.attempts % candidates.len()];
+            // The ranges after the cursor may have been removed or repaired meanwhile.
+            let import = self.partition.begin_repair(repair.cursor(&peer));
+            if let Some(import) = import.or_else(|| self.partition.begin_repair(0)) {
+                (repair.requested, repair.next_page) = (self.open_losses(), import.next_page());
+                self.request(peer, import, true, shard);
+            }
+        }
+        self.repair = Some(repair);
+    }
+
+    pub(super) fn tick_repair(&mut self) {
+        let Some(repair) = &mut self.repair else { return };
+        repair.idle_ticks = repair.idle_ticks.saturating_add(1);
+        if repair.idle_ticks.is_multiple_of(RETRY_TICKS) {
+            // A peer may have been repaired since, from one that this replica cannot reach.
+            repair.cursors.retain(|_, cursor| *cursor != SEARCHED);
+        }
+        if repair.idle_ticks == IDLE_TICKS_MAX {
+            tracing::warn!(
+                "Raft group {:016x} has corrupt messages that no reachable replica can repair; \
+                 start its absent servers, or remove them from the stream",
+                self.group().0
+            );
+        }
+    }
+
+    /// A page of ranges is requested again until the peer has nothing more for it.
+    pub(super) fn finish_repair(&mut self, peer: &Member, shard: &mut Shard) {
+        let remaining = self.open_losses();
+        match &mut self.repair {
+            Some(repair) if repair.requested == remaining => {
+                repair.cursors.insert(peer.replica, repair.next_page.unwrap_or(SEARCHED));
+                if repair.next_page.is_none() {
+                    repair.exhausted.insert(peer.replica);
+                }
+            }
+            Some(repair) => _ = repair.exhausted.remove(&peer.replica),
+            None => {}
+        }
+        self.look_for_losses(shard);
+    }
+}
+
+/// Whether one of `ranges` includes all of `range`.
+fn contains(ranges: &[(u64, u64)], range: (u64, u64)) -> bool {
+    ranges.get(ranges.partition_point(|it| it.1 < range.1)).is_some_and(|it| it.0 <= range.0)
+}
+
+/// The cursor of a peer that has been searched to the end.
+const SEARCHED: u64 = u64::MAX;
+/// Exhausted peers are searched again every 5 s while no other peer sends anything.
+const RETRY_TICKS: u32 = 100;
+/// After 20 s without progress, a leader no longer waits for learners and leaving voters.
+const IDLE_TICKS_MAX: u32 = 2 * REPAIR_SILENT_TICKS;
