@@ -207,6 +207,18 @@ pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[Repl
     voters.len() > 2 && 2 * catalog.servers().filter(is_lost).count() >= voters.len()
 }
 
+/// Whether this server is bound to a cluster whose catalog no known server has. It founds no other,
+/// because a server that it has forgotten may still have the data.
+pub(crate) fn has_lost_catalog(peers: &Peers, now: Time) -> bool {
+    let is_empty = |it: &Heartbeat| it.progress.applied == 0 && it.progress.last == (0, 0);
+    peers.own().phase == Some(Phase::Used)
+        && !peers.own().is_observer
+        && peers.electable().chain([peers.own()]).all(is_empty)
+        && !is_alone(peers)
+        && !misses_peers(peers)
+        && peers.stable_for(now) >= RECOVERY_SETTLE_TIME
+}
+
 /// Whether this server has the latest metadata that is left: every member is back, and none shows a
 /// later log. Waiting cannot recover more.
 pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog, now: Time) -> bool {

@@ -133,13 +133,15 @@ impl Placement<'_> {
         (is_unusable, is_evacuated, available == 0, usage)
     }
 
-    fn is_unique(&self, server: &Server, chosen: &[NodeId]) -> bool {
+    /// Whether `server` differs from the `chosen` ones in `unique_tag`.
+    pub(crate) fn is_unique(&self, server: &Server, chosen: &[NodeId]) -> bool {
         let prefix = self.peers.own().profile.unique_tag.to_ascii_lowercase();
         let value = |tags: &[String]| {
             tags.iter().map(|tag| tag.to_ascii_lowercase()).find(|tag| tag.starts_with(&prefix))
         };
-        // A request for one value of the tag overrides the rule.
-        if prefix.is_empty() || value(&self.spec.tags).is_some() {
+        // As in nats-server, requiring or excluding a value of the tag overrides the rule.
+        let mut requested = self.spec.tags.iter().map(|tag| tag.trim_start_matches('!'));
+        if prefix.is_empty() || requested.any(|tag| tag.to_ascii_lowercase().starts_with(&prefix)) {
             return true;
         }
         let own = value(&server.profile.tags);

@@ -229,8 +229,14 @@ impl Controller<'_> {
             let node = it.member.node;
             (self.peers.is_suspect(node), it.stage != Stage::Member, Some(node) != leader)
         });
-        let kept: Vec<_> = kept.iter().take(spec.replicas).map(|it| it.member.node).collect();
-        match placement.select(cluster, &kept, spec.replicas) {
+        let mut nodes = Vec::new();
+        for server in kept.iter().filter_map(|it| self.catalog().server(it.member.node)) {
+            // The old tags may have suspended the rule.
+            if nodes.len() < spec.replicas && (!moves || placement.is_unique(server, &nodes)) {
+                nodes.push(server.id);
+            }
+        }
+        match placement.select(cluster, &nodes, spec.replicas) {
             Ok(nodes) => Ok((cluster.clone(), nodes)),
             Err(error) if moves => Ok(placement.select_anywhere(cluster).map_err(|_| error)?),
             Err(error) => Err(error.into()),

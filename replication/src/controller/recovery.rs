@@ -167,7 +167,10 @@ impl Controller<'_> {
     /// Replicas that could not be consulted keep their data: their servers may yet come back.
     fn begin_epoch(&self, assignment: &mut Assignment) {
         let is_unseen = |it: &&Replica| {
-            let is_away = it.loss == Some(Loss::Removed) || !self.peers.is_online(it.member.node);
+            let node = it.member.node;
+            let is_away = it.loss == Some(Loss::Removed)
+                || !self.peers.is_online(node)
+                || self.catalog().server(node).is_none_or(|server| server.is_gone);
             assignment.spec.durable && is_away
         };
         let unseen: Vec<_> =
@@ -190,7 +193,9 @@ fn judge(assignment: &Assignment, positions: &Positions) -> Verdict {
     let states = || positions.iter().filter_map(|(id, position)| Some((*id, position.as_ref()?)));
     let is_intact = |id: &ReplicaId| assignment.replica(*id).is_some_and(|it| it.loss.is_none());
     let Some((survivor, best)) = states().max_by_key(|(id, it)| (it.last, is_intact(id))) else {
-        return if may_lose { Verdict::RestartEmpty } else { Verdict::Blocked };
+        // The replicas that are not lost are then successors, which have received nothing.
+        let is_wiped = replicas.iter().all(|it| it.loss.is_none_or(|loss| loss == Loss::Wiped));
+        return if may_lose || is_wiped { Verdict::RestartEmpty } else { Verdict::Blocked };
     };
     let intact = |voters: &[ReplicaId]| voters.iter().filter(|id| is_intact(id)).count();
     let survivors = || states().filter(|(id, _)| is_intact(id));

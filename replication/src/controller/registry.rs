@@ -88,10 +88,14 @@ impl Controller<'_> {
             is_observer: heartbeat.is_observer,
         };
         let server = match self.catalog().server(heartbeat.node).cloned() {
-            Some(Server { state, is_settled, boot, .. }) if state.is_member() => {
+            Some(Server { state, is_settled, boot, profile, .. }) if state.is_member() => {
                 let is_back = state == ServerState::Evacuated && boot != heartbeat.boot;
                 let state = if is_back { ServerState::Active } else { state };
-                Server { state, is_settled, ..announced }
+                let mut server = Server { state, is_settled, ..announced };
+                if profile.name != server.profile.name && self.is_name_taken(&server.profile.name) {
+                    server.profile.name = profile.name;
+                }
+                server
             }
             Some(known) if known.boot == heartbeat.boot && known.state == ServerState::Removed => {
                 Server { metadata: theirs.metadata, ..known }
@@ -116,6 +120,13 @@ impl Controller<'_> {
         tracing::warn!("JetStream server '{name}' has a new store, and replaces its old identity");
         self.change_server(Server { state: ServerState::Replaced, is_gone: true, ..holder });
         true
+    }
+
+    /// A holder that is online under another name is being renamed too, as in a swap.
+    fn is_name_taken(&self, name: &str) -> bool {
+        self.holder_of(name).is_some_and(|holder| {
+            self.peers.heartbeat(holder.id).is_none_or(|heartbeat| heartbeat.profile.name == name)
+        })
     }
 
     fn holder_of(&self, name: &str) -> Option<&Server> {

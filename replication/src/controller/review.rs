@@ -50,10 +50,16 @@ impl Controller<'_> {
             return replica.loss.or(Some(Loss::Removed));
         };
         // A replica that was given up while it was offline is as good as any if it comes back.
-        let is_back = replica.loss == Some(Loss::Removed)
+        let has_returned = match replica.loss {
+            Some(Loss::Removed) => self.peers.is_online(node),
+            // Its server was replaced and is admitted again, so a volume was merely not mounted.
+            // If the replica is gone after all, the server reports that once more.
+            Some(Loss::Wiped) => !server.is_settled,
+            Some(Loss::Damaged) | None => false,
+        };
+        let is_back = has_returned
             && assignment.spec.durable
             && !server.is_gone
-            && self.peers.is_online(node)
             && assignment.replica_on(node).is_none();
         match replica.loss {
             Some(loss) if !is_back && (loss != Loss::Damaged || !server.is_gone) => Some(loss),

@@ -226,6 +226,12 @@ pub enum Unhealthy {
     /// Another member has this server's name.
     #[error("another server has this server's name: rename one of them, or remove the other")]
     NameTaken,
+    /// All servers are connected, and none has the catalog of the cluster that they belong to.
+    #[error(
+        "no server has the cluster's metadata: start one with its data, or stop all servers and \
+         move their stores away"
+    )]
+    MetadataLost,
     /// The store belongs to a cluster, but the server runs standalone.
     #[error("the store belongs to a cluster: restore the cluster configuration, or rescue it")]
     Detached,

@@ -28,6 +28,7 @@ pub(super) struct Metadata {
     /// Whether the replica has applied what it knew to be committed when it started.
     has_replayed: bool,
     has_warned_of_conflict: bool,
+    has_warned_of_loss: bool,
     has_warned_of_stall: bool,
     next_heartbeat: Time,
     next_report: Time,
@@ -61,6 +62,7 @@ impl Metadata {
             is_dirty: true,
             has_replayed: false,
             has_warned_of_conflict: false,
+            has_warned_of_loss: false,
             has_warned_of_stall: false,
             next_heartbeat: shard.now,
             next_report: shard.now,

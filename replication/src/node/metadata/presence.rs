@@ -80,12 +80,16 @@ impl Metadata {
             .is_some_and(|it| it.state == ServerState::Removed && it.boot == shard.options.boot_id)
         {
             Err(Unhealthy::Removed)
-        } else if own.is_some_and(|it| it.state == ServerState::Replaced) {
+        } else if own
+            .is_some_and(|it| it.state == ServerState::Replaced || self.has_namesake(shard))
+        {
             Err(Unhealthy::NameTaken)
         } else if let Some(rival) = bootstrap::rival(&self.peers, self.peers.own().servers) {
             Err(Unhealthy::Conflict(rival.profile.name.clone()))
         } else if self.has_lost_majority(shard) {
             Err(Unhealthy::MajorityLost)
+        } else if bootstrap::has_lost_catalog(&self.peers, shard.now) {
+            Err(Unhealthy::MetadataLost)
         } else if shard.view.leader.is_none() {
             Err(Unhealthy::NoMetadataLeader)
         } else if self.is_registered(shard) && status.is_some_and(|it| is_full_member(shard, &it)) {
@@ -93,6 +97,12 @@ impl Metadata {
         } else {
             Err(Unhealthy::MetadataBehind)
         }
+    }
+
+    /// Whether this server was renamed to the name of another member.
+    fn has_namesake(&self, shard: &Shard) -> bool {
+        let mut others = self.feed.servers.values().filter(|it| it.id != shard.view.node);
+        others.any(|it| it.state.is_member() && it.profile.name == shard.options.profile.name)
     }
 
     pub(super) fn update_heartbeat(&mut self, shard: &Shard) {
@@ -179,6 +189,7 @@ impl Metadata {
             self.seat.rescue(shard, Rescue::Unattended);
         } else {
             self.warn_if_unformed(shard);
+            self.warn_of_lost_catalog(shard);
             return self.warn_of_conflict();
         }
         self.is_dirty = true;
@@ -237,6 +248,13 @@ impl Metadata {
                  servers of this cluster have extension_hint: will_extend, this one needs it too, \
                  and the same remotes"
             );
+        }
+    }
+
+    fn warn_of_lost_catalog(&mut self, shard: &Shard) {
+        let is_lost = bootstrap::has_lost_catalog(&self.peers, shard.now);
+        if !std::mem::replace(&mut self.has_warned_of_loss, is_lost) && is_lost {
+            tracing::error!("JetStream cannot start: {}", Unhealthy::MetadataLost);
         }
     }
 

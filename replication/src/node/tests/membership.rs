@@ -312,6 +312,23 @@ fn server_whose_name_was_taken_stops_serving_when_it_returns() {
 }
 
 #[test]
+fn member_cannot_be_renamed_to_the_name_of_another_unless_they_swap() {
+    let mut cluster = Cluster::started(0, 5);
+    let named = |cluster: &Cluster, name| cluster.node(2).catalog().server_named(name).unwrap().id;
+    let ids = [cluster.id(0), cluster.id(1)];
+    cluster.kill(1);
+    cluster.servers[0].profile.name = "n1".into();
+    cluster.restart(0);
+    cluster.run_for(seconds(5));
+    assert_eq!(cluster.node(0).health(), Err(Unhealthy::NameTaken));
+    assert_eq!([named(&cluster, "n0"), named(&cluster, "n1")], ids);
+    cluster.servers[1].profile.name = "n0".into();
+    cluster.start(1);
+    cluster.settle();
+    assert_eq!([named(&cluster, "n1"), named(&cluster, "n0")], ids);
+}
+
+#[test]
 fn server_of_another_cluster_does_not_replace_its_namesake() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &tagged(durable(1), &["n0"]));

@@ -49,7 +49,11 @@ fn replicas_differ_in_the_unique_tag() {
         assert!(cluster.holders(group).iter().map(|server| server / 2).eq([0, 1]));
     }
     assert!(cluster.try_create("T", &volatile(3)).unwrap_err().to_string().ends_with("not unique"));
-    cluster.create("U", &tagged(volatile(2), &["az:1"]));
+    cluster.create("U", &tagged(volatile(2), &["!az:0"]));
+    let group = cluster.create("V", &tagged(volatile(2), &["az:1"]));
+    cluster.update(group, &tagged(volatile(2), &["!n0"])).unwrap();
+    cluster.settle();
+    assert!(cluster.holders(group).iter().map(|server| server / 2).eq([0, 1]));
 }
 
 #[test]

@@ -66,6 +66,63 @@ fn unreplicated_stream_of_a_wiped_server_restarts_empty_and_says_so() {
 }
 
 #[test]
+fn replicas_count_again_when_their_volumes_are_back() {
+    let mut cluster = Cluster::started(0, 5);
+    let group = cluster.create("S", &durable(3));
+    cluster.settle();
+    let holders = cluster.holders(group);
+    cluster.kill(holders[2]);
+    cluster.fill(group);
+    for server in holders[..2].iter().copied() {
+        cluster.kill(server);
+        let unmounted = crate::sim::Drive::new(1);
+        let volume = std::mem::replace(&mut cluster.servers[server].drive, unmounted);
+        cluster.start(server);
+        cluster.run_for(seconds(10));
+        cluster.kill(server);
+        cluster.servers[server].drive = volume;
+        cluster.start(server);
+        cluster.run_for(seconds(10));
+    }
+    cluster.start(holders[2]);
+    cluster.settle();
+    assert_eq!(cluster.assignment(group).data_loss, None);
+}
+
+#[test]
+fn stream_restarts_empty_if_its_servers_come_back_wiped_one_after_another() {
+    let mut cluster = Cluster::started(0, 7);
+    let group = cluster.create("S", &durable(3));
+    cluster.settle();
+    let holders = cluster.holders(group);
+    holders.iter().for_each(|server| cluster.wipe(*server));
+    cluster.model.allow_loss(group);
+    for server in holders {
+        cluster.run_for(seconds(5));
+        cluster.start(server);
+    }
+    cluster.settle();
+    assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Emptied));
+}
+
+#[test]
+fn cluster_that_was_wiped_in_turn_reports_that_no_catalog_is_left() {
+    let mut cluster = Cluster::started(0, 3);
+    cluster.create("S", &durable(3));
+    cluster.settle();
+    (0..2).for_each(|server| cluster.wipe(server));
+    cluster.start(0);
+    cluster.run_for(seconds(2));
+    cluster.wipe(2);
+    cluster.start_all();
+    cluster.run_for(seconds(10));
+    assert!((0..3).all(|server| cluster.node(server).health() == Err(Unhealthy::MetadataLost)));
+    (0..3).for_each(|server| cluster.wipe(server));
+    cluster.start_all();
+    cluster.wait(|it| it.metadata_leader().ok_or_else(|| "no new cluster".into()));
+}
+
+#[test]
 fn volatile_stream_survives_on_any_one_replica() {
     for_each_seed(4, |seed| {
         let mut cluster = Cluster::started(seed, 3);
