@@ -259,6 +259,9 @@ impl Streams {
                 stream.run_tasks(core);
                 has_run_tasks = true;
             } else if let Some(request) = backlog.request.take() {
+                stream.tasks.has_request = false;
+                stream.wake_deferred_consumers(core);
+                has_run_tasks = true;
                 self.resume_request(&request, bus);
             } else if has_run_tasks && !backlog.queue.is_empty() {
                 // Consumers deliver before the next task, or a series of tasks would starve them.

@@ -125,6 +125,8 @@ pub(crate) const MESSAGE_VISITS: usize = 4;
 pub(crate) enum Event {
     /// Responses wait for a quorum to confirm the leader (ReadIndex).
     ReadBarrier { group: u64, number: u64 },
+    /// The durable consumers of a memory stream may differ from those in the catalog.
+    ConsumersChanged(u64),
     /// The stream was restored from a backup.
     Restored(u64),
     /// The stream is incomplete and must be deleted.

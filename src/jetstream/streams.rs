@@ -186,7 +186,7 @@ impl Streams {
         self.accounts[account.index()].streams.insert(stream.config.name.as_str().into(), slot);
         self.groups.insert(group, slot);
         self.streams.insert(stream);
-        if !is_reader && let Err(error) = self.take_over(slot, is_new, definition.is_restoring) {
+        if !is_reader && let Err(error) = self.take_over(slot, is_new, &definition) {
             self.stop(group, Stop::LeadershipChange, bus);
             return Err(error);
         }
@@ -196,16 +196,24 @@ impl Streams {
     }
 
     /// Initializes or loads a stream that this shard leads from now on.
-    fn take_over(&mut self, slot: u32, is_new: bool, is_restoring: bool) -> Result<(), String> {
-        let stream = &mut self.streams[slot as usize];
+    fn take_over(
+        &mut self,
+        slot: u32,
+        is_new: bool,
+        definition: &Definition,
+    ) -> Result<(), String> {
+        let (stream, is_restoring) = (&mut self.streams[slot as usize], definition.is_restoring);
         stream.charge_bytes(&mut self.core);
         if is_new {
             stream.messages.skip_to(stream.config.first_seq.saturating_sub(1));
             stream.persist_config();
             stream.is_new = !is_restoring;
+            stream.recreate_consumers(&mut self.core, &definition.consumers);
         } else {
             stream.load(&mut self.core)?;
         }
+        // The former leader may not have saved its last change.
+        stream.request_consumer_backup(&mut self.core);
         match (stream.is_complete, is_new) {
             (true, _) if is_restoring => self.core.events.push(Event::Restored(stream.group)),
             (true, _) => {}
@@ -575,6 +583,7 @@ impl Streams {
         core.unbound.remove(stream.account, stream_slot, &consumer);
         _ = stream.resize_consumer(core, Some(&consumer.config), None);
         consumer.log_deleted();
+        stream.on_consumer_changed(core, &consumer.config);
         stream.release_matching(core, std::mem::take(&mut consumer.filters));
         consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         for pull in consumer.waiting.drain(..) {

@@ -305,6 +305,7 @@ impl Stream {
         let id = core.next_id();
         let mut consumer = Consumer::new(core, &self.config.name, id, name, config, permit);
         consumer.persistence = is_persisted.then(|| Persistence::new(&self.messages, name));
+        self.on_consumer_changed(core, &consumer.config);
         self.consumers.insert(consumer)
     }
 
@@ -458,6 +459,7 @@ impl Streams {
         consumer.bind(core, bus, account, stream_slot);
         consumer.wake(core, stream_slot);
         consumer.log_state(core);
+        stream.on_consumer_changed(core, &stream.consumers[slot].config);
         if is_reset || old_filters.is_some() {
             stream.recount(core, slot);
         }
@@ -556,6 +558,7 @@ impl Streams {
         require_level(&mut consumer.config.metadata, u64::from(is_level_1));
         consumer.wake(core, stream_slot);
         stream.consumers[slot].log_state(core);
+        stream.on_consumer_changed(core, &stream.consumers[slot].config);
         let pause_until = params.pause_until;
         stream.send_pause_advisory(core, bus, slot, pause_until);
         let pause_remaining = if paused { pause_until.0 - core.now } else { 0 };

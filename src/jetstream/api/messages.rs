@@ -37,6 +37,9 @@ struct GetRequest {
     multi_last: Vec<String>,
     up_to_seq: u64,
     up_to_time: Option<Stamp>,
+    /// Messages from before this time have expired, but are not removed.
+    #[serde(skip)]
+    expired_before: u64,
 }
 
 impl GetRequest {
@@ -162,7 +165,25 @@ impl Stream {
     /// The lowest sequence that a request selects.
     fn start_of(&self, params: &GetRequest) -> Result<u64, Pending> {
         let time = params.start_time.0;
-        if time > 0 { self.messages.first_at(time) } else { Ok(params.seq) }
+        let start = if time > 0 { self.messages.first_at(time)? } else { params.seq };
+        match params.expired_before {
+            0 => Ok(start),
+            time => Ok(start.max(self.messages.first_at(time)?)),
+        }
+    }
+
+    /// The time before which all messages of a reader have expired, or else 0. Only a leader can
+    /// remove them.
+    fn expired_before(&self, now: u64) -> u64 {
+        let max_age = self.config.max_age.unsigned_abs();
+        // A TTL can exempt a message from `max_age`.
+        let applies = self.is_reader && max_age > 0 && !self.config.allow_msg_ttl;
+        if applies { now.saturating_sub(max_age) } else { 0 }
+    }
+
+    /// Whether a reader must hide a message that a leader would have removed by now.
+    fn hides(&self, meta: &Meta, now: u64) -> bool {
+        self.is_reader && self.has_expired(meta, now)
     }
 
     /// The highest sequence that a `multi_last` request selects.
@@ -245,7 +266,8 @@ impl Stream {
         params: &GetRequest,
         selected: Option<&Selected>,
     ) -> Result<(), NoResult> {
-        let meta = self.find(params, selected)?.ok_or(NOT_FOUND)?;
+        let meta = self.find(params, selected)?.filter(|meta| !self.hides(meta, core.now));
+        let meta = meta.ok_or(NOT_FOUND)?;
         core.charge(MESSAGE_VISITS);
         if bus.is_backlogged(to.account) {
             core.send_status(bus, to, TOO_MANY_REQUESTS, "");
@@ -328,7 +350,7 @@ impl Stream {
         if is_held && !self.may_hold_get() {
             return Err(Wait::Commit);
         }
-        let meta = match self.messages.get(seq)? {
+        let meta = match self.messages.get(seq)?.filter(|meta| !self.hides(meta, core.now)) {
             Some(meta) if self.read_uncommitted_body(core, &meta)? => meta,
             // It was removed during a wait, which the rest of the response reveals.
             Some(_) | None => {
@@ -508,6 +530,7 @@ impl Streams {
             &self.streams[self.stream_of(request).ok()? as usize]
         };
         let slot = stream.slot;
+        let params = GetRequest { expired_before: stream.expired_before(self.core.now), ..params };
         let Ok(selection) = stream.plan(&params) else { return Some(Err(slot)) };
         self.streams[slot as usize].select(&mut self.core, selection?);
         Some(Ok(slot))
@@ -663,6 +686,7 @@ impl Streams {
             }
         };
         let slot = stream.slot;
+        let params = GetRequest { expired_before: stream.expired_before(self.core.now), ..params };
         let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
         match stream.serve_get(core, bus, to, &params, request.selected.as_ref()) {
             Ok(()) => {}

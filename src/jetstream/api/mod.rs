@@ -191,6 +191,7 @@ impl Streams {
 
     fn suspend_request(&mut self, request: &Request<'_>, stream: u32, completion: Completion) {
         let (message, identity) = (request.message.clone(), request.identity.take());
+        self.streams[stream as usize].tasks.has_request = true;
         self.backlogs.suspend(stream, SuspendedRequest { message, identity, stream, completion });
     }
 

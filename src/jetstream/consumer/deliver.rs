@@ -78,7 +78,7 @@ impl Stream {
         self.check_for_losses(core);
         let stream_slot = self.slot;
         let Some(consumer) = self.consumers.get_mut(slot) else { return };
-        consumer.is_ready = self.tasks.is_running();
+        consumer.is_ready = self.tasks.is_running() || self.tasks.has_request;
         if consumer.is_ready {
             return self.tasks.deferred_consumers.push(slot);
         }

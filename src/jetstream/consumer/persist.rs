@@ -10,7 +10,7 @@ use super::state::{Change, Progress};
 use super::{Consumer, SequencePair};
 use crate::base::fields::{Fields, Reader};
 use crate::base::ids::AccountId;
-use crate::jetstream::core::Core;
+use crate::jetstream::core::{Core, Event};
 use crate::jetstream::json::Stamp;
 use crate::jetstream::quotas::Resource;
 use crate::jetstream::stream::Stream;
@@ -34,6 +34,13 @@ impl Persistence {
     pub(crate) fn new(table: &Partition, name: &str) -> Self {
         let progress_key = Key::Progress(name).encode().into();
         Self { table: table.clone(), progress_key, changes: None, scratch: Vec::new() }
+    }
+}
+
+impl ConsumerConfig {
+    /// Mirrors and sources recreate their consumers by themselves.
+    const fn is_backed_up(&self) -> bool {
+        !self.durable_name.is_empty() && !self.direct && !self.sourcing
     }
 }
 
@@ -120,6 +127,58 @@ impl Consumer {
 }
 
 impl Stream {
+    /// Whether this is the leader of a memory stream in a cluster, whose consumers must outlast it.
+    pub(crate) fn backs_up_consumers(&self) -> bool {
+        self.is_persisted && !self.messages.is_durable()
+    }
+
+    /// Has the catalog's copy of the consumers updated, if it includes one with `config`.
+    pub(crate) fn on_consumer_changed(&self, core: &mut Core, config: &ConsumerConfig) {
+        if config.is_backed_up() {
+            self.request_consumer_backup(core);
+        }
+    }
+
+    pub(crate) fn request_consumer_backup(&self, core: &mut Core) {
+        if self.backs_up_consumers() {
+            core.events.push(Event::ConsumersChanged(self.group));
+        }
+    }
+
+    /// The definitions of the durable consumers, one line of JSON each. It has as many as fit in
+    /// `bytes_max`, in the order of their names.
+    pub(crate) fn encode_consumers(&self, core: &Core, bytes_max: usize) -> String {
+        let mut lines = String::new();
+        for consumer in self.consumers.by_name().filter(|it| it.config.is_backed_up()) {
+            let line = serde_json::to_string(&(consumer.created, &*consumer.config));
+            let line = line.expect("a configuration has only string keys") + "\n";
+            if lines.len() + line.len() > bytes_max {
+                break;
+            }
+            lines += &line;
+        }
+        core.charge(self.consumers.len() + lines.len() / BYTES_PER_VISIT);
+        lines
+    }
+
+    /// Gives a stream that has restarted empty the consumers from
+    /// [`encode_consumers`](Self::encode_consumers).
+    pub(crate) fn recreate_consumers(&mut self, core: &mut Core, lines: &str) {
+        for line in lines.lines() {
+            match serde_json::from_str::<(u64, ConsumerConfig)>(line) {
+                Ok((created, config)) if self.consumers.slot_of(&config.durable_name).is_none() => {
+                    let slot = self.insert_consumer(core, &config.durable_name.clone(), config);
+                    self.consumers[slot].created = created;
+                    self.seek_to_start(core, slot);
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::error!("Stream {} has lost a consumer: {error}", self.config.name);
+                }
+            }
+        }
+    }
+
     /// Adds a consumer from its value in the table. Its `num_pending` is not known yet.
     pub(crate) fn load_consumer(
         &mut self,

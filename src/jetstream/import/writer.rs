@@ -130,6 +130,7 @@ impl Writer {
             created: source.created,
             version: 1,
             is_restoring: false,
+            consumers: String::new(),
         };
         let reserved_bytes = source.config.reserved();
         let create = Create {

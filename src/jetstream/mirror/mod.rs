@@ -15,12 +15,14 @@ use std::collections::BTreeMap;
 use self::config::{Source, SourceProgress, hash, write_header};
 use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
 use super::bus::{Destination, MessageBus, PublishOutcome, publish};
+use super::consumer::SequencePair;
 use super::consumer::config::AckPolicy;
 use super::core::Core;
 use super::error::{ApiError, MIRROR_NEEDS_FLOW_CONTROL, SOURCE_NEEDS_FLOW_CONTROL};
 use super::stream::Stream;
 use super::stream::headers::line;
 use super::stream::publish::{Arrival, Origin, invalid_subject};
+use super::stream::table::Key;
 use super::time::SECOND;
 use crate::auth::permissions::Principal;
 use crate::auth::permissions::namespace::Namespace;
@@ -57,6 +59,9 @@ impl Stream {
         self.upstreams = kept;
         let removed: BTreeMap<u32, Upstream> = removed;
         for (number, upstream) in removed {
+            if !upstream.is_mirror {
+                self.delete_key(Key::SourceConsumer(&upstream.key));
+            }
             self.close_upstream(core, bus, number, upstream);
         }
         for (is_mirror, source) in wanted {
@@ -127,10 +132,18 @@ impl Stream {
         if is_mirror {
             return format!("JS_MIRROR_{id}");
         }
+        // It depends on the other sources, so a later leader could arrive at another name, and
+        // leave behind a consumer that retains messages for ever.
+        let key = Key::SourceConsumer(&source.key()).encode();
+        if let Some(name) = self.table().and_then(|table| table.value(&key)) {
+            return String::from_utf8_lossy(&name).into_owned();
+        }
         if self.config.sources.iter().filter(|other| other.name == source.name).count() > 1 {
             id = format!("{id} {}", source.key());
         }
-        format!("JS_SRC_{}", hash(&id))
+        let name = format!("JS_SRC_{}", hash(&id));
+        self.table().inspect(|table| table.put(&key, name.as_bytes()));
+        name
     }
 
     /// Requests a consumer on the origin that starts after the last message received.
@@ -178,7 +191,11 @@ impl Stream {
         }
         if upstream.due <= core.now {
             match upstream.phase {
-                Phase::Backoff | Phase::Active => return self.request_consumer(core, bus, number),
+                Phase::Backoff => {
+                    self.resume_origin_gets(core, bus);
+                    return self.request_consumer(core, bus, number);
+                }
+                Phase::Active => return self.request_consumer(core, bus, number),
                 Phase::Requested => upstream.fail(core, bus, None),
             }
         }
@@ -273,15 +290,28 @@ impl Stream {
         let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
         upstream.identity = String::from_utf8_lossy(identity).into();
         upstream.succeed(core.now, response.name);
-        let start = response.delivered.stream_seq;
+        // A consumer that has delivered already does not reveal where it started.
+        let SequencePair { consumer_seq, stream_seq, .. } = response.delivered;
+        let start = if consumer_seq == 0 { stream_seq } else { 0 };
         upstream.seq = upstream.seq.max(start);
         upstream.due = core.now + HEARTBEAT_TIMEOUT;
         upstream.arm(core, self.slot);
         let early = upstream.take_early();
         if upstream.is_mirror {
             self.messages.skip_to(start);
+            if response.num_pending < DIRECT_GET_LAG_MAX {
+                self.resume_origin_gets(core, bus);
+            }
         }
         early.for_each(|message| self.on_upstream(core, bus, number, message));
+    }
+
+    /// Serves the origin's direct gets from what an earlier leader has copied. A new leader cannot
+    /// wait for a message of its own if the origin is idle or unreachable.
+    fn resume_origin_gets(&mut self, core: &Core, bus: &mut dyn MessageBus) {
+        if self.config.mirror_direct && self.messages.totals().messages > 0 {
+            self.serve_origin_gets(core, bus, true);
+        }
     }
 
     /// Responds to flow control. The origin may delete the messages that this acknowledges.

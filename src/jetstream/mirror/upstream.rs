@@ -107,6 +107,7 @@ pub(crate) struct CreateResponse {
     pub(crate) name: String,
     pub(crate) config: Option<CreatedConfig>,
     pub(crate) delivered: SequencePair,
+    pub(crate) num_pending: u64,
 }
 
 #[derive(Default, Deserialize)]

@@ -107,6 +107,7 @@ fn insert(
         created: ctx.now.nanos(),
         version: 1,
         is_restoring,
+        consumers: String::new(),
     };
     let create = Create {
         namespace: account.into(),
@@ -140,7 +141,7 @@ pub(super) fn check_update(
     config.check_update(&old.config)?;
     check_resources(request.account, &config, Some(group), ctx)?;
     ctx.streams.core.margin.resize(metadata_size(&old.config), metadata_size(&config))?;
-    Ok((group, Definition { config, account: old.account.clone(), ..*old }))
+    Ok((group, Definition { config, ..old.clone() }))
 }
 
 /// Replaces a stream's definition, which may scale or move it.

@@ -7,6 +7,7 @@ use replication::{Event, GroupId, NodeId};
 use serde_json::{Value, json};
 
 use super::calls::Owner;
+use super::consumer_backup;
 use super::context::{Context, STANDALONE_FENCE_TIMEOUT};
 use super::envelope::{Caller, Envelope, Forwarded, Head, Method, Outcome};
 use super::frontend::Frontend;
@@ -81,7 +82,7 @@ impl Handlers {
             Event::Serving(group) => self.replicas.on_serving(group, ctx, bus),
             Event::Draining(group) => self.replicas.on_draining(group, ctx, bus),
             Event::Stopped(group, reason) => self.replicas.on_stopped(group, reason, ctx, bus),
-            Event::DefinitionChanged(group) => Replicas::on_definition_changed(group, ctx, bus),
+            Event::DefinitionChanged(group) => self.replicas.on_definition_changed(group, ctx, bus),
             Event::Committed(group) => {
                 ctx.with_streams(bus, |streams, bus| streams.on_commit(group.0, bus))
             }
@@ -168,6 +169,10 @@ impl Handlers {
             Method::EndRestore { group, is_complete } => {
                 self.metadata.end_restore(caller, (group, is_complete), ctx, bus);
                 return Ok(());
+            }
+            Method::SaveConsumers { group, version } => {
+                consumer_backup::save(group, version, payload, ctx)?;
+                Bytes::new()
             }
             Method::AwaitRemoval(group) => {
                 self.replicas.await_removal(group, caller, ctx.now);

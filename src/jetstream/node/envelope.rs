@@ -48,6 +48,8 @@ pub(super) enum Method {
     Catalog(Forwarded),
     /// Notifies the metadata leader that a restore has ended.
     EndRestore { group: GroupId, is_complete: bool },
+    /// Replaces the consumers of a definition that has this version by those in the payload.
+    SaveConsumers { group: GroupId, version: u64 },
     /// A client's request to the leader of a stream whose definition has at least this version.
     /// `from_catalog` is what the request needs of the catalog, which only first shards have: the
     /// alternates of a stream, or the servers that match a step-down.

@@ -14,6 +14,7 @@
 mod admin;
 mod alerts;
 mod calls;
+mod consumer_backup;
 mod context;
 mod definitions;
 mod dispatch;

@@ -9,6 +9,7 @@ use ring::Time;
 use serde_json::{Value, json};
 use storage::{Partition, Ticket};
 
+use super::consumer_backup::ConsumerBackups;
 use super::context::Context;
 use super::envelope::{Caller, Method, Outcome};
 use super::operations::{Parsed, Route, route_of};
@@ -17,7 +18,7 @@ use crate::base::api::JsOp;
 use crate::base::ids::AccountId;
 use crate::jetstream::bus::MessageBus;
 use crate::jetstream::core::Event;
-use crate::jetstream::stream::Role;
+use crate::jetstream::stream::{Role, Stream};
 use crate::jetstream::streams::Stop;
 use crate::routing::router::Delivered;
 
@@ -51,6 +52,7 @@ pub(super) struct Replicas {
     restored: BTreeMap<GroupId, Ticket>,
     /// Callers that wait for the removal of a stream, and their deadlines.
     removals: Vec<(GroupId, Caller, Time)>,
+    consumer_backups: ConsumerBackups,
     /// The server is shutting down.
     is_stopping: bool,
 }
@@ -153,12 +155,16 @@ impl Replicas {
     }
 
     pub(super) fn on_definition_changed(
+        &mut self,
         group: GroupId,
         ctx: &mut Context,
         bus: &mut dyn MessageBus,
     ) {
         if let Some(definition) = ctx.node.hosted(group).and_then(|it| index::decode(it)) {
             ctx.with_streams(bus, |streams, bus| streams.update(group.0, definition, bus));
+        }
+        if ctx.streams.stream(group.0).is_some_and(Stream::backs_up_consumers) {
+            self.consumer_backups.on_catalog_changed(group, ctx.now);
         }
     }
 
@@ -211,6 +217,9 @@ impl Replicas {
             Event::Restored(group) => {
                 let ticket = ctx.node.partition(GroupId(group)).map(Partition::ticket);
                 self.restored.extend(ticket.map(|ticket| (GroupId(group), ticket)));
+            }
+            Event::ConsumersChanged(group) => {
+                self.consumer_backups.on_consumers_changed(GroupId(group), ctx.now);
             }
             Event::RestoreFailed(group) => end_restore(GroupId(group), false, ctx),
             Event::ReadBarrier { group, number } => match ctx.node.read_barrier(GroupId(group)) {
@@ -316,9 +325,10 @@ impl Replicas {
         self.removals.push((group, caller, now + REMOVAL_TIMEOUT));
     }
 
-    /// Reports committed restores, stops readers without a replica, and replies to the callers whose
-    /// streams are gone.
+    /// Backs up consumers, reports committed restores, stops readers without a replica, and replies
+    /// to the callers whose streams are gone.
     pub(super) fn poll(&mut self, ctx: &mut Context, bus: &mut dyn MessageBus) {
+        self.consumer_backups.poll(ctx);
         self.restored.retain(|group, ticket| {
             let is_committed =
                 ctx.node.partition(*group).is_some_and(|it| it.committed_ticket() >= *ticket);
@@ -346,7 +356,8 @@ impl Replicas {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        (!self.readers.is_empty()).then_some(self.readers_due)
+        let readers = (!self.readers.is_empty()).then_some(self.readers_due);
+        readers.into_iter().chain(self.consumer_backups.next_deadline()).min()
     }
 }
 

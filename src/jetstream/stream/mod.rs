@@ -168,7 +168,7 @@ impl Stream {
     ) -> Self {
         let Identity { slot, group, account, role } = identity;
         let is_reader = role == Role::Reader;
-        let Definition { account: account_name, config, created, version, is_restoring } =
+        let Definition { account: account_name, config, created, version, is_restoring, .. } =
             definition;
         let is_persisted =
             !is_reader && (config.storage == Storage::File || core.options.is_replicated);

@@ -236,10 +236,15 @@ impl Stream {
         if origin == Origin::Publisher {
             self.check_record_size(subject, header_len, body.len() - 2)?;
             self.check_headers(&headers, body.len() - 2 > header_len as usize)?;
+        }
+        let duplicate = self.find_duplicate(core, &headers, origin);
+        // A retry after a failover must not fail on the sequence that its first attempt has taken.
+        // nats-server has this order for replicated streams only.
+        if origin == Origin::Publisher && (duplicate.is_none() || self.config.num_replicas == 1) {
             self.check_sequences(&headers, subject, self.messages.last_seq(), false)?;
             self.check_schedule(&headers, subject, core.now)?;
         }
-        if let Some(seq) = self.find_duplicate(core, &headers, origin) {
+        if let Some(seq) = duplicate {
             return Ok(Accepted { seq, is_duplicate: true, is_stored: false, count: None });
         }
         if origin == Origin::Publisher {

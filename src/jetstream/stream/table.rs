@@ -26,6 +26,10 @@ pub(crate) struct Definition {
     pub(crate) version: u64,
     /// It is hidden until a backup has been uploaded.
     pub(crate) is_restoring: bool,
+    /// What [`Stream::encode_consumers`] has returned for a memory stream, in case that restarts
+    /// empty. Only the catalog has it, and treats it as opaque.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) consumers: String,
 }
 
 /// A key of the table.
@@ -46,6 +50,8 @@ pub(crate) enum Key<'a> {
     Progress(&'a str),
     /// How far a source has been copied.
     Source(&'a str),
+    /// The name of a source's consumer on its origin.
+    SourceConsumer(&'a str),
     /// A page of message ids, by its first sequence.
     Ids(u64),
     /// When the TTL of a message expires.
@@ -70,6 +76,7 @@ impl<'a> Key<'a> {
             Self::Consumer(name) => named(b'c', name),
             Self::Progress(name) => named(b'p', name),
             Self::Source(key) => named(b's', key),
+            Self::SourceConsumer(key) => named(b'n', key),
             Self::Ids(page) => numbered(b'i', page),
             Self::Expiry(seq) => numbered(b'e', seq),
             Self::Schedule(seq) => numbered(b's', seq),
@@ -88,6 +95,7 @@ impl<'a> Key<'a> {
             [b'c', rest @ ..] => Self::Consumer(name(rest)?),
             [b'p', rest @ ..] => Self::Progress(name(rest)?),
             [b's', rest @ ..] => Self::Source(name(rest)?),
+            [b'n', rest @ ..] => Self::SourceConsumer(name(rest)?),
             [PER_MESSAGE, b'i', rest @ ..] => Self::Ids(number(rest)?),
             [PER_MESSAGE, b'e', rest @ ..] => Self::Expiry(number(rest)?),
             [PER_MESSAGE, b's', rest @ ..] => Self::Schedule(number(rest)?),
@@ -154,6 +162,7 @@ impl Stream {
             created: self.created,
             version: self.version,
             is_restoring: !self.is_complete,
+            consumers: String::new(),
         };
         let json = serde_json::to_vec(&definition).expect("a definition has only string keys");
         table.put(&Key::Definition.encode(), &json);
@@ -217,7 +226,8 @@ impl Stream {
             | Key::DigestSecret
             | Key::Intents
             | Key::LastSkipped
-            | Key::Progress(_) => {}
+            | Key::Progress(_)
+            | Key::SourceConsumer(_) => {}
         }
         Ok(())
     }
@@ -229,7 +239,12 @@ mod tests {
 
     #[test]
     fn keys_round_trip() {
-        let named = [Key::Consumer("a"), Key::Progress("a"), Key::Source("a > >")];
+        let named = [
+            Key::Consumer("a"),
+            Key::Progress("a"),
+            Key::Source("a > >"),
+            Key::SourceConsumer("a"),
+        ];
         let numbered = [Key::Ids(1), Key::Expiry(u64::MAX), Key::Schedule(256)];
         let single = [
             Key::Definition,

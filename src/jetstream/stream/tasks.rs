@@ -38,7 +38,10 @@ pub(crate) struct Tasks {
     pub(crate) is_waiting: bool,
     /// The stream is in [`Core::busy`]: it has tasks, or a backlog that they caused.
     pub(crate) is_busy: bool,
-    /// Consumers whose deliveries wait for the tasks.
+    /// The request that started the tasks awaits its response. No delivery may precede that: a
+    /// mirror or source takes a consumer's position in the response as its own.
+    pub(crate) has_request: bool,
+    /// Consumers whose deliveries wait for the tasks, or for that response.
     pub(crate) deferred_consumers: Vec<u32>,
     /// The result of the last purge.
     pub(crate) purged: u64,
@@ -357,9 +360,13 @@ impl Stream {
             if std::mem::take(&mut self.tasks.has_intents) {
                 self.delete_key(Key::Intents);
             }
-            let waiting = self.tasks.deferred_consumers.drain(..);
-            core.ready.extend(waiting.map(|slot| (self.slot, slot)));
+            self.wake_deferred_consumers(core);
         }
+    }
+
+    pub(crate) fn wake_deferred_consumers(&mut self, core: &mut Core) {
+        let waiting = self.tasks.deferred_consumers.drain(..);
+        core.ready.extend(waiting.map(|slot| (self.slot, slot)));
     }
 
     /// Runs a task until the turn's budget is spent. Returns whether it has finished.

@@ -23,6 +23,8 @@ pub(crate) struct TestBus {
     pub(super) delivered: u64,
     /// Requests to a domain that is absent.
     pub(super) undeliverable: usize,
+    /// A route is full.
+    pub(super) is_backlogged: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -96,6 +98,10 @@ impl MessageBus for TestBus {
         self.delivered = self.delivered.max(sent.delivery().map_or(0, |(seq, _)| seq));
         self.sent.push(sent);
         PublishOutcome::Queued
+    }
+
+    fn is_backlogged(&self, _: AccountId) -> bool {
+        self.is_backlogged
     }
 
     fn record_trace_event(&mut self, _: u32, _: Option<Step>) {}

@@ -106,7 +106,8 @@ impl Process {
         let definition = || {
             let config: StreamConfig = serde_json::from_str(body).unwrap();
             let config = config.check(false, 0, &|_| None).unwrap();
-            Definition { account: GLOBAL.into(), config, created, version, is_restoring: false }
+            let (account, consumers) = (GLOBAL.into(), String::new());
+            Definition { account, config, created, version, is_restoring: false, consumers }
         };
         match (action, known) {
             ("CREATE", None) => {

@@ -281,3 +281,29 @@ fn a_large_message_displaces_small_ones_over_several_turns() {
     let info = server.call("STREAM.INFO.S", &Value::Null);
     assert_eq!(info["state"]["messages"], 1);
 }
+
+#[test]
+fn a_new_consumer_delivers_nothing_before_its_delayed_response() {
+    let mut server = Server::new(&json!({"storage": "memory"}));
+    server.publish((0..60_000).map(|number| format!("s.{number}")));
+    let config = json!({
+        "filter_subject": "s.*",
+        "deliver_subject": "in.push",
+        "deliver_policy": "by_start_sequence",
+        "opt_start_seq": 59_991,
+    });
+    let number = server.request("CONSUMER.CREATE.S.c", &Server::consumer_request("c", &config));
+    assert!(is_busy(&server));
+    server.process.bus.is_backlogged = true;
+    while is_busy(&server) {
+        server.turn();
+    }
+    // The route has drained when the consumers have their turn, but not for the backlog.
+    let Process { jetstream, bus, .. } = &mut server.process;
+    bus.is_backlogged = false;
+    jetstream.streams[0].serve(0, &mut jetstream.core, bus);
+    server.settle();
+    let response = server.response(number).unwrap();
+    assert_eq!([&response["delivered"]["stream_seq"], &response["num_pending"]], [59_990, 10]);
+    assert_eq!(server.process.bus.delivered, 60_000);
+}

@@ -7,6 +7,7 @@ mod accounts;
 mod authentication;
 mod clients;
 mod compression;
+mod failover;
 mod faulty_peers;
 mod interest;
 mod load;

@@ -19,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Servers `a`, `b`, ... with 1, 2 and 4 shards. Each has its name as a tag, and the first two share
 /// a zone.
-fn start(nodes: usize, options: &str) -> Cluster {
+pub(super) fn start(nodes: usize, options: &str) -> Cluster {
     let routes: Vec<_> = (0..nodes).map(|node| format!("nats://{{{node}}}")).collect();
     let plan = Plan::new(&Layout((0..nodes).map(ringmesh).collect())).each(|index, node| {
         node.routes.clone_from(&routes);
@@ -40,12 +40,17 @@ fn start(nodes: usize, options: &str) -> Cluster {
 }
 
 #[track_caller]
-fn call(client: &mut Client, endpoint: &str, body: &Value) -> Value {
+pub(super) fn call(client: &mut Client, endpoint: &str, body: &Value) -> Value {
     client.js_settled(endpoint, if body.is_null() { String::new() } else { body.to_string() })
 }
 
 #[track_caller]
-fn configure(client: &mut Client, action: &str, name: &str, mut config: Value) -> Option<u64> {
+pub(super) fn configure(
+    client: &mut Client,
+    action: &str,
+    name: &str,
+    mut config: Value,
+) -> Option<u64> {
     config["name"] = json!(name);
     call(client, &format!("STREAM.{action}.{name}"), &config)["error"]["err_code"].as_u64()
 }
@@ -84,7 +89,7 @@ fn move_off(client: &mut Client, server: &str, mut request: impl FnMut() -> Valu
     assert!(moved.is_some(), "a replica stays on {server}: {last}");
 }
 
-fn await_messages(cluster: &Cluster, counts: &[u64]) {
+pub(super) fn await_messages(cluster: &Cluster, counts: &[u64]) {
     eventually("the replicas' messages", || {
         cluster
             .nodes
@@ -94,7 +99,7 @@ fn await_messages(cluster: &Cluster, counts: &[u64]) {
     });
 }
 
-fn on(tag: &str) -> Value {
+pub(super) fn on(tag: &str) -> Value {
     json!({ "placement": { "tags": [tag] } })
 }
 

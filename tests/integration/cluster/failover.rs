@@ -1,0 +1,136 @@
+//! What the features of a stream keep across leader changes and restarts.
+
+use serde_json::{Value, json};
+use support::{Client, eventually, files_containing};
+
+use super::placement::{await_messages, call, configure, on, start};
+
+fn step_down(client: &mut Client, stream: &str) {
+    let leader = |client: &mut Client| {
+        call(client, &format!("STREAM.INFO.{stream}"), &Value::Null)["cluster"]["leader"].take()
+    };
+    let first = leader(client);
+    eventually("another leader", || {
+        call(client, &format!("STREAM.LEADER.STEPDOWN.{stream}"), &Value::Null);
+        let leader = leader(client);
+        leader.is_string() && leader != first
+    });
+}
+
+fn messages(client: &mut Client, stream: &str) -> Value {
+    call(client, &format!("STREAM.INFO.{stream}"), &Value::Null)["state"]["messages"].take()
+}
+
+#[test]
+fn a_retry_with_an_expected_sequence_is_a_duplicate() {
+    let cluster = start(3, "");
+    let mut client = cluster.client(0);
+    assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 3 })), None);
+    let publish = |client: &mut Client, id| {
+        client.request_idempotent("S", &[id, "Nats-Expected-Last-Sequence: 0"], "x").json()
+    };
+    assert_eq!(publish(&mut client, "Nats-Msg-Id: 1")["seq"], 1);
+    step_down(&mut client, "S");
+    let retried = publish(&mut client, "Nats-Msg-Id: 1");
+    assert_eq!(retried, json!({ "stream": "S", "seq": 1, "duplicate": true }));
+    assert_eq!(publish(&mut client, "Nats-Msg-Id: 2")["error"]["err_code"], 10071);
+}
+
+#[test]
+fn a_source_keeps_its_consumer_when_another_of_the_same_origin_is_added() {
+    let cluster = start(3, "");
+    let mut client = cluster.client(0);
+    let queue = json!({ "subjects": ["w.*"], "retention": "workqueue" });
+    assert_eq!(configure(&mut client, "CREATE", "W", queue), None);
+    let mut sources = Vec::new();
+    for (seq, (action, subject)) in (1..).zip([("CREATE", "w.a"), ("UPDATE", "w.b")]) {
+        sources.push(json!({ "name": "W", "filter_subject": subject }));
+        let config = json!({ "num_replicas": 3, "sources": sources });
+        assert_eq!(configure(&mut client, action, "S", config), None);
+        client.store(subject, seq, "x");
+        eventually("a copy", || messages(&mut client, "S") == seq);
+    }
+    step_down(&mut client, "S");
+    client.store("w.a", 3, "x");
+    eventually("a copy", || messages(&mut client, "S") == 3);
+    assert_eq!(client.js_ok("STREAM.INFO.W", "")["state"]["consumer_count"], 2);
+    eventually("an empty queue", || messages(&mut client, "W") == 0);
+}
+
+#[test]
+fn a_new_leader_of_a_mirror_serves_the_gets_of_its_offline_origin() {
+    let mut cluster = start(4, "");
+    let mut client = cluster.client(0);
+    let mut origin = on("d");
+    origin["allow_direct"] = json!(true);
+    assert_eq!(configure(&mut client, "CREATE", "O", origin), None);
+    let mirror = json!({
+        "num_replicas": 3,
+        "placement": { "tags": ["!d"] },
+        "mirror": { "name": "O" },
+        "mirror_direct": true,
+    });
+    assert_eq!(configure(&mut client, "CREATE", "M", mirror), None);
+    client.store("O", 1, "x");
+    await_messages(&cluster, &[1, 1, 1, 1]);
+    cluster.kill(3);
+    step_down(&mut client, "M");
+    eventually("a direct get", || {
+        client.request_idempotent("$JS.API.DIRECT.GET.O", &[], r#"{"seq":1}"#).text() == "x"
+    });
+}
+
+#[test]
+fn a_replica_without_a_quorum_serves_no_expired_messages() {
+    let mut cluster = start(3, "");
+    let mut client = cluster.client(0);
+    let config = json!({ "num_replicas": 3, "allow_direct": true, "allow_msg_ttl": true });
+    assert_eq!(configure(&mut client, "CREATE", "S", config), None);
+    client.store("S", 1, "x");
+    client.request_idempotent("S", &["Nats-Msg-Id: lease", "Nats-TTL: 3s"], "x");
+    // The survivor must know that the lease has committed.
+    client.store("S", 3, "x");
+    eventually("a current replica", || {
+        let streams = cluster.nodes[0].monitor("/jsz?streams=true");
+        streams["account_details"][0]["stream_detail"][0]["state"]["last_seq"] == 3
+    });
+    (1..3).for_each(|node| cluster.kill(node));
+    let mut get = |seq: u64| {
+        client.request_idempotent("$JS.API.DIRECT.GET.S", &[], &json!({ "seq": seq }).to_string())
+    };
+    eventually("the end of the lease", || get(2).status() == Some(404));
+    eventually("a direct get", || get(1).text() == "x");
+}
+
+#[test]
+fn a_memory_stream_that_restarts_empty_keeps_its_durable_consumers() {
+    let mut cluster = start(3, "");
+    let mut client = cluster.client(0);
+    let mut config = on("c");
+    (config["storage"], config["retention"]) = (json!("memory"), json!("interest"));
+    assert_eq!(configure(&mut client, "CREATE", "S", config.clone()), None);
+    let consumer = |client: &mut Client, name: &str, description: &str| {
+        let config =
+            json!({ "durable_name": name, "ack_policy": "explicit", "description": description });
+        let request = json!({ "stream_name": "S", "config": config });
+        client.js_ok(&format!("CONSUMER.CREATE.S.{name}"), request)
+    };
+    let created = consumer(&mut client, "kept", "first version")["created"].take();
+    consumer(&mut client, "deleted", "first version");
+    client.js_ok("CONSUMER.DELETE.S.deleted", "");
+    consumer(&mut client, "kept", "second version");
+    eventually("a catalog with the last change", || {
+        cluster.nodes.iter().all(|node| !files_containing(node.dir(), b"second version").is_empty())
+    });
+    config["description"] = json!("An update of the stream keeps them.");
+    assert_eq!(configure(&mut client, "UPDATE", "S", config), None);
+    client.store("S", 1, "x");
+    cluster.kill(2);
+    cluster.restart(2);
+    eventually("an empty stream", || messages(&mut client, "S") == 0);
+    assert_eq!(client.js_ok("CONSUMER.NAMES.S", "")["consumers"], json!(["kept"]));
+    client.store("S", 1, "x");
+    let info = client.js_ok("CONSUMER.INFO.S.kept", "");
+    assert_eq!(info["config"]["description"], "second version");
+    assert_eq!([&info["created"], &info["num_pending"]], [&created, &json!(1)]);
+}
