@@ -2,8 +2,10 @@
 //!
 //! A shard counts the bytes of the streams that it leads, and publishes its changes to the other
 //! shards once per turn, before their acknowledgements leave. Concurrent publishers can therefore
-//! exceed a limit by one turn's messages per shard, and by half a second's per server.
+//! exceed a limit by one turn's messages per shard, and by half a second's per server. For 1.5 to
+//! 2 seconds after a leader change, other servers may leave the stream out.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -16,6 +18,10 @@ use crate::base::ids::AccountId;
 
 /// The maximum `num_replicas`.
 pub(crate) const REPLICAS_MAX: usize = 5;
+
+/// How long a former leader's report may still count a stream, in nanoseconds: it is compiled, sent
+/// and read every 500 ms.
+const HANDOVER_PERIOD: u64 = 1_500_000_000;
 
 /// The bytes of one replica of each stream, summed by replica count and storage type.
 pub(crate) type Table<T = u64> = [[T; 2]; REPLICAS_MAX + 1];
@@ -32,6 +38,8 @@ pub(crate) struct Ledger {
     accounts: Vec<AccountUsage>,
     /// Accounts with unpublished changes.
     dirty: Vec<AccountId>,
+    /// Oldest first.
+    handovers: VecDeque<Handover>,
     /// The server's limits of each consumer.
     pub(crate) consumers: ConsumerLimits,
 }
@@ -50,6 +58,18 @@ struct SharedAccount {
     local: Table<AtomicU64>,
     /// Those that other servers lead.
     remote: Table<AtomicU64>,
+    /// The part of `local` that `remote` may include too, because its leader has just changed.
+    inherited: Table<AtomicU64>,
+}
+
+/// A stream that this shard has recently begun to lead.
+#[derive(Debug)]
+struct Handover {
+    ends_at: u64,
+    account: AccountId,
+    replicas: usize,
+    storage: Storage,
+    bytes: u64,
 }
 
 /// One shard's contribution to a shared sum.
@@ -93,7 +113,9 @@ impl AccountUsage {
     fn used(&self, replicas: usize, storage: Storage) -> u64 {
         let (shared, storage) = (&self.shared, storage as usize);
         let local = self.used[replicas][storage].total(&shared.local[replicas][storage]);
-        local.saturating_add(shared.remote[replicas][storage].load(Ordering::Relaxed))
+        let [remote, inherited] = [&shared.remote, &shared.inherited]
+            .map(|table| table[replicas][storage].load(Ordering::Relaxed));
+        local.saturating_add(remote.saturating_sub(inherited))
     }
 }
 
@@ -178,13 +200,45 @@ impl Ledger {
         usage.map(|it| it.used.map(|tier| tier.map(|share| share.bytes))).unwrap_or_default()
     }
 
-    /// An account's bytes in the streams that this server leads.
-    pub(crate) fn local(&self, account: AccountId) -> Table {
-        let load = |tier: &[AtomicU64; 2]| tier.each_ref().map(|it| it.load(Ordering::Relaxed));
-        self.accounts
-            .get(account.index())
-            .map(|it| it.shared.local.each_ref().map(load))
-            .unwrap_or_default()
+    /// An account's bytes in the streams that this server leads, except those that their former
+    /// leaders may still report.
+    pub(crate) fn reported(&self, account: AccountId) -> Table {
+        let Some(AccountUsage { shared, .. }) = self.accounts.get(account.index()) else {
+            return Table::default();
+        };
+        std::array::from_fn(|tier| {
+            std::array::from_fn(|storage| {
+                let load = |table: &Table<AtomicU64>| table[tier][storage].load(Ordering::Relaxed);
+                load(&shared.local).saturating_sub(load(&shared.inherited))
+            })
+        })
+    }
+
+    /// Records that `bytes`, which were just [added](Self::add), have been a follower's here and a
+    /// leader's elsewhere. Counting them twice would reject publishes after each leader change.
+    pub(crate) fn inherit(
+        &mut self,
+        account: AccountId,
+        stream: &StreamConfig,
+        bytes: u64,
+        now: u64,
+    ) {
+        let (replicas, storage) = (replicas(stream), stream.storage);
+        let mut followed = self.followed;
+        followed[storage as usize] = followed[storage as usize].saturating_sub(bytes);
+        self.set_followed(followed);
+        self.of(account).shared.inherited[replicas][storage as usize]
+            .fetch_add(bytes, Ordering::Relaxed);
+        let ends_at = now + HANDOVER_PERIOD;
+        self.handovers.push_back(Handover { ends_at, account, replicas, storage, bytes });
+    }
+
+    /// Counts in full the streams that no former leader reports any more.
+    pub(crate) fn end_handovers(&mut self, now: u64) {
+        while let Some(it) = self.handovers.pop_front_if(|it| it.ends_at <= now) {
+            let inherited = &self.of(it.account).shared.inherited;
+            inherited[it.replicas][it.storage as usize].fetch_sub(it.bytes, Ordering::Relaxed);
+        }
     }
 
     /// Whether an account has a storage limit.
@@ -332,6 +386,29 @@ mod tests {
         ledger.remove(a, &memory, 8);
         assert_eq!(ledger.check(a, &memory, 3), Ok(()));
         assert_eq!(ledger.used(Storage::Memory), 0);
+    }
+
+    #[test]
+    fn a_stream_counts_once_after_a_leader_change() {
+        let mut accounts = Accounts::default();
+        let a = accounts.add("A", true);
+        accounts.limit(a, StorageLimits { max_storage: 100, ..StorageLimits::NONE }, Tiers::new());
+        let config = StreamConfig { num_replicas: 3, ..StreamConfig::default() };
+        let (mut ledger, mut table) = (Ledger::default(), Table::default());
+        table[3][Storage::File as usize] = 30;
+        ledger.set_limits(&accounts);
+        ledger.set_remote(a, &table);
+        ledger.set_followed(table[3]);
+        ledger.add(a, &config, 30);
+        ledger.inherit(a, &config, 30, 0);
+        ledger.publish();
+        let admitted = |ledger: &Ledger| [3, 4].map(|more| ledger.check(a, &config, more).is_ok());
+        assert_eq!((admitted(&ledger), ledger.used(Storage::File)), ([true, false], 30));
+        assert_eq!(ledger.reported(a), Table::<u64>::default());
+        ledger.set_remote(a, &Table::default());
+        assert_eq!(admitted(&ledger), [true, false]);
+        ledger.end_handovers(HANDOVER_PERIOD);
+        assert_eq!((admitted(&ledger), ledger.reported(a)), ([true, false], table));
     }
 
     #[test]

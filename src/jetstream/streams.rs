@@ -190,7 +190,11 @@ impl Streams {
             self.stop(group, Stop::LeadershipChange, bus);
             return Err(error);
         }
-        self.streams[slot as usize].open(&mut self.core, bus);
+        let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
+        if role == Role::FencedLeader && stream.charged_bytes > 0 {
+            core.ledger.inherit(account, &stream.config, stream.charged_bytes, core.now);
+        }
+        stream.open(core, bus);
         self.update(group, definition, bus);
         Ok(())
     }

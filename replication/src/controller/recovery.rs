@@ -2,8 +2,8 @@
 //!
 //! While an assignment has lost replicas, the controller probes the others. If their configuration
 //! still allows a quorum, it leaves the group alone. Otherwise it starts a new epoch from the best
-//! survivor, provided that this loses nothing, no disk shows more than it has, the group is
-//! volatile, or an operator has agreed.
+//! survivor if that is lossless, if no damaged WAL shows later entries, if the group is volatile or
+//! has one replica, or if an operator has accepted the loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -166,16 +166,16 @@ impl Controller<'_> {
 
     /// Replicas that could not be consulted keep their data: their servers may yet come back.
     fn begin_epoch(&self, assignment: &mut Assignment) {
-        let is_unseen = |it: &&Replica| {
+        let is_unreachable = |it: &&Replica| {
             let node = it.member.node;
             let is_away = it.loss == Some(Loss::Removed)
                 || !self.peers.is_online(node)
                 || self.catalog().server(node).is_none_or(|server| server.is_gone);
             assignment.spec.durable && is_away
         };
-        let unseen: Vec<_> =
-            assignment.replicas.iter().filter(is_unseen).map(|it| it.member).collect();
-        assignment.abandoned.extend(unseen);
+        let unreachable: Vec<_> =
+            assignment.replicas.iter().filter(is_unreachable).map(|it| it.member).collect();
+        assignment.abandoned.extend(unreachable);
         assignment.abandoned.drain(..assignment.abandoned.len().saturating_sub(ABANDONED_MAX));
         assignment.epoch = self.next_version(assignment.epoch);
         (assignment.origin, assignment.may_force) = (None, false);
@@ -214,15 +214,15 @@ fn judge(assignment: &Assignment, positions: &Positions) -> Verdict {
             return Verdict::Force { survivor, is_lossless: true };
         }
     }
-    let has_no_more = |replica: &Replica| match replica.loss {
+    let has_no_later_entries = |replica: &Replica| match replica.loss {
         None | Some(Loss::Wiped) => true,
         Some(Loss::Damaged) => {
             states().any(|(id, it)| id == replica.member.replica && it.last_seen <= best.last)
         }
         Some(Loss::Removed) => false,
     };
-    let has_all_that_is_left = is_intact(&survivor) && replicas.iter().all(has_no_more);
-    match may_lose || has_all_that_is_left {
+    let is_most_up_to_date = is_intact(&survivor) && replicas.iter().all(has_no_later_entries);
+    match may_lose || is_most_up_to_date {
         true => Verdict::Force { survivor, is_lossless: false },
         false => Verdict::Blocked,
     }

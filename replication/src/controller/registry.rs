@@ -133,7 +133,8 @@ impl Controller<'_> {
         self.catalog().servers().find(|server| server.profile.name == name)
     }
 
-    /// A cluster in which no other member is left has been renamed, but has not become a leaf.
+    /// Whether the sender may take over its name: it is in the holder's cluster, or the holder was
+    /// that cluster's only member. An observer never replaces a non-observer.
     fn is_in_holders_cluster(&self, heartbeat: &Heartbeat) -> bool {
         self.holder_of(&heartbeat.profile.name).is_none_or(|holder| {
             let cluster = &holder.profile.cluster;
@@ -220,12 +221,17 @@ impl Controller<'_> {
         let (absent, mut voters): (Vec<_>, Vec<_>) =
             voting.into_iter().partition(|it| is_absent(it.id));
         spare.retain(|server| self.peers.is_writable(server.id));
-        while let Some(best) = (0..spare.len()).min_by_key(|at| rivals(&voters, spare[*at])) {
+        while let Some(best) =
+            (0..spare.len()).min_by_key(|at| voters_in_cluster(&voters, spare[*at]))
+        {
             if voters.len() >= VOTERS_MAX {
                 let own = self.peers.own().node;
-                let crowding = |at: &usize| (rivals(&voters, voters[*at]), voters[*at].id != own);
+                let crowding =
+                    |at: &usize| (voters_in_cluster(&voters, voters[*at]), voters[*at].id != own);
                 let worst = (0..voters.len()).max_by_key(crowding).expect("there are voters");
-                if rivals(&voters, voters[worst]) <= rivals(&voters, spare[best]) + 1 {
+                if voters_in_cluster(&voters, voters[worst])
+                    <= voters_in_cluster(&voters, spare[best]) + 1
+                {
                     break;
                 }
                 voters.remove(worst);
@@ -241,7 +247,7 @@ impl Controller<'_> {
 }
 
 /// The number of voters in a server's cluster.
-fn rivals(voters: &[&Server], server: &Server) -> usize {
+fn voters_in_cluster(voters: &[&Server], server: &Server) -> usize {
     voters.iter().filter(|it| it.profile.cluster == server.profile.cluster).count()
 }
 

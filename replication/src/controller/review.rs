@@ -5,9 +5,9 @@ use crate::catalog::{Assignment, Loss, Record, Replica, ServerState, Stage};
 use crate::group::NodeId;
 
 impl Controller<'_> {
-    /// A cheap test that spares most assignments the review.
+    /// A fast check that lets a scan skip most assignments.
     pub(super) fn needs_review(&self, assignment: &Assignment) -> bool {
-        let is_in_order = |replica: &Replica| {
+        let is_healthy = |replica: &Replica| {
             let server = self.catalog().server(replica.member.node);
             replica.loss.or_else(|| self.loss_of(assignment, replica)).is_none()
                 && (replica.boot.is_some() || self.boot_of(replica.member.node).is_none())
@@ -16,7 +16,7 @@ impl Controller<'_> {
                 })
         };
         assignment.target().count() < assignment.spec.replicas
-            || !assignment.replicas.iter().all(is_in_order)
+            || !assignment.replicas.iter().all(is_healthy)
     }
 
     /// Brings an assignment in line with the registry, and saves it.
@@ -49,11 +49,11 @@ impl Controller<'_> {
         let Some(server) = self.catalog().server(node) else {
             return replica.loss.or(Some(Loss::Removed));
         };
-        // A replica that was given up while it was offline is as good as any if it comes back.
+        // A replica that was removed while offline is valid again if its server returns.
         let has_returned = match replica.loss {
             Some(Loss::Removed) => self.peers.is_online(node),
-            // Its server was replaced and is admitted again, so a volume was merely not mounted.
-            // If the replica is gone after all, the server reports that once more.
+            // A replaced server has registered again with its old store, so its volume was only
+            // unmounted. If the replica is missing, the server reports it again.
             Some(Loss::Wiped) => !server.is_settled,
             Some(Loss::Damaged) | None => false,
         };
@@ -91,7 +91,8 @@ impl Controller<'_> {
             assignment.cluster.clone_from(&server.profile.cluster);
         }
         self.fill(assignment, &mut nodes);
-        // With nowhere to go, an evacuated server keeps its replica, and a removed one the last.
+        // Without a placement candidate, an evacuated server keeps its replica. A removed server
+        // keeps it only if it is the last.
         for node in leaving {
             let is_member = self.catalog().server(node).is_some_and(|it| it.state.is_member());
             if nodes.is_empty() || (is_member && nodes.len() < assignment.spec.replicas) {

@@ -107,6 +107,7 @@ impl Node {
             ServerStatus {
                 server,
                 online: heartbeat.is_some(),
+                writable: peers.is_writable(server.id),
                 silence: last_contact.map(|time| self.shard.now.since(time)),
                 voter: voters.contains(&server.metadata.replica),
                 current: heartbeat.is_some_and(|heartbeat| heartbeat.is_current),

@@ -265,6 +265,8 @@ pub struct ServerStatus<'a> {
     pub server: &'a Server,
     /// Whether its heartbeats arrive. True for this server.
     pub online: bool,
+    /// Whether it is online and its disk is neither full, stalled nor failed.
+    pub writable: bool,
     /// The time since its last heartbeat; `None` if there was none.
     pub silence: Option<Duration>,
     /// Whether it votes in the metadata group.

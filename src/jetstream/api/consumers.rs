@@ -458,6 +458,11 @@ impl Streams {
         }
         consumer.bind(core, bus, account, stream_slot);
         consumer.wake(core, stream_slot);
+        if stream.is_persisted && consumer.config.is_persisted(core.options.is_replicated) {
+            // An ordered consumer may have become a durable or a replicated one.
+            let table = &stream.messages;
+            consumer.persistence.get_or_insert_with(|| Persistence::new(table, &consumer.name));
+        }
         consumer.log_state(core);
         stream.on_consumer_changed(core, &stream.consumers[slot].config);
         if is_reset || old_filters.is_some() {

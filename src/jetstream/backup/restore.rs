@@ -327,9 +327,11 @@ impl Streams {
 
     fn open_restored(&mut self, restore: &Restore, bus: &mut dyn MessageBus) {
         let (core, stream) = (&mut self.core, &mut self.streams[restore.stream as usize]);
+        stream.is_complete = true;
         stream.expire(core);
         stream.arm(core);
-        stream.is_complete = true;
+        // No client could use them during the upload.
+        stream.consumers.iter_mut().for_each(|consumer| consumer.active_at = core.now);
         stream.save_definition();
         stream.open(core, bus);
         stream.send_action_advisory(core, bus, "CREATED", "create");

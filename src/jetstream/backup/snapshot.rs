@@ -181,7 +181,7 @@ impl Streams {
                 Err("503 JetStream not enabled for account")
             }
             Some(stream) => snapshot.step(&mut self.core, bus, stream),
-            None => Err("500 stream is gone"),
+            None => Err("500 stream was deleted or has changed its leader"),
         };
         let status = match result {
             Ok(Step::Done) if snapshot.sent > 0 => "204",

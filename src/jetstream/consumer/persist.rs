@@ -5,7 +5,7 @@
 
 use storage::Partition;
 
-use super::config::ConsumerConfig;
+use super::config::{ConsumerConfig, DeliverPolicy};
 use super::state::{Change, Progress};
 use super::{Consumer, SequencePair};
 use crate::base::fields::{Fields, Reader};
@@ -20,6 +20,8 @@ use crate::jetstream::stream::table::Key;
 const CHANGES_MIN: usize = 256;
 /// Bytes that cost as much to encode as one subject visit.
 const BYTES_PER_VISIT: usize = 32;
+/// Definitions that may not fit in a backup before no further ones are tried.
+const OMITTED_MAX: usize = 8;
 
 /// Where a consumer is persisted.
 pub(crate) struct Persistence {
@@ -38,9 +40,8 @@ impl Persistence {
 }
 
 impl ConsumerConfig {
-    /// Mirrors and sources recreate their consumers by themselves.
     const fn is_backed_up(&self) -> bool {
-        !self.durable_name.is_empty() && !self.direct && !self.sourcing
+        !self.durable_name.is_empty() && !self.direct
     }
 }
 
@@ -63,8 +64,8 @@ impl Consumer {
         table.extend(progress_key, scratch);
     }
 
-    /// Persists that an unacknowledged message was removed. The next leader would find that out by
-    /// itself, but in another order and so with another ack floor, and followers would not at all.
+    /// Persists the removal of a pending message as an ack, so that all replicas compute the same
+    /// ack floor.
     pub(crate) fn log_removed(&mut self, core: &Core, seq: u64) {
         self.log(core, Change::Acked { seq, at: self.ack_floor.last_active.0 });
     }
@@ -127,12 +128,12 @@ impl Consumer {
 }
 
 impl Stream {
-    /// Whether this is the leader of a memory stream in a cluster, whose consumers must outlast it.
+    /// Whether this is a clustered memory stream, whose consumer definitions the catalog keeps.
     pub(crate) fn backs_up_consumers(&self) -> bool {
         self.is_persisted && !self.messages.is_durable()
     }
 
-    /// Has the catalog's copy of the consumers updated, if it includes one with `config`.
+    /// Schedules a catalog update if consumers with `config` are backed up.
     pub(crate) fn on_consumer_changed(&self, core: &mut Core, config: &ConsumerConfig) {
         if config.is_backed_up() {
             self.request_consumer_backup(core);
@@ -145,20 +146,27 @@ impl Stream {
         }
     }
 
-    /// The definitions of the durable consumers, one line of JSON each. It has as many as fit in
-    /// `bytes_max`, in the order of their names.
-    pub(crate) fn encode_consumers(&self, core: &Core, bytes_max: usize) -> String {
-        let mut lines = String::new();
+    /// The definitions of the durable consumers in name order, one line of JSON each, and the number
+    /// of those that did not fit in `bytes_max`.
+    pub(crate) fn encode_consumers(&self, core: &Core, bytes_max: usize) -> (String, usize) {
+        let (mut lines, mut omitted) = (String::new(), 0);
+        core.charge(self.consumers.len());
         for consumer in self.consumers.by_name().filter(|it| it.config.is_backed_up()) {
+            // This bounds the work for a stream with very many consumers.
+            if omitted >= OMITTED_MAX {
+                omitted += 1;
+                continue;
+            }
             let line = serde_json::to_string(&(consumer.created, &*consumer.config));
             let line = line.expect("a configuration has only string keys") + "\n";
-            if lines.len() + line.len() > bytes_max {
-                break;
+            core.charge(line.len() / BYTES_PER_VISIT);
+            if lines.len() + line.len() <= bytes_max {
+                lines += &line;
+            } else {
+                omitted += 1;
             }
-            lines += &line;
         }
-        core.charge(self.consumers.len() + lines.len() / BYTES_PER_VISIT);
-        lines
+        (lines, omitted)
     }
 
     /// Gives a stream that has restarted empty the consumers from
@@ -166,7 +174,14 @@ impl Stream {
     pub(crate) fn recreate_consumers(&mut self, core: &mut Core, lines: &str) {
         for line in lines.lines() {
             match serde_json::from_str::<(u64, ConsumerConfig)>(line) {
-                Ok((created, config)) if self.consumers.slot_of(&config.durable_name).is_none() => {
+                Ok((created, mut config))
+                    if self.consumers.slot_of(&config.durable_name).is_none() =>
+                {
+                    if config.sourcing {
+                        // Its start was a sequence of the lost messages.
+                        (config.deliver_policy, config.opt_start_seq) = (DeliverPolicy::All, 0);
+                        config.opt_start_time = None;
+                    }
                     let slot = self.insert_consumer(core, &config.durable_name.clone(), config);
                     self.consumers[slot].created = created;
                     self.seek_to_start(core, slot);

@@ -34,7 +34,7 @@ use crate::routing::router::Delivered;
 const REQUEST_TIMEOUT: u64 = 5 * SECOND;
 /// The consumer is considered lost after five missed heartbeats.
 const HEARTBEAT_TIMEOUT: u64 = 5 * SECOND;
-/// A mirror starts serving direct gets once its lag is below this many messages.
+/// A mirror starts serving its origin's direct gets below this lag, in messages.
 const DIRECT_GET_LAG_MAX: u64 = 10;
 /// Error codes which indicate that the origin's server lacks the requested API level.
 const UNSUPPORTED_LEVEL: [u16; 2] = [10185, 10025];
@@ -132,8 +132,8 @@ impl Stream {
         if is_mirror {
             return format!("JS_MIRROR_{id}");
         }
-        // It depends on the other sources, so a later leader could arrive at another name, and
-        // leave behind a consumer that retains messages for ever.
+        // The name depends on the other sources, so it is persisted. A later leader could otherwise
+        // derive a different one, and orphan a consumer that retains messages forever.
         let key = Key::SourceConsumer(&source.key()).encode();
         if let Some(name) = self.table().and_then(|table| table.value(&key)) {
             return String::from_utf8_lossy(&name).into_owned();
@@ -192,7 +192,9 @@ impl Stream {
         if upstream.due <= core.now {
             match upstream.phase {
                 Phase::Backoff => {
-                    self.resume_origin_gets(core, bus);
+                    if upstream.is_origin_offline() && upstream.lag < DIRECT_GET_LAG_MAX {
+                        self.update_origin_gets(core, bus, true);
+                    }
                     return self.request_consumer(core, bus, number);
                 }
                 Phase::Active => return self.request_consumer(core, bus, number),
@@ -299,19 +301,16 @@ impl Stream {
         let early = upstream.take_early();
         if upstream.is_mirror {
             self.messages.skip_to(start);
-            if response.num_pending < DIRECT_GET_LAG_MAX {
-                self.resume_origin_gets(core, bus);
-            }
+            self.update_origin_gets(core, bus, response.num_pending < DIRECT_GET_LAG_MAX);
         }
         early.for_each(|message| self.on_upstream(core, bus, number, message));
     }
 
-    /// Serves the origin's direct gets from what an earlier leader has copied. A new leader cannot
-    /// wait for a message of its own if the origin is idle or unreachable.
-    fn resume_origin_gets(&mut self, core: &Core, bus: &mut dyn MessageBus) {
-        if self.config.mirror_direct && self.messages.totals().messages > 0 {
-            self.serve_origin_gets(core, bus, true);
-        }
+    /// Serves the origin's direct gets if the mirror has messages and is not known to lag. A new
+    /// leader cannot wait for a delivery to find that out: the origin may be idle or unreachable.
+    fn update_origin_gets(&mut self, core: &Core, bus: &mut dyn MessageBus, is_current: bool) {
+        let serves = is_current && self.config.mirror_direct && self.messages.totals().messages > 0;
+        self.serve_origin_gets(core, bus, serves);
     }
 
     /// Responds to flow control. The origin may delete the messages that this acknowledges.

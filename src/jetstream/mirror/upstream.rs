@@ -14,7 +14,7 @@ use crate::jetstream::bus::{MessageBus, UPSTREAMS, subscribe};
 use crate::jetstream::consumer::SequencePair;
 use crate::jetstream::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::jetstream::core::{Core, Timer};
-use crate::jetstream::error::ApiError;
+use crate::jetstream::error::{ApiError, STREAM_OFFLINE, UNAVAILABLE};
 use crate::jetstream::json::{self, Stamp, is_default};
 use crate::jetstream::quotas::{Permit, Resource};
 use crate::jetstream::stream::config::SubjectTransform;
@@ -281,6 +281,12 @@ impl Upstream {
     pub(crate) fn fail_unreachable(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
         self.failures = self.failures.min(UNREACHABLE_DOUBLINGS_MAX);
         self.fail(core, bus, None);
+    }
+
+    /// Whether the last attempt has failed because the origin was unreachable or had no leader.
+    pub(crate) fn is_origin_offline(&self) -> bool {
+        let codes = [UNAVAILABLE.err_code, STREAM_OFFLINE.err_code];
+        self.error.as_ref().is_none_or(|error| codes.contains(&error.err_code))
     }
 
     /// The error for a create response that describes neither a consumer nor an error.

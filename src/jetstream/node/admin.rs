@@ -13,7 +13,6 @@ use super::view::peer_id;
 use crate::base::api::JsOp;
 use crate::base::ids::AccountId;
 use crate::jetstream::api::{ApiResult, json_response, originates_in, success};
-use crate::jetstream::bus::MessageBus;
 use crate::jetstream::error::{
     ApiError, BAD_REQUEST, CONSUMER_NOT_FOUND, NOT_CLUSTERED, NOT_MEMBER, PEER_REMAP,
     SERVER_NOT_MEMBER, STREAM_NOT_FOUND,
@@ -47,11 +46,7 @@ struct StepDownRequest {
 }
 
 /// Decides a request on the metadata leader.
-pub(super) fn decide(
-    request: Request<'_>,
-    ctx: &mut Context,
-    bus: &mut dyn MessageBus,
-) -> Result<Decision, ApiError> {
+pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision, ApiError> {
     let Parsed { op, names: [first, second], body } = request.parsed;
     let find =
         |account: &str, name: &str| definitions::find(account, name, ctx).map(|(group, _)| group);
@@ -59,7 +54,7 @@ pub(super) fn decide(
     let result = match op {
         JsOp::AccountPurge => purge(first, ctx),
         JsOp::MetaStepDown => step_down_metadata(body, ctx),
-        JsOp::ServerRemove => remove_server(body, ctx, bus),
+        JsOp::ServerRemove => return remove_server(body, ctx),
         JsOp::ServerEvacuate => {
             let server = find_server(&json::read(body)?, ctx).ok_or(SERVER_NOT_MEMBER)?.id;
             ctx.node.evacuate_server(server).map_err(api_error).and_then(|_| success())
@@ -96,14 +91,13 @@ fn find_server<'a>(request: &PeerRequest, ctx: &'a Context) -> Option<&'a Server
     member.or_else(|| catalog.server_named(&request.peer))
 }
 
-fn remove_server(body: &[u8], ctx: &mut Context, bus: &mut dyn MessageBus) -> ApiResult {
+fn remove_server(body: &[u8], ctx: &mut Context) -> Result<Decision, ApiError> {
     let server = find_server(&json::read(body)?, ctx).ok_or(SERVER_NOT_MEMBER)?.clone();
     ctx.node.remove_server(server.id).map_err(api_error)?;
     let name = &server.profile.name;
     let fields =
         json!({ "server": name, "server_id": peer_id(name), "cluster": server.profile.cluster });
-    ctx.send_advisory((AccountId::SYSTEM, "SERVER.REMOVED"), "server_removed", &fields, bus);
-    success()
+    Ok(Decision::ServerRemoved(fields))
 }
 
 fn replace_peer(group: GroupId, body: &[u8], may_give_up: bool, ctx: &mut Context) -> ApiResult {

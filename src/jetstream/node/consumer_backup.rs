@@ -7,7 +7,7 @@
 //! The stream's leader compares its consumers with the catalog whenever either changes, and repeats
 //! an update until they agree. No response to a client waits for that.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use replication::GroupId;
@@ -18,62 +18,61 @@ use super::context::Context;
 use super::envelope::{Method, Outcome};
 use super::index;
 use super::metadata::redirect;
+use crate::base::ids::AccountId;
+use crate::jetstream::quotas::Resource;
 use crate::jetstream::stream::table::Definition;
 
 /// The encoded definitions per stream. Every server holds them in memory.
 const BYTES_MAX: usize = 512 << 10;
 /// How long an update may take before it is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after an update, per byte. Each has all definitions, so this limits them to 1 MB/s.
-const PAUSE_PER_BYTE: Duration = Duration::from_micros(1);
+/// The delay per byte of an update. Each has all definitions of its stream, so this limits an
+/// account to 250 kB/s of the metadata log per shard.
+const PAUSE_PER_BYTE: Duration = Duration::from_micros(4);
 
 /// The streams of this shard whose consumers may differ from the catalog.
 #[derive(Default)]
 pub(super) struct ConsumerBackups {
-    checks: BTreeMap<GroupId, Check>,
-    timers: BTreeSet<(Time, GroupId)>,
-}
-
-#[derive(Clone, Copy)]
-struct Check {
-    due: Time,
-    /// When the next update may follow the one in flight, once that has arrived.
-    earliest: Time,
+    /// The streams to compare, in FIFO order. Each of these accounts has one timer.
+    queues: BTreeMap<AccountId, VecDeque<GroupId>>,
+    queued: BTreeSet<GroupId>,
+    timers: BTreeSet<(Time, AccountId)>,
+    /// When to compare again after an update, in ascending order.
+    retries: VecDeque<(Time, GroupId)>,
 }
 
 impl ConsumerBackups {
-    /// Schedules a comparison, unless one is pending.
-    pub(super) fn on_consumers_changed(&mut self, group: GroupId, now: Time) {
-        if !self.checks.contains_key(&group) {
-            self.schedule(group, Check { due: now, earliest: now });
+    /// Queues a comparison, if this shard leads the group and it is a memory stream.
+    pub(super) fn schedule(&mut self, group: GroupId, ctx: &Context) {
+        if let Some(stream) = ctx.streams.stream(group.0).filter(|it| it.backs_up_consumers())
+            && self.queued.insert(group)
+        {
+            let queue = self.queues.entry(stream.account).or_insert_with(|| {
+                self.timers.insert((ctx.now, stream.account));
+                VecDeque::new()
+            });
+            queue.push_back(group);
         }
     }
 
-    /// Schedules a comparison as soon as the rate limit allows.
-    pub(super) fn on_catalog_changed(&mut self, group: GroupId, now: Time) {
-        let earliest = self.checks.get(&group).map_or(now, |check| check.earliest);
-        self.schedule(group, Check { due: earliest, earliest });
-    }
-
-    fn schedule(&mut self, group: GroupId, check: Check) {
-        if let Some(old) = self.checks.insert(group, check) {
-            self.timers.remove(&(old.due, group));
-        }
-        self.timers.insert((check.due, group));
-    }
-
-    /// Runs the comparisons that are due, within the turn's budget.
+    /// Runs the comparisons that the rate limits and the turn's budget allow.
     pub(super) fn poll(&mut self, ctx: &mut Context) {
-        while let Some(&(due, group)) = self.timers.first()
+        while let Some((_, group)) = self.retries.pop_front_if(|(due, _)| *due <= ctx.now) {
+            self.schedule(group, ctx);
+        }
+        while let Some(&(due, account)) = self.timers.first()
             && due <= ctx.now
         {
             self.timers.pop_first();
-            self.checks.remove(&group);
-            if let Some(bytes) = send_update(group, ctx) {
-                let pause = PAUSE_PER_BYTE * u32::try_from(bytes).expect("an update is bounded");
-                let check = Check { due: ctx.now + RETRY_INTERVAL, earliest: ctx.now + pause };
-                self.schedule(group, check);
-            }
+            let Some(group) = self.queues.get_mut(&account).and_then(VecDeque::pop_front) else {
+                self.queues.remove(&account);
+                continue;
+            };
+            self.queued.remove(&group);
+            let bytes = send_update(group, ctx);
+            self.retries.extend(bytes.map(|_| (ctx.now + RETRY_INTERVAL, group)));
+            let bytes = u32::try_from(bytes.unwrap_or(0)).unwrap_or(u32::MAX);
+            self.timers.insert((ctx.now + PAUSE_PER_BYTE * bytes, account));
             if ctx.streams.core.is_budget_spent() {
                 return;
             }
@@ -81,21 +80,28 @@ impl ConsumerBackups {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        self.timers.first().map(|(due, _)| *due)
+        let retry = self.retries.front().map(|(due, _)| *due);
+        self.timers.first().map(|(due, _)| *due).into_iter().chain(retry).min()
     }
 }
 
-/// Returns the size of the update, or `None` if none is needed.
+/// Returns the size of the new catalog record in bytes, or `None` if no update is needed.
 fn send_update(group: GroupId, ctx: &mut Context) -> Option<usize> {
     let stream = ctx.streams.stream(group.0).filter(|it| it.backs_up_consumers())?;
     let assignment = ctx.node.hosted(group)?;
-    let consumers = stream.encode_consumers(&ctx.streams.core, BYTES_MAX);
+    let (consumers, omitted) = stream.encode_consumers(&ctx.streams.core, BYTES_MAX);
     let saved = index::decode(assignment)?;
     if saved.is_restoring || saved.consumers == consumers {
         return None;
     }
-    let (bytes, method) =
-        (consumers.len(), Method::SaveConsumers { group, version: saved.version });
+    if omitted > 0 {
+        tracing::warn!(
+            "JetStream memory stream {assignment} has {omitted} consumers that are too many or too \
+             large to survive a restart of all its replicas"
+        );
+    }
+    let bytes = assignment.definition.len().saturating_sub(saved.consumers.len()) + consumers.len();
+    let method = Method::SaveConsumers { group, version: saved.version };
     ctx.query(Target::Metadata, method, consumers.into(), Owner::Nobody, RETRY_INTERVAL);
     Some(bytes)
 }
@@ -115,6 +121,7 @@ pub(super) fn save(
     let assignment = ctx.node.catalog().get(group).filter(|it| it.version == version);
     if let (Some(consumers), Some(assignment), Some(old)) =
         (consumers, assignment, ctx.index.get(group))
+        && admits(old, consumers.len(), ctx)
     {
         let definition = index::encode(&Definition { consumers: consumers.into(), ..old.clone() });
         // After a refusal, the stream's leader tries again.
@@ -122,4 +129,14 @@ pub(super) fn save(
         ctx.index.refresh(group, ctx.node.catalog());
     }
     Ok(())
+}
+
+/// Whether the consumers of a definition may take `bytes`. They must not grow into the margin of a
+/// full disk, which removals need, or beyond the account's quota.
+fn admits(old: &Definition, bytes: usize, ctx: &Context) -> bool {
+    let growth = bytes.saturating_sub(old.consumers.len());
+    let used = ctx.index.account(&old.account).map_or(0, |it| it.metadata_bytes);
+    growth == 0
+        || (used + growth <= Resource::MetadataBytes.limit()
+            && ctx.node.servers().iter().all(|it| it.writable || !it.online))
 }

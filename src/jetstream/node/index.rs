@@ -78,7 +78,8 @@ impl Index {
             }
         }
         if let Some(definition) = definition {
-            let entry = Entry { metadata_bytes: metadata_size(&definition.config), definition };
+            let metadata_bytes = metadata_size(&definition.config) + definition.consumers.len();
+            let entry = Entry { definition, metadata_bytes };
             self.accounts
                 .entry(entry.definition.account.clone())
                 .or_default()

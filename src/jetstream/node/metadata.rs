@@ -18,7 +18,8 @@ use super::gather::{Gathers, Query};
 use super::operations::{Parsed, Route, route_of};
 use super::{admin, listing};
 use crate::base::api::JsOp;
-use crate::jetstream::api::ApiResult;
+use crate::base::ids::AccountId;
+use crate::jetstream::api::{ApiResult, success};
 use crate::jetstream::bus::MessageBus;
 use crate::jetstream::error::{ApiError, NOT_EMPTY, STREAM_NOT_FOUND};
 use crate::jetstream::json;
@@ -31,6 +32,8 @@ const JSON_BYTES_PER_VISIT: usize = 2;
 /// What becomes of a request.
 pub(super) enum Decision {
     Respond(ApiResult),
+    /// Success, after an advisory with these fields.
+    ServerRemoved(serde_json::Value),
     /// The stream's leader responds, once it has this version.
     Proceed(GroupId, u64),
     /// The request names no stream. Its handler chooses among the possible errors.
@@ -80,8 +83,8 @@ impl Metadata {
         };
         ctx.streams.core.charge(parsed.body.len() / JSON_BYTES_PER_VISIT);
         let request = Request { account: message.account, cluster: &cluster, parsed };
-        let decision = decide(request, is_checked, ctx, bus)
-            .unwrap_or_else(|error| Decision::Respond(Err(error)));
+        let decision =
+            decide(request, is_checked, ctx).unwrap_or_else(|error| Decision::Respond(Err(error)));
         if parsed.op == JsOp::MetaStepDown {
             // The leadership is about to end.
             return self.execute(message, decision, ctx, bus);
@@ -147,6 +150,11 @@ impl Metadata {
     ) {
         match decision {
             Decision::Respond(result) => ctx.respond(&message, result, bus),
+            Decision::ServerRemoved(fields) => {
+                let to = (AccountId::SYSTEM, "SERVER.REMOVED");
+                ctx.send_advisory(to, "server_removed", &fields, bus);
+                ctx.respond(&message, success(), bus);
+            }
             Decision::Proceed(group, version) => {
                 ctx.finish(&message, Outcome::Proceed(group, version))
             }
@@ -196,12 +204,7 @@ pub(super) fn redirect(ctx: &Context) -> Outcome {
     Outcome::Retry(ctx.node.metadata_leader().filter(|it| *it != ctx.address().node))
 }
 
-fn decide(
-    request: Request<'_>,
-    is_checked: bool,
-    ctx: &mut Context,
-    bus: &mut dyn MessageBus,
-) -> Result<Decision, ApiError> {
+fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<Decision, ApiError> {
     let Parsed { op, names: [name, _], body } = request.parsed;
     let assigned =
         ctx.node.catalog().find(ctx.account_name(request.account), name).map(|it| it.group);
@@ -234,7 +237,7 @@ fn decide(
         JsOp::AccountInfo => return Ok(Decision::Gather(Query::Usage)),
         JsOp::StreamNames => return Ok(Decision::Respond(listing::names(request, ctx))),
         JsOp::StreamList => return listing::list(request, ctx).map(Decision::Gather),
-        _ => return admin::decide(request, ctx, bus),
+        _ => return admin::decide(request, ctx),
     };
     let version = ctx.node.catalog().get(group).ok_or(STREAM_NOT_FOUND)?.version;
     Ok(Decision::Proceed(group, version))

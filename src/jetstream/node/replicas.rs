@@ -18,7 +18,7 @@ use crate::base::api::JsOp;
 use crate::base::ids::AccountId;
 use crate::jetstream::bus::MessageBus;
 use crate::jetstream::core::Event;
-use crate::jetstream::stream::{Role, Stream};
+use crate::jetstream::stream::Role;
 use crate::jetstream::streams::Stop;
 use crate::routing::router::Delivered;
 
@@ -163,9 +163,7 @@ impl Replicas {
         if let Some(definition) = ctx.node.hosted(group).and_then(|it| index::decode(it)) {
             ctx.with_streams(bus, |streams, bus| streams.update(group.0, definition, bus));
         }
-        if ctx.streams.stream(group.0).is_some_and(Stream::backs_up_consumers) {
-            self.consumer_backups.on_catalog_changed(group, ctx.now);
-        }
+        self.consumer_backups.schedule(group, ctx);
     }
 
     /// Keeps direct gets working while the group cannot elect a leader.
@@ -218,9 +216,7 @@ impl Replicas {
                 let ticket = ctx.node.partition(GroupId(group)).map(Partition::ticket);
                 self.restored.extend(ticket.map(|ticket| (GroupId(group), ticket)));
             }
-            Event::ConsumersChanged(group) => {
-                self.consumer_backups.on_consumers_changed(GroupId(group), ctx.now);
-            }
+            Event::ConsumersChanged(group) => self.consumer_backups.schedule(GroupId(group), ctx),
             Event::RestoreFailed(group) => end_restore(GroupId(group), false, ctx),
             Event::ReadBarrier { group, number } => match ctx.node.read_barrier(GroupId(group)) {
                 Some(0) => ctx.with_streams(bus, |streams, bus| {

@@ -278,7 +278,7 @@ fn stream_problem(
             Some("has lost all its replicas, and restarted empty".into())
         }
         (Some(DataLoss::Forced), None) => {
-            Some("has lost its quorum, and may have lost messages".into())
+            Some("was recovered without a quorum, and may have lost messages".into())
         }
         (None, None) => None,
     }

@@ -169,6 +169,7 @@ impl Reporter {
         self.due = ctx.now + REPORT_INTERVAL;
         let followed = followed_bytes(ctx);
         ctx.streams.core.ledger.set_followed(followed);
+        ctx.streams.core.ledger.end_handovers(ctx.now.nanos());
         if ctx.address().shard == 0 {
             exchange(ctx);
         }
@@ -207,7 +208,7 @@ fn exchange(ctx: &mut Context) {
         let hash = SipHasher13::new().hash(account.name.as_bytes());
         ledger.set_remote(id, &remote.get(&hash).copied().unwrap_or_default());
         for (cell, bytes) in
-            (0..).zip(ledger.local(id).as_flattened()).filter(|(_, bytes)| **bytes > 0)
+            (0..).zip(ledger.reported(id).as_flattened()).filter(|(_, bytes)| **bytes > 0)
         {
             report.extend(hash.to_le_bytes().into_iter().chain([cell]).chain(bytes.to_le_bytes()));
         }

@@ -513,6 +513,10 @@ impl Stream {
             self.restore_deadline = u64::MAX;
             core.events.push(Event::RestoreFailed(self.group));
         }
+        if !self.is_complete {
+            // A delete marker or a scheduled message would take a sequence of the backup.
+            return self.arm(core);
+        }
         self.expire(core);
         self.expire_batches(core, bus);
         self.expire_fast_batches(core);
@@ -523,13 +527,11 @@ impl Stream {
     /// Schedules the stream's timer for its earliest deadline.
     pub(crate) fn arm(&mut self, core: &mut Core) {
         let mut at = self.batches.deadline().min(self.fast_batches.deadline());
-        at = at
-            .min(self.schedules.deadline())
-            .min(self.expiry_deadline())
-            .min(self.restore_deadline);
+        at = at.min(self.schedules.deadline()).min(self.expiry_deadline());
         if let Some(oldest) = self.ids.oldest() {
             at = at.min(oldest.saturating_add(self.config.duplicate_window.unsigned_abs()));
         }
+        let at = if self.is_complete { at } else { self.restore_deadline };
         let due = Timer::Stream { stream: self.slot, id: self.id };
         core.arm(&mut self.armed, at, due);
     }

@@ -99,3 +99,13 @@ fn a_new_filter_applies_to_the_messages_that_no_pull_has_passed() {
     server.consumer("C", &json!({"filter_subject": "s.b"}));
     assert_eq!(server.pull("C", 9), [(3, 1)]);
 }
+
+#[test]
+fn nothing_expires_during_a_restore() {
+    let config = json!({"max_age": SECOND, "subject_delete_marker_ttl": 100 * SECOND});
+    let mut server = Server::new(&config);
+    server.publish(["s.a"]);
+    server.process.jetstream.streams[0].is_complete = false;
+    server.advance(10 * SECOND);
+    assert_eq!(server.process.seqs(0), [1]);
+}

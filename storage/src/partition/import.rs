@@ -18,6 +18,7 @@ pub struct Import {
     /// `None` once it is complete or has failed.
     generation: Option<u64>,
     request: Request,
+    next_page: Option<u64>,
     losses: u64,
     /// The number of the chunk that is being consumed, or else is next.
     chunk_number: u64,
@@ -82,18 +83,19 @@ impl Import {
     fn new(partition: &Partition, is_snapshot: bool, from: u64) -> Self {
         let state = partition.state();
         let partial = state.cursor.map(|cursor| cursor.index).max(state.importing);
-        let lost = state.messages.lost().into_iter().skip_while(|lost| lost.last < from);
+        let mut lost = state.messages.lost().into_iter().skip_while(|lost| lost.last < from);
         let request = Request {
             is_snapshot,
             index: state.history.applied.max(partial.unwrap_or(0)),
             last_seq: state.messages.totals().last_seq,
             erasures: state.history.committed.erasures,
-            lost: lost.take(RANGES_MAX).map(|lost| (lost.first, lost.last)).collect(),
+            lost: lost.by_ref().take(RANGES_MAX).map(|lost| (lost.first, lost.last)).collect(),
         };
         Self {
             partition: partition.clone(),
             generation: Some(state.generation),
             request,
+            next_page: lost.next().map(|lost| lost.first),
             losses: state.losses(),
             chunk_number: 0,
             is_buffered: false,
@@ -110,9 +112,9 @@ impl Import {
         self.request.encode()
     }
 
-    /// The sequence from which to request further lost ranges, if the request is full.
-    pub fn next_page(&self) -> Option<u64> {
-        self.request.lost.get(RANGES_MAX - 1).map(|(_, last)| last + 1)
+    /// The start of the first lost range that did not fit in the request.
+    pub const fn next_page(&self) -> Option<u64> {
+        self.next_page
     }
 
     /// Installs the next chunk of one export, charging `budget` like [`Partition::apply`].

@@ -1,11 +1,14 @@
-//! What the features of a stream keep across leader changes and restarts.
+//! Stream features across leader changes and restarts.
+
+use std::time::Duration;
 
 use serde_json::{Value, json};
+use support::client::new_inbox;
 use support::{Client, eventually, files_containing};
 
 use super::placement::{await_messages, call, configure, on, start};
 
-fn step_down(client: &mut Client, stream: &str) {
+pub(super) fn step_down(client: &mut Client, stream: &str) {
     let leader = |client: &mut Client| {
         call(client, &format!("STREAM.INFO.{stream}"), &Value::Null)["cluster"]["leader"].take()
     };
@@ -17,8 +20,17 @@ fn step_down(client: &mut Client, stream: &str) {
     });
 }
 
-fn messages(client: &mut Client, stream: &str) -> Value {
+fn message_count(client: &mut Client, stream: &str) -> Value {
     call(client, &format!("STREAM.INFO.{stream}"), &Value::Null)["state"]["messages"].take()
+}
+
+/// The payload of a message; `None` if the response is a status or takes more than a second.
+fn direct_get(client: &mut Client, stream: &str, seq: u64) -> Option<String> {
+    let (subject, inbox) = (format!("$JS.API.DIRECT.GET.{stream}"), new_inbox());
+    let sid = client.subscribe(&inbox);
+    client.publish_with_reply(&subject, &inbox, json!({ "seq": seq }).to_string());
+    let response = client.message_within(sid, Duration::from_secs(1));
+    response.filter(|it| it.status().is_none()).map(|it| it.text())
 }
 
 #[test]
@@ -48,13 +60,13 @@ fn a_source_keeps_its_consumer_when_another_of_the_same_origin_is_added() {
         let config = json!({ "num_replicas": 3, "sources": sources });
         assert_eq!(configure(&mut client, action, "S", config), None);
         client.store(subject, seq, "x");
-        eventually("a copy", || messages(&mut client, "S") == seq);
+        eventually("a copy", || message_count(&mut client, "S") == seq);
     }
     step_down(&mut client, "S");
     client.store("w.a", 3, "x");
-    eventually("a copy", || messages(&mut client, "S") == 3);
+    eventually("a copy", || message_count(&mut client, "S") == 3);
     assert_eq!(client.js_ok("STREAM.INFO.W", "")["state"]["consumer_count"], 2);
-    eventually("an empty queue", || messages(&mut client, "W") == 0);
+    eventually("an empty queue", || message_count(&mut client, "W") == 0);
 }
 
 #[test]
@@ -75,9 +87,7 @@ fn a_new_leader_of_a_mirror_serves_the_gets_of_its_offline_origin() {
     await_messages(&cluster, &[1, 1, 1, 1]);
     cluster.kill(3);
     step_down(&mut client, "M");
-    eventually("a direct get", || {
-        client.request_idempotent("$JS.API.DIRECT.GET.O", &[], r#"{"seq":1}"#).text() == "x"
-    });
+    eventually("a direct get", || direct_get(&mut client, "O", 1).as_deref() == Some("x"));
 }
 
 #[test]
@@ -127,10 +137,45 @@ fn a_memory_stream_that_restarts_empty_keeps_its_durable_consumers() {
     client.store("S", 1, "x");
     cluster.kill(2);
     cluster.restart(2);
-    eventually("an empty stream", || messages(&mut client, "S") == 0);
+    eventually("an empty stream", || message_count(&mut client, "S") == 0);
     assert_eq!(client.js_ok("CONSUMER.NAMES.S", "")["consumers"], json!(["kept"]));
     client.store("S", 1, "x");
     let info = client.js_ok("CONSUMER.INFO.S.kept", "");
     assert_eq!(info["config"]["description"], "second version");
     assert_eq!([&info["created"], &info["num_pending"]], [&created, &json!(1)]);
+}
+
+#[test]
+fn an_ordered_consumer_that_becomes_replicated_survives_a_leader_change() {
+    let cluster = start(3, "");
+    let mut client = cluster.client(0);
+    assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 3 })), None);
+    for replicas in [1, 3] {
+        let config = json!({
+            "name": "C",
+            "mem_storage": true,
+            "num_replicas": replicas,
+            "ack_policy": "explicit",
+            "inactive_threshold": 3_600_000_000_000_u64,
+        });
+        client.js_ok("CONSUMER.CREATE.S.C", json!({ "stream_name": "S", "config": config }));
+    }
+    step_down(&mut client, "S");
+    assert_eq!(client.js_ok("CONSUMER.INFO.S.C", "")["config"]["num_replicas"], 3);
+}
+
+#[test]
+fn a_mirror_that_cannot_store_a_message_stops_serving_the_gets_of_its_origin() {
+    let cluster = start(3, "");
+    let mut client = cluster.client(0);
+    // On one server, each of the two gets half of the requests.
+    let (mut origin, mut mirror) = (on("a"), on("a"));
+    origin["allow_direct"] = json!(true);
+    (mirror["mirror"], mirror["max_msg_size"]) = (json!({ "name": "O" }), json!(1000));
+    assert_eq!(configure(&mut client, "CREATE", "O", origin), None);
+    assert_eq!(configure(&mut client, "CREATE", "M", mirror), None);
+    client.store("O", 1, "x");
+    eventually("a copy", || message_count(&mut client, "M") == 1);
+    (2..=20).for_each(|seq| client.store("O", seq, &"x".repeat(2000)));
+    eventually("only the origin", || (0..40).all(|_| direct_get(&mut client, "O", 20).is_some()));
 }

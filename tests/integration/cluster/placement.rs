@@ -6,6 +6,8 @@ use serde_json::{Value, json};
 use support::layout::{Layout, ringmesh};
 use support::{Client, Cluster, Plan, await_interest, eventually, now, poll};
 
+use super::failover::step_down;
+
 const ACCOUNTS: &str = "accounts {
     A { jetstream: enabled, users: [{ user: a, password: p }] }
     L { jetstream { max_file: 10000 }, users: [{ user: l, password: p }] }
@@ -371,12 +373,7 @@ fn memory_consumers_survive_a_leader_change() {
         puller.publish_with_reply(&ack, "confirmed", "+ACK");
         puller.message_within(confirmed, RETRY_INTERVAL).is_some_and(|it| it.status().is_none())
     });
-    let first = client.js_ok(info, "")["cluster"]["leader"].take();
-    eventually("another leader", || {
-        call(&mut client, "STREAM.LEADER.STEPDOWN.S", &Value::Null);
-        let leader = client.js_ok(info, "")["cluster"]["leader"].take();
-        leader.is_string() && leader != first
-    });
+    step_down(&mut client, "S");
     let after = client.js_ok(info, "");
     assert_eq!(after["config"]["mem_storage"], true, "{after}");
     assert_eq!(after["ack_floor"]["stream_seq"], 1, "{after}");

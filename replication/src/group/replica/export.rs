@@ -137,8 +137,8 @@ impl Replica {
         }
     }
 
-    /// Only committed state is exported. If nothing commits without the receiver, the speculative
-    /// changes have to go.
+    /// Only committed state is exported, so roll back speculative changes that cannot commit
+    /// without the receiver.
     fn unblock_exports(&mut self, shard: &mut Shard) {
         let stalled_ticks = self.leadership.stalled_ticks;
         if stalled_ticks < 2 || self.exports.iter().all(|export| export.is_repair) {
@@ -239,9 +239,9 @@ impl Replica {
 
 /// The limit on unacknowledged chunks of one transfer.
 pub(super) const WINDOW_CHUNKS: usize = 16;
-/// The receiver probes twice a second.
+/// A transfer is dropped after 5 s without an ack. The receiver probes every 500 ms.
 const SILENT_TICKS: u32 = 100;
 /// A replica refuses a repair if it has not caught up with the requester after 500 ms.
 const BEHIND_TICKS: u32 = 10;
-/// After this long without a commit, the receiver is needed whatever the links say.
+/// After 5 s without a commit, assume that the quorum needs the receiver, even if the links are up.
 const STALLED_TICKS: u32 = 100;

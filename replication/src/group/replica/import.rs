@@ -1,8 +1,8 @@
 //! The receiving side of snapshot transfers and repairs.
 //!
-//! The receiver drives a transfer: it says what it has, acknowledges chunks, and starts over when
-//! one is lost, which then moves only what is still missing. It never gives up on a sender that
-//! responds, however slow the link. Its log and vote stay intact until a snapshot is complete.
+//! The receiver drives a transfer: it reports its state, acknowledges chunks, and restarts after a
+//! lost chunk, requesting only what is missing. A slow transfer never times out. The log and vote
+//! stay intact until a snapshot is complete.
 
 use std::collections::VecDeque;
 
@@ -120,7 +120,7 @@ impl Replica {
 
     pub(super) fn advance_import(&mut self, shard: &mut Shard) {
         if !self.needs_snapshot() {
-            self.look_for_losses(shard);
+            self.update_repair(shard);
         }
         let is_offered = self.import.as_ref().is_some_and(|it| matches!(it.stage, Stage::Offered));
         if is_offered || (self.import.is_none() && self.needs_snapshot()) {
@@ -128,9 +128,8 @@ impl Replica {
         } else if self.import.is_none() && self.repair.is_some() {
             self.request_repair(shard);
         }
-        match self.import.as_ref().map(|import| &import.stage) {
-            Some(Stage::Receiving(_)) => self.install_chunks(shard),
-            Some(Stage::Offered | Stage::Installing(_) | Stage::Failed) | None => {}
+        if self.import.as_ref().is_some_and(|it| matches!(it.stage, Stage::Receiving(_))) {
+            self.install_chunks(shard);
         }
         if let Some(Stage::Installing(mark)) = self.import.as_ref().map(|import| &import.stage)
             && self.is_durable(*mark)
@@ -260,7 +259,7 @@ impl Replica {
         if self.is_watched {
             shard.events.push_back(Event::Applied(self.group()));
         }
-        self.look_for_losses(shard);
+        self.update_repair(shard);
     }
 
     pub(super) fn tick_import(&mut self, shard: &mut Shard) {

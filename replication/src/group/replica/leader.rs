@@ -50,7 +50,7 @@ impl Replica {
         if !self.is_serving() {
             return;
         }
-        if !self.is_alone() && !self.open_losses().is_empty() {
+        if !self.is_alone() && !self.unrepaired_ranges().is_empty() {
             // The changes may rest on the absence of messages that a repair will bring back.
             return self.stop_serving(shard);
         }

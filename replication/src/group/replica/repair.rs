@@ -1,4 +1,4 @@
-//! The search for peers that have what this replica has lost to corruption.
+//! Repair of corrupt messages from other replicas.
 //!
 //! Peers are tried in turn, each with a transfer of the lost ranges. The loss is accepted once every
 //! other member has responded that it has none of them.
@@ -17,7 +17,7 @@ type Ranges = Vec<(u64, u64)>;
 pub(super) struct Repair {
     /// What was lost when the search began.
     ranges: Ranges,
-    /// For each peer, the sequence below which it has lost the ranges too; [`SEARCHED`] for all.
+    /// Per peer, the sequence at which the next request starts, or [`SEARCHED`].
     cursors: BTreeMap<ReplicaId, u64>,
     /// Peers that had none of the ranges when they were last searched to the end.
     exhausted: BTreeSet<ReplicaId>,
@@ -26,7 +26,7 @@ pub(super) struct Repair {
     requested: Ranges,
     /// The first sequence that the last request left out.
     next_page: Option<u64>,
-    /// Since the last chunk from a peer that is not exhausted.
+    /// Ticks since the last chunk from a peer that is not exhausted.
     idle_ticks: u32,
 }
 
@@ -48,7 +48,7 @@ impl Repair {
 
 impl Replica {
     /// The lost ranges that a peer may still have.
-    pub(super) fn open_losses(&self) -> Ranges {
+    pub(super) fn unrepaired_ranges(&self) -> Ranges {
         let ranges = self.partition.lost().into_iter().map(|lost| (lost.first, lost.last));
         ranges.filter(|range| !contains(&self.hard.accepted_losses, *range)).collect()
     }
@@ -59,7 +59,7 @@ impl Replica {
     /// send snapshots: their receiver keeps its messages in the sender's lost ranges, even those
     /// whose removal it has missed, and a repair from there would spread them.
     pub(super) fn awaits_repair(&self) -> bool {
-        let ranges = self.open_losses();
+        let ranges = self.unrepaired_ranges();
         if ranges.is_empty() {
             return false;
         }
@@ -78,8 +78,8 @@ impl Replica {
     }
 
     /// Starts, restarts or ends the repair, according to what is lost now.
-    pub(super) fn look_for_losses(&mut self, shard: &mut Shard) {
-        let ranges = self.open_losses();
+    pub(super) fn update_repair(&mut self, shard: &mut Shard) {
+        let ranges = self.unrepaired_ranges();
         if ranges.is_empty() {
             self.repair = None;
             return;
@@ -110,7 +110,8 @@ impl Replica {
             // The ranges after the cursor may have been removed or repaired meanwhile.
             let import = self.partition.begin_repair(repair.cursor(&peer));
             if let Some(import) = import.or_else(|| self.partition.begin_repair(0)) {
-                (repair.requested, repair.next_page) = (self.open_losses(), import.next_page());
+                (repair.requested, repair.next_page) =
+                    (self.unrepaired_ranges(), import.next_page());
                 self.request(peer, import, true, shard);
             }
         }
@@ -135,7 +136,7 @@ impl Replica {
 
     /// A page of ranges is requested again until the peer has nothing more for it.
     pub(super) fn finish_repair(&mut self, peer: &Member, shard: &mut Shard) {
-        let remaining = self.open_losses();
+        let remaining = self.unrepaired_ranges();
         match &mut self.repair {
             Some(repair) if repair.requested == remaining => {
                 repair.cursors.insert(peer.replica, repair.next_page.unwrap_or(SEARCHED));
@@ -146,7 +147,7 @@ impl Replica {
             Some(repair) => _ = repair.exhausted.remove(&peer.replica),
             None => {}
         }
-        self.look_for_losses(shard);
+        self.update_repair(shard);
     }
 }
 

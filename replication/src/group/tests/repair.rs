@@ -235,3 +235,9 @@ fn ranges_that_no_peer_has_do_not_hide_later_ones() {
     let cluster = cluster_with_many_lost_ranges([2200, 2100]);
     assert_eq!(cluster.partition(0, 0).lost().len(), 1050);
 }
+
+#[test]
+fn a_loss_that_exactly_fills_a_request_is_accepted() {
+    let cluster = cluster_with_many_lost_ranges([2048, 2048]);
+    assert_eq!(cluster.partition(0, 0).lost().len(), 1024);
+}
