@@ -2,8 +2,8 @@
 //!
 //! A shard counts the bytes of the streams that it leads, and publishes its changes to the other
 //! shards once per turn, before their acknowledgements leave. Concurrent publishers can therefore
-//! exceed a limit by one turn's messages per shard, and by half a second's per server. For 1.5 to
-//! 2 seconds after a leader change, other servers may leave the stream out.
+//! exceed a limit by one turn's messages per shard, and by half a second's per server. For up to
+//! 3 seconds after a leader change, other servers may leave the stream out.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -235,7 +235,9 @@ impl Ledger {
 
     /// Counts in full the streams that no former leader reports any more.
     pub(crate) fn end_handovers(&mut self, now: u64) {
-        while let Some(it) = self.handovers.pop_front_if(|it| it.ends_at <= now) {
+        while self.handovers.front().is_some_and(|it| it.ends_at <= now)
+            && let Some(it) = self.handovers.pop_front()
+        {
             let inherited = &self.of(it.account).shared.inherited;
             inherited[it.replicas][it.storage as usize].fetch_sub(it.bytes, Ordering::Relaxed);
         }

@@ -153,6 +153,12 @@ impl Streams {
         }
     }
 
+    /// See [`Stream::encode_consumers`]. `None` unless this shard leads a memory stream in a cluster.
+    pub(crate) fn encode_consumers(&mut self, group: u64, bytes_max: usize) -> Option<String> {
+        let stream = &mut self.streams[*self.groups.get(&group)? as usize];
+        stream.backs_up_consumers().then(|| stream.encode_consumers(&self.core, bytes_max))
+    }
+
     /// Starts serving a stream. The newer of `definition` and the one in the partition applies.
     ///
     /// # Errors

@@ -146,16 +146,15 @@ impl Stream {
         }
     }
 
-    /// The definitions of the durable consumers in name order, one line of JSON each, and the number
-    /// of those that did not fit in `bytes_max`.
-    pub(crate) fn encode_consumers(&self, core: &Core, bytes_max: usize) -> (String, usize) {
+    /// The definitions of the durable consumers in name order, one line of JSON each. Those that do
+    /// not fit in `bytes_max` are omitted, with one warning.
+    pub(crate) fn encode_consumers(&mut self, core: &Core, bytes_max: usize) -> String {
         let (mut lines, mut omitted) = (String::new(), 0);
         core.charge(self.consumers.len());
         for consumer in self.consumers.by_name().filter(|it| it.config.is_backed_up()) {
             // This bounds the work for a stream with very many consumers.
-            if omitted >= OMITTED_MAX {
-                omitted += 1;
-                continue;
+            if omitted == OMITTED_MAX {
+                break;
             }
             let line = serde_json::to_string(&(consumer.created, &*consumer.config));
             let line = line.expect("a configuration has only string keys") + "\n";
@@ -166,7 +165,15 @@ impl Stream {
                 omitted += 1;
             }
         }
-        (lines, omitted)
+        if !std::mem::replace(&mut self.has_omitted_consumers, omitted > 0) && omitted > 0 {
+            tracing::warn!(
+                "JetStream memory stream '{} > {}' has too many or too large durable consumers. Some \
+                 will not survive a restart of all its replicas",
+                self.account_name,
+                self.config.name
+            );
+        }
+        lines
     }
 
     /// Gives a stream that has restarted empty the consumers from

@@ -37,8 +37,9 @@ pub(super) struct ConsumerBackups {
     queues: BTreeMap<AccountId, VecDeque<GroupId>>,
     queued: BTreeSet<GroupId>,
     timers: BTreeSet<(Time, AccountId)>,
-    /// When to compare again after an update, in ascending order.
+    /// When to compare again after an update, in ascending order and once per stream.
     retries: VecDeque<(Time, GroupId)>,
+    retrying: BTreeSet<GroupId>,
 }
 
 impl ConsumerBackups {
@@ -57,7 +58,11 @@ impl ConsumerBackups {
 
     /// Runs the comparisons that the rate limits and the turn's budget allow.
     pub(super) fn poll(&mut self, ctx: &mut Context) {
-        while let Some((_, group)) = self.retries.pop_front_if(|(due, _)| *due <= ctx.now) {
+        while let Some(&(due, group)) = self.retries.front()
+            && due <= ctx.now
+        {
+            self.retries.pop_front();
+            self.retrying.remove(&group);
             self.schedule(group, ctx);
         }
         while let Some(&(due, account)) = self.timers.first()
@@ -70,7 +75,9 @@ impl ConsumerBackups {
             };
             self.queued.remove(&group);
             let bytes = send_update(group, ctx);
-            self.retries.extend(bytes.map(|_| (ctx.now + RETRY_INTERVAL, group)));
+            if bytes.is_some() && self.retrying.insert(group) {
+                self.retries.push_back((ctx.now + RETRY_INTERVAL, group));
+            }
             let bytes = u32::try_from(bytes.unwrap_or(0)).unwrap_or(u32::MAX);
             self.timers.insert((ctx.now + PAUSE_PER_BYTE * bytes, account));
             if ctx.streams.core.is_budget_spent() {
@@ -87,18 +94,11 @@ impl ConsumerBackups {
 
 /// Returns the size of the new catalog record in bytes, or `None` if no update is needed.
 fn send_update(group: GroupId, ctx: &mut Context) -> Option<usize> {
-    let stream = ctx.streams.stream(group.0).filter(|it| it.backs_up_consumers())?;
+    let consumers = ctx.streams.encode_consumers(group.0, BYTES_MAX)?;
     let assignment = ctx.node.hosted(group)?;
-    let (consumers, omitted) = stream.encode_consumers(&ctx.streams.core, BYTES_MAX);
     let saved = index::decode(assignment)?;
     if saved.is_restoring || saved.consumers == consumers {
         return None;
-    }
-    if omitted > 0 {
-        tracing::warn!(
-            "JetStream memory stream {assignment} has {omitted} consumers that are too many or too \
-             large to survive a restart of all its replicas"
-        );
     }
     let bytes = assignment.definition.len().saturating_sub(saved.consumers.len()) + consumers.len();
     let method = Method::SaveConsumers { group, version: saved.version };

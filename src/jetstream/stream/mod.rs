@@ -111,6 +111,8 @@ pub(crate) struct Stream {
     pub(crate) is_persisted: bool,
     /// It serves only direct gets, from a replica that is not the leader.
     pub(crate) is_reader: bool,
+    /// The last backup of its consumers was incomplete, and a warning was logged.
+    pub(crate) has_omitted_consumers: bool,
     /// Its creation has not been announced yet.
     pub(crate) is_new: bool,
     /// It is deleted unless the upload of its backup begins by this time.
@@ -210,6 +212,7 @@ impl Stream {
             account_name,
             is_persisted,
             is_reader,
+            has_omitted_consumers: false,
             is_new: false,
             restore_deadline: u64::MAX,
             is_complete: !is_restoring,

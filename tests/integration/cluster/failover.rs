@@ -179,3 +179,22 @@ fn a_mirror_that_cannot_store_a_message_stops_serving_the_gets_of_its_origin() {
     (2..=20).for_each(|seq| client.store("O", seq, &"x".repeat(2000)));
     eventually("only the origin", || (0..40).all(|_| direct_get(&mut client, "O", 20).is_some()));
 }
+
+#[test]
+fn a_consumer_that_is_too_large_for_the_catalog_is_logged_once() {
+    let cluster = start(3, "");
+    let mut client = cluster.client(0);
+    let mut config = on("a");
+    config["storage"] = json!("memory");
+    assert_eq!(configure(&mut client, "CREATE", "S", config), None);
+    for name in ["a", "b", "c", "d", "e", "f", "small"] {
+        let text = if name == "small" { "fits after all".into() } else { "x".repeat(120_000) };
+        let config = json!({ "durable_name": name, "metadata": { "text": text } });
+        let request = json!({ "stream_name": "S", "config": config });
+        client.js_ok(&format!("CONSUMER.CREATE.S.{name}"), request);
+    }
+    let node = &cluster.nodes[0];
+    eventually("the last backup", || !files_containing(node.dir(), b"fits after all").is_empty());
+    eventually("a warning", || node.log().contains("too large durable consumers"));
+    assert_eq!(node.log().matches("too large durable consumers").count(), 1);
+}
