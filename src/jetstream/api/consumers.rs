@@ -299,7 +299,7 @@ impl Stream {
         name: &str,
         config: ConsumerConfig,
     ) -> u32 {
-        let is_persisted = self.is_persisted && config.is_persisted(core.options.is_replicated);
+        let is_persisted = self.persists(core, &config);
         let permit =
             core.quotas.charge(self.account, Resource::MetadataBytes, config.memory_size());
         let id = core.next_id();
@@ -307,6 +307,11 @@ impl Stream {
         consumer.persistence = is_persisted.then(|| Persistence::new(&self.messages, name));
         self.on_consumer_changed(core, &consumer.config);
         self.consumers.insert(consumer)
+    }
+
+    /// Whether the state of a consumer with `config` goes into the stream's table.
+    fn persists(&self, core: &Core, config: &ConsumerConfig) -> bool {
+        self.is_persisted && config.is_persisted(core.options.is_replicated)
     }
 
     /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
@@ -440,7 +445,7 @@ impl Streams {
             return Err(CONSUMER_NAME_IN_USE);
         }
         stream.resize_consumer(core, Some(&before.config), Some(&config))?;
-        let account = stream.account;
+        let (account, is_persisted) = (stream.account, stream.persists(core, &config));
         let consumer = &mut stream.consumers[slot];
         if !consumer.permit.try_resize(config.memory_size()) {
             return Err(ACCOUNT_MAX);
@@ -458,7 +463,7 @@ impl Streams {
         }
         consumer.bind(core, bus, account, stream_slot);
         consumer.wake(core, stream_slot);
-        if stream.is_persisted && consumer.config.is_persisted(core.options.is_replicated) {
+        if is_persisted {
             // An ordered consumer may have become a durable or a replicated one.
             let table = &stream.messages;
             consumer.persistence.get_or_insert_with(|| Persistence::new(table, &consumer.name));

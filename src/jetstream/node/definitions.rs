@@ -141,7 +141,8 @@ pub(super) fn check_update(
     config.check_update(&old.config)?;
     check_resources(request.account, &config, Some(group), ctx)?;
     ctx.streams.core.margin.resize(metadata_size(&old.config), metadata_size(&config))?;
-    Ok((group, Definition { config, ..old.clone() }))
+    let (account, consumers) = (old.account.clone(), old.consumers.clone());
+    Ok((group, Definition { account, config, consumers, ..*old }))
 }
 
 /// Replaces a stream's definition, which may scale or move it.

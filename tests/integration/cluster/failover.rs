@@ -6,19 +6,7 @@ use serde_json::{Value, json};
 use support::client::new_inbox;
 use support::{Client, eventually, files_containing};
 
-use super::placement::{await_messages, call, configure, on, start};
-
-pub(super) fn step_down(client: &mut Client, stream: &str) {
-    let leader = |client: &mut Client| {
-        call(client, &format!("STREAM.INFO.{stream}"), &Value::Null)["cluster"]["leader"].take()
-    };
-    let first = leader(client);
-    eventually("another leader", || {
-        call(client, &format!("STREAM.LEADER.STEPDOWN.{stream}"), &Value::Null);
-        let leader = leader(client);
-        leader.is_string() && leader != first
-    });
-}
+use super::placement::{await_messages, call, configure, on, start, step_down};
 
 fn message_count(client: &mut Client, stream: &str) -> Value {
     call(client, &format!("STREAM.INFO.{stream}"), &Value::Null)["state"]["messages"].take()

@@ -6,8 +6,6 @@ use serde_json::{Value, json};
 use support::layout::{Layout, ringmesh};
 use support::{Client, Cluster, Plan, await_interest, eventually, now, poll};
 
-use super::failover::step_down;
-
 const ACCOUNTS: &str = "accounts {
     A { jetstream: enabled, users: [{ user: a, password: p }] }
     L { jetstream { max_file: 10000 }, users: [{ user: l, password: p }] }
@@ -89,6 +87,18 @@ fn move_off(client: &mut Client, server: &str, mut request: impl FnMut() -> Valu
         servers(client, "S").iter().all(|name| name != server).then_some(())
     });
     assert!(moved.is_some(), "a replica stays on {server}: {last}");
+}
+
+pub(super) fn step_down(client: &mut Client, stream: &str) {
+    let leader = |client: &mut Client| {
+        call(client, &format!("STREAM.INFO.{stream}"), &Value::Null)["cluster"]["leader"].take()
+    };
+    let first = leader(client);
+    eventually("another leader", || {
+        call(client, &format!("STREAM.LEADER.STEPDOWN.{stream}"), &Value::Null);
+        let leader = leader(client);
+        leader.is_string() && leader != first
+    });
 }
 
 pub(super) fn await_messages(cluster: &Cluster, counts: &[u64]) {

@@ -29,8 +29,7 @@ impl Replica {
             }
             return;
         }
-        // A new leader may have an outdated target.
-        let target = self.target.as_ref().filter(|it| it.version >= self.membership.version);
+        let target = self.current_target();
         match target.map(|target| self.membership.next(target)) {
             Some(Some(next)) if self.is_ready_for(&next, shard) => {
                 self.propose_membership(&next, shard);
@@ -47,6 +46,11 @@ impl Replica {
             }
             Some(None) | None => {}
         }
+    }
+
+    /// The target, unless it is older than the membership, as it may be on a new leader.
+    pub(super) fn current_target(&self) -> Option<&Target> {
+        self.target.as_ref().filter(|it| it.version >= self.membership.version)
     }
 
     /// The step that promotes the current learners of a growing group while another one is absent.

@@ -66,7 +66,7 @@ impl Replica {
         let Some(repair) = self.repair.as_ref().filter(|it| it.covers(&ranges)) else {
             return true;
         };
-        let target = self.target.as_ref().filter(|it| it.version >= self.membership.version);
+        let target = self.current_target();
         self.others().any(|member| {
             // A replica that is being removed may be gone for good.
             let is_permanent = self.membership.is_voter(member.replica.0)
