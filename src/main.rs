@@ -5,8 +5,8 @@
 use std::io::Write;
 use std::process::ExitCode;
 
-use ringmesh::config::{self, Invocation};
-use ringmesh::server::{self, doctor, signals, store_commands};
+use config::Invocation;
+use server::{doctor, signals, store_commands};
 
 /// Chosen by measurement: see docs/decisions.md.
 #[global_allocator]

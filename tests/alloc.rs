@@ -14,15 +14,15 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use auth::{AuthConfig, AuthMethod, Authenticator};
+use conn::{ClientLimits, EngineOptions};
+use proto::info::{InfoTemplate, ServerInfo};
 use ring::uring::{Uring, UringOptions};
 use ring::{Completion, Counters, Doorbell, Op, Ring, Time, Token};
-use ringmesh::auth::{AuthConfig, AuthMethod, Authenticator};
-use ringmesh::conn::{ClientLimits, EngineOptions};
-use ringmesh::proto::info::{InfoTemplate, ServerInfo};
-use ringmesh::routing::mailbox;
-use ringmesh::routing::outbound::OutboundLimits;
-use ringmesh::shard::event_loop::Shard;
-use ringmesh::shard::{Engine, Shared};
+use routing::mailbox;
+use routing::outbound::OutboundLimits;
+use shard::event_loop::Shard;
+use shard::{Engine, Shared};
 
 /// An allocator that counts allocations on threads that opt in.
 struct Counting;
@@ -204,7 +204,7 @@ fn options() -> EngineOptions {
         server_id: "NSIM".into(),
         cluster_name: "".into(),
         accounts: Arc::default(),
-        routes: ringmesh::conn::route::RouteOptions::default(),
+        routes: conn::route::RouteOptions::default(),
         trace: None,
     }
 }

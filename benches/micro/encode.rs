@@ -2,10 +2,10 @@
 
 use std::hint::black_box;
 
+use base::subject::{Name, Subject};
 use criterion::{BenchmarkGroup, Criterion, measurement::WallTime};
-use ringmesh::base::subject::{Name, Subject};
-use ringmesh::proto::encode::MsgHead;
-use ringmesh::proto::route::RoutedHead;
+use proto::encode::MsgHead;
+use proto::route::RoutedHead;
 
 use crate::throughput;
 

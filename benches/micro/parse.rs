@@ -2,12 +2,12 @@
 
 use std::hint::black_box;
 
+use base::ids::AccountId;
+use base::limits::MAX_CONTROL_LINE_DEFAULT;
 use criterion::Criterion;
-use ringmesh::base::ids::AccountId;
-use ringmesh::base::limits::MAX_CONTROL_LINE_DEFAULT;
-use ringmesh::proto::client::{self, ClientOp};
-use ringmesh::proto::route::{self, RouteOp};
-use ringmesh::routing::router::CachedPublish;
+use proto::client::{self, ClientOp};
+use proto::route::{self, RouteOp};
+use routing::router::CachedPublish;
 
 use crate::throughput;
 

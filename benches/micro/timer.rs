@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use base::timer::{TICK, Wheel};
 use criterion::{Criterion, Throughput};
 use ring::Time;
-use ringmesh::base::timer::{TICK, Wheel};
 
 /// Two minutes, as between two pings.
 const TICKS_AHEAD_MAX: u32 = 30_000;

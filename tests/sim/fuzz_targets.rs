@@ -82,7 +82,7 @@ macro_rules! fuzz_target {
 pub(crate) use fuzz_target;
 
 fn fuzz() -> &'static Path {
-    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fuzz"))
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz"))
 }
 
 fn smoke(name: &'static str, target: fn(&[u8])) {

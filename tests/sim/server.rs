@@ -7,19 +7,19 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use auth::{AuthConfig, AuthMethod, Authenticator};
+use base::ids::ShardId;
+use base::report::{AccountReport, ConnectionReport, ReportRequest, ShardReport, Slots};
+use base::stats::Counters;
+use conn::route::RouteOptions;
+use conn::{ClientLimits, EngineOptions};
+use proto::info::{InfoTemplate, ServerInfo};
 use ring::sim::{Node, RingId, SimOptions, SimRing, SimWorld, Simulation};
 use ring::{Doorbell, Ring};
-use ringmesh::auth::{AuthConfig, AuthMethod, Authenticator};
-use ringmesh::base::ids::ShardId;
-use ringmesh::base::report::{AccountReport, ConnectionReport, ReportRequest, ShardReport, Slots};
-use ringmesh::base::stats::Counters;
-use ringmesh::conn::route::RouteOptions;
-use ringmesh::conn::{ClientLimits, EngineOptions};
-use ringmesh::proto::info::{InfoTemplate, ServerInfo};
-use ringmesh::routing::mailbox::{self, ListenerKind};
-use ringmesh::routing::outbound::OutboundLimits;
-use ringmesh::shard::event_loop::Shard;
-use ringmesh::shard::{Engine, HashRequest, ShardCommand, Shared};
+use routing::mailbox::{self, ListenerKind};
+use routing::outbound::OutboundLimits;
+use shard::event_loop::Shard;
+use shard::{Engine, HashRequest, ShardCommand, Shared};
 
 /// The step limit that detects a livelock.
 pub const STEPS_MAX: usize = 2_000_000;

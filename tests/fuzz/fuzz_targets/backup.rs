@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use ringmesh::transport::Level;
-use ringmesh::transport::s2::Encoder;
+use transport::Level;
+use transport::s2::Encoder;
 use ringmesh_fuzz::jetstream::{Harness, Publish};
 
 /// The input's length selects one, so that a seed is just an archive.

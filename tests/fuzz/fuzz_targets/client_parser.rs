@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ringmesh::proto::client::{ClientOp, ParseError, PublishLimits, Step, next, payload_end};
+use proto::client::{ClientOp, ParseError, PublishLimits, Step, next, payload_end};
 use ringmesh_fuzz::{Next, check_cuts, message};
 
 /// So short that inputs come across it.

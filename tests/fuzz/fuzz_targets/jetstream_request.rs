@@ -14,7 +14,7 @@
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use ringmesh::base::{subject};
+use base::{subject};
 use ringmesh_fuzz::jetstream::{Harness, Publish};
 
 const STEPS_MAX: usize = 64;

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ringmesh::proto::mqtt::{Packet, PacketError, Step, missing, next, topic};
+use proto::mqtt::{Packet, PacketError, Step, missing, next, topic};
 use ringmesh_fuzz::{Next, check_cuts};
 
 /// So short that inputs come across it.

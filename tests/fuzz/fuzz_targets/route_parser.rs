@@ -4,11 +4,11 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ringmesh::proto::route::{
+use proto::route::{
     Interest, RouteError, RouteOp, Routed, RoutedHead, Step, encode_interest, interest_len_max,
     next, payload_end,
 };
-use ringmesh::base::subject::{Filter, Name};
+use base::subject::{Filter, Name};
 use ringmesh_fuzz::{Next, check_cuts, message};
 
 fuzz_target!(|stream: &[u8]| {

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 
 use libfuzzer_sys::arbitrary::{self, Arbitrary};
 use libfuzzer_sys::fuzz_target;
-use ringmesh::base::ids::{ConnSlot, SubscriptionId};
-use ringmesh::base::subject;
-use ringmesh::routing::sublist::{Groups, Matches, Member, QueueMatch, QueueMembership, Sublist};
+use base::ids::{ConnSlot, SubscriptionId};
+use base::subject;
+use routing::sublist::{Groups, Matches, Member, QueueMatch, QueueMembership, Sublist};
 
 #[derive(Arbitrary, Debug)]
 enum Op {

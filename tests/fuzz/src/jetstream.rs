@@ -4,17 +4,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use auth::account::Accounts;
+use auth::permissions::Principal;
+use base::ids::{AccountId, ShardId, SubscriptionId};
+use base::jetstream::{JetStreamOptions, Peers};
+use base::report::Step;
+use base::subject;
+use jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
 use ring::sim::{SimOptions, SimRing, SimWorld};
 use ring::{Completion, Outcome, Ring};
-use ringmesh::auth::account::Accounts;
-use ringmesh::auth::permissions::Principal;
-use ringmesh::base::ids::{AccountId, ShardId, SubscriptionId};
-use ringmesh::base::report::Step;
-use ringmesh::base::subject;
-use ringmesh::jetstream::{
-    JetStream, JetStreamOptions, MessageBus, Peers, PublishOutcome, SharedState,
-};
-use ringmesh::routing::router::{Delivered, InterestKey, Message};
+use routing::router::{Delivered, InterestKey, Message};
 use storage::{Directory, Store};
 
 use super::damage::Damage;

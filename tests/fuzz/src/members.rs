@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use base::ids::AccountId;
 use ring::sim::{SimOptions, SimWorld};
-use ringmesh::base::ids::AccountId;
 
 use super::jetstream::{Harness, Publish};
 

@@ -8,11 +8,11 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use ringmesh::transport::{Level, Scratch, Transport};
 use support::certificates::Authority;
 use support::layout::{layouts, on_each};
 use support::{Cluster, Layout, Plan, on_each_layout};
 use support::{TIMEOUT, poll};
+use transport::{Level, Scratch, Transport};
 
 /// The expected reaction of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

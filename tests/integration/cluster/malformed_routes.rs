@@ -13,12 +13,12 @@ use std::net::{Shutdown, TcpStream};
 use std::process::{Child, Stdio};
 use std::sync::Mutex;
 
-use ringmesh::transport::{Level, Progress, Scratch, Transport};
 use serde_json::Value;
 use support::mutate;
 use support::ports::Port;
 use support::soak::{for_each_shard_count, soak};
 use support::{Client, Kind, TIMEOUT, poll};
+use transport::{Level, Progress, Scratch, Transport};
 
 /// The default for `STREAMS`.
 const DEFAULT_STREAMS: u64 = 4_000;

@@ -5,8 +5,7 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
-use ringmesh::proto::route::{Digest, encode_digest};
-
+use proto::route::{Digest, encode_digest};
 use support::client::await_interest_all;
 use support::layout::on_each;
 use support::relay::{Direction, Relay};
@@ -327,7 +326,7 @@ fn digest_line(subjects: &[&str]) -> Vec<u8> {
     let mut digest = Digest::new(42);
     subjects.iter().for_each(|subject| digest.add(subject.as_bytes(), None, 1));
     let mut line = Vec::new();
-    encode_digest(&mut line, Some(ringmesh::base::subject::Name::from_static("$G")), &digest);
+    encode_digest(&mut line, Some(base::subject::Name::from_static("$G")), &digest);
     line
 }
 

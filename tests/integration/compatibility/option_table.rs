@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use ringmesh::config::load_text;
+use config::load_text;
 use support::{Broker, Kind, root};
 
 const TABLE: &str = include_str!("../../data/options.txt");

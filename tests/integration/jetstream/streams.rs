@@ -118,7 +118,7 @@ fn acknowledgements_may_name_the_domain_and_the_account() {
     client.request("S", "");
     client.request("$JS.API.CONSUMER.MSG.NEXT.S.C", "1");
     let ack = |scope: &str| format!("$JS.ACK.{scope}.S.C.1.1.1.1.0.extra");
-    let hash = ringmesh::proto::route::node_hash("$G");
+    let hash = proto::route::node_hash("$G");
     let own = ack(&format!("_.{hash}"));
     denied.publish(&own, "");
     assert!(denied.errors().concat().contains("Permissions Violation"));

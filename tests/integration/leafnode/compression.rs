@@ -2,12 +2,12 @@
 
 use std::net::TcpStream;
 
-use ringmesh::transport::{Level, Scratch, Transport};
+use support::client::await_interest;
+use support::{Kind, on_each_kind};
+use transport::{Level, Scratch, Transport};
 
 use super::hubs::{HUBS, count};
 use super::{Hub, http};
-use support::client::await_interest;
-use support::{Kind, on_each_kind};
 
 on_each_kind! {
     compression_mode_is_negotiated

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use ringmesh::proto::route::node_hash;
+use proto::route::node_hash;
 use serde_json::{Value, json};
 use support::mqtt::{self, Options, packet, text};
 use support::{Broker, Client, Listener};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ringmesh::base::subject;
+use base::subject;
 
 /// A logical timestamp.
 pub type Timestamp = u64;

@@ -7,14 +7,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use base::close::CloseReason;
+use base::ids::ShardId;
+use conn::route::{RouteCommand, RouteEvent};
+use mesh::{Event, Mesh, Task};
 use ring::sim::{Node, SimRing};
 use ring::{Doorbell, Ring};
-use ringmesh::base::close::CloseReason;
-use ringmesh::base::ids::ShardId;
-use ringmesh::conn::route::{RouteCommand, RouteEvent};
-use ringmesh::server::mesh::{Event, Mesh, Task};
-use ringmesh::shard::event_loop::Shard;
-use ringmesh::shard::{ShardCommand, ShardEvent};
+use shard::event_loop::Shard;
+use shard::{ShardCommand, ShardEvent};
 
 /// nats-server's RTT thresholds for `s2_auto`.
 const THRESHOLDS: [Duration; 4] = [

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ring::sim::Rng;
-use ringmesh::transport::Mode;
+use transport::Mode;
 
 /// The number of servers in the largest clusters.
 const NODES_MAX: usize = 40;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ring::sim::{Peer, SimOptions};
-use ringmesh::transport::Mode;
+use transport::Mode;
 
 use super::harness::Cluster;
 use super::node::SimNode;

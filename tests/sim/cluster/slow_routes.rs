@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use base::close::CloseReason;
 use ring::sim::{Faults, SimOptions};
-use ringmesh::base::close::CloseReason;
-use ringmesh::transport::Mode;
+use transport::Mode;
 
 use super::client::Client;
 use super::harness::Cluster;

@@ -12,14 +12,14 @@ mod output;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use base::report::ReportRequest;
 use ring::sim::{Faults, SimOptions};
-use ringmesh::base::report::ReportRequest;
-use ringmesh::shard::ShardCommand;
+use shard::ShardCommand;
+use support::OnPanic;
 
 use crate::server::{Config, Server};
 use model::{Prediction, predict};
 use output::Output;
-use support::OnPanic;
 
 /// How many streams one server sees, one after the other.
 const STREAMS_PER_SERVER: u64 = 250;
@@ -118,7 +118,7 @@ fn check(received: &Output, foreseen: &Prediction, stream: &str) {
 #[track_caller]
 fn check_no_leaks(server: &mut Server) {
     let reports = Arc::new(Mutex::new(Vec::new()));
-    for shard in ringmesh::base::ids::ShardId::first(server.shards) {
+    for shard in base::ids::ShardId::first(server.shards) {
         let reports = Arc::clone(&reports);
         let response = Box::new(move |report| reports.lock().unwrap().push(report));
         server.send(

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use ringmesh::base::subject;
+use base::subject;
 
 use crate::wire::Delivered;
 

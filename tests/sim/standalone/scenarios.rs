@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use base::ids::ShardId;
+use base::report::Stage;
 use ring::Ring;
 use ring::sim::{Faults, SimOptions};
-
-use ringmesh::base::ids::ShardId;
-use ringmesh::base::report::Stage;
 
 use super::client::{Behaviour, Client, ConnectOptions};
 use super::oracle::History;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use auth::{AuthMethod, User};
+use base::close::CloseReason;
+use base::ids::ShardId;
+use base::stats::Counters;
 use ring::sim::{Faults, Rng, SimOptions};
-use ringmesh::auth::{AuthMethod, User};
-use ringmesh::base::close::CloseReason;
-use ringmesh::base::ids::ShardId;
-use ringmesh::base::stats::Counters;
-use ringmesh::shard::ShardCommand;
+use shard::ShardCommand;
 
 use super::client::{Behaviour, Client, ConnectOptions};
 use super::oracle::{History, mix};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ringmesh::base::report::JetStreamReport;
+use base::report::JetStreamReport;
 use serde_json::{Value, json};
 
 use super::model::{Ack, Kind, Phase, SUBJECTS, Stream};

@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use base::ids::ShardId;
+use base::report::{JetStreamReport, JetStreamRequest, ReportRequest};
+use conn::EngineOptions;
+use jetstream::{JetStream, SharedState};
+use mesh::{Mesh, MeshOptions};
 use ring::sim::{Node, RingId, Rng, SimRing, Simulation};
 use ring::{Doorbell, OwnedSocket, Ring};
-use ringmesh::base::ids::ShardId;
-use ringmesh::base::report::{JetStreamReport, JetStreamRequest, ReportRequest};
-use ringmesh::conn::EngineOptions;
-use ringmesh::jetstream::{JetStream, SharedState};
-use ringmesh::routing::mailbox::{self, ListenerKind};
-use ringmesh::server::mesh::{Mesh, MeshOptions};
-use ringmesh::shard::event_loop::Shard;
-use ringmesh::shard::{Engine, ShardCommand, Shared};
+use routing::mailbox::{self, ListenerKind};
+use shard::event_loop::Shard;
+use shard::{Engine, ShardCommand, Shared};
 use storage::Store;
 
 use crate::cluster::node::{ControlLoop, ShardHandles};
@@ -225,8 +225,8 @@ impl Process {
 }
 
 fn derive_options(config: &str, id: u64, ip: IpAddr) -> (Arc<EngineOptions>, Option<MeshOptions>) {
-    let loaded = ringmesh::config::load_text(config.as_bytes()).unwrap();
-    let (engine, mesh) = ringmesh::server::derive_options(&loaded.options, &format!("N{id:016X}"));
+    let loaded = config::load_text(config.as_bytes()).unwrap();
+    let (engine, mesh) = server::derive_options(&loaded.options, &format!("N{id:016X}"));
     (Arc::new(engine), mesh.map(|mesh| MeshOptions { interfaces: vec![ip], ..mesh }))
 }
 

@@ -90,7 +90,7 @@ impl World {
     pub fn start(plan: &Plan) -> Self {
         tracing::info!("{plan:?}");
         // What an earlier run has left on this thread.
-        ringmesh::base::work::take_incurred();
+        base::work::take_incurred();
         let mut world = Self::new(plan);
         audit::await_health(&mut world);
         world

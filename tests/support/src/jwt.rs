@@ -136,10 +136,16 @@ pub fn jwt(
         "sub": subject.public_key(), "nats": nats,
     });
     merge(&mut claims, standard);
-    let encode = |value: &Value| BASE64URL_NOPAD.encode(value.to_string().as_bytes());
-    let signed =
-        format!("{}.{}", encode(&json!({"typ": "JWT", "alg": "ed25519-nkey"})), encode(&claims));
-    format!("{signed}.{}", BASE64URL_NOPAD.encode(&issuer.sign(signed.as_bytes()).unwrap()))
+    sign(issuer, &claims)
+}
+
+/// Signs exactly these claims.
+pub fn sign(key: &KeyPair, claims: &Value) -> String {
+    let encode = |bytes: &[u8]| BASE64URL_NOPAD.encode(bytes);
+    let header = json!({"typ": "JWT", "alg": "ed25519-nkey"});
+    let [header, claims] = [&header, claims].map(|part| encode(part.to_string().as_bytes()));
+    let signed = format!("{header}.{claims}");
+    format!("{signed}.{}", encode(&key.sign(signed.as_bytes()).unwrap()))
 }
 
 #[allow(clippy::disallowed_methods, reason = "JWTs end by the real clock")]

@@ -1,0 +1,483 @@
+//! The account table. Each account is an isolated subject namespace.
+//!
+//! Subscriptions, users and connections are stored elsewhere and refer to accounts by id.
+//!
+//! Invariant: ids are stable for the life of the process, even if a reload removes an account and a
+//! later one restores it.
+
+pub mod imports;
+pub mod mapping;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use base::ids::AccountId;
+use base::subject::{Name, NameBuf};
+use serde::Serialize;
+
+use crate::jwt::is_public_key;
+use crate::{JwtAccount, SessionLimits};
+use imports::{ServiceImport, StreamImport};
+use mapping::Mapping;
+
+/// The name of the global account, to which all clients of no other account belong.
+pub const GLOBAL: &str = "$G";
+/// The name of the system account, unless the configuration names another one.
+pub const SYSTEM: &str = "$SYS";
+
+/// Maximum account ids allocated over the life of the process; slightly below `u16::MAX`.
+pub const IDS_MAX: usize = 65_000;
+
+/// An account's configuration and connection count.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Account {
+    /// Its name.
+    pub name: Arc<str>,
+    wire_name: NameBuf,
+    /// Its JWT, if that admits users at some time.
+    pub jwt: Option<Arc<JwtAccount>>,
+    /// JetStream is enabled.
+    pub jetstream: bool,
+    /// JetStream is disabled because the limits in its JWT exceed the server's.
+    pub is_jetstream_refused: bool,
+    /// JetStream limits.
+    pub storage: StorageLimits,
+    /// Limits by replica count. If present, they replace `storage`.
+    pub tiers: Tiers,
+    /// Its entry in `default_js_domain`.
+    pub default_js_domain: Option<Box<str>>,
+    /// Subject mappings.
+    pub mappings: Vec<Mapping>,
+    /// Stream imports.
+    pub streams: Vec<Arc<StreamImport>>,
+    /// Service imports.
+    pub services: Vec<Arc<ServiceImport>>,
+    /// Distributed tracing options.
+    pub msg_trace: Option<MsgTrace>,
+    /// The client connection limit and count.
+    pub connections: ConnectionQuota,
+    /// Maximum leaf node connections.
+    pub leafs_max: Option<u32>,
+    /// The limits of each connection. Those of an account JWT are part of the user's identity.
+    pub session_limits: SessionLimits,
+    /// The extended hub has not confirmed this name, so its streams may belong to another tenant.
+    pub is_unconfirmed: bool,
+}
+
+impl Account {
+    /// The display name in its JWT, if any.
+    fn title(&self) -> Option<&str> {
+        self.jwt.as_ref().map(|it| &*it.jwt.name).filter(|name| !name.is_empty())
+    }
+
+    /// Whether the JetStream API without a domain prefix crosses its leaf node connections.
+    #[must_use]
+    pub fn shares_jetstream_api(&self) -> bool {
+        self.default_js_domain.as_deref() == Some("")
+    }
+
+    /// Whether it delegates the API of the server's own domain to leaf nodes in that domain. The
+    /// global account and those with a JWT never do: they can gain JetStream while a leaf node is
+    /// connected, and both sides would then respond.
+    #[must_use]
+    pub fn delegates_domain(&self, own: &str) -> bool {
+        let is_fixed = self.jwt.is_none() && *self.name != *GLOBAL;
+        is_fixed && !self.jetstream && self.default_js_domain.as_deref() == Some(own)
+    }
+}
+
+/// The limits of an account's connections. `None` is unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AccountLimits {
+    /// Client connections.
+    pub connections: Option<u32>,
+    /// Leaf node connections.
+    pub leafs: Option<u32>,
+    /// The limits of each connection.
+    pub session: SessionLimits,
+}
+
+/// Tracing options for messages with a sampled `traceparent` header.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MsgTrace {
+    /// The subject for trace events.
+    pub dest: Box<str>,
+    /// The sampling rate in percent, 1 to 100.
+    pub sampling: u8,
+}
+
+/// An account's connection limit, and its counts across all shards and servers.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectionQuota {
+    max: Option<u32>,
+    counts: Arc<Counts>,
+}
+
+// Relaxed ordering suffices: the counters guard no other data.
+#[derive(Debug, Default)]
+struct Counts {
+    local: AtomicU32,
+    remote_clients: AtomicU32,
+    remote_leafs: AtomicU32,
+}
+
+impl ConnectionQuota {
+    /// Counts a new connection. Returns `false` at the limit.
+    #[must_use]
+    pub fn take(&self) -> bool {
+        let max = self.local_max();
+        let more = |taken| max.is_none_or(|max| taken < max).then_some(taken + 1);
+        self.counts.local.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
+    }
+
+    /// The part of the limit that other servers have left.
+    fn local_max(&self) -> Option<u32> {
+        Some(self.max?.saturating_sub(self.counts.remote_clients.load(Ordering::Relaxed)))
+    }
+
+    /// Records the account's clients and leaf nodes on all other servers.
+    pub fn set_remote(&self, clients: u32, leafs: u32) {
+        self.counts.remote_clients.store(clients, Ordering::Relaxed);
+        self.counts.remote_leafs.store(leafs, Ordering::Relaxed);
+    }
+
+    /// The account's leaf nodes on all other servers.
+    #[must_use]
+    pub fn remote_leafs(&self) -> u32 {
+        self.counts.remote_leafs.load(Ordering::Relaxed)
+    }
+
+    /// Whether there are more connections than the limit. It has been lowered, or servers have
+    /// admitted clients at the same time.
+    #[must_use]
+    pub fn is_exceeded(&self) -> bool {
+        self.local_max().is_some_and(|max| self.counts.local.load(Ordering::Relaxed) > max)
+    }
+
+    /// Whether another connection would exceed the limit.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.local_max().is_some_and(|max| self.counts.local.load(Ordering::Relaxed) >= max)
+    }
+
+    /// Releases a counted connection.
+    pub fn leave(&self) {
+        self.counts.local.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl PartialEq for ConnectionQuota {
+    fn eq(&self, other: &Self) -> bool {
+        self.max == other.max
+    }
+}
+
+impl Eq for ConnectionQuota {}
+
+/// JetStream limits by replica count.
+pub type Tiers = BTreeMap<i64, StorageLimits>;
+
+/// An account's JetStream limits, as the API reports them. Negative means unlimited.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct StorageLimits {
+    /// Bytes of messages in memory.
+    pub max_memory: i64,
+    /// Bytes of messages in files.
+    pub max_storage: i64,
+    /// Maximum streams. Here and below, 0 also means unlimited.
+    pub max_streams: i64,
+    /// Consumers of each stream.
+    pub max_consumers: i64,
+    /// Unacknowledged messages per consumer.
+    pub max_ack_pending: i64,
+    /// `max_bytes` of a stream in memory.
+    pub memory_max_stream_bytes: i64,
+    /// `max_bytes` of a stream in files.
+    pub storage_max_stream_bytes: i64,
+    /// Streams must have `max_bytes`.
+    pub max_bytes_required: bool,
+}
+
+impl StorageLimits {
+    /// No limits beyond the server's.
+    pub const NONE: Self = Self {
+        max_memory: -1,
+        max_storage: -1,
+        max_streams: -1,
+        max_consumers: -1,
+        max_ack_pending: -1,
+        memory_max_stream_bytes: -1,
+        storage_max_stream_bytes: -1,
+        max_bytes_required: false,
+    };
+    /// Reported at the top level when tiered limits apply.
+    pub const TIERED: Self = Self {
+        max_memory: 0,
+        max_storage: 0,
+        max_streams: 0,
+        max_consumers: 0,
+        max_ack_pending: 0,
+        memory_max_stream_bytes: 0,
+        storage_max_stream_bytes: 0,
+        max_bytes_required: false,
+    };
+}
+
+impl Default for StorageLimits {
+    fn default() -> Self {
+        Self::NONE
+    }
+}
+
+/// How a server learns of accounts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Discovery {
+    /// From its configuration.
+    #[default]
+    Configured,
+    /// They are pushed to it.
+    Pushed,
+    /// They are pushed to it, and a login looks a missing one up at the other servers.
+    Shared,
+    /// It looks them up when they are needed.
+    OnDemand,
+}
+
+/// All accounts, by id and by name. A clone shares the accounts that it does not change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Accounts {
+    list: Vec<Arc<Account>>,
+    by_name: Arc<BTreeMap<Arc<str>, AccountId>>,
+    /// Whether there may be further accounts.
+    pub discovery: Discovery,
+    /// How many of them have mappings or services.
+    with_rules: usize,
+}
+
+impl Accounts {
+    /// The two accounts that every server has.
+    #[must_use]
+    pub fn new(system: &str) -> Self {
+        let (list, by_name, discovery) = Default::default();
+        let mut accounts = Self { list, by_name, discovery, with_rules: 0 };
+        accounts.add(GLOBAL, false);
+        accounts.add(system, false);
+        accounts
+    }
+
+    /// Adds an account, or updates its JetStream flag.
+    ///
+    /// # Panics
+    /// With more than 65,536 accounts: see [`has_capacity_for`](Self::has_capacity_for).
+    /// If `name` is not a valid [`Name`].
+    pub fn add(&mut self, name: &str, jetstream: bool) -> AccountId {
+        if let Some(id) = self.by_name.get(name).copied() {
+            let account = self.get_mut(id);
+            (account.jetstream, account.is_jetstream_refused) = (jetstream, false);
+            return id;
+        }
+        let id =
+            AccountId(u16::try_from(self.list.len()).expect("the account count fits the id type"));
+        let wire_name = NameBuf::new(name).expect("configuration and JWTs validate account names");
+        let name: Arc<str> = name.into();
+        Arc::make_mut(&mut self.by_name).insert(Arc::clone(&name), id);
+        self.list.push(Arc::new(Account {
+            name,
+            wire_name,
+            jwt: None,
+            jetstream,
+            is_jetstream_refused: false,
+            storage: StorageLimits::NONE,
+            tiers: Tiers::new(),
+            default_js_domain: None,
+            mappings: Vec::new(),
+            streams: Vec::new(),
+            services: Vec::new(),
+            msg_trace: None,
+            is_unconfirmed: false,
+            connections: ConnectionQuota::default(),
+            leafs_max: None,
+            session_limits: SessionLimits::default(),
+        }));
+        id
+    }
+
+    /// Whether an account exists and is [unconfirmed](Account::is_unconfirmed).
+    #[must_use]
+    pub fn is_unconfirmed(&self, id: AccountId) -> bool {
+        self.list.get(id.index()).is_some_and(|it| it.is_unconfirmed)
+    }
+
+    /// Marks an account as [unconfirmed](Account::is_unconfirmed), which disables its JetStream.
+    pub fn set_unconfirmed(&mut self, id: AccountId) {
+        let account = self.get_mut(id);
+        (account.jetstream, account.is_unconfirmed) = (false, true);
+    }
+
+    /// Whether ids are available for all new `names`. Ids of removed accounts are not reused.
+    pub fn has_capacity_for<'a>(&self, names: impl Iterator<Item = &'a str>) -> bool {
+        let new = names.filter(|name| !self.by_name.contains_key(*name)).count();
+        self.list.len() + new <= IDS_MAX
+    }
+
+    /// Sets the tracing options.
+    pub fn trace(&mut self, id: AccountId, msg_trace: Option<MsgTrace>) {
+        self.get_mut(id).msg_trace = msg_trace;
+    }
+
+    /// Sets the default JetStream domain.
+    pub fn set_default_js_domain(&mut self, id: AccountId, domain: Option<&str>) {
+        self.get_mut(id).default_js_domain = domain.map(Into::into);
+    }
+
+    /// Sets the JetStream limits.
+    pub fn limit(&mut self, id: AccountId, storage: StorageLimits, tiers: Tiers) {
+        let account = self.get_mut(id);
+        (account.storage, account.tiers) = (storage, tiers);
+    }
+
+    /// Disables JetStream, until the account is added again.
+    pub fn refuse_jetstream(&mut self, id: AccountId) {
+        let account = self.get_mut(id);
+        (account.jetstream, account.is_jetstream_refused) = (false, true);
+    }
+
+    /// Sets the JWT.
+    pub fn set_jwt(&mut self, id: AccountId, jwt: Option<Arc<JwtAccount>>) {
+        self.get_mut(id).jwt = jwt;
+    }
+
+    /// Whether `name` has no id yet, but may be that of an account which is loaded later.
+    #[must_use]
+    pub fn may_discover(&self, name: &[u8]) -> bool {
+        self.discovery != Discovery::Configured
+            && self.list.len() < IDS_MAX
+            && self.find(name).is_none()
+            && std::str::from_utf8(name).is_ok_and(|name| is_public_key(name, &['A']))
+    }
+
+    fn get_mut(&mut self, id: AccountId) -> &mut Account {
+        Arc::make_mut(&mut self.list[id.index()])
+    }
+
+    /// Sets the limits of an account's connections.
+    pub fn set_limits(&mut self, id: AccountId, limits: AccountLimits) {
+        let account = self.get_mut(id);
+        (account.connections.max, account.leafs_max) = (limits.connections, limits.leafs);
+        account.session_limits = limits.session;
+    }
+
+    /// Sets an account's subject mappings.
+    pub fn map(&mut self, id: AccountId, mappings: Vec<Mapping>) {
+        self.change_rules(id, |account| account.mappings = mappings);
+    }
+
+    /// Sets the imports.
+    pub fn import(
+        &mut self,
+        id: AccountId,
+        streams: Vec<Arc<StreamImport>>,
+        services: Vec<Arc<ServiceImport>>,
+    ) {
+        self.change_rules(id, |account| (account.streams, account.services) = (streams, services));
+    }
+
+    fn change_rules(&mut self, id: AccountId, change: impl FnOnce(&mut Account)) {
+        let has_rules = |it: &Account| !it.mappings.is_empty() || !it.services.is_empty();
+        let account = Arc::make_mut(&mut self.list[id.index()]);
+        self.with_rules -= usize::from(has_rules(account));
+        change(account);
+        self.with_rules += usize::from(has_rules(account));
+    }
+
+    /// Whether any account has mappings or service imports. Called for every message.
+    #[must_use]
+    pub const fn has_rules(&self) -> bool {
+        self.with_rules > 0
+    }
+
+    /// The account of that name.
+    #[must_use]
+    pub fn find(&self, name: &[u8]) -> Option<AccountId> {
+        // Called for every routed message, so check the common case first.
+        if name == GLOBAL.as_bytes() {
+            return Some(AccountId::GLOBAL);
+        }
+        self.by_name.get(std::str::from_utf8(name).ok()?).copied()
+    }
+
+    /// The account with this id.
+    #[must_use]
+    pub fn get(&self, id: AccountId) -> &Account {
+        &self.list[id.index()]
+    }
+
+    /// An account's name.
+    #[must_use]
+    pub fn name(&self, id: AccountId) -> &str {
+        &self.list[id.index()].name
+    }
+
+    /// The name of an account as routes and gateways carry it.
+    #[must_use]
+    pub fn wire_name(&self, id: AccountId) -> &Name {
+        &self.list[id.index()].wire_name
+    }
+
+    /// The display name, or else the name.
+    #[must_use]
+    pub fn title(&self, id: AccountId) -> &str {
+        let account = &self.list[id.index()];
+        account.title().unwrap_or(&account.name)
+    }
+
+    /// `name` or `name/display name`, for logs.
+    #[must_use]
+    pub fn label(&self, id: AccountId) -> String {
+        let (name, title) = (self.name(id), self.get(id).title());
+        title.map_or_else(|| name.to_owned(), |title| format!("{name}/{title}"))
+    }
+
+    /// All accounts in id order.
+    pub fn iter(&self) -> impl Iterator<Item = (AccountId, &Account)> {
+        (0..).map(AccountId).zip(self.list.iter().map(Arc::as_ref))
+    }
+
+    /// How many there are; at least two.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.list.len()
+    }
+
+    /// Whether there are none, which is never.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.list.is_empty()
+    }
+}
+
+impl Default for Accounts {
+    fn default() -> Self {
+        Self::new(SYSTEM)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn account_ids_are_stable() {
+        let mut accounts = Accounts::default();
+        assert_eq!(accounts.find(b"$G"), Some(AccountId::GLOBAL));
+        assert_eq!(accounts.find(b"$SYS"), Some(AccountId::SYSTEM));
+        let a = accounts.add("A", false);
+        let b = accounts.add("B", true);
+        assert_eq!(accounts.add("A", true), a);
+        assert_eq!(accounts.find(b"B"), Some(b));
+        assert_eq!(accounts.find(b"C"), None);
+        assert!(accounts.get(a).jetstream && accounts.len() == 4);
+        assert_eq!(accounts.iter().map(|(id, _)| id.0).collect::<Vec<_>>(), [0, 1, 2, 3]);
+    }
+}

@@ -1,0 +1,80 @@
+//! Client certificates as credentials.
+
+use std::fmt;
+
+use transport::tls;
+
+use super::{Anonymous, Authenticator, Credentials, Entry, Rule};
+
+/// The role of client certificates at one listener.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CertificatePolicy {
+    /// A certificate is required in addition to any other credential. This matters for protocols
+    /// tunnelled through WebSocket, where their own listener's TLS handshake cannot enforce it.
+    pub is_required: bool,
+    /// `verify_and_map`: the certificate selects the user, and the name in CONNECT is ignored.
+    pub maps_users: bool,
+}
+
+/// A violation of a [`CertificatePolicy`]. An auth callout cannot override it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CertificateError {
+    /// The peer presented no certificate that the listener trusts.
+    Missing,
+    /// The certificate matches no user that is allowed on this connection type.
+    UnknownUser,
+}
+
+impl fmt::Display for CertificateError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Missing => "Listener requires a trusted client certificate",
+            Self::UnknownUser => "User in cert, not found",
+        })
+    }
+}
+
+impl Authenticator {
+    /// Sets the certificate policy. As in nats-server, mapping needs a list with a named user.
+    #[must_use]
+    pub fn with_certificates(self, mut certificates: CertificatePolicy) -> Self {
+        certificates.maps_users &=
+            matches!(&self.rule, Rule::Users(users) if !users.values().all(Entry::has_nkey));
+        Self { certificates, ..self }
+    }
+
+    /// Whether the certificate selects the user. An nkey takes precedence, including one that is
+    /// the `no_auth_user`.
+    #[must_use]
+    pub fn maps_certificate(&self, credentials: &Credentials<'_>) -> bool {
+        let is_default_nkey = || {
+            credentials.is_empty()
+                && matches!(&self.anonymous, Some(Anonymous::User(name))
+                    if self.rule.user(name).is_some_and(Entry::has_nkey))
+        };
+        self.certificates.maps_users && self.key_of(credentials).is_none() && !is_default_nkey()
+    }
+
+    /// Applies the certificate policy. Returns the user that the certificate maps to, or `None`
+    /// if other credentials select the user.
+    ///
+    /// # Errors
+    /// The policy is violated.
+    pub fn certificate_user(
+        &self,
+        credentials: &Credentials<'_>,
+    ) -> Result<Option<&str>, CertificateError> {
+        let certificate = credentials.certificate.ok_or(CertificateError::Missing);
+        match &self.rule {
+            Rule::Users(users) if self.maps_certificate(credentials) => {
+                let eligible = users.iter().filter(|(_, entry)| {
+                    !entry.has_nkey() && entry.connections.allow(credentials.connection)
+                });
+                let user = tls::user::find(certificate?.der(), eligible.map(|(name, _)| &**name));
+                user.map(Some).ok_or(CertificateError::UnknownUser)
+            }
+            _ if self.certificates.is_required => certificate.map(|_| None),
+            _ => Ok(None),
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! Validation of decoded tokens: validity period, claims, delegation and revocation.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use base::subject;
+use serde::Deserialize;
+
+use super::{
+    Account, Activation, AuthorizationResponse, Claims, Import, JetStreamLimits, Jwt, Rights,
+    SigningKey, is_public_key,
+};
+
+/// The most imports, and the most exports, of an account. Matching them takes quadratic time.
+const SHARES_MAX: usize = 4096;
+
+/// Why a correctly signed token is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Invalid {
+    /// `exp` has passed.
+    Expired,
+    /// `nbf` is in the future.
+    NotYetValid,
+    /// The claims are inconsistent, or contain a restriction that this server cannot enforce.
+    Claims(&'static str),
+}
+
+impl Invalid {
+    /// The user has `proxy_required`.
+    pub const PROXY_REQUIRED: Self =
+        Self::Claims("proxy connection required, and trusted proxies are not supported yet");
+
+    /// The reason, for logs and API responses.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Expired => "claim is expired",
+            Self::NotYetValid => "claim is not yet valid",
+            Self::Claims(reason) => reason,
+        }
+    }
+}
+
+impl fmt::Display for Invalid {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// A validity period in Unix seconds, both ends included. The default is unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Validity {
+    /// `nbf`
+    pub not_before: i64,
+    /// `exp`
+    pub expires_at: Option<i64>,
+}
+
+impl Validity {
+    /// Checks that `now` lies in the period.
+    ///
+    /// # Errors
+    /// It lies before or after.
+    pub fn check(self, now: i64) -> Result<(), Invalid> {
+        if self.expires_at.is_some_and(|end| now >= end) {
+            Err(Invalid::Expired)
+        } else if now < self.not_before {
+            Err(Invalid::NotYetValid)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The period in which both are valid.
+    #[must_use]
+    pub fn intersect(self, other: Self) -> Self {
+        Self {
+            not_before: self.not_before.max(other.not_before),
+            expires_at: self.expires_at.into_iter().chain(other.expires_at).min(),
+        }
+    }
+
+    /// The first second after `now` at which the result of [`check`](Self::check) changes.
+    #[must_use]
+    pub fn next_transition(self, now: i64) -> Option<i64> {
+        self.expires_at.into_iter().chain([self.not_before]).filter(|at| *at > now).min()
+    }
+}
+
+/// Revoked subjects (`*` for all), each with the latest issue time that is affected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct Revocations(BTreeMap<Box<str>, i64>);
+
+impl Revocations {
+    /// Each key, or `*`, with the Unix second up to which its tokens are revoked.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
+        self.0.iter().map(|(key, until)| (&**key, *until))
+    }
+
+    /// Whether the token is revoked.
+    #[must_use]
+    pub fn contains<C>(&self, token: &Jwt<C>) -> bool {
+        let mut times = [&*token.subject, "*"].into_iter().filter_map(|key| self.0.get(key));
+        times.any(|until| token.issued_at <= *until)
+    }
+}
+
+/// The key with which an account has signed a token.
+#[derive(Clone, Copy, Debug)]
+pub enum Signer<'a> {
+    /// Its identity key or a plain signing key.
+    Unscoped,
+    /// A scoped signing key, with its template.
+    Scoped(&'a Rights),
+}
+
+impl<C: Claims> Jwt<C> {
+    /// Validates the claims and the validity period at `now`, in Unix seconds. Whether the issuer
+    /// is trusted is up to the caller.
+    ///
+    /// # Errors
+    /// The first violation.
+    pub fn validate(&self, now: i64) -> Result<(), Invalid> {
+        C::validate(self)?;
+        self.validity.check(now)
+    }
+
+    /// The entity on whose behalf the token claims to be issued: `issuer_account`, or else `iss`.
+    #[must_use]
+    pub fn issuer_account(&self) -> &str {
+        match self.claims.issuer_account() {
+            "" => &self.issuer,
+            account => account,
+        }
+    }
+}
+
+impl Jwt<Account> {
+    /// The key of this account that has signed `token` on its behalf, if any. Under
+    /// `strict_signing_key_usage` the identity key does not qualify.
+    #[must_use]
+    pub fn signer_of<C: Claims>(&self, token: &Jwt<C>, is_strict: bool) -> Option<Signer<'_>> {
+        if *token.issuer_account() != *self.subject {
+            return None;
+        }
+        if token.issuer == self.subject {
+            return (!is_strict).then_some(Signer::Unscoped);
+        }
+        match self.claims.signing_keys.iter().find(|key| *key.key() == *token.issuer)? {
+            SigningKey::Plain(_) => Some(Signer::Unscoped),
+            SigningKey::Scoped { template, .. } => Some(Signer::Scoped(template)),
+        }
+    }
+}
+
+impl Import {
+    /// The subject in the exporting account. The legacy form of a service import has it in `to`.
+    #[must_use]
+    pub fn remote_subject(&self) -> &str {
+        let is_legacy =
+            self.r#type == "service" && self.local_subject.is_empty() && !self.to.is_empty();
+        if is_legacy { &self.to } else { &self.subject }
+    }
+
+    /// Checks what can be checked without the exporter's JWT and without a clock.
+    fn validate(&self, importer: &str) -> Result<(), Invalid> {
+        require(is_kind(&self.r#type), "invalid import type")?;
+        let remote = self.remote_subject().as_bytes();
+        require(subject::is_valid_filter(remote), "invalid subject in an import")?;
+        if self.token.is_empty() {
+            return Ok(());
+        }
+        let token = Jwt::<Activation>::decode(&self.token)
+            .map_err(|_| Invalid::Claims("import contains an invalid activation token"))?;
+        Activation::validate(&token)?;
+        require(
+            *token.subject == *importer,
+            "activation token doesn't match account it is being included in",
+        )?;
+        require(
+            token.issuer_account() == self.account,
+            "activation token doesn't match account in import",
+        )?;
+        require(token.claims.kind == self.r#type, "activation token is for another import type")?;
+        require(
+            subject::covers(token.claims.subject.as_bytes(), remote),
+            "activation token does not cover the subject",
+        )
+    }
+}
+
+impl Rights {
+    /// Rejects restrictions that this server cannot enforce.
+    ///
+    /// # Errors
+    /// The first such restriction.
+    pub fn validate(&self) -> Result<(), Invalid> {
+        if self.proxy_required {
+            return Err(Invalid::PROXY_REQUIRED);
+        }
+        data_limit(self.data)
+    }
+}
+
+pub(super) fn account(token: &Jwt<Account>) -> Result<(), Invalid> {
+    let Account { limits, imports, exports, .. } = &token.claims;
+    let allows =
+        |limit: i64, count: usize| usize::try_from(limit).ok().is_none_or(|max| count <= max);
+    require(
+        allows(limits.imports, imports.len()),
+        "the account contains more imports than allowed by the operator",
+    )?;
+    require(
+        allows(limits.exports, exports.len()),
+        "the account contains more exports than allowed by the operator",
+    )?;
+    require(
+        imports.len().max(exports.len()) <= SHARES_MAX,
+        "the account contains more than 4096 imports or exports",
+    )?;
+    require(
+        limits.tiered_limits.is_empty() || limits.jetstream == JetStreamLimits::default(),
+        "JetStream limits and tiered JetStream limits are mutually exclusive",
+    )?;
+    data_limit(limits.data)?;
+    if let Some(trace) = &token.claims.trace {
+        require(subject::is_valid_literal(trace.dest.as_bytes()), "invalid trace destination")?;
+    }
+    for export in exports {
+        require(is_kind(&export.r#type), "invalid export type")?;
+        require(
+            limits.wildcards || !subject::has_wildcard(export.subject.as_bytes()),
+            "the account contains wildcard exports that are not allowed by the operator",
+        )?;
+        if let Some(index) = export.account_token_position.checked_sub(1) {
+            let is_wildcard = export.subject.split('.').nth(index) == Some("*");
+            require(is_wildcard, "account_token_position must point to a * token")?;
+        }
+    }
+    imports.iter().try_for_each(|import| import.validate(&token.subject))
+}
+
+pub(super) fn activation(token: &Jwt<Activation>) -> Result<(), Invalid> {
+    require(
+        subject::is_valid_filter(token.claims.subject.as_bytes()),
+        "invalid subject in an activation token",
+    )
+}
+
+pub(super) fn authorization_response(token: &Jwt<AuthorizationResponse>) -> Result<(), Invalid> {
+    let AuthorizationResponse { jwt, error, .. } = &token.claims;
+    require(is_public_key(&token.audience, &['N']), "Audience must be a server public key")?;
+    require(!error.is_empty() || !jwt.is_empty(), "Error or Jwt is required")?;
+    require(error.is_empty() || jwt.is_empty(), "Only Error or Jwt can be set")
+}
+
+/// Zero is accepted because it is indistinguishable from an omitted field.
+const fn data_limit(bytes: i64) -> Result<(), Invalid> {
+    require(bytes <= 0, "the data limit is not supported: set it to -1")
+}
+
+fn is_kind(name: &str) -> bool {
+    matches!(name, "stream" | "service")
+}
+
+pub(super) const fn require(condition: bool, reason: &'static str) -> Result<(), Invalid> {
+    if condition { Ok(()) } else { Err(Invalid::Claims(reason)) }
+}

@@ -1,0 +1,127 @@
+//! NKey authentication: the client signs the nonce from INFO.
+
+use std::fmt;
+
+use data_encoding::{BASE64, BASE64URL_NOPAD};
+use nkeys::KeyPair;
+use sha2::{Digest, Sha256};
+
+use crate::jwt::is_public_key;
+
+/// A nonce signature error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SignatureError {
+    /// The signature is missing.
+    Missing,
+    /// Neither URL-safe nor standard base64.
+    NotBase64,
+    /// Verification failed.
+    NotVerified,
+    /// The user requires a client certificate.
+    NoCertificate,
+}
+
+impl fmt::Display for SignatureError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Missing => "Signature missing",
+            Self::NotBase64 => "Signature not valid base64",
+            Self::NotVerified => "Signature not verified",
+            Self::NoCertificate => "User requires a client certificate",
+        })
+    }
+}
+
+/// Whether a text is the public key of a user.
+#[must_use]
+pub fn is_public_user_key(text: &str) -> bool {
+    is_public_key(text, &['U'])
+}
+
+/// Verifies a signature over the nonce's base64 text.
+pub(super) fn verify(
+    key: &KeyPair,
+    nonce: Option<&str>,
+    signature: Option<&str>,
+) -> Result<(), SignatureError> {
+    let signature = signature.unwrap_or_default().as_bytes();
+    if signature.is_empty() {
+        return Err(SignatureError::Missing);
+    }
+    let decoded = BASE64URL_NOPAD.decode(signature).or_else(|_| BASE64.decode(signature));
+    let decoded = decoded.map_err(|_| SignatureError::NotBase64)?;
+    let nonce = nonce.ok_or(SignatureError::NotVerified)?;
+    key.verify(nonce.as_bytes(), &decoded).map_err(|_| SignatureError::NotVerified)
+}
+
+/// A per-connection nonce that is unpredictable without the seed.
+#[must_use]
+pub fn nonce(seed: u64, connection: u64) -> Box<str> {
+    const BYTES: usize = 11;
+    let mut hash = Sha256::new();
+    hash.update(b"ringmesh nonce");
+    hash.update(seed.to_le_bytes());
+    hash.update(connection.to_le_bytes());
+    BASE64URL_NOPAD.encode(&hash.finalize()[..BYTES]).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn accepts_both_base64_alphabets() {
+        let (pair, other) = (KeyPair::new_user(), KeyPair::new_user());
+        let key = KeyPair::from_public_key(&pair.public_key()).unwrap();
+        let nonce = nonce(1, 2);
+        let signed = |pair: &KeyPair, bytes: &[u8]| pair.sign(bytes).unwrap();
+        let right = signed(&pair, nonce.as_bytes());
+        let check = |text: &str| verify(&key, Some(&nonce), Some(text));
+        assert_eq!(check(&BASE64URL_NOPAD.encode(&right)), Ok(()));
+        assert_eq!(check(&BASE64.encode(&right)), Ok(()));
+        let bytes = BASE64URL_NOPAD.decode(nonce.as_bytes()).unwrap();
+        for wrong in [signed(&pair, &bytes), signed(&other, nonce.as_bytes()), vec![0; 64], vec![1]]
+        {
+            let text = BASE64URL_NOPAD.encode(&wrong);
+            assert_eq!(check(&text), Err(SignatureError::NotVerified), "{text}");
+        }
+        assert_eq!(check(""), Err(SignatureError::Missing));
+        assert_eq!(check("!!!"), Err(SignatureError::NotBase64));
+        let text = BASE64URL_NOPAD.encode(&right);
+        assert_eq!(verify(&key, None, Some(&text)), Err(SignatureError::NotVerified));
+    }
+
+    #[test]
+    fn nonces_are_unique_and_15_characters_long() {
+        let mut nonces: Vec<_> = (0..1000).map(|cid| nonce(7, cid)).collect();
+        assert!(nonces.iter().all(|nonce| nonce.len() == 15));
+        nonces.sort();
+        nonces.dedup();
+        assert_eq!(nonces.len(), 1000);
+        assert_ne!(nonce(7, 1), nonce(8, 1));
+    }
+
+    #[test]
+    fn recognizes_only_public_user_keys() {
+        let user = KeyPair::new_user();
+        assert!(is_public_user_key(&user.public_key()));
+        let seed = user.seed().unwrap();
+        let others = [seed, KeyPair::new_account().public_key(), "UA".to_owned(), String::new()];
+        for other in others {
+            assert!(!is_public_user_key(&other), "{other}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_text_panics(key: String, nonce: String, signature: String) {
+            let keys = [format!("U{key}"), key];
+            let is_key = keys.iter().any(|key| is_public_user_key(key));
+            prop_assert!(!is_key);
+            let pair = KeyPair::new_user();
+            prop_assert!(verify(&pair, Some(&nonce), Some(&signature)).is_err());
+        }
+    }
+}

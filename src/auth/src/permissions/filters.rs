@@ -1,0 +1,179 @@
+//! A token trie of permission entries. A search visits each node at most once, regardless of the
+//! number of entries.
+//!
+//! Searching and dropping the tree are recursive. Its depth is bounded by that of a [`Subject`].
+
+use base::subject::Subject;
+use base::work;
+use memchr::memchr;
+
+/// The entries of one list.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Filters {
+    root: Node,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Node {
+    /// Sorted by token. Most nodes have one child, for which a map would allocate a kilobyte.
+    literals: Vec<(Box<[u8]>, Self)>,
+    /// The `*` child.
+    any: Option<Box<Self>>,
+    /// Entries that end here.
+    ends: Ends,
+    /// Entries that end with `>` here.
+    rest: Ends,
+}
+
+/// Entries with the same subject.
+#[derive(Clone, Debug, Default)]
+struct Ends {
+    plain: bool,
+    queues: Vec<Box<[u8]>>,
+}
+
+/// Which entries match.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Found {
+    /// One without a queue group.
+    pub(super) plain: bool,
+    /// One with any queue group, if the search has one.
+    pub(super) has_queues: bool,
+    /// One that matches the search's queue group.
+    pub(super) names_queue: bool,
+}
+
+/// Search parameters.
+#[derive(Clone, Copy)]
+struct Search<'a> {
+    queue: Option<&'a [u8]>,
+    /// The subject is a filter, and everything that it matches has to be matched.
+    covers: bool,
+}
+
+impl Filters {
+    /// Entries are a subject, or a subject and a queue group.
+    pub(super) fn new(entries: &[String]) -> Self {
+        let mut filters = Self::default();
+        // In token order, so that each new child is appended.
+        let mut entries: Vec<_> = entries.iter().filter_map(|entry| parse(entry)).collect();
+        let is_dot = |byte: &u8| *byte == b'.';
+        entries.sort_by(|(one, _), (other, _)| one.split(is_dot).cmp(other.split(is_dot)));
+        for (subject, queue) in entries {
+            filters.root.add(subject, queue);
+        }
+        filters
+    }
+
+    /// Which entries match a subject that is taken literally.
+    pub(super) fn find(&self, subject: &[u8], queue: Option<&[u8]>) -> Found {
+        self.search(subject, Search { queue, covers: false })
+    }
+
+    /// Which entries match everything that a filter matches.
+    pub(super) fn find_covering(&self, filter: &[u8], queue: Option<&[u8]>) -> Found {
+        self.search(filter, Search { queue, covers: true })
+    }
+
+    fn search(&self, subject: &[u8], search: Search<'_>) -> Found {
+        let mut found = Found::default();
+        self.root.find(Some(subject), search, &mut found);
+        // A subject with an empty token matches nothing. Check this last, because most deny list
+        // lookups miss anyway.
+        if found != Found::default() && subject.split(|byte| *byte == b'.').any(<[u8]>::is_empty) {
+            return Found::default();
+        }
+        found
+    }
+}
+
+/// Splits an entry into subject and queue group; `None` if no message can have such a subject.
+fn parse(entry: &str) -> Option<(&Subject, Option<&[u8]>)> {
+    let mut words = entry.split_ascii_whitespace().map(str::as_bytes);
+    Some((Subject::new(words.next()?).ok()?, words.next()))
+}
+
+impl Node {
+    fn position(&self, token: &[u8]) -> Result<usize, usize> {
+        self.literals.binary_search_by(|(literal, _)| (**literal).cmp(token))
+    }
+
+    fn child(&mut self, token: &[u8]) -> &mut Self {
+        let index = self.position(token).unwrap_or_else(|index| {
+            if self.literals.is_empty() {
+                self.literals.reserve_exact(1);
+            }
+            self.literals.insert(index, (token.into(), Self::default()));
+            index
+        });
+        &mut self.literals[index].1
+    }
+
+    fn add(&mut self, subject: &Subject, queue: Option<&[u8]>) {
+        let mut node = self;
+        let mut left = Some(subject.as_bytes());
+        while let Some(subject) = left {
+            let (token, tail) = split(subject);
+            left = tail;
+            node = match token {
+                b">" if left.is_none() => return node.rest.add(queue),
+                b"*" => node.any.get_or_insert_default(),
+                _literal => node.child(token),
+            };
+        }
+        node.ends.add(queue);
+    }
+
+    fn find(&self, subject: Option<&[u8]>, search: Search<'_>, found: &mut Found) {
+        let Some(subject) = subject else { return self.ends.note(search.queue, found) };
+        work::incur(work::NODE);
+        self.rest.note(search.queue, found);
+        let (token, tail) = split(subject);
+        let is_rest = search.covers && token == b">" && tail.is_none();
+        if let Some(any) = self.any.as_ref().filter(|_| !is_rest) {
+            any.find(tail, search, found);
+        }
+        if let Ok(index) = self.position(token) {
+            self.literals[index].1.find(tail, search, found);
+        }
+    }
+}
+
+impl Ends {
+    fn add(&mut self, queue: Option<&[u8]>) {
+        match queue {
+            Some(queue) => self.queues.push(queue.into()),
+            None => self.plain = true,
+        }
+    }
+
+    fn note(&self, queue: Option<&[u8]>, found: &mut Found) {
+        found.plain |= self.plain;
+        if let Some(queue) = queue {
+            work::incur(self.queues.len() as u64 * work::bytes(queue.len() as u64 + 32));
+            found.has_queues |= !self.queues.is_empty();
+            found.names_queue |= self.queues.iter().any(|own| covers(own, queue));
+        }
+    }
+}
+
+fn split(subject: &[u8]) -> (&[u8], Option<&[u8]>) {
+    match memchr(b'.', subject) {
+        Some(dot) => (&subject[..dot], Some(&subject[dot + 1..])),
+        None => (subject, None),
+    }
+}
+
+/// Whether `filter` covers `other`. Unlike [`covers`](base::subject::covers), it treats a
+/// non-final `>` as a literal, so it works for any queue group name.
+pub(super) fn covers(mut filter: &[u8], mut other: &[u8]) -> bool {
+    loop {
+        match (split(filter), split(other)) {
+            ((b">", None), _) => return true,
+            ((b"*", _), (b">", None)) => return false,
+            ((token, _), (theirs, _)) if token != b"*" && token != theirs => return false,
+            ((_, Some(rest)), (_, Some(their_rest))) => (filter, other) = (rest, their_rest),
+            ((_, rest), (_, their_rest)) => return rest.is_none() && their_rest.is_none(),
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Publish and subscribe permissions.
+//!
+//! [`Permissions`] are compiled once from [`Rules`] and shared by a user's connections. A [`Guard`]
+//! adds per-connection state: whether deliveries need filtering, and which responses are allowed.
+//! Unrestricted users have no guard and incur no cost.
+//!
+//! Invariant: a message that a rule forbids never reaches the user, whatever wildcard or queue
+//! group it has subscribed with.
+
+mod filters;
+mod guard;
+pub mod namespace;
+mod principal;
+mod replies;
+#[cfg(test)]
+mod tests;
+
+use base::ids::PermissionsId;
+use base::subject;
+
+use filters::Filters;
+
+pub use guard::{Guard, Publishing};
+pub use principal::Principal;
+
+/// Configured permissions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rules {
+    /// Subjects to publish to.
+    pub publish: Lists,
+    /// Subjects to subscribe to, each optionally followed by a space and a queue group.
+    pub subscribe: Lists,
+    /// `allow_responses`. If set, an empty publish allow list allows nothing else.
+    pub responses: Option<Responses>,
+}
+
+/// Allow and deny lists of subject filters.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lists {
+    /// One of these has to match; an empty list allows everything.
+    pub allow: Vec<String>,
+    /// None of these may match.
+    pub deny: Vec<String>,
+}
+
+/// The permission to respond to received requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Responses {
+    /// Responses per request; negative is unlimited.
+    pub max: i64,
+    /// The time to respond, in nanoseconds; negative is unlimited.
+    pub expires_nanos: i64,
+}
+
+impl Responses {
+    /// One response per request, within two minutes.
+    pub const DEFAULT: Self = Self { max: 1, expires_nanos: 120_000_000_000 };
+}
+
+/// Compiled permissions.
+#[derive(Debug)]
+pub struct Permissions {
+    id: PermissionsId,
+    rules: Rules,
+    publish: Side,
+    subscribe: Side,
+}
+
+#[derive(Clone, Debug)]
+struct Side {
+    /// `None` allows everything.
+    allow: Option<Filters>,
+    deny: Filters,
+}
+
+impl Permissions {
+    /// Compiles rules whose subjects and queue groups are valid.
+    #[must_use]
+    pub fn new(rules: Rules) -> Self {
+        let mut publish = Side::new(&rules.publish);
+        if rules.responses.is_some() {
+            publish.allow.get_or_insert_default();
+        }
+        let subscribe = Side::new(&rules.subscribe);
+        Self { id: PermissionsId::next(), publish, subscribe, rules }
+    }
+
+    /// The key under which permission checks are cached.
+    #[must_use]
+    pub const fn id(&self) -> PermissionsId {
+        self.id
+    }
+
+    /// The source rules.
+    #[must_use]
+    pub const fn rules(&self) -> &Rules {
+        &self.rules
+    }
+
+    /// Whether the user may publish to a subject, which is taken literally.
+    #[must_use]
+    pub fn may_publish(&self, subject: &[u8]) -> bool {
+        let allowed = |allow: &Filters| allow.find(subject, None).plain;
+        self.publish.allow.as_ref().is_none_or(allowed)
+            && !self.publish.deny.find(subject, None).plain
+    }
+
+    /// Whether the publish deny list matches a subject.
+    #[must_use]
+    pub fn denies_publish(&self, subject: &[u8]) -> bool {
+        self.publish.deny.find(subject, None).plain
+    }
+
+    /// Whether the user may publish to every subject that a filter matches.
+    #[must_use]
+    pub fn may_publish_to_all(&self, filter: &[u8]) -> bool {
+        let overlaps = |entry: &String| subject::overlap(entry.as_bytes(), filter);
+        self.publish.allow.as_ref().is_none_or(|allow| allow.find_covering(filter, None).plain)
+            && !self.rules.publish.deny.iter().any(overlaps)
+    }
+
+    /// Whether the user may publish to at least one subject that a filter matches.
+    #[must_use]
+    pub fn may_publish_to_some(&self, filter: &[u8]) -> bool {
+        let Lists { allow, deny } = &self.rules.publish;
+        // Responses may go to any subject.
+        let is_allowed = allow.is_empty()
+            || self.rules.responses.is_some()
+            || allow.iter().any(|entry| subject::overlap(entry.as_bytes(), filter));
+        is_allowed && !deny.iter().any(|entry| subject::covers(entry.as_bytes(), filter))
+    }
+
+    /// Whether the user may subscribe. An allow entry must cover the whole filter. A partly denied
+    /// filter is accepted, and denied messages are [withheld](Self::withholds).
+    #[must_use]
+    pub fn may_subscribe(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
+        let allowed = |allow: &Filters| {
+            let found = allow.find_covering(filter, queue);
+            // An entry with a queue group excludes all other groups for its subject.
+            if found.has_queues { found.names_queue } else { found.plain }
+        };
+        self.subscribe.allow.as_ref().is_none_or(allowed) && !self.withholds(filter, queue)
+    }
+
+    /// Whether delivery to a subscription in `queue` is denied.
+    #[must_use]
+    pub fn withholds(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        let found = self.subscribe.deny.find(subject, queue);
+        found.plain || found.names_queue
+    }
+
+    /// Whether a gateway or MQTT prefix hides a subject that the user may not receive.
+    #[must_use]
+    pub fn withholds_alias(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        if !namespace::may_have_prefix(subject) {
+            return false;
+        }
+        let subject = namespace::strip_gateway_prefix(subject);
+        match namespace::mqtt_topic(subject) {
+            Some(topic) => !self.may_subscribe(topic, queue),
+            None => self.withholds(subject, queue),
+        }
+    }
+
+    /// Whether a leaf node may not receive an internal MQTT message. Session state embeds messages
+    /// of any topic, so a leaf node with a deny list needs an explicit grant.
+    #[must_use]
+    pub fn withholds_mqtt_state(&self, subject: &[u8], reply: Option<&[u8]>) -> bool {
+        if !subject.starts_with(b"$MQTT.") {
+            return false;
+        }
+        let Lists { allow, deny } = &self.rules.subscribe;
+        match namespace::mqtt_topic(subject::delivered_as(subject, reply).0) {
+            Some(topic) => !self.may_subscribe(topic, None),
+            None => !deny.is_empty() && !allow.iter().any(|entry| entry.starts_with("$MQTT.")),
+        }
+    }
+
+    /// Whether a filter overlaps the deny list.
+    fn overlaps_denied(&self, filter: &[u8]) -> bool {
+        let subject =
+            |entry: &str| entry.split_ascii_whitespace().next().unwrap_or_default().to_owned();
+        self.rules
+            .subscribe
+            .deny
+            .iter()
+            .any(|entry| subject::overlap(subject(entry).as_bytes(), filter))
+    }
+}
+
+impl PartialEq for Permissions {
+    fn eq(&self, other: &Self) -> bool {
+        self.rules == other.rules
+    }
+}
+
+impl Eq for Permissions {}
+
+impl Side {
+    fn new(lists: &Lists) -> Self {
+        let allow = (!lists.allow.is_empty()).then(|| Filters::new(&lists.allow));
+        Self { allow, deny: Filters::new(&lists.deny) }
+    }
+}

@@ -1,0 +1,118 @@
+//! On whose authority a message is published.
+//!
+//! Tenants choose many of the subjects that the server publishes to: replies, deliver subjects,
+//! republish and trace destinations, API prefixes of sources. The principal keeps the server from
+//! becoming a confused deputy. The wire protocols cannot carry it, so the server where a message
+//! originates enforces it, before matching.
+
+use base::ids::AccountId;
+
+use super::namespace::Namespace;
+
+/// The authority under which a message is published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Principal {
+    /// A NATS or MQTT client.
+    User,
+    /// A leaf node or hub, which relays its own clients and MQTT sessions.
+    Leaf,
+    /// This server on a subject of its own choice, or a route or gateway peer.
+    Server,
+    /// The MQTT implementation, using its streams.
+    Mqtt,
+    /// A mirror or source, managing its consumer on the origin stream.
+    Source,
+    /// The server responding to a request, including pulled messages and status messages.
+    Response,
+    /// The server forwarding data: push deliveries, republished messages, advisories, traces and
+    /// responses of imported services.
+    Delivery,
+}
+
+impl Principal {
+    /// All principals, indexed by discriminant.
+    pub const ALL: [Self; 7] = [
+        Self::User,
+        Self::Leaf,
+        Self::Server,
+        Self::Mqtt,
+        Self::Source,
+        Self::Response,
+        Self::Delivery,
+    ];
+
+    /// Whether this principal may address a subject. User permissions apply in addition.
+    #[inline]
+    #[must_use]
+    pub fn may_address(self, account: AccountId, subject: &[u8]) -> bool {
+        match Namespace::of(account, subject) {
+            Namespace::Application => true,
+            reserved => self.may_enter(reserved),
+        }
+    }
+
+    fn may_enter(self, namespace: Namespace<'_>) -> bool {
+        const SOURCE_CALLS: [&[u8]; 3] =
+            [b"CONSUMER.CREATE.", b"CONSUMER.DELETE.", b"CONSUMER.RESET."];
+        match self {
+            Self::Server => true,
+            Self::Leaf => namespace != Namespace::Replication,
+            Self::User => namespace != Namespace::Replication && !namespace.is_mqtt(),
+            Self::Mqtt => matches!(
+                namespace,
+                Namespace::JetStreamApi(_) | Namespace::Ack | Namespace::MqttStore
+            ),
+            Self::Source => {
+                if let Namespace::JetStreamApi(call) = namespace {
+                    SOURCE_CALLS.iter().any(|prefix| call.starts_with(prefix))
+                } else {
+                    namespace == Namespace::FlowControl
+                }
+            }
+            Self::Response => matches!(namespace, Namespace::MqttResponse | Namespace::MqttInbox),
+            Self::Delivery => namespace == Namespace::MqttInbox,
+        }
+    }
+
+    /// Whether a stream may store the message. If responses were stored, a reply subject would
+    /// grant write access to every stream of the account.
+    #[must_use]
+    pub const fn may_be_stored(self) -> bool {
+        !matches!(self, Self::Response | Self::Source)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Principal::{Leaf, Mqtt, Server, Source, User};
+    use super::*;
+
+    #[test]
+    fn principals_are_listed_by_discriminant() {
+        assert!(Principal::ALL.iter().enumerate().all(|(index, it)| *it as usize == index));
+    }
+
+    #[test]
+    fn prefixes_do_not_change_who_may_address_a_subject() {
+        let cases: [(&str, &[Principal]); 9] = [
+            ("orders", &Principal::ALL),
+            ("$JS.EVENT.ADVISORY.API", &Principal::ALL),
+            ("$JS.API.STREAM.DELETE.S", &[User, Leaf, Server, Mqtt]),
+            ("$JS.hub.API.STREAM.DELETE.S", &[User, Leaf, Server, Mqtt]),
+            ("$JS.hub.API.CONSUMER.CREATE.S", &[User, Leaf, Server, Mqtt, Source]),
+            ("$JS.FC.S.C.x", &[User, Leaf, Server, Source]),
+            ("$SYS.REQ.SERVER.N.RELOAD", &[User, Leaf, Server]),
+            ("$MQTT.sess.x", &[Leaf, Server, Mqtt]),
+            ("$RM.STREAMS", &[Server]),
+        ];
+        for (subject, allowed) in cases {
+            for depth in 0..3 {
+                let subject = "_GR_.aaaaaa.bbbbbb.".repeat(depth) + subject;
+                for principal in Principal::ALL {
+                    let may = principal.may_address(AccountId::SYSTEM, subject.as_bytes());
+                    assert_eq!(may, allowed.contains(&principal), "{principal:?} {subject}");
+                }
+            }
+        }
+    }
+}

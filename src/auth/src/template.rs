@@ -1,0 +1,158 @@
+//! Templates in the permissions of scoped signing keys: `{{name()}}` stands for the user's name.
+
+use base::subject::has_wildcard;
+
+use super::operator::is_subscription;
+use crate::jwt::{Account, Jwt, Lists, User};
+
+/// Maximum subjects per expanded list. Repeated tags expand to a Cartesian product.
+const SUBJECTS_MAX: usize = 4096;
+/// Bytes that expanding one pair of lists may scan or copy. It runs on a shard, at every login.
+const WORK_MAX: usize = 256 << 10;
+/// The cost of one string beyond its length.
+const STRING_COST: usize = 16;
+/// Replaces an unsafe value: an empty token invalidates any subject that contains it.
+const INVALID: &str = "..";
+
+/// The claims that templates can reference.
+pub(super) struct TemplateContext<'a> {
+    pub(super) user: &'a Jwt<User>,
+    pub(super) account: &'a Jwt<Account>,
+}
+
+impl TemplateContext<'_> {
+    /// Expands all templates; `None` if one is invalid or exceeds the limits.
+    pub(super) fn expand(&self, lists: &Lists) -> Option<Lists> {
+        let (mut filled, mut budget) = (Lists::default(), WORK_MAX);
+        for entry in &lists.allow {
+            // An invalid expansion allows nothing.
+            let subjects = self.subjects(entry, &mut budget)?;
+            filled.allow.extend(subjects.into_iter().filter(|it| is_subscription(it)));
+        }
+        for entry in &lists.deny {
+            let subjects = self.subjects(entry, &mut budget)?;
+            // Fail closed: never drop a deny rule.
+            if subjects.is_empty() || !subjects.iter().all(|it| is_subscription(it)) {
+                return None;
+            }
+            filled.deny.extend(subjects);
+        }
+        if filled.allow.is_empty() && !lists.allow.is_empty() {
+            // An empty list would allow everything.
+            filled.deny.push(">".into());
+        }
+        (filled.allow.len().max(filled.deny.len()) <= SUBJECTS_MAX).then_some(filled)
+    }
+
+    /// Expands one entry; `None` for an unknown function or an exceeded limit.
+    fn subjects(&self, entry: &str, budget: &mut usize) -> Option<Vec<String>> {
+        let mut subjects = vec![String::new()];
+        let mut rest = entry;
+        while let Some((before, template, tail)) = next_template(rest) {
+            let values = self.values(template)?;
+            let count = subjects.len() * values.len();
+            let scanned =
+                size(&self.user.claims.tags) + size(&self.account.claims.tags) + size(&values);
+            let copied = size(&subjects) * values.len() + size(&values) * subjects.len();
+            *budget = budget.checked_sub(scanned + copied + count * before.len())?;
+            if count > SUBJECTS_MAX {
+                return None;
+            }
+            let with = |subject: &String| {
+                let subject = format!("{subject}{before}");
+                values.iter().map(move |value| format!("{subject}{value}")).collect::<Vec<_>>()
+            };
+            subjects = subjects.iter().flat_map(with).collect();
+            rest = tail;
+        }
+        *budget = budget.checked_sub(subjects.len() * rest.len())?;
+        subjects.iter_mut().for_each(|subject| subject.push_str(rest));
+        Some(subjects)
+    }
+
+    /// The values of a function; empty for a missing tag.
+    fn values(&self, function: &str) -> Option<Vec<String>> {
+        let function = function.trim().to_lowercase();
+        let one = |text: &str| Some(vec![text.to_owned()]);
+        let tag = |tags: &[Box<str>], name: &str| {
+            let prefix = format!("{}:", name.strip_suffix(')')?.trim());
+            Some(tags.iter().filter_map(|tag| tag.strip_prefix(&*prefix)).map(Into::into).collect())
+        };
+        let values: Vec<String> = match function.as_str() {
+            "name()" => one(&self.user.name),
+            "subject()" => one(&self.user.subject),
+            "account-name()" => one(&self.account.name),
+            "account-subject()" => one(&self.account.subject),
+            other => match (other.strip_prefix("tag("), other.strip_prefix("account-tag(")) {
+                (Some(name), _) => tag(&self.user.claims.tags, name),
+                (None, Some(name)) => tag(&self.account.claims.tags, name),
+                (None, None) => None,
+            },
+        }?;
+        // The holder of a scoped key chooses the user's name and tags, and must not widen the
+        // scope with them. No value may add a queue group.
+        let is_of_account = function.starts_with("account-");
+        let is_safe = |value: &str| {
+            !value.contains(' ') && (is_of_account || !has_wildcard(value.as_bytes()))
+        };
+        Some(values.into_iter().map(|it| if is_safe(&it) { it } else { INVALID.into() }).collect())
+    }
+}
+
+fn size(strings: &[impl AsRef<str>]) -> usize {
+    strings.iter().map(|it| it.as_ref().len() + STRING_COST).sum()
+}
+
+/// The text before the next template, the template, and the text behind it.
+fn next_template(text: &str) -> Option<(&str, &str, &str)> {
+    let (before, rest) = text.split_once("{{")?;
+    let (template, tail) = rest.split_once("}}")?;
+    Some((before, template, tail))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn jwt<C>(subject: &str, name: &str, claims: C) -> Jwt<C> {
+        Jwt {
+            issuer: "".into(),
+            subject: subject.into(),
+            audience: Box::default(),
+            name: name.into(),
+            issued_at: 0,
+            validity: crate::jwt::Validity::default(),
+            signature: Box::default(),
+            claims,
+        }
+    }
+
+    #[test]
+    fn expands_templates() {
+        let tags = ["team:a".into(), "team:b".into(), "odd:x y".into(), "any:a.>".into()].into();
+        let user = jwt("UX", "ann", User { tags, ..User::default() });
+        let tags = ["region:eu".into()].into();
+        let account = jwt("AX", "Acme", Account { tags, ..Account::default() });
+        let context = TemplateContext { user: &user, account: &account };
+        let list = |text: &str| text.split_terminator('|').map(str::to_owned).collect::<Vec<_>>();
+        let check = |allow: &str, deny: &str, expected: Option<(&str, &str)>| {
+            let filled = context.expand(&Lists { allow: list(allow), deny: list(deny) });
+            let expected =
+                expected.map(|(allow, deny)| Lists { allow: list(allow), deny: list(deny) });
+            assert_eq!(filled, expected, "{allow} / {deny}");
+        };
+        check("a|b q", "c", Some(("a|b q", "c")));
+        check("u.{{name()}}.{{ SUBJECT() }}.>", "", Some(("u.ann.UX.>", "")));
+        check("{{account-name()}}.{{account-subject()}}", "", Some(("Acme.AX", "")));
+        check("{{tag(team)}}.{{account-tag(region)}}", "", Some(("a.eu|b.eu", "")));
+        check("{{tag(team)}}.{{tag(team)}}", "", Some(("a.a|a.b|b.a|b.b", "")));
+        check("{{tag(none)}}", "", Some(("", ">")));
+        check("x|{{tag(odd)}}", "", Some(("x", "")));
+        check("x", "{{tag(none)}}", None);
+        check("x", "{{tag(odd)}}", None);
+        check("{{tag(any)}}", "", Some(("", ">")));
+        check(&("{{tag(team)}}".repeat(12) + &"x".repeat(1000)), "", None);
+        check("{{other()}}", "", None);
+        check(&"{{tag(team)}}.".repeat(13), "", None);
+    }
+}

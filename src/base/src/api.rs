@@ -1,0 +1,337 @@
+//! The table of server APIs: every request subject, its exact shape and the account that may use it.
+//!
+//! Permissions are written in terms of subjects, so a handler that tolerated an extra token would
+//! bypass a deny rule. Handlers therefore never parse request subjects; they get a [`Call`] from
+//! [`resolve`]. Subjects must be normalized first (no JetStream domain or gateway prefix).
+//! The system API subscribes to exactly the patterns of its rows, in the accounts of their scope.
+
+use crate::ids::AccountId;
+
+/// The accounts that may call an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// Every account except the system account. The call affects only the caller's account.
+    Tenant,
+    /// The system account only.
+    System,
+    /// Every account.
+    Any,
+}
+
+impl Scope {
+    /// Whether a request from `account` is within the scope.
+    #[must_use]
+    pub fn admits(self, account: AccountId) -> bool {
+        match self {
+            Self::Tenant => account != AccountId::SYSTEM,
+            Self::System => account == AccountId::SYSTEM,
+            Self::Any => true,
+        }
+    }
+}
+
+/// The handler of an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// A request under `$JS.API.`.
+    JetStream(JsOp),
+    /// A request under `$SYS.`.
+    System(SysOp),
+}
+
+/// A system API operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "`ENDPOINTS` gives the subject of each variant")]
+pub enum SysOp {
+    UserInfo,
+    OwnConnz,
+    OwnStatz,
+    Statsz,
+    Reload,
+    Kick,
+    LameDuck,
+    AllAccountStatz,
+    Subscribers,
+    AllSubscribers,
+    Idz,
+    Varz,
+    Subsz,
+    Connz,
+    Routez,
+    Gatewayz,
+    Leafz,
+    Jsz,
+    Healthz,
+    Accountz,
+    Ipqueuesz,
+    Raftz,
+    Profilez,
+    Expvarz,
+    AccountSubsz,
+    AccountConnz,
+    AccountLeafz,
+    AccountJsz,
+    AccountInfo,
+    AccountStatz,
+    AccountConns,
+    ClaimsLookup,
+    ClaimsUpdate,
+    ClaimsList,
+    ClaimsPack,
+    ClaimsDelete,
+}
+
+/// A JetStream API operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "`ENDPOINTS` gives the subject of each variant")]
+pub enum JsOp {
+    ConsumerNext,
+    DirectGet,
+    AccountInfo,
+    StreamCreate,
+    StreamUpdate,
+    StreamNames,
+    StreamList,
+    StreamInfo,
+    StreamDelete,
+    StreamPurge,
+    MessageGet,
+    MessageDelete,
+    StreamSnapshot,
+    StreamRestore,
+    StreamStepDown,
+    StreamPeerRemove,
+    StreamPeerEvacuate,
+    StreamCancelMove,
+    ConsumerCreate,
+    DurableCreate,
+    ConsumerNames,
+    ConsumerList,
+    ConsumerInfo,
+    ConsumerDelete,
+    ConsumerPause,
+    ConsumerUnpin,
+    ConsumerReset,
+    ConsumerStepDown,
+    ConsumerPeerRemove,
+    ConsumerPeerEvacuate,
+    MetaStepDown,
+    MetaRescue,
+    ServerRemove,
+    ServerEvacuate,
+    AccountPurge,
+    AccountStreamMove,
+    AccountStreamCancelMove,
+}
+
+impl JsOp {
+    /// The subject patterns of the operation.
+    pub fn patterns(self) -> impl Iterator<Item = &'static str> {
+        let rows = ENDPOINTS.iter().filter(move |it| it.operation == Operation::JetStream(self));
+        rows.map(|it| it.pattern)
+    }
+
+    /// Whether the stream or consumer itself subscribes to the request, in its own account.
+    /// nats-server receives all other requests through the system account.
+    #[must_use]
+    pub const fn is_served_by_asset(self) -> bool {
+        matches!(self, Self::ConsumerNext | Self::ConsumerReset | Self::DirectGet)
+    }
+}
+
+/// A row of [`ENDPOINTS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    /// The request subject. Each `*` (at most two) is one name; a final `>` is an embedded subject.
+    pub pattern: &'static str,
+    /// The accounts that may call it.
+    pub scope: Scope,
+    /// Its handler.
+    pub operation: Operation,
+}
+
+const fn jetstream(pattern: &'static str, scope: Scope, op: JsOp) -> Endpoint {
+    Endpoint { pattern, scope, operation: Operation::JetStream(op) }
+}
+
+const fn system(pattern: &'static str, scope: Scope, op: SysOp) -> Endpoint {
+    Endpoint { pattern, scope, operation: Operation::System(op) }
+}
+
+/// Every API. The table is searched in order, so the data path comes first.
+pub const ENDPOINTS: &[Endpoint] = &[
+    jetstream("$JS.API.CONSUMER.MSG.NEXT.*.*", Scope::Tenant, JsOp::ConsumerNext),
+    jetstream("$JS.API.DIRECT.GET.*.>", Scope::Tenant, JsOp::DirectGet),
+    jetstream("$JS.API.DIRECT.GET.*", Scope::Tenant, JsOp::DirectGet),
+    jetstream("$JS.API.INFO", Scope::Tenant, JsOp::AccountInfo),
+    jetstream("$JS.API.STREAM.CREATE.*", Scope::Tenant, JsOp::StreamCreate),
+    jetstream("$JS.API.STREAM.UPDATE.*", Scope::Tenant, JsOp::StreamUpdate),
+    jetstream("$JS.API.STREAM.NAMES", Scope::Tenant, JsOp::StreamNames),
+    jetstream("$JS.API.STREAM.LIST", Scope::Tenant, JsOp::StreamList),
+    jetstream("$JS.API.STREAM.INFO.*", Scope::Tenant, JsOp::StreamInfo),
+    jetstream("$JS.API.STREAM.DELETE.*", Scope::Tenant, JsOp::StreamDelete),
+    jetstream("$JS.API.STREAM.PURGE.*", Scope::Tenant, JsOp::StreamPurge),
+    jetstream("$JS.API.STREAM.MSG.GET.*", Scope::Tenant, JsOp::MessageGet),
+    jetstream("$JS.API.STREAM.MSG.DELETE.*", Scope::Tenant, JsOp::MessageDelete),
+    jetstream("$JS.API.STREAM.SNAPSHOT.*", Scope::Tenant, JsOp::StreamSnapshot),
+    jetstream("$JS.API.STREAM.RESTORE.*", Scope::Tenant, JsOp::StreamRestore),
+    jetstream("$JS.API.STREAM.LEADER.STEPDOWN.*", Scope::Tenant, JsOp::StreamStepDown),
+    jetstream("$JS.API.STREAM.PEER.REMOVE.*", Scope::Tenant, JsOp::StreamPeerRemove),
+    jetstream("$JS.API.STREAM.PEER.EVACUATE.*", Scope::Tenant, JsOp::StreamPeerEvacuate),
+    jetstream("$JS.API.STREAM.CANCEL_MOVE.*", Scope::Tenant, JsOp::StreamCancelMove),
+    jetstream("$JS.API.CONSUMER.CREATE.*", Scope::Tenant, JsOp::ConsumerCreate),
+    jetstream("$JS.API.CONSUMER.CREATE.*.*", Scope::Tenant, JsOp::ConsumerCreate),
+    jetstream("$JS.API.CONSUMER.CREATE.*.*.>", Scope::Tenant, JsOp::ConsumerCreate),
+    jetstream("$JS.API.CONSUMER.DURABLE.CREATE.*.*", Scope::Tenant, JsOp::DurableCreate),
+    jetstream("$JS.API.CONSUMER.NAMES.*", Scope::Tenant, JsOp::ConsumerNames),
+    jetstream("$JS.API.CONSUMER.LIST.*", Scope::Tenant, JsOp::ConsumerList),
+    jetstream("$JS.API.CONSUMER.INFO.*.*", Scope::Tenant, JsOp::ConsumerInfo),
+    jetstream("$JS.API.CONSUMER.DELETE.*.*", Scope::Tenant, JsOp::ConsumerDelete),
+    jetstream("$JS.API.CONSUMER.PAUSE.*.*", Scope::Tenant, JsOp::ConsumerPause),
+    jetstream("$JS.API.CONSUMER.UNPIN.*.*", Scope::Tenant, JsOp::ConsumerUnpin),
+    jetstream("$JS.API.CONSUMER.RESET.*.*", Scope::Tenant, JsOp::ConsumerReset),
+    jetstream("$JS.API.CONSUMER.LEADER.STEPDOWN.*.*", Scope::Tenant, JsOp::ConsumerStepDown),
+    jetstream("$JS.API.CONSUMER.PEER.REMOVE.*.*", Scope::Tenant, JsOp::ConsumerPeerRemove),
+    jetstream("$JS.API.CONSUMER.PEER.EVACUATE.*.*", Scope::Tenant, JsOp::ConsumerPeerEvacuate),
+    jetstream("$JS.API.META.LEADER.STEPDOWN", Scope::System, JsOp::MetaStepDown),
+    jetstream("$JS.API.META.RESCUE", Scope::System, JsOp::MetaRescue),
+    jetstream("$JS.API.SERVER.REMOVE", Scope::System, JsOp::ServerRemove),
+    jetstream("$JS.API.SERVER.EVACUATE", Scope::System, JsOp::ServerEvacuate),
+    jetstream("$JS.API.ACCOUNT.PURGE.*", Scope::System, JsOp::AccountPurge),
+    jetstream("$JS.API.ACCOUNT.STREAM.MOVE.*.*", Scope::System, JsOp::AccountStreamMove),
+    jetstream(
+        "$JS.API.ACCOUNT.STREAM.CANCEL_MOVE.*.*",
+        Scope::System,
+        JsOp::AccountStreamCancelMove,
+    ),
+    system("$SYS.REQ.USER.INFO", Scope::Any, SysOp::UserInfo),
+    system("$SYS.REQ.SERVER.PING.CONNZ", Scope::Tenant, SysOp::OwnConnz),
+    system("$SYS.REQ.ACCOUNT.PING.CONNZ", Scope::Tenant, SysOp::OwnConnz),
+    system("$SYS.REQ.ACCOUNT.PING.STATZ", Scope::Tenant, SysOp::OwnStatz),
+    system("$SYS.REQ.SERVER.PING", Scope::System, SysOp::Statsz),
+    system("$SYS.REQ.SERVER.*.RELOAD", Scope::System, SysOp::Reload),
+    system("$SYS.REQ.SERVER.*.KICK", Scope::System, SysOp::Kick),
+    system("$SYS.REQ.SERVER.*.LDM", Scope::System, SysOp::LameDuck),
+    system("$SYS.REQ.ACCOUNT.PING.STATZ", Scope::System, SysOp::AllAccountStatz),
+    system("$SYS.REQ.ACCOUNT.NSUBS", Scope::System, SysOp::Subscribers),
+    system("$SYS.DEBUG.SUBSCRIBERS", Scope::System, SysOp::AllSubscribers),
+    system("$SYS.REQ.SERVER.*.IDZ", Scope::System, SysOp::Idz),
+    system("$SYS.REQ.SERVER.*.STATSZ", Scope::System, SysOp::Statsz),
+    system("$SYS.REQ.SERVER.*.VARZ", Scope::System, SysOp::Varz),
+    system("$SYS.REQ.SERVER.*.SUBSZ", Scope::System, SysOp::Subsz),
+    system("$SYS.REQ.SERVER.*.CONNZ", Scope::System, SysOp::Connz),
+    system("$SYS.REQ.SERVER.*.ROUTEZ", Scope::System, SysOp::Routez),
+    system("$SYS.REQ.SERVER.*.GATEWAYZ", Scope::System, SysOp::Gatewayz),
+    system("$SYS.REQ.SERVER.*.LEAFZ", Scope::System, SysOp::Leafz),
+    system("$SYS.REQ.SERVER.*.JSZ", Scope::System, SysOp::Jsz),
+    system("$SYS.REQ.SERVER.*.HEALTHZ", Scope::System, SysOp::Healthz),
+    system("$SYS.REQ.SERVER.*.ACCOUNTZ", Scope::System, SysOp::Accountz),
+    system("$SYS.REQ.SERVER.*.IPQUEUESZ", Scope::System, SysOp::Ipqueuesz),
+    system("$SYS.REQ.SERVER.*.RAFTZ", Scope::System, SysOp::Raftz),
+    system("$SYS.REQ.SERVER.*.PROFILEZ", Scope::System, SysOp::Profilez),
+    system("$SYS.REQ.SERVER.*.EXPVARZ", Scope::System, SysOp::Expvarz),
+    system("$SYS.REQ.ACCOUNT.*.SUBSZ", Scope::System, SysOp::AccountSubsz),
+    system("$SYS.REQ.ACCOUNT.*.CONNZ", Scope::System, SysOp::AccountConnz),
+    system("$SYS.REQ.ACCOUNT.*.LEAFZ", Scope::System, SysOp::AccountLeafz),
+    system("$SYS.REQ.ACCOUNT.*.JSZ", Scope::System, SysOp::AccountJsz),
+    system("$SYS.REQ.ACCOUNT.*.INFO", Scope::System, SysOp::AccountInfo),
+    system("$SYS.REQ.ACCOUNT.*.STATZ", Scope::System, SysOp::AccountStatz),
+    system("$SYS.REQ.ACCOUNT.*.CONNS", Scope::System, SysOp::AccountConns),
+    system("$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP", Scope::System, SysOp::ClaimsLookup),
+    system("$SYS.REQ.CLAIMS.UPDATE", Scope::System, SysOp::ClaimsUpdate),
+    system("$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE", Scope::System, SysOp::ClaimsUpdate),
+    system("$SYS.ACCOUNT.*.CLAIMS.UPDATE", Scope::System, SysOp::ClaimsUpdate),
+    system("$SYS.REQ.CLAIMS.LIST", Scope::System, SysOp::ClaimsList),
+    system("$SYS.REQ.CLAIMS.PACK", Scope::System, SysOp::ClaimsPack),
+    system("$SYS.REQ.CLAIMS.DELETE", Scope::System, SysOp::ClaimsDelete),
+];
+
+/// A request subject that matched an endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Call<'a> {
+    /// The matching row.
+    pub endpoint: &'static Endpoint,
+    /// The tokens at the pattern's `*` wildcards, in order.
+    pub names: [Option<&'a str>; 2],
+    /// The tokens at the pattern's `>` wildcard.
+    pub tail: Option<&'a str>,
+}
+
+impl Call<'_> {
+    /// The operation, if this is a JetStream request.
+    #[must_use]
+    pub const fn jetstream(&self) -> Option<JsOp> {
+        match self.endpoint.operation {
+            Operation::JetStream(op) => Some(op),
+            Operation::System(_) => None,
+        }
+    }
+}
+
+impl Endpoint {
+    fn capture<'a>(&'static self, subject: &'a str) -> Option<Call<'a>> {
+        let mut call = Call { endpoint: self, names: [None; 2], tail: None };
+        let mut names = call.names.iter_mut();
+        let mut rest = Some(subject);
+        for expected in self.pattern.split('.') {
+            let remaining = rest.take().filter(|it| !it.is_empty())?;
+            if expected == ">" {
+                call.tail = Some(remaining);
+                break;
+            }
+            let mut parts = remaining.splitn(2, '.');
+            let token = parts.next().filter(|it| !it.is_empty())?;
+            rest = parts.next();
+            if expected == "*" {
+                *names.next().expect("a pattern has at most two names") = Some(token);
+            } else if expected != token {
+                return None;
+            }
+        }
+        rest.is_none().then_some(call)
+    }
+}
+
+/// Resolves a request that was published in `account`, without allocating.
+///
+/// Returns `None` if the subject is not UTF-8, matches no pattern token for token, or names an API
+/// that the account may not call.
+#[must_use]
+pub fn resolve(account: AccountId, subject: &[u8]) -> Option<Call<'_>> {
+    if !subject.starts_with(b"$JS.API.") && !subject.starts_with(b"$SYS.") {
+        return None;
+    }
+    let subject = std::str::from_utf8(subject).ok()?;
+    ENDPOINTS.iter().filter(|it| it.scope.admits(account)).find_map(|it| it.capture(subject))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_endpoint_requires_its_token_count_and_account() {
+        for endpoint in ENDPOINTS {
+            let subject = endpoint.pattern.replace(['*', '>'], "x");
+            for account in [AccountId::GLOBAL, AccountId::SYSTEM] {
+                let matches = |subject: &str| {
+                    resolve(account, subject.as_bytes()).is_some_and(|it| it.endpoint == endpoint)
+                };
+                assert_eq!(matches(&subject), endpoint.scope.admits(account), "{subject}");
+                assert!(!matches(subject.rsplit_once('.').unwrap().0), "{subject}");
+                if !endpoint.pattern.ends_with('>') {
+                    assert!(!matches(&format!("{subject}.x")), "{subject}");
+                    assert!(!matches(&format!("{subject}.")), "{subject}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn names_and_embedded_subjects_are_captured() {
+        let call = resolve(AccountId::GLOBAL, b"$JS.API.CONSUMER.CREATE.S.C.a.>").unwrap();
+        assert_eq!((call.names, call.tail), ([Some("S"), Some("C")], Some("a.>")));
+        assert_eq!(resolve(AccountId::GLOBAL, b"$JS.API.CONSUMER.CREATE.S..a"), None);
+        assert_eq!(resolve(AccountId::GLOBAL, b"$JS.API.STREAM.DELETE.\xff"), None);
+    }
+}

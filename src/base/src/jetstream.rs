@@ -1,0 +1,143 @@
+//! What the other layers need to know about JetStream: its options and its peers.
+//!
+//! These types are here so that connections, the mesh and the configuration do not depend on the
+//! JetStream crate.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+/// Server-wide limits on consumer configurations; 0 means unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConsumerLimits {
+    /// Unacknowledged messages per consumer.
+    pub max_ack_pending: i64,
+    /// Messages per pull request.
+    pub max_request_batch: i64,
+}
+
+/// Server-wide limits on streams and their batches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamLimits {
+    /// The longest `duplicate_window`, in nanoseconds; 0 means unlimited.
+    pub duplicate_window: i64,
+    /// Consumers of a stream, unless the stream or its account sets a limit.
+    pub default_max_consumers: usize,
+    /// Messages per atomic batch.
+    pub batch_messages: u64,
+    /// Open batches of each kind per stream; `None` for the default of that kind.
+    pub batches_per_stream: Option<usize>,
+    /// Open batches of each kind per account and shard, within the fixed quota.
+    pub batches_per_account: usize,
+    /// How long a batch waits for its next message, in nanoseconds.
+    pub batch_timeout: u64,
+}
+
+impl Default for StreamLimits {
+    fn default() -> Self {
+        Self {
+            duplicate_window: 0,
+            default_max_consumers: 100_000,
+            batch_messages: 1000,
+            batches_per_stream: None,
+            batches_per_account: usize::MAX,
+            batch_timeout: 10_000_000_000,
+        }
+    }
+}
+
+/// Limits of each account's queue of requests and publications; both are at least 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InboxLimits {
+    /// `max_buffered_msgs`.
+    pub messages: usize,
+    /// `max_buffered_size`, including about 130 bytes of overhead per message.
+    pub bytes: usize,
+}
+
+impl InboxLimits {
+    /// Half of each limit, rounded up.
+    #[must_use]
+    pub const fn halved(self) -> Self {
+        Self { messages: self.messages.div_ceil(2), bytes: self.bytes.div_ceil(2) }
+    }
+}
+
+impl Default for InboxLimits {
+    fn default() -> Self {
+        Self { messages: 1_000_000, bytes: 128 << 20 }
+    }
+}
+
+/// The `jetstream` configuration block.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JetStreamOptions {
+    /// Total bytes of memory streams.
+    pub max_memory: u64,
+    /// Total bytes of file streams.
+    pub max_storage: u64,
+    /// Limits of what may wait to be processed.
+    pub inbox_limits: InboxLimits,
+    /// The storage directory.
+    pub store_dir: PathBuf,
+    /// The JetStream domain; empty if there is none.
+    pub domain: String,
+    /// The cluster has members of another domain, so API requests must carry the domain prefix.
+    pub requires_domain_prefix: bool,
+    /// Limits on consumer configurations.
+    pub consumer_limits: ConsumerLimits,
+    /// Limits on streams and batches.
+    pub stream_limits: StreamLimits,
+    /// The server is a member of a cluster, or extends a hub.
+    pub is_replicated: bool,
+    /// Whether it extends a hub. The value at startup applies.
+    pub extends_hub: bool,
+    /// Accounts whose remotes may be bound to an account of another name at the hub. They have no
+    /// JetStream while this server is an observer.
+    pub unconfirmed_accounts: Vec<String>,
+    /// The name reported as `leader` in responses.
+    pub server_name: String,
+    /// The server's id, for advisories.
+    pub server_id: String,
+    /// `server_tags`, which placement matches.
+    pub tags: Vec<String>,
+    /// The replicas of a stream differ in their tag with this prefix; empty for no constraint.
+    pub unique_tag: String,
+    /// The replicated streams that this server may host; 0 means unlimited.
+    pub max_ha_assets: usize,
+    /// Unacknowledged bytes of all snapshot transfers from this server.
+    pub max_outstanding_catchup: usize,
+    /// The store is encrypted at rest. Only the storage engine gets the key.
+    pub is_encrypted: bool,
+}
+
+/// The other servers of the cluster, as the mesh sees them, and the remote clusters.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Peers {
+    /// The names of the connected Ringmesh servers that have JetStream in this domain.
+    pub members: BTreeSet<String>,
+    /// The names of the connected nats-server members that serve this domain's API.
+    pub nats_servers: BTreeSet<String>,
+    /// Configured or discovered servers and remote clusters that are not connected.
+    pub absent: usize,
+    /// The remote clusters whose gateway ends at a server with JetStream in this domain.
+    pub clusters: BTreeSet<String>,
+    /// This server has a `gateway` block.
+    pub has_gateways: bool,
+    /// This server has a domain, and JetStream servers outside it are connected.
+    pub has_other_domains: bool,
+}
+
+/// What leaf node connections need to know of this server's JetStream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ExtensionStatus {
+    /// It extends a hub, and never votes in the metadata group.
+    pub is_observer: bool,
+    /// The id of its JetStream cluster, which is never disclosed to clients or tenants.
+    pub cluster: Option<u64>,
+}
+
+/// The first tokens of the subjects on which the servers of a domain replicate.
+#[must_use]
+pub fn replication_prefix(domain: &str) -> String {
+    format!("$RM.D{domain}")
+}

@@ -1,0 +1,48 @@
+//! Incidents of recipients that did not keep up.
+
+use std::net::SocketAddr;
+
+use ring::{TcpStats, Time};
+
+use crate::close::CloseReason;
+
+/// The incidents that a shard retains, and that `/slowz` lists.
+pub const INCIDENTS_MAX: usize = 256;
+
+/// A stall or a slow consumer. Texts that peers choose are truncated.
+#[derive(Clone, Debug)]
+pub struct Incident {
+    /// When it happened.
+    pub at: Time,
+    /// Why the connection was closed; `None` for a stall, which it survives.
+    pub close_reason: Option<CloseReason>,
+    /// The connection id.
+    pub cid: u64,
+    /// `Client`, `Leafnode`, `Gateway` or `Router`.
+    pub kind: &'static str,
+    /// The peer's address.
+    pub peer: SocketAddr,
+    /// The name of the client or server, if it has one.
+    pub name: String,
+    /// The user that a client logged in as, if any.
+    pub user: String,
+    /// The account; empty for a connection that carries several.
+    pub account: String,
+    /// The bytes not yet sent.
+    pub pending_bytes: usize,
+    /// The subjects with the most pending bytes, the largest first.
+    pub subjects: Vec<PendingSubject>,
+    /// The state of the socket.
+    pub tcp: Option<TcpStats>,
+}
+
+/// A subject's share of a connection's pending bytes.
+#[derive(Clone, Debug)]
+pub struct PendingSubject {
+    /// The account, if the connection carries several.
+    pub account: Option<String>,
+    /// The subject, or the MQTT topic.
+    pub subject: String,
+    /// An estimate.
+    pub bytes: usize,
+}

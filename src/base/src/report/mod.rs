@@ -1,0 +1,713 @@
+//! Monitoring data: the requests that the monitor sends to shards, and their reports.
+//!
+//! Large tables are paged so that a shard never scans one in a single turn. The monitor requests
+//! successive [`Slots`] ranges up to, for example, [`ShardReport::connection_slots`]. Entries never
+//! move between slots, so none is reported twice.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ring::{PoolUsage, Time};
+
+use crate::hist::Hist;
+use crate::ids::{AccountId, ShardId};
+use crate::stats::Counters;
+
+mod gateway;
+mod incident;
+mod jetstream;
+mod metrics;
+mod route;
+mod trace;
+
+pub use gateway::{AccountInterest, GatewayReport, GatewaySettings};
+pub use incident::{INCIDENTS_MAX, Incident, PendingSubject};
+pub use jetstream::{
+    JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
+};
+pub use metrics::{
+    Children, ConsumerMetrics, ConsumerPosition, FollowerMetrics, LeaderMetrics,
+    METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage, MetricsRequest, ReplicaHealth,
+    ServerMetrics, SourceMetrics, StoreMetrics, StreamMetrics,
+};
+pub use route::{RouteReport, TransportCost, WireCounts};
+pub use trace::{MessageTrace, Peer, Step};
+
+/// Selects the optional parts of a [`ShardReport`]. Counters, gauges and sublist statistics are
+/// always included.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReportRequest {
+    /// Reports of the open connections in these slots.
+    pub connections: Option<Slots>,
+    /// Reports of the closed connections at these indexes of the ring buffer.
+    pub closed: Option<Slots>,
+    /// Reports of the subscriptions in these slots.
+    pub subscriptions: Option<Slots>,
+    /// All routes, unpaged.
+    pub routes: bool,
+    /// Sends PING on the routes, for the next report.
+    pub probe_routes: bool,
+    /// All gateways, unpaged.
+    pub gateways: bool,
+    /// Reports of the remote subscriptions in these slots.
+    pub route_subscriptions: Option<Slots>,
+    /// The latency histograms (4 KiB each).
+    pub latency: bool,
+    /// The latest stalls and slow consumers.
+    pub incidents: bool,
+    /// Per-account statistics.
+    pub accounts: bool,
+    /// JetStream statistics.
+    pub jetstream: Option<JetStreamRequest>,
+    /// A page of JetStream metrics.
+    pub jetstream_metrics: Option<MetricsRequest>,
+}
+
+/// The slots `from..to` of a slab. Vacant and out-of-range slots are skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slots {
+    /// The first slot.
+    pub from: u32,
+    /// One past the last slot.
+    pub to: u32,
+}
+
+/// The report of one shard.
+#[derive(Clone, Debug, Default)]
+pub struct ShardReport {
+    /// The shard's number, from 0.
+    pub shard: ShardId,
+    /// Its counters.
+    pub counters: Counters,
+    /// Open client connections.
+    pub connections_open: u64,
+    /// Open routes.
+    pub routes_open: u64,
+    /// Open leaf node connections.
+    pub leafs_open: u64,
+    /// Subscriptions of the shard's own connections.
+    pub subscriptions_open: u64,
+    /// Subscriptions of other servers over the shard's routes and leaf connections.
+    pub subscriptions_routed: u64,
+    /// Bytes queued for all its connections.
+    pub pending_bytes: u64,
+    /// The registered buffer pool of its ring.
+    pub registered_pool: PoolUsage,
+    /// Publishers currently paused by backpressure.
+    pub paused_publishers: u64,
+    /// Statistics of the subscription table.
+    pub sublist: SublistStats,
+    /// One past the last slot in use by a connection; where [`ReportRequest::connections`] ends.
+    pub connection_slots: u32,
+    /// The reports that [`ReportRequest::connections`] selected.
+    pub connections: Vec<ConnectionReport>,
+    /// How many closed connections are kept; where [`ReportRequest::closed`] ends.
+    pub closed_slots: u32,
+    /// The reports that [`ReportRequest::closed`] selected, with `end` set.
+    pub closed: Vec<ConnectionReport>,
+    /// One past the last slot in use by a subscription; where [`ReportRequest::subscriptions`]
+    /// ends.
+    pub subscription_slots: u32,
+    /// The reports that [`ReportRequest::subscriptions`] selected.
+    pub subscriptions: Vec<SubscriptionReport>,
+    /// The routes, if requested.
+    pub routes: Vec<RouteReport>,
+    /// The gateways, if requested.
+    pub gateways: Vec<GatewayReport>,
+    /// The reports that [`ReportRequest::route_subscriptions`] selected.
+    pub route_subscriptions: Vec<SubscriptionReport>,
+    /// Latencies by stage, if requested.
+    pub latency: Vec<(Stage, Hist)>,
+    /// The latest stalls and slow consumers, oldest first, if requested.
+    pub incidents: Vec<Arc<Incident>>,
+    /// Accounts that have or had clients, ordered by id, if requested.
+    pub accounts: Vec<AccountReport>,
+    /// Sublist statistics indexed by account id, if accounts were requested. The subscription
+    /// counts include cross-shard interest.
+    pub account_sublists: Vec<SublistStats>,
+    /// JetStream statistics, if requested and this shard runs JetStream.
+    pub jetstream: Option<JetStreamReport>,
+    /// The requested page of JetStream metrics, unless the shard has no more.
+    pub jetstream_metrics: Option<MetricsPage>,
+}
+
+impl ShardReport {
+    /// Subscriptions of its own connections and of other servers.
+    #[must_use]
+    pub fn subscriptions(&self) -> u64 {
+        self.subscriptions_open + self.subscriptions_routed
+    }
+}
+
+/// Statistics of one account. Traffic counters include closed connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AccountReport {
+    /// The account.
+    pub account: AccountId,
+    /// Clients that are connected.
+    pub clients: u64,
+    /// Leaf nodes that are connected.
+    pub leafs: u64,
+    /// Their subscriptions.
+    pub subscriptions: u64,
+    /// Messages that they published.
+    pub in_msgs: u64,
+    /// Payload bytes that they published.
+    pub in_bytes: u64,
+    /// Messages that they received.
+    pub out_msgs: u64,
+    /// Payload bytes that they received.
+    pub out_bytes: u64,
+    /// Messages that the leaders of its streams sent to other replicas.
+    pub replicated_msgs: u64,
+    /// Their stored size.
+    pub replicated_bytes: u64,
+    /// Connections closed as slow consumers.
+    pub slow_consumers: u64,
+    /// What routes have sent in this account. It is not part of `in_msgs` and `in_bytes`.
+    pub from_routes: PeerTraffic,
+    /// What gateways have sent in this account. It is not part of them either.
+    pub from_gateways: PeerTraffic,
+    /// The part of `in_msgs` and `in_bytes` that leaf node connections have sent.
+    pub from_leafs: PeerTraffic,
+    /// What was forwarded to routes in this account. It is not part of `out_msgs` and `out_bytes`.
+    pub to_routes: PeerTraffic,
+    /// Likewise to gateways.
+    pub to_gateways: PeerTraffic,
+    /// Likewise to leaf node connections.
+    pub to_leafs: PeerTraffic,
+}
+
+/// Traffic from or to other servers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PeerTraffic {
+    /// Messages.
+    pub msgs: u64,
+    /// Their header and payload bytes.
+    pub bytes: u64,
+}
+
+impl PeerTraffic {
+    /// Counts messages.
+    #[inline]
+    pub const fn count(&mut self, msgs: u64, bytes: u64) {
+        self.msgs += msgs;
+        self.bytes += bytes;
+    }
+}
+
+impl AccountReport {
+    /// An all-zero report.
+    #[must_use]
+    pub fn blank(account: AccountId) -> Self {
+        Self { account, ..Self::default() }
+    }
+
+    /// Counts messages that its clients have published.
+    #[inline]
+    pub const fn count_in(&mut self, msgs: u64, bytes: u64) {
+        self.in_msgs += msgs;
+        self.in_bytes += bytes;
+    }
+
+    /// Counts messages delivered to its clients.
+    #[inline]
+    pub const fn count_out(&mut self, msgs: u64, bytes: u64) {
+        self.out_msgs += msgs;
+        self.out_bytes += bytes;
+    }
+
+    /// Merges the reports of all shards by account, ordered by id.
+    #[must_use]
+    pub fn joined(reports: &[ShardReport]) -> Vec<Self> {
+        let mut joined: BTreeMap<AccountId, Self> = BTreeMap::new();
+        for report in reports.iter().flat_map(|report| &report.accounts) {
+            let sum = joined.entry(report.account).or_insert_with(|| Self::blank(report.account));
+            sum.merge(report);
+        }
+        joined.into_values().collect()
+    }
+
+    /// Looks up an account in the result of [`joined`](Self::joined). All zero if it is absent.
+    #[must_use]
+    pub fn find(joined: &[Self], account: AccountId) -> Self {
+        match joined.binary_search_by_key(&account, |report| report.account) {
+            Ok(index) => joined[index],
+            Err(_) => Self::blank(account),
+        }
+    }
+
+    /// Adds what another shard reports of the same account.
+    pub fn merge(&mut self, other: &Self) {
+        self.clients += other.clients;
+        self.leafs += other.leafs;
+        self.subscriptions += other.subscriptions;
+        self.in_msgs += other.in_msgs;
+        self.in_bytes += other.in_bytes;
+        self.out_msgs += other.out_msgs;
+        self.out_bytes += other.out_bytes;
+        self.replicated_msgs += other.replicated_msgs;
+        self.replicated_bytes += other.replicated_bytes;
+        self.slow_consumers += other.slow_consumers;
+        self.from_routes.count(other.from_routes.msgs, other.from_routes.bytes);
+        self.from_gateways.count(other.from_gateways.msgs, other.from_gateways.bytes);
+        self.from_leafs.count(other.from_leafs.msgs, other.from_leafs.bytes);
+        self.to_routes.count(other.to_routes.msgs, other.to_routes.bytes);
+        self.to_gateways.count(other.to_gateways.msgs, other.to_gateways.bytes);
+        self.to_leafs.count(other.to_leafs.msgs, other.to_leafs.bytes);
+    }
+}
+
+/// The stage that a latency was measured over. The names are those of `/latencyz` and `/metrics`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Stage {
+    /// From the end of the previous turn (the earliest possible arrival) to send completion.
+    Delivery,
+    /// From the end of the previous turn to the end of the flush: time spent in the broker.
+    Processing,
+    /// From the flush to send completion: time spent in the kernel.
+    Send,
+    /// The busy time of one turn of the event loop, excluding sleep and kernel work.
+    Turn,
+    /// Time spent in the mailbox between two shards.
+    Mailbox,
+    /// A write to the WAL, with its fsync.
+    Fsync,
+    /// From the turn that changed a stream to the turn that learns of its commit.
+    Commit,
+}
+
+impl Stage {
+    /// The stage's name in JSON and in metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Delivery => "delivery",
+            Self::Processing => "processing",
+            Self::Send => "send",
+            Self::Turn => "turn",
+            Self::Mailbox => "mailbox",
+            Self::Fsync => "fsync",
+            Self::Commit => "commit",
+        }
+    }
+}
+
+/// Statistics of one shard's subscription table.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SublistStats {
+    /// Subscriptions in the table.
+    pub subscriptions: u64,
+    /// Results in the match cache.
+    pub cache_entries: u64,
+    /// Subscriptions inserted since the start.
+    pub inserts: u64,
+    /// Subscriptions removed since the start.
+    pub removes: u64,
+    /// Matches since the start, cached ones included.
+    pub matches: u64,
+    /// Matches served from the cache.
+    pub cache_hits: u64,
+    /// The largest number of subscriptions in one cached result.
+    pub fanout_max: u64,
+    /// The sum of the subscriptions of all cached results.
+    pub fanout_total: u64,
+}
+
+impl SublistStats {
+    /// Adds another table's statistics.
+    pub fn merge(&mut self, other: &Self) {
+        self.subscriptions += other.subscriptions;
+        self.cache_entries += other.cache_entries;
+        self.inserts += other.inserts;
+        self.removes += other.removes;
+        self.matches += other.matches;
+        self.cache_hits += other.cache_hits;
+        self.fanout_max = self.fanout_max.max(other.fanout_max);
+        self.fanout_total += other.fanout_total;
+    }
+}
+
+/// The kind of a connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ConnectionKind {
+    /// A client.
+    #[default]
+    Client,
+    /// A leaf node.
+    Leafnode,
+    /// A hub of which this server is a leaf node.
+    Hub,
+    /// A server of another cluster.
+    Gateway,
+}
+
+impl ConnectionKind {
+    /// The kind as `/connz` names it.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Client => "Client",
+            Self::Leafnode | Self::Hub => "Leafnode",
+            Self::Gateway => "Gateway",
+        }
+    }
+}
+
+/// The server's identity and configuration. Changes only on reload.
+///
+/// The names and the order are those of `/varz`.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ServerDetails {
+    /// The server's public nkey.
+    pub server_id: String,
+    /// Its name; the id when none is configured.
+    pub server_name: String,
+    /// The nats-server version that is advertised; clients enable features by it.
+    pub version: String,
+    /// Our own version.
+    pub ringmesh: String,
+    /// The I/O backend.
+    pub io: String,
+    /// Why that backend was selected.
+    pub io_reason: String,
+    /// The commit that was built, if known.
+    pub git_commit: String,
+    /// The value of `go`: the language and its version.
+    pub runtime: String,
+    /// The host advertised to clients.
+    pub host: String,
+    /// The port advertised to clients.
+    pub port: u16,
+    /// Whether a client must authenticate.
+    pub auth_required: bool,
+    /// Whether clients must use TLS.
+    pub tls_required: bool,
+    /// Whether clients must present a certificate.
+    pub tls_verify: bool,
+    /// The cluster's client URLs.
+    pub connect_urls: Vec<String>,
+    /// The cluster's WebSocket URLs.
+    pub ws_connect_urls: Vec<String>,
+    /// The maximum number of clients.
+    pub max_connections: i64,
+    /// The maximum subscriptions per connection; zero is unlimited.
+    pub max_subscriptions: u64,
+    /// Time between PINGs.
+    pub ping_interval: Duration,
+    /// Outstanding PINGs after which a connection is stale.
+    pub ping_max: i64,
+    /// Where the monitor listens; empty when it does not.
+    pub http_host: String,
+    /// The monitor's port; zero when it does not listen.
+    pub http_port: u16,
+    /// The path prefix of all endpoints: empty, or with a leading and no trailing slash.
+    pub http_base_path: String,
+    /// The monitor's TLS port; zero when it does not listen.
+    pub https_port: u16,
+    /// Seconds that a client has to authenticate.
+    pub auth_timeout: f64,
+    /// The longest protocol line.
+    pub max_control_line: i64,
+    /// The largest payload.
+    pub max_payload: i64,
+    /// The most bytes queued for one client.
+    pub max_pending: i64,
+    /// The cluster settings, if clustered.
+    pub cluster: Option<ClusterSettings>,
+    /// The WebSocket listener, if enabled.
+    pub websocket: Option<WebSocketSettings>,
+    /// The MQTT listener, if enabled.
+    pub mqtt: Option<MqttSettings>,
+    /// Hubs of which this server is a leaf node.
+    pub hubs: Vec<HubSettings>,
+    /// The gateway to other clusters, if there is one.
+    pub gateway: Option<GatewaySettings>,
+    /// The listener for leaf nodes, if there is one.
+    pub leafnodes: Option<LeafnodeSettings>,
+    /// Whether JetStream is enabled.
+    pub jetstream: bool,
+    /// Seconds that a TLS handshake may take.
+    pub tls_timeout: f64,
+    /// When the client listener's certificate expires, in Unix seconds.
+    pub tls_cert_not_after: Option<i64>,
+    /// How long pending output may make no progress.
+    pub write_deadline: Duration,
+    /// When the server started.
+    pub start: Time,
+    /// The number of shards, reported as `gomaxprocs`.
+    pub shards: u16,
+    /// When the configuration was last loaded.
+    pub config_load_time: Time,
+    /// The configuration's digest; empty without a file.
+    pub config_digest: String,
+    /// `server_tags`.
+    pub tags: Vec<String>,
+    /// `server_metadata`.
+    pub metadata: BTreeMap<String, String>,
+    /// `feature_flags`.
+    pub feature_flags: BTreeMap<String, bool>,
+    /// The JWTs of the trusted operators, each with its claims.
+    pub operators: Vec<(String, serde_json::Value)>,
+    /// `write_timeout`; empty for the default.
+    pub write_timeout: String,
+    /// The JetStream domain; empty for none.
+    pub domain: String,
+    /// The system account's name; empty without one.
+    pub system_account: String,
+    /// All accounts' names.
+    pub accounts: Vec<String>,
+}
+
+/// The `cluster` section of `/varz`. Empty and zero values are omitted there.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ClusterSettings {
+    /// The cluster's name.
+    pub name: String,
+    /// The route listener's host.
+    pub addr: String,
+    /// The route listener's port.
+    pub cluster_port: u16,
+    /// Seconds that a route has to authenticate.
+    pub auth_timeout: f64,
+    /// The configured routes' hosts and ports.
+    pub urls: Vec<String>,
+    /// Seconds that a TLS handshake may take.
+    pub tls_timeout: f64,
+    /// Whether routes use TLS.
+    pub tls_required: bool,
+    /// Whether routes must present a certificate.
+    pub tls_verify: bool,
+    /// When the certificate expires, in Unix seconds.
+    pub tls_cert_not_after: Option<i64>,
+    /// The route pool size; -1 disables pooling.
+    pub pool_size: i64,
+    /// The write deadline, if overridden for routes.
+    pub write_deadline: Duration,
+    /// The `write_timeout` policy, if configured.
+    pub write_timeout: String,
+}
+
+/// One connection, open or closed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConnectionReport {
+    /// The client id, unique in the server.
+    pub cid: u64,
+    /// The connection kind.
+    pub kind: ConnectionKind,
+    /// The peer's address.
+    pub peer: SocketAddr,
+    /// When it was accepted.
+    pub start: Time,
+    /// When it last published, received a message, subscribed or unsubscribed.
+    pub last_activity: Time,
+    /// When and why it ended; only for closed connections.
+    pub end: Option<End>,
+    /// The last measured round trip; zero when none was measured.
+    pub rtt: Duration,
+    /// Bytes queued for it.
+    pub pending_bytes: u64,
+    /// Messages it published.
+    pub in_msgs: u64,
+    /// Messages it received.
+    pub out_msgs: u64,
+    /// Payload bytes it published.
+    pub in_bytes: u64,
+    /// Payload bytes it received.
+    pub out_bytes: u64,
+    /// How often it was paused by backpressure.
+    pub stalls: u64,
+    /// How many subscriptions it has.
+    pub subscriptions: u32,
+    /// How a leaf node's connection is compressed now.
+    pub compression: &'static str,
+    /// `name` of its CONNECT.
+    pub name: String,
+    /// `lang` of its CONNECT.
+    pub lang: String,
+    /// `version` of its CONNECT.
+    pub version: String,
+    /// The protocol: `nats`, `websocket` or `mqtt`.
+    pub client_type: &'static str,
+    /// The MQTT client id, if any.
+    pub mqtt_client: String,
+    /// TLS details, if it uses TLS.
+    pub tls: Option<Box<TlsReport>>,
+    /// The `user` from CONNECT, even if authentication is disabled. Tokens are redacted.
+    pub authorized_user: String,
+    /// Its account; `$G` for the global one.
+    pub account: String,
+    /// The account's display name; empty if it has none.
+    pub account_display_name: String,
+    /// The issuer of its JWT, if any.
+    pub issuer: String,
+    /// The tags in the user JWT.
+    pub tags: Vec<Box<str>>,
+    /// The TLS handshake has preceded INFO.
+    pub is_tls_first: bool,
+    /// A leaf node that receives no interest of other leaf nodes.
+    pub is_isolated: bool,
+    /// A leaf node that is connected by WebSocket.
+    pub is_websocket: bool,
+    /// The subscriptions that it had when it closed. Those of open connections are requested
+    /// separately.
+    pub closed_subscriptions: Vec<SubscriptionReport>,
+}
+
+impl ConnectionReport {
+    /// The account's display name, falling back to its name.
+    #[must_use]
+    pub fn account_tag(&self) -> &str {
+        if self.account_display_name.is_empty() {
+            &self.account
+        } else {
+            &self.account_display_name
+        }
+    }
+}
+
+/// A leaf node remote, for monitoring.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct HubSettings {
+    /// `deny_exports`.
+    pub deny_exports: Vec<String>,
+    /// `deny_imports`.
+    pub deny_imports: Vec<String>,
+    /// Seconds that a TLS handshake may take; zero without a `tls` block.
+    pub tls_timeout: f64,
+    /// The local account that is bound to the remote.
+    pub account: String,
+    /// Where the hub listens.
+    pub urls: Vec<String>,
+}
+
+/// The listener for leaf nodes, for monitoring.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct LeafnodeSettings {
+    /// Its host.
+    pub host: String,
+    /// Its port.
+    pub port: u16,
+    /// Seconds that a leaf node has to authenticate.
+    pub auth_timeout: f64,
+    /// Seconds that a TLS handshake may take.
+    pub tls_timeout: f64,
+    /// Whether leaf nodes must use TLS.
+    pub tls_required: bool,
+    /// Whether leaf nodes must present a certificate.
+    pub tls_verify: bool,
+    /// When the certificate expires, in Unix seconds.
+    pub tls_cert_not_after: Option<i64>,
+}
+
+/// The listener for WebSockets, for monitoring.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct WebSocketSettings {
+    /// Its host.
+    pub host: String,
+    /// Its port.
+    pub port: u16,
+    /// The advertised address; empty if not configured.
+    pub advertise: String,
+    /// The listener's `no_auth_user`; empty if not configured.
+    pub no_auth_user: String,
+    /// The upgrade request timeout, if configured.
+    pub handshake_timeout: Duration,
+    /// Seconds that a client has to authenticate, where that is configured.
+    pub auth_timeout: f64,
+    /// Whether TLS is disabled.
+    pub no_tls: bool,
+    /// Whether client certificates are mapped to users.
+    pub tls_map: bool,
+    /// The pinned public key digests; empty allows any key.
+    pub tls_pinned_certs: Vec<String>,
+    /// Whether the `Origin` header must match the requested host.
+    pub same_origin: bool,
+    /// The allowed origins; any if empty.
+    pub allowed_origins: Vec<String>,
+    /// Messages may be compressed.
+    pub compression: bool,
+    /// When the certificate expires, in Unix seconds.
+    pub tls_cert_not_after: Option<i64>,
+}
+
+/// The MQTT listener, for monitoring.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct MqttSettings {
+    /// The JetStream domain of its streams, if configured.
+    pub js_domain: String,
+    /// Its host.
+    pub host: String,
+    /// Its port.
+    pub port: u16,
+    /// The listener's `no_auth_user`; empty if not configured.
+    pub no_auth_user: String,
+    /// Seconds that a client has to authenticate, where that is configured.
+    pub auth_timeout: f64,
+    /// Whether client certificates are mapped to users.
+    pub tls_map: bool,
+    /// Seconds that a TLS handshake may take.
+    pub tls_timeout: f64,
+    /// The pinned public key digests; empty allows any key.
+    pub tls_pinned_certs: Vec<String>,
+    /// How long a client may take to acknowledge a message.
+    pub ack_wait: Duration,
+    /// The maximum unacknowledged messages per subscription.
+    pub max_ack_pending: u16,
+    /// When the certificate expires, in Unix seconds.
+    pub tls_cert_not_after: Option<i64>,
+}
+
+/// The TLS parameters of a connection.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsReport {
+    /// The version.
+    pub version: &'static str,
+    /// The cipher suite.
+    pub cipher_suite: &'static str,
+    /// The peer's certificate chain, leaf first.
+    pub certificates: Vec<CertificateReport>,
+}
+
+/// A peer certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CertificateReport {
+    /// Its subject.
+    pub subject: String,
+    /// The digest of its public key, by which it may be pinned.
+    pub spki_sha256: String,
+    /// The digest of the certificate.
+    pub cert_sha256: String,
+}
+
+/// When and why a connection closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct End {
+    /// The time of the close.
+    pub at: Time,
+    /// The close reason, as shown in `/connz`.
+    pub reason: &'static str,
+}
+
+/// One subscription of a client.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SubscriptionReport {
+    /// Its account; `$G` for the global one.
+    pub account: String,
+    /// The subject filter.
+    pub subject: String,
+    /// The queue group; empty when there is none.
+    pub queue: String,
+    /// The client's id for it.
+    pub sid: String,
+    /// Messages delivered to it.
+    pub msgs: u64,
+    /// The auto-unsubscribe limit; zero if there is none.
+    pub max: u64,
+    /// The id of the client that it belongs to.
+    pub cid: u64,
+    /// It stands for a subscription of that client in an account that imports a stream.
+    pub is_shadow: bool,
+}

@@ -1,0 +1,56 @@
+//! The events and commands that the shards and the system account exchange about clients.
+
+use crate::ids::AccountId;
+use crate::report::ConnectionReport;
+
+/// The subject of an auth callout's rejections, in the account of its service.
+pub const ACCOUNT_AUTH_ERRORS: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
+
+/// A connect, disconnect or authentication failure.
+#[derive(Debug)]
+pub struct ClientEvent {
+    /// The event type.
+    pub change: ClientChange,
+    /// The connection, with its close reason if it has closed.
+    pub client: ConnectionReport,
+}
+
+/// The type of a [`ClientEvent`].
+#[derive(Debug)]
+pub enum ClientChange {
+    /// It has logged in.
+    Connected,
+    /// It has disconnected.
+    Disconnected,
+    /// It has failed authentication.
+    Refused,
+    /// An auth callout has rejected it. `Refused` follows.
+    RefusedByCallout(CalloutRefusal),
+}
+
+/// A rejection by, or for lack of, the auth service.
+#[derive(Debug)]
+pub struct CalloutRefusal {
+    /// The account of the service, in which the rejection is published.
+    pub account: AccountId,
+    /// The reason, which may quote the service's error.
+    pub reason: String,
+}
+
+/// A command that concerns one client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientCommand {
+    /// Disconnects it.
+    Kick,
+    /// Sends it a lame duck INFO.
+    Warn,
+}
+
+/// How far the interest of an internal subscription is propagated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// To other shards and servers.
+    Cluster,
+    /// Not at all, so only this shard's publishers reach it.
+    Shard,
+}

@@ -1,0 +1,85 @@
+//! An account's `msg_trace`: the destination for distributed tracing events.
+
+use auth::account::MsgTrace;
+use base::subject;
+
+use super::AccountOptions;
+use crate::keys::ConfigReader;
+use crate::syntax::duration::quote;
+use crate::syntax::tree::{ConfigError, Node, Value};
+
+impl ConfigReader {
+    pub(crate) fn account_msg_trace(
+        &mut self,
+        account: &mut AccountOptions,
+        key: &str,
+        node: &Node,
+    ) {
+        account.msg_trace = self.take(msg_trace(key, node));
+    }
+}
+
+fn msg_trace(key: &str, node: &Node) -> Result<MsgTrace, ConfigError> {
+    let (mut dest, mut sampling) = (None, 100);
+    match &node.value {
+        Value::Text(_) => dest = Some(subject_of(key, node)?),
+        Value::Map(_) => {
+            for (name, value) in node.entries() {
+                match name.to_lowercase().as_str() {
+                    "dest" => dest = Some(subject_of(name, value)?),
+                    "sampling" => sampling = percent(name, value)?,
+                    _ if value.used => {}
+                    _ => {
+                        let (name, key) = (quote(name), quote(key));
+                        let text = format!(
+                            "Unknown field {name} parsing account message trace map/struct {key}"
+                        );
+                        return Err(value.error(text));
+                    }
+                }
+            }
+        }
+        other => {
+            let (key, found) = (quote(key), other.go_type());
+            let text = format!(
+                "Expected account message trace {key} to be a string or a map/struct, got {found}"
+            );
+            return Err(node.error(text));
+        }
+    }
+    let none = "Trace destination sampling ignored since no destination was set";
+    dest.map(|dest| MsgTrace { dest, sampling }).ok_or_else(|| node.error(none))
+}
+
+fn subject_of(key: &str, node: &Node) -> Result<Box<str>, ConfigError> {
+    let Value::Text(text) = &node.value else {
+        let (key, found) = (quote(key), node.value.go_type());
+        return Err(node.error(format!("Field {key} should be a string, got {found}")));
+    };
+    if !subject::is_valid_literal(text.as_bytes()) {
+        return Err(node.error(format!("Trace destination {} is not valid", quote(text))));
+    }
+    Ok(text.as_str().into())
+}
+
+/// Parses 1 to 100, with an optional `%`.
+fn percent(key: &str, node: &Node) -> Result<u8, ConfigError> {
+    let number = match &node.value {
+        Value::Integer(number) => *number,
+        Value::Text(text) => text.trim_end_matches('%').trim().parse().map_err(|_| {
+            node.error(format!("Invalid trace destination sampling value {}", quote(text)))
+        })?,
+        other => {
+            let (key, found) = (quote(key), other.go_type());
+            let text = format!(
+                "Trace destination sampling field {key} should be an integer or a percentage, got {found}"
+            );
+            return Err(node.error(text));
+        }
+    };
+    u8::try_from(number).ok().filter(|percent| (1..=100).contains(percent)).ok_or_else(|| {
+        node.error(format!(
+            "Trace destination sampling value {number} is invalid, needs to be [1..100]"
+        ))
+    })
+}

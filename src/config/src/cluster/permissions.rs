@@ -1,0 +1,188 @@
+//! Route permissions, and the allow/deny syntax that they share with user permissions.
+
+use base::subject::is_valid_filter;
+
+use crate::keys::ConfigReader;
+use crate::syntax::duration::quote;
+use crate::syntax::tree::{ConfigError, Node, Value};
+
+/// The subjects that may cross the cluster's routes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RoutePermissions {
+    /// `import`: limits interest sent to other servers and messages received from them. `None`
+    /// allows everything.
+    pub import: Option<SubjectRules>,
+    /// `export`: the interest that is accepted from others. `None` is everything.
+    pub export: Option<SubjectRules>,
+}
+
+/// Allow and deny lists.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SubjectRules {
+    /// Filters, one of which has to match; empty allows everything.
+    pub allow: Vec<String>,
+    /// Filters of which none may match.
+    pub deny: Vec<String>,
+}
+
+/// The direction that a rule applies to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Side {
+    Import,
+    Export,
+    /// Of a user.
+    Publish,
+    /// Of a user.
+    Subscribe,
+}
+
+impl Side {
+    /// Whether a queue group may follow the subject.
+    const fn takes_queue(self) -> bool {
+        matches!(self, Self::Export | Self::Subscribe)
+    }
+}
+
+/// Parses a cluster's `permissions`. Subject errors are reported at `block`, as in nats-server.
+pub(crate) fn route_permissions(
+    reader: &mut ConfigReader,
+    node: &Node,
+    block: &Node,
+) -> Option<RoutePermissions> {
+    if !matches!(node.value, Value::Map(_)) {
+        let text = format!("Expected permissions to be a map/struct, got {}", node.value);
+        reader.errors.push(ConfigError::without_position(text));
+        return None;
+    }
+    let mut permissions = RoutePermissions::default();
+    let mut responses = false;
+    for (key, value) in node.entries() {
+        match key.to_lowercase().as_str() {
+            "pub" | "publish" | "import" => {
+                permissions.import = rules(reader, value, Side::Import);
+            }
+            "sub" | "subscribe" | "export" => {
+                permissions.export = rules(reader, value, Side::Export);
+            }
+            "publish_allow_responses" | "allow_responses" => {
+                responses |= !matches!(value.value, Value::Bool(false));
+            }
+            _ if value.used => {}
+            _ => {
+                let text = format!("Unknown field {} parsing permissions", quote(key));
+                reader.errors.push(value.error(text));
+            }
+        }
+    }
+    if responses {
+        reader.errors.push(block.error("Cluster permissions do not support dynamic responses"));
+        return None;
+    }
+    if let Err(text) = check_queues(permissions.export.as_ref()) {
+        reader.errors.push(block.error(text));
+        return None;
+    }
+    Some(permissions)
+}
+
+/// One subject, a list, or a map of both kinds of rules.
+pub(crate) fn rules(reader: &mut ConfigReader, node: &Node, side: Side) -> Option<SubjectRules> {
+    if !matches!(node.value, Value::Map(_)) {
+        // nats-server reports a position for array entries here, but not for the value itself.
+        let allow = reader.take(subjects(node, side, |text| match side {
+            Side::Import | Side::Export => ConfigError::without_position(text),
+            Side::Publish | Side::Subscribe => node.error(text),
+        }))?;
+        return Some(SubjectRules { allow, deny: Vec::new() });
+    }
+    let entries = node.entries();
+    if entries.is_empty() {
+        return None;
+    }
+    let mut rules = SubjectRules::default();
+    for (key, value) in entries {
+        match key.to_lowercase().as_str() {
+            "allow" => {
+                rules.allow =
+                    reader.take(subjects(value, side, |e| value.error(e))).unwrap_or_default();
+            }
+            "deny" => {
+                rules.deny =
+                    reader.take(subjects(value, side, |e| value.error(e))).unwrap_or_default();
+            }
+            _ if value.used => {}
+            _ => {
+                let text = format!(
+                    "Unknown field name {} parsing subject permissions, only 'allow' or 'deny' \
+                     are permitted",
+                    quote(key)
+                );
+                reader.errors.push(value.error(text));
+            }
+        }
+    }
+    Some(rules)
+}
+
+/// Subjects without queue groups.
+pub(crate) fn plain_subjects(node: &Node) -> Result<Vec<String>, ConfigError> {
+    subjects(node, Side::Import, |text| node.error(text))
+}
+
+fn subjects(
+    node: &Node,
+    side: Side,
+    error: impl Fn(String) -> ConfigError,
+) -> Result<Vec<String>, ConfigError> {
+    let subjects = match &node.value {
+        Value::Text(text) => vec![text.clone()],
+        Value::Array(items) => items
+            .iter()
+            .map(|item| match &item.value {
+                Value::Text(text) => Ok(text.clone()),
+                _ => Err(item.error("Subject in permissions array cannot be cast to string")),
+            })
+            .collect::<Result<_, _>>()?,
+        other => {
+            return Err(error(format!(
+                "Expected subject permissions to be a subject, or array of subjects, got {}",
+                other.go_type()
+            )));
+        }
+    };
+    for subject in &subjects {
+        check(subject, side).map_err(&error)?;
+    }
+    Ok(subjects)
+}
+
+/// Like nats-server, accepts a queue group in an export here; [`check_queues`] rejects it later.
+fn check(subject: &str, side: Side) -> Result<(), String> {
+    if is_valid_filter(subject.as_bytes()) {
+        return Ok(());
+    }
+    let words: Vec<&str> = subject.split_ascii_whitespace().collect();
+    match words.as_slice() {
+        [subject, queue] if side.takes_queue() => {
+            if !is_valid_filter(subject.as_bytes()) {
+                return Err(format!("subject {} is not a valid subject", quote(subject)));
+            }
+            if !is_valid_filter(queue.as_bytes()) {
+                return Err(format!("queue {} is not a valid queue", quote(queue)));
+            }
+            Ok(())
+        }
+        _ => Err(format!("subject {} is not a valid subject", quote(subject))),
+    }
+}
+
+fn check_queues(export: Option<&SubjectRules>) -> Result<(), String> {
+    let Some(rules) = export else { return Ok(()) };
+    for (kind, subjects) in [("allow", &rules.allow), ("deny", &rules.deny)] {
+        if let Some(subject) = subjects.iter().find(|s| !is_valid_filter(s.as_bytes())) {
+            let subject = quote(subject);
+            return Err(format!("cluster export {kind}: subject {subject} is not a valid subject"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,262 @@
+//! URLs of routes, gateways and leaf node remotes: `nats://user:password@host:6222`.
+//!
+//! Validation and error messages follow Go's `net/url`, because the command line exposes them. The
+//! host is required and the port optional.
+
+use std::fmt;
+
+use base::percent::{self, InvalidEscape};
+
+use crate::settings::split_host_port;
+use crate::syntax::duration::quote;
+
+/// The default cluster port.
+pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 6222;
+
+/// The URL of a route.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RouteUrl {
+    /// The lowercase scheme. Routes ignore it: `cluster.tls` enables TLS.
+    pub scheme: String,
+    /// A name or an address, without brackets; never empty.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+    /// The user to log in as.
+    pub user: Option<String>,
+    /// The plaintext password.
+    pub password: Option<String>,
+    /// The path; WebSocket and HTTP only.
+    pub path: String,
+}
+
+impl RouteUrl {
+    /// Parses a URL, defaulting to the cluster port.
+    pub(crate) fn parse(text: &str) -> Result<Self, RouteUrlError> {
+        Self::parse_with_port(text, CLUSTER_PORT_DEFAULT)
+    }
+
+    /// Parses a URL, defaulting to `port`.
+    pub(crate) fn parse_with_port(text: &str, port: u16) -> Result<Self, RouteUrlError> {
+        let url = Url::parse(text.trim()).map_err(RouteUrlError::Malformed)?;
+        let (host, port) = match url.host_and_port() {
+            Ok((host, "")) => (host, port),
+            Ok((host, named)) => {
+                let named = named.parse().ok().filter(|port| *port != 0);
+                (host, named.ok_or(RouteUrlError::Port)?)
+            }
+            // After host validation, the only possible error is a missing port.
+            Err(_) => (unbracketed(&url.host), port),
+        };
+        if host.is_empty() {
+            return Err(RouteUrlError::NoHost);
+        }
+        let host = host.to_owned();
+        let Url { scheme, user, password, path, .. } = url;
+        let mut read = Self { scheme, host, port, user, password, path: String::new() };
+        if read.is_websocket() || read.is_http() {
+            read.path = path;
+        }
+        Ok(read)
+    }
+
+    /// A URL without credentials; `None` if `address` is invalid.
+    #[must_use]
+    pub fn of_address(address: &str) -> Option<Self> {
+        Self::parse_with_port(&format!("nats://{address}"), CLUSTER_PORT_DEFAULT).ok()
+    }
+
+    /// This URL with another host and port; `None` if `address` is invalid.
+    #[must_use]
+    pub fn at(&self, address: &str) -> Option<Self> {
+        let (host, port) = split_host_port(address).ok()?;
+        let port = port.parse().ok().filter(|port| *port != 0)?;
+        (!host.is_empty()).then(|| Self { host: host.to_owned(), port, ..self.clone() })
+    }
+
+    /// Whether it is reached by WebSocket.
+    #[must_use]
+    pub fn is_websocket(&self) -> bool {
+        matches!(self.scheme.as_str(), "ws" | "wss")
+    }
+
+    /// Whether it is an HTTP URL.
+    #[must_use]
+    pub(crate) fn is_http(&self) -> bool {
+        matches!(self.scheme.as_str(), "http" | "https")
+    }
+
+    /// Host, port and path. A proxy can lead each path to another server.
+    #[must_use]
+    pub fn location(&self) -> String {
+        self.address() + self.path.trim_end_matches('/')
+    }
+
+    /// Host and port, with brackets around an IPv6 address.
+    #[must_use]
+    pub fn address(&self) -> String {
+        if self.host.contains(':') {
+            format!("[{}]:{}", self.host, self.port)
+        } else {
+            format!("{}:{}", self.host, self.port)
+        }
+    }
+}
+
+/// Redacts the password.
+impl fmt::Display for RouteUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = if self.scheme.is_empty() { "nats" } else { &self.scheme };
+        write!(f, "{scheme}://")?;
+        if let Some(user) = &self.user {
+            let hidden = if self.password.is_some() { ":xxxxx" } else { "" };
+            write!(f, "{user}{hidden}@")?;
+        }
+        f.write_str(&self.address())
+    }
+}
+
+impl fmt::Debug for RouteUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RouteUrl({self})")
+    }
+}
+
+/// An invalid route URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RouteUrlError {
+    /// A syntax error, with Go's message.
+    Malformed(String),
+    /// The host is missing, as in `host:6222`, which parses as a scheme.
+    NoHost,
+    /// The port is out of range.
+    Port,
+}
+
+impl RouteUrlError {
+    /// nats-server's message, followed by a remedy where there is one.
+    pub(crate) fn describe(&self, text: &str) -> String {
+        let base = format!("error parsing route url [{}]", quote(text.trim()));
+        match self {
+            Self::Malformed(_) => base,
+            Self::NoHost => format!("{base}: no host, write it as nats://host:6222"),
+            Self::Port => format!("{base}: the port must be 1 to 65535"),
+        }
+    }
+}
+
+/// URL components. `host` includes the port.
+pub(crate) struct Url {
+    pub(crate) scheme: String,
+    pub(crate) host: String,
+    pub(crate) user: Option<String>,
+    pub(crate) password: Option<String>,
+    pub(crate) path: String,
+}
+
+impl Url {
+    /// Parses a URL with Go's rules and error messages.
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        Self::parse_components(text).map_err(|why| format!("parse {}: {why}", quote(text)))
+    }
+
+    fn parse_components(text: &str) -> Result<Self, String> {
+        if text.bytes().any(|byte| byte < b' ' || byte == 0x7f) {
+            return Err("net/url: invalid control character in URL".into());
+        }
+        let text = text.split_once('#').map_or(text, |(text, _)| text);
+        let (scheme, rest) = scheme(text)?;
+        let rest = rest.split_once('?').map_or(rest, |(rest, _)| rest);
+        let nothing = |scheme| Self {
+            scheme,
+            host: String::new(),
+            user: None,
+            password: None,
+            path: String::new(),
+        };
+        if !rest.starts_with('/') {
+            // With a scheme it is an opaque URL, whatever follows; without one it is a path.
+            let first = rest.split('/').next().unwrap_or_default();
+            if scheme.is_empty() && first.contains(':') {
+                return Err("first path segment in URL cannot contain colon".into());
+            }
+            return Ok(nothing(scheme));
+        }
+        let Some(authority) = rest.strip_prefix("//") else { return Ok(nothing(scheme)) };
+        let (authority, path) = authority.split_at(authority.find('/').unwrap_or(authority.len()));
+        let (user, password, host) = match authority.rsplit_once('@') {
+            None => (None, None, authority),
+            Some((info, host)) => {
+                let (user, password) = user_info(info)?;
+                (Some(user), password, host)
+            }
+        };
+        Ok(Self { scheme, host: checked_host(host)?, user, password, path: path.to_owned() })
+    }
+
+    /// The host and the port; the error is Go's.
+    pub(crate) fn host_and_port(&self) -> Result<(&str, &str), String> {
+        split_host_port(&self.host).map_err(|why| {
+            let address = &self.host;
+            if address.is_empty() { why.to_owned() } else { format!("address {address}: {why}") }
+        })
+    }
+}
+
+/// Splits off the lowercase scheme; empty if absent.
+fn scheme(text: &str) -> Result<(String, &str), String> {
+    for (at, c) in text.char_indices() {
+        match c {
+            'a'..='z' | 'A'..='Z' => {}
+            '0'..='9' | '+' | '-' | '.' if at > 0 => {}
+            ':' if at > 0 => return Ok((text[..at].to_ascii_lowercase(), &text[at + 1..])),
+            ':' => return Err("missing protocol scheme".into()),
+            _ => break,
+        }
+    }
+    Ok((String::new(), text))
+}
+
+fn user_info(info: &str) -> Result<(String, Option<String>), String> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || "-._:~!$&'()*+,;=%@".contains(c);
+    if !info.chars().all(allowed) {
+        return Err("net/url: invalid userinfo".into());
+    }
+    match info.split_once(':') {
+        None => Ok((unescaped(info)?, None)),
+        Some((user, password)) => Ok((unescaped(user)?, Some(unescaped(password)?))),
+    }
+}
+
+/// Percent-decodes `text`.
+fn unescaped(text: &str) -> Result<String, String> {
+    percent::decode(text)
+        .map_err(|InvalidEscape(escape)| format!("invalid URL escape {}", quote(&escape)))
+}
+
+/// Validates `host[:port]` with Go's rules.
+fn checked_host(host: &str) -> Result<String, String> {
+    let port = if host.starts_with('[') {
+        let end = host.rfind(']').ok_or("missing ']' in host")?;
+        &host[end + 1..]
+    } else {
+        host.find(':').map_or("", |colon| &host[colon..])
+    };
+    let digits = port.strip_prefix(':').unwrap_or(if port.is_empty() { "" } else { "x" });
+    if !digits.bytes().all(|digit| digit.is_ascii_digit()) {
+        return Err(format!("invalid port {} after host", quote(port)));
+    }
+    let wrong =
+        |c: &char| c.is_ascii() && !c.is_ascii_alphanumeric() && !HOST_PUNCTUATION.contains(*c);
+    if let Some(c) = host.chars().find(wrong) {
+        return Err(format!("invalid character {} in host name", quote(&c.to_string())));
+    }
+    unescaped(host)
+}
+
+/// Punctuation allowed in a host.
+const HOST_PUNCTUATION: &str = "-._~!$&'()*+,;=:[]<>\"%";
+
+fn unbracketed(host: &str) -> &str {
+    host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
+}

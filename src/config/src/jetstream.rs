@@ -1,0 +1,330 @@
+//! The `jetstream {}` block.
+
+use std::collections::BTreeSet;
+
+use base::jetstream::{InboxLimits, StreamLimits};
+use storage::{Algorithm, Encryption};
+
+use super::keys::{ConfigReader, decode};
+use super::settings::positive;
+use super::syntax::duration::quote;
+use super::syntax::tree::{ConfigError, Node, Value};
+use super::unsupported;
+use super::{LeafRemote, Options, RouteUrl};
+
+/// Unvalidated JetStream settings.
+#[derive(Clone, Debug, Default)]
+pub(super) struct JetStreamSettings {
+    pub(super) enabled: Option<bool>,
+    pub(super) store_dir: Option<String>,
+    max_memory: Option<i64>,
+    max_storage: Option<i64>,
+    max_buffered_msgs: Option<i64>,
+    max_buffered_size: Option<i64>,
+    domain: Option<String>,
+    will_extend: Option<bool>,
+    max_ack_pending: Option<i64>,
+    max_request_batch: Option<i64>,
+    max_ha_assets: Option<i64>,
+    duplicate_window: Option<i64>,
+    default_max_consumers: Option<i64>,
+    batch_messages: Option<i64>,
+    batches_per_stream: Option<i64>,
+    batches_total: Option<i64>,
+    batch_timeout: Option<i64>,
+    unique_tag: Option<String>,
+    max_outstanding_catchup: Option<i64>,
+    key: Option<String>,
+    previous_key: Option<String>,
+    cipher: Algorithm,
+}
+
+/// Server-level JetStream options.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JetStreamConfig {
+    /// `store_dir`, with `/jetstream` appended.
+    pub store_dir: String,
+    /// `max_memory_store`: bytes of messages in memory.
+    pub max_memory: u64,
+    /// `max_file_store` in bytes; `None` is 75 % of the available disk space.
+    pub max_storage: Option<u64>,
+    /// `max_buffered_msgs` and `max_buffered_size`.
+    pub inbox_limits: InboxLimits,
+    /// `domain`; empty for none.
+    pub domain: String,
+    /// `extension_hint`: true for `will_extend`, false for `no_extend`.
+    pub will_extend: Option<bool>,
+    /// The server's limit of each consumer's `max_ack_pending`; 0 for none.
+    pub max_ack_pending: i64,
+    /// The server's limit of each consumer's `max_batch`; 0 for none.
+    pub max_request_batch: i64,
+    /// `duplicate_window`, `default_max_consumers` and `batch` in `limits`.
+    pub stream_limits: StreamLimits,
+    /// `limits.max_ha_assets`: the replicated streams that this server may host; 0 for no limit.
+    pub max_ha_assets: usize,
+    /// `unique_tag`, in lowercase: the replicas of a stream differ in their tag with this prefix.
+    pub unique_tag: String,
+    /// `max_outstanding_catchup`: unacknowledged bytes of all snapshot transfers from this server.
+    pub max_outstanding_catchup: usize,
+    /// `key`, `prev_key` and `cipher`: encryption at rest.
+    pub encryption: Option<Encryption>,
+}
+
+impl JetStreamSettings {
+    /// Applies defaults for a machine with `memory_bytes`. `None` if JetStream is disabled.
+    pub(super) fn into_config(self, memory_bytes: u64) -> Option<JetStreamConfig> {
+        if !self.enabled.unwrap_or(false) {
+            return None;
+        }
+        let stream_limits = self.stream_limits();
+        let limit = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
+        let given = |text: Option<String>| text.filter(|text| !text.is_empty());
+        let root = given(self.store_dir)
+            .unwrap_or_else(|| std::env::temp_dir().join("nats").to_string_lossy().into_owned());
+        let encryption = given(self.key).map(|key| Encryption {
+            algorithm: self.cipher,
+            key: key.into(),
+            previous: given(self.previous_key).map(Into::into),
+        });
+        let default = InboxLimits::default();
+        Some(JetStreamConfig {
+            inbox_limits: InboxLimits {
+                messages: positive(self.max_buffered_msgs).unwrap_or(default.messages),
+                bytes: positive(self.max_buffered_size).unwrap_or(default.bytes),
+            },
+            store_dir: format!("{}/jetstream", root.trim_end_matches('/')),
+            max_memory: limit(self.max_memory).unwrap_or(memory_bytes / 4 * 3),
+            max_storage: limit(self.max_storage),
+            domain: self.domain.unwrap_or_default(),
+            will_extend: self.will_extend,
+            max_ack_pending: self.max_ack_pending.unwrap_or_default(),
+            max_request_batch: self.max_request_batch.unwrap_or_default(),
+            stream_limits,
+            max_ha_assets: positive(self.max_ha_assets).unwrap_or_default(),
+            unique_tag: self.unique_tag.unwrap_or_default().trim().to_lowercase(),
+            max_outstanding_catchup: positive(self.max_outstanding_catchup).unwrap_or(64 << 20),
+            encryption,
+        })
+    }
+
+    fn stream_limits(&self) -> StreamLimits {
+        let default = StreamLimits::default();
+        StreamLimits {
+            duplicate_window: positive(self.duplicate_window).unwrap_or(default.duplicate_window),
+            default_max_consumers: positive(self.default_max_consumers)
+                .unwrap_or(default.default_max_consumers),
+            batch_messages: positive(self.batch_messages).unwrap_or(default.batch_messages),
+            batches_per_stream: positive(self.batches_per_stream),
+            batches_per_account: positive(self.batches_total)
+                .unwrap_or(default.batches_per_account),
+            batch_timeout: positive(self.batch_timeout).unwrap_or(default.batch_timeout),
+        }
+    }
+}
+
+impl Options {
+    /// Whether this server extends the JetStream of a hub. That gives the hub the data of all
+    /// accounts, so unlike in nats-server it always takes `will_extend`.
+    #[must_use]
+    pub fn extends_jetstream(&self) -> bool {
+        self.jetstream.as_ref().is_some_and(|it| it.will_extend == Some(true))
+    }
+
+    /// Whether this server's JetStream, if enabled, has peers: over routes, or at its hub.
+    #[must_use]
+    pub fn has_replicated_jetstream(&self) -> bool {
+        self.has_routes() || self.extends_jetstream()
+    }
+
+    /// Whether a remote leads to the hub that this server extends: its hosts, ports and paths are
+    /// those of the system account's remote. What a hub says about its identity cannot decide this,
+    /// because another hub could repeat it.
+    #[must_use]
+    pub fn is_extension_remote(&self, remote: &LeafRemote) -> bool {
+        let locations = |it: &LeafRemote| -> BTreeSet<String> {
+            it.urls.iter().map(RouteUrl::location).collect()
+        };
+        self.extends_jetstream()
+            && self.system_remotes().any(|system| locations(system) == locations(remote))
+    }
+
+    /// Rejects `will_extend` on a server that would wait forever, or could join either of two hubs.
+    pub(super) fn validate_extension(&self) -> Result<(), String> {
+        let obstacle = if !self.extends_jetstream() {
+            return Ok(());
+        } else if !self.has_system_account() || self.system_remotes().next().is_none() {
+            "needs a remote for the system account, without deny lists, isolation or hub"
+        } else if self.system_remotes().count() > 1 {
+            "allows only one unrestricted remote for the system account: list the servers of one \
+             hub in its urls"
+        } else if self.gateway.is_some() {
+            "cannot be combined with a gateway"
+        } else if self.default_js_domain.values().any(String::is_empty) {
+            "cannot be combined with an empty default_js_domain"
+        } else {
+            return Ok(());
+        };
+        Err(format!("jetstream extension_hint \"will_extend\" {obstacle}"))
+    }
+
+    /// The remotes that could carry replication.
+    fn system_remotes(&self) -> impl Iterator<Item = &LeafRemote> {
+        self.leaf_remotes.iter().filter(|it| {
+            it.account == self.system_account
+                && it.deny_imports.is_empty()
+                && it.deny_exports.is_empty()
+                && !(it.is_hub || it.is_isolated || it.requests_isolation)
+        })
+    }
+}
+
+impl ConfigReader {
+    /// The top-level keys that concern storage.
+    pub(super) fn storage(&mut self, name: &str, node: &Node) -> bool {
+        match name {
+            "jetstream" => self.server_jetstream(node),
+            "store_dir" | "storedir" => self.set(node, |s| &mut s.jetstream.store_dir),
+            _ => return false,
+        }
+        true
+    }
+
+    fn server_jetstream(&mut self, node: &Node) {
+        let enabled = match &node.value {
+            Value::Bool(boolean) => Ok(*boolean),
+            Value::Text(text) => match text.to_lowercase().as_str() {
+                "enabled" | "enable" => Ok(true),
+                "disabled" | "disable" => Ok(false),
+                _ => Err(node.error(format!(
+                    "expected 'enabled' or 'disabled' for string value, got '{text}'"
+                ))),
+            },
+            Value::Map(_) => {
+                self.settings.jetstream.enabled = Some(true);
+                for (key, value) in node.entries() {
+                    self.jetstream_key(key, value);
+                }
+                return;
+            }
+            other @ (Value::Integer(_) | Value::Float(_) | Value::Date(_) | Value::Array(_)) => {
+                Err(node.error(format!(
+                    "expected map, bool or string to define JetStream, got {}",
+                    other.go_type()
+                )))
+            }
+        };
+        if let Some(enabled) = self.take(enabled) {
+            self.settings.jetstream.enabled = Some(enabled);
+        }
+    }
+
+    fn jetstream_key(&mut self, key: &str, node: &Node) {
+        match key.to_lowercase().as_str() {
+            "enabled" | "enable" => self.set(node, |s| &mut s.jetstream.enabled),
+            "store_dir" | "storedir" | "store" => {
+                self.set(node, |s| &mut s.jetstream.store_dir);
+            }
+            "max_memory_store" | "max_mem_store" | "max_mem" => {
+                self.set(node, |s| &mut s.jetstream.max_memory);
+            }
+            "max_file_store" | "max_file" => self.set(node, |s| &mut s.jetstream.max_storage),
+            "domain" => self.settings.jetstream.domain = self.take(domain(node)),
+            "extension_hint" => {
+                self.settings.jetstream.will_extend = self.take(will_extend(node)).flatten();
+            }
+            "key" | "ek" | "encryption_key" => self.set(node, |s| &mut s.jetstream.key),
+            "prev_key" | "prev_ek" | "prev_encryption_key" => {
+                self.set(node, |s| &mut s.jetstream.previous_key);
+            }
+            "cipher" => {
+                if let Some(cipher) = self.take(cipher(node)) {
+                    self.settings.jetstream.cipher = cipher;
+                }
+            }
+            // Writes are durable before they are acknowledged, which satisfies any interval.
+            "sync_interval" | "sync" => {}
+            // The catalog's log is compacted with the checkpoints of its shard.
+            "meta_compact" | "meta_compact_size" | "meta_compact_sync" => {}
+            // nats-server limits the threads that block on disk I/O, which are fixed here.
+            "max_concurrent_io" if matches!(node.value, Value::Integer(4..=8192)) => {}
+            "max_concurrent_io" => {
+                self.errors.push(node.error("max_concurrent_io must be between 4 and 8192"));
+            }
+            "max_buffered_msgs" => self.set(node, |s| &mut s.jetstream.max_buffered_msgs),
+            "max_buffered_size" => self.set(node, |s| &mut s.jetstream.max_buffered_size),
+            "unique_tag" => self.set(node, |s| &mut s.jetstream.unique_tag),
+            "max_outstanding_catchup" => {
+                self.set(node, |s| &mut s.jetstream.max_outstanding_catchup);
+            }
+            "limits" if matches!(node.value, Value::Map(_)) => {
+                for (key, value) in node.entries() {
+                    self.jetstream_limit(key, value);
+                }
+            }
+            "strict" if matches!(node.value, Value::Bool(true)) => {}
+            name => self.unknown(key, name, node, unsupported::JETSTREAM),
+        }
+    }
+
+    fn jetstream_limit(&mut self, key: &str, node: &Node) {
+        match key.to_lowercase().as_str() {
+            "max_ack_pending" => self.set(node, |s| &mut s.jetstream.max_ack_pending),
+            "max_ha_assets" => self.set(node, |s| &mut s.jetstream.max_ha_assets),
+            "max_request_batch" => self.set(node, |s| &mut s.jetstream.max_request_batch),
+            "default_max_consumers" => self.set(node, |s| &mut s.jetstream.default_max_consumers),
+            "duplicate_window" => {
+                self.settings.jetstream.duplicate_window = self.duration("duplicate_window", node);
+            }
+            "batch" if matches!(node.value, Value::Map(_)) => {
+                for (key, value) in node.entries() {
+                    self.batch_limit(key, value);
+                }
+            }
+            "batch" => self.errors.push(node.error("expected a map to define batch limits")),
+            name => self.unknown(key, name, node, &[]),
+        }
+    }
+
+    fn batch_limit(&mut self, key: &str, node: &Node) {
+        match key.to_lowercase().as_str() {
+            "max_msgs" => self.set(node, |s| &mut s.jetstream.batch_messages),
+            "max_inflight_per_stream" => self.set(node, |s| &mut s.jetstream.batches_per_stream),
+            "max_inflight_total" => self.set(node, |s| &mut s.jetstream.batches_total),
+            "timeout" => self.settings.jetstream.batch_timeout = self.duration("timeout", node),
+            name => self.unknown(key, name, node, &[]),
+        }
+    }
+}
+
+fn cipher(node: &Node) -> Result<Algorithm, ConfigError> {
+    let name: String = decode(node)?;
+    match name.to_lowercase().as_str() {
+        "chacha" | "chachapoly" => Ok(Algorithm::ChaCha20Poly1305),
+        "aes" => Ok(Algorithm::Aes256Gcm),
+        _ => Err(node.error(format!("Unknown cipher type: {}", quote(&name)))),
+    }
+}
+
+fn will_extend(node: &Node) -> Result<Option<bool>, ConfigError> {
+    let hint: String = decode(node)?;
+    match hint.to_lowercase().as_str() {
+        "" => Ok(None),
+        "will_extend" => Ok(Some(true)),
+        "no_extend" => Ok(Some(false)),
+        _ => Err(node.error(format!(
+            "expected 'will_extend' or 'no_extend' for extension_hint, got {}",
+            quote(&hint)
+        ))),
+    }
+}
+
+fn domain(node: &Node) -> Result<String, ConfigError> {
+    let name: String = decode(node)?;
+    let is_token = |byte: u8| !matches!(byte, b'.' | b'*' | b'>' | b' ' | b'\t');
+    if !name.bytes().all(is_token) {
+        let text =
+            format!("invalid domain name {}: it must be a single subject token", quote(&name));
+        return Err(node.error(text));
+    }
+    Ok(name)
+}

@@ -1,0 +1,354 @@
+//! The `leafnodes {}` block.
+
+pub(super) mod remotes;
+
+use std::fmt;
+use std::time::Duration;
+
+use proto::leaf_handshake::Version;
+use transport::{Compression, Mode};
+
+use super::accounts::GLOBAL_ACCOUNT;
+use super::authorization::{check_nkey, check_password, timeout_seconds};
+use super::compression::CompressionSettings;
+use super::keys::{ConfigReader, decode};
+use super::listen_address::ListenAddress;
+use super::options::{Advertise, Options, WriteTimeout};
+use super::syntax::duration::quote;
+use super::syntax::tree::{Node, Position, Value};
+use super::tls::{Side, TlsOptions};
+use super::unsupported;
+use remotes::{LeafRemote, ParentSettings, RemoteSettings, into_remotes, positive};
+
+/// Older leaf nodes do not understand the minimum version error.
+const MIN_VERSION: Version = Version([2, 8, 0]);
+
+/// Options of the leaf node listener.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeafnodeOptions {
+    /// `host`, or the host of `listen`.
+    pub host: String,
+    /// `port`, or the port of `listen`; 0 picks an ephemeral port.
+    pub port: u16,
+    /// `advertise`: the address advertised to leaf nodes.
+    pub advertise: Option<Advertise>,
+    /// `no_advertise`: advertise no URLs.
+    pub no_advertise: bool,
+    /// `tls`
+    pub tls: Option<TlsOptions>,
+    /// `authorization`: leaf node users. If empty, the server's users apply.
+    pub users: Vec<LeafnodeUser>,
+    /// `authorization.account`: the account to bind to when no authentication is required.
+    pub account: Option<String>,
+    /// `isolate_leafnode_interest`: do not propagate interest between leaf nodes.
+    pub are_isolated: bool,
+    /// `authorization.timeout`: the authentication timeout.
+    pub auth_timeout: Option<Duration>,
+    /// `compression`.
+    pub compression: Compression,
+    /// `min_version`: older servers are refused.
+    pub min_version: Option<Version>,
+}
+
+/// Write timeout overrides for leaf node connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeafWriteOptions {
+    /// `write_deadline`
+    pub deadline: Option<Duration>,
+    /// `write_timeout`
+    pub timeout: Option<WriteTimeout>,
+}
+
+/// A user that leaf nodes log in as.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct LeafnodeUser {
+    /// The name, or the public key.
+    pub name: String,
+    /// The password, plain or bcrypt.
+    pub password: String,
+    /// `name` is a public nkey, and there is no password.
+    pub has_nkey: bool,
+    /// The account that the connection binds to.
+    pub account: String,
+}
+
+/// Redacts the password.
+impl fmt::Debug for LeafnodeUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeafnodeUser").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+/// Unvalidated leaf node settings.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct LeafnodeSettings {
+    address: ListenAddress,
+    advertise: Option<String>,
+    no_advertise: bool,
+    tls: Option<TlsOptions>,
+    user: LeafnodeUser,
+    users: Vec<LeafnodeUser>,
+    auth_timeout_seconds: f64,
+    compression: CompressionSettings,
+    are_isolated: bool,
+    remotes: Vec<RemoteSettings>,
+    /// In nanoseconds.
+    reconnect: Option<i64>,
+    dial_timeout: Option<i64>,
+    write_deadline: Option<i64>,
+    write_timeout: Option<WriteTimeout>,
+    min_version: Option<Version>,
+    /// The block's position, for errors.
+    position: Option<Position>,
+}
+
+impl ConfigReader {
+    /// Reads the block into the settings; a later block replaces an earlier one.
+    pub(super) fn leafnodes(&mut self, node: &Node) {
+        if !matches!(node.value, Value::Map(_)) {
+            let found = node.value.go_type();
+            let text = format!("Expected map to define a leafnode, got {found}");
+            return self.errors.push(node.error(text));
+        }
+        let position = Some(node.position.clone());
+        let mut settings = LeafnodeSettings { position, ..LeafnodeSettings::default() };
+        for (key, value) in node.entries() {
+            self.leafnode_key(&mut settings, key, value);
+        }
+        self.settings.leafnodes = Some(settings);
+    }
+
+    fn leafnode_key(&mut self, settings: &mut LeafnodeSettings, key: &str, node: &Node) {
+        let name = key.to_lowercase();
+        match name.as_str() {
+            "listen" | "host" | "net" | "port" => {
+                self.listen_address(&mut settings.address, &name, node);
+            }
+            "advertise" | "leafnode_advertise" => settings.advertise = self.take(decode(node)),
+            "no_advertise" => settings.no_advertise = self.take(decode(node)).unwrap_or_default(),
+            "isolate_leafnode_interest" | "isolate" => {
+                settings.are_isolated = self.take(decode(node)).unwrap_or_default();
+            }
+            "tls" => settings.tls = self.tls(node, Side::Clients),
+            "authorization" | "authentication" => self.leafnode_login(settings, node),
+            "remotes" => settings.remotes = self.leaf_remotes(node),
+            "reconnect" | "reconnect_delay" | "reconnect_interval" => {
+                settings.reconnect = self.duration(key, node);
+            }
+            "dial_timeout" => settings.dial_timeout = self.duration(key, node),
+            "write_deadline" => settings.write_deadline = self.duration(key, node),
+            "write_timeout" => settings.write_timeout = self.take(decode(node)),
+            "min_version" | "minimum_version" => settings.min_version = self.min_version(node),
+            "compression" => {
+                let read = settings.compression.read(node);
+                self.take(read);
+            }
+            name => self.unknown(key, name, node, &[]),
+        }
+    }
+
+    fn min_version(&mut self, node: &Node) -> Option<Version> {
+        let text: String = self.take(decode(node))?;
+        let problem = match Version::parse(&text) {
+            None => "invalid leafnode's minimum version: invalid semver".to_owned(),
+            Some(version) if version < MIN_VERSION => {
+                format!("the minimum version should be at least {MIN_VERSION}")
+            }
+            version => return version,
+        };
+        self.errors.push(node.error(problem));
+        None
+    }
+
+    fn leafnode_login(&mut self, settings: &mut LeafnodeSettings, node: &Node) {
+        if !matches!(node.value, Value::Map(_)) {
+            return self.errors.push(node.not_a("map[string]interface {}"));
+        }
+        // Both aliases of the block may be present; the last one wins.
+        (settings.user, settings.users) = (LeafnodeUser::default(), Vec::new());
+        let mut nkey = None;
+        for (key, value) in node.entries() {
+            match key.to_lowercase().as_str() {
+                "timeout" => {
+                    let context = "error parsing authorization config, 'timeout'";
+                    let seconds = self.take(timeout_seconds(value, context));
+                    settings.auth_timeout_seconds = seconds.unwrap_or_default();
+                }
+                "users" => match &value.value {
+                    Value::Array(entries) => {
+                        for entry in entries {
+                            let user = self.leafnode_user(entry);
+                            settings.users.extend(user);
+                        }
+                    }
+                    other => {
+                        let text = format!("Expected users field to be an array, got {other}");
+                        self.errors.push(value.error(text));
+                    }
+                },
+                "nkey" => nkey = Some(value),
+                _ => self.leafnode_user_key(&mut settings.user, key, value),
+            }
+        }
+        self.leafnode_nkey(&mut settings.user, nkey);
+        let single = &settings.user;
+        if !single.name.is_empty() && !settings.users.is_empty() {
+            let text = "can not have a single user/pass and a users array";
+            self.errors.push(node.error(text));
+        }
+    }
+
+    fn leafnode_user(&mut self, node: &Node) -> Option<LeafnodeUser> {
+        if !matches!(node.value, Value::Map(_)) {
+            let text = format!("Expected user entry to be a map/struct, got {}", node.value);
+            self.errors.push(node.error(text));
+            return None;
+        }
+        let errors_before = self.errors.len();
+        let (mut user, mut nkey) = (LeafnodeUser::default(), None);
+        for (key, value) in node.entries() {
+            match key.to_lowercase().as_str() {
+                "nkey" => nkey = Some(value),
+                _ => self.leafnode_user_key(&mut user, key, value),
+            }
+        }
+        self.leafnode_nkey(&mut user, nkey);
+        if user.name.is_empty() {
+            if self.errors.len() == errors_before {
+                self.errors.push(node.error("User entry requires a user"));
+            }
+            return None;
+        }
+        Some(user)
+    }
+
+    fn leafnode_user_key(&mut self, user: &mut LeafnodeUser, key: &str, node: &Node) {
+        match key.to_lowercase().as_str() {
+            "user" | "username" => user.name = self.take(decode(node)).unwrap_or_default(),
+            "pass" | "password" => user.password = self.take(decode(node)).unwrap_or_default(),
+            "account" => user.account = self.take(decode(node)).unwrap_or_default(),
+            name => self.unknown(key, name, node, unsupported::ROUTE_AUTHORIZATION),
+        }
+    }
+
+    /// Applies `nkey` after the user's other keys, to detect conflicts.
+    fn leafnode_nkey(&mut self, user: &mut LeafnodeUser, node: Option<&Node>) {
+        let Some(node) = node else { return };
+        let nkey: String = self.take(decode(node)).unwrap_or_default();
+        match check_nkey(&nkey, &user.name, &user.password) {
+            Ok(()) => (user.name, user.has_nkey) = (nkey, true),
+            Err(text) => self.errors.push(node.error(text)),
+        }
+    }
+}
+
+impl LeafnodeSettings {
+    /// The enabled and the disabled remotes.
+    pub(super) fn take_remotes(
+        &mut self,
+        options: &Options,
+    ) -> Result<(Vec<LeafRemote>, Vec<LeafRemote>), String> {
+        let remotes = std::mem::take(&mut self.remotes);
+        let parent = ParentSettings {
+            reconnect: self.reconnect,
+            dial_timeout: self.dial_timeout,
+            are_isolated: self.are_isolated,
+        };
+        into_remotes(remotes, &parent, options)
+    }
+
+    /// The write timeout overrides.
+    pub(super) fn writes(&self) -> LeafWriteOptions {
+        LeafWriteOptions { deadline: positive(self.write_deadline), timeout: self.write_timeout }
+    }
+
+    /// Validates and applies defaults; `None` without a port. Errors start with the block's
+    /// position.
+    pub(super) fn into_options(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
+        let at = self.position.clone();
+        self.validate(options).map_err(|error| match at {
+            Some(at) => format!("{at}: {error}"),
+            None => error,
+        })
+    }
+
+    fn validate(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
+        let Some((host, port)) = self.address.validate(options)? else { return Ok(None) };
+        let advertise = |text: String| {
+            Advertise::parse(&text).map_err(|error| format!("Unable to get leafnode URLs: {error}"))
+        };
+        let account = Some(self.user.account.clone()).filter(|account| !account.is_empty());
+        check_password("leafnode", &self.user.name, &self.user.password)?;
+        let mut users = self.users;
+        users.extend(Some(self.user).filter(|user| !user.name.is_empty()));
+        if options.operator.is_some() {
+            // Leaf nodes authenticate by JWT, and accounts may change at runtime.
+            check_operator_mode(&users, account.as_deref())?;
+        } else {
+            check_users(&mut users, options)?;
+            check_account(account.as_deref(), options)?;
+        }
+        Ok(Some(LeafnodeOptions {
+            host,
+            port,
+            advertise: self.advertise.filter(|it| !it.is_empty()).map(advertise).transpose()?,
+            no_advertise: self.no_advertise,
+            tls: self.tls,
+            users,
+            account,
+            are_isolated: self.are_isolated,
+            auth_timeout: Duration::try_from_secs_f64(self.auth_timeout_seconds)
+                .ok()
+                .filter(|timeout| !timeout.is_zero()),
+            compression: self.compression.validate(Compression::of(Mode::Auto))?,
+            min_version: self.min_version,
+        }))
+    }
+}
+
+/// In operator mode, only JWTs define users and their accounts.
+fn check_operator_mode(users: &[LeafnodeUser], account: Option<&str>) -> Result<(), String> {
+    if !users.is_empty() {
+        return Err("operator mode does not allow specifying users in leafnode config".into());
+    }
+    match account {
+        Some(_) => Err(
+            "operator mode does not allow specifying an account in leafnode config: leave it out"
+                .into(),
+        ),
+        None => Ok(()),
+    }
+}
+
+/// Checks that users are unique and that their accounts exist.
+fn check_users(users: &mut [LeafnodeUser], options: &Options) -> Result<(), String> {
+    for at in 0..users.len() {
+        let name = users[at].name.clone();
+        if users[..at].iter().any(|user| user.name == name) {
+            let name = quote(&name);
+            return Err(format!("duplicate user {name} detected in leafnode authorization"));
+        }
+        if users[at].account.is_empty() {
+            users[at].account = GLOBAL_ACCOUNT.into();
+        }
+        check_account(Some(&users[at].account), options)?;
+    }
+    Ok(())
+}
+
+fn check_account(account: Option<&str>, options: &Options) -> Result<(), String> {
+    match account.filter(|name| !is_account(name, options)) {
+        Some(name) => {
+            let name = quote(name);
+            Err(format!("cannot find local account {name} specified in leafnode authorization"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Whether the account exists.
+pub(super) fn is_account(name: &str, options: &Options) -> bool {
+    name == GLOBAL_ACCOUNT
+        || name == options.system_account
+        || options.accounts.iter().any(|account| account.name == name)
+}

@@ -1,0 +1,343 @@
+//! `remotes` in the `leafnodes {}` block: the hubs that this server connects to as a leaf node.
+
+use std::fmt;
+use std::time::Duration;
+
+use auth::UserKey;
+use auth::jwt::is_public_key;
+use transport::{Compression, Mode};
+
+use crate::accounts::GLOBAL_ACCOUNT;
+use crate::cluster::permissions::plain_subjects;
+use crate::cluster::route_url::{RouteUrl, RouteUrlError};
+use crate::compression::CompressionSettings;
+use crate::keys::{ConfigReader, decode};
+use crate::options::Options;
+use crate::syntax::duration::quote;
+use crate::syntax::tree::{Node, Position, Value};
+use crate::tls::{Side, TlsOptions};
+use crate::unsupported;
+
+/// The default port of a remote URL.
+const HUB_PORT_DEFAULT: u16 = 7422;
+/// The default timeout for the hub's first INFO.
+const FIRST_INFO_DEFAULT: Duration = Duration::from_secs(1);
+/// The default connect timeout.
+const DIAL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
+/// The default reconnect delay.
+const RECONNECT_DEFAULT: Duration = Duration::from_secs(1);
+
+/// An outbound leaf node connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeafRemote {
+    /// `urls` or `url`, which may include credentials.
+    pub urls: Vec<RouteUrl>,
+    /// `account`: the local account to bind to.
+    pub account: String,
+    /// `no_randomize`: the URLs are tried in their order.
+    pub no_randomize: bool,
+    /// `credentials` or `nkey`.
+    pub key: Option<RemoteCredentials>,
+    /// `deny_imports`: subjects that are blocked in both directions.
+    pub deny_imports: Vec<String>,
+    /// `deny_exports`: subjects that are not sent to the hub.
+    pub deny_exports: Vec<String>,
+    /// `tls`. Without it, TLS is still used if the hub or the URL requires it.
+    pub tls: Option<TlsOptions>,
+    /// `request_isolation`: request that the hub withhold other leaf nodes' interest.
+    pub requests_isolation: bool,
+    /// `isolate_leafnode_interest`, here or in `leafnodes`: withhold other leaf nodes' interest
+    /// from the hub.
+    pub is_isolated: bool,
+    /// `ignore_discovered_servers`: ignore URLs that the hub advertises.
+    pub ignores_discovered: bool,
+    /// `first_info_timeout`: the timeout for the hub's first INFO.
+    pub first_info_timeout: Duration,
+    /// `compression`.
+    pub compression: Compression,
+    /// `hub`: this server acts as the hub although it initiates the connection.
+    pub is_hub: bool,
+    /// `ws_compression`: messages by WebSocket may be compressed.
+    pub ws_compression: bool,
+    /// `ws_no_masking`: frames need no mask, if the hub agrees.
+    pub ws_no_masking: bool,
+    /// `dial_timeout`, here or in `leafnodes`.
+    pub dial_timeout: Duration,
+    /// `leafnodes.reconnect`.
+    pub reconnect: Duration,
+}
+
+/// The nkey credentials of a remote.
+#[derive(Clone, PartialEq, Eq)]
+pub enum RemoteCredentials {
+    /// `credentials`: the path of a file with a JWT and a seed, which is read for each connection.
+    File(String),
+    /// `nkey`: the seed itself.
+    Seed(String),
+}
+
+/// Redacts the seed.
+impl fmt::Debug for RemoteCredentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => f.debug_tuple("File").field(path).finish(),
+            Self::Seed(_) => f.write_str("Seed"),
+        }
+    }
+}
+
+/// Settings inherited from the `leafnodes` block. Durations are in nanoseconds.
+pub(crate) struct ParentSettings {
+    pub(crate) reconnect: Option<i64>,
+    pub(crate) dial_timeout: Option<i64>,
+    pub(crate) are_isolated: bool,
+}
+
+/// Unvalidated settings of a remote.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct RemoteSettings {
+    urls: Vec<RouteUrl>,
+    account: Option<String>,
+    no_randomize: bool,
+    key: Option<RemoteCredentials>,
+    deny_imports: Vec<String>,
+    deny_exports: Vec<String>,
+    tls: Option<TlsOptions>,
+    requests_isolation: bool,
+    is_isolated: bool,
+    ignores_discovered: bool,
+    /// In nanoseconds.
+    first_info_timeout: Option<i64>,
+    /// In nanoseconds.
+    dial_timeout: Option<i64>,
+    compression: CompressionSettings,
+    is_hub: bool,
+    ws_compression: bool,
+    ws_no_masking: bool,
+    is_disabled: bool,
+    /// Where its block begins.
+    position: Position,
+}
+
+impl ConfigReader {
+    /// Reads `remotes`.
+    pub(crate) fn leaf_remotes(&mut self, node: &Node) -> Vec<RemoteSettings> {
+        let Value::Array(entries) = &node.value else {
+            let found = node.value.go_type();
+            let text = format!("Expected remotes field to be an array, got {found}");
+            self.errors.push(node.error(text));
+            return Vec::new();
+        };
+        entries.iter().filter_map(|entry| self.leaf_remote(entry)).collect()
+    }
+
+    fn leaf_remote(&mut self, node: &Node) -> Option<RemoteSettings> {
+        if !matches!(node.value, Value::Map(_)) {
+            let found = &node.value;
+            let text = format!("Expected remote leafnode entry to be a map/struct, got {found}");
+            self.errors.push(node.error(text));
+            return None;
+        }
+        let mut remote = RemoteSettings {
+            urls: Vec::new(),
+            account: None,
+            no_randomize: false,
+            key: None,
+            deny_imports: Vec::new(),
+            deny_exports: Vec::new(),
+            tls: None,
+            requests_isolation: false,
+            is_isolated: false,
+            ignores_discovered: false,
+            first_info_timeout: None,
+            dial_timeout: None,
+            compression: CompressionSettings::default(),
+            is_hub: false,
+            ws_compression: false,
+            ws_no_masking: false,
+            is_disabled: false,
+            position: node.position.clone(),
+        };
+        for (key, value) in node.entries() {
+            let name = key.to_lowercase();
+            if let Some(flag) = remote.flag(&name) {
+                *flag = self.take(decode(value)).unwrap_or_default();
+                continue;
+            }
+            match name.as_str() {
+                "dial_timeout" => remote.dial_timeout = self.duration(key, value),
+                "first_info_timeout" => remote.first_info_timeout = self.duration(key, value),
+                "url" | "urls" => remote.urls = self.hub_urls(value),
+                "account" | "local" => remote.account = self.take(decode(value)),
+                "credentials" | "creds" => {
+                    remote.key = self.take(decode(value)).map(RemoteCredentials::File);
+                }
+                "nkey" | "seed" => remote.key = self.hub_seed(value),
+                "deny_imports" | "deny_import" => remote.deny_imports = self.hub_denials(value),
+                "deny_exports" | "deny_export" => remote.deny_exports = self.hub_denials(value),
+                "tls" => remote.tls = self.tls(value, Side::Hubs),
+                "compression" => {
+                    let read = remote.compression.read(value);
+                    self.take(read);
+                }
+                name => self.unknown(key, name, value, unsupported::LEAF_REMOTES),
+            }
+        }
+        Some(remote)
+    }
+
+    fn hub_seed(&mut self, node: &Node) -> Option<RemoteCredentials> {
+        let seed: String = self.take(decode(node))?;
+        if UserKey::from_seed(&seed).is_err() {
+            // Do not echo the value: a mistyped seed still reveals most of the secret.
+            self.errors.push(node.error("Remote leafnode nkey is not a valid seed"));
+            return None;
+        }
+        Some(RemoteCredentials::Seed(seed))
+    }
+
+    fn hub_denials(&mut self, node: &Node) -> Vec<String> {
+        self.take(plain_subjects(node)).unwrap_or_default()
+    }
+
+    fn hub_urls(&mut self, node: &Node) -> Vec<RouteUrl> {
+        let entries = match &node.value {
+            Value::Array(entries) => &entries[..],
+            Value::Text(_) => std::slice::from_ref(node),
+            other => {
+                let text =
+                    format!("Expected remote leafnode url to be an array or string, got {other}");
+                self.errors.push(node.error(text));
+                return Vec::new();
+            }
+        };
+        entries.iter().filter_map(|entry| self.hub_url(entry)).collect()
+    }
+
+    fn hub_url(&mut self, node: &Node) -> Option<RouteUrl> {
+        let Value::Text(text) = &node.value else {
+            self.errors.push(node.not_a("string"));
+            return None;
+        };
+        let read = RouteUrl::parse_with_port(text, HUB_PORT_DEFAULT).map_err(|error| {
+            let base = format!("error parsing leafnode url [{}]", quote(text.trim()));
+            match error {
+                RouteUrlError::Malformed(_) => base,
+                RouteUrlError::NoHost => {
+                    format!("{base}: no host, write it as nats-leaf://host:7422")
+                }
+                RouteUrlError::Port => format!("{base}: the port must be 1 to 65535"),
+            }
+        });
+        self.take(read.map_err(|text| node.error(text)))
+    }
+}
+
+/// nats-server's message.
+const ACCOUNT_KEY_NEEDED: &str = "operator mode requires account nkeys in remotes. Please add an `account` key to each \
+                                  remote in your `leafnodes` section, to assign it to an account. Each account value \
+                                  should be a 56 character public key, starting with the letter 'A'";
+
+impl RemoteSettings {
+    /// The field for a boolean key.
+    fn flag(&mut self, name: &str) -> Option<&mut bool> {
+        Some(match name {
+            "no_randomize" | "dont_randomize" => &mut self.no_randomize,
+            "request_isolation" => &mut self.requests_isolation,
+            "isolate_leafnode_interest" | "isolate" => &mut self.is_isolated,
+            "hub" => &mut self.is_hub,
+            "disabled" => &mut self.is_disabled,
+            "ws_compression" | "ws_compress" | "websocket_compression" | "websocket_compress" => {
+                &mut self.ws_compression
+            }
+            "ws_no_masking" | "websocket_no_masking" => &mut self.ws_no_masking,
+            "ignore_discovered_servers" => &mut self.ignores_discovered,
+            _ => return None,
+        })
+    }
+
+    /// Validates the remote. Errors start with its position.
+    fn validate(self, parent: &ParentSettings, options: &Options) -> Result<LeafRemote, String> {
+        let at = self.position.clone();
+        let account = self.account.filter(|it| !it.is_empty());
+        let account = account.unwrap_or_else(|| GLOBAL_ACCOUNT.into());
+        let problem = if self.urls.is_empty() {
+            Some("a remote needs a url".to_owned())
+        } else if self.urls.iter().any(|url| url.is_websocket() != self.urls[0].is_websocket()) {
+            let urls: Vec<_> = self.urls.iter().map(|url| quote(&url.to_string())).collect();
+            Some(format!(
+                "remote leaf node configuration cannot have a mix of websocket and non-websocket urls: [{}]",
+                urls.join(" ")
+            ))
+        } else if options.operator.is_some() {
+            // The resolver may load the account later.
+            (!is_public_key(&account, &['A'])).then(|| ACCOUNT_KEY_NEEDED.to_owned())
+        } else if !super::is_account(&account, options) {
+            let name = quote(&account);
+            Some(format!("cannot find local account {name} specified in leafnode remote"))
+        } else {
+            None
+        };
+        let compression = self.compression.validate(Compression::of(Mode::Auto));
+        let compression = compression.map_err(|text| format!("{at}: {text}"))?;
+        match problem {
+            Some(text) => Err(format!("{at}: {text}")),
+            None => Ok(LeafRemote {
+                compression,
+                is_hub: self.is_hub,
+                ws_compression: self.ws_compression,
+                ws_no_masking: self.ws_no_masking,
+                urls: self.urls,
+                account,
+                no_randomize: self.no_randomize,
+                key: self.key,
+                deny_imports: self.deny_imports,
+                deny_exports: self.deny_exports,
+                tls: self.tls,
+                requests_isolation: self.requests_isolation,
+                is_isolated: self.is_isolated || parent.are_isolated,
+                ignores_discovered: self.ignores_discovered,
+                first_info_timeout: positive(self.first_info_timeout).unwrap_or(FIRST_INFO_DEFAULT),
+                dial_timeout: positive(self.dial_timeout)
+                    .or_else(|| positive(parent.dial_timeout))
+                    .unwrap_or(DIAL_TIMEOUT_DEFAULT),
+                reconnect: positive(parent.reconnect).unwrap_or(RECONNECT_DEFAULT),
+            }),
+        }
+    }
+}
+
+/// Validates the remotes and applies defaults. Returns the enabled and the disabled ones.
+pub(crate) fn into_remotes(
+    remotes: Vec<RemoteSettings>,
+    parent: &ParentSettings,
+    options: &Options,
+) -> Result<(Vec<LeafRemote>, Vec<LeafRemote>), String> {
+    let mut checked: Vec<LeafRemote> = Vec::with_capacity(remotes.len());
+    let mut disabled = Vec::new();
+    for remote in remotes {
+        if remote.is_disabled {
+            disabled.extend(remote.validate(parent, options).ok());
+            continue;
+        }
+        let at = remote.position.clone();
+        let remote = remote.validate(parent, options)?;
+        let is_same = |other: &LeafRemote| {
+            (&other.account, &other.urls, &other.key)
+                == (&remote.account, &remote.urls, &remote.key)
+        };
+        if checked.iter().any(is_same) {
+            let urls: Vec<_> = remote.urls.iter().map(|url| quote(&url.to_string())).collect();
+            let (urls, name) = (urls.join(" "), quote(&remote.account));
+            return Err(format!("{at}: duplicate remote urls=[{urls}], account={name}"));
+        }
+        checked.push(remote);
+    }
+    Ok((checked, disabled))
+}
+
+/// Converts nanoseconds to a duration, if positive.
+pub(crate) fn positive(nanos: Option<i64>) -> Option<Duration> {
+    let nanos = u64::try_from(nanos?).ok().filter(|nanos| *nanos > 0)?;
+    Some(Duration::from_nanos(nanos))
+}

@@ -1,0 +1,359 @@
+//! Loads validated [`Options`] from the command line and the configuration file.
+//!
+//! The stages are lexer → parser → keys → settings → options. Settings are raw values; options are
+//! validated and have defaults applied. This module reads files and the environment, but leaves
+//! printing and exiting to the caller.
+//!
+//! Invariant: defaults < configuration file < command line, at start and at every reload.
+
+#![forbid(unsafe_code)]
+
+mod accounts;
+mod authorization;
+mod cluster;
+mod compression;
+mod default_js_domain;
+mod flags;
+mod gateway;
+mod io;
+mod jetstream;
+mod keys;
+mod leafnodes;
+mod listen_address;
+mod log_format;
+mod memory;
+mod mqtt;
+mod operator;
+mod options;
+mod reload;
+mod resolver;
+mod settings;
+mod signal;
+mod syntax;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod unsupported;
+mod websocket;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+pub use accounts::imports::{Export, Import, Kind as ShareKind};
+pub use accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
+pub use authorization::callout::CalloutOptions;
+pub use authorization::listener::{ListenerAuth, ListenerCredentials};
+pub use cluster::permissions::{RoutePermissions, SubjectRules};
+pub use cluster::route_url::RouteUrl;
+pub use cluster::{ClusterOptions, PING_INTERVAL_MAX, RouteAuthorization};
+pub use default_js_domain::domain_mappings;
+pub use flags::{Flags, StoreCommand};
+pub use gateway::{GatewayLogin, GatewayOptions, GatewayRemote};
+pub use io::Io;
+pub use jetstream::JetStreamConfig;
+pub use leafnodes::remotes::{LeafRemote, RemoteCredentials};
+pub use leafnodes::{LeafWriteOptions, LeafnodeOptions, LeafnodeUser};
+pub use log_format::LogFormat;
+pub use mqtt::MqttOptions;
+pub use operator::{CheckedAccount, OperatorOptions, ResolvedAccounts};
+pub use options::{
+    Advertise, Authorization, BusyPoll, Options, Shards, SubBarrier, User, WriteTimeout,
+};
+pub use reload::{Change, ChangedOption, Reloaded, reload};
+pub use resolver::{AccountDeletion, AccountDirectory, Resolver};
+pub use signal::{ServerSignal, SignalRequest, SignalTarget};
+pub use tls::{CertificateFiles, HandshakeFirst, TlsOptions, TlsVersion};
+pub use websocket::WebSocketOptions;
+
+use clap::Parser as _;
+
+use flags::{CommandLine, StoreCli};
+use settings::{Environment, Settings};
+use syntax::parser::Inputs;
+
+/// The action that the command line selects.
+#[derive(Clone, Debug)]
+pub enum Invocation {
+    /// Run a server. Each of the warnings must be printed on standard error first.
+    Run(Box<Loaded>),
+    /// Print and exit.
+    Exit {
+        /// For standard output.
+        stdout: String,
+        /// For standard error.
+        stderr: String,
+        /// The exit code.
+        code: u8,
+    },
+    /// Run the system checks of `--doctor`.
+    Doctor,
+    /// Send a signal to a running server.
+    Signal(SignalRequest),
+    /// Run a `store` subcommand, with the key of the Ringmesh store.
+    Store(StoreCommand, Option<storage::Encryption>),
+}
+
+/// A configuration that passed all checks.
+#[derive(Clone, Debug)]
+pub struct Loaded {
+    /// The effective options.
+    pub options: Options,
+    /// The flags, which are applied again at each reload.
+    pub flags: Flags,
+    /// One line each, without a newline.
+    pub warnings: Vec<String>,
+    /// Notices to log at startup.
+    pub notices: Vec<String>,
+    /// `sha256:` and the hash of the parsed file.
+    pub digest: Option<String>,
+    /// The file, as named on the command line.
+    pub config_file: Option<PathBuf>,
+    environment: Environment,
+}
+
+impl Loaded {
+    /// Options that come from no file and no flag.
+    #[must_use]
+    pub(crate) fn with_options(options: Options) -> Self {
+        Self {
+            options,
+            flags: Flags::default(),
+            warnings: Vec::new(),
+            notices: Vec::new(),
+            digest: None,
+            config_file: None,
+            environment: Environment::default(),
+        }
+    }
+}
+
+/// Parses the arguments, starting with the program name, and loads the configuration file.
+pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
+    let mut args = args.map(|arg| arg.to_string_lossy().into_owned());
+    let program = program_name(args.next().as_deref());
+    let mut args: Vec<String> = args.collect();
+    // Containers of the official image may be given the program's name again, in front of the
+    // flags.
+    if program == NATS_SERVER && args.first().is_some_and(|arg| arg == NATS_SERVER) {
+        args.remove(0);
+    }
+    if let Some((_, rest)) = args.split_first().filter(|(word, _)| *word == "store") {
+        return store(program, rest);
+    }
+    match flags::parse(program, &args) {
+        CommandLine::Run { flags, config, check } => run(program, *flags, config, check),
+        CommandLine::Signal(request) => Invocation::Signal(request),
+        CommandLine::Version => Invocation::Exit {
+            stdout: format!("{program}: v{}\n", version(program)),
+            stderr: String::new(),
+            code: 0,
+        },
+        CommandLine::Help => help(program, String::new()),
+        CommandLine::Print(stdout) => Invocation::Exit { stdout, stderr: String::new(), code: 0 },
+        CommandLine::Doctor => Invocation::Doctor,
+        CommandLine::UsageError(text) => help(program, format!("{text}\n")),
+        CommandLine::Failed(text) => failed(program, &text),
+    }
+}
+
+/// Parses the arguments that follow `store`, and finds the encryption key.
+fn store(program: &str, args: &[String]) -> Invocation {
+    let args = std::iter::once(format!("{program} store")).chain(args.iter().cloned());
+    let StoreCli { command, config } = match StoreCli::try_parse_from(args) {
+        Ok(cli) => cli,
+        Err(error) if error.use_stderr() => {
+            return Invocation::Exit { stdout: String::new(), stderr: error.to_string(), code: 2 };
+        }
+        Err(help) => {
+            return Invocation::Exit { stdout: help.to_string(), stderr: String::new(), code: 0 };
+        }
+    };
+    if config.is_none() {
+        let key = std::env::var("JETSTREAM_KEY").ok().filter(|key| !key.is_empty());
+        let encryption = key.map(|key| storage::Encryption {
+            algorithm: storage::Algorithm::default(),
+            key: key.into(),
+            previous: None,
+        });
+        return Invocation::Store(command, encryption);
+    }
+    let invocation = run(program, Flags::default(), config, false);
+    let Invocation::Run(loaded) = invocation else { return invocation };
+    Invocation::Store(command, loaded.options.jetstream.and_then(|it| it.encryption))
+}
+
+fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invocation {
+    if check {
+        return match config {
+            Some(path) => check_file(program, &path, &flags),
+            None => failed(
+                program,
+                "must specify [-c, --config] option to check configuration file syntax",
+            ),
+        };
+    }
+    let environment = this_machine(program == NATS_SERVER);
+    let loaded = match config {
+        Some(path) => read_file(&path, flags.credentials())
+            .and_then(|file| finish_file(&path, file, &flags, environment)),
+        None => finish(Settings::default(), &flags, environment),
+    };
+    match loaded {
+        Ok(loaded) => Invocation::Run(Box::new(loaded)),
+        Err(text) => failed(program, &text),
+    }
+}
+
+/// `-t`: checks the file without cross-option validation. Warnings count as errors.
+fn check_file(program: &str, path: &str, flags: &Flags) -> Invocation {
+    let found = read_file(path, flags.credentials()).and_then(|file| match file.diagnostics() {
+        diagnostics if diagnostics.is_empty() => Ok(file.digest),
+        diagnostics => Err(diagnostics),
+    });
+    match found {
+        Ok(digest) => Invocation::Exit {
+            stdout: String::new(),
+            stderr: format!("{program}: configuration file {path} is valid ({digest})\n"),
+            code: 0,
+        },
+        Err(text) => failed(program, &text),
+    }
+}
+
+/// Loads a configuration file as `-c` does, without any other flag.
+///
+/// # Errors
+/// One line per problem, with its position in the file.
+pub fn from_file(path: &str) -> Result<Loaded, String> {
+    let file = read_file(path, Settings::default())?;
+    finish_file(path, file, &Flags::default(), this_machine(false))
+}
+
+/// Loads the text of a configuration file. Includes are relative to the working directory. The
+/// result cannot be reloaded, because it has no file.
+///
+/// # Errors
+/// One line per problem, with its position in the text.
+pub fn from_text(text: &str) -> Result<Loaded, String> {
+    const PATH: &str = "<config>";
+    let read_file = |path: &str| match path {
+        PATH => Ok(text.as_bytes().to_vec()),
+        included => syntax::parser::read_file(included),
+    };
+    let inputs = Inputs { read_file: &read_file, variable: &|name| std::env::var(name).ok() };
+    let file = File { empty: None, ..read(PATH, &inputs, Settings::default())? };
+    let loaded = finish_file(PATH, file, &Flags::default(), this_machine(false))?;
+    Ok(Loaded { config_file: None, ..loaded })
+}
+
+fn this_machine(as_nats_server: bool) -> Environment {
+    Environment { memory_bytes: memory::usable_bytes(), as_nats_server }
+}
+
+/// Loads a configuration from memory, without includes or environment variables.
+///
+/// # Errors
+/// The text that the program would print on standard error.
+pub fn load_text(text: &[u8]) -> Result<Loaded, String> {
+    const PATH: &str = "text";
+    let read_file = |path: &str| match path {
+        PATH => Ok(text.to_vec()),
+        other => Err(format!("open {other}: no such file or directory")),
+    };
+    let inputs = Inputs { read_file: &read_file, variable: &|_name| None };
+    let file = read(PATH, &inputs, Settings::default())?;
+    finish_file(PATH, file, &Flags::default(), Environment::default())
+}
+
+/// Applies the flags to a parsed file and validates the result.
+fn finish_file(
+    path: &str,
+    file: File,
+    flags: &Flags,
+    environment: Environment,
+) -> Result<Loaded, String> {
+    if !file.reader.errors.is_empty() {
+        return Err(file.diagnostics());
+    }
+    let warnings = file.warnings();
+    let loaded = finish(file.reader.settings, flags, environment)?;
+    Ok(Loaded {
+        warnings,
+        digest: Some(file.digest),
+        config_file: Some(Path::new(path).to_path_buf()),
+        ..loaded
+    })
+}
+
+fn finish(
+    mut settings: Settings,
+    flags: &Flags,
+    environment: Environment,
+) -> Result<Loaded, String> {
+    flags.apply(&mut settings)?;
+    let mut notices = settings.cluster.notices(environment.as_nats_server);
+    notices.extend(settings.operator.iter().flat_map(|operator| operator.notices.clone()));
+    let options = settings.into_options(environment)?;
+    Ok(Loaded { flags: flags.clone(), notices, environment, ..Loaded::with_options(options) })
+}
+
+/// A file that could be parsed.
+struct File {
+    reader: keys::ConfigReader,
+    digest: String,
+    /// The warning for an empty file.
+    empty: Option<String>,
+}
+
+fn read_file(path: &str, before: Settings) -> Result<File, String> {
+    let inputs = Inputs {
+        read_file: &syntax::parser::read_file,
+        variable: &|name| std::env::var(name).ok(),
+    };
+    read(path, &inputs, before)
+}
+
+fn read(path: &str, inputs: &Inputs<'_>, before: Settings) -> Result<File, String> {
+    let tree = syntax::parser::parse_file(path, inputs)?;
+    let empty = tree.is_empty().then(|| format!("{path}: config has no values or is empty"));
+    let mut reader = keys::read(&tree, before);
+    reader.load_jwts(inputs);
+    Ok(File { reader, digest: syntax::tree::digest(&tree), empty })
+}
+
+impl File {
+    fn warnings(&self) -> Vec<String> {
+        let from_keys = self.reader.warnings.iter().map(ToString::to_string);
+        self.empty.iter().cloned().chain(from_keys).collect()
+    }
+
+    /// All warnings, then all errors, each on a line with its newline.
+    fn diagnostics(&self) -> String {
+        let errors = self.reader.errors.iter().map(ToString::to_string);
+        self.warnings().into_iter().chain(errors).map(|line| line + "\n").collect()
+    }
+}
+
+fn help(program: &'static str, stderr: String) -> Invocation {
+    Invocation::Exit { stdout: flags::usage(program), stderr, code: 0 }
+}
+
+fn failed(program: &str, text: &str) -> Invocation {
+    Invocation::Exit { stdout: String::new(), stderr: format!("{program}: {text}\n"), code: 1 }
+}
+
+const NATS_SERVER: &str = "nats-server";
+
+/// The program name for messages: `nats-server` if invoked under that name.
+fn program_name(arg: Option<&str>) -> &'static str {
+    let name = arg.and_then(|arg| Path::new(arg).file_name());
+    if name.is_some_and(|name| name == NATS_SERVER) { NATS_SERVER } else { "ringmesh" }
+}
+
+/// Client test suites run `nats-server -v` and expect a nats-server version.
+fn version(program: &str) -> &'static str {
+    if program == NATS_SERVER { NATS_SERVER_VERSION } else { env!("CARGO_PKG_VERSION") }
+}
+
+/// The version of nats-server whose behaviour this server has.
+const NATS_SERVER_VERSION: &str = "2.15.1";

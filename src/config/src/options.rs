@@ -1,0 +1,562 @@
+//! Server options, with defaults applied.
+//!
+//! They are built from [`Settings`](super::settings::Settings). A loaded [`Options`] is fully
+//! validated, including constraints between options, so no other code repeats the checks.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::account::mapping::Mapping;
+use auth::permissions::Permissions;
+use auth::{ConnectionTypes, is_bcrypt};
+
+use super::accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
+use super::authorization::callout::CalloutOptions;
+use super::cluster::ClusterOptions;
+use super::gateway::GatewayOptions;
+use super::io::Io;
+use super::jetstream::JetStreamConfig;
+use super::leafnodes::remotes::LeafRemote;
+use super::leafnodes::{LeafWriteOptions, LeafnodeOptions};
+use super::log_format::LogFormat;
+use super::mqtt::MqttOptions;
+use super::operator::OperatorOptions;
+use super::resolver::Resolver;
+use super::syntax::duration;
+use super::tls::TlsOptions;
+use super::websocket::WebSocketOptions;
+
+/// All server options, in the order in which nats-server compares them on reload.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Options {
+    /// `server_name`; `None` means the server's id.
+    pub server_name: Option<String>,
+    /// `host`, `net`, or the host of `listen`: the address to listen on.
+    pub host: String,
+    /// `port`, or the port of `listen`; 0 picks an ephemeral port. The server writes the bound
+    /// port back, so that a reload compares with it.
+    pub port: u16,
+    /// `client_advertise`: the address advertised to clients.
+    pub client_advertise: Option<Advertise>,
+    /// `trace`: log every protocol line.
+    pub trace: bool,
+    /// `debug`: enable debug logging.
+    pub debug: bool,
+    /// `trace_verbose`: trace the system account too.
+    pub trace_verbose: bool,
+    /// `trace_headers`: trace messages' headers only, without their payloads.
+    pub trace_headers: bool,
+    /// `disable_sublist_cache`: do not cache subject matches.
+    pub disable_sublist_cache: bool,
+    /// `no_header_support`: refuse message headers.
+    pub no_header_support: bool,
+    /// `proxy_protocol`: accept PROXY protocol headers.
+    pub proxy_protocol: bool,
+    /// `logtime`: begin log lines with the time.
+    pub logtime: bool,
+    /// `logtime_utc`: in UTC, not in local time.
+    pub logtime_utc: bool,
+    /// `log_format`.
+    pub log_format: LogFormat,
+    /// `max_connections`; 0 rejects every client, as in nats-server.
+    pub max_connections: u32,
+    /// `max_subscriptions` of one connection.
+    pub max_subscriptions: Option<u32>,
+    /// `max_sub_tokens`: tokens a subscription's subject may have.
+    pub max_sub_tokens: Option<u8>,
+    /// `authorization`, and the flags `--user --pass --auth`.
+    pub authorization: Authorization,
+    /// `accounts`, in the order of the file. The global account `$G`, to which the users of
+    /// `authorization` belong, is not among them; the system account is only if the file has it.
+    pub accounts: Vec<AccountOptions>,
+    /// `operator`: set in operator mode, where JWTs define accounts and users.
+    pub operator: Option<OperatorOptions>,
+    /// `mappings` of the global account.
+    pub mappings: Vec<Mapping>,
+    /// `default_js_domain`, by account name. An empty domain stands for the JetStream without a
+    /// domain on the other side of a leaf node connection.
+    pub default_js_domain: BTreeMap<String, String>,
+    /// `no_auth_user`: the user, of any account, for clients without credentials.
+    pub no_auth_user: Option<String>,
+    /// `system_account`: the account for system events and requests.
+    pub system_account: String,
+    /// `no_system_account`: do not create one implicitly. Its name stays reserved.
+    pub no_system_account: bool,
+    /// `ping_interval`.
+    pub ping_interval: Duration,
+    /// `ping_max`: outstanding PINGs before a connection is stale.
+    pub ping_max: u32,
+    /// Host of `http`, else `host`: the address of monitoring.
+    pub http_host: String,
+    /// `http_port`, `monitor_port`, or the port of `http`; `None` is off, 0 picks an ephemeral
+    /// port.
+    pub http_port: Option<u16>,
+    /// `https_port`, or the port of `https`: as `http_port`, and by TLS with the certificate of
+    /// `tls`.
+    pub https_port: Option<u16>,
+    /// `http_base_path`, normalised, with a leading slash.
+    pub http_base_path: String,
+    /// `max_control_line` in bytes.
+    pub max_control_line: u32,
+    /// `max_payload` in bytes, headers included.
+    pub max_payload: u32,
+    /// `max_pending`: maximum pending bytes per client; at least `max_payload`.
+    pub max_pending: u64,
+    /// `no_fast_producer_stall`: drop messages for a slow consumer instead of stalling the
+    /// publisher.
+    pub no_fast_producer_stall: bool,
+    /// `tls` and its flags, for the client listener.
+    pub tls: Option<TlsOptions>,
+    /// `allow_non_tls`: make TLS optional for clients.
+    pub allow_non_tls: bool,
+    /// `websocket`; `None` disables the listener.
+    pub websocket: Option<WebSocketOptions>,
+    /// `mqtt`; `None` disables the listener.
+    pub mqtt: Option<MqttOptions>,
+    /// `leafnodes`; `None` disables the listener.
+    pub leafnodes: Option<LeafnodeOptions>,
+    /// `leafnodes.remotes`: the hubs that this server connects to.
+    pub leaf_remotes: Vec<LeafRemote>,
+    /// The valid `leafnodes.remotes` that are `disabled`.
+    pub disabled_leaf_remotes: Vec<LeafRemote>,
+    /// `leafnodes.write_deadline` and `leafnodes.write_timeout`.
+    pub leaf_write_limit: LeafWriteOptions,
+    /// `gateway`; `None` disables gateways.
+    pub gateway: Option<GatewayOptions>,
+    /// `cluster` and its flags; `None` for a standalone server.
+    pub cluster: Option<ClusterOptions>,
+    /// `jetstream`; `None` disables it.
+    pub jetstream: Option<JetStreamConfig>,
+    /// `pid_file`: where to write the process id.
+    pub pid_file: Option<String>,
+    /// `ports_file_dir`: where to write the ports file.
+    pub ports_file_dir: Option<String>,
+    /// `log_file`; `None` logs to standard error.
+    pub log_file: Option<String>,
+    /// `log_size_limit` in bytes: the log file is rotated above it.
+    pub log_size_limit: Option<u64>,
+    /// `log_max_num`: rotated log files to keep.
+    pub log_max_num: Option<u64>,
+    /// `write_deadline`: how long queued bytes may make no progress.
+    pub write_deadline: Duration,
+    /// `write_timeout`: what happens at the deadline.
+    pub write_timeout: WriteTimeout,
+    /// `max_closed_clients`: closed connections that /connz remembers.
+    pub max_closed_clients: u32,
+    /// `lame_duck_duration`: the period over which clients are disconnected.
+    pub lame_duck_duration: Duration,
+    /// `lame_duck_grace_period`: pause before it begins; shorter than the duration.
+    pub lame_duck_grace_period: Duration,
+    /// `max_traced_msg_len` in bytes; `None` traces whole messages.
+    pub max_traced_msg_len: Option<u32>,
+    /// `connect_error_reports`: one failed dial in this many is logged.
+    pub connect_error_reports: i64,
+    /// `reconnect_error_reports`: likewise for reconnects.
+    pub reconnect_error_reports: i64,
+    /// `server_tags`, lowercase and unique.
+    pub server_tags: Vec<String>,
+    /// `server_metadata`.
+    pub server_metadata: BTreeMap<String, String>,
+    /// `shards` (Ringmesh only).
+    pub shards: Shards,
+    /// `busy_poll` (Ringmesh only).
+    pub busy_poll: BusyPoll,
+    /// `io` (Ringmesh only).
+    pub io: Io,
+    /// `max_pending_total` (Ringmesh only): maximum pending bytes over all connections.
+    pub max_pending_total: u64,
+    /// `sub_barrier` (Ringmesh only).
+    pub sub_barrier: SubBarrier,
+}
+
+impl Options {
+    /// The keys of the JetStream store, if it is encrypted at rest.
+    #[must_use]
+    pub fn encryption(&self) -> Option<&storage::Encryption> {
+        self.jetstream.as_ref()?.encryption.as_ref()
+    }
+
+    /// All users, each with the name of its account.
+    pub fn users(&self) -> impl Iterator<Item = (&str, &User)> {
+        let global = self.authorization.users.iter().map(|user| (GLOBAL_ACCOUNT, user));
+        let others = self
+            .accounts
+            .iter()
+            .flat_map(|account| account.users.iter().map(|user| (account.name.as_str(), user)));
+        global.chain(others)
+    }
+
+    /// Whether authentication is configured. [`no_auth_user`](Self::no_auth_user) and
+    /// [`allows_anonymous`](Self::allows_anonymous) may still admit clients without credentials.
+    #[must_use]
+    pub fn auth_required(&self) -> bool {
+        self.authorization.required() || self.operator.is_some() || self.users().next().is_some()
+    }
+
+    /// Whether the resolver may load accounts that the configuration does not have.
+    #[must_use]
+    pub(crate) fn may_gain_accounts(&self) -> bool {
+        self.operator.as_ref().is_some_and(|operator| operator.resolver != Resolver::Memory)
+    }
+
+    /// Whether a system account exists. `no_system_account` does not remove a configured one.
+    #[must_use]
+    pub fn has_system_account(&self) -> bool {
+        let named = || self.accounts.iter().any(|account| account.name == self.system_account);
+        !self.no_system_account || named()
+    }
+
+    /// Whether the server listens for routes.
+    #[must_use]
+    pub fn has_routes(&self) -> bool {
+        self.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some())
+    }
+
+    /// Whether to warn about a plaintext password, even an unused one. Tokens do not count, and an
+    /// empty password counts only in a user list.
+    #[must_use]
+    pub fn has_plaintext_password(&self) -> bool {
+        let alone = self.authorization.password.iter().filter(|password| !password.is_empty());
+        let needs_none = |user: &User| user.password.is_empty() && self.maps_certificates_to(user);
+        let listed = self.users().map(|(_, user)| user);
+        let listed = listed.filter(|user| !user.has_nkey && !needs_none(user));
+        let listed = listed.map(|user| &user.password);
+        alone.chain(listed).any(|password| !is_bcrypt(password))
+    }
+
+    /// The connection types on which a certificate selects the user (`verify_and_map`).
+    #[must_use]
+    pub fn mapped_connection_types(&self) -> ConnectionTypes {
+        use ConnectionTypes as C;
+        [
+            (self.tls.as_ref(), C::STANDARD),
+            (self.websocket.as_ref().and_then(|it| it.tls.as_ref()), C::WEBSOCKET.with(C::MQTT_WS)),
+            (self.mqtt.as_ref().and_then(|it| it.tls.as_ref()), C::MQTT.with(C::MQTT_WS)),
+            (
+                self.leafnodes.as_ref().and_then(|it| it.tls.as_ref()),
+                C::LEAFNODE.with(C::LEAFNODE_WS),
+            ),
+        ]
+        .into_iter()
+        .filter(|(tls, _)| tls.is_some_and(|tls| tls.verify_and_map))
+        .fold(C::NONE, |all, (_, types)| all.with(types))
+    }
+
+    /// Whether some listener may map a certificate to this user.
+    #[must_use]
+    pub fn maps_certificates_to(&self, user: &User) -> bool {
+        use ConnectionTypes as C;
+        let websocket = self.websocket.as_ref().and_then(|it| it.tls.as_ref());
+        let tunnels = websocket.is_some_and(|tls| tls.verify || tls.verify_and_map);
+        // Leaf nodes with users of their own are mapped to those.
+        let leafs = self.leafnodes.as_ref().is_some_and(|it| it.users.is_empty());
+        let mapped = self.mapped_connection_types();
+        [
+            (C::STANDARD, true),
+            (C::WEBSOCKET, true),
+            (C::MQTT, true),
+            (C::MQTT_WS, tunnels),
+            (C::LEAFNODE, leafs),
+            (C::LEAFNODE_WS, leafs && tunnels),
+        ]
+        .into_iter()
+        .any(|(kind, has_certificates)| {
+            has_certificates && mapped.allow(kind) && user.connection_types.allow(kind)
+        })
+    }
+
+    /// Whether anonymous clients join the global account: only the system account has users, and
+    /// there is no `authorization` block.
+    #[must_use]
+    pub fn allows_anonymous(&self) -> bool {
+        let authorization = &self.authorization;
+        let [account] = self.accounts.as_slice() else { return false };
+        account.name == self.system_account
+            && !account.users.is_empty()
+            && self.no_auth_user.is_none()
+            && !authorization.present
+    }
+}
+
+impl Default for Options {
+    /// The defaults for a machine with 1 GiB of memory.
+    fn default() -> Self {
+        Self {
+            server_name: None,
+            host: DEFAULT_HOST.into(),
+            port: DEFAULT_PORT,
+            client_advertise: None,
+            trace: false,
+            debug: false,
+            trace_verbose: false,
+            trace_headers: false,
+            disable_sublist_cache: false,
+            no_header_support: false,
+            proxy_protocol: false,
+            logtime: true,
+            logtime_utc: false,
+            log_format: LogFormat::Text,
+            max_connections: 65_536,
+            max_subscriptions: None,
+            max_sub_tokens: None,
+            authorization: Authorization::default(),
+            accounts: Vec::new(),
+            operator: None,
+            mappings: Vec::new(),
+            default_js_domain: BTreeMap::new(),
+            no_auth_user: None,
+            system_account: SYSTEM_ACCOUNT_DEFAULT.into(),
+            no_system_account: false,
+            ping_interval: Duration::from_secs(120),
+            ping_max: 2,
+            http_host: DEFAULT_HOST.into(),
+            http_port: None,
+            https_port: None,
+            http_base_path: "/".into(),
+            max_control_line: 4096,
+            max_payload: 1 << 20,
+            max_pending: 64 << 20,
+            no_fast_producer_stall: false,
+            tls: None,
+            allow_non_tls: false,
+            websocket: None,
+            mqtt: None,
+            leafnodes: None,
+            leaf_remotes: Vec::new(),
+            disabled_leaf_remotes: Vec::new(),
+            leaf_write_limit: LeafWriteOptions::default(),
+            gateway: None,
+            cluster: None,
+            jetstream: None,
+            pid_file: None,
+            ports_file_dir: None,
+            log_file: None,
+            log_size_limit: None,
+            log_max_num: None,
+            write_deadline: Duration::from_secs(10),
+            write_timeout: WriteTimeout::Default,
+            max_closed_clients: 10_000,
+            lame_duck_duration: Duration::from_secs(120),
+            lame_duck_grace_period: Duration::from_secs(10),
+            max_traced_msg_len: None,
+            connect_error_reports: 3600,
+            reconnect_error_reports: 1,
+            server_tags: Vec::new(),
+            server_metadata: BTreeMap::new(),
+            shards: Shards::Auto,
+            busy_poll: BusyPoll::Auto,
+            io: Io::Auto,
+            max_pending_total: MEMORY_BYTES_ASSUMED / PENDING_SHARE,
+            sub_barrier: SubBarrier::Local,
+        }
+    }
+}
+
+const DEFAULT_HOST: &str = "0.0.0.0";
+pub(super) const DEFAULT_PORT: u16 = 4222;
+
+/// The fallback if the memory size cannot be detected.
+pub(super) const MEMORY_BYTES_ASSUMED: u64 = 1 << 30;
+
+/// `max_pending_total` defaults to the memory size divided by this.
+pub(super) const PENDING_SHARE: u64 = 4;
+
+/// An advertised address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advertise {
+    /// As configured.
+    pub text: String,
+    /// The host in it.
+    pub host: String,
+    /// The port in it; `None` means the port of the listener.
+    pub port: Option<u16>,
+}
+
+/// Client authentication options.
+///
+/// If authentication is [`required`](Self::required), the precedence is user list, token, single
+/// user.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Authorization {
+    /// The single user.
+    pub user: Option<String>,
+    /// Its password, plain or bcrypt.
+    pub password: Option<String>,
+    /// The token, plain or bcrypt.
+    pub token: Option<String>,
+    /// The list of users, each name once.
+    pub users: Vec<User>,
+    /// `default_permissions`, for clients that are not in a user list.
+    pub permissions: Option<Arc<Permissions>>,
+    /// How long a client may take to authenticate.
+    pub timeout: Duration,
+    /// `auth_callout`.
+    pub callout: Option<CalloutOptions>,
+    /// The file has such a block, even if an empty one.
+    pub present: bool,
+}
+
+impl Authorization {
+    /// Whether this block requires authentication. Account users may require it too.
+    #[must_use]
+    pub fn required(&self) -> bool {
+        !self.users.is_empty() || self.user.is_some() || self.token.is_some()
+    }
+}
+
+impl Default for Authorization {
+    fn default() -> Self {
+        Self {
+            user: None,
+            password: None,
+            token: None,
+            users: Vec::new(),
+            permissions: None,
+            timeout: Duration::from_secs(2),
+            callout: None,
+            present: false,
+        }
+    }
+}
+
+/// One entry of `users`, in `authorization` or in an account.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct User {
+    /// The name, never empty.
+    pub user: String,
+    /// The password, plain or bcrypt; may be empty.
+    pub password: String,
+    /// `nkey`: the name is the public key, and there is no password.
+    pub has_nkey: bool,
+    /// `allowed_connection_types`
+    pub connection_types: ConnectionTypes,
+    /// `permissions`, or the enclosing block's defaults.
+    pub permissions: Option<Arc<Permissions>>,
+}
+
+impl fmt::Debug for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("User").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// The policy when a write makes no progress for `write_deadline`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum WriteTimeout {
+    /// `Close` for clients, `Retry` for server connections.
+    #[default]
+    Default,
+    /// Close the connection.
+    Close,
+    /// Keep the connection if any bytes were written.
+    Retry,
+}
+
+impl fmt::Display for WriteTimeout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Default => "",
+            Self::Close => "close",
+            Self::Retry => "retry",
+        })
+    }
+}
+
+/// The number of shards (event loop threads).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Shards {
+    /// The server chooses.
+    #[default]
+    Auto,
+    /// A fixed count, from 1 to 64.
+    Count(u8),
+}
+
+impl Shards {
+    /// The maximum shard count.
+    pub const MAX: u8 = 64;
+
+    /// Reads `auto` or a count.
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        if text.eq_ignore_ascii_case("auto") {
+            return Ok(Self::Auto);
+        }
+        match text.parse() {
+            Ok(count @ 1..=Self::MAX) => Ok(Self::Count(count)),
+            _ => Err(format!("shards must be 'auto' or a number from 1 to {}", Self::MAX)),
+        }
+    }
+}
+
+impl fmt::Display for Shards {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Auto => f.write_str("auto"),
+            Self::Count(count) => write!(f, "{count}"),
+        }
+    }
+}
+
+/// Whether a shard spins for a while before it sleeps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BusyPoll {
+    /// Only while the traffic makes the next arrival likely soon.
+    #[default]
+    Auto,
+    /// Never.
+    Off,
+    /// Never sleep; for dedicated cores.
+    Always,
+    /// For this long after each arrival.
+    For(Duration),
+}
+
+impl BusyPoll {
+    /// Reads `auto`, `off`, `always` or a duration.
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        match text.to_ascii_lowercase().as_str() {
+            "auto" => Ok(Self::Auto),
+            "off" | "false" | "no" => Ok(Self::Off),
+            "always" => Ok(Self::Always),
+            _ => match duration::parse(text).ok().and_then(|nanos| u64::try_from(nanos).ok()) {
+                Some(0) => Ok(Self::Off),
+                Some(nanos) => Ok(Self::For(Duration::from_nanos(nanos))),
+                None => Err("busy_poll must be 'auto', 'off', 'always' or a duration such as \
+                             '100us'"
+                    .into()),
+            },
+        }
+    }
+}
+
+impl fmt::Display for BusyPoll {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Auto => f.write_str("auto"),
+            Self::Off => f.write_str("off"),
+            Self::Always => f.write_str("always"),
+            Self::For(time) => f.write_str(&duration::show(*time)),
+        }
+    }
+}
+
+/// The guarantee that a PONG gives for subscriptions made before the PING.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SubBarrier {
+    /// They are active on this server.
+    #[default]
+    Local,
+    /// They are active on every server of the cluster.
+    Cluster,
+}
+
+impl fmt::Display for SubBarrier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Local => "local",
+            Self::Cluster => "cluster",
+        })
+    }
+}

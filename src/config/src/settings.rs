@@ -1,0 +1,469 @@
+//! Raw settings from the file and the flags. [`Settings::into_options`] applies defaults and
+//! performs all cross-option validation.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::account::mapping::Mapping;
+use auth::permissions::Permissions;
+
+use super::accounts::AccountOptions;
+use super::authorization::callout::{self, CalloutOptions};
+use super::cluster::settings::{ClusterSettings, ParentSettings};
+use super::gateway::GatewaySettings;
+use super::io::Io;
+use super::jetstream::JetStreamSettings;
+use super::leafnodes::LeafnodeSettings;
+use super::log_format::LogFormat;
+use super::mqtt::MqttSettings;
+use super::operator::OperatorSettings;
+use super::options::{
+    Advertise, BusyPoll, DEFAULT_PORT, MEMORY_BYTES_ASSUMED, Options, PENDING_SHARE, Shards,
+    SubBarrier, User, WriteTimeout,
+};
+use super::syntax::duration;
+use super::syntax::parser::clean;
+use super::tls::TlsOptions;
+use super::websocket::WebSocketSettings;
+
+/// Unvalidated settings. As in nats-server, 0 usually selects the default.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Settings {
+    pub(super) server_name: Option<String>,
+    pub(super) host: Option<String>,
+    pub(super) port: Option<i64>,
+    pub(super) client_advertise: Option<String>,
+    pub(super) trace: Option<bool>,
+    pub(super) debug: Option<bool>,
+    pub(super) trace_verbose: Option<bool>,
+    pub(super) trace_headers: Option<bool>,
+    pub(super) disable_sublist_cache: Option<bool>,
+    pub(super) no_header_support: Option<bool>,
+    pub(super) proxy_protocol: Option<bool>,
+    pub(super) logtime: Option<bool>,
+    pub(super) logtime_utc: Option<bool>,
+    pub(super) log_format: Option<LogFormat>,
+    pub(super) max_connections: Option<i64>,
+    pub(super) max_subscriptions: Option<i64>,
+    pub(super) max_sub_tokens: Option<u8>,
+    pub(super) user: Option<String>,
+    pub(super) password: Option<String>,
+    pub(super) token: Option<String>,
+    pub(super) users: Option<Vec<User>>,
+    pub(super) permissions: Option<Arc<Permissions>>,
+    pub(super) callout: Option<CalloutOptions>,
+    pub(super) auth_timeout_seconds: Option<f64>,
+    pub(super) has_authorization: bool,
+    pub(super) accounts: Vec<AccountOptions>,
+    pub(super) operator: Option<OperatorSettings>,
+    pub(super) mappings: Vec<Mapping>,
+    pub(super) default_js_domain: Option<BTreeMap<String, String>>,
+    pub(super) no_auth_user: Option<String>,
+    pub(super) system_account: Option<String>,
+    pub(super) no_system_account: Option<bool>,
+    pub(super) cluster: ClusterSettings,
+    pub(super) jetstream: JetStreamSettings,
+    pub(super) websocket: Option<WebSocketSettings>,
+    pub(super) mqtt: Option<MqttSettings>,
+    pub(super) leafnodes: Option<LeafnodeSettings>,
+    pub(super) gateway: Option<GatewaySettings>,
+    pub(super) tls: Option<TlsOptions>,
+    pub(super) allow_non_tls: Option<bool>,
+    pub(super) ping_interval: Option<i64>,
+    pub(super) ping_max: Option<i64>,
+    pub(super) http_host: Option<String>,
+    pub(super) http_port: Option<i64>,
+    pub(super) https_port: Option<i64>,
+    pub(super) http_base_path: Option<String>,
+    pub(super) max_control_line: Option<i64>,
+    pub(super) max_payload: Option<i64>,
+    pub(super) max_pending: Option<i64>,
+    pub(super) no_fast_producer_stall: Option<bool>,
+    pub(super) pid_file: Option<String>,
+    pub(super) ports_file_dir: Option<String>,
+    pub(super) log_file: Option<String>,
+    pub(super) log_size_limit: Option<i64>,
+    pub(super) log_max_num: Option<i64>,
+    pub(super) write_deadline: Option<i64>,
+    pub(super) write_timeout: Option<WriteTimeout>,
+    pub(super) max_closed_clients: Option<i64>,
+    pub(super) lame_duck_duration: Option<i64>,
+    pub(super) lame_duck_grace_period: Option<i64>,
+    pub(super) max_traced_msg_len: Option<i64>,
+    pub(super) connect_error_reports: Option<i64>,
+    pub(super) reconnect_error_reports: Option<i64>,
+    pub(super) server_tags: Vec<String>,
+    pub(super) server_metadata: BTreeMap<String, String>,
+    pub(super) shards: Option<Shards>,
+    pub(super) busy_poll: Option<BusyPoll>,
+    pub(super) io: Option<Io>,
+    pub(super) max_pending_total: Option<i64>,
+    pub(super) sub_barrier: Option<SubBarrier>,
+}
+
+/// Process properties that defaults depend on. Captured at startup, so that a reload derives the
+/// same defaults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Environment {
+    /// Memory the process may use.
+    pub(super) memory_bytes: u64,
+    /// The program was invoked as `nats-server`.
+    pub(super) as_nats_server: bool,
+}
+
+impl Default for Environment {
+    fn default() -> Self {
+        Self { memory_bytes: MEMORY_BYTES_ASSUMED, as_nats_server: false }
+    }
+}
+
+impl Settings {
+    /// Validates and applies defaults. The error is a single line.
+    pub(super) fn into_options(mut self, environment: Environment) -> Result<Options, String> {
+        let options = Options {
+            max_pending_total: environment.memory_bytes / PENDING_SHARE,
+            ..Options::default()
+        };
+        let mut cluster = std::mem::take(&mut self.cluster);
+        let gateway = self.gateway.take();
+        if let Some(name) = gateway.as_ref().and_then(GatewaySettings::name)
+            && cluster.name.get_or_insert_with(|| name.clone()) != name
+        {
+            return Err("cluster name conflicts between cluster and gateway definitions".into());
+        }
+        let jetstream = std::mem::take(&mut self.jetstream);
+        let (websocket, mqtt) = (self.websocket.take(), self.mqtt.take());
+        let mut leafnodes = self.leafnodes.take();
+        let operator = self.operator.take();
+        let system_account = non_empty(self.system_account.as_ref());
+        let options = self.timing(options)?;
+        let options = self.limits(options)?;
+        let options = self.logging(options)?;
+        let options = self.addresses(options)?;
+        let mut options = self.identity(options);
+        options.jetstream = jetstream.into_config(environment.memory_bytes);
+        if let Some(operator) = operator {
+            operator.into_options(&mut options)?;
+        }
+        validate(&options)?;
+        let system = options.has_system_account().then_some(options.system_account.as_str());
+        options.cluster = cluster.into_options(&ParentSettings {
+            ping_interval: options.ping_interval,
+            ping_max: options.ping_max,
+            write_deadline: options.write_deadline,
+            system_account: system,
+            as_nats_server: environment.as_nats_server,
+        })?;
+        let websocket = websocket.map(|websocket| websocket.into_options(&options)).transpose()?;
+        options.websocket = websocket.flatten();
+        options.mqtt = mqtt.map(|mqtt| mqtt.into_options(&options)).transpose()?.flatten();
+        let remotes = leafnodes.as_mut().map(|leafnodes| leafnodes.take_remotes(&options));
+        (options.leaf_remotes, options.disabled_leaf_remotes) =
+            remotes.transpose()?.unwrap_or_default();
+        options.leaf_write_limit =
+            leafnodes.as_ref().map(LeafnodeSettings::writes).unwrap_or_default();
+        let leafnodes = leafnodes.map(|leafnodes| leafnodes.into_options(&options)).transpose()?;
+        options.leafnodes = leafnodes.flatten();
+        let gateway = gateway.map(|gateway| gateway.into_options(&options)).transpose()?;
+        options.gateway = gateway.flatten();
+        validate_system_account(system_account.as_deref(), &options)?;
+        options.validate_extension()?;
+        Ok(options)
+    }
+
+    fn timing(&self, mut options: Options) -> Result<Options, String> {
+        let set = |slot: &mut Duration, name: &str, nanos: Option<i64>| match nanos {
+            None | Some(0) => Ok(()),
+            Some(nanos) => match u64::try_from(nanos) {
+                Ok(nanos) => {
+                    *slot = Duration::from_nanos(nanos);
+                    Ok(())
+                }
+                Err(_) => Err(format!("{name} can not be negative")),
+            },
+        };
+        set(&mut options.ping_interval, "ping_interval", self.ping_interval)?;
+        set(&mut options.write_deadline, "write_deadline", self.write_deadline)?;
+        set(&mut options.lame_duck_duration, "lame_duck_duration", self.lame_duck_duration)?;
+        set(
+            &mut options.lame_duck_grace_period,
+            "lame_duck_grace_period",
+            self.lame_duck_grace_period,
+        )?;
+        if let Some(policy) = self.write_timeout {
+            options.write_timeout = policy;
+        }
+        if let Some(busy_poll) = self.busy_poll {
+            options.busy_poll = busy_poll;
+        }
+        options.io = self.io.unwrap_or_default();
+        Ok(options)
+    }
+
+    fn limits(&self, mut options: Options) -> Result<Options, String> {
+        set_number(&mut options.max_control_line, "max_control_line", self.max_control_line)?;
+        set_number(&mut options.max_payload, "max_payload", self.max_payload)?;
+        // nats-server uses this error for negative values too.
+        if self.max_pending.is_some_and(|max| max < 0) {
+            return Err(payload_over_pending(options.max_payload, self.max_pending.unwrap_or(0)));
+        }
+        set_number(&mut options.max_pending, "max_pending", self.max_pending)?;
+        set_number(&mut options.max_pending_total, "max_pending_total", self.max_pending_total)?;
+        set_number(&mut options.max_closed_clients, "max_closed_clients", self.max_closed_clients)?;
+        set_number(&mut options.ping_max, "ping_max", self.ping_max)?;
+        if let Some(max) = self.max_connections {
+            options.max_connections = u32::try_from(max.max(0)).unwrap_or(u32::MAX);
+        }
+        options.max_subscriptions = positive(self.max_subscriptions);
+        options.max_sub_tokens = self.max_sub_tokens;
+        if let Some(shards) = self.shards {
+            options.shards = shards;
+        }
+        Ok(options)
+    }
+
+    fn logging(&self, mut options: Options) -> Result<Options, String> {
+        let set = |slot: &mut bool, value: Option<bool>| *slot = value.unwrap_or(*slot);
+        set(&mut options.trace, self.trace);
+        set(&mut options.debug, self.debug);
+        set(&mut options.trace_verbose, self.trace_verbose);
+        set(&mut options.trace_headers, self.trace_headers);
+        set(&mut options.logtime, self.logtime);
+        set(&mut options.logtime_utc, self.logtime_utc);
+        options.log_format = self.log_format.unwrap_or_default();
+        options.log_file = non_empty(self.log_file.as_ref());
+        options.log_size_limit = positive(self.log_size_limit);
+        options.log_max_num = positive(self.log_max_num);
+        options.max_traced_msg_len = positive(self.max_traced_msg_len);
+        if let Some(reports @ ..=-1 | reports @ 1..) = self.connect_error_reports {
+            options.connect_error_reports = reports;
+        }
+        if let Some(reports @ ..=-1 | reports @ 1..) = self.reconnect_error_reports {
+            options.reconnect_error_reports = reports;
+        }
+        Ok(options)
+    }
+
+    fn addresses(&self, mut options: Options) -> Result<Options, String> {
+        if let Some(host) = non_empty(self.host.as_ref()) {
+            options.host = host;
+        }
+        options.port = match self.port {
+            None | Some(0) => DEFAULT_PORT,
+            Some(-1) => 0,
+            Some(port) => port_number(port)?,
+        };
+        options.http_host =
+            non_empty(self.http_host.as_ref()).unwrap_or_else(|| options.host.clone());
+        options.http_port = optional_port(self.http_port)?;
+        options.https_port = optional_port(self.https_port)?;
+        if let Some(path) = &self.http_base_path {
+            options.http_base_path = clean(&format!("/{path}"));
+        }
+        options.client_advertise =
+            non_empty(self.client_advertise.as_ref()).map(|text| advertise(&text)).transpose()?;
+        options.pid_file = non_empty(self.pid_file.as_ref());
+        options.ports_file_dir = non_empty(self.ports_file_dir.as_ref());
+        Ok(options)
+    }
+
+    fn identity(self, mut options: Options) -> Options {
+        options.server_name = non_empty(self.server_name.as_ref());
+        options.server_tags = self.server_tags;
+        options.server_metadata = self.server_metadata;
+        options.disable_sublist_cache = self.disable_sublist_cache.unwrap_or(false);
+        options.no_header_support = self.no_header_support.unwrap_or(false);
+        options.proxy_protocol = self.proxy_protocol.unwrap_or(false);
+        options.no_fast_producer_stall = self.no_fast_producer_stall.unwrap_or(false);
+        options.no_auth_user = non_empty(self.no_auth_user.as_ref());
+        options.accounts = self.accounts;
+        options.mappings = self.mappings;
+        options.default_js_domain = self.default_js_domain.unwrap_or_default();
+        if let Some(name) = non_empty(self.system_account.as_ref()) {
+            options.system_account = name;
+        }
+        options.no_system_account = self.no_system_account.unwrap_or(false);
+        options.sub_barrier = self.sub_barrier.unwrap_or_default();
+        options.allow_non_tls = self.allow_non_tls.unwrap_or(false);
+        options.tls = self.tls;
+        options.authorization.present = self.has_authorization;
+        let authorization = &mut options.authorization;
+        authorization.user = non_empty(self.user.as_ref());
+        authorization.password = non_empty(self.password.as_ref());
+        authorization.token = non_empty(self.token.as_ref());
+        authorization.users = self.users.unwrap_or_default();
+        authorization.permissions = self.permissions;
+        authorization.callout = self.callout;
+        if let Some(seconds) = self.auth_timeout_seconds
+            && seconds != 0.0
+        {
+            authorization.timeout =
+                Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX);
+        } else if let Some(tls) = &options.tls {
+            authorization.timeout = tls.timeout.saturating_add(Duration::from_secs(1));
+        }
+        options
+    }
+}
+
+/// Cross-option validation, with nats-server's order and messages.
+fn validate(options: &Options) -> Result<(), String> {
+    if options.lame_duck_grace_period >= options.lame_duck_duration {
+        return Err(format!(
+            "lame duck grace period ({}) should be strictly lower than lame duck duration ({})",
+            duration::show(options.lame_duck_grace_period),
+            duration::show(options.lame_duck_duration)
+        ));
+    }
+    if u64::from(options.max_payload) > options.max_pending {
+        return Err(payload_over_pending(options.max_payload, options.max_pending));
+    }
+    if options.accounts.len() > ACCOUNTS_MAX {
+        return Err(format!("there are more than {ACCOUNTS_MAX} accounts"));
+    }
+    if options.server_name.as_ref().is_some_and(|name| name.contains(' ')) {
+        return Err(NAME_HAS_SPACES.into());
+    }
+    if let Some(password) =
+        options.authorization.password.as_ref().filter(|_| !options.auth_required())
+    {
+        super::authorization::check_password("client", "", password)?;
+    }
+    callout::validate(options)?;
+    super::default_js_domain::validate(options)?;
+    validate_no_auth_user(options.no_auth_user.as_ref(), options)
+}
+
+/// Checks that `no_auth_user` exists.
+pub(super) fn validate_no_auth_user(
+    name: Option<&String>,
+    options: &Options,
+) -> Result<(), String> {
+    let Some(name) = name else { return Ok(()) };
+    if options.users().next().is_none() {
+        return Err(format!("no_auth_user: \"{name}\" present, but users/nkeys are not defined"));
+    }
+    if !options.users().any(|(_, user)| user.user == *name) {
+        return Err(format!(
+            "no_auth_user: \"{name}\" not present as user or nkey in authorization block or \
+             account configuration"
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that an explicit system account exists.
+fn validate_system_account(named: Option<&str>, options: &Options) -> Result<(), String> {
+    let exists = |name: &str| {
+        (options.may_gain_accounts() && auth::jwt::is_public_key(name, &['A']))
+            || options.accounts.iter().any(|account| account.name == name)
+    };
+    match named {
+        Some(name) if !exists(name) => {
+            Err("error resolving system account: account missing".into())
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Account ids are 16 bits wide; leave headroom for reloads.
+const ACCOUNTS_MAX: usize = 50_000;
+
+/// nats-server's message.
+pub(super) const NAME_HAS_SPACES: &str = "server name cannot contain spaces";
+
+fn payload_over_pending(payload: u32, pending: impl fmt::Display) -> String {
+    format!("max_payload ({payload}) cannot be higher than max_pending ({pending})")
+}
+
+/// Sets a limit of which 0 means the default.
+fn set_number<T: TryFrom<i64>>(slot: &mut T, name: &str, value: Option<i64>) -> Result<(), String> {
+    match value {
+        None | Some(0) => return Ok(()),
+        Some(..=-1) => return Err(format!("{name} can not be negative")),
+        Some(number) => {
+            *slot = T::try_from(number).map_err(|_| format!("{name} value is too big"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Converts a limit for which 0 or less means unlimited.
+pub(super) fn positive<T: TryFrom<i64>>(value: Option<i64>) -> Option<T> {
+    value.filter(|number| *number > 0).and_then(|number| T::try_from(number).ok())
+}
+
+fn non_empty(text: Option<&String>) -> Option<String> {
+    text.filter(|text| !text.is_empty()).cloned()
+}
+
+pub(super) fn port_number(port: i64) -> Result<u16, String> {
+    u16::try_from(port)
+        .map_err(|_| format!("invalid port {port}: use 1 to 65535, or -1 for any free one"))
+}
+
+/// Unset and 0 disable the listener; -1 yields `Some(0)`, an ephemeral port.
+pub(super) fn optional_port(port: Option<i64>) -> Result<Option<u16>, String> {
+    match port {
+        None | Some(0) => Ok(None),
+        Some(-1) => Ok(Some(0)),
+        Some(port) => port_number(port).map(Some),
+    }
+}
+
+fn advertise(text: &str) -> Result<Advertise, String> {
+    Advertise::parse(text)
+        .map_err(|error| format!("invalid ClientAdvertise value of {text}, err={error}"))
+}
+
+impl Advertise {
+    /// Reads a host, or a host and a port.
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let with_port = format!("{text}:0");
+        let (host, port) = match split_host_port(text) {
+            Err(MISSING_PORT) => split_host_port(&with_port).map_err(|e| address(&with_port, e))?,
+            split => split.map_err(|e| address(text, e))?,
+        };
+        let port = port.trim();
+        let number: i64 = port.parse().map_err(|_| {
+            format!("strconv.Atoi: parsing {}: invalid syntax", duration::quote(port))
+        })?;
+        let port = if matches!(number, 0 | -1) { None } else { Some(port_number(number)?) };
+        Ok(Self { text: text.to_owned(), host: host.trim().to_owned(), port })
+    }
+}
+
+fn address(text: &str, error: &str) -> String {
+    format!("address {text}: {error}")
+}
+
+const MISSING_PORT: &str = "missing port in address";
+
+/// Splits `host:port` as Go's `net.SplitHostPort`; the error is its text without the address.
+pub(super) fn split_host_port(text: &str) -> Result<(&str, &str), &'static str> {
+    let colon = text.rfind(':').ok_or(MISSING_PORT)?;
+    let (host, rest_of_host, rest) = if let Some(inner) = text.strip_prefix('[') {
+        let end = 1 + inner.find(']').ok_or("missing ']' in address")?;
+        match text.as_bytes().get(end + 1) {
+            Some(b':') if end + 1 == colon => {}
+            Some(b':') => return Err("too many colons in address"),
+            _ => return Err(MISSING_PORT),
+        }
+        (&text[1..end], &text[1..], &text[end + 1..])
+    } else {
+        let host = &text[..colon];
+        if host.contains(':') {
+            return Err("too many colons in address");
+        }
+        (host, text, text)
+    };
+    if rest_of_host.contains('[') {
+        return Err("unexpected '[' in address");
+    }
+    if rest.contains(']') {
+        return Err("unexpected ']' in address");
+    }
+    Ok((host, &text[colon + 1..]))
+}

@@ -1,0 +1,525 @@
+//! The keys of a `tls {}` block.
+//!
+//! Checks that files are readable and that keys match their certificates. Certificate validity is
+//! checked during the handshake.
+
+use std::time::Duration;
+
+use transport::tls;
+pub use transport::tls::HandshakeFirst;
+use transport::tls::names::{self, AlgorithmSupport};
+
+use super::authorization::timeout_seconds;
+use super::syntax::duration::{self, quote};
+use super::syntax::parser::read_file;
+use super::syntax::tree::{ConfigError, Node, Value};
+use super::unsupported;
+
+/// TLS options.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsOptions {
+    /// `cert_file` and `key_file`, or `certs`: the chains to choose from, the first one preferred.
+    pub certificates: Vec<CertificateFiles>,
+    /// `ca_file`: the roots to trust, as PEM; `None` trusts the system's.
+    pub ca_file: Option<String>,
+    /// `verify`: require a peer certificate. Always on for routes.
+    pub verify: bool,
+    /// `insecure`: do not check the certificate of the server that is dialled.
+    pub insecure: bool,
+    /// `timeout`: how long the handshake may take.
+    pub timeout: Duration,
+    /// `min_version`.
+    pub min_version: TlsVersion,
+    /// `pinned_certs`: SHA-256 of the public keys (`SubjectPublicKeyInfo` in DER) that are
+    /// accepted, sorted; empty accepts all.
+    pub pinned_certs: Vec<[u8; 32]>,
+    /// `verify_and_map`: map the client certificate to a user.
+    pub verify_and_map: bool,
+    /// `verify_cert_and_check_known_urls`: accept servers whose certificate names the host of a
+    /// configured URL.
+    pub checks_known_urls: bool,
+    /// `handshake_first`: perform the handshake before sending INFO.
+    pub handshake_first: HandshakeFirst,
+    /// `connection_rate_limit`: handshakes per second; 0 is unlimited.
+    pub connection_rate_limit: u32,
+    /// The supported entries of `cipher_suites`; empty offers all.
+    pub cipher_suites: Vec<String>,
+    /// The supported entries of `curve_preferences`; empty offers all.
+    pub curve_preferences: Vec<String>,
+}
+
+/// The fallback delay of `handshake_first: auto`.
+const FALLBACK_DEFAULT: Duration = Duration::from_millis(50);
+
+/// The connections that a block is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Side {
+    /// Inbound client and leaf node connections.
+    Clients,
+    /// Routes and gateways.
+    Routes,
+    /// Leaf node remotes.
+    Hubs,
+    /// Other outbound connections, which always start with the handshake.
+    Outbound,
+}
+
+impl Default for TlsOptions {
+    fn default() -> Self {
+        Self {
+            certificates: Vec::new(),
+            ca_file: None,
+            verify: false,
+            insecure: false,
+            timeout: TIMEOUT_DEFAULT,
+            min_version: TlsVersion::Tls12,
+            pinned_certs: Vec::new(),
+            verify_and_map: false,
+            checks_known_urls: false,
+            handshake_first: HandshakeFirst::No,
+            connection_rate_limit: 0,
+            cipher_suites: Vec::new(),
+            curve_preferences: Vec::new(),
+        }
+    }
+}
+
+impl TlsOptions {
+    /// Whether the certificate of a route or gateway replaces its password.
+    #[must_use]
+    pub const fn maps_servers(&self) -> bool {
+        self.verify_and_map || self.checks_known_urls
+    }
+}
+
+/// Rejects `verify_and_map` in a block without a user, which no server could match.
+pub(super) fn check_mapped_user(
+    block: &str,
+    tls: Option<&TlsOptions>,
+    has_user: bool,
+) -> Result<(), String> {
+    if !has_user && tls.is_some_and(|tls| tls.verify_and_map && !tls.checks_known_urls) {
+        return Err(format!(
+            "{block} tls has verify_and_map: name the certificate in authorization {{ user }}"
+        ));
+    }
+    Ok(())
+}
+
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
+
+/// A certificate chain and its key, both as PEM.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CertificateFiles {
+    /// Path of the chain.
+    pub cert_file: String,
+    /// Path of the key.
+    pub key_file: String,
+}
+
+/// A TLS protocol version.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TlsVersion {
+    /// 1.2
+    #[default]
+    Tls12,
+    /// 1.3
+    Tls13,
+}
+
+/// Parses a block and checks its files, stopping at the first error. Ignored algorithms are added
+/// to `warnings`.
+pub(super) fn read(
+    node: &Node,
+    side: Side,
+    warnings: &mut Vec<ConfigError>,
+) -> Result<TlsOptions, ConfigError> {
+    if !matches!(node.value, Value::Map(_)) {
+        return Err(node.not_a("map[string]interface {}"));
+    }
+    let mut options = TlsOptions::default();
+    let mut single = CertificateFiles::default();
+    let mut names = Algorithms::default();
+    for (key, value) in node.entries() {
+        match key.to_lowercase().as_str() {
+            "cert_file" => single.cert_file = filename("cert_file", value)?,
+            "key_file" => single.key_file = filename("key_file", value)?,
+            "ca_file" => options.ca_file = Some(filename("ca_file", value)?),
+            "certs" | "certificates" => options.certificates = certificates(value)?,
+            "verify" => options.verify = boolean("verify", value)?,
+            "insecure" => options.insecure = boolean("insecure", value)?,
+            "timeout" => options.timeout = timeout(value)?,
+            "min_version" => options.min_version = version(value)?,
+            "pinned_certs" => options.pinned_certs = pinned(value)?,
+            "cipher_suites" => names.read_suites(value, warnings)?,
+            "curve_preferences" => names.read_curves(value, warnings)?,
+            "allow_insecure_cipher_suites" => {
+                names.insecure_allowed = boolean("allow_insecure_cipher_suites", value)?;
+            }
+            "handshake_first" | "first" | "immediate"
+                if matches!(side, Side::Clients | Side::Hubs) =>
+            {
+                options.handshake_first = handshake_first(key, value)?;
+            }
+            "verify_and_map" if matches!(side, Side::Clients | Side::Routes) => {
+                options.verify_and_map = boolean("verify_and_map", value)?;
+            }
+            name @ "verify_cert_and_check_known_urls" if side == Side::Routes => {
+                options.checks_known_urls = boolean(name, value)?;
+            }
+            name if side == Side::Clients && for_clients(&mut options, name, value)? => {}
+            name => other(key, name, value)?,
+        }
+    }
+    options.verify |= options.verify_and_map;
+    names.finish(&mut options).map_err(|text| node.error(text))?;
+    options.ca_file = options.ca_file.filter(|path| !path.is_empty());
+    let listed = !options.certificates.is_empty();
+    combine(&mut options, single).map_err(|text| node.error(text))?;
+    check_files(&options, listed).map_err(|text| node.error(text))?;
+    if side == Side::Clients && options.certificates.is_empty() {
+        // No client could connect without a server certificate.
+        return Err(node.error("missing 'cert_file' and 'key_file' in TLS configuration"));
+    }
+    Ok(options)
+}
+
+/// Parses a listener-only key. Returns whether `name` is one.
+fn for_clients(options: &mut TlsOptions, name: &str, node: &Node) -> Result<bool, ConfigError> {
+    match name {
+        "connection_rate_limit" => {
+            let Value::Integer(rate) = node.value else {
+                let text = "error parsing tls config, 'connection_rate_limit' wrong type";
+                return Err(node.error(text));
+            };
+            options.connection_rate_limit = u32::try_from(rate.max(0)).unwrap_or(u32::MAX);
+        }
+        "verify_cert_and_check_known_urls" => {
+            let text = "verify_cert_and_check_known_urls not supported in this context";
+            return Err(node.error(text));
+        }
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+fn handshake_first(key: &str, node: &Node) -> Result<HandshakeFirst, ConfigError> {
+    let text = match &node.value {
+        Value::Bool(true) => return Ok(HandshakeFirst::Yes),
+        Value::Bool(false) => return Ok(HandshakeFirst::No),
+        Value::Text(text) => text,
+        other => {
+            let (key, found) = (quote(key), other.go_type());
+            let text = format!("field {key} should be a boolean or a string, got {found}");
+            return Err(node.error(text));
+        }
+    };
+    match text.to_lowercase().as_str() {
+        "true" | "on" => Ok(HandshakeFirst::Yes),
+        "false" | "off" => Ok(HandshakeFirst::No),
+        "auto" | "auto_fallback" => Ok(HandshakeFirst::Within(FALLBACK_DEFAULT)),
+        other => {
+            let nanos = duration::parse(other).ok().and_then(|nanos| u64::try_from(nanos).ok());
+            let invalid =
+                || node.error(format!("field {}'s value {} is invalid", quote(key), quote(text)));
+            nanos.map(Duration::from_nanos).map(HandshakeFirst::Within).ok_or_else(invalid)
+        }
+    }
+}
+
+/// Configured cipher suites and curves.
+#[derive(Default)]
+struct Algorithms {
+    suites: Vec<String>,
+    curves: Vec<String>,
+    insecure: Vec<String>,
+    insecure_allowed: bool,
+    /// The key of a list without any supported algorithm.
+    none_left: Option<&'static str>,
+}
+
+impl Algorithms {
+    fn read_suites(
+        &mut self,
+        node: &Node,
+        warnings: &mut Vec<ConfigError>,
+    ) -> Result<(), ConfigError> {
+        for entry in named("cipher_suites", node)? {
+            let Value::Text(name) = &entry.value else { return Err(entry.not_a("string")) };
+            match names::suite(name) {
+                AlgorithmSupport::Supported => self.suites.push(name.clone()),
+                AlgorithmSupport::Unsupported => warnings.push(unsupported_algorithm(entry, name)),
+                AlgorithmSupport::Insecure => {
+                    self.insecure.push(name.clone());
+                    warnings.push(unsupported_algorithm(entry, name));
+                }
+                AlgorithmSupport::Unknown => {
+                    return Err(entry.error(format!("unrecognized cipher {name}")));
+                }
+            }
+        }
+        self.none_left =
+            self.none_left.or_else(|| self.suites.is_empty().then_some("cipher_suites"));
+        Ok(())
+    }
+
+    fn read_curves(
+        &mut self,
+        node: &Node,
+        warnings: &mut Vec<ConfigError>,
+    ) -> Result<(), ConfigError> {
+        for entry in named("curve_preferences", node)? {
+            let Value::Text(name) = &entry.value else { return Err(entry.not_a("string")) };
+            match names::curve(name) {
+                AlgorithmSupport::Supported => self.curves.push(name.clone()),
+                AlgorithmSupport::Unsupported | AlgorithmSupport::Insecure => {
+                    warnings.push(unsupported_algorithm(entry, name))
+                }
+                AlgorithmSupport::Unknown => {
+                    return Err(entry.error(format!("unrecognized curve preference {name}")));
+                }
+            }
+        }
+        self.none_left =
+            self.none_left.or_else(|| self.curves.is_empty().then_some("curve_preferences"));
+        Ok(())
+    }
+
+    fn finish(self, options: &mut TlsOptions) -> Result<(), String> {
+        if !self.insecure.is_empty() && !self.insecure_allowed {
+            return Err(format!(
+                "insecure cipher suites configured without 'allow_insecure_cipher_suites' option \
+                 set: {}",
+                self.insecure.join(", ")
+            ));
+        }
+        if let Some(key) = self.none_left {
+            return Err(format!(
+                "error parsing tls config, '{key}' lists no supported algorithm: remove it, \
+                 only secure ones are offered"
+            ));
+        }
+        (options.cipher_suites, options.curve_preferences) = (self.suites, self.curves);
+        Ok(())
+    }
+}
+
+fn unsupported_algorithm(node: &Node, name: &str) -> ConfigError {
+    node.error(format!("{name} is not supported and is ignored"))
+}
+
+fn named<'a>(key: &str, node: &'a Node) -> Result<&'a [Node], ConfigError> {
+    match &node.value {
+        Value::Array(entries) if entries.is_empty() => {
+            Err(node.error(format!("error parsing tls config, '{key}' cannot be empty")))
+        }
+        Value::Array(entries) => Ok(entries),
+        _ => Err(node.not_a("[]interface {}")),
+    }
+}
+
+/// The flags about TLS.
+pub(super) struct TlsFlags<'a> {
+    pub(super) cert_file: Option<&'a str>,
+    pub(super) key_file: Option<&'a str>,
+    pub(super) ca_file: Option<&'a str>,
+    pub(super) verify: Option<bool>,
+}
+
+impl TlsFlags<'_> {
+    /// Whether any flag is set.
+    pub(super) fn is_any(&self) -> bool {
+        let names = [self.cert_file, self.key_file, self.ca_file];
+        self.verify.is_some() || names.iter().any(Option::is_some)
+    }
+
+    /// Merges the flags into the file's block. Other keys are kept, so that a certificate flag does
+    /// not silently drop `min_version` or `pinned_certs`.
+    ///
+    /// # Errors
+    /// A certificate, key or CA file is missing or invalid.
+    pub(super) fn over(&self, file: Option<TlsOptions>) -> Result<TlsOptions, String> {
+        let given = |text: Option<&str>| text.filter(|text| !text.is_empty()).map(str::to_owned);
+        let mut options = file.unwrap_or_default();
+        let pair = [self.cert_file, self.key_file];
+        if options.certificates.is_empty() || pair.iter().any(Option::is_some) {
+            let [cert_file, key_file] = pair.map(given);
+            let cert_file = cert_file.ok_or("TLS Server certificate must be present and valid")?;
+            let key_file = key_file.ok_or("TLS Server private key must be present and valid")?;
+            options.certificates = vec![CertificateFiles { cert_file, key_file }];
+        }
+        options.ca_file = given(self.ca_file).or(options.ca_file);
+        options.verify = self.verify.unwrap_or(options.verify) || options.verify_and_map;
+        check_files(&options, false)?;
+        Ok(options)
+    }
+}
+
+/// Reports an unsupported or unknown key.
+fn other(key: &str, name: &str, node: &Node) -> Result<(), ConfigError> {
+    match unsupported::classify(unsupported::TLS, key, name, node) {
+        unsupported::KeyStatus::Disabled => Ok(()),
+        unsupported::KeyStatus::Refused(error) => Err(error),
+        unsupported::KeyStatus::Unknown if node.used => Ok(()),
+        unsupported::KeyStatus::Unknown => {
+            Err(node.error(format!("error parsing tls config, unknown field {}", quote(key))))
+        }
+    }
+}
+
+fn filename(name: &str, node: &Node) -> Result<String, ConfigError> {
+    let Value::Text(path) = &node.value else {
+        let text = format!("error parsing tls config, expected '{name}' to be filename");
+        return Err(node.error(text));
+    };
+    Ok(path.clone())
+}
+
+fn boolean(name: &str, node: &Node) -> Result<bool, ConfigError> {
+    let Value::Bool(boolean) = node.value else {
+        let text = format!("error parsing tls config, expected '{name}' to be a boolean");
+        return Err(node.error(text));
+    };
+    Ok(boolean)
+}
+
+fn timeout(node: &Node) -> Result<Duration, ConfigError> {
+    let context = "error parsing tls config, 'timeout'";
+    let seconds = timeout_seconds(node, context)?;
+    if seconds == 0.0 {
+        return Ok(TIMEOUT_DEFAULT);
+    }
+    Ok(Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX))
+}
+
+fn version(node: &Node) -> Result<TlsVersion, ConfigError> {
+    let error = |text: String| node.error(format!("error parsing tls config: {text}"));
+    let Value::Text(text) = &node.value else {
+        return Err(error(format!("'min_version' wrong type: {}", node.value)));
+    };
+    match text.as_str() {
+        "1.2" => Ok(TlsVersion::Tls12),
+        "1.3" => Ok(TlsVersion::Tls13),
+        "1.0" | "1.1" => Err(error(format!("unsupported TLS version: TLS {text}"))),
+        _ => Err(error(format!("unknown version: {text}"))),
+    }
+}
+
+fn certificates(node: &Node) -> Result<Vec<CertificateFiles>, ConfigError> {
+    let context = "error parsing certificates config:";
+    let Value::Array(entries) = &node.value else {
+        // nats-server reports the type of the enclosing block.
+        return Err(node.error(format!("{context} unsupported type map[string]interface {{}}")));
+    };
+    let mut chains = Vec::with_capacity(entries.len());
+    for entry in entries {
+        let mut files = CertificateFiles::default();
+        let mut last = entry;
+        for (key, value) in entry.entries() {
+            last = value;
+            let Value::Text(path) = &value.value else {
+                let text = format!("{context} unsupported type {}", value.value.go_type());
+                return Err(value.error(text));
+            };
+            match key.as_str() {
+                "cert_file" => files.cert_file.clone_from(path),
+                "key_file" => files.key_file.clone_from(path),
+                _ => {
+                    let key = quote(key);
+                    let text = format!("error parsing tls certs config, unknown field {key}");
+                    return Err(value.error(text));
+                }
+            }
+        }
+        if files.cert_file.is_empty() || files.key_file.is_empty() {
+            return Err(last
+                .error(format!("{context} both 'cert_file' and 'cert_key' options are required")));
+        }
+        chains.push(files);
+    }
+    Ok(chains)
+}
+
+fn pinned(node: &Node) -> Result<Vec<[u8; 32]>, ConfigError> {
+    let Value::Array(entries) = &node.value else {
+        return Err(node.error(
+            "error parsing tls config, expected 'pinned_certs' to be a list of hex-encoded sha256 \
+             of DER encoded SubjectPublicKeyInfo",
+        ));
+    };
+    let mut hashes = Vec::with_capacity(entries.len());
+    for entry in entries {
+        let Value::Text(text) = &entry.value else { return Err(entry.not_a("string")) };
+        let text = text.to_lowercase();
+        hashes.push(hash(&text).ok_or_else(|| {
+            entry.error(format!(
+                "error parsing tls config, 'pinned_certs' key {text} does not look like \
+                 hex-encoded sha256 of DER encoded SubjectPublicKeyInfo"
+            ))
+        })?);
+    }
+    hashes.sort_unstable();
+    hashes.dedup();
+    Ok(hashes)
+}
+
+/// The 32 bytes of 64 hexadecimal digits.
+fn hash(text: &str) -> Option<[u8; 32]> {
+    if text.len() != 64 || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+    let mut hash = [0; 32];
+    for (at, byte) in hash.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(&text[2 * at..2 * at + 2], 16).ok()?;
+    }
+    Some(hash)
+}
+
+/// Accepts either a complete `cert_file` and `key_file` pair or `certs`.
+fn combine(options: &mut TlsOptions, single: CertificateFiles) -> Result<(), &'static str> {
+    let (cert, key) = (!single.cert_file.is_empty(), !single.key_file.is_empty());
+    if !options.certificates.is_empty() {
+        return if cert {
+            Err("error parsing tls config, cannot combine 'cert_file' option with 'certs' option")
+        } else {
+            Ok(())
+        };
+    }
+    match (cert, key) {
+        (false, false) => {}
+        (true, false) => return Err("missing 'key_file' in TLS configuration"),
+        (false, true) => return Err("missing 'cert_file' in TLS configuration"),
+        (true, true) => options.certificates.push(single),
+    }
+    Ok(())
+}
+
+/// The pairs of a list are numbered in errors.
+fn check_files(options: &TlsOptions, listed: bool) -> Result<(), String> {
+    let all = options.certificates.len();
+    for (at, files) in options.certificates.iter().enumerate() {
+        let context = if listed {
+            format!("error parsing X509 certificate/key pair {}/{all}", at + 1)
+        } else {
+            String::from("error parsing X509 certificate/key pair")
+        };
+        for (path, what) in [(&files.cert_file, "certificate"), (&files.key_file, "key")] {
+            let bytes = read_file(path).map_err(|error| format!("{context}: {error}"))?;
+            if !is_pem(&bytes) {
+                return Err(format!("{context}: tls: failed to find any PEM data in {what} input"));
+            }
+        }
+        tls::check_pair(files.cert_file.as_ref(), files.key_file.as_ref())
+            .map_err(|error| format!("{context}: {error}"))?;
+    }
+    if let Some(path) = &options.ca_file
+        && !is_pem(&read_file(path)?)
+    {
+        return Err("failed to parse root ca certificate".into());
+    }
+    Ok(())
+}
+
+fn is_pem(bytes: &[u8]) -> bool {
+    memchr::memmem::find(bytes, b"-----BEGIN ").is_some()
+}

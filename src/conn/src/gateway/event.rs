@@ -1,0 +1,88 @@
+//! Gateway events for the control plane, including discovered URLs.
+
+use base::close::CloseReason;
+use base::ids::ConnId;
+use proto::gateway_handshake::{GOSSIP, GatewayInfo};
+use routing::mailbox::Inbound;
+
+use super::context::GatewayContext;
+
+/// The maximum number of URLs accepted from one INFO.
+const URLS_MAX: usize = 64;
+
+/// The maximum length of a cluster name or URL, in bytes.
+const TEXT_MAX: usize = 300;
+
+/// A gateway event for the control plane.
+#[derive(Debug)]
+pub enum GatewayEvent {
+    /// An outbound connection attempt failed.
+    Failed {
+        /// The name of the remote cluster.
+        name: String,
+        /// The cause.
+        error: String,
+    },
+    /// An outbound gateway was registered.
+    OutboundRegistered {
+        /// The name of the remote cluster.
+        name: String,
+        /// The remote server has JetStream, and shares it with this one.
+        is_member: bool,
+    },
+    /// An outbound gateway closed.
+    OutboundClosed {
+        /// The name of the remote cluster.
+        name: String,
+        /// Why it closed.
+        reason: CloseReason,
+    },
+    /// An inbound gateway was registered.
+    InboundRegistered {
+        /// The name of the remote cluster.
+        name: String,
+        /// The connection.
+        conn: ConnId,
+    },
+    /// An inbound gateway closed.
+    InboundClosed {
+        /// The name of the remote cluster.
+        name: String,
+    },
+    /// A peer advertised gateway URLs.
+    Discovered(Inbound<GatewayUrls>),
+}
+
+/// The gateway URLs of a remote cluster, from an INFO.
+#[derive(Debug)]
+pub struct GatewayUrls {
+    /// The name of the remote cluster.
+    pub name: String,
+    /// The addresses of its gateway listeners.
+    pub urls: Vec<String>,
+    /// The list is complete: it comes from a member of that cluster, not from gossip.
+    pub is_complete: bool,
+}
+
+impl GatewayUrls {
+    /// The bytes that this event counts for in the control plane's queue.
+    pub fn size(&self) -> usize {
+        self.urls.iter().map(String::len).sum::<usize>() + TEXT_MAX
+    }
+}
+
+/// Forwards the gateway URLs of an INFO to the control plane.
+pub(super) fn report_urls(ctx: &mut impl GatewayContext, info: GatewayInfo) {
+    let GatewayInfo { gateway: name, gateway_urls: mut urls, gateway_cmd, .. } = info;
+    let is_complete = gateway_cmd != GOSSIP;
+    urls.retain(|url| is_usable(url));
+    urls.truncate(URLS_MAX);
+    if is_usable(&name) && !urls.is_empty() {
+        ctx.emit_discovered(GatewayUrls { name, urls, is_complete });
+    }
+}
+
+/// Whether a name or URL is safe to gossip.
+fn is_usable(text: &str) -> bool {
+    !text.is_empty() && text.len() <= TEXT_MAX && !text.contains([' ', '\t', '\r', '\n', '\0'])
+}

@@ -1,0 +1,46 @@
+//! Gateway options.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::Authenticator;
+use proto::gateway_handshake::GatewayInfo;
+use proto::route_info::RouteConnect;
+use transport::tls::user::ServerNames;
+
+use crate::ClientTls;
+use crate::peer::OutboundTls;
+
+/// The options of the gateway listener.
+pub struct GatewayRules {
+    /// Authenticates inbound connections.
+    pub auth: Arc<Authenticator>,
+    /// The TLS configuration, if TLS is enabled.
+    pub tls: Option<Arc<ClientTls>>,
+    /// The names that the certificate of an inbound gateway must have, if any.
+    pub names: Option<ServerNames>,
+    /// This server's INFO, with the name of its cluster.
+    pub info: GatewayInfo,
+    /// The allow list of cluster names; `None` accepts any cluster.
+    pub known: Option<Vec<String>>,
+}
+
+/// The PING interval of gateways, given that of clients.
+pub fn ping_interval(client_interval: Duration) -> Duration {
+    client_interval.min(PING_INTERVAL_MAX)
+}
+
+/// Caps the PING interval, because the RTT selects the nearest cluster.
+const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
+
+/// A remote cluster to which this server keeps an outbound gateway.
+pub struct RemoteCluster {
+    /// The remote name.
+    pub name: String,
+    /// The remote is configured, not discovered by gossip.
+    pub is_configured: bool,
+    /// The CONNECT to send, including credentials.
+    pub connect: RouteConnect,
+    /// The TLS configuration, if TLS is enabled.
+    pub tls: Option<OutboundTls>,
+}

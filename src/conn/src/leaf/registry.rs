@@ -1,0 +1,119 @@
+//! The leaf node connections of all shards.
+//!
+//! Duplicates, account limits and mutual connections need one decision for the whole server, so
+//! the shards share this table under a lock. It is used when connections open and close, never for
+//! a message.
+
+use std::collections::BTreeMap;
+
+use base::ids::{AccountId, ConnId};
+use base::subject::FilterBuf;
+use proto::leaf_handshake::LeafConnect;
+
+/// The registered leaf node connections, by local account.
+#[derive(Debug, Default)]
+pub struct Registry {
+    accounts: BTreeMap<AccountId, Connections>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Connections {
+    inbound: BTreeMap<LeafId, Inbound>,
+    outbound: Vec<(ConnId, HubId)>,
+    /// The subject that detects loops, generated on first use.
+    pub(super) loop_subject: Option<FilterBuf>,
+}
+
+/// What identifies an inbound leaf node across reconnects.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct LeafId {
+    name: String,
+    cluster: String,
+    remote_account: String,
+    /// Peers without a name cannot be recognised, so each connection is a different one.
+    unnamed: Option<ConnId>,
+}
+
+#[derive(Debug)]
+struct Inbound {
+    conn: ConnId,
+    has_subscribed: bool,
+}
+
+/// A hub's cluster name, or else its server id, and the account there.
+pub(super) type HubId = (String, String);
+
+/// The account is at its limit of leaf nodes.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct LimitExceeded;
+
+impl Registry {
+    /// The connections of an account.
+    pub(super) fn of(&mut self, account: AccountId) -> &mut Connections {
+        self.accounts.entry(account).or_default()
+    }
+}
+
+impl Connections {
+    /// Registers an inbound connection. Returns the previous connection of the same leaf node,
+    /// which does not count towards `max` and which the caller must close.
+    pub(super) fn add_inbound(
+        &mut self,
+        conn: ConnId,
+        connect: &LeafConnect,
+        max: Option<u32>,
+    ) -> Result<Option<ConnId>, LimitExceeded> {
+        let id = LeafId::of(conn, connect);
+        let others =
+            self.inbound.len() + self.outbound.len() - usize::from(self.inbound.contains_key(&id));
+        if max.is_some_and(|max| others >= max as usize) {
+            return Err(LimitExceeded);
+        }
+        Ok(self.inbound.insert(id, Inbound { conn, has_subscribed: false }).map(|it| it.conn))
+    }
+
+    /// Registers an outbound connection.
+    pub(super) fn add_outbound(&mut self, conn: ConnId, hub: HubId) {
+        self.outbound.push((conn, hub));
+    }
+
+    /// Whether an outbound connection to this hub is registered.
+    pub(super) fn has_outbound(&self, hub: &HubId) -> bool {
+        self.outbound.iter().any(|(_, other)| other == hub)
+    }
+
+    /// Removes a connection, unless a newer one has replaced it.
+    pub(super) fn remove(&mut self, conn: ConnId, connect: &LeafConnect) {
+        self.outbound.retain(|(other, _)| *other != conn);
+        let id = LeafId::of(conn, connect);
+        if self.inbound.get(&id).is_some_and(|it| it.conn == conn) {
+            self.inbound.remove(&id);
+        }
+    }
+
+    /// Records the first subscription of an inbound leaf node.
+    pub(super) fn note_subscribed(&mut self, conn: ConnId, connect: &LeafConnect) {
+        if let Some(inbound) = self.inbound.get_mut(&LeafId::of(conn, connect)) {
+            inbound.has_subscribed = true;
+        }
+    }
+
+    /// Whether `hub` is also connected as a leaf node of the cluster `own`, and that connection
+    /// wins. After a simultaneous connect neither has interest yet, and the names break the tie.
+    pub(super) fn is_dialled_by(&self, hub: &str, own: &str) -> bool {
+        let wins =
+            |(id, it): (&LeafId, &Inbound)| id.cluster == hub && (it.has_subscribed || own >= hub);
+        !hub.is_empty() && self.inbound.iter().any(wins)
+    }
+}
+
+impl LeafId {
+    fn of(conn: ConnId, connect: &LeafConnect) -> Self {
+        Self {
+            name: connect.name.clone(),
+            cluster: connect.cluster.clone(),
+            remote_account: connect.remote_account.clone(),
+            unnamed: connect.name.is_empty().then_some(conn),
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! Monitoring reports of leaf nodes.
+
+use routing::outbound::Link;
+use transport::{Mode, Transport};
+
+use crate::Session;
+
+/// The current compression mode, as `/leafz` reports it.
+pub fn compression_mode(session: &Session, link: &Link) -> &'static str {
+    let negotiated = session.state.leaf().and_then(|leaf| leaf.compression.as_ref());
+    let level = link.wire.transport().and_then(Transport::level);
+    let requested = session.state.leaf().map_or("", |leaf| &leaf.connect.compress_mode);
+    match (level, negotiated) {
+        (Some(level), _) => level.as_str(),
+        (None, Some(negotiated)) => negotiated.mode.as_str(),
+        (None, None) if requested.is_empty() || requested == Mode::NotSupported.as_str() => {
+            Mode::NotSupported.as_str()
+        }
+        (None, None) => Mode::Off.as_str(),
+    }
+}

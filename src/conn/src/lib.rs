@@ -1,0 +1,82 @@
+//! Connection state and protocol handlers, with one module per connection kind.
+//!
+//! Each of [`client`], [`mqtt`], [`route`], [`leaf`] and [`gateway`] owns its state and its
+//! handlers. Handlers reach the rest of the server through the `Context` trait, which the shard
+//! implements; nothing here can name the event loop. The files at this level hold the state that
+//! the kinds share.
+//!
+//! A new kind needs a directory here, a [`ConnectionKind`] variant with its `Profile`, a
+//! configuration block, and its arms in `shard/dispatch.rs`. ARCHITECTURE.md has the full list.
+
+#![forbid(unsafe_code)]
+
+pub mod client;
+mod context;
+mod disconnect;
+pub mod gateway;
+mod input;
+mod kind;
+mod label;
+pub mod leaf;
+pub mod mqtt;
+mod options;
+pub mod peer;
+mod policy;
+mod publisher;
+pub mod route;
+mod session;
+mod sids;
+mod table;
+mod timer;
+pub mod watermarks;
+
+use std::time::Duration;
+
+pub use input::{DetachedInput, INLINE_MESSAGE_MAX, Input, PartialPayload};
+pub use kind::{ConnectionKind, ProtocolState};
+pub use options::{
+    ClientLimits, ClientTls, EngineOptions, TraceOptions, WebSocketRules, WriteLimit,
+};
+pub use publisher::{PauseReason, Publisher, ReadState};
+pub use session::{
+    Authenticated, Claim, ClientMetadata, ClientOptions, HandshakeProgress, HeaderSupport, Phase,
+    Pings, Session,
+};
+pub use sids::{SidIndex, Sids};
+pub use table::SessionTable;
+
+pub use context::{Context, Parts};
+pub use disconnect::Disconnect;
+pub use kind::Protocol;
+pub use label::{Label, member};
+pub use policy::{Ingested, Policy, Sender, Trust};
+pub use timer::Timer;
+
+/// Truncates a round-trip time below one millisecond to whole microseconds, as nats-server does.
+#[must_use]
+pub fn round_trip(span: Duration) -> Duration {
+    let nanos = span.subsec_nanos() % 1_000;
+    if span < Duration::from_millis(1) { span - Duration::from_nanos(nanos.into()) } else { span }
+}
+
+/// Updates the count of subjects that a remote server has interest in, given the previous and the
+/// current weight of one subject.
+pub const fn note_interest(count: &mut u32, before: u32, now: u32) {
+    match (before > 0, now > 0) {
+        (false, true) => *count += 1,
+        (true, false) => *count = count.saturating_sub(1),
+        (true, true) | (false, false) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sub_millisecond_rtt_is_truncated_to_microseconds() {
+        for (nanos, expected) in [(0, 0), (999, 0), (287_912, 287_000), (1_000_001, 1_000_001)] {
+            assert_eq!(round_trip(Duration::from_nanos(nanos)), Duration::from_nanos(expected));
+        }
+    }
+}

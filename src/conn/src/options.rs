@@ -1,0 +1,264 @@
+//! The options under which a shard serves its connections. A reload replaces them as a whole.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::Authenticator;
+use auth::account::Accounts;
+use base::ids::AccountId;
+use base::jetstream::JetStreamOptions;
+use proto::info::InfoTemplate;
+use routing::outbound::OutboundLimits;
+use transport::tls::{HandshakeFirst, TlsAcceptor};
+use transport::websocket::upgrade::Rules;
+
+use super::gateway::{GatewayRules, ping_interval};
+use super::kind::ConnectionKind;
+use super::leaf::LeafnodeRules;
+use super::mqtt::MqttRules;
+use super::route::RouteOptions;
+use super::session::Session;
+
+/// Server-wide client limits.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientLimits {
+    /// Maximum bytes of headers and payload per message.
+    pub max_payload: u32,
+    /// Maximum bytes of arguments per control line.
+    pub max_control_line: usize,
+    /// Maximum client connections across all shards.
+    pub max_connections: usize,
+    /// Maximum subscriptions per client; 0 is unlimited.
+    pub max_subscriptions: usize,
+    /// Maximum tokens in a subscription subject; 0 is unlimited.
+    pub max_sub_tokens: usize,
+}
+
+/// The write deadline of one connection kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WriteLimit {
+    /// A connection is closed after this long without write progress.
+    pub deadline: Duration,
+    /// Also close it if a single batch exceeds the deadline.
+    pub closes_on_deadline: bool,
+}
+
+/// The part of the server configuration that shards use.
+pub struct EngineOptions {
+    /// Client limits.
+    pub limits: ClientLimits,
+    /// Limits on the pending bytes of one client.
+    pub outbound: OutboundLimits,
+    /// Maximum pending bytes across all clients.
+    pub max_pending_total: usize,
+    /// The PING interval.
+    pub ping_interval: Duration,
+    /// Outstanding PINGs after which a connection is stale.
+    pub ping_max: u32,
+    /// The authenticator of the client listener.
+    pub auth: Arc<Authenticator>,
+    /// Whether messages may have headers.
+    pub headers: bool,
+    /// Whether the PROXY protocol is accepted.
+    pub accepts_proxy_protocol: bool,
+    /// The budget of one event loop turn, in units of [`work`](base::work).
+    pub work_per_turn: u64,
+    /// The INFO sent to clients.
+    pub info: InfoTemplate,
+    /// Drop messages for slow consumers instead of stalling publishers (`no_fast_producer_stall`).
+    pub drop_for_slow: bool,
+    /// How many closed connections are kept for monitoring.
+    pub max_closed: usize,
+    /// Protocol tracing, if enabled.
+    pub trace: Option<TraceOptions>,
+    /// Close a client if one batch exceeds the write deadline despite progress
+    /// (`write_timeout: close`).
+    pub closes_on_deadline: bool,
+    /// Whether subscriptions' match results are cached.
+    pub sublist_cache: bool,
+    /// The server's id.
+    pub server_id: Arc<str>,
+    /// The server's name.
+    pub server_name: Arc<str>,
+    /// The cluster name; empty for a standalone server.
+    pub cluster_name: Arc<str>,
+    /// The accounts.
+    pub accounts: Arc<Accounts>,
+    /// TLS on the client listener, if enabled.
+    pub tls: Option<Arc<ClientTls>>,
+    /// The WebSocket listener, if enabled.
+    pub websocket: Option<Arc<WebSocketRules>>,
+    /// The leaf node listener, if enabled.
+    pub leafnodes: Option<Arc<LeafnodeRules>>,
+    /// The MQTT listener, if enabled.
+    pub mqtt: Option<Arc<MqttRules>>,
+    /// The gateway listener, if enabled.
+    pub gateways: Option<Arc<GatewayRules>>,
+    /// Whether leaf node remotes are configured.
+    pub has_hubs: bool,
+    /// The write deadline of leaf node connections; `None` uses that of clients.
+    pub leaf_write_limit: Option<WriteLimit>,
+    /// Route options.
+    pub routes: RouteOptions,
+    /// JetStream, if enabled on this server.
+    pub jetstream: Option<Arc<JetStreamOptions>>,
+}
+
+impl EngineOptions {
+    /// Whether there are gateways to other clusters.
+    #[must_use]
+    pub const fn has_gateways(&self) -> bool {
+        self.gateways.is_some()
+    }
+
+    /// Whether interest propagates beyond the cluster.
+    #[must_use]
+    pub const fn has_leafs_or_gateways(&self) -> bool {
+        self.has_leafs() || self.has_gateways()
+    }
+
+    /// Whether the server accepts or solicits leaf node connections.
+    #[must_use]
+    pub(crate) const fn has_leafs(&self) -> bool {
+        self.has_hubs || self.leafnodes.is_some()
+    }
+
+    /// Whether this server serves the JetStream API by itself, outside a replication group.
+    #[must_use]
+    pub fn has_standalone_jetstream(&self) -> bool {
+        let is_standalone = |it: &Arc<JetStreamOptions>| !it.is_replicated;
+        self.jetstream.as_ref().is_some_and(is_standalone)
+    }
+
+    /// The JetStream domain of an account's MQTT streams; empty for none.
+    #[must_use]
+    pub(crate) fn mqtt_domain(&self, account: AccountId) -> &str {
+        let default = self.accounts.get(account).default_js_domain.as_deref();
+        let configured = self.mqtt.as_ref().map(|mqtt| &*mqtt.js_domain);
+        let named = default.into_iter().chain(configured).find(|it| !it.is_empty());
+        named.unwrap_or_else(|| self.own_domain())
+    }
+
+    /// Whether an account's MQTT streams are in another domain than this server.
+    #[must_use]
+    pub(crate) fn has_remote_mqtt_store(&self, account: AccountId) -> bool {
+        self.mqtt.is_some() && self.mqtt_domain(account) != self.own_domain()
+    }
+
+    /// Whether this server has JetStream, and would keep an account's MQTT streams there.
+    #[must_use]
+    pub(crate) fn has_local_mqtt_store(&self, account: AccountId) -> bool {
+        self.jetstream.is_some() && !self.has_remote_mqtt_store(account)
+    }
+
+    /// The JetStream domain of this server; empty for none.
+    #[must_use]
+    pub(crate) fn own_domain(&self) -> &str {
+        self.jetstream.as_ref().map_or("", |it| &it.domain)
+    }
+
+    /// The TLS options of the listener that accepts this kind of connection.
+    #[must_use]
+    pub fn tls_of(&self, kind: ConnectionKind) -> Option<&Arc<ClientTls>> {
+        match kind {
+            ConnectionKind::Client => self.tls.as_ref(),
+            ConnectionKind::WebSocket | ConnectionKind::MqttWebSocket => {
+                self.websocket.as_ref()?.tls.as_ref()
+            }
+            ConnectionKind::InboundLeaf => self.leafnodes.as_ref()?.tls.as_ref(),
+            ConnectionKind::Mqtt => self.mqtt.as_ref()?.tls.as_ref(),
+            ConnectionKind::InboundGateway => self.gateways.as_ref()?.tls.as_ref(),
+            ConnectionKind::OutboundLeaf | ConnectionKind::OutboundGateway => None,
+        }
+    }
+
+    /// The authenticator for a client's listener and protocol.
+    #[must_use]
+    pub fn auth_of(&self, session: &Session) -> &Authenticator {
+        let websocket = self.websocket.as_ref();
+        let own = match session.kind {
+            ConnectionKind::Client
+            | ConnectionKind::OutboundLeaf
+            | ConnectionKind::OutboundGateway => None,
+            ConnectionKind::WebSocket => websocket.map(|it| &it.auth),
+            ConnectionKind::MqttWebSocket => websocket.and_then(|it| it.mqtt_auth.as_ref()),
+            ConnectionKind::InboundLeaf if session.is_tunnelled() => {
+                websocket.and_then(|it| it.leaf_auth.as_ref())
+            }
+            ConnectionKind::InboundLeaf => self.leafnodes.as_ref().map(|leafnodes| &leafnodes.auth),
+            ConnectionKind::InboundGateway => self.gateways.as_ref().map(|gateways| &gateways.auth),
+            ConnectionKind::Mqtt => self.mqtt.as_ref().map(|mqtt| &mqtt.auth),
+        };
+        own.unwrap_or(&self.auth)
+    }
+
+    /// The PING interval of a connection.
+    #[must_use]
+    pub fn ping_interval_of(&self, session: &Session) -> Duration {
+        if session.kind.is_gateway() {
+            return ping_interval(self.ping_interval);
+        }
+        let websocket =
+            self.websocket.as_ref().filter(|_| session.kind == ConnectionKind::WebSocket);
+        websocket.map_or(self.ping_interval, |websocket| websocket.ping_interval)
+    }
+
+    /// The INFO for a client.
+    #[must_use]
+    pub fn info_of(&self, session: &Session) -> &InfoTemplate {
+        let websocket =
+            self.websocket.as_ref().filter(|_| session.kind == ConnectionKind::WebSocket);
+        websocket.map_or(&self.info, |websocket| &websocket.info)
+    }
+}
+
+/// Options of the WebSocket listener.
+pub struct WebSocketRules {
+    /// Requirements for the HTTP upgrade request.
+    pub rules: Rules,
+    /// TLS, if enabled.
+    pub tls: Option<Arc<ClientTls>>,
+    /// The INFO for these clients.
+    pub info: InfoTemplate,
+    /// The timeout for the upgrade request.
+    pub timeout: Duration,
+    /// Authenticates NATS clients.
+    pub auth: Arc<Authenticator>,
+    /// Authenticates tunnelled MQTT clients, if MQTT is enabled.
+    pub mqtt_auth: Option<Arc<Authenticator>>,
+    /// Authenticates tunnelled leaf nodes, if leaf nodes are enabled.
+    pub leaf_auth: Option<Arc<Authenticator>>,
+    /// The PING interval.
+    pub ping_interval: Duration,
+}
+
+/// The TLS options of a listener.
+pub struct ClientTls {
+    /// The server certificates and the verification of client certificates.
+    pub acceptor: TlsAcceptor,
+    /// The handshake timeout.
+    pub timeout: Duration,
+    /// Whether the handshake precedes INFO.
+    pub first: HandshakeFirst,
+    /// Whether plaintext connections are also accepted.
+    pub is_optional: bool,
+    /// Whether certificates map to users (`verify_and_map`).
+    pub maps_users: bool,
+    /// Maximum handshakes per second; 0 is unlimited.
+    pub rate: u32,
+    /// SHA-256 digests of the accepted public keys; empty accepts all.
+    pub pins: Vec<String>,
+    /// The expiry of the server certificate, in Unix seconds.
+    pub not_after: Option<i64>,
+}
+
+/// Protocol tracing options.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TraceOptions {
+    /// Payloads are truncated to this many bytes; 0 is unlimited.
+    pub payload_bytes_max: usize,
+    /// Log headers but no payloads.
+    pub headers_only: bool,
+    /// Also trace the server's internal subscriptions and messages.
+    pub verbose: bool,
+}

@@ -1,0 +1,113 @@
+//! The interest that is exchanged with other servers.
+//!
+//! Peers receive aggregates: whether a subject has subscribers, and the weight of a queue group. A
+//! new peer receives the existing table in batches, so that a million subjects do not stall the
+//! shard. Changes are sent immediately meanwhile. The peer may therefore see a subscription twice,
+//! or the removal of one that it never received; both are harmless.
+
+use std::collections::BTreeSet;
+use std::ops::{Range, RangeInclusive};
+
+use base::ids::{ConnSlot, ShardSet};
+use proto::route::Interest;
+use ring::Token;
+use routing::router::LocalInterest;
+
+use crate::Context;
+
+/// The number of table entries that an interest sync visits per turn.
+pub const SYNC_BATCH_SIZE: usize = 4096;
+
+/// The aggregated interest that a shard advertises.
+pub struct InterestTables {
+    /// The interest of the clients of all shards, which is advertised over routes.
+    pub local: LocalInterest,
+    /// The interest of the clients behind this shard's routes, which is advertised to other shards.
+    pub routed: LocalInterest,
+    /// All local and remote interest, from which that for leaf nodes and gateways is derived.
+    /// It is maintained only once either has been configured.
+    pub total: LocalInterest,
+    /// Earlier options have needed `total`, so it stays maintained.
+    pub retains_total: bool,
+    /// The ids of internal subscriptions whose interest is not propagated.
+    pub unannounced: BTreeSet<u32>,
+    /// The part of `total` that comes from leaf nodes.
+    pub leafs: LocalInterest,
+}
+
+impl InterestTables {
+    pub fn new(seed: u64) -> Self {
+        Self {
+            local: LocalInterest::new(seed),
+            routed: LocalInterest::new(seed),
+            retains_total: false,
+            unannounced: BTreeSet::new(),
+            total: LocalInterest::new(seed),
+            leafs: LocalInterest::new(seed),
+        }
+    }
+}
+
+/// The progress of sending an interest table to one peer.
+pub struct SyncCursor {
+    /// The connection, which may have closed since the last batch.
+    pub conn: Token,
+    next: usize,
+}
+
+/// The table entries to send in one step.
+pub struct SyncBatch {
+    pub entries: Range<usize>,
+    pub(crate) is_last: bool,
+}
+
+impl SyncCursor {
+    pub const fn new(conn: Token) -> Self {
+        Self { conn, next: 0 }
+    }
+
+    /// Advances by up to `max` entries.
+    pub fn advance(&mut self, table: &LocalInterest, max: usize) -> SyncBatch {
+        // The table may have shrunk since the last batch.
+        let end = table.slots();
+        let start = self.next.min(end);
+        self.next = end.min(start + max);
+        SyncBatch { entries: start..self.next, is_last: self.next == end }
+    }
+}
+
+/// The weight that a peer's update sets: 0 to unsubscribe, 1 for a plain subscription, and the
+/// member count, clamped to `bounds`, for a queue group.
+pub fn weight_of(interest: &Interest<'_>, bounds: RangeInclusive<u32>) -> u32 {
+    match (interest.add, interest.queue) {
+        (false, _) => 0,
+        (true, None) => 1,
+        (true, Some(_)) => interest.weight.clamp(*bounds.start(), *bounds.end()),
+    }
+}
+
+/// The origin of an interest change.
+#[derive(Clone, Copy)]
+pub enum InterestSource {
+    /// Local clients and internal subscribers.
+    Clients,
+    /// Directly connected leaf nodes or hubs of this origin cluster.
+    Leafs(u32),
+    /// Route peers, or their leaf nodes of this origin cluster.
+    Routes(Option<u32>),
+    /// Other clusters.
+    Gateways,
+    /// Mappings and service imports. They are advertised only to leaf nodes, because other clusters
+    /// share the account configuration.
+    Accounts,
+}
+
+/// The prefix of the subjects that detect leaf node loops.
+pub const LOOP_PREFIX: &[u8] = b"$LDS.";
+
+/// Defers the connection's next PONG until these shards have processed its operations.
+pub fn touch_shards(ctx: &mut impl Context, slot: ConnSlot, shards: ShardSet) {
+    if let Some(publisher) = ctx.sessions_mut().publisher_mut(slot) {
+        publisher.touched_shards |= shards;
+    }
+}

@@ -1,0 +1,136 @@
+//! The inbound side of a connection, common to all kinds.
+
+use base::ids::{AccountId, ShardId, ShardSet};
+use ring::{Time, Token};
+use routing::router::CachedPublish;
+
+use super::input::Input;
+
+/// The read state and inbound statistics of a connection.
+pub struct Publisher {
+    /// Buffered input.
+    pub input: Input,
+    /// Whether input is being processed.
+    pub state: ReadState,
+    /// The last publish control line and its cached recipients.
+    pub last_publish: Option<Box<CachedPublish>>,
+    /// EOF was received while input was still buffered.
+    pub has_ended: bool,
+    /// The time of the last read.
+    pub last_read_at: Time,
+    /// The time of the last message or interest change.
+    pub active_at: Time,
+    /// Until this time it counts as a bulk connection, for which turns are not shortened.
+    pub bulk_until: Time,
+    /// Messages received.
+    pub in_msgs: u64,
+    /// Header and payload bytes received.
+    pub in_bytes: u64,
+    /// Other shards affected by its operations since its last PING.
+    pub touched_shards: ShardSet,
+}
+
+/// Whether a connection's input is being processed.
+#[derive(Debug, Default)]
+pub enum ReadState {
+    /// Input is processed as it arrives.
+    #[default]
+    Ready,
+    /// The connection has used its budget and continues in the next turn.
+    AwaitsTurn,
+    /// Input is buffered until the cause clears.
+    Paused(Box<PauseReason>),
+}
+
+/// Why a connection is paused.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PauseReason {
+    /// All recipients of its last messages are slow consumers.
+    SlowRecipients {
+        /// The slow consumers on this shard.
+        slow: Vec<Token>,
+        /// Other shards on which it has recipients.
+        shards: ShardSet,
+    },
+    /// These routes exceed their pending limit, and its account has the largest backlog on them.
+    FullRoutes(Vec<Token>),
+    /// The mailboxes of these other shards are full.
+    FullMailboxes(ShardSet),
+    /// Its account has filled a route of one of these shards.
+    FullRemoteRoutes(AccountId, ShardSet),
+    /// The server-wide limit on pending bytes is reached.
+    FullMemory,
+    /// The JetStream queue that it publishes to is above its high-water mark.
+    JetStreamBacklog,
+    /// It has changed interest faster than the other shards apply it.
+    InterestBacklog,
+    /// Its last message was expensive to match, so it waits until this time.
+    Cooldown(Time),
+    /// Authentication or the TLS handshake is in progress.
+    Login,
+    /// These shards have not yet processed the operations that preceded its PING.
+    Barrier(ShardSet),
+    /// An MQTT session is waiting for JetStream responses.
+    JetStream,
+    /// The control plane has yet to decide on its last handshake message.
+    ControlPlane,
+}
+
+impl Publisher {
+    /// The state of a new connection.
+    pub fn new(now: Time) -> Self {
+        Self {
+            input: Input::default(),
+            state: ReadState::Ready,
+            last_publish: None,
+            has_ended: false,
+            last_read_at: now,
+            active_at: now,
+            bulk_until: Time::ZERO,
+            in_msgs: 0,
+            in_bytes: 0,
+            touched_shards: ShardSet::NONE,
+        }
+    }
+
+    /// Whether input is buffered instead of processed.
+    #[must_use]
+    pub const fn is_paused(&self) -> bool {
+        !matches!(self.state, ReadState::Ready)
+    }
+
+    /// Stops processing input.
+    pub fn pause(&mut self, reason: PauseReason) {
+        self.state = ReadState::Paused(Box::new(reason));
+    }
+
+    /// Why it is paused; `None` if it is ready or only out of budget.
+    #[must_use]
+    pub fn pause_reason(&self) -> Option<&PauseReason> {
+        match &self.state {
+            ReadState::Paused(reason) => Some(reason),
+            ReadState::Ready | ReadState::AwaitsTurn => None,
+        }
+    }
+
+    /// Records that a shard has passed the PING barrier. Returns whether it was the last.
+    pub fn end_barrier(&mut self, shard: ShardId) -> bool {
+        let ReadState::Paused(reason) = &mut self.state else { return false };
+        let PauseReason::Barrier(waiting) = &mut **reason else { return false };
+        waiting.remove(shard);
+        waiting.is_empty()
+    }
+
+    /// Counts messages, and the bytes of their headers and payloads.
+    pub const fn count_in(&mut self, messages: u64, bytes: u64) {
+        self.in_msgs += messages;
+        self.in_bytes += bytes;
+    }
+
+    /// Invalidates the cached publish, so that the next message takes the full pipeline.
+    pub fn invalidate_publish_cache(&mut self) {
+        if let Some(last) = &mut self.last_publish {
+            last.forget();
+        }
+    }
+}

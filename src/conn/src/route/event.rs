@@ -1,0 +1,79 @@
+//! Route events for the control plane.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base::close::CloseReason;
+use base::ids::ConnId;
+
+/// A route event for the control plane.
+#[derive(Debug)]
+pub enum RouteEvent {
+    /// An inbound route was accepted.
+    Accepted {
+        /// The connection.
+        conn: ConnId,
+        /// The route id.
+        rid: u64,
+        /// The peer address.
+        peer: SocketAddr,
+    },
+    /// A dial has succeeded.
+    Dialed {
+        /// The id of the attempt.
+        dial: u64,
+        /// The connection.
+        conn: ConnId,
+        /// The route id.
+        rid: u64,
+        /// The peer address.
+        peer: SocketAddr,
+    },
+    /// A dial has failed.
+    DialFailed {
+        /// The id of the attempt.
+        dial: u64,
+        /// The cause.
+        error: String,
+    },
+    /// CONNECT was received, and parsing is paused.
+    Connect {
+        /// The connection.
+        conn: ConnId,
+        /// The JSON argument.
+        json: Vec<u8>,
+    },
+    /// INFO was received, and parsing is paused.
+    Info {
+        /// The connection.
+        conn: ConnId,
+        /// The JSON argument.
+        json: Vec<u8>,
+    },
+    /// Interest or a message has followed CONNECT without an INFO, and parsing is paused.
+    InfoOmitted {
+        /// The connection.
+        conn: ConnId,
+    },
+    /// A keepalive PONG was received.
+    Pong {
+        /// The connection.
+        conn: ConnId,
+        /// The round-trip time.
+        rtt: Duration,
+    },
+    /// The peer sent `-ERR`, which closes the route.
+    Refused {
+        /// The connection.
+        conn: ConnId,
+        /// The text of the `-ERR`.
+        text: String,
+    },
+    /// The connection is closing.
+    Closed {
+        /// The connection.
+        conn: ConnId,
+        /// The cause.
+        reason: CloseReason,
+    },
+}

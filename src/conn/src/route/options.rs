@@ -1,0 +1,92 @@
+//! Route options.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use routing::outbound::OutboundLimits;
+use transport::Mode;
+use transport::tls::user::ServerNames;
+use transport::tls::{TlsAcceptor, TlsConnector};
+
+use super::session::SubjectRule;
+
+impl Default for RouteOptions {
+    /// The options of a standalone server.
+    fn default() -> Self {
+        Self {
+            enabled: false,
+            outbound: OutboundLimits {
+                max_pending: 256 << 20,
+                write_deadline: Duration::from_secs(10),
+            },
+            closes_on_deadline: false,
+            auth_timeout: None,
+            ping_interval: Duration::from_secs(30),
+            ping_max: 2,
+            pool_size: 1,
+            import: SubjectRule::default(),
+            export: SubjectRule::default(),
+            compression: Mode::Accept,
+            thresholds: Vec::new(),
+            barrier: false,
+            tls: None,
+        }
+    }
+}
+
+/// The options of routes.
+#[derive(Clone)]
+pub struct RouteOptions {
+    /// Whether clustering is enabled.
+    pub enabled: bool,
+    /// The outbound buffer limits of one route.
+    pub outbound: OutboundLimits,
+    /// The same as for clients: `cluster.write_timeout: close`.
+    pub closes_on_deadline: bool,
+    /// The timeout for the CONNECT of an inbound route, if authentication is required.
+    pub auth_timeout: Option<Duration>,
+    /// The keepalive interval.
+    pub ping_interval: Duration,
+    /// The number of outstanding PINGs at which a route is stale.
+    pub ping_max: u32,
+    /// The number of pooled routes per peer.
+    pub pool_size: u16,
+    /// Filters the interest that is sent.
+    pub import: SubjectRule,
+    /// Filters the interest that is accepted.
+    pub export: SubjectRule,
+    /// The mode for compressed routes. A mode that does not compress keeps the negotiated one.
+    pub compression: Mode,
+    /// The RTT thresholds of `s2_auto`.
+    pub thresholds: Vec<Duration>,
+    /// A client's PONG waits until its subscriptions have reached the whole cluster.
+    pub barrier: bool,
+    /// The TLS configuration, if TLS is enabled.
+    pub tls: Option<Arc<RouteTls>>,
+}
+
+impl RouteOptions {
+    /// Whether both options send the same interest over the same routes.
+    #[must_use]
+    pub(crate) fn carries_alike(&self, other: &Self) -> bool {
+        self.pool_size == other.pool_size
+            && self.import == other.import
+            && self.export == other.export
+    }
+}
+
+/// The TLS configuration of routes.
+pub struct RouteTls {
+    /// For inbound routes.
+    pub acceptor: TlsAcceptor,
+    /// For outbound routes.
+    pub connector: TlsConnector,
+    /// SHA-256 digests of the accepted public keys; empty accepts all.
+    pub pins: Vec<String>,
+    /// The names that the certificate of an inbound route must have, if any.
+    pub names: Option<ServerNames>,
+    /// The handshake timeout.
+    pub timeout: Duration,
+    /// The expiry of the server certificate, in Unix seconds.
+    pub not_after: Option<i64>,
+}

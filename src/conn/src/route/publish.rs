@@ -1,0 +1,51 @@
+//! Messages from routes.
+
+use auth::permissions::namespace::Namespace;
+use base::ids::ConnSlot;
+use base::subject::{self, Name};
+use proto::route::Routed;
+use routing::router::Origin;
+
+use super::context::RouteContext;
+use super::interest::account_of;
+use super::session::RoutePhase;
+use crate::Policy;
+use crate::peer::Frame;
+
+/// Passes a complete route message to the publish pipeline.
+pub fn on_message(ctx: &mut impl RouteContext, slot: ConnSlot, frame: &Frame<'_>) {
+    let routed = frame.routed;
+    ctx.count_in(slot, 1, routed.size.into());
+    let parts = ctx.parts();
+    let Some(route) = parts.sessions.route_mut(slot) else { return };
+    route.publisher.active_at = parts.now;
+    if route.phase != RoutePhase::Registered {
+        return;
+    }
+    let Some(account) = account_of(ctx, slot, routed.account) else { return };
+    ctx.account_stats_mut(account).from_routes.count(1, routed.size.into());
+    let groups = routed.queues.raw();
+    let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
+    let names_fences = ctx.links().at(slot).is_some_and(|link| link.supports_fences);
+    let is_redirected = routed.queues_only;
+    let origin = Origin::Route { groups, is_redirected, leaf_cluster, names_fences };
+    let Some(message) = frame.message(account, origin, Policy::ROUTE) else { return };
+    ctx.ingest(slot, Policy::ROUTE, &message);
+}
+
+/// Caches the control line of a plain message for the repeated-publish fast path.
+pub(super) fn cache_control_line(
+    ctx: &mut impl RouteContext,
+    slot: ConnSlot,
+    routed: &Routed<'_>,
+    line: &[u8],
+) {
+    let has_gateway_prefix = |subject: &[u8]| subject::without_gateway_prefix(subject).is_some();
+    let crosses =
+        has_gateway_prefix(routed.subject) || routed.reply.is_some_and(has_gateway_prefix);
+    let is_plain = routed.header_len.is_none() && !routed.has_queue_list && !crosses;
+    let account = account_of(ctx, slot, routed.account).filter(|account| {
+        is_plain && Namespace::of(*account, routed.subject) != Namespace::Replication
+    });
+    ctx.cache_line(slot, line, routed.size, account);
+}

@@ -1,0 +1,418 @@
+//! The session state common to client, MQTT, leaf node and gateway connections.
+//!
+//! A session starts without an identity. Authentication either opens it at once, or pauses it until
+//! a password hash or an auth callout completes. Failure or a timeout closes it.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::permissions::Permissions;
+use auth::{ConnectionTypes, Credentials, Expiry, Identity, Login, SessionLimits};
+use base::ids::{AccountId, ShardSet};
+use proto::connect::Connect;
+use ring::Time;
+use transport::tls::Tls;
+
+use super::kind::{ConnectionKind, ProtocolState};
+use super::publisher::Publisher;
+use super::round_trip;
+use super::sids::Sids;
+
+/// The authentication state of a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// Waiting for credentials.
+    Unauthenticated,
+    /// A password hash is being verified off the shard.
+    Verifying,
+    /// Waiting for the auth callout service or the account resolver.
+    Callout,
+    /// The session has an identity and handles traffic.
+    Open(Authenticated),
+}
+
+/// Proof that a session has an identity. Only [`Session::open`] creates one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Authenticated(());
+
+/// The identity claimed in CONNECT, without its secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Claim {
+    /// A public NKey.
+    Nkey(Box<str>),
+    /// A user name.
+    User(Box<str>),
+    /// The public key of a JWT user.
+    Jwt(Box<str>),
+    /// Token authentication.
+    Token,
+}
+
+impl Claim {
+    /// The first of NKey, user and token that a CONNECT contains.
+    #[must_use]
+    pub fn of(connect: &Connect) -> Option<Self> {
+        let nkey = connect.nkey.clone().map(Self::Nkey);
+        let user = || connect.user.clone().map(Self::User);
+        nkey.or_else(user).or_else(|| connect.auth_token.as_ref().map(|_| Self::Token))
+    }
+}
+
+/// Client metadata for monitoring and logs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClientMetadata {
+    /// `name` of CONNECT.
+    pub name: Box<str>,
+    /// `lang` of CONNECT.
+    pub lang: Box<str>,
+    /// `version` of CONNECT.
+    pub version: Box<str>,
+    /// The authenticated user.
+    pub user: Box<str>,
+    /// The name in the user JWT.
+    pub display_name: Box<str>,
+    /// The tags in the user JWT.
+    pub tags: Vec<Box<str>>,
+    /// The issuer of the user JWT.
+    pub issuer: Box<str>,
+    /// The claimed identity, which may be unverified.
+    pub claim: Option<Claim>,
+    /// The original client address reported by a proxy.
+    pub forwarded_for: Option<IpAddr>,
+}
+
+/// PINGs that the server sends.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Pings {
+    /// PINGs without a PONG.
+    pub outstanding: u32,
+    /// Whether the first PING after CONNECT is scheduled.
+    pub first_scheduled: bool,
+    /// When the last one was sent.
+    pub sent_at: Time,
+    /// The last measured round-trip time.
+    pub rtt: Duration,
+}
+
+/// The negotiated header support.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HeaderSupport {
+    /// Headers are not supported.
+    No,
+    /// Headers are supported.
+    Yes,
+    /// Headers are supported, and a request without responders gets status 503.
+    NoResponders,
+}
+
+/// The options from CONNECT. The defaults apply until one is received.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientOptions {
+    /// Acknowledge operations with `+OK`.
+    pub verbose: bool,
+    /// Validate publish subjects strictly.
+    pub pedantic: bool,
+    /// Deliver the client's messages to its own subscriptions.
+    pub echo: bool,
+    /// Header support.
+    pub headers: HeaderSupport,
+    /// The client accepts asynchronous INFO updates (protocol 1).
+    pub async_info: bool,
+}
+
+impl Default for ClientOptions {
+    fn default() -> Self {
+        Self {
+            verbose: true,
+            pedantic: true,
+            echo: true,
+            headers: HeaderSupport::No,
+            async_info: false,
+        }
+    }
+}
+
+/// Progress of the initial CONNECT, PING, PONG exchange.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HandshakeProgress {
+    /// No CONNECT has been received.
+    AwaitingConnect,
+    /// CONNECT has been received.
+    Connected,
+    /// The first PONG after CONNECT has been sent.
+    Complete,
+}
+
+/// The state of any connection other than a route.
+pub struct Session {
+    /// The connection id, unique within the server.
+    pub cid: u64,
+    /// The remote address.
+    pub peer: SocketAddr,
+    /// When the connection was established.
+    pub start: Time,
+    /// The inbound side.
+    pub publisher: Publisher,
+    /// The authentication state.
+    pub phase: Phase,
+    /// Progress of the initial exchange.
+    pub handshake: HandshakeProgress,
+    /// The account to which it is bound.
+    pub account: AccountId,
+    /// The options of its CONNECT.
+    pub options: ClientOptions,
+    /// The protocol, transport and direction.
+    pub kind: ConnectionKind,
+    /// The state that is specific to its protocol.
+    pub state: ProtocolState,
+    /// Whether it counts towards its account's connection limit.
+    pub is_counted: bool,
+    /// Whether an auth callout, rather than the configuration, admitted it.
+    pub is_from_callout: bool,
+    /// It tunnels MQTT or the leaf protocol through WebSocket, with a certificate that the listener
+    /// of that protocol would reject. Such a certificate is not a credential.
+    pub has_untrusted_certificate: bool,
+    /// The TLS handshake has preceded INFO.
+    pub is_tls_first: bool,
+    /// The permissions of its user, if it has any. Its link's guard enforces them.
+    pub permissions: Option<Arc<Permissions>>,
+    /// User and account limits, which apply in addition to the server's.
+    pub limits: SessionLimits,
+    /// The limits of its identity alone, to which a reload applies those of the account again.
+    pub identity_limits: SessionLimits,
+    /// When its credentials expire.
+    pub expiry: Option<Expiry>,
+    /// When the pending expiry timer fires.
+    pub expiry_check_at: Time,
+    /// Its subscriptions.
+    pub sids: Sids,
+    /// Metadata for monitoring and logs.
+    pub metadata: Option<Box<ClientMetadata>>,
+    /// The credentials of the last CONNECT. A repeated CONNECT may omit them, and a reload checks
+    /// them again.
+    pub login: Option<Box<Login>>,
+    /// The nonce sent in INFO for NKey and JWT authentication.
+    pub nonce: Option<Box<str>>,
+    /// Keep-alive state.
+    pub pings: Pings,
+    /// How often backpressure has paused it.
+    pub stalls: u64,
+    /// Its interest has changed since the last PING, so the next PONG waits for the cluster.
+    pub touched_cluster: bool,
+    /// Other shards where all its recipients are slow.
+    pub slow_shards: ShardSet,
+}
+
+impl Session {
+    /// An unauthenticated session.
+    #[must_use]
+    pub fn new(cid: u64, peer: SocketAddr, now: Time) -> Self {
+        Self {
+            cid,
+            peer,
+            start: now,
+            publisher: Publisher::new(now),
+            phase: Phase::Unauthenticated,
+            handshake: HandshakeProgress::AwaitingConnect,
+            account: AccountId::GLOBAL,
+            options: ClientOptions::default(),
+            kind: ConnectionKind::Client,
+            state: ProtocolState::None,
+            is_counted: false,
+            is_from_callout: false,
+            has_untrusted_certificate: false,
+            is_tls_first: false,
+            permissions: None,
+            limits: SessionLimits::default(),
+            identity_limits: SessionLimits::default(),
+            expiry: None,
+            expiry_check_at: Time::ZERO,
+            sids: Sids::default(),
+            metadata: None,
+            login: None,
+            nonce: None,
+            pings: Pings::default(),
+            stalls: 0,
+            touched_cluster: false,
+            slow_shards: ShardSet::NONE,
+        }
+    }
+
+    /// Binds the session to an identity. This is the only transition to [`Phase::Open`].
+    pub fn open(&mut self, identity: Identity) {
+        let Identity { user, display_name, tags, account, issuer, permissions, limits, expiry } =
+            identity;
+        self.phase = Phase::Open(Authenticated(()));
+        (self.account, self.permissions) = (account, permissions);
+        (self.limits, self.identity_limits, self.expiry) = (limits, limits, expiry);
+        if let (Some(user), Some(issuer)) = (&user, issuer) {
+            let metadata = self.metadata.get_or_insert_default();
+            (metadata.claim, metadata.issuer) = (Some(Claim::Jwt(user.clone())), issuer);
+        }
+        if user.is_some() || self.metadata.is_some() {
+            let metadata = self.metadata.get_or_insert_default();
+            metadata.tags = tags;
+            (metadata.user, metadata.display_name) = (user.unwrap_or_default(), display_name);
+        }
+    }
+
+    /// Whether it already has the account and the permissions of an identity.
+    #[must_use]
+    pub fn has_rights_of(&self, identity: &Identity) -> bool {
+        self.account == identity.account && self.permissions == identity.permissions
+    }
+
+    /// Whether it has an identity.
+    #[must_use]
+    pub const fn is_open(&self) -> bool {
+        matches!(self.phase, Phase::Open(_))
+    }
+
+    /// Whether it tunnels MQTT or the leaf protocol through the WebSocket listener.
+    #[must_use]
+    pub fn is_tunnelled(&self) -> bool {
+        self.kind == ConnectionKind::MqttWebSocket
+            || (self.kind == ConnectionKind::InboundLeaf && self.is_websocket_leaf())
+    }
+
+    /// Whether it has sent CONNECT.
+    #[must_use]
+    pub fn has_connected(&self) -> bool {
+        self.handshake >= HandshakeProgress::Connected
+    }
+
+    /// The defaults for a repeated CONNECT, whose omitted fields keep their previous values.
+    #[must_use]
+    pub(crate) fn take_last_connect(&mut self) -> Connect {
+        let mut connect = Connect::default();
+        if let Some(last) = self.login.take() {
+            (connect.user, connect.pass, connect.auth_token) = (last.user, last.pass, last.token);
+            (connect.nkey, connect.sig, connect.jwt) = (last.nkey, last.signature, last.jwt);
+        }
+        if self.has_connected() {
+            let options = &self.options;
+            (connect.verbose, connect.pedantic) = (options.verbose, options.pedantic);
+            connect.echo = options.echo;
+            connect.headers = options.headers != HeaderSupport::No;
+            connect.no_responders = options.headers == HeaderSupport::NoResponders;
+            connect.protocol = i64::from(options.async_info);
+        }
+        connect
+    }
+
+    /// Applies the options of a CONNECT. `headers` is whether both ends support headers.
+    pub fn connect(&mut self, connect: &Connect, headers: bool, now: Time) {
+        self.handshake = self.handshake.max(HandshakeProgress::Connected);
+        if self.pings.rtt.is_zero() {
+            // nats-server uses the same estimate until the first PONG.
+            self.pings.rtt = round_trip(now - self.start);
+        }
+        self.options = ClientOptions {
+            verbose: connect.verbose,
+            pedantic: connect.pedantic,
+            echo: connect.echo,
+            headers: match (headers, connect.no_responders) {
+                (false, _) => HeaderSupport::No,
+                (true, false) => HeaderSupport::Yes,
+                (true, true) => HeaderSupport::NoResponders,
+            },
+            async_info: connect.protocol == 1,
+        };
+        self.publisher.invalidate_publish_cache();
+    }
+
+    /// Takes the client metadata out of a CONNECT.
+    pub fn describe(&mut self, connect: &mut Connect) {
+        let (name, lang) = (connect.name.take(), connect.lang.take());
+        let version = connect.version.take();
+        if name.is_some() || lang.is_some() || version.is_some() {
+            let metadata = self.metadata.get_or_insert_default();
+            metadata.name = name.unwrap_or_default();
+            metadata.lang = lang.unwrap_or_default();
+            metadata.version = version.unwrap_or_default();
+        }
+        if let Some(claim) = Claim::of(connect) {
+            self.metadata.get_or_insert_default().claim = Some(claim);
+        }
+    }
+
+    /// Reports the claimed user in monitoring even though it is not authenticated.
+    pub fn show_claimed_user(&mut self) {
+        if let Some(user) = self.login.as_ref().and_then(|login| login.user.clone()) {
+            self.metadata.get_or_insert_default().user = user;
+        }
+    }
+
+    /// Returns when to start the next expiry timer, or `None` if no new timer is needed.
+    #[must_use]
+    pub fn next_expiry_check(&mut self, now: Time) -> Option<Time> {
+        /// Timers cannot be cancelled and a JWT can be valid for years. Polling bounds how long a
+        /// timer outlives its connection.
+        const CHECK_INTERVAL: Duration = Duration::from_secs(120);
+        let next = self.expiry?.at.min(now + CHECK_INTERVAL);
+        // Repeated logins must not accumulate timers.
+        if self.expiry_check_at > now && self.expiry_check_at <= next {
+            return None;
+        }
+        self.expiry_check_at = next;
+        Some(next)
+    }
+
+    /// Completes the gateway handshake. Returns the name of the remote cluster.
+    pub(crate) fn join_gateway(&mut self, id: &str, name: &str) -> String {
+        self.metadata.get_or_insert_default().name = name.into();
+        let gateway = self.state.init_gateway();
+        (gateway.has_joined, gateway.server_id) = (true, id.into());
+        gateway.name.to_string()
+    }
+
+    /// Whether it is a gateway connection that has completed its handshake.
+    #[must_use]
+    pub(crate) fn has_joined_gateway(&self) -> bool {
+        self.state.gateway().is_some_and(|gateway| gateway.has_joined)
+    }
+
+    /// Whether input is buffered instead of processed.
+    #[must_use]
+    pub const fn is_paused(&self) -> bool {
+        self.publisher.is_paused()
+    }
+
+    /// Its credentials, given the TLS state of its connection.
+    #[must_use]
+    pub fn credentials<'a>(&'a self, tls: Option<&'a Tls>, now: Time) -> Credentials<'a> {
+        let certificate =
+            tls.and_then(Tls::client_certificate).filter(|_| !self.has_untrusted_certificate);
+        let presented = self.login.as_deref().map(Login::credentials).unwrap_or_default();
+        let connection = self.connection_type();
+        let (nonce, address) = (self.nonce.as_deref(), self.peer.ip());
+        Credentials { certificate, nonce, connection, address, now, ..presented }
+    }
+
+    /// Whether it is a leaf node connection over WebSocket.
+    #[must_use]
+    pub fn is_websocket_leaf(&self) -> bool {
+        self.state.leaf().is_some_and(|leaf| leaf.is_websocket)
+    }
+
+    /// Its type for the purpose of `allowed_connection_types`.
+    #[must_use]
+    pub fn connection_type(&self) -> ConnectionTypes {
+        match self.kind {
+            ConnectionKind::Client => ConnectionTypes::STANDARD,
+            ConnectionKind::WebSocket => ConnectionTypes::WEBSOCKET,
+            ConnectionKind::Mqtt => ConnectionTypes::MQTT,
+            ConnectionKind::MqttWebSocket => ConnectionTypes::MQTT_WS,
+            ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf
+                if self.is_websocket_leaf() =>
+            {
+                ConnectionTypes::LEAFNODE_WS
+            }
+            ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => ConnectionTypes::LEAFNODE,
+            ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
+                ConnectionTypes::ALL
+            }
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Timer kinds. Timers are never cancelled, so a handler checks whether its timer still applies.
+
+/// The purpose of a timer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timer {
+    /// Authentication timeout.
+    Login,
+    /// Periodic PING.
+    Ping,
+    /// The first PING after CONNECT.
+    FirstPing,
+    /// Write deadline.
+    Write,
+    /// End of a lingering close.
+    Linger,
+    /// End of the pause after a message that was expensive to match.
+    Cooldown,
+    /// Periodic PING on a route.
+    RoutePing,
+    /// Retry of deferred requests.
+    Deferred,
+    /// Sweep of pull requests to other accounts.
+    ImportedPulls,
+    /// Sweep of service latency measurements.
+    ServiceLatency,
+    /// Timeout of a cluster-wide PING barrier.
+    Barrier,
+    /// TLS handshake timeout.
+    Handshake,
+    /// Fallback to INFO when a client does not start a TLS-first handshake.
+    TlsFirstFallback,
+    /// WebSocket upgrade timeout.
+    Upgrade,
+    /// Logs how many connections the TLS rate limit rejected.
+    Throttled,
+    /// Connect timeout.
+    Dial,
+    /// Expiry of the interest retained from a lost route.
+    RetainedInterest,
+    /// MQTT keep-alive.
+    MqttKeepAlive,
+    /// Delayed rejection of an MQTT client whose client id is flapping.
+    MqttFlapping,
+    /// Timeout of an MQTT session's JetStream requests.
+    MqttRequest,
+    /// Resumes the delivery of retained messages to a slow MQTT client.
+    MqttRetained,
+    /// Credential expiry check.
+    Expiry,
+    /// Retry of a password check after a reload.
+    Recheck,
+}

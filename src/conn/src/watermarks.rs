@@ -1,0 +1,99 @@
+//! The thresholds at which an outbound queue counts as behind, caught up or overflowed.
+//!
+//! They follow from `max_pending` and `write_deadline`, which differ by the kind of connection.
+
+use std::time::Duration;
+
+use base::ids::AccountId;
+use ring::Time;
+use routing::outbound::{Closing, Link, OutboundLimits, PendingWatermarks};
+use routing::router::Router;
+
+use crate::EngineOptions;
+
+/// The cap on the high-water mark. Larger queues fall out of the CPU cache. Measured with routed 4
+/// KiB messages: 4 and 8 MiB cost 10-15 % more CPU, 512 KiB and 1 MiB 5-10 %.
+const HIGH_WATER_MAX: usize = 2 << 20;
+/// On a low-bandwidth route the mark is this many milliseconds of traffic, to limit queueing delay.
+const LOW_BANDWIDTH_MILLIS: u64 = 20;
+/// The minimum high-water mark of a low-bandwidth route.
+const LOW_BANDWIDTH_MIN: usize = 256 << 10;
+/// The cap on the hard mark, which is more than one turn can queue.
+const HARD_HIGH_WATER_MAX: usize = 24 << 20;
+
+/// The watermarks for these limits.
+pub fn marks(limits: &OutboundLimits) -> PendingWatermarks {
+    // As with nats-server.
+    let drop = limits.max_pending / 4 * 3;
+    PendingWatermarks {
+        high_water: (limits.max_pending / 4).min(HIGH_WATER_MAX),
+        hard_high_water: drop.min(HARD_HIGH_WATER_MAX),
+        drop,
+        max: limits.max_pending,
+        low_bandwidth_millis: LOW_BANDWIDTH_MILLIS,
+        low_bandwidth_min: LOW_BANDWIDTH_MIN,
+    }
+}
+
+/// Whether a link is a route or gateway, which pauses publishers instead of overflowing.
+pub const fn is_route_or_gateway(link: &Link) -> bool {
+    link.account_queues.is_some() || link.is_gateway
+}
+
+impl EngineOptions {
+    fn limits_of(&self, link: &Link) -> &OutboundLimits {
+        if is_route_or_gateway(link) { &self.routes.outbound } else { &self.outbound }
+    }
+
+    /// The `write_deadline` of a link.
+    pub fn write_deadline_of(&self, link: &Link) -> Duration {
+        let own = self.leaf_write_limit.filter(|_| link.leaf.is_some());
+        own.map_or_else(|| self.limits_of(link).write_deadline, |own| own.deadline)
+    }
+
+    /// Whether a recipient is below its low-water mark.
+    pub fn has_caught_up(&self, link: &Link, account: AccountId) -> bool {
+        link.pending_of(account) < marks(self.limits_of(link)).high_water_of(link) / 2
+    }
+
+    /// Whether an open link is blocked and above its high-water mark.
+    pub fn is_behind(&self, link: &Link) -> bool {
+        (link.refused || link.is_sending())
+            && link.closing == Closing::No
+            && link.pending_bytes() > marks(self.limits_of(link)).high_water_of(link)
+    }
+
+    /// Whether a link exceeds `max_pending`, including protocol responses.
+    pub fn is_overflowed(&self, link: &Link) -> bool {
+        let is_bounded = !is_route_or_gateway(link) && link.closing == Closing::No;
+        is_bounded && link.queue.pending_bytes() > self.outbound.max_pending
+    }
+
+    /// The start of the write deadline: the last progress or, if so configured, the start of the
+    /// batch.
+    pub fn late_since(&self, link: &Link) -> Time {
+        let closes_on_deadline = match self.leaf_write_limit {
+            Some(own) if link.leaf.is_some() => own.closes_on_deadline,
+            _ if is_route_or_gateway(link) => self.routes.closes_on_deadline,
+            _ => self.closes_on_deadline,
+        };
+        if closes_on_deadline { link.batch_at } else { link.progress_at }
+    }
+
+    /// Copies the options that the router reads per message.
+    pub fn apply_to(&self, router: &mut Router) {
+        router.marks = marks(&self.outbound);
+        router.route_marks = marks(&self.routes.outbound);
+        router.drop_for_slow = self.drop_for_slow;
+        router.trace = self.trace.is_some();
+        router.set_export_deny(&self.routes.export.deny);
+        router.has_gateways = self.has_gateways();
+        if let Some(rules) = &self.gateways {
+            let (cluster, server) = (
+                crate::peer::name_hash(&rules.info.gateway),
+                crate::peer::name_hash(&self.server_id),
+            );
+            router.replies.set_prefix(format!("_GR_.{cluster}.{server}.").as_bytes());
+        }
+    }
+}

@@ -1,0 +1,283 @@
+//! Requests addressed to one consumer: pull (`MSG.NEXT`) and `RESET`.
+
+use base::api::JsOp;
+use base::duration::show_signed;
+use proto::headers;
+use routing::router::Delivered;
+use serde::{Deserialize, Serialize};
+
+use super::{ApiResult, Completion, Request, json_response};
+use crate::bus::{Destination, MessageBus};
+use crate::consumer::Consumer;
+use crate::consumer::config::{AckPolicy, DeliverPolicy, PriorityPolicy};
+use crate::consumer::pull::{Pull, PullRequest};
+use crate::core::Core;
+use crate::error::{API_LEVEL, ApiError};
+use crate::json;
+use crate::quotas::Resource;
+use crate::stream::headers::has_level;
+use crate::stream::messages::Messages;
+use crate::stream::{Stream, config};
+use crate::streams::Streams;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ResetRequest {
+    seq: u64,
+}
+
+impl Streams {
+    /// Handles `$JS.API.CONSUMER.MSG.NEXT.<stream>.<consumer>` and the matching `RESET` subject.
+    pub(crate) fn on_consumer_request(
+        &mut self,
+        op: JsOp,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) {
+        let Ok((stream_slot, slot)) = self.consumer_of(request) else { return };
+        let Some(reply) = &request.message.reply else { return };
+        if op == JsOp::ConsumerReset {
+            let result = self.reset_consumer(request, stream_slot, slot, bus);
+            return self.finish_request(op, request, result, bus);
+        }
+        let stream = &mut self.streams[stream_slot as usize];
+        let request = request.message;
+        let (block, body) = request.body.split_at(request.header_len as usize);
+        let is_push = stream.consumers[slot].config.is_push();
+        let rejected = match (is_push, has_level(block, config::LEVEL)) {
+            (true, _) => "409 Consumer is push based",
+            (false, false) => "412 Required Api Level",
+            (false, true) => {
+                return stream.pull(&mut self.core, bus, slot, &body[..body.len() - 2], reply);
+            }
+        };
+        self.core.send_status(bus, Destination::response(request.account, reply), rejected, "");
+    }
+
+    fn reset_consumer(
+        &mut self,
+        request: &Request<'_>,
+        stream_slot: u32,
+        slot: u32,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let Self { core, streams, .. } = self;
+        let stream = &mut streams[stream_slot as usize];
+        let seq = stream.consumers[slot].check_reset(request.message, &stream.messages)?;
+        let block = &request.message.body[..request.message.header_len as usize];
+        if headers::value(block, b"Nats-Stream-Identity").is_some() {
+            request.identity.replace(stream.identity());
+        }
+        let consumer = &mut stream.consumers[slot];
+        let reset_seq = consumer.reset(seq);
+        consumer.log_state(core);
+        consumer.wake(core, stream_slot);
+        stream.recount(core, slot);
+        if seq > 0 {
+            // It may have skipped messages that only it retained.
+            stream.release_matching(core, stream.consumers[slot].filters.clone());
+        }
+        let completion = Completion::ConsumerReset(slot, reset_seq);
+        self.complete_after_tasks(request, stream_slot, completion, bus)
+    }
+}
+
+impl Stream {
+    /// Validates and queues a pull request.
+    pub(crate) fn pull(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        slot: u32,
+        body: &[u8],
+        reply: &[u8],
+    ) {
+        let account = self.account;
+        let consumer = &mut self.consumers[slot];
+        consumer.active_at = core.now;
+        core.charge(body.len() / 16);
+        let rejected = match consumer.parse_pull(body) {
+            Err(text) => Err(format!("400 Bad Request - {text}")),
+            Ok(request) => {
+                let has_heartbeat = request.idle_heartbeat > 0;
+                let mut checked = consumer.check_pull(core, &request);
+                let is_crowded =
+                    |text: &String| text == EXCEEDED_WAITING || text == REQUESTS_PENDING;
+                if checked.as_ref().is_err_and(is_crowded) {
+                    // Nothing else notices abandoned requests while there is no message for them.
+                    core.charge(consumer.waiting.len());
+                    consumer.waiting.retain(|pull| pull.has_interest(bus, account, core.now));
+                    checked = consumer.check_pull(core, &request);
+                }
+                match checked {
+                    // The client would mistake the status for a heartbeat.
+                    Err(text) if text == EXCEEDED_WAITING && has_heartbeat => return,
+                    checked => checked.map(|()| request),
+                }
+            }
+        };
+        match rejected {
+            Err(status) => {
+                core.send_status(bus, Destination::response(account, reply), &status, "");
+            }
+            Ok(request) => {
+                let is_expired = request.expires < 0;
+                let mut pull = Pull::new(request, reply, core.now);
+                if is_expired {
+                    let to = Destination::response(account, reply);
+                    core.send_status(bus, to, "408 Request Timeout", &pull.pending_headers());
+                    return;
+                }
+                pull.permit = core.quotas.acquire(account, Resource::PullBytes, pull.memory_size());
+                if pull.permit.is_none() {
+                    core.send_status(
+                        bus,
+                        Destination::response(account, reply),
+                        EXCEEDED_WAITING,
+                        "",
+                    );
+                    return;
+                }
+                // A deposed leader would deliver messages whose acks its successor has confirmed.
+                if consumer.config.ack_policy != AckPolicy::None {
+                    pull.read_barrier = self.request_read_barrier(core);
+                }
+                let consumer = &mut self.consumers[slot];
+                consumer.waiting.push_back(pull);
+                if consumer.config.priority_policy == PriorityPolicy::Prioritized {
+                    // A request with a higher priority may arrive in the same turn.
+                    consumer.wake(core, self.slot);
+                } else {
+                    self.serve(slot, core, bus);
+                }
+            }
+        }
+    }
+
+    pub(super) fn reset_response(
+        &self,
+        core: &Core,
+        bus: &mut dyn MessageBus,
+        slot: u32,
+        reset_seq: u64,
+    ) -> ApiResult {
+        #[derive(Serialize)]
+        struct Reset<'a> {
+            #[serde(flatten)]
+            info: super::consumers::ConsumerInfo<'a>,
+            reset_seq: u64,
+        }
+        json_response(&Reset { info: self.consumer_info(core, bus, slot), reset_seq })
+    }
+}
+
+/// Pull requests that may wait at a consumer, whatever its `max_waiting`.
+const WAITING_MAX: usize = 65_536;
+const EXCEEDED_WAITING: &str = "409 Exceeded MaxWaiting";
+const REQUESTS_PENDING: &str = "408 Requests Pending";
+
+impl Consumer {
+    /// Parses a pull request. One that cannot name a priority group joins the first.
+    fn parse_pull(&self, body: &[u8]) -> Result<PullRequest, String> {
+        let mut request = PullRequest::parse(body)?;
+        if let Some(group) = self.config.priority_groups.first().filter(|_| request.is_plain) {
+            request.group.clone_from(group);
+        }
+        Ok(request)
+    }
+
+    /// Validates a pull request. The error is the status line to respond with.
+    fn check_pull(&mut self, core: &Core, request: &PullRequest) -> Result<(), String> {
+        let config = &self.config;
+        if config.max_batch > 0 && request.batch > config.max_batch {
+            return Err(format!("409 Exceeded MaxRequestBatch of {}", config.max_batch));
+        }
+        if config.max_expires > 0 && request.expires > config.max_expires {
+            let longest = show_signed(config.max_expires);
+            return Err(format!("409 Exceeded MaxRequestExpires of {longest}"));
+        }
+        if config.max_bytes > 0 && request.max_bytes > config.max_bytes {
+            return Err(format!("409 Exceeded MaxRequestMaxBytes of {}", config.max_bytes));
+        }
+        if request.idle_heartbeat > 0 && request.idle_heartbeat > request.expires / 2 {
+            return Err("400 Bad Request - heartbeat value too large".into());
+        }
+        self.check_group(core, request)?;
+        if request.no_wait {
+            core.charge(self.waiting.len() / 8);
+            let requested = self.waiting.iter().map(|pull| pull.left).fold(0, u64::saturating_add);
+            let available = self.available();
+            if available == 0 && request.expires == 0 {
+                return Err("404 No Messages".into());
+            }
+            if available > 0 && available < requested {
+                return Err(REQUESTS_PENDING.into());
+            }
+        }
+        let max = usize::try_from(self.config.max_waiting).unwrap_or(0).min(WAITING_MAX);
+        if self.waiting.len() >= max { Err(EXCEEDED_WAITING.into()) } else { Ok(()) }
+    }
+
+    fn check_group(&mut self, core: &Core, request: &PullRequest) -> Result<(), String> {
+        let config = &self.config;
+        let bad = |reason: &str| Err(format!("400 Bad Request - {reason}"));
+        let policy = config.priority_policy;
+        let overflows = request.min_pending > 0 || request.min_ack_pending > 0;
+        if overflows && policy != PriorityPolicy::Overflow {
+            return bad("Not a Overflow Priority consumer");
+        }
+        if !request.id.is_empty() && policy != PriorityPolicy::PinnedClient {
+            return bad("Not a Pinned Client Priority consumer");
+        }
+        if !(0..=9).contains(&request.priority) {
+            return bad("Priority must be between 0 and 9");
+        }
+        if policy == PriorityPolicy::None {
+            return Ok(());
+        }
+        if request.group.is_empty() {
+            return bad("Priority Group missing");
+        }
+        if !config.priority_groups.contains(&request.group) {
+            return bad("Invalid Priority Group");
+        }
+        if request.id.is_empty() {
+            return Ok(());
+        }
+        let until = core.now + config.priority_timeout.unsigned_abs();
+        let pin = self.pins.iter_mut().find(|pin| *pin.group == *request.group);
+        match pin {
+            Some(pin) if *pin.id == *request.id => {
+                pin.until = until;
+                Ok(())
+            }
+            Some(_) => Err("423 Nats-Pin-Id mismatch".into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Validates a reset request. Returns the target sequence, or 0 for the ack floor.
+    fn check_reset(&self, request: &Delivered, messages: &Messages) -> Result<u64, ApiError> {
+        let rejected =
+            |text: &str| Err(ApiError::new(400, 10204, format!("invalid reset: {text}")));
+        let (block, body) = request.body.split_at(request.header_len as usize);
+        if !has_level(block, config::LEVEL) {
+            return Err(API_LEVEL);
+        }
+        let ResetRequest { seq } = json::read_optional(&body[..body.len() - 2])?;
+        match self.config.deliver_policy {
+            _ if seq == 0 => Ok(seq),
+            DeliverPolicy::All => Ok(seq),
+            DeliverPolicy::ByStartTime => {
+                let time = self.config.opt_start_time.unwrap_or_default().0;
+                let start = storage::blocking(|| messages.first_at(time));
+                if seq >= start { Ok(seq) } else { rejected("below start time") }
+            }
+            DeliverPolicy::ByStartSequence if seq >= self.config.opt_start_seq => Ok(seq),
+            DeliverPolicy::ByStartSequence => rejected("below start seq"),
+            DeliverPolicy::Last | DeliverPolicy::New | DeliverPolicy::LastPerSubject => {
+                rejected("not allowed")
+            }
+        }
+    }
+}

@@ -1,0 +1,648 @@
+//! The consumer API: create, update, info, list, pause, unpin and delete.
+
+use std::borrow::Cow;
+
+use auth::permissions::Principal;
+use proto::headers;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::streams::{INFOS_PER_PAGE, NAMES_PER_PAGE};
+use super::{ApiResult, Completion, Page, PageRequest, Request, json_response};
+use crate::bus::{CONSUMER_ID, MessageBus, subscribe};
+use crate::consumer::config::{
+    AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, is_group_name,
+};
+use crate::consumer::persist::Persistence;
+use crate::consumer::{Consumer, SequencePair, StreamRef};
+use crate::core::Core;
+use crate::error::{
+    ACCOUNT_MAX, ApiError, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
+    CONSUMER_NOT_FOUND, CONSUMER_REPLICAS_DIFFER, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET,
+    EPHEMERAL_WITH_DURABLE, FILTER_IS_NOT_SUBJECTS, FILTERS_WITH_SUBJECT, GROUP_INVALID,
+    GROUP_UNKNOWN, NAME_IS_NOT_SUBJECTS, NOT_EMPTY, REPLICAS, STREAM_NAME_MISMATCH, WORKQUEUE_ACK,
+    WORKQUEUE_DELIVER_ALL, WORKQUEUE_FILTERS, WORKQUEUE_UNFILTERED,
+};
+use crate::json::{self, Stamp, is_default};
+use crate::quotas::Resource;
+use crate::stream::Stream;
+use crate::stream::config::{Retention, require_level};
+use crate::stream::filters::OverlapIndex;
+use crate::streams::Streams;
+
+#[derive(Serialize)]
+pub(crate) struct ConsumerInfo<'a> {
+    stream_name: &'a str,
+    name: &'a str,
+    created: Stamp,
+    config: ConsumerConfig,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cluster: Option<Cow<'a, Value>>,
+    delivered: SequencePair,
+    ack_floor: SequencePair,
+    num_ack_pending: usize,
+    num_redelivered: usize,
+    num_waiting: usize,
+    num_pending: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    push_bound: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    paused: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pause_remaining: u64,
+    ts: Stamp,
+    #[serde(skip_serializing_if = "is_default")]
+    priority_groups: Vec<GroupInfo<'a>>,
+}
+
+#[derive(PartialEq, Eq, Serialize)]
+struct GroupInfo<'a> {
+    group: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pinned_client_id: &'a str,
+    pinned_ts: Stamp,
+}
+
+/// The advisory for a created or deleted consumer.
+#[derive(Serialize)]
+pub(crate) struct ConsumerAdvisory<'a> {
+    pub(crate) stream: &'a str,
+    pub(crate) consumer: &'a str,
+    pub(crate) action: &'a str,
+}
+
+#[derive(Serialize)]
+struct PauseAdvisory<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    stream: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    consumer: &'a str,
+    paused: bool,
+    pause_until: Stamp,
+    #[serde(skip_serializing_if = "is_default")]
+    pause_remaining: u64,
+}
+
+/// Whether a request may create a consumer, update one, or both.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Action {
+    #[default]
+    #[serde(alias = "")]
+    Any,
+    Create,
+    Update,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct CreateRequest {
+    stream_name: String,
+    config: Option<ConsumerConfig>,
+    action: Action,
+    pedantic: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct PauseRequest {
+    pause_until: Stamp,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct UnpinRequest {
+    group: String,
+}
+
+impl Consumer {
+    /// The `cluster` block, given that of its stream. Only the leader has a consumer that is not
+    /// persisted.
+    pub(super) fn cluster_info<'a>(&self, of_stream: &'a Value) -> Cow<'a, Value> {
+        if self.persistence.is_some() || of_stream.get("replicas").is_none() {
+            return Cow::Borrowed(of_stream);
+        }
+        Cow::Owned(serde_json::json!({ "name": of_stream["name"], "leader": of_stream["leader"] }))
+    }
+
+    pub(crate) fn info<'a>(
+        &'a self,
+        core: &Core,
+        stream: &'a str,
+        push_bound: bool,
+    ) -> ConsumerInfo<'a> {
+        let paused = self.is_paused(core.now);
+        let group = |name: &'a String| {
+            let pin = self.pin_of(name);
+            GroupInfo {
+                group: name,
+                pinned_client_id: pin.map_or("", |pin| &pin.id),
+                pinned_ts: Stamp(pin.map_or(0, |pin| pin.since)),
+            }
+        };
+        ConsumerInfo {
+            stream_name: stream,
+            name: &self.name,
+            created: Stamp(self.created),
+            config: self.config.with_server_metadata(),
+            cluster: None,
+            delivered: self.delivered,
+            ack_floor: self.ack_floor,
+            num_ack_pending: self.pending.len(),
+            num_redelivered: if self.config.max_deliver == 1 { 0 } else { self.deliveries.len() },
+            num_waiting: self.waiting.len(),
+            num_pending: self.num_pending,
+            push_bound,
+            paused,
+            pause_remaining: if paused { self.config.pause_until.0 - core.now } else { 0 },
+            ts: Stamp(core.now),
+            priority_groups: self.config.priority_groups.iter().map(group).collect(),
+        }
+    }
+}
+
+/// Reconciles the names and the filter in the request subject with those in the body.
+fn name_consumer(
+    request: &Request<'_>,
+    body: CreateRequest,
+    is_durable_form: bool,
+) -> Result<ConsumerConfig, ApiError> {
+    if body.stream_name != request.stream() {
+        return Err(STREAM_NAME_MISMATCH);
+    }
+    let mut config = body.config.unwrap_or_default();
+    let name = request.consumer();
+    if name.is_empty() {
+        if is_durable_form {
+            return Err(DURABLE_NOT_IN_SUBJECT);
+        }
+        return if config.durable_name.is_empty() {
+            Ok(config)
+        } else {
+            Err(EPHEMERAL_WITH_DURABLE)
+        };
+    }
+    if is_durable_form {
+        if config.durable_name.is_empty() {
+            return Err(DURABLE_NOT_SET);
+        }
+        return if config.durable_name == name { Ok(config) } else { Err(NAME_IS_NOT_SUBJECTS) };
+    }
+    if !config.durable_name.is_empty() && config.durable_name != name {
+        return Err(NAME_IS_NOT_SUBJECTS);
+    }
+    name.clone_into(&mut config.name);
+    if let Some(filter) = request.call.tail {
+        if !config.filter_subjects.is_empty() {
+            return Err(FILTERS_WITH_SUBJECT);
+        }
+        if config.filter_subject != filter {
+            return Err(FILTER_IS_NOT_SUBJECTS);
+        }
+    }
+    Ok(config)
+}
+
+impl Stream {
+    /// The body of a `CONSUMER.INFO` response.
+    pub(crate) fn consumer_info<'a>(
+        &'a self,
+        core: &'a Core,
+        bus: &mut dyn MessageBus,
+        slot: u32,
+    ) -> ConsumerInfo<'a> {
+        let consumer = &self.consumers[slot];
+        let is_bound = consumer.has_push_interest(bus, self.account);
+        let mut info = consumer.info(core, &self.config.name, is_bound);
+        // Clients poll this count after unsubscribing, so exclude requests without interest.
+        core.charge(consumer.waiting.len());
+        let waiting = consumer.waiting.iter();
+        info.num_waiting =
+            waiting.filter(|pull| pull.has_interest(bus, self.account, core.now)).count();
+        info.cluster = self.cluster_info(core).map(|it| consumer.cluster_info(it));
+        info
+    }
+
+    pub(crate) fn send_pause_advisory(
+        &self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        slot: u32,
+        pause_until: Stamp,
+    ) {
+        let (stream, consumer) = (&*self.config.name, &*self.consumers[slot].name);
+        let paused = pause_until.0 > core.now;
+        let advisory = PauseAdvisory { stream, consumer, paused, pause_until, pause_remaining: 0 };
+        let subject = format!("ADVISORY.CONSUMER.PAUSE.{stream}.{consumer}");
+        core.send_advisory(bus, self.account, &subject, "advisory.v1.consumer_pause", &advisory);
+    }
+
+    /// Enforces the work queue rules: explicit acks, deliver all, and disjoint filters.
+    fn check_work_queue(&self, config: &ConsumerConfig, own: Option<u32>) -> Result<(), ApiError> {
+        if self.config.retention != Retention::WorkQueue || config.direct || config.sourcing {
+            return Ok(());
+        }
+        if !matches!(config.ack_policy, AckPolicy::Explicit | AckPolicy::FlowControl) {
+            return Err(WORKQUEUE_ACK);
+        }
+        if config.deliver_policy != DeliverPolicy::All {
+            return Err(WORKQUEUE_DELIVER_ALL);
+        }
+        let filters = config.filters();
+        let index = OverlapIndex::new(&filters);
+        let others = self.consumers.iter();
+        let others = others.filter(|it| Some(it.slot) != own && !it.config.direct);
+        for other in others.filter(|it| !it.config.sourcing) {
+            if filters.is_empty() {
+                return Err(WORKQUEUE_UNFILTERED);
+            }
+            if other.filters.is_empty() {
+                return Err(WORKQUEUE_FILTERS);
+            }
+            self.messages.charge(other.filters.len());
+            if index.overlaps(&other.filters)? {
+                return Err(WORKQUEUE_FILTERS);
+            }
+        }
+        Ok(())
+    }
+
+    /// The names and slots of all consumers except direct ones, which are hidden.
+    fn visible_consumers(&self) -> impl Iterator<Item = (&str, u32)> {
+        self.messages.charge(self.consumers.len());
+        self.consumers.by_name().filter(|it| !it.config.direct).map(|it| (&*it.name, it.slot))
+    }
+
+    pub(crate) fn consumer_count(&self) -> usize {
+        self.consumers.visible()
+    }
+
+    /// Adds a new consumer if the limits allow it. It has no position and no subscriptions yet.
+    pub(crate) fn add_consumer(
+        &mut self,
+        core: &mut Core,
+        name: &str,
+        config: ConsumerConfig,
+        creator: Principal,
+    ) -> Result<u32, ApiError> {
+        self.admit_consumer(core, &config, creator)?;
+        self.check_work_queue(&config, None)?;
+        self.resize_consumer(core, None, Some(&config))?;
+        Ok(self.insert_consumer(core, name, config))
+    }
+
+    /// Inserts a consumer that [`add_consumer`](Self::add_consumer) has admitted, possibly before a
+    /// restart or on another server.
+    pub(crate) fn insert_consumer(
+        &mut self,
+        core: &mut Core,
+        name: &str,
+        config: ConsumerConfig,
+    ) -> u32 {
+        let is_persisted = self.persists(core, &config);
+        let permit =
+            core.quotas.charge(self.account, Resource::MetadataBytes, config.memory_size());
+        let id = core.next_id();
+        let mut consumer = Consumer::new(core, &self.config.name, id, name, config, permit);
+        consumer.persistence = is_persisted.then(|| Persistence::new(&self.messages, name));
+        self.on_consumer_changed(core, &consumer.config);
+        self.consumers.insert(consumer)
+    }
+
+    /// Whether the state of a consumer with `config` goes into the stream's table.
+    fn persists(&self, core: &Core, config: &ConsumerConfig) -> bool {
+        self.is_persisted && config.is_persisted(core.options.is_replicated)
+    }
+
+    /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
+    pub(crate) fn open_consumer(&mut self, core: &mut Core, bus: &mut dyn MessageBus, slot: u32) {
+        self.subscribe_to_acks(bus);
+        let consumer = &mut self.consumers[slot];
+        let serves_requests = !core.options.requires_domain_prefix && !consumer.config.direct;
+        for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| serves_requests) {
+            let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", self.config.name, consumer.name);
+            consumer.subscriptions.extend(subscribe(
+                bus,
+                self.account,
+                &subject,
+                None,
+                CONSUMER_ID,
+            ));
+        }
+        consumer.bind(core, bus, self.account, self.slot);
+        consumer.arm(core, self.slot);
+    }
+}
+
+impl Streams {
+    pub(crate) fn create_consumer(
+        &mut self,
+        request: &Request<'_>,
+        is_durable_form: bool,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let body: CreateRequest = json::read_optional(request.body)?;
+        let (action, pedantic) = (body.action, body.pedantic);
+        let mut config = name_consumer(request, body, is_durable_form)?;
+        if config.num_replicas > 1 && !self.core.options.is_replicated {
+            return Err(REPLICAS);
+        }
+        let stream_slot = self.stream_of(request)?;
+        self.prepare_sourcing(request, stream_slot, &mut config)?;
+        let stream = &self.streams[stream_slot as usize];
+        self.core.ledger.limit_consumer(stream.account, &stream.config, &mut config)?;
+        let requested_threshold =
+            config.inactive_threshold.max(stream.config.consumer_limits.inactive_threshold);
+        let name = if config.name.is_empty() { &config.durable_name } else { &config.name };
+        let known = stream.consumers.slot_of(name);
+        if let Some(slot) = known {
+            // Only a pause request changes the pause of an existing consumer.
+            config.pause_until = stream.consumers[slot].config.pause_until;
+        }
+        let mut config = config.check(&stream.config, pedantic)?;
+        // A consumer may keep the count that it had before its stream was scaled.
+        let kept = known.map_or(0, |slot| stream.consumers[slot].config.num_replicas);
+        if stream.config.retention != Retention::Limits
+            && ![0, kept, stream.config.num_replicas].contains(&config.num_replicas)
+        {
+            return Err(CONSUMER_REPLICAS_DIFFER);
+        }
+        if let Some(slot) = known
+            && config.inactive_threshold == 0
+            && stream.consumers[slot].config.durable_name.is_empty()
+        {
+            // An ephemeral consumer that becomes durable keeps its inactivity threshold.
+            config.inactive_threshold = stream.consumers[slot].config.inactive_threshold;
+        }
+        let slot = match known {
+            Some(slot) => {
+                let consumer = &stream.consumers[slot];
+                // For action `create`, a standalone nats-server counts a defaulted threshold as a
+                // different configuration.
+                let is_new = action == Action::Create
+                    && !self.core.options.is_replicated
+                    && requested_threshold == 0
+                    && consumer.config.inactive_threshold > 0;
+                if *consumer.config == config && !is_new {
+                    return json_response(&stream.consumer_info(&self.core, bus, slot));
+                }
+                if action == Action::Create {
+                    return Err(CONSUMER_EXISTS);
+                }
+                // Permissions protect a durable consumer by its name in the subject. Only mirrors
+                // and sources resume theirs without it.
+                let is_durable = !consumer.config.durable_name.is_empty();
+                if request.consumer().is_empty() && is_durable && !consumer.config.sourcing {
+                    return Err(CONSUMER_NAME_IN_USE);
+                }
+                self.update_consumer(stream_slot, slot, config, bus)?;
+                slot
+            }
+            None if action == Action::Update => return Err(CONSUMER_MISSING),
+            None => self.new_consumer(stream_slot, config, request.message.principal, bus)?,
+        };
+        self.complete_after_tasks(request, stream_slot, Completion::ConsumerInfo(slot), bus)
+    }
+
+    fn new_consumer(
+        &mut self,
+        stream_slot: u32,
+        config: ConsumerConfig,
+        creator: Principal,
+        bus: &mut dyn MessageBus,
+    ) -> Result<u32, ApiError> {
+        let Self { core, streams, .. } = self;
+        let stream = &mut streams[stream_slot as usize];
+        let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
+        let slot = stream.add_consumer(core, &name, config, creator)?;
+        stream.seek_to_start(core, slot);
+        stream.open_consumer(core, bus, slot);
+        let advisory =
+            ConsumerAdvisory { stream: &stream.config.name, consumer: &name, action: "create" };
+        let subject = format!("ADVISORY.CONSUMER.CREATED.{}.{name}", stream.config.name);
+        core.send_advisory(bus, stream.account, &subject, "advisory.v1.consumer_action", &advisory);
+        let consumer = &stream.consumers[slot];
+        if consumer.is_paused(core.now) {
+            stream.send_pause_advisory(core, bus, slot, consumer.config.pause_until);
+        }
+        Ok(slot)
+    }
+
+    fn update_consumer(
+        &mut self,
+        stream_slot: u32,
+        slot: u32,
+        config: ConsumerConfig,
+        bus: &mut dyn MessageBus,
+    ) -> Result<(), ApiError> {
+        let Self { core, streams, .. } = self;
+        let stream = &mut streams[stream_slot as usize];
+        let before = &stream.consumers[slot];
+        config.check_update(&before.config)?;
+        stream.check_work_queue(&config, Some(slot))?;
+        let changes_subject = config.deliver_subject != before.config.deliver_subject;
+        if changes_subject && before.has_push_interest(bus, stream.account) {
+            return Err(CONSUMER_NAME_IN_USE);
+        }
+        stream.resize_consumer(core, Some(&before.config), Some(&config))?;
+        let (account, is_persisted) = (stream.account, stream.persists(core, &config));
+        let consumer = &mut stream.consumers[slot];
+        if !consumer.permit.try_resize(config.memory_size()) {
+            return Err(ACCOUNT_MAX);
+        }
+        core.unbound.remove(account, stream_slot, consumer);
+        let old_filters = stream.consumers.configure(slot, config);
+        let consumer = &mut stream.consumers[slot];
+        let is_reset = consumer.config.sourcing;
+        if is_reset {
+            // Redeliver what the sourcing stream has not acknowledged.
+            consumer.reset(0);
+        } else if changes_subject {
+            consumer.redeliver_pending();
+            consumer.reset_flow_control();
+        }
+        consumer.bind(core, bus, account, stream_slot);
+        consumer.wake(core, stream_slot);
+        if is_persisted {
+            // An ordered consumer may have become a durable or a replicated one.
+            let table = &stream.messages;
+            consumer.persistence.get_or_insert_with(|| Persistence::new(table, &consumer.name));
+        }
+        consumer.log_state(core);
+        stream.on_consumer_changed(core, &stream.consumers[slot].config);
+        if is_reset || old_filters.is_some() {
+            stream.recount(core, slot);
+        }
+        if let Some(filters) = old_filters {
+            stream.release_matching(core, filters);
+        }
+        Ok(())
+    }
+
+    /// The slots of the stream and the consumer named in the subject.
+    pub(crate) fn consumer_of(&self, request: &Request<'_>) -> Result<(u32, u32), ApiError> {
+        let stream_slot = self.stream_of(request)?;
+        let slot = self.streams[stream_slot as usize].consumers.slot_of(request.consumer());
+        Ok((stream_slot, slot.ok_or(CONSUMER_NOT_FOUND)?))
+    }
+
+    pub(crate) fn consumer_names(&self, request: &Request<'_>) -> ApiResult {
+        #[derive(Serialize)]
+        struct Names<'a> {
+            #[serde(flatten)]
+            page: Page,
+            consumers: Vec<&'a str>,
+        }
+        let params: PageRequest = json::read_optional(request.body)?;
+        let stream = &self.streams[self.stream_of(request)? as usize];
+        let names: Vec<_> = stream.visible_consumers().map(|(name, _)| name).collect();
+        let page = Page::new(names.len(), params.offset, NAMES_PER_PAGE);
+        let consumers = page.of(names);
+        json_response(&Names { page, consumers })
+    }
+
+    pub(crate) fn consumer_list(
+        &self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        #[derive(Serialize)]
+        struct List<'a> {
+            #[serde(flatten)]
+            page: Page,
+            consumers: Vec<ConsumerInfo<'a>>,
+        }
+        let params: PageRequest = json::read_optional(request.body)?;
+        let stream = &self.streams[self.stream_of(request)? as usize];
+        let slots: Vec<_> = stream.visible_consumers().map(|(_, slot)| slot).collect();
+        let mut page = Page::new(slots.len(), params.offset, INFOS_PER_PAGE);
+        let slots = page.of(slots).into_iter();
+        let consumers = slots.map(|slot| ConsumerInfo {
+            config: (*stream.consumers[slot].config).clone(),
+            ..stream.consumer_info(&self.core, bus, slot)
+        });
+        let consumers = page.fill(consumers, json::encoded_len);
+        json_response(&List { page, consumers })
+    }
+
+    pub(crate) fn consumer_info(
+        &self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        if !json::is_empty(request.body) {
+            return Err(NOT_EMPTY);
+        }
+        let (stream_slot, slot) = self.consumer_of(request)?;
+        let stream = &self.streams[stream_slot as usize];
+        json_response(&stream.consumer_info(&self.core, bus, slot))
+    }
+
+    pub(crate) fn delete_consumer(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        if !json::is_empty(request.body) {
+            return Err(NOT_EMPTY);
+        }
+        let (stream_slot, slot) = self.consumer_of(request)?;
+        self.remove_consumer(stream_slot, slot, bus);
+        self.complete_after_tasks(request, stream_slot, Completion::Success, bus)
+    }
+
+    pub(crate) fn pause_consumer(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let params: PauseRequest = json::read_optional(request.body)?;
+        let (stream_slot, slot) = self.consumer_of(request)?;
+        let Self { core, streams, .. } = self;
+        let stream = &mut streams[stream_slot as usize];
+        let consumer = &mut stream.consumers[slot];
+        let paused = params.pause_until.0 > core.now;
+        consumer.config.pause_until = if paused { params.pause_until } else { Stamp::default() };
+        consumer.was_paused = paused;
+        let is_level_1 = paused || consumer.config.priority_policy != PriorityPolicy::None;
+        require_level(&mut consumer.config.metadata, u64::from(is_level_1));
+        consumer.wake(core, stream_slot);
+        stream.consumers[slot].log_state(core);
+        stream.on_consumer_changed(core, &stream.consumers[slot].config);
+        let pause_until = params.pause_until;
+        stream.send_pause_advisory(core, bus, slot, pause_until);
+        let pause_remaining = if paused { pause_until.0 - core.now } else { 0 };
+        json_response(&PauseAdvisory {
+            stream: "",
+            consumer: "",
+            paused,
+            pause_until,
+            pause_remaining,
+        })
+    }
+
+    pub(crate) fn unpin_consumer(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let params: UnpinRequest = json::read(request.body)?;
+        if params.group.is_empty() {
+            return Err(ApiError::new(400, 10025, "invalid JSON: consumer group not specified"));
+        }
+        if !is_group_name(&params.group) {
+            return Err(GROUP_INVALID);
+        }
+        let (stream_slot, slot) = self.consumer_of(request)?;
+        let stream = &mut self.streams[stream_slot as usize];
+        let parent = StreamRef { account: stream.account, name: &stream.config.name };
+        let consumer = &mut stream.consumers[slot];
+        if !consumer.config.priority_groups.contains(&params.group) {
+            return Err(GROUP_UNKNOWN);
+        }
+        consumer.unpin(&mut self.core, bus, parent, &params.group, "admin");
+        consumer.wake(&mut self.core, stream_slot);
+        Ok(b"{}".to_vec())
+    }
+
+    /// Adapts the configuration of a sourcing consumer to the stream. Others are left unchanged.
+    fn prepare_sourcing(
+        &mut self,
+        request: &Request<'_>,
+        stream_slot: u32,
+        config: &mut ConsumerConfig,
+    ) -> Result<(), ApiError> {
+        if !config.direct && !config.sourcing {
+            return Ok(());
+        }
+        let stream = &self.streams[stream_slot as usize];
+        let identity = stream.identity();
+        let block = &request.message.body[..request.message.header_len as usize];
+        let expected = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
+        if !expected.is_empty() && *expected != *identity.as_bytes() {
+            let text = format!("consumer's stream identity does not match: {identity}");
+            return Err(ApiError::new(400, 10225, text));
+        }
+        request.identity.replace(identity);
+        if !config.direct || !config.sourcing || config.name.is_empty() {
+            return Ok(());
+        }
+        if stream.config.retention == Retention::Limits {
+            // Retries reuse the name, so make it unique.
+            config.name = format!("{}-{}", config.name, self.core.random_name(8));
+            return Ok(());
+        }
+        config.direct = false;
+        config.durable_name.clone_from(&config.name);
+        config.ack_policy = AckPolicy::FlowControl;
+        (config.ack_wait, config.max_deliver, config.inactive_threshold) = (0, 0, 0);
+        if let Some(slot) = stream.consumers.slot_of(&config.name) {
+            // Resume the existing consumer, whose start options are immutable.
+            let before = &stream.consumers[slot].config;
+            config.deliver_policy = before.deliver_policy;
+            config.opt_start_seq = before.opt_start_seq;
+            config.opt_start_time = before.opt_start_time;
+        }
+        Ok(())
+    }
+}

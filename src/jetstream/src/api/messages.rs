@@ -1,0 +1,701 @@
+//! The message API: `STREAM.MSG.GET`, `STREAM.MSG.DELETE` and direct get.
+
+use std::collections::VecDeque;
+
+use base::api::JsOp;
+use base::subject;
+use data_encoding::BASE64;
+use routing::router::Delivered;
+use serde::{Deserialize, Serialize};
+use storage::{Meta, Pending, Scan};
+
+use super::{ApiResult, Request, json_response, success};
+use crate::bus::{Destination, MIRROR_GETS, MessageBus, PublishOutcome, publish};
+use crate::core::{Core, MESSAGE_VISITS};
+use crate::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED};
+use crate::json::{self, Stamp};
+use crate::stream::Stream;
+use crate::stream::bodies::{Batch, BatchedGet, LoadedMessage, Reader, Wait};
+use crate::stream::config::LEVEL;
+use crate::stream::filters::check_scans;
+use crate::stream::get_flow::{Flow, Next};
+use crate::stream::headers::{extend_headers, has_level, line, write_origin_headers};
+use crate::stream::select::{Query, Selected, Selection};
+use crate::streams::Streams;
+
+/// The body of a get request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct GetRequest {
+    seq: u64,
+    last_by_subj: String,
+    next_by_subj: String,
+    start_time: Stamp,
+    no_hdr: bool,
+    batch: i64,
+    max_bytes: i64,
+    multi_last: Vec<String>,
+    up_to_seq: u64,
+    up_to_time: Option<Stamp>,
+    /// Messages from before this time have expired, but are not removed.
+    #[serde(skip)]
+    expired_before: u64,
+}
+
+impl GetRequest {
+    fn is_single(&self) -> bool {
+        self.batch == 0
+            && self.max_bytes == 0
+            && self.multi_last.is_empty()
+            && self.up_to_seq == 0
+            && self.up_to_time.is_none()
+    }
+
+    /// Whether it selects a first message.
+    fn has_start(&self) -> bool {
+        let by_subject = !self.last_by_subj.is_empty() || !self.next_by_subj.is_empty();
+        self.seq > 0 || by_subject || self.start_time != Stamp::default()
+    }
+
+    /// Whether its selectors can be combined.
+    fn is_valid(&self) -> bool {
+        let by_many = !self.multi_last.is_empty();
+        let by_last = !self.last_by_subj.is_empty();
+        let by_time = self.start_time != Stamp::default();
+        let by_next = !self.next_by_subj.is_empty();
+        (self.has_start() || by_many)
+            && !(by_last && (self.seq > 0 || by_next || by_time || by_many || self.batch > 0))
+            && !(by_next && by_many)
+            && !(self.up_to_seq > 0 && self.up_to_time.is_some())
+            && !(by_time && self.seq > 0)
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct DeleteRequest {
+    pub(super) seq: u64,
+    no_erase: bool,
+}
+
+/// Whether the body of a `STREAM.MSG.DELETE` request calls for an erasure.
+pub(crate) fn is_erasure(body: &[u8]) -> bool {
+    json::read::<DeleteRequest>(body).is_ok_and(|params| !params.no_erase)
+}
+
+#[derive(Serialize)]
+struct GetResponse<'a> {
+    message: MessageInfo<'a>,
+}
+
+#[derive(Serialize)]
+struct MessageInfo<'a> {
+    subject: &'a str,
+    seq: u64,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    hdrs: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    data: String,
+    time: Stamp,
+}
+
+/// The default batch size, and the limit on subjects matched by `multi_last`.
+const RESULTS_MAX: usize = 1024;
+/// The maximum batch size.
+const BATCH_MAX: usize = 32_768;
+/// The default and maximum bytes per batch.
+const BYTES_MAX: usize = 64 << 20;
+
+/// The effort of a search for the next match before the subjects are scanned in steps instead.
+const SEARCH_EFFORT_MAX: usize = 1024;
+
+/// Why a direct get has no messages yet.
+enum NoResult {
+    /// The status line of the response.
+    Status(&'static str),
+    Wait(Wait),
+}
+
+impl From<Pending> for NoResult {
+    fn from(_: Pending) -> Self {
+        Self::Wait(Wait::Disk)
+    }
+}
+
+const NOT_FOUND: NoResult = NoResult::Status("404 Message Not Found");
+const TOO_MANY_REQUESTS: &str = "429 Too Many Requests";
+
+impl Stream {
+    /// The subject scan that a request needs, unless a lookup or a short search suffices.
+    fn plan(&self, params: &GetRequest) -> Result<Option<Selection>, Pending> {
+        let (filters, query) = if !params.multi_last.is_empty() {
+            let mut filters: Vec<Box<[u8]>> =
+                params.multi_last.iter().map(|it| it.as_bytes().into()).collect();
+            filters.sort_unstable();
+            filters.dedup();
+            if check_scans(&filters).is_err() {
+                return Ok(None);
+            }
+            let (from, up_to) = (params.seq, self.up_to(params)?);
+            (filters, Query::LastPerSubject { from, up_to, max: RESULTS_MAX })
+        } else if subject::has_wildcard(params.last_by_subj.as_bytes()) && params.batch <= 0 {
+            let filter = params.last_by_subj.as_bytes();
+            if self.messages.recent_matching(filter)?.is_some() {
+                return Ok(None);
+            }
+            (vec![filter.into()], Query::Last)
+        } else if params.batch > 0 && !params.next_by_subj.is_empty() {
+            let (from, max) = (self.start_of(params)?, limits(params).0);
+            (vec![params.next_by_subj.as_bytes().into()], Query::Next { from, max })
+        } else if subject::has_wildcard(params.next_by_subj.as_bytes()) {
+            let (filters, from) =
+                (vec![params.next_by_subj.as_bytes().into()], self.start_of(params)?);
+            if let Scan::Found(_) | Scan::End =
+                self.messages.search(from, &filters, SEARCH_EFFORT_MAX)
+            {
+                return Ok(None);
+            }
+            (filters, Query::Next { from, max: 1 })
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Selection::new(filters, query)))
+    }
+
+    /// The lowest sequence that a request selects.
+    fn start_of(&self, params: &GetRequest) -> Result<u64, Pending> {
+        let time = params.start_time.0;
+        let start = if time > 0 { self.messages.first_at(time)? } else { params.seq };
+        match params.expired_before {
+            0 => Ok(start),
+            time => Ok(start.max(self.messages.first_at(time)?)),
+        }
+    }
+
+    /// The time before which all messages of a reader have expired, or else 0. Only a leader can
+    /// remove them.
+    fn expired_before(&self, now: u64) -> u64 {
+        let max_age = self.config.max_age.unsigned_abs();
+        // A TTL can exempt a message from `max_age`.
+        let applies = self.is_reader && max_age > 0 && !self.config.allow_msg_ttl;
+        if applies { now.saturating_sub(max_age) } else { 0 }
+    }
+
+    /// Whether a reader must hide a message that a leader would have removed by now.
+    fn hides(&self, meta: &Meta, now: u64) -> bool {
+        self.is_reader && self.has_expired(meta, now)
+    }
+
+    /// The highest sequence that a `multi_last` request selects.
+    fn up_to(&self, params: &GetRequest) -> Result<u64, Pending> {
+        Ok(if let Some(Stamp(time)) = params.up_to_time {
+            self.messages.first_at(time)?.saturating_sub(1)
+        } else if params.up_to_seq > 0 {
+            params.up_to_seq
+        } else {
+            self.messages.last_seq()
+        })
+    }
+
+    fn find(
+        &self,
+        params: &GetRequest,
+        selected: Option<&Selected>,
+    ) -> Result<Option<Meta>, Pending> {
+        let messages = &self.messages;
+        let seq = if let Some(selected) = selected {
+            selected.seqs.first().copied()
+        } else if !params.last_by_subj.is_empty() {
+            messages.last_matching(params.last_by_subj.as_bytes())?
+        } else if !params.next_by_subj.is_empty() {
+            let filters = [params.next_by_subj.as_bytes().into()];
+            return messages.next_matching(self.start_of(params)?, &filters);
+        } else if params.start_time.0 > 0 {
+            messages.next_seq(self.start_of(params)?)?
+        } else {
+            Some(params.seq)
+        };
+        seq.map_or(Ok(None), |seq| messages.get(seq))
+    }
+
+    /// Responds to a direct get, or starts to if it is a batched one.
+    fn serve_get(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        to: Destination<'_>,
+        params: &GetRequest,
+        selected: Option<&Selected>,
+    ) -> Result<(), NoResult> {
+        let (seqs, batch) = if !params.has_start() && params.multi_last.is_empty() {
+            return Err(NoResult::Status("408 Empty Request"));
+        } else if !params.is_valid() {
+            return Err(NoResult::Status("408 Bad Request"));
+        } else if !params.multi_last.is_empty() {
+            // There is no plan for too many filters.
+            let selected = selected.ok_or(NoResult::Status("408 Too Many Wildcards"))?;
+            self.find_last_per_subject(params, selected)?
+        } else if params.batch > 0 {
+            self.find_batch(params, selected)?
+        } else {
+            return self.get_one(core, bus, to, params, selected);
+        };
+        // The counts in its headers reveal new messages too.
+        let is_committed = self.is_visible(self.messages.last_seq());
+        let get = BatchedGet {
+            account: to.account,
+            reply: to.subject.into(),
+            stream: (self.slot, self.id),
+            seqs,
+            ticket: if is_committed { self.commits.removed_at } else { self.messages.ticket() },
+            has_held: false,
+            no_headers: params.no_hdr,
+            batch,
+            flow: Flow::new(bus.max_pending()),
+        };
+        self.continue_get(core, bus, Box::new(get));
+        Ok(())
+    }
+
+    /// Responds to a direct get of one message. It keeps no state, so after a wait it starts over.
+    fn get_one(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        to: Destination<'_>,
+        params: &GetRequest,
+        selected: Option<&Selected>,
+    ) -> Result<(), NoResult> {
+        let meta = self.find(params, selected)?.filter(|meta| !self.hides(meta, core.now));
+        let meta = meta.ok_or(NOT_FOUND)?;
+        core.charge(MESSAGE_VISITS);
+        if bus.is_backlogged(to.account) {
+            core.send_status(bus, to, TOO_MANY_REQUESTS, "");
+            return Ok(());
+        }
+        // Unless there was only one candidate, the selection may reveal a removal.
+        let key = params.last_by_subj.as_bytes();
+        let is_only_candidate = if key.is_empty() {
+            params.seq > 0 && params.next_by_subj.is_empty()
+        } else {
+            self.config.max_msgs_per_subject == 1 && !subject::has_wildcard(key)
+        };
+        let is_held =
+            !self.is_visible(meta.seq) || (!is_only_candidate && self.has_uncommitted_removal());
+        if is_held && !self.may_hold_get() {
+            return Err(NoResult::Wait(Wait::Commit));
+        }
+        if !self.read_uncommitted_body(core, &meta)? {
+            return Err(NOT_FOUND);
+        }
+        let found = LoadedMessage { stored: &meta, body: &core.body };
+        let response = self.encode_message(found, params.no_hdr, None);
+        self.send_get_response(core, bus, to, &response, is_held);
+        Ok(())
+    }
+
+    fn find_batch(
+        &self,
+        params: &GetRequest,
+        selected: Option<&Selected>,
+    ) -> Result<(VecDeque<u64>, Batch), NoResult> {
+        let (max, bytes_left) = limits(params);
+        let (found, total) = if let Some(selected) = selected {
+            (selected.seqs.iter().copied().collect(), selected.total)
+        } else {
+            let (mut found, from) = (VecDeque::new(), self.start_of(params)?);
+            while found.len() < max
+                && let Some(seq) =
+                    self.messages.next_seq(found.back().map_or(from, |last| last + 1))?
+            {
+                found.push_back(seq);
+            }
+            self.messages.charge(found.len());
+            (found, self.messages.count_from(from)?)
+        };
+        if found.is_empty() {
+            return Err(NOT_FOUND);
+        }
+        let left = total.saturating_sub(found.len() as u64);
+        Ok((found, Batch { bytes_left, left, last_seq: 0, up_to: None }))
+    }
+
+    fn find_last_per_subject(
+        &self,
+        params: &GetRequest,
+        selected: &Selected,
+    ) -> Result<(VecDeque<u64>, Batch), NoResult> {
+        let all = &selected.seqs;
+        if all.len() > RESULTS_MAX {
+            return Err(NoResult::Status("413 Too Many Results"));
+        }
+        if all.is_empty() {
+            return Err(NoResult::Status("404 No Results"));
+        }
+        let (max, bytes_left) = limits(params);
+        let found: VecDeque<u64> = all.iter().copied().take(max).collect();
+        let (left, up_to) = ((all.len() - found.len()) as u64, Some(self.up_to(params)?));
+        Ok((found, Batch { bytes_left, left, last_seq: 0, up_to }))
+    }
+
+    /// Sends the next message of a batched get, unless it is gone.
+    fn send_next(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        get: &mut BatchedGet,
+        seq: u64,
+    ) -> Result<Next, Wait> {
+        let is_held = self.must_hold(get);
+        if is_held && !self.may_hold_get() {
+            return Err(Wait::Commit);
+        }
+        let meta = match self.messages.get(seq)?.filter(|meta| !self.hides(meta, core.now)) {
+            Some(meta) if self.read_uncommitted_body(core, &meta)? => meta,
+            // It was removed during a wait, which the rest of the response reveals.
+            Some(_) | None => {
+                get.ticket = get.ticket.max(self.commits.removed_at);
+                return Ok(Next::Send);
+            }
+        };
+        let found = LoadedMessage { stored: &meta, body: &core.body };
+        let pending = get.batch.left + get.seqs.len() as u64 - 1;
+        let response =
+            self.encode_message(found, get.no_headers, Some((pending, get.batch.last_seq)));
+        let to = Destination::response(get.account, &get.reply);
+        let is_slow = self.send_get_response(core, bus, to, &response, is_held);
+        if is_held {
+            (get.ticket, get.has_held) = (self.messages.ticket(), true);
+        }
+        get.batch.bytes_left = get.batch.bytes_left.saturating_sub(counted_size(&meta));
+        get.batch.last_seq = seq;
+        Ok(get.flow.on_sent(response.body.len(), is_slow))
+    }
+
+    /// Whether the next response would reveal an uncommitted change, or overtake a held one.
+    fn must_hold(&self, get: &BatchedGet) -> bool {
+        self.visible_ticket() < get.ticket || (get.has_held && !self.commits.outbox.is_empty())
+    }
+
+    /// Continues a batched get until it completes or has to wait.
+    fn continue_get(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        mut get: Box<BatchedGet>,
+    ) {
+        while let Some(seq) = get.seqs.front().copied()
+            && get.batch.bytes_left > 0
+        {
+            core.charge(MESSAGE_VISITS);
+            let may_send = !bus.is_backlogged(get.account);
+            match may_send.then(|| self.send_next(core, bus, &mut get, seq)) {
+                Some(Ok(next)) => {
+                    get.seqs.pop_front();
+                    let has_more = !get.seqs.is_empty() && get.batch.bytes_left > 0;
+                    match next {
+                        Next::Send => {}
+                        Next::Pause(pause) if has_more && core.may_wait(self.account) => {
+                            return core.pause_get(get, pause);
+                        }
+                        Next::Pause(_) | Next::End => break,
+                    }
+                }
+                Some(Err(wait)) if core.may_wait(self.account) => {
+                    return self.park(core, wait, Reader::Batched(get));
+                }
+                // A partial batch reports the rest as pending.
+                Some(Err(_)) | None if get.batch.last_seq > 0 => break,
+                Some(Err(_)) | None => {
+                    let to = Destination::response(get.account, &get.reply);
+                    core.send_status(bus, to, TOO_MANY_REQUESTS, "");
+                    return;
+                }
+            }
+        }
+        let to = Destination::response(get.account, &get.reply);
+        self.send_get_response(core, bus, to, &encode_end(&get), self.must_hold(&get));
+    }
+
+    /// Encodes a message with its stream metadata headers. In a batch they include the number of
+    /// pending messages and the previous sequence.
+    fn encode_message(
+        &self,
+        found: LoadedMessage<'_>,
+        no_headers: bool,
+        progress: Option<(u64, u64)>,
+    ) -> Encoded {
+        let Meta { subject, seq, time, .. } = found.stored;
+        let mut body = Vec::with_capacity(found.body.len() + 256);
+        let mut header_len = 0;
+        if !no_headers {
+            header_len = extend_headers(&mut body, found.headers(), |lines| {
+                write_origin_headers(lines, &self.config.name, subject, *seq, *time);
+                if let Some((pending, last_seq)) = progress {
+                    line(lines, "Nats-Num-Pending", &pending.to_string());
+                    line(lines, "Nats-Last-Sequence", &last_seq.to_string());
+                }
+            });
+        }
+        body.extend_from_slice(found.payload());
+        body.extend_from_slice(b"\r\n");
+        Encoded { header_len, body }
+    }
+
+    /// Sends a response at once, or holds it until the stream's changes so far have committed.
+    /// Reading after the commit instead would starve the readers of a key that keeps changing.
+    /// Returns whether the recipient is falling behind.
+    fn send_get_response(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        to: Destination<'_>,
+        Encoded { header_len, body }: &Encoded,
+        is_held: bool,
+    ) -> bool {
+        if is_held {
+            self.commits.held_get_bytes += body.len();
+            core.send_when_committed(to, *header_len, body);
+            false
+        } else {
+            publish(bus, to, None, *header_len, body) == PublishOutcome::Slow
+        }
+    }
+}
+
+/// A response to a direct get.
+struct Encoded {
+    header_len: u32,
+    /// Headers, payload and CR LF.
+    body: Vec<u8>,
+}
+
+/// Encodes a status message. `lines` are complete header lines.
+fn encode_status(status: &str, lines: &str) -> Encoded {
+    let body = format!("NATS/1.0 {status}\r\n{lines}\r\n\r\n").into_bytes();
+    Encoded { header_len: u32::try_from(body.len() - 2).expect("a status is short"), body }
+}
+
+/// Encodes the end-of-batch status.
+fn encode_end(get: &BatchedGet) -> Encoded {
+    let Batch { left, last_seq, up_to, .. } = get.batch;
+    let left = left + get.seqs.len() as u64;
+    let mut lines = format!("Nats-Num-Pending: {left}\r\nNats-Last-Sequence: {last_seq}\r\n");
+    if let Some(up_to) = up_to {
+        lines += &format!("Nats-UpTo-Sequence: {up_to}\r\n");
+    }
+    encode_status("204 EOB", &lines)
+}
+
+/// The size of a message as counted against `max_bytes`.
+fn counted_size(stored: &Meta) -> usize {
+    stored.subject.len() + stored.body_len as usize - 2
+}
+
+/// Whether a request body can have a wildcard, `multi_last` or `batch`, possibly escaped. This spares plain
+/// gets a second parse.
+fn may_need_scan(body: &[u8]) -> bool {
+    memchr::memchr3(b'*', b'>', b'\\', body).is_some()
+        || body.contains(&b'[')
+        || memchr::memmem::find(body, b"batch").is_some()
+}
+
+fn limits(params: &GetRequest) -> (usize, usize) {
+    let positive = |number: i64| usize::try_from(number).ok().filter(|number| *number > 0);
+    let max = positive(params.batch).unwrap_or(RESULTS_MAX).min(BATCH_MAX);
+    (max, positive(params.max_bytes).unwrap_or(BYTES_MAX).min(BYTES_MAX))
+}
+
+impl Streams {
+    /// Starts the subject scan of a get request, if it needs one. Returns the stream's slot then,
+    /// or as the error if the request has to wait for the disk first.
+    pub(super) fn start_selection(
+        &mut self,
+        op: JsOp,
+        request: &Request<'_>,
+    ) -> Option<Result<u32, u32>> {
+        if !matches!(op, JsOp::MessageGet | JsOp::DirectGet) {
+            return None;
+        }
+        let key = request.call.tail.filter(|_| op == JsOp::DirectGet);
+        let params = match key {
+            Some(key) if !subject::has_wildcard(key.as_bytes()) => return None,
+            Some(key) => GetRequest { last_by_subj: key.to_owned(), ..GetRequest::default() },
+            None if !may_need_scan(request.body) => return None,
+            None => json::read(request.body.trim_ascii()).ok()?,
+        };
+        let stream = if op == JsOp::DirectGet {
+            self.direct_get_target(request.message, request.stream())?
+        } else {
+            &self.streams[self.stream_of(request).ok()? as usize]
+        };
+        let slot = stream.slot;
+        let params = GetRequest { expired_before: stream.expired_before(self.core.now), ..params };
+        let Ok(selection) = stream.plan(&params) else { return Some(Err(slot)) };
+        self.streams[slot as usize].select(&mut self.core, selection?);
+        Some(Ok(slot))
+    }
+
+    /// Makes a get request wait for the disk or for a commit, if the account's quota allows it.
+    pub(super) fn park_request(
+        &mut self,
+        slot: u32,
+        wait: Wait,
+        message: &Delivered,
+        bus: &mut dyn MessageBus,
+    ) {
+        if self.core.may_wait(message.account) {
+            // The caller completes the trace.
+            let message = Box::new(Delivered { traced: None, ..message.clone() });
+            self.streams[slot as usize].park(&mut self.core, wait, Reader::Request(message, slot));
+        } else {
+            self.reject(&Delivered { traced: None, ..message.clone() }, bus);
+        }
+    }
+
+    /// Continues a batched get after a wait.
+    pub(crate) fn resume_batched_get(&mut self, get: Box<BatchedGet>, bus: &mut dyn MessageBus) {
+        let (slot, id) = get.stream;
+        if let Some(stream) = self.streams.get_mut(slot as usize).filter(|it| it.id == id) {
+            stream.continue_get(&mut self.core, bus, get);
+            stream.settle(&mut self.core, bus);
+        } else {
+            // Without a status the client would wait for the end of the batch.
+            let to = Destination::response(get.account, &get.reply);
+            self.core.send_status(bus, to, "409 Stream Stopped", "");
+        }
+    }
+
+    /// Responds to `STREAM.MSG.GET`, or returns what it has to wait for.
+    pub(super) fn get_message(&mut self, request: &Request<'_>) -> Result<ApiResult, (u32, Wait)> {
+        let checked = json::read::<GetRequest>(request.body).and_then(|params| {
+            let slot = self.stream_of(request)?;
+            if params.is_valid() && params.is_single() {
+                Ok((params, slot))
+            } else {
+                Err(BAD_REQUEST)
+            }
+        });
+        let (params, slot) = match checked {
+            Ok(checked) => checked,
+            Err(error) => return Ok(Err(error)),
+        };
+        let stream = &self.streams[slot as usize];
+        let found =
+            stream.find(&params, request.selected.as_ref()).map_err(|_| (slot, Wait::Disk))?;
+        let Some(meta) = found else { return Ok(Err(NO_MESSAGE)) };
+        // The response waits for the commit, so the message need not be committed yet.
+        if !stream.read_uncommitted_body(&mut self.core, &meta).map_err(|_| (slot, Wait::Disk))? {
+            return Ok(Err(NO_MESSAGE));
+        }
+        let found = LoadedMessage { stored: &meta, body: &self.core.body };
+        let headers = if params.no_hdr { &[][..] } else { found.headers() };
+        Ok(json_response(&GetResponse {
+            message: MessageInfo {
+                subject: &String::from_utf8_lossy(&meta.subject),
+                seq: meta.seq,
+                hdrs: BASE64.encode(headers),
+                data: BASE64.encode(found.payload()),
+                time: Stamp(meta.time),
+            },
+        }))
+    }
+
+    pub(crate) fn delete_message(&mut self, request: &Request<'_>) -> ApiResult {
+        if json::is_empty(request.body) {
+            return Err(BAD_REQUEST);
+        }
+        let params: DeleteRequest = json::read(request.body)?;
+        let stream_slot = self.stream_of(request)?;
+        let stream = &mut self.streams[stream_slot as usize];
+        if stream.config.sealed {
+            return Err(SEALED);
+        }
+        if stream.config.deny_delete {
+            return Err(ApiError::new(500, 10057, "message delete not permitted"));
+        }
+        if params.seq > stream.messages.last_seq() && stream.messages.is_durable() {
+            return Err(ApiError::new(500, 10057, "stream store EOF"));
+        }
+        if params.seq < stream.messages.first_seq().max(1) && stream.messages.is_durable() {
+            return Err(ApiError::new(500, 10057, "no message found"));
+        }
+        let taken = if params.no_erase {
+            stream.take(&mut self.core, params.seq)
+        } else {
+            stream.erase(&mut self.core, params.seq)
+        };
+        match taken {
+            Some(_) => success(),
+            None => Err(ApiError::new(400, 10043, format!("sequence {} not found", params.seq))),
+        }
+    }
+
+    /// The stream that serves a direct get for the stream `name`.
+    pub(crate) fn direct_get_target(&self, message: &Delivered, name: &str) -> Option<&Stream> {
+        // The slot may have been reused, even by another account, since the request was queued.
+        let mirror = message.subscription.checked_sub(MIRROR_GETS).and_then(|index| {
+            self.streams.get(index as usize).filter(|stream| {
+                stream.account == message.account
+                    && stream.config.mirror_direct
+                    && stream.config.mirror.as_ref().is_some_and(|it| it.name == name)
+            })
+        });
+        mirror.or_else(|| {
+            let named = &self.streams[self.find(message.account, name)? as usize];
+            named.config.allow_direct.then_some(named)
+        })
+    }
+
+    /// Handles `DIRECT.GET`, for a stream that allows it or a mirror that serves its origin's
+    /// reads.
+    pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, bus: &mut dyn MessageBus) {
+        let Some(reply) = &request.message.reply else { return };
+        let Some(stream) = self.direct_get_target(request.message, request.stream()) else {
+            return;
+        };
+        let key = request.call.tail.map(str::as_bytes);
+        let body = request.body.trim_ascii();
+        let params = json::read::<GetRequest>(body).ok();
+        let to = Destination::response(request.message.account, reply);
+        let block = &request.message.body[..request.message.header_len as usize];
+        let params = match (key, params) {
+            _ if !has_level(block, LEVEL) => {
+                self.core.send_status(bus, to, "412 Required Api Level", "");
+                return;
+            }
+            (_, None) if !body.is_empty() => {
+                self.core.send_status(bus, to, "408 Malformed Request", "");
+                return;
+            }
+            (None, params)
+                if params.as_ref().is_none_or(|params| *params == GetRequest::default()) =>
+            {
+                self.core.send_status(bus, to, "408 Empty Request", "");
+                return;
+            }
+            (None, params) => params.unwrap_or_default(),
+            (Some(key), params) => {
+                let params = params.unwrap_or_default();
+                let plain = GetRequest { no_hdr: params.no_hdr, ..GetRequest::default() };
+                if params != plain || !subject::is_valid_filter(key) {
+                    self.core.send_status(bus, to, "408 Bad Request", "");
+                    return;
+                }
+                GetRequest { last_by_subj: String::from_utf8_lossy(key).into_owned(), ..plain }
+            }
+        };
+        let slot = stream.slot;
+        let params = GetRequest { expired_before: stream.expired_before(self.core.now), ..params };
+        let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
+        match stream.serve_get(core, bus, to, &params, request.selected.as_ref()) {
+            Ok(()) => {}
+            Err(NoResult::Wait(wait)) => self.park_request(slot, wait, request.message, bus),
+            Err(NoResult::Status(status)) => {
+                // "Not found" may reveal a removal that a crash can still undo.
+                let is_held = stream.has_uncommitted_removal();
+                stream.send_get_response(core, bus, to, &encode_status(status, ""), is_held);
+            }
+        }
+    }
+}

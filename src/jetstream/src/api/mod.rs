@@ -1,0 +1,511 @@
+//! Dispatch of `$JS.API.` requests, and response encoding.
+
+pub(super) mod consumer_requests;
+pub(super) mod consumers;
+pub(super) mod messages;
+pub(super) mod streams;
+
+use std::cell::{Cell, RefCell};
+
+use base::api::{self, Call, JsOp};
+use base::ids::AccountId;
+use routing::router::{ClientDetails, Delivered};
+use serde::Serialize;
+
+use super::bus::{Destination, MessageBus};
+use super::error::{API_LEVEL, ApiError, NOT_ENABLED, UNAVAILABLE};
+use super::json::{self, is_default};
+use super::stream::bodies::Wait;
+use super::stream::config;
+use super::stream::headers::has_level;
+use super::stream::select::Selected;
+use super::streams::Streams;
+
+/// JSON that costs as much to parse and validate, or to build, as one subject visit.
+const JSON_BYTES_PER_VISIT: usize = 2;
+/// A page ends with the entry that reaches this size.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// A parsed API request.
+pub(crate) struct Request<'a> {
+    pub(crate) message: &'a Delivered,
+    pub(crate) call: Call<'a>,
+    pub(crate) body: &'a [u8],
+    /// The `Nats-Stream-Identity` to return, if the handler sets one.
+    pub(crate) identity: RefCell<String>,
+    /// Set if the response has to wait for the tasks of the stream in this slot.
+    suspended: Cell<Option<(u32, Completion)>>,
+    /// The result of the subject scan of a get request, if it needs one.
+    selected: Option<Selected>,
+}
+
+/// The response to build once a stream's tasks have finished.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Completion {
+    Success,
+    Purged,
+    StreamUpdated,
+    StreamInfo,
+    /// The info of the consumer in this slot.
+    ConsumerInfo(u32),
+    /// The same with the new start sequence.
+    ConsumerReset(u32, u64),
+    /// Handle a get request with the selected messages.
+    Get,
+}
+
+/// A request that waits for the tasks that it has started.
+pub(crate) struct SuspendedRequest {
+    message: Delivered,
+    identity: String,
+    stream: u32,
+    completion: Completion,
+}
+
+impl SuspendedRequest {
+    pub(crate) fn into_message(self) -> Delivered {
+        self.message
+    }
+}
+
+impl<'a> Request<'a> {
+    pub(crate) fn parse(message: &'a Delivered) -> Option<(JsOp, Self)> {
+        let call = api::resolve(message.account, &message.subject)?;
+        let body = &message.body[message.header_len as usize..message.body.len() - 2];
+        let (identity, suspended) = (RefCell::default(), Cell::new(None));
+        Some((call.jetstream()?, Self { message, call, body, identity, suspended, selected: None }))
+    }
+
+    /// The stream named in the subject.
+    pub(crate) fn stream(&self) -> &str {
+        self.call.names[0].unwrap_or_default()
+    }
+
+    /// The requesting client, for advisories.
+    pub(crate) fn client(&self) -> Client {
+        let requester = self.message.requester.clone().unwrap_or_default();
+        Client {
+            id: requester.cid,
+            user: requester.user,
+            details: requester.details,
+            kind: "Client",
+        }
+    }
+
+    /// The consumer named in the subject; empty if there is none.
+    pub(crate) fn consumer(&self) -> &str {
+        self.call.names[1].unwrap_or_default()
+    }
+}
+
+/// A JSON response without its `type` field, or an error.
+pub(crate) type ApiResult = Result<Vec<u8>, ApiError>;
+
+/// Serializes a successful response.
+pub(crate) fn json_response(value: &impl Serialize) -> ApiResult {
+    let mut out = Vec::new();
+    json::write(&mut out, value);
+    Ok(out)
+}
+
+#[derive(Serialize)]
+struct Success {
+    success: bool,
+}
+
+pub(crate) fn success() -> ApiResult {
+    json_response(&Success { success: true })
+}
+
+/// The offset and subject filter of a list request.
+#[derive(Debug, Default, serde::Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct PageRequest {
+    pub(crate) offset: i64,
+    pub(crate) subject: String,
+}
+
+/// The paging fields of a list response.
+#[derive(Serialize)]
+pub(crate) struct Page {
+    pub(crate) total: usize,
+    pub(crate) offset: usize,
+    pub(crate) limit: usize,
+}
+
+impl Page {
+    pub(crate) fn new(total: usize, offset: i64, limit: usize) -> Self {
+        Self { total, offset: usize::try_from(offset).unwrap_or(0).min(total), limit }
+    }
+
+    /// Returns the entries of `list` that belong to this page.
+    pub(crate) fn of<T>(&self, mut list: Vec<T>) -> Vec<T> {
+        list.drain(..self.offset.min(list.len()));
+        list.truncate(self.limit);
+        list
+    }
+
+    /// Collects the page's entries up to [`PAGE_BYTES`]. A page that ends early reports its length
+    /// as `limit`, because some clients advance by that.
+    pub(crate) fn fill<T>(
+        &mut self,
+        entries: impl Iterator<Item = T>,
+        size: impl Fn(&T) -> usize,
+    ) -> Vec<T> {
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        for entry in entries {
+            bytes += size(&entry);
+            page.push(entry);
+            if bytes >= PAGE_BYTES {
+                self.limit = page.len();
+                break;
+            }
+        }
+        page
+    }
+}
+
+/// A header block with `Nats-Stream-Identity`.
+pub(crate) fn identity_block(identity: &str) -> Vec<u8> {
+    format!("NATS/1.0\r\nNats-Stream-Identity: {identity}\r\n\r\n").into_bytes()
+}
+
+impl Streams {
+    /// Dispatches an API request. Like nats-server, it ignores subjects that are not in the table.
+    pub(crate) fn on_request(&mut self, message: &Delivered, bus: &mut dyn MessageBus) {
+        let Some((op, mut request)) = Request::parse(message) else { return };
+        self.core.charge(request.body.len() / JSON_BYTES_PER_VISIT);
+        if let Some(selection) = self.start_selection(op, &request) {
+            let slot = match selection {
+                Ok(slot) => slot,
+                Err(slot) => return self.park_request(slot, Wait::Disk, message, bus),
+            };
+            let tasks = &mut self.streams[slot as usize].tasks;
+            if tasks.is_running() {
+                return self.suspend_request(&request, slot, Completion::Get);
+            }
+            request.selected = Some(std::mem::take(&mut tasks.selected));
+        }
+        self.dispatch(op, &request, bus);
+    }
+
+    fn suspend_request(&mut self, request: &Request<'_>, stream: u32, completion: Completion) {
+        let (message, identity) = (request.message.clone(), request.identity.take());
+        self.streams[stream as usize].tasks.has_request = true;
+        self.backlogs.suspend(stream, SuspendedRequest { message, identity, stream, completion });
+    }
+
+    fn dispatch(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) {
+        match op {
+            JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, request, bus),
+            JsOp::DirectGet => self.on_direct_get(request, bus),
+            _ => self.on_tenant_request(op, request, bus),
+        }
+    }
+
+    fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) {
+        let result = match self.admit(request) {
+            Err(error) => Err(error),
+            Ok(()) if op == JsOp::MessageGet => match self.get_message(request) {
+                Ok(result) => result,
+                Err((slot, wait)) => return self.park_request(slot, wait, request.message, bus),
+            },
+            Ok(()) => self.call(op, request, bus),
+        };
+        self.finish_request(op, request, result, bus);
+    }
+
+    /// Builds a response, or suspends the request if the stream's tasks have not finished.
+    pub(crate) fn complete_after_tasks(
+        &mut self,
+        request: &Request<'_>,
+        stream_slot: u32,
+        completion: Completion,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let stream = &self.streams[stream_slot as usize];
+        if stream.tasks.is_running() {
+            request.suspended.set(Some((stream_slot, completion)));
+            return Ok(Vec::new());
+        }
+        match completion {
+            Completion::Success => success(),
+            Completion::Get => unreachable!("a get request is dispatched again"),
+            Completion::Purged => self.complete_purge(request, stream_slot),
+            Completion::StreamUpdated => self.describe_stream(stream_slot),
+            Completion::StreamInfo => self.stream_info_response(request, stream_slot),
+            Completion::ConsumerInfo(slot) => {
+                json_response(&stream.consumer_info(&self.core, bus, slot))
+            }
+            Completion::ConsumerReset(slot, seq) => {
+                stream.reset_response(&self.core, bus, slot, seq)
+            }
+        }
+    }
+
+    /// Responds to a request whose tasks have finished.
+    pub(crate) fn resume_request(
+        &mut self,
+        suspended: &SuspendedRequest,
+        bus: &mut dyn MessageBus,
+    ) {
+        let SuspendedRequest { message, identity, stream, completion } = suspended;
+        let Some((op, mut request)) = Request::parse(message) else { return };
+        request.identity.replace(identity.clone());
+        if matches!(completion, Completion::Get) {
+            let tasks = &mut self.streams[*stream as usize].tasks;
+            request.selected = Some(std::mem::take(&mut tasks.selected));
+            return self.dispatch(op, &request, bus);
+        }
+        let result = self.complete_after_tasks(&request, *stream, *completion, bus);
+        self.finish_request(op, &request, result, bus);
+    }
+
+    /// Sends the response and the audit advisory, unless the request is suspended.
+    fn finish_request(
+        &mut self,
+        op: JsOp,
+        request: &Request<'_>,
+        result: ApiResult,
+        bus: &mut dyn MessageBus,
+    ) {
+        let message = request.message;
+        if let Some((stream, completion)) = request.suspended.take() {
+            return self.suspend_request(request, stream, completion);
+        }
+        // The response to a snapshot must precede the chunks, which wait only for the commit.
+        self.core.is_read = op != JsOp::StreamSnapshot;
+        let response = encode_response(response_type(op), &result);
+        self.core.charge(response.len() / JSON_BYTES_PER_VISIT);
+        self.stage_response(request, result.is_ok(), &response);
+        // An audit advisory would disclose the message to subscribers that may not read the stream.
+        if (op == JsOp::MessageGet && result.is_ok()) || op == JsOp::ConsumerReset {
+            return;
+        }
+        if let Some(account) = self.accounts.get_mut(message.account.index()) {
+            account.requests += 1;
+            account.errors += u64::from(result.is_err());
+        }
+        self.audit(request, &response[..response.len() - 2], bus);
+    }
+
+    /// Checks that the account has JetStream and that the required API level is supported.
+    pub(crate) fn admit(&self, request: &Request<'_>) -> Result<(), ApiError> {
+        if !self.is_enabled(request.message.account) {
+            return Err(NOT_ENABLED);
+        }
+        let block = &request.message.body[..request.message.header_len as usize];
+        if has_level(block, config::LEVEL) { Ok(()) } else { Err(API_LEVEL) }
+    }
+
+    fn call(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) -> ApiResult {
+        match op {
+            JsOp::StreamCreate => self.confirm_creation(request, bus),
+            JsOp::StreamUpdate => self.confirm_update(request, bus),
+            JsOp::StreamInfo => self.stream_info(request, bus),
+            JsOp::StreamPurge => self.purge_stream(request, bus),
+            JsOp::MessageDelete => self.delete_message(request),
+            JsOp::ConsumerCreate => self.create_consumer(request, false, bus),
+            JsOp::DurableCreate => self.create_consumer(request, true, bus),
+            JsOp::ConsumerNames => self.consumer_names(request),
+            JsOp::ConsumerList => self.consumer_list(request, bus),
+            JsOp::ConsumerInfo => self.consumer_info(request, bus),
+            JsOp::ConsumerDelete => self.delete_consumer(request, bus),
+            JsOp::ConsumerPause => self.pause_consumer(request, bus),
+            JsOp::ConsumerUnpin => self.unpin_consumer(request, bus),
+            JsOp::StreamSnapshot => self.snapshot_stream(request, bus),
+            JsOp::StreamRestore => self.restore_stream(request, bus),
+            // The node decides the other requests, and does not forward them.
+            _ => Err(UNAVAILABLE),
+        }
+    }
+
+    /// Responds to a request that the node has decided, with its audit advisory.
+    pub(crate) fn respond(
+        &mut self,
+        message: &Delivered,
+        result: ApiResult,
+        bus: &mut dyn MessageBus,
+    ) {
+        if let Some((op, request)) = Request::parse(message) {
+            self.finish_request(op, &request, result, bus);
+            self.core.flush(bus);
+        }
+    }
+
+    fn stage_response(&mut self, request: &Request<'_>, is_ok: bool, response: &[u8]) {
+        let message = request.message;
+        let Some(reply) = &message.reply else { return };
+        let identity = request.identity.borrow();
+        let mut text =
+            if is_ok && !identity.is_empty() { identity_block(&identity) } else { Vec::new() };
+        let header_len = u32::try_from(text.len()).unwrap_or(0);
+        text.extend_from_slice(response);
+        self.core.send_when_committed(
+            Destination::response(message.account, reply),
+            header_len,
+            &text,
+        );
+    }
+
+    /// Publishes the API audit advisory.
+    fn audit(&mut self, request: &Request<'_>, response: &[u8], bus: &mut dyn MessageBus) {
+        let message = request.message;
+        if !bus.has_interest(message.account, b"$JS.EVENT.ADVISORY.API", None) {
+            return;
+        }
+        let audit = Audit {
+            server: &self.core.options.server_name.clone(),
+            client: request.client(),
+            subject: &String::from_utf8_lossy(&message.subject),
+            request: &String::from_utf8_lossy(request.body),
+            response: &String::from_utf8_lossy(response),
+        };
+        let (subject, kind) = ("ADVISORY.API", "advisory.v1.api_audit");
+        self.core.send_advisory(bus, message.account, subject, kind, &audit);
+    }
+}
+
+/// Responds to a tenant's kind of request in the system account, which has no streams.
+pub fn reject_system_account(op: JsOp, reply: &[u8], bus: &mut dyn MessageBus) {
+    let kind = if op == JsOp::AccountInfo { response_type(op) } else { "system" };
+    let to = Destination::response(AccountId::SYSTEM, reply);
+    super::bus::publish(bus, to, None, 0, &encode_response(kind, &Err(NOT_ENABLED)));
+}
+
+/// Encodes a response with its `type` field and a trailing CR LF.
+pub(crate) fn encode_response(kind: &str, result: &ApiResult) -> Vec<u8> {
+    let mut text = Vec::with_capacity(512);
+    text.extend_from_slice(b"{\"type\":\"io.nats.jetstream.api.v1.");
+    text.extend_from_slice(kind.as_bytes());
+    text.extend_from_slice(b"_response\"");
+    match result {
+        Ok(fields) => {
+            if fields.len() > 2 {
+                text.push(b',');
+                text.extend_from_slice(&fields[1..fields.len() - 1]);
+            }
+        }
+        Err(error) => {
+            text.extend_from_slice(b",\"error\":");
+            json::write(&mut text, error);
+            text.extend_from_slice(error_fields(kind).as_bytes());
+        }
+    }
+    text.extend_from_slice(b"}\r\n");
+    text
+}
+
+/// The zero-valued fields that nats-server includes in an error response.
+fn error_fields(kind: &str) -> &'static str {
+    match kind {
+        "stream_purge" => r#","purged":0"#,
+        "consumer_reset" => r#","reset_seq":0"#,
+        "consumer_pause" => r#","paused":false,"pause_until":"0001-01-01T00:00:00Z""#,
+        "stream_info" => r#","total":0,"offset":0,"limit":0"#,
+        "stream_names" => r#","total":0,"offset":0,"limit":0,"streams":null"#,
+        "stream_list" => r#","total":0,"offset":0,"limit":0,"streams":[]"#,
+        "consumer_names" | "consumer_list" => r#","total":0,"offset":0,"limit":0,"consumers":[]"#,
+        _ => "",
+    }
+}
+
+/// Whether a request was published in `account` rather than imported into it.
+///
+/// Every server adds `Nats-Request-Info` when a request crosses a service import. The whole block
+/// is searched and every occurrence must agree, so neither a duplicate nor a malformed preceding
+/// line can hide the server's header.
+pub(crate) fn originates_in(block: &[u8], account: &str) -> bool {
+    const HEADER: &[u8] = b"Nats-Request-Info:";
+    #[derive(serde::Deserialize)]
+    struct RequestInfo {
+        acc: String,
+    }
+    memchr::memmem::find_iter(block, HEADER).all(|at| {
+        let value = block[at + HEADER.len()..].split(|byte| *byte == b'\n').next();
+        serde_json::from_slice::<RequestInfo>(value.unwrap_or_default())
+            .is_ok_and(|info| info.acc == account)
+    })
+}
+
+/// The schema name in the `type` field of a response.
+pub(crate) fn response_type(op: JsOp) -> &'static str {
+    match op {
+        JsOp::AccountInfo => "account_info",
+        JsOp::StreamCreate => "stream_create",
+        JsOp::StreamUpdate => "stream_update",
+        JsOp::StreamNames => "stream_names",
+        JsOp::StreamList => "stream_list",
+        JsOp::StreamInfo => "stream_info",
+        JsOp::StreamDelete => "stream_delete",
+        JsOp::StreamPurge => "stream_purge",
+        JsOp::MessageGet => "stream_msg_get",
+        JsOp::MessageDelete => "stream_msg_delete",
+        JsOp::StreamSnapshot => "stream_snapshot",
+        JsOp::StreamRestore => "stream_restore",
+        JsOp::StreamStepDown => "stream_leader_stepdown",
+        JsOp::StreamPeerRemove => "stream_remove_peer",
+        JsOp::StreamPeerEvacuate => "stream_evacuate_peer",
+        JsOp::StreamCancelMove => "stream_cancel_move",
+        JsOp::ConsumerCreate => "consumer_create",
+        JsOp::DurableCreate => "consumer_create",
+        JsOp::ConsumerNames => "consumer_names",
+        JsOp::ConsumerList => "consumer_list",
+        JsOp::ConsumerInfo => "consumer_info",
+        JsOp::ConsumerDelete => "consumer_delete",
+        JsOp::ConsumerPause => "consumer_pause",
+        JsOp::ConsumerUnpin => "consumer_unpin",
+        JsOp::ConsumerStepDown => "consumer_leader_stepdown",
+        JsOp::ConsumerPeerRemove => "consumer_remove_peer",
+        JsOp::ConsumerPeerEvacuate => "consumer_evacuate_peer",
+        JsOp::MetaStepDown => "meta_leader_stepdown",
+        JsOp::MetaRescue => "meta_rescue",
+        JsOp::ServerRemove => "meta_server_remove",
+        JsOp::ServerEvacuate => "meta_server_evacuate",
+        JsOp::AccountPurge => "account_purge",
+        JsOp::AccountStreamMove => "stream_update",
+        JsOp::AccountStreamCancelMove => "stream_cancel_move",
+        JsOp::ConsumerReset => "consumer_reset",
+        JsOp::ConsumerNext | JsOp::DirectGet => {
+            unreachable!("streams and consumers write their own responses")
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Audit<'a> {
+    server: &'a str,
+    client: Client,
+    subject: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    request: &'a str,
+    response: &'a str,
+}
+
+/// The `client` field of advisories.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Client {
+    #[serde(skip_serializing_if = "is_default")]
+    id: u64,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    user: Box<str>,
+    #[serde(flatten)]
+    details: ClientDetails,
+    kind: &'static str,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_forged_header_does_not_hide_the_importing_account() {
+        let info = |account: &str| format!("Nats-Request-Info: {{\"acc\":\"{account}\"}}\r\n");
+        let check =
+            |lines: &str| originates_in(format!("NATS/1.0\r\n{lines}\r\n").as_bytes(), "SYS");
+        assert!(check("") && check(&info("SYS")));
+        for prefix in ["", "X", "\r\n", "Nats-Request-Info:", &info("SYS")] {
+            assert!(!check(&format!("{prefix}{}", info("A"))), "{prefix}");
+        }
+    }
+}

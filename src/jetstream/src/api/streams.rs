@@ -1,0 +1,427 @@
+//! The part of the stream API that a stream's leader serves. The catalog decides on creation,
+//! updates and deletion first; see [`node`](crate::node).
+
+use base::api::JsOp;
+use base::report::JetStreamRequest;
+use base::subject;
+use routing::router::Delivered;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::{Value, json};
+use storage::{Pending, blocking};
+
+use super::messages::DeleteRequest;
+use super::{ApiResult, Completion, Page, Request, json_response};
+use crate::bus::MessageBus;
+use crate::consumer::Consumer;
+use crate::consumer::state::Change;
+use crate::core::Core;
+use crate::error::{ApiError, BAD_REQUEST, SEALED, STREAM_NOT_FOUND};
+use crate::json::{self, Stamp, is_default};
+use crate::mirror::upstream::SourceInfo;
+use crate::stream::Stream;
+use crate::stream::config::StreamConfig;
+use crate::stream::messages::Messages;
+use crate::streams::Streams;
+
+/// Page sizes of list responses.
+pub(crate) const NAMES_PER_PAGE: usize = 1024;
+pub(crate) const INFOS_PER_PAGE: usize = 256;
+const SUBJECTS_PER_PAGE: usize = 100_000;
+/// Sequences listed for `deleted_details`; `num_deleted` is always exact.
+const DELETED_MAX: usize = 100_000;
+/// The most lost sequences that are listed.
+const LOST_MAX: usize = 10_000;
+
+#[derive(Serialize)]
+pub(crate) struct StreamState {
+    messages: u64,
+    bytes: u64,
+    first_seq: u64,
+    first_ts: Stamp,
+    last_seq: u64,
+    last_ts: Stamp,
+    #[serde(skip_serializing_if = "is_default")]
+    num_subjects: u64,
+    /// Message counts by subject.
+    #[serde(skip_serializing_if = "is_default", serialize_with = "by_subject")]
+    subjects: Vec<(Box<[u8]>, u64)>,
+    #[serde(skip_serializing_if = "is_default")]
+    num_deleted: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    deleted: Vec<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lost: Option<LostData>,
+    consumer_count: usize,
+}
+
+/// Messages that were dropped because they were corrupt.
+#[derive(Serialize)]
+struct LostData {
+    msgs: Vec<u64>,
+    bytes: u64,
+}
+
+fn by_subject<S: Serializer>(
+    subjects: &[(Box<[u8]>, u64)],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(subjects.iter().map(|(name, len)| (String::from_utf8_lossy(name), len)))
+}
+
+#[derive(Serialize)]
+struct StreamInfo<'a> {
+    #[serde(flatten, skip_serializing_if = "Option::is_none")]
+    page: Option<Page>,
+    config: StreamConfig,
+    created: Stamp,
+    state: StreamState,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    domain: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<&'a Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mirror: Option<SourceInfo<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    sources: Vec<SourceInfo<'a>>,
+    /// The stream and its mirrors; absent if it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    alternates: Option<&'a Value>,
+    ts: Stamp,
+    #[serde(skip_serializing_if = "is_default")]
+    did_create: bool,
+}
+
+#[derive(Serialize)]
+struct StreamAdvisory<'a> {
+    stream: &'a str,
+    action: &'a str,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct InfoRequest {
+    deleted_details: bool,
+    subjects_filter: String,
+    offset: i64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct PurgeRequest {
+    filter: String,
+    seq: u64,
+    keep: u64,
+}
+
+#[derive(Serialize)]
+struct Purged {
+    success: bool,
+    purged: u64,
+}
+
+impl StreamState {
+    /// The state of a replica, which need not be the leader.
+    pub(crate) fn new(messages: &Messages, consumer_count: usize) -> Self {
+        let first_seq = messages.first_seq();
+        let span = if messages.is_empty() { 0 } else { messages.last_seq() + 1 - first_seq };
+        Self {
+            messages: messages.len(),
+            bytes: messages.bytes(),
+            first_seq,
+            first_ts: Stamp(blocking(|| messages.first_time())),
+            last_seq: messages.last_seq(),
+            last_ts: Stamp(messages.last_time()),
+            num_subjects: messages.recent_subject_count(),
+            subjects: Vec::new(),
+            num_deleted: span - messages.len(),
+            deleted: Vec::new(),
+            lost: lost_data(messages),
+            consumer_count,
+        }
+    }
+}
+
+fn lost_data(messages: &Messages) -> Option<LostData> {
+    let ranges = messages.lost();
+    let msgs = ranges.iter().flat_map(|it| it.first..=it.last).take(LOST_MAX).collect();
+    let bytes = ranges.iter().map(|it| it.bytes).sum();
+    (!ranges.is_empty()).then_some(LostData { msgs, bytes })
+}
+
+impl Stream {
+    pub(crate) fn state(&self) -> StreamState {
+        StreamState::new(&self.messages, self.consumer_count())
+    }
+
+    fn info<'a>(&'a self, core: &'a Core) -> StreamInfo<'a> {
+        let upstreams = |is_mirror| {
+            let upstreams = self.upstreams.values().filter(move |it| it.is_mirror == is_mirror);
+            upstreams.map(|upstream| upstream.info(core.now))
+        };
+        StreamInfo {
+            page: None,
+            config: self.config.with_server_metadata(),
+            created: Stamp(self.created),
+            state: self.state(),
+            domain: &core.options.domain,
+            cluster: self.cluster_info(core),
+            mirror: upstreams(true).next(),
+            sources: upstreams(false).collect(),
+            alternates: None,
+            ts: Stamp(core.now),
+            did_create: false,
+        }
+    }
+
+    /// Rejects new consumer limits that existing consumers would violate.
+    pub(crate) fn check_consumers(&self, config: &StreamConfig) -> Result<(), ApiError> {
+        let (old, new) = (&self.config.consumer_limits, &config.consumer_limits);
+        let is_changed = |old: i64, new: i64| new > 0 && new != old;
+        if !is_changed(old.inactive_threshold, new.inactive_threshold)
+            && !is_changed(old.max_ack_pending, new.max_ack_pending)
+        {
+            return Ok(());
+        }
+        let is_over = |value: i64, max: i64| max > 0 && value > max;
+        let consumers = self.consumers.iter();
+        let wrong: Vec<&str> = consumers
+            .filter(|consumer| {
+                is_over(consumer.config.inactive_threshold, new.inactive_threshold)
+                    || is_over(consumer.config.max_ack_pending, new.max_ack_pending)
+            })
+            .map(|consumer| &*consumer.name)
+            .take(NAMES_PER_PAGE)
+            .collect();
+        if wrong.is_empty() {
+            return Ok(());
+        }
+        let text = format!("change to limits violates consumers: {}", wrong.join(", "));
+        Err(ApiError::new(500, 10069, text))
+    }
+
+    /// The lowest deleted sequences after the first message. A gap may span 2^63 of them.
+    fn deleted(&self) -> Vec<u64> {
+        let messages = &self.messages;
+        let (mut deleted, mut seq, end) =
+            (Vec::new(), messages.first_seq(), messages.last_seq() + 1);
+        let count_from = |seq| blocking(|| messages.count_from(seq));
+        while deleted.len() < DELETED_MAX && !messages.is_empty() && count_from(seq) < end - seq {
+            // Bisect for the end of the run of live messages, which may be very long.
+            let (live, mut low, mut high) = (count_from(seq), seq, end);
+            let mut step = 1;
+            while low + 1 < high {
+                messages.charge(4);
+                let middle = low.saturating_add(step).min(low.midpoint(high));
+                if live - count_from(middle) == middle - seq {
+                    (low, step) = (middle, step * 2);
+                } else {
+                    high = middle;
+                }
+            }
+            seq = blocking(|| messages.next_seq(low)).unwrap_or(end).max(low + 1);
+            deleted.extend((low..seq).take(DELETED_MAX - deleted.len()));
+        }
+        deleted
+    }
+
+    /// The `cluster` block of responses; none on a standalone server.
+    pub(super) fn cluster_info(&self, core: &Core) -> Option<&Value> {
+        Some(&self.view.cluster).filter(|it| core.options.is_replicated && !it.is_null())
+    }
+
+    /// Loads what the response to a request will read.
+    pub(crate) fn prefetch_request(&self, message: &Delivered) -> Result<(), Pending> {
+        match Request::parse(message) {
+            Some((JsOp::MessageDelete, request)) => {
+                let params: DeleteRequest = json::read(request.body).unwrap_or_default();
+                self.messages.get(params.seq).map(drop)
+            }
+            Some((JsOp::StreamInfo | JsOp::StreamUpdate | JsOp::StreamSnapshot, _)) => {
+                self.prefetch_state()
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    pub(crate) fn send_action_advisory(
+        &self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        subject: &str,
+        action: &str,
+    ) {
+        let name = &self.config.name;
+        let subject = format!("ADVISORY.STREAM.{subject}.{name}");
+        let advisory = StreamAdvisory { stream: name, action };
+        core.send_advisory(bus, self.account, &subject, "advisory.v1.stream_action", &advisory);
+    }
+
+    /// Handles the committed deletion of the stream, which supersedes its uncommitted changes.
+    pub(crate) fn on_deleted(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        self.commits.outbox.send_all(bus);
+        self.commits.erasures.send_all(bus);
+        self.commits.after_restore.send_all(bus);
+        self.stop_sourcing(core, bus);
+        if self.is_complete {
+            self.send_action_advisory(core, bus, "DELETED", "delete");
+        }
+    }
+}
+
+impl Streams {
+    /// The slot of the stream named in the subject, which this shard must lead.
+    pub(crate) fn stream_of(&self, request: &Request<'_>) -> Result<u32, ApiError> {
+        let slot = self.find(request.message.account, request.stream());
+        slot.filter(|slot| !self.streams[*slot as usize].is_reader).ok_or(STREAM_NOT_FOUND)
+    }
+
+    /// Responds to the request that has created a stream, or to a repetition of it.
+    pub(crate) fn confirm_creation(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let slot = self.stream_of(request)?;
+        let stream = &mut self.streams[slot as usize];
+        if std::mem::take(&mut stream.is_new) {
+            stream.send_action_advisory(&mut self.core, bus, "CREATED", "create");
+        }
+        json_response(&StreamInfo { did_create: true, domain: "", ..stream.info(&self.core) })
+    }
+
+    /// Responds to the request that has updated a stream.
+    pub(crate) fn confirm_update(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let slot = self.stream_of(request)?;
+        self.streams[slot as usize].send_action_advisory(&mut self.core, bus, "UPDATED", "modify");
+        self.complete_after_tasks(request, slot, Completion::StreamUpdated, bus)
+    }
+
+    /// The stream's info as a response.
+    pub(crate) fn describe_stream(&self, stream_slot: u32) -> ApiResult {
+        json_response(&self.streams[stream_slot as usize].info(&self.core))
+    }
+
+    /// A stream's entry in the response to `STREAM.LIST`.
+    pub(crate) fn list_entry(&self, group: u64) -> Option<Vec<u8>> {
+        let stream = self.stream(group).filter(|stream| stream.is_complete)?;
+        json_response(&StreamInfo { config: stream.config.clone(), ..stream.info(&self.core) }).ok()
+    }
+
+    /// A stream's entry in `/jsz`.
+    pub(crate) fn stream_detail(
+        &self,
+        group: u64,
+        request: &JetStreamRequest,
+        bus: &dyn MessageBus,
+    ) -> Option<Value> {
+        let stream = self.stream(group).filter(|stream| stream.is_complete)?;
+        let info = stream.info(&self.core);
+        let mut detail = json!({
+            "name": stream.config.name,
+            "created": Stamp(stream.created).to_string(),
+            "cluster": stream.view.cluster,
+            "state": info.state,
+        });
+        if let Some(mirror) = info.mirror {
+            detail["mirror"] = json!(mirror);
+        }
+        if !info.sources.is_empty() {
+            detail["sources"] = json!(info.sources);
+        }
+        if request.config {
+            detail["config"] = json!(stream.config);
+        }
+        if request.consumers {
+            let info = |consumer: &Consumer| {
+                let is_bound = consumer.has_push_interest(bus, stream.account);
+                let mut info = consumer.info(&self.core, &stream.config.name, is_bound);
+                info.cluster = stream.cluster_info(&self.core).map(|it| consumer.cluster_info(it));
+                json!(info)
+            };
+            detail["consumer_detail"] = stream.consumers.by_name().map(info).collect();
+        }
+        Some(detail)
+    }
+
+    pub(crate) fn stream_info(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let params: InfoRequest = json::read_optional(request.body)?;
+        let stream_slot = self.stream_of(request)?;
+        if !params.subjects_filter.is_empty() {
+            let offset = usize::try_from(params.offset).unwrap_or(0);
+            let page = offset..offset.saturating_add(SUBJECTS_PER_PAGE);
+            let stream = &mut self.streams[stream_slot as usize];
+            stream.list_subjects(&mut self.core, params.subjects_filter.as_bytes(), page);
+        }
+        self.complete_after_tasks(request, stream_slot, Completion::StreamInfo, bus)
+    }
+
+    pub(super) fn stream_info_response(
+        &mut self,
+        request: &Request<'_>,
+        stream_slot: u32,
+    ) -> ApiResult {
+        let params: InfoRequest = json::read_optional(request.body)?;
+        let listing = std::mem::take(&mut self.streams[stream_slot as usize].tasks.listing);
+        let stream = &self.streams[stream_slot as usize];
+        let mut info = stream.info(&self.core);
+        info.cluster = Some(&stream.view.cluster).filter(|it| !it.is_null());
+        info.alternates = Some(&stream.view.alternates).filter(|it| !it.is_null());
+        let mut page = Page { total: 0, offset: 0, limit: 0 };
+        if params.deleted_details {
+            info.state.deleted = stream.deleted();
+        }
+        if !listing.subjects.is_empty() {
+            page = Page::new(listing.total, params.offset, SUBJECTS_PER_PAGE);
+            info.state.subjects = page.fill(listing.subjects.into_iter(), |(name, _)| name.len());
+        }
+        info.page = Some(page);
+        json_response(&info)
+    }
+
+    /// Ends a purge. Consumers whose messages it has all removed move to the end of the stream.
+    pub(super) fn complete_purge(&mut self, request: &Request<'_>, stream_slot: u32) -> ApiResult {
+        let PurgeRequest { filter, .. } = json::read_optional(request.body)?;
+        let stream = &mut self.streams[stream_slot as usize];
+        let (purged, first) = (stream.tasks.purged, stream.messages.last_seq() + 1);
+        if purged > 0 && !filter.is_empty() {
+            for consumer in stream.consumers.iter_mut() {
+                self.core.charge(1 + consumer.filters.len());
+                let is_covered = !consumer.filters.is_empty()
+                    && consumer.filters.iter().all(|it| subject::covers(filter.as_bytes(), it));
+                if is_covered && consumer.is_drained() {
+                    consumer.record(&mut self.core, Change::Purged { first });
+                }
+            }
+        }
+        json_response(&Purged { success: true, purged })
+    }
+
+    pub(crate) fn purge_stream(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let params: PurgeRequest = json::read_optional(request.body)?;
+        let stream_slot = self.stream_of(request)?;
+        let stream = &mut self.streams[stream_slot as usize];
+        if stream.config.sealed {
+            return Err(SEALED);
+        }
+        if stream.config.deny_purge {
+            return Err(ApiError::new(500, 10110, "stream purge not permitted"));
+        }
+        if params.seq > 0 && params.keep > 0 {
+            return Err(BAD_REQUEST);
+        }
+        stream.purge(&mut self.core, params.filter.as_bytes(), params.seq, params.keep);
+        self.complete_after_tasks(request, stream_slot, Completion::Purged, bus)
+    }
+}

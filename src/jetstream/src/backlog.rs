@@ -1,0 +1,372 @@
+//! Scheduling of busy streams: their [tasks](super::stream::tasks), the request that waits for the
+//! result, and whatever else arrives for them meanwhile. A stream is also busy while its next message
+//! waits for a [prefetch](super::stream::prefetch).
+//!
+//! Messages and timers are deferred in one FIFO queue per stream, so an acknowledgement still
+//! precedes the ack timeout that followed it. Deferred messages count against a per-account quota;
+//! beyond it the account's inbox is not served, which throttles its publishers.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use base::ids::AccountId;
+use base::{api, subject};
+use ring::Time;
+use routing::router::Delivered;
+use storage::Pending;
+
+use super::api::SuspendedRequest;
+use super::bus::{
+    ACK_ID, API_ID, CONSUMER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS, MessageBus,
+    SNAPSHOTS, STREAMS, UPSTREAMS,
+};
+use super::core::{MESSAGE_VISITS, Timer};
+use super::quotas::{Permit, Resource};
+use super::stream::table::Definition;
+use super::streams::Streams;
+
+/// What waits for busy streams.
+#[derive(Default)]
+pub(crate) struct Backlogs {
+    /// By stream slot.
+    streams: BTreeMap<u32, Backlog>,
+    /// The requests that were queued behind the deletion of a stream, in round-robin order. Their
+    /// account is blocked meanwhile, so that nothing overtakes them.
+    orphans: VecDeque<(AccountId, Backlog)>,
+}
+
+#[derive(Default)]
+struct Backlog {
+    /// The request that started the tasks.
+    request: Option<SuspendedRequest>,
+    queue: VecDeque<Deferred>,
+    /// The account's responses fill a route.
+    waits_for_route: bool,
+    /// How often the first message has waited for its prefetch.
+    prefetches: u32,
+}
+
+enum Deferred {
+    Message { message: Delivered, _permit: Permit },
+    Timer(Timer),
+    Update(Box<Definition>),
+}
+
+/// The least that a deferred message is charged, which bounds their number.
+const MESSAGE_BYTES_MIN: usize = 1024;
+/// Prefetches after which a message proceeds, in case a small cache keeps evicting what it needs.
+const PREFETCHES_MAX: u32 = 256;
+/// Messages of a backlog whose lookups are started together.
+const PREFETCHED_MAX: usize = 256;
+/// In nanoseconds.
+const ROUTE_POLL_INTERVAL: u64 = 2_000_000;
+
+impl Backlogs {
+    /// Completes `request` once the stream's tasks have finished.
+    pub(crate) fn suspend(&mut self, stream: u32, request: SuspendedRequest) {
+        let before = self.streams.entry(stream).or_default().request.replace(request);
+        debug_assert!(before.is_none(), "a busy stream handles no second request");
+    }
+
+    /// When to check again whether a full route has drained, which is not signalled.
+    pub(crate) fn next_deadline(&self, now: u64) -> Option<Time> {
+        let mut all = self.streams.values().chain(self.orphans.iter().map(|(_, it)| it));
+        let waits = all.any(|backlog| backlog.waits_for_route);
+        waits.then(|| Time::from_nanos(now + ROUTE_POLL_INTERVAL))
+    }
+
+    /// Whether an account has requests that outlived their stream.
+    pub(crate) fn has_orphans(&self, account: AccountId) -> bool {
+        self.orphans.iter().any(|(owner, _)| *owner == account)
+    }
+
+    fn orphans_of(&mut self, account: AccountId) -> &mut Backlog {
+        let known = self.orphans.iter().position(|(owner, _)| *owner == account);
+        let index = known.unwrap_or_else(|| {
+            self.orphans.push_back((account, Backlog::default()));
+            self.orphans.len() - 1
+        });
+        &mut self.orphans[index].1
+    }
+}
+
+impl Streams {
+    /// Defers a message if the stream in `slot` is busy or has to load data. Returns it otherwise.
+    pub(super) fn defer_message(
+        &mut self,
+        slot: Option<u32>,
+        message: Delivered,
+    ) -> Option<Delivered> {
+        let Some(slot) = slot else { return Some(message) };
+        // Prefetching for a busy stream, too, lets the lookups of its backlog overlap.
+        let is_loaded = self.prefetch(slot, &message).is_ok();
+        if is_loaded && !self.is_busy(slot) && !self.must_wait(slot, &message) {
+            return Some(message);
+        }
+        self.streams[slot as usize].set_busy(&mut self.core);
+        let size = message.memory_size().max(MESSAGE_BYTES_MIN);
+        let permit = self.core.quotas.charge(message.account, Resource::BacklogBytes, size);
+        let backlog = self.backlogs.streams.entry(slot).or_default();
+        backlog.queue.push_back(Deferred::Message { message, _permit: permit });
+        None
+    }
+
+    /// Handles a parked request again. Its response may be large, so it is subject to the same
+    /// back-pressure as its account's inbox.
+    pub(super) fn retry(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
+        if self.core.is_write_blocked(message.account)
+            && let Some(slot) = self.stream_for(&message)
+        {
+            self.streams[slot as usize].set_busy(&mut self.core);
+        }
+        self.handle(message, bus);
+    }
+
+    /// Loads what handling a message will read. Get requests wait as readers instead.
+    fn prefetch(&mut self, slot: u32, message: &Delivered) -> Result<(), Pending> {
+        let stream = &self.streams[slot as usize];
+        if !stream.messages.is_durable() {
+            return Ok(());
+        }
+        let (block, size) = (&message.body[..message.header_len as usize], message.body.len());
+        match message.subscription {
+            STREAMS..SNAPSHOTS => {
+                stream.prefetch_publish(&mut self.core, &message.subject, block, size)
+            }
+            UPSTREAMS.. => {
+                let (subject, _) =
+                    subject::delivered_as(&message.subject, message.reply.as_deref());
+                stream.prefetch_publish(&mut self.core, subject, block, size)
+            }
+            API_ID => stream.prefetch_request(message),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the next message of a stream waits for a checkpoint, or for a scan that this starts.
+    fn must_wait(&mut self, slot: u32, message: &Delivered) -> bool {
+        let stream = &mut self.streams[slot as usize];
+        let block = &message.body[..message.header_len as usize];
+        match message.subscription {
+            STREAMS..SNAPSHOTS => {
+                stream.is_congested(&self.core) || stream.resolve_condition(&mut self.core, block)
+            }
+            UPSTREAMS.. => stream.is_congested(&self.core),
+            // It may define a large consumer.
+            API_ID if message.body.len() > MESSAGE_BYTES_MIN => stream.is_congested(&self.core),
+            _ => false,
+        }
+    }
+
+    /// Defers a timer if its stream is busy. Returns it otherwise.
+    pub(super) fn defer_timer(&mut self, timer: Timer) -> Option<Timer> {
+        let Some(slot) = timer.stream().filter(|slot| self.is_busy(*slot)) else {
+            return Some(timer);
+        };
+        self.backlogs.streams.entry(slot).or_default().queue.push_back(Deferred::Timer(timer));
+        None
+    }
+
+    /// Defers an update if its stream is busy. Returns it otherwise.
+    pub(super) fn defer_update(&mut self, slot: u32, definition: Definition) -> Option<Definition> {
+        if !self.is_busy(slot) || definition.version <= self.streams[slot as usize].version {
+            return Some(definition);
+        }
+        let backlog = self.backlogs.streams.entry(slot).or_default();
+        backlog.queue.push_back(Deferred::Update(Box::new(definition)));
+        None
+    }
+
+    fn is_busy(&self, slot: u32) -> bool {
+        self.streams.get(slot as usize).is_some_and(|stream| stream.tasks.is_busy)
+    }
+
+    /// The slot of the stream that a message concerns.
+    pub(super) fn stream_for(&self, message: &Delivered) -> Option<u32> {
+        let name = match message.subscription {
+            id @ STREAMS..SNAPSHOTS => {
+                // Another account's stream may have taken the slot since the message was queued.
+                let stream = self.streams.get((id - STREAMS) as usize)?;
+                return (stream.account == message.account).then_some(stream.slot);
+            }
+            id @ UPSTREAMS.. => {
+                return self.core.upstream_owners.get((id - UPSTREAMS) as usize).copied();
+            }
+            DIRECT_ID | MIRROR_GETS.. => {
+                let name = api::resolve(message.account, &message.subject)?.names[0]?;
+                return self.direct_get_target(message, name).map(|stream| stream.slot);
+            }
+            ACK_ID | FLOW_ID => std::str::from_utf8(&message.subject).ok()?.split('.').nth(2)?,
+            API_ID | CONSUMER_ID => api::resolve(message.account, &message.subject)?.names[0]?,
+            _ => return None,
+        };
+        self.find(message.account, name)
+    }
+
+    /// Whether a busy stream can make progress without waiting for the disk or a quorum.
+    pub(super) fn has_runnable_backlog(&self) -> bool {
+        let is_runnable = |slot: &u32| {
+            let stream = &self.streams[*slot as usize];
+            !stream.tasks.is_waiting
+                && !self.core.is_write_blocked(stream.account)
+                && self.backlogs.streams.get(slot).is_none_or(|backlog| !backlog.waits_for_route)
+        };
+        let has_runnable_orphans = self.backlogs.orphans.iter().any(|(account, backlog)| {
+            !self.core.is_write_blocked(*account) && !backlog.waits_for_route
+        });
+        has_runnable_orphans || self.core.busy.iter().any(is_runnable)
+    }
+
+    /// Runs busy streams in round-robin order. They share a budget of their own, so that they
+    /// cannot starve deliveries.
+    pub(super) fn run_backlogs(&mut self, bus: &mut dyn MessageBus) {
+        let visited = self.core.visited.take();
+        for _ in 0..self.core.busy.len() {
+            if self.core.is_budget_spent() {
+                break;
+            }
+            let Some(slot) = self.core.busy.pop_front() else { break };
+            self.run_backlog(slot, bus);
+        }
+        // Orphans block their account, so the tasks of others must not starve them.
+        self.core.visited.set(0);
+        for _ in 0..self.backlogs.orphans.len() {
+            if self.core.is_budget_spent() {
+                break;
+            }
+            self.run_orphans(bus);
+        }
+        self.core.visited.set(visited);
+    }
+
+    fn run_backlog(&mut self, slot: u32, bus: &mut dyn MessageBus) {
+        let mut has_run_tasks = false;
+        loop {
+            let Self { core, streams, backlogs, .. } = self;
+            let stream = &mut streams[slot as usize];
+            if stream.tasks.is_waiting
+                || core.is_budget_spent()
+                || core.is_write_blocked(stream.account)
+            {
+                return core.busy.push_back(slot);
+            }
+            let backlog = backlogs.streams.entry(slot).or_default();
+            let is_running = stream.tasks.is_running();
+            backlog.waits_for_route = !is_running && bus.is_backlogged(stream.account);
+            if backlog.waits_for_route {
+                return core.busy.push_back(slot);
+            }
+            if is_running {
+                stream.run_tasks(core);
+                has_run_tasks = true;
+            } else if let Some(request) = backlog.request.take() {
+                stream.tasks.has_request = false;
+                stream.wake_deferred_consumers(core);
+                has_run_tasks = true;
+                self.resume_request(&request, bus);
+            } else if has_run_tasks && !backlog.queue.is_empty() {
+                // Consumers deliver before the next task, or a series of tasks would starve them.
+                return core.busy.push_back(slot);
+            } else if let Some(deferred) = backlog.queue.pop_front() {
+                core.charge(2 * MESSAGE_VISITS);
+                self.run_deferred(slot, deferred, bus);
+            } else {
+                stream.tasks.is_busy = false;
+                backlogs.streams.remove(&slot);
+                return;
+            }
+            self.settle(Some(slot), bus);
+        }
+    }
+
+    fn run_deferred(&mut self, slot: u32, deferred: Deferred, bus: &mut dyn MessageBus) {
+        match deferred {
+            // A direct get can have moved between a mirror and its origin meanwhile.
+            Deferred::Message { message, .. } if self.stream_for(&message) != Some(slot) => {
+                self.handle(message, bus);
+            }
+            Deferred::Message { message, _permit } => {
+                let is_loaded = self.prefetch(slot, &message).is_ok();
+                let backlog = self.backlogs.streams.entry(slot).or_default();
+                if message.subscription != API_ID
+                    && self.streams[slot as usize].messages.is_rebuilding_index()
+                {
+                    // A publish that proceeded would block the shard for the rest of the rebuild.
+                    backlog.prefetches = backlog.prefetches.min(1);
+                }
+                let is_first_miss = backlog.prefetches == 0;
+                let is_loading = !is_loaded && backlog.prefetches < PREFETCHES_MAX;
+                backlog.prefetches = if is_loading { backlog.prefetches + 1 } else { 0 };
+                if !is_loading && !self.must_wait(slot, &message) {
+                    return self.handle_now(Some(slot), message, bus);
+                }
+                if is_loading && is_first_miss {
+                    self.prefetch_backlog(slot);
+                }
+                let tasks = &mut self.streams[slot as usize].tasks;
+                tasks.is_waiting = !tasks.is_running();
+                let backlog = self.backlogs.streams.entry(slot).or_default();
+                backlog.queue.push_front(Deferred::Message { message, _permit });
+            }
+            Deferred::Timer(timer) => self.on_timer(timer, bus),
+            Deferred::Update(definition) => {
+                self.streams[slot as usize].update(&mut self.core, bus, *definition);
+            }
+        }
+    }
+
+    /// Prefetches for the next few messages again, since the cache may have dropped their data.
+    fn prefetch_backlog(&mut self, slot: u32) {
+        let Some(backlog) = self.backlogs.streams.get_mut(&slot) else { return };
+        let queue = std::mem::take(&mut backlog.queue);
+        for deferred in queue.iter().take(PREFETCHED_MAX) {
+            if let Deferred::Message { message, .. } = deferred {
+                self.core.charge(1);
+                _ = self.prefetch(slot, message);
+            }
+        }
+        self.backlogs.streams.entry(slot).or_default().queue = queue;
+    }
+
+    /// Detaches the backlog of a stopped stream, before another one can take its slot. The requests
+    /// to a deleted stream get their responses. Other clients retry with the next leader.
+    pub(super) fn detach_backlog(&mut self, slot: u32, is_deleted: bool, bus: &mut dyn MessageBus) {
+        self.core.busy.retain(|busy| *busy != slot);
+        let Some(mut backlog) = self.backlogs.streams.remove(&slot) else { return };
+        if let Some(message) = backlog.request.take().map(SuspendedRequest::into_message) {
+            let permit = self.core.quotas.charge(message.account, Resource::BacklogBytes, 0);
+            backlog.queue.push_front(Deferred::Message { message, _permit: permit });
+        }
+        // They precede the account's other orphans, which have not been dispatched yet.
+        for deferred in backlog.queue.into_iter().rev() {
+            match deferred {
+                Deferred::Message { ref message, .. }
+                    if is_deleted && message.subscription < STREAMS =>
+                {
+                    self.backlogs.orphans_of(message.account).queue.push_front(deferred);
+                }
+                Deferred::Message { mut message, .. } => {
+                    message.subscription = DISCARDED_ID;
+                    self.handle_now(None, message, bus);
+                }
+                Deferred::Timer(_) | Deferred::Update(_) => {}
+            }
+        }
+    }
+
+    /// Dispatches the orphans of the next account, with the same back-pressure as its inbox.
+    fn run_orphans(&mut self, bus: &mut dyn MessageBus) {
+        let Some((account, mut backlog)) = self.backlogs.orphans.pop_front() else { return };
+        while !self.core.is_budget_spent() && !self.core.is_write_blocked(account) {
+            backlog.waits_for_route = bus.is_backlogged(account);
+            if backlog.waits_for_route {
+                break;
+            }
+            let Some(Deferred::Message { message, .. }) = backlog.queue.pop_front() else { break };
+            self.core.charge(4 * MESSAGE_VISITS);
+            self.handle(message, bus);
+        }
+        if !backlog.queue.is_empty() {
+            self.backlogs.orphans.push_back((account, backlog));
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! The backup format of nats-server 2.15 and later: an S2-compressed sequence of entries.
+//!
+//! An entry has a name, timestamp, sequence, headers and payload. The stream state comes first,
+//! then the consumers, the messages, and an empty terminator.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::consumer::SequencePair;
+use crate::consumer::config::ConsumerConfig;
+use crate::consumer::state::Progress;
+
+/// A decoded archive entry.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Entry {
+    /// The stream state.
+    State(StoredState),
+    Consumer(Box<StoredConsumer>),
+    Message(StoredMessage),
+    /// A tombstone for this sequence.
+    Removed(u64),
+    /// The stream's name and creation time.
+    Created {
+        name: String,
+        created: u64,
+    },
+    End,
+}
+
+/// The stream state in a backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct StoredState {
+    pub(crate) messages: u64,
+    pub(crate) bytes: u64,
+    pub(crate) first_seq: u64,
+    pub(crate) last_seq: u64,
+    pub(crate) consumer_count: u64,
+}
+
+impl StoredState {
+    /// Whether the sequences and the message count are consistent.
+    pub(crate) const fn is_valid(&self) -> bool {
+        if self.last_seq >= SEQUENCE_MAX {
+            return false;
+        }
+        if self.first_seq == 0 {
+            return self.last_seq == 0 && self.messages == 0;
+        }
+        if self.first_seq > self.last_seq {
+            return self.first_seq - 1 == self.last_seq && self.messages == 0;
+        }
+        self.messages <= self.last_seq - self.first_seq + 1
+    }
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct StoredConsumer {
+    pub(crate) name: String,
+    pub(crate) created: u64,
+    pub(crate) config: ConsumerConfig,
+    pub(crate) state: ConsumerState,
+}
+
+/// A message in a backup.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct StoredMessage {
+    pub(crate) seq: u64,
+    pub(crate) time: u64,
+    pub(crate) subject: Vec<u8>,
+    pub(crate) header_len: u32,
+    /// Headers, payload and CR LF.
+    pub(crate) body: Vec<u8>,
+}
+
+/// A consumer's delivery state in a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ConsumerState {
+    pub(crate) delivered: SequencePair,
+    pub(crate) ack_floor: SequencePair,
+    /// Keyed by stream sequence.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) pending: BTreeMap<u64, PendingState>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) redelivered: BTreeMap<u64, u32>,
+}
+
+impl ConsumerState {
+    /// Whether all sequences are in the range that a consumer can reach.
+    pub(crate) fn is_valid(&self) -> bool {
+        let cursors = [self.delivered, self.ack_floor];
+        let mut seqs = self.pending.keys().chain(self.redelivered.keys());
+        cursors.iter().all(|it| it.stream_seq.max(it.consumer_seq) < SEQUENCE_MAX)
+            && seqs.all(|seq| (1..SEQUENCE_MAX).contains(seq))
+            && self.pending.values().all(|it| it.sequence < SEQUENCE_MAX)
+    }
+
+    /// Estimates the bytes that a consumer needs to track these deliveries.
+    pub(crate) fn memory_size(&self) -> usize {
+        const PER_DELIVERY: usize = 96;
+        (self.pending.len() + self.redelivered.len()) * PER_DELIVERY
+    }
+}
+
+/// An unacknowledged delivery.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct PendingState {
+    pub(crate) sequence: u64,
+    pub(crate) timestamp: u64,
+}
+
+impl From<Progress> for ConsumerState {
+    fn from(progress: Progress) -> Self {
+        let pending = progress.pending.into_iter();
+        let pending =
+            pending.map(|(seq, sequence, timestamp)| (seq, PendingState { sequence, timestamp }));
+        // nats-server does not count the first delivery.
+        let redelivered =
+            progress.deliveries.into_iter().map(|(seq, count)| (seq, count.saturating_sub(1)));
+        Self {
+            delivered: progress.delivered,
+            ack_floor: progress.ack_floor,
+            pending: pending.collect(),
+            redelivered: redelivered.collect(),
+        }
+    }
+}
+
+impl From<ConsumerState> for Progress {
+    fn from(state: ConsumerState) -> Self {
+        let is_open = |seq: &u64| state.pending.contains_key(seq);
+        let exhausted = state.redelivered.keys().copied().filter(|seq| !is_open(seq)).collect();
+        let pending =
+            state.pending.iter().map(|(seq, it)| (*seq, it.sequence.max(1), it.timestamp));
+        let deliveries = state.redelivered.iter();
+        Self {
+            next: state.delivered.stream_seq.saturating_add(1),
+            listed: Vec::new(),
+            delivered: state.delivered,
+            ack_floor: state.ack_floor,
+            pending: pending.collect(),
+            deliveries: deliveries.map(|(seq, count)| (*seq, count.saturating_add(1))).collect(),
+            exhausted,
+            delays: Vec::new(),
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct ConsumerBody {
+    config: ConsumerConfig,
+    state: ConsumerState,
+}
+
+/// The first bytes of an archive.
+pub(crate) const MAGIC: &[u8; 8] = b"NATSARC1";
+const STATE: &[u8] = b"state.json";
+const CONSUMERS: &str = "consumers/";
+/// Bytes of an entry that is not a message: a consumer with about 250,000 pending deliveries.
+const METADATA_MAX: usize = 16 << 20;
+/// Bytes of an entry's name, which for a message is its subject.
+pub(crate) const NAME_MAX: usize = 64 << 10;
+/// Restored sequences stay below this, so that incrementing them never overflows.
+pub(crate) const SEQUENCE_MAX: u64 = u64::MAX / 2;
+pub(crate) const MESSAGE_TOO_LONG: &str = "a message exceeds the server's max_payload";
+
+/// Writes the magic number and the stream state.
+pub(crate) fn begin(out: &mut Vec<u8>, now: u64, state: &StoredState) {
+    out.extend_from_slice(MAGIC);
+    let state = serde_json::to_vec(state).unwrap_or_default();
+    write_entry(out, STATE, now, 0, b"", &state);
+}
+
+pub(crate) fn write_consumer(
+    out: &mut Vec<u8>,
+    now: u64,
+    name: &str,
+    config: ConsumerConfig,
+    state: ConsumerState,
+) {
+    let body = serde_json::to_vec(&ConsumerBody { config, state }).unwrap_or_default();
+    write_entry(out, format!("{CONSUMERS}{name}").as_bytes(), now, 0, b"", &body);
+}
+
+/// Appends one entry.
+pub(crate) fn write_entry(
+    out: &mut Vec<u8>,
+    name: &[u8],
+    time: u64,
+    seq: u64,
+    headers: &[u8],
+    payload: &[u8],
+) {
+    // The timestamp is zigzag-encoded.
+    let numbers = [name.len() as u64, time << 1, seq, headers.len() as u64, payload.len() as u64];
+    numbers.into_iter().for_each(|number| write_varint(out, number));
+    for entry in [name, headers, payload] {
+        out.extend_from_slice(entry);
+    }
+}
+
+/// Writes the terminator.
+pub(crate) fn end(out: &mut Vec<u8>) {
+    write_entry(out, b"", 0, 0, b"", b"");
+}
+
+fn write_varint(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number.to_le_bytes()[0] | 0x80);
+        number >>= 7;
+    }
+    out.push(number.to_le_bytes()[0]);
+}
+
+/// Reads a varint; `None` if it is incomplete.
+pub(crate) fn read_varint(bytes: &mut &[u8]) -> Result<Option<u64>, String> {
+    let mut number = 0_u64;
+    for (index, byte) in bytes.iter().take(10).enumerate() {
+        number |=
+            u64::from(byte & 0x7f).checked_shl(7 * u32::try_from(index).unwrap_or(0)).unwrap_or(0);
+        if byte & 0x80 == 0 {
+            *bytes = &bytes[index + 1..];
+            return Ok(Some(number));
+        }
+    }
+    if bytes.len() < 10 { Ok(None) } else { Err("a number is too long".into()) }
+}
+
+/// Reads the next entry, and how many bytes it takes; `None` while it is incomplete.
+/// A message longer than `message_max` bytes is refused by its header, before it is buffered.
+pub(crate) fn read_entry(
+    bytes: &[u8],
+    message_max: usize,
+) -> Result<Option<(Entry, usize)>, String> {
+    let mut rest = bytes;
+    let mut numbers = [0; 5];
+    for number in &mut numbers {
+        let Some(found) = read_varint(&mut rest)? else { return Ok(None) };
+        *number = found;
+    }
+    let [name_len, time, seq, header_len, payload_len] = numbers;
+    let body_len = header_len.saturating_add(payload_len);
+    if seq > 0 && body_len > message_max as u64 {
+        return Err(MESSAGE_TOO_LONG.into());
+    }
+    if name_len > NAME_MAX as u64 || (seq == 0 && body_len > METADATA_MAX as u64) {
+        return Err("an entry is too long".into());
+    }
+    let lens = [name_len, header_len, payload_len].map(|len| usize::try_from(len).unwrap_or(0));
+    let [name_len, header_len, payload_len] = lens;
+    let len = name_len + header_len + payload_len;
+    if rest.len() < len {
+        return Ok(None);
+    }
+    let used = bytes.len() - rest.len() + len;
+    let (name, body) = rest[..len].split_at(name_len);
+    if numbers == [0; 5] {
+        return Ok(Some((Entry::End, used)));
+    }
+    Ok(Some((entry(name, time >> 1, seq, header_len, body)?, used)))
+}
+
+fn entry(
+    name: &[u8],
+    time: u64,
+    seq: u64,
+    header_len: usize,
+    body: &[u8],
+) -> Result<Entry, String> {
+    let bad = |what: &str, error: serde_json::Error| format!("error in {what}: {error}");
+    if seq > 0 {
+        let header_len = u32::try_from(header_len).map_err(|error| error.to_string())?;
+        let subject = name.to_vec();
+        let body = [body, b"\r\n"].concat();
+        return Ok(Entry::Message(StoredMessage { seq, time, subject, header_len, body }));
+    }
+    if name == STATE {
+        return serde_json::from_slice(body).map(Entry::State).map_err(|it| bad("state.json", it));
+    }
+    let name = String::from_utf8_lossy(name);
+    let Some(name) = name.strip_prefix(CONSUMERS) else {
+        return Err("expected message sequence".into());
+    };
+    let found: ConsumerBody =
+        serde_json::from_slice(body).map_err(|error| bad(&format!("consumer {name}"), error))?;
+    let ConsumerBody { config, state } = found;
+    let name = name.to_owned();
+    Ok(Entry::Consumer(Box::new(StoredConsumer { name, created: 0, config, state })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archive_round_trips() {
+        let state =
+            StoredState { messages: 1, bytes: 5, first_seq: 3, last_seq: 9, consumer_count: 1 };
+        let config = ConsumerConfig { durable_name: "C".into(), ..ConsumerConfig::default() };
+        let mut progress = ConsumerState::default();
+        progress.pending.insert(7, PendingState { sequence: 2, timestamp: 5 });
+        let mut out = Vec::new();
+        begin(&mut out, 1, &state);
+        write_consumer(&mut out, 1, "C", config.clone(), progress.clone());
+        write_entry(&mut out, b"a.b", 300, 7, b"NATS/1.0\r\nA: b\r\n\r\n", b"hello");
+        end(&mut out);
+        let mut rest = out.strip_prefix(MAGIC).unwrap();
+        let mut next = || {
+            let cut = read_entry(&rest[..rest.len().min(3)], 100).unwrap();
+            assert!(cut.is_none() || rest.len() <= 5);
+            let (entry, used) = read_entry(rest, 100).unwrap().unwrap();
+            rest = &rest[used..];
+            entry
+        };
+        assert_eq!(next(), Entry::State(state));
+        let consumer = StoredConsumer { name: "C".into(), created: 0, config, state: progress };
+        assert_eq!(next(), Entry::Consumer(Box::new(consumer)));
+        let message = StoredMessage {
+            seq: 7,
+            time: 300,
+            subject: b"a.b".to_vec(),
+            header_len: 18,
+            body: b"NATS/1.0\r\nA: b\r\n\r\nhello\r\n".to_vec(),
+        };
+        assert_eq!(next(), Entry::Message(message));
+        assert_eq!(next(), Entry::End);
+    }
+
+    #[test]
+    fn inconsistent_stream_states_are_rejected() {
+        let check = |messages, first_seq, last_seq, expected| {
+            let state = StoredState { messages, first_seq, last_seq, ..StoredState::default() };
+            assert_eq!(state.is_valid(), expected, "{state:?}");
+        };
+        check(0, 0, 0, true);
+        check(0, 5, 4, true);
+        check(2, 3, 4, true);
+        check(1, 0, 0, false);
+        check(3, 3, 4, false);
+        check(0, 9, 4, false);
+        check(1, 1, u64::MAX, false);
+        assert!(read_entry(&[0xff; 20], 100).is_err());
+    }
+}

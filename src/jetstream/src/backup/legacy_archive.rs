@@ -1,0 +1,309 @@
+//! The backup format of nats-server up to 2.14: a tar archive of its file store.
+//!
+//! The configuration comes first, then the message blocks, then three files per consumer. Their
+//! checksums are not verified, because the S2 framing has its own.
+
+use serde::Deserialize;
+
+use super::archive::{
+    ConsumerState, Entry, MESSAGE_TOO_LONG, NAME_MAX, PendingState, StoredConsumer, StoredMessage,
+    read_varint,
+};
+use crate::consumer::SequencePair;
+use crate::consumer::config::ConsumerConfig;
+use crate::json::Stamp;
+use crate::time::SECOND;
+
+/// An incremental parser.
+#[derive(Default)]
+pub(crate) struct LegacyArchive {
+    /// The current file.
+    file: File,
+    /// The remaining bytes of its content and padding.
+    left: u64,
+    padding: u64,
+    /// The next file's name, from a PAX header.
+    long_name: Option<String>,
+    /// The creation time and configuration of the consumer whose state follows.
+    consumer: Option<(u64, ConsumerConfig)>,
+    is_finished: bool,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+enum File {
+    #[default]
+    None,
+    /// A PAX extended header.
+    Attributes,
+    Stream,
+    Messages,
+    Consumer,
+    Progress(String),
+    /// `errors.txt`, which nats-server adds to a failed backup.
+    Errors,
+    Other,
+}
+
+/// The fields that `meta.inf` adds to a configuration.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Created {
+    name: String,
+    #[serde(alias = "Created")]
+    created: Stamp,
+}
+
+const BLOCK: usize = 512;
+/// The size limit of files that are buffered whole.
+const FILE_MAX: u64 = 2 << 20;
+/// The size of an empty message record.
+const RECORD_MIN: usize = 30;
+const HAS_HEADERS: u32 = 1 << 31;
+const ERASED: u64 = 1 << 63;
+const REMOVED: u64 = 1 << 62;
+
+impl LegacyArchive {
+    /// Returns the next entry, if any, and the bytes consumed. `(None, 0)` requests more input.
+    pub(crate) fn read(
+        &mut self,
+        bytes: &[u8],
+        message_max: usize,
+    ) -> Result<(Option<Entry>, usize), String> {
+        let skips = if self.left > 0 { self.file == File::Other } else { self.padding > 0 };
+        if skips {
+            return Ok((None, self.skip(bytes)));
+        }
+        if self.left > 0 {
+            return self.read_file(bytes, message_max);
+        }
+        if self.is_finished {
+            return Ok((Some(Entry::End), 0));
+        }
+        let Some(header) = bytes.first_chunk::<BLOCK>() else { return Ok((None, 0)) };
+        if header.iter().all(|byte| *byte == 0) {
+            self.is_finished = true;
+            return Ok((None, BLOCK));
+        }
+        self.begin_file(header)?;
+        Ok((None, BLOCK))
+    }
+
+    fn skip(&mut self, bytes: &[u8]) -> usize {
+        let left = if self.left > 0 { &mut self.left } else { &mut self.padding };
+        let passed = (*left).min(bytes.len() as u64);
+        *left -= passed;
+        usize::try_from(passed).unwrap_or(0)
+    }
+
+    fn begin_file(&mut self, header: &[u8; BLOCK]) -> Result<(), String> {
+        let text = |bytes: &[u8]| {
+            let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
+            String::from_utf8_lossy(&bytes[..end]).into_owned()
+        };
+        if &header[257..262] != b"ustar" {
+            return Err("archive/tar: invalid tar header".into());
+        }
+        let size = text(&header[124..136]);
+        self.left = u64::from_str_radix(size.trim(), 8).map_err(|_| "a file has no size")?;
+        self.padding = self.left.next_multiple_of(BLOCK as u64) - self.left;
+        let kind = header[156];
+        let name = self.long_name.take().unwrap_or_else(|| text(&header[..100]));
+        // Nothing is extracted to a path, but no server writes such an archive.
+        if name.split('/').any(|step| step == "..") {
+            return Err("unexpected content".into());
+        }
+        self.file = match kind {
+            b'x' => File::Attributes,
+            b'0' | 0 => File::of(&name),
+            _ => File::Other,
+        };
+        if self.left > FILE_MAX && !matches!(self.file, File::Messages | File::Other) {
+            return Err(format!("{name} is too long"));
+        }
+        Ok(())
+    }
+
+    fn read_file(
+        &mut self,
+        bytes: &[u8],
+        message_max: usize,
+    ) -> Result<(Option<Entry>, usize), String> {
+        if self.file == File::Messages {
+            return self.read_record(bytes, message_max);
+        }
+        let len = usize::try_from(self.left).unwrap_or(usize::MAX);
+        let Some(body) = bytes.get(..len) else { return Ok((None, 0)) };
+        self.left = 0;
+        let bad = |error: serde_json::Error| error.to_string();
+        let entry = match &self.file {
+            File::Attributes => {
+                self.long_name = path_of(body);
+                None
+            }
+            File::Stream => {
+                let Created { name, created } = serde_json::from_slice(body).map_err(bad)?;
+                Some(Entry::Created { name, created: created.0 })
+            }
+            File::Consumer => {
+                let meta: Created = serde_json::from_slice(body).map_err(bad)?;
+                let mut value: serde_json::Value = serde_json::from_slice(body).map_err(bad)?;
+                if let Some(fields) = value.as_object_mut() {
+                    let is_config = |name: &str| !matches!(name, "created" | "Created" | "Name");
+                    fields.retain(|name, value| is_config(name) && !value.is_null());
+                }
+                let config = serde_json::from_value(value).map_err(bad)?;
+                self.consumer = Some((meta.created.0, config));
+                None
+            }
+            File::Progress(name) => {
+                let state = read_progress(body)?;
+                let (created, config) = self.consumer.take().ok_or("a consumer has no settings")?;
+                let name = name.clone();
+                Some(Entry::Consumer(Box::new(StoredConsumer { name, created, config, state })))
+            }
+            File::Errors => return Err(String::from_utf8_lossy(body).into_owned()),
+            File::None | File::Messages | File::Other => None,
+        };
+        Ok((entry, len))
+    }
+
+    /// Reads a message or a tombstone.
+    fn read_record(
+        &mut self,
+        bytes: &[u8],
+        message_max: usize,
+    ) -> Result<(Option<Entry>, usize), String> {
+        let bad = || "a message cannot be read".to_owned();
+        let Some((word, _)) = bytes.split_first_chunk() else { return Ok((None, 0)) };
+        let word = u32::from_le_bytes(*word);
+        let len = (word & !HAS_HEADERS) as usize;
+        if len > RECORD_MIN + NAME_MAX + message_max {
+            return Err(MESSAGE_TOO_LONG.into());
+        }
+        if len < RECORD_MIN || len as u64 > self.left {
+            return Err(bad());
+        }
+        let Some(record) = bytes.get(..len) else { return Ok((None, 0)) };
+        self.left -= len as u64;
+        let record = Record::parse(record).ok_or_else(bad)?;
+        if record.is_tombstone() {
+            return Ok((Some(Entry::Removed(record.seq())), len));
+        }
+        Ok((record.is_message().then(|| Entry::Message(record.to_message())), len))
+    }
+}
+
+/// A record of a message block: a message, an erased message or a tombstone.
+pub(crate) struct Record<'a> {
+    /// Its encoded length.
+    pub(crate) len: usize,
+    /// The sequence and the flags.
+    word: u64,
+    pub(crate) time: u64,
+    pub(crate) subject: &'a [u8],
+    header_len: u32,
+    /// Headers and payload.
+    pub(crate) body: &'a [u8],
+    pub(crate) checksum: [u8; 8],
+}
+
+impl<'a> Record<'a> {
+    /// The record at the start of `bytes`, unless it is incomplete or its lengths disagree.
+    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let first = u32::from_le_bytes(*bytes.first_chunk()?);
+        let len = (first & !HAS_HEADERS) as usize;
+        let (word, rest) = bytes.get(4..len)?.split_first_chunk()?;
+        let (time, rest) = rest.split_first_chunk()?;
+        let (subject_len, rest) = rest.split_first_chunk()?;
+        let (subject, rest) = rest.split_at_checked(u16::from_le_bytes(*subject_len).into())?;
+        let (mut body, checksum) = rest.split_last_chunk()?;
+        let (word, time, mut header_len) =
+            (u64::from_le_bytes(*word), u64::from_le_bytes(*time), 0);
+        if first & HAS_HEADERS != 0 {
+            let (len, rest) = body.split_first_chunk()?;
+            (header_len, body) = (u32::from_le_bytes(*len), rest);
+        }
+        let record = Self { len, word, time, subject, header_len, body, checksum: *checksum };
+        (!record.is_message() || header_len as usize <= body.len()).then_some(record)
+    }
+
+    pub(crate) const fn seq(&self) -> u64 {
+        self.word & !(REMOVED | ERASED)
+    }
+
+    pub(crate) const fn is_tombstone(&self) -> bool {
+        self.word & REMOVED != 0
+    }
+
+    pub(crate) const fn is_message(&self) -> bool {
+        self.word & (REMOVED | ERASED) == 0 && self.word != 0
+    }
+
+    pub(crate) fn to_message(&self) -> StoredMessage {
+        StoredMessage {
+            seq: self.seq(),
+            time: self.time,
+            subject: self.subject.to_vec(),
+            header_len: self.header_len,
+            body: [self.body, b"\r\n"].concat(),
+        }
+    }
+}
+
+impl File {
+    fn of(name: &str) -> Self {
+        let mut steps = name.split('/');
+        match (steps.next(), steps.next(), steps.next()) {
+            (Some("meta.inf"), None, _) => Self::Stream,
+            (Some("errors.txt"), None, _) => Self::Errors,
+            (Some("msgs"), Some(block), None) if block.ends_with(".blk") => Self::Messages,
+            (Some("obs"), Some(_), Some("meta.inf")) => Self::Consumer,
+            (Some("obs"), Some(consumer), Some("o.dat")) => Self::Progress(consumer.to_owned()),
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Extracts `path` from PAX records of the form `<length> <key>=<value>`.
+fn path_of(attributes: &[u8]) -> Option<String> {
+    let text = String::from_utf8_lossy(attributes);
+    let mut lines = text.lines().filter_map(|line| line.split_once(' ')?.1.split_once('='));
+    lines.find(|(name, _)| *name == "path").map(|(_, path)| path.to_owned())
+}
+
+/// Decodes a consumer's `o.dat`.
+pub(crate) fn read_progress(bytes: &[u8]) -> Result<ConsumerState, String> {
+    let short = || "a consumer's progress cannot be read".to_owned();
+    let mut rest = bytes.strip_prefix(&[0x16, 0x02]).ok_or_else(short)?;
+    let mut number = || read_varint(&mut rest)?.ok_or_else(short);
+    let pair = |consumer_seq, stream_seq| SequencePair {
+        consumer_seq,
+        stream_seq,
+        ..SequencePair::default()
+    };
+    let mut state = ConsumerState {
+        ack_floor: pair(number()?, number()?),
+        delivered: pair(number()?, number()?),
+        ..ConsumerState::default()
+    };
+    let count = number()?;
+    if count > 0 {
+        // Zigzag encoding. A NAK delay can put a timestamp after the base.
+        let signed = |number: u64| (number >> 1).cast_signed() ^ -(number & 1).cast_signed();
+        let base = signed(number()?);
+        for _ in 0..count {
+            // The offset of a sequence below the ack floor has wrapped around.
+            let seq = state.ack_floor.stream_seq.wrapping_add(number()?);
+            let sequence = state.ack_floor.consumer_seq.wrapping_add(number()?);
+            let seconds = u64::try_from(base.saturating_sub(signed(number()?))).unwrap_or(0);
+            let timestamp = seconds.saturating_mul(SECOND);
+            state.pending.insert(seq, PendingState { sequence, timestamp });
+        }
+    }
+    for _ in 0..number()? {
+        let seq = state.ack_floor.stream_seq.wrapping_add(number()?);
+        let deliveries = u32::try_from(number()?).unwrap_or(u32::MAX);
+        state.redelivered.insert(seq, deliveries);
+    }
+    Ok(state)
+}

@@ -1,0 +1,571 @@
+//! Stream restore from a backup that a client uploads in chunks.
+//!
+//! The stream is hidden until the restore completes. It is deleted if the restore fails or the
+//! server restarts.
+//!
+//! A backup is untrusted input: its messages and consumers pass the same limits as new ones. Each
+//! turn does a bounded amount of work, and unacknowledged chunks are limited in number and size.
+
+use auth::permissions::Principal;
+use base::ids::{AccountId, SubscriptionId};
+use base::subject::Subject;
+use routing::router::Delivered;
+use serde::{Deserialize, Serialize};
+
+use super::archive::{
+    Entry, MESSAGE_TOO_LONG, SEQUENCE_MAX, StoredConsumer, StoredMessage, StoredState,
+};
+use super::snapshot::CompletedAdvisory;
+use super::unpack::{Unpacked, Unpacker};
+use crate::api::{ApiResult, Client, Request, encode_response, json_response};
+use crate::bus::{MessageBus, RESTORES, subscribe};
+use crate::consumer::state::Progress;
+use crate::core::{Core, Event, Job};
+use crate::error::{
+    ACCOUNT_MAX, ApiError, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED, STORAGE_MAX,
+    TOO_MANY_REQUESTS, UNAVAILABLE,
+};
+use crate::jobs::{Jobs, MESSAGE_OVERHEAD, STEP_BYTES, Step};
+use crate::json::{self, Stamp};
+use crate::limits::Demand;
+use crate::mirror::config::read_header;
+use crate::outbox::Gate;
+use crate::quotas::{Permit, Resource, metadata_size};
+use crate::stream::Stream;
+use crate::stream::headers::{PublishHeaders, Ttl, ttl};
+use crate::stream::messages::{Incoming, NEVER, message_size};
+use crate::stream::publish::HEADERS_MAX;
+use crate::streams::Streams;
+use crate::time::SECOND;
+
+/// A restore in progress.
+pub(crate) struct Restore {
+    _permit: Permit,
+    /// Covers the consumers' pending deliveries until they are checked against the messages.
+    memory: Permit,
+    /// The subject that receives the chunks.
+    inbox: String,
+    /// The server's `max_payload` when the restore began.
+    max_payload: usize,
+    /// Bytes of the distinct source names in message headers, which outlive their messages.
+    source_bytes: usize,
+    /// Consumers that were reconciled with the messages after the end of the archive.
+    reconciled: u32,
+    account: AccountId,
+    /// The stream's slot.
+    stream: u32,
+    client: Client,
+    pub(crate) subscription: Option<SubscriptionId>,
+    state: StoredState,
+    unpacker: Unpacker,
+    /// The message to store next, as soon as the disk accepts it.
+    next_message: Option<StoredMessage>,
+    /// The reply subjects of unacknowledged chunks.
+    replies: Vec<Box<[u8]>>,
+    /// The client has sent everything.
+    is_sent: bool,
+    /// The end of the backup was read.
+    is_read: bool,
+    bytes: u64,
+    started: u64,
+    last_activity: u64,
+    pub(crate) armed: Option<u64>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RestoreRequest {
+    state: StoredState,
+}
+
+/// Why a restore step stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pause {
+    /// The work budget is exhausted.
+    Turn,
+    /// The disk is busy.
+    Disk,
+    /// More input is needed.
+    Input,
+}
+
+#[derive(Serialize)]
+struct RestoreResponse<'a> {
+    deliver_subject: &'a str,
+}
+
+#[derive(Serialize)]
+struct RestoreAdvisory<'a> {
+    stream: &'a str,
+    client: &'a Client,
+}
+
+/// The timeout for the client's next chunk.
+const CHUNK_TIMEOUT: u64 = 5 * SECOND;
+/// How long a new stream waits for the request that it was created for.
+const REQUEST_TIMEOUT: u64 = 10 * SECOND;
+/// The retry interval while the disk is busy.
+const RETRY_INTERVAL: u64 = SECOND / 200;
+/// The limit on buffered compressed bytes.
+const WAITING_MAX: usize = 16 << 20;
+/// Chunks that may wait for their responses.
+const CHUNKS_MAX: usize = 1024;
+/// Limit of [`Restore::source_bytes`].
+const SOURCE_BYTES_MAX: usize = 256 << 10;
+/// The [`metadata_size`] of a consumer: more than an API request can define.
+const CONSUMER_CONFIG_MAX: usize = 2 << 20;
+/// Characters of an error description, which may quote the archive.
+const ERROR_MAX: usize = 1024;
+
+fn failed(text: impl std::fmt::Display) -> ApiError {
+    let text = text.to_string();
+    ApiError::new(500, 10062, format!("restore failed: {text:.ERROR_MAX$}"))
+}
+
+impl Streams {
+    pub(crate) fn restore_stream(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let account = request.message.account;
+        let slot = self.find_any(account, request.stream()).ok_or(UNAVAILABLE)?;
+        let stream = &mut self.streams[slot as usize];
+        if std::mem::replace(&mut stream.restore_deadline, u64::MAX) == u64::MAX {
+            return Err(NAME_TAKEN_FOR_RESTORE);
+        }
+        let group = stream.group;
+        let checked = json::read(request.body).and_then(|RestoreRequest { state }| {
+            if !state.is_valid() {
+                return Err(failed("invalid stream state"));
+            }
+            let permit = self.core.quotas.acquire(account, Resource::Restores, 1);
+            Ok((state, permit.ok_or(TOO_MANY_REQUESTS)?))
+        });
+        let (state, permit) =
+            checked.inspect_err(|_| self.core.events.push(Event::RestoreFailed(group)))?;
+        self.begin_restore(request.client(), slot, state, permit, bus)
+    }
+
+    /// Ends the restore of a stream that this shard stops serving.
+    pub(crate) fn abort_restore(&mut self, stream_slot: u32, bus: &mut dyn MessageBus) {
+        let found = self.jobs.restores.iter().find(|(_, it)| it.stream == stream_slot);
+        if let Some(slot) = found.and_then(|(key, _)| u32::try_from(key).ok()) {
+            self.end_restore(slot, Err(failed("the stream's leader has changed")), bus);
+            self.streams[stream_slot as usize].commits.after_restore.send_all(bus);
+        }
+    }
+
+    fn begin_restore(
+        &mut self,
+        client: Client,
+        stream_slot: u32,
+        state: StoredState,
+        permit: Permit,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let core = &mut self.core;
+        let stream = &mut self.streams[stream_slot as usize];
+        let (account, name) = (stream.account, &stream.config.name);
+        let advisory = RestoreAdvisory { stream: name, client: &client };
+        let subject = format!("ADVISORY.STREAM.RESTORE_CREATE.{name}");
+        core.send_advisory(bus, account, &subject, "advisory.v1.restore_create", &advisory);
+        let entry = self.jobs.restores.vacant_entry();
+        let slot = u32::try_from(entry.key()).expect("slots fit in u32");
+        let inbox = format!("$JS.SNAPSHOT.RESTORE.{name}.{}", core.random_name(22));
+        let max_payload = bus.max_payload() as usize;
+        entry.insert(Restore {
+            _permit: permit,
+            memory: core.quotas.charge(account, Resource::BackupBytes, 0),
+            inbox: inbox.clone(),
+            max_payload,
+            source_bytes: 0,
+            reconciled: 0,
+            account,
+            stream: stream_slot,
+            client,
+            subscription: subscribe(bus, account, &inbox, None, RESTORES + slot),
+            state,
+            // Servers add headers to the messages that they store.
+            unpacker: Unpacker::new(max_payload + HEADERS_MAX as usize),
+            next_message: None,
+            replies: Vec::new(),
+            is_sent: false,
+            is_read: false,
+            bytes: 0,
+            started: core.now,
+            last_activity: core.now,
+            armed: None,
+        });
+        self.jobs.wake(Job::Restore(slot));
+        json_response(&RestoreResponse { deliver_subject: &inbox })
+    }
+
+    /// The restore that a chunk is for. Its slot may have been reused while the chunk was queued.
+    fn restore_of<'a>(jobs: &'a mut Jobs, slot: u32, chunk: &Delivered) -> Option<&'a mut Restore> {
+        let restore = jobs.restores.get_mut(slot as usize);
+        restore
+            .filter(|it| it.account == chunk.account && *it.inbox.as_bytes() == chunk.subject[..])
+    }
+
+    /// Aborts a restore, since it would otherwise continue with a gap.
+    pub(crate) fn on_chunk_rejected(
+        &mut self,
+        slot: u32,
+        chunk: &Delivered,
+        bus: &mut dyn MessageBus,
+    ) {
+        let Some(restore) = Self::restore_of(&mut self.jobs, slot, chunk) else { return };
+        restore.replies.extend(chunk.reply.clone());
+        self.end_restore(slot, Err(TOO_MANY_REQUESTS), bus);
+    }
+
+    /// Handles a chunk. An empty one ends the upload.
+    pub(crate) fn on_restore_chunk(
+        &mut self,
+        slot: u32,
+        message: Delivered,
+        bus: &mut dyn MessageBus,
+    ) {
+        let Some(restore) = Self::restore_of(&mut self.jobs, slot, &message) else { return };
+        let chunk = &message.body[message.header_len as usize..message.body.len() - 2];
+        restore.last_activity = self.core.now;
+        restore.bytes += chunk.len() as u64;
+        restore.is_sent |= chunk.is_empty();
+        if !restore.is_read {
+            restore.unpacker.feed(chunk);
+        }
+        let is_over_limit =
+            restore.unpacker.waiting() > WAITING_MAX || restore.replies.len() >= CHUNKS_MAX;
+        match message.reply {
+            None => self.end_restore(slot, Err(failed("a chunk has no reply subject")), bus),
+            Some(reply) => {
+                restore.replies.push(reply);
+                if is_over_limit {
+                    let error = failed("too many unacknowledged chunks");
+                    return self.end_restore(slot, Err(error), bus);
+                }
+                self.jobs.wake(Job::Restore(slot));
+            }
+        }
+    }
+
+    pub(crate) fn step_restore(&mut self, slot: u32, bus: &mut dyn MessageBus) -> Step {
+        let Some(restore) = self.jobs.restores.get_mut(slot as usize) else { return Step::Done };
+        let stream = &mut self.streams[restore.stream as usize];
+        let now = self.core.now;
+        if !restore.replies.is_empty() {
+            // The client is waiting for the server, so its timeout does not run.
+            restore.last_activity = now;
+        }
+        let read = restore.read(&mut self.core, stream);
+        stream.settle(&mut self.core, bus);
+        let result = match read {
+            Ok(Pause::Turn) => return Step::More,
+            Ok(Pause::Disk) => return Step::Blocked(now + RETRY_INTERVAL),
+            Ok(Pause::Input) if restore.is_sent && restore.is_read => Ok(()),
+            Ok(Pause::Input) if restore.is_sent => Err(failed("EOF")),
+            Ok(Pause::Input) if restore.last_activity + CHUNK_TIMEOUT <= now => {
+                Err(failed("the transfer is stalled: timed out waiting for a chunk"))
+            }
+            Ok(Pause::Input) => {
+                for reply in restore.replies.drain(..) {
+                    self.core.send(bus, restore.account, &reply, b"\r\n");
+                }
+                return Step::Blocked(restore.last_activity + CHUNK_TIMEOUT);
+            }
+            Err(error) => Err(error),
+        };
+        self.end_restore(slot, result, bus);
+        Step::Done
+    }
+
+    /// Makes the stream visible on success, or requests its deletion on failure.
+    fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, bus: &mut dyn MessageBus) {
+        let mut restore = self.jobs.restores.remove(slot as usize);
+        if let Some(id) = restore.subscription {
+            bus.unsubscribe(id);
+        }
+        let (stream_slot, account) = (restore.stream, restore.account);
+        let name = self.streams[stream_slot as usize].config.name.clone();
+        let text = result.as_ref().err().map_or("", |error| &*error.description).to_owned();
+        let response = match result {
+            Ok(()) => {
+                self.open_restored(&restore, bus);
+                self.describe_stream(stream_slot)
+            }
+            Err(error) => {
+                let owner = &self.core.accounts.get(account).name;
+                tracing::warn!("Stream restore failed for '{owner} > {name}': {text:?}");
+                self.core
+                    .events
+                    .push(Event::RestoreFailed(self.streams[stream_slot as usize].group));
+                Err(error)
+            }
+        };
+        let last = restore.replies.pop();
+        for reply in restore.replies {
+            self.core.send(bus, account, &reply, b"\r\n");
+        }
+        if let Some(reply) = last {
+            self.core.reply(account, &reply, &encode_response("stream_create", &response));
+        }
+        let completed = CompletedAdvisory {
+            stream: &name,
+            start: Stamp(restore.started),
+            end: Stamp(self.core.now),
+            bytes: Some(restore.bytes),
+            client: &restore.client,
+            error: &text,
+        };
+        let subject = format!("ADVISORY.STREAM.RESTORE_COMPLETE.{name}");
+        self.core.send_advisory(bus, account, &subject, "advisory.v1.restore_complete", &completed);
+        let stream = &mut self.streams[stream_slot as usize];
+        stream.commits.after_restore.append(&mut self.core.staged, Gate::default());
+        stream.settle(&mut self.core, bus);
+    }
+
+    fn open_restored(&mut self, restore: &Restore, bus: &mut dyn MessageBus) {
+        let (core, stream) = (&mut self.core, &mut self.streams[restore.stream as usize]);
+        stream.is_complete = true;
+        stream.expire(core);
+        stream.arm(core);
+        // No client could use them during the upload.
+        stream.consumers.iter_mut().for_each(|consumer| consumer.active_at = core.now);
+        stream.save_definition();
+        stream.open(core, bus);
+        stream.send_action_advisory(core, bus, "CREATED", "create");
+        core.events.push(Event::Restored(stream.group));
+    }
+}
+
+impl Restore {
+    /// Applies buffered entries within one step's budget.
+    fn read(&mut self, core: &mut Core, stream: &mut Stream) -> Result<Pause, ApiError> {
+        if core.ledger.is_disabled(self.account) {
+            return Err(NOT_ENABLED);
+        }
+        let mut work = 0;
+        loop {
+            if core.is_blocked(self.account)
+                || stream.is_congested(core)
+                || stream.tasks.is_running()
+            {
+                return Ok(Pause::Disk);
+            }
+            if let Some(message) = self.next_message.take() {
+                stream.check_disk(core, stream.size_of(&message))?;
+                stream.restore_message(core, message, &mut self.source_bytes)?;
+            } else if self.is_read {
+                // No consumer is removed during a restore, so their slots are consecutive.
+                let consumer = stream.consumers.get_mut(self.reconciled);
+                let Some(consumer) = consumer else { return Ok(Pause::Input) };
+                self.reconciled += 1;
+                work += consumer.permit.amount()
+                    + MESSAGE_OVERHEAD * (consumer.pending.len() + consumer.deliveries.len());
+                consumer.log_state(core);
+                stream.reconcile(core, self.reconciled - 1);
+            } else {
+                let step = self.unpacker.step().map_err(failed)?;
+                let Some(Unpacked { entry, bytes }) = step else { return Ok(Pause::Input) };
+                work += MESSAGE_OVERHEAD + bytes;
+                if let Some(entry) = entry {
+                    self.apply(core, stream, entry)?;
+                }
+            }
+            if work >= STEP_BYTES || core.is_budget_spent() {
+                return Ok(Pause::Turn);
+            }
+        }
+    }
+
+    fn apply(
+        &mut self,
+        core: &mut Core,
+        stream: &mut Stream,
+        entry: Entry,
+    ) -> Result<(), ApiError> {
+        match entry {
+            Entry::End => {
+                self.is_read = true;
+                stream.messages.skip_to(self.state.last_seq);
+            }
+            Entry::State(state) if !state.is_valid() => {
+                return Err(failed("invalid stream state"));
+            }
+            Entry::State(state) => {
+                self.state = state;
+                stream.messages.skip_to(state.first_seq.saturating_sub(1));
+            }
+            Entry::Created { name, .. } if name != stream.config.name => {
+                return Err(failed("stream names do not match"));
+            }
+            Entry::Created { created, .. } => {
+                stream.created = created;
+                stream.messages.skip_to(self.state.first_seq.saturating_sub(1));
+            }
+            Entry::Consumer(consumer) => {
+                if !self.memory.try_resize(self.memory.amount() + consumer.state.memory_size()) {
+                    return Err(ACCOUNT_MAX);
+                }
+                stream.restore_consumer(core, *consumer)?;
+            }
+            Entry::Removed(seq) => drop(stream.take(core, seq)),
+            Entry::Message(message)
+                if self.unpacker.has_raw_blocks() && message.seq < self.state.first_seq => {}
+            Entry::Message(message) => {
+                let len = message.body.len() - 2;
+                if len - message.header_len as usize > self.max_payload {
+                    return Err(failed(MESSAGE_TOO_LONG));
+                }
+                if message.seq >= SEQUENCE_MAX || i64::try_from(message.time).is_err() {
+                    return Err(failed("message sequence or timestamp out of range"));
+                }
+                stream.check_size(message.header_len, len)?;
+                self.next_message = Some(message);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Stream {
+    /// Starts the timeout of a stream that was created for a restore.
+    pub(crate) fn await_restore(&mut self, core: &mut Core) {
+        self.restore_deadline = core.now + REQUEST_TIMEOUT;
+        self.arm(core);
+    }
+
+    fn size_of(&self, message: &StoredMessage) -> u64 {
+        let StoredMessage { subject, header_len, body, .. } = message;
+        message_size(self.config.storage, subject.len(), *header_len as usize, body.len() - 2)
+    }
+
+    /// When the TTL in these headers expires: 0 without one, or [`NEVER`].
+    fn restored_expiry(&self, headers: &PublishHeaders<'_>, time: u64) -> u64 {
+        match headers.ttl.filter(|_| self.config.allow_msg_ttl).map(ttl) {
+            Some(Ok(Ttl::Nanos(nanos))) => time.saturating_add(nanos),
+            Some(Ok(Ttl::Never)) => NEVER,
+            Some(Err(_)) | None => 0,
+        }
+    }
+
+    /// Stores a message of a backup, unless it has expired.
+    fn restore_message(
+        &mut self,
+        core: &mut Core,
+        message: StoredMessage,
+        source_bytes: &mut usize,
+    ) -> Result<(), ApiError> {
+        let headers = PublishHeaders::of(&message.body[..message.header_len as usize]);
+        if (1..=core.now).contains(&self.restored_expiry(&headers, message.time))
+            && message.seq > self.messages.last_seq()
+        {
+            self.messages.skip_to(message.seq);
+            return Ok(());
+        }
+        self.check_restored(core, &message, source_bytes)?;
+        self.store_restored(core, message)
+    }
+
+    /// Validates a message of a backup or an import, and records the progress of its source.
+    pub(crate) fn check_restored(
+        &mut self,
+        core: &Core,
+        message: &StoredMessage,
+        source_bytes: &mut usize,
+    ) -> Result<(), ApiError> {
+        let StoredMessage { seq, time, ref subject, header_len, ref body } = *message;
+        // A stored subject may contain wildcards.
+        Subject::parse(subject)
+            .map_err(|error| failed(format!("subject of message {seq} {error}")))?;
+        if seq <= self.messages.last_seq() {
+            return Err(failed(format!("message sequence {seq} out of order")));
+        }
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
+        if self.config.allow_msg_schedules && headers.schedule.is_some_and(|it| !it.is_empty()) {
+            self.check_schedule(&headers, subject, time.min(core.now))?;
+        }
+        if let Some((key, progress)) = headers.source.and_then(read_header) {
+            let before =
+                self.source_tracker.get(&key).map_or(0, |it| key.len() + it.identity.len());
+            *source_bytes += (key.len() + progress.identity.len()).saturating_sub(before);
+            if *source_bytes > SOURCE_BYTES_MAX {
+                return Err(failed("messages name too many sources"));
+            }
+            self.set_source_progress(&key, progress);
+        }
+        Ok(())
+    }
+
+    /// Stores a [checked](Self::check_restored) message with its original sequence and timestamp.
+    pub(crate) fn store_restored(
+        &mut self,
+        core: &mut Core,
+        message: StoredMessage,
+    ) -> Result<(), ApiError> {
+        let bytes = self.size_of(&message);
+        let StoredMessage { seq, time, subject, header_len, body } = message;
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
+        let expires = self.restored_expiry(&headers, time);
+        let id = headers.msg_id.unwrap_or_default();
+        let window = self.config.duplicate_window.unsigned_abs();
+        let tracks_id = !id.is_empty() && window > 0 && time.saturating_add(window) > core.now;
+        let mut admission = self
+            .admit(core, Demand { bytes, ids: usize::from(tracks_id) })
+            .map_err(|error| if error == INSUFFICIENT { STORAGE_MAX } else { error })?;
+        if tracks_id {
+            self.ids.insert(
+                self.is_persisted.then_some(&self.messages),
+                time.min(core.now),
+                id,
+                seq,
+            );
+        }
+        self.set_last_msg_id(id.into());
+        self.messages.skip_to(seq - 1);
+        let is_marker = headers.marker.is_some();
+        let (subject, body) = (&*subject, &*body);
+        let message = Incoming { time, subject, header_len, expires, is_marker, body };
+        self.put(core, message, &mut admission);
+        self.enforce(core, subject);
+        self.enforce_totals(core);
+        Ok(())
+    }
+
+    fn restore_consumer(
+        &mut self,
+        core: &mut Core,
+        consumer: StoredConsumer,
+    ) -> Result<(), ApiError> {
+        let StoredConsumer { name, created, mut config, state } = consumer;
+        let bad = |text: &str| failed(format!("failed to add consumer \"{name}\": {text}"));
+        if !crate::stream::config::is_name(&name) || self.consumers.slot_of(&name).is_some() {
+            return Err(bad("invalid or duplicate name"));
+        }
+        if !state.is_valid() {
+            return Err(bad("invalid consumer state"));
+        }
+        if metadata_size(&config) > CONSUMER_CONFIG_MAX {
+            return Err(bad("its configuration is too large"));
+        }
+        let rejected = |error: ApiError| bad(&error.description);
+        // The checks of a configuration cover its name, and that `durable_name` agrees with it.
+        config.name.clone_from(&name);
+        core.ledger.limit_consumer(self.account, &self.config, &mut config).map_err(rejected)?;
+        let config = config.check(&self.config, false).map_err(rejected)?;
+        // Sourcing consumers are exempt from the stream's limit, as at their creation. A backup
+        // can be forged, so they are not exempt from the account's.
+        let limit =
+            core.ledger.limits_of(self.account, &self.config).map_err(rejected)?.max_consumers;
+        let is_full = usize::try_from(limit).is_ok_and(|it| it > 0 && self.consumers.len() >= it);
+        let creator = if is_full { Principal::User } else { Principal::Source };
+        let slot = self.add_consumer(core, &name, config, creator).map_err(rejected)?;
+        let consumer = &mut self.consumers[slot];
+        consumer.restore(Progress::from(state));
+        if created > 0 {
+            consumer.created = created;
+        }
+        Ok(())
+    }
+}

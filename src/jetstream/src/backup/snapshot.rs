@@ -1,0 +1,409 @@
+//! Stream snapshots: backups sent to a client in acknowledged chunks.
+//!
+//! A snapshot omits messages that are added after it starts, or removed before it reaches them.
+//!
+//! The client's window bounds the unacknowledged chunks.
+
+use std::rc::Rc;
+
+use base::ids::{AccountId, SubscriptionId};
+use base::subject;
+use routing::router::Delivered;
+use serde::{Deserialize, Serialize};
+use transport::Level;
+use transport::s2::Encoder;
+
+use super::archive::{self, ConsumerState, StoredState};
+use crate::api::streams::StreamState;
+use crate::api::{ApiResult, Client, Request, json_response};
+use crate::bus::{Destination, MessageBus, PublishOutcome, SNAPSHOTS, publish, subscribe};
+use crate::consumer::config::ConsumerConfig;
+use crate::core::{Core, Job};
+use crate::error::{BAD_REQUEST, DELIVER_NOT_VALID, TOO_MANY_REQUESTS};
+use crate::jobs::{MESSAGE_OVERHEAD, STEP_BYTES, Step};
+use crate::json::{self, Stamp};
+use crate::quotas::{Permit, Resource};
+use crate::stream::Stream;
+use crate::stream::bodies::{LoadedMessage, Reader, Wait};
+use crate::stream::config::StreamConfig;
+use crate::streams::Streams;
+use crate::time::SECOND;
+
+/// A snapshot in progress.
+pub(crate) struct Snapshot {
+    _permit: Permit,
+    /// Covers `consumers`.
+    memory: Permit,
+    slot: u32,
+    account: AccountId,
+    /// The stream's slot and id.
+    stream: (u32, u32),
+    /// Covers the state and the consumers that it has copied.
+    ticket: storage::Ticket,
+    name: String,
+    client: Client,
+    /// The deliver subject.
+    deliver: Box<[u8]>,
+    /// The prefix of the chunks' reply subjects.
+    ack_prefix: String,
+    pub(crate) subscription: Option<SubscriptionId>,
+    chunk: usize,
+    /// The remaining window, in chunks.
+    credits: usize,
+    sent: u64,
+    consumers: Vec<(Rc<str>, ConsumerConfig, ConsumerState)>,
+    /// The next sequence, and the last one.
+    next: u64,
+    last: u64,
+    is_encoded: bool,
+    /// With `jsck`: the ranges that the stream had lost when the snapshot began.
+    lost_before: Option<usize>,
+    /// It is blocked on a disk read or a commit.
+    is_blocked: bool,
+    encoder: Encoder,
+    plain: Vec<u8>,
+    /// Compressed bytes that were not sent yet.
+    compressed: Vec<u8>,
+    started: u64,
+    /// When a chunk was last sent or acknowledged.
+    last_activity: u64,
+    pub(crate) armed: Option<u64>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct SnapshotRequest {
+    deliver_subject: String,
+    no_consumers: bool,
+    chunk_size: i64,
+    window_size: i64,
+    /// Fail instead of skipping a message whose checksum is wrong.
+    jsck: bool,
+}
+
+#[derive(Serialize)]
+struct SnapshotResponse<'a> {
+    config: &'a StreamConfig,
+    state: StreamState,
+}
+
+#[derive(Serialize)]
+struct SnapshotAdvisory<'a> {
+    stream: &'a str,
+    state: StreamState,
+    client: &'a Client,
+}
+
+/// The advisory for a completed snapshot or restore.
+#[derive(Serialize)]
+pub(crate) struct CompletedAdvisory<'a> {
+    pub(crate) stream: &'a str,
+    pub(crate) start: Stamp,
+    pub(crate) end: Stamp,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) bytes: Option<u64>,
+    pub(crate) client: &'a Client,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub(crate) error: &'a str,
+}
+
+/// How long a client may take to subscribe, and to acknowledge a chunk.
+const INTEREST_TIMEOUT: u64 = 2 * SECOND;
+const ACK_TIMEOUT: u64 = 5 * SECOND;
+/// The polling interval while the deliver subject has no interest.
+const INTEREST_POLL_INTERVAL: u64 = SECOND / 20;
+/// The backoff after sending to a slow subscriber.
+const SLOW_BACKOFF: u64 = SECOND / 500;
+const CHUNK_DEFAULT: i64 = 128 << 10;
+const WINDOW_DEFAULT: i64 = 8 << 20;
+
+impl Streams {
+    pub(crate) fn snapshot_stream(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        if json::is_empty(request.body) {
+            return Err(BAD_REQUEST);
+        }
+        let stream_slot = self.stream_of(request)?;
+        let params: SnapshotRequest = json::read(request.body)?;
+        if !subject::is_valid_literal(params.deliver_subject.as_bytes()) {
+            return Err(DELIVER_NOT_VALID);
+        }
+        // The copy of the consumers may overdraw its quota, so that any one stream can be backed
+        // up.
+        let allows = |resource| self.core.quotas.allows(request.message.account, resource, 1);
+        if !allows(Resource::Snapshots) || !allows(Resource::BackupBytes) {
+            return Err(TOO_MANY_REQUESTS);
+        }
+        let stream = &self.streams[stream_slot as usize];
+        let entry = self.jobs.snapshots.vacant_entry();
+        let slot = u32::try_from(entry.key()).expect("slots fit in u32");
+        let client = request.client();
+        let snapshot = Snapshot::new(&mut self.core, bus, slot, stream, &params, client);
+        let advisory = SnapshotAdvisory {
+            stream: &stream.config.name,
+            state: stream.state(),
+            client: &snapshot.client,
+        };
+        let subject = format!("ADVISORY.STREAM.SNAPSHOT_CREATE.{}", stream.config.name);
+        self.core.send_advisory(
+            bus,
+            stream.account,
+            &subject,
+            "advisory.v1.snapshot_create",
+            &advisory,
+        );
+        entry.insert(snapshot);
+        self.jobs.wake(Job::Snapshot(slot));
+        json_response(&SnapshotResponse { config: &stream.config, state: stream.state() })
+    }
+
+    /// Handles the acknowledgement of a chunk.
+    pub(crate) fn on_snapshot_ack(&mut self, slot: u32, message: &Delivered) {
+        let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return };
+        if message.subject.starts_with(snapshot.ack_prefix.as_bytes()) {
+            snapshot.credits += 1;
+            snapshot.last_activity = self.core.now;
+            self.jobs.wake(Job::Snapshot(slot));
+        }
+    }
+
+    pub(crate) fn step_snapshot(&mut self, slot: u32, bus: &mut dyn MessageBus) -> Step {
+        let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return Step::Done };
+        let (stream_slot, id) = snapshot.stream;
+        let stream = self.streams.get_mut(stream_slot as usize).filter(|stream| stream.id == id);
+        let result = match stream {
+            Some(_) if self.core.ledger.is_disabled(snapshot.account) => {
+                Err("503 JetStream not enabled for account")
+            }
+            Some(stream) => snapshot.step(&mut self.core, bus, stream),
+            None => Err("500 stream was deleted or has changed its leader"),
+        };
+        let status = match result {
+            Ok(Step::Done) if snapshot.sent > 0 => "204",
+            Ok(Step::Done) => "",
+            Ok(step) => return step,
+            Err(status) => status,
+        };
+        let snapshot = self.jobs.snapshots.remove(slot as usize);
+        snapshot.end(&mut self.core, bus, status);
+        self.core.flush(bus);
+        Step::Done
+    }
+}
+
+impl Snapshot {
+    fn new(
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        slot: u32,
+        stream: &Stream,
+        params: &SnapshotRequest,
+        client: Client,
+    ) -> Self {
+        let or = |size: i64, default| if size == 0 { default } else { size };
+        let chunk = or(params.chunk_size, CHUNK_DEFAULT).clamp(1 << 10, 1 << 20);
+        let window = or(params.window_size, WINDOW_DEFAULT).clamp(chunk, 32 << 20);
+        let name = stream.config.name.clone();
+        let ack_prefix = format!("$JS.SNAPSHOT.ACK.{name}.{}.", core.random_name(22));
+        let subject = format!("{ack_prefix}>");
+        let consumers = if params.no_consumers { Vec::new() } else { stream.stored_consumers() };
+        let messages = &stream.messages;
+        let state = StoredState {
+            messages: messages.len(),
+            bytes: messages.bytes(),
+            first_seq: messages.first_seq(),
+            last_seq: messages.last_seq(),
+            consumer_count: consumers.len() as u64,
+        };
+        let mut plain = Vec::new();
+        archive::begin(&mut plain, core.now, &state);
+        let copied = consumers.iter().map(|(name, _, state)| {
+            let consumer = stream.consumers.slot_of(name).map(|slot| &stream.consumers[slot]);
+            state.memory_size() + consumer.map_or(0, |it| it.permit.amount())
+        });
+        let copied: usize = copied.sum();
+        core.charge(copied / 64);
+        Self {
+            _permit: core.quotas.charge(stream.account, Resource::Snapshots, 1),
+            memory: core.quotas.charge(stream.account, Resource::BackupBytes, copied),
+            slot,
+            account: stream.account,
+            stream: (stream.slot, stream.id),
+            ticket: messages.ticket(),
+            name,
+            client,
+            deliver: params.deliver_subject.as_bytes().into(),
+            ack_prefix,
+            subscription: subscribe(bus, stream.account, &subject, None, SNAPSHOTS + slot),
+            chunk: usize::try_from(chunk).unwrap_or(STEP_BYTES),
+            credits: usize::try_from(window / chunk).unwrap_or(1),
+            sent: 0,
+            consumers,
+            next: state.first_seq,
+            last: state.last_seq,
+            is_encoded: false,
+            lost_before: params.jsck.then(|| messages.lost().len()),
+            is_blocked: false,
+            encoder: Encoder::new(),
+            plain,
+            compressed: Vec::new(),
+            started: core.now,
+            last_activity: core.now,
+            armed: None,
+        }
+    }
+
+    /// Encodes and sends the next chunks. The error is a status line.
+    fn step(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: &mut Stream,
+    ) -> Result<Step, &'static str> {
+        if stream.visible_ticket() < self.ticket {
+            stream.park(core, Wait::Commit, Reader::Job(Job::Snapshot(self.slot)));
+            return Ok(Step::Blocked(u64::MAX));
+        }
+        // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
+        if !bus.has_literal_interest(self.account, &self.deliver, None) {
+            let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;
+            let next = core.now + INTEREST_POLL_INTERVAL;
+            return if is_late { Err("408 No Interest") } else { Ok(Step::Blocked(next)) };
+        }
+        if self.compressed.len() < self.chunk && !self.is_encoded {
+            self.read(core, stream)?;
+        }
+        let mut used = 0;
+        while self.compressed.len() - used >= self.chunk && self.credits > 0 {
+            let chunk = &self.compressed[used..used + self.chunk];
+            used += chunk.len();
+            self.sent += 1;
+            self.credits -= 1;
+            self.last_activity = core.now;
+            let reply = format!("{}{}.{}", self.ack_prefix, chunk.len(), self.sent);
+            let body = [chunk, b"\r\n"].concat();
+            let dest = Destination::response(self.account, &self.deliver);
+            if publish(bus, dest, Some(reply.as_bytes()), 0, &body) == PublishOutcome::Slow {
+                self.compressed.drain(..used);
+                return Ok(Step::Blocked(core.now + SLOW_BACKOFF));
+            }
+        }
+        self.compressed.drain(..used);
+        if self.compressed.len() >= self.chunk && self.credits == 0 {
+            let until = self.last_activity + ACK_TIMEOUT;
+            let is_late = until <= core.now;
+            return if is_late { Err("408 No Flow Response") } else { Ok(Step::Blocked(until)) };
+        }
+        if self.is_blocked && self.compressed.len() < self.chunk {
+            return Ok(Step::Blocked(u64::MAX));
+        }
+        if !self.is_encoded || self.compressed.len() >= self.chunk {
+            return Ok(Step::More);
+        }
+        if !self.compressed.is_empty() {
+            self.compressed.extend_from_slice(b"\r\n");
+            core.send(bus, self.account, &self.deliver, &self.compressed);
+        }
+        Ok(Step::Done)
+    }
+
+    /// Compresses the next consumers and messages.
+    fn read(&mut self, core: &mut Core, stream: &mut Stream) -> Result<(), &'static str> {
+        let mut work = 0;
+        self.is_blocked = false;
+        while work < STEP_BYTES {
+            if let Some((name, config, state)) = self.consumers.pop() {
+                archive::write_consumer(&mut self.plain, core.now, &name, config, state);
+                work = self.plain.len().max(work + MESSAGE_OVERHEAD * 4);
+                continue;
+            }
+            self.consumers.shrink_to_fit();
+            self.memory.resize(0);
+            match self.read_message(core, stream) {
+                Ok(Some(size)) => work += size + MESSAGE_OVERHEAD,
+                Ok(None) => {
+                    archive::end(&mut self.plain);
+                    self.is_encoded = true;
+                    break;
+                }
+                Err(wait) => {
+                    stream.park(core, wait, Reader::Job(Job::Snapshot(self.slot)));
+                    self.is_blocked = true;
+                    break;
+                }
+            }
+        }
+        if self.lost_before.is_some_and(|before| stream.messages.lost().len() > before) {
+            return Err("500 corrupt message");
+        }
+        if !self.plain.is_empty() {
+            self.encoder.seal(Level::Fast, [&*self.plain], &mut self.compressed);
+            self.plain.clear();
+        }
+        Ok(())
+    }
+
+    /// Adds the next message to the archive. Returns its size, or `None` at the end.
+    fn read_message(&mut self, core: &mut Core, stream: &Stream) -> Result<Option<usize>, Wait> {
+        let next = stream.messages.next_from(self.next)?;
+        let Some(meta) = next.filter(|meta| meta.seq <= self.last) else { return Ok(None) };
+        if stream.read_body(core, &meta)? {
+            let found = LoadedMessage { stored: &meta, body: &core.body };
+            let (headers, payload) = (found.headers(), found.payload());
+            archive::write_entry(
+                &mut self.plain,
+                &meta.subject,
+                meta.time,
+                meta.seq,
+                headers,
+                payload,
+            );
+        }
+        self.next = meta.seq + 1;
+        Ok(Some(meta.body_len as usize))
+    }
+
+    /// Sends the final status and publishes the advisory.
+    fn end(self, core: &mut Core, bus: &mut dyn MessageBus, status: &str) {
+        if let Some(id) = self.subscription {
+            bus.unsubscribe(id);
+        }
+        if status.is_empty() {
+            core.send(bus, self.account, &self.deliver, b"\r\n");
+        } else {
+            core.send_status(bus, Destination::response(self.account, &self.deliver), status, "");
+        }
+        let error = status.split_once(' ').map_or("", |(_, text)| text);
+        let completed = CompletedAdvisory {
+            stream: &self.name,
+            start: Stamp(self.started),
+            end: Stamp(core.now),
+            bytes: None,
+            client: &self.client,
+            error,
+        };
+        let subject = format!("ADVISORY.STREAM.SNAPSHOT_COMPLETE.{}", self.name);
+        core.send_advisory(
+            bus,
+            self.account,
+            &subject,
+            "advisory.v1.snapshot_complete",
+            &completed,
+        );
+    }
+}
+
+impl Stream {
+    /// Copies the state of all consumers except direct ones.
+    fn stored_consumers(&self) -> Vec<(Rc<str>, ConsumerConfig, ConsumerState)> {
+        let consumers = self.consumers.iter();
+        let known = consumers.filter(|consumer| !consumer.config.direct);
+        let stored = known.map(|it| {
+            (Rc::clone(&it.name), (*it.config).clone(), ConsumerState::from(it.backup_progress()))
+        });
+        stored.collect()
+    }
+}

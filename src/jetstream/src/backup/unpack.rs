@@ -1,0 +1,172 @@
+//! Incremental decompression and parsing of a backup in either format.
+//!
+//! A few compressed bytes can stand for gigabytes, so each step either parses one entry or
+//! decompresses at most 5 MiB, and the buffer holds one entry plus one such step.
+
+use transport::s2::{Decoder, Progress};
+
+use super::archive::{Entry, MAGIC, read_entry};
+use super::legacy_archive::LegacyArchive;
+
+/// Turns arbitrarily split chunks into archive entries.
+pub(crate) struct Unpacker {
+    decoder: Decoder,
+    /// The decoder can produce more output without new input.
+    is_paused: bool,
+    plain: Vec<u8>,
+    /// Bytes of `plain` already consumed.
+    used: usize,
+    format: Format,
+    /// Compressed bytes received.
+    received: usize,
+    /// The longest message, in bytes of headers and payload.
+    message_max: usize,
+}
+
+/// The result of one [`Unpacker::step`].
+pub(crate) struct Unpacked {
+    /// `None` if the step only decompressed or skipped bytes.
+    pub(crate) entry: Option<Entry>,
+    /// Uncompressed bytes processed.
+    pub(crate) bytes: usize,
+}
+
+enum Format {
+    Unknown,
+    Current,
+    Legacy(Box<LegacyArchive>),
+}
+
+/// Compressed bytes that must reveal the format: the longest S2 chunk, with room for its framing.
+const PREAMBLE_MAX: usize = 17 << 20;
+/// Consumed bytes after which the buffer is compacted.
+const COMPACT_AFTER: usize = 1 << 20;
+
+impl Unpacker {
+    pub(crate) fn new(message_max: usize) -> Self {
+        let decoder = Decoder::new(usize::MAX);
+        Self {
+            decoder,
+            is_paused: false,
+            plain: Vec::new(),
+            used: 0,
+            format: Format::Unknown,
+            received: 0,
+            message_max,
+        }
+    }
+
+    /// Compressed bytes buffered.
+    pub(crate) const fn waiting(&self) -> usize {
+        self.decoder.buffered_bytes()
+    }
+
+    /// Buffers a chunk.
+    pub(crate) fn feed(&mut self, bytes: &[u8]) {
+        self.decoder.keep(bytes);
+        self.received = self.received.saturating_add(bytes.len());
+        self.is_paused = true;
+    }
+
+    /// Does a bounded amount of work. Returns `None` when more input is needed.
+    pub(crate) fn step(&mut self) -> Result<Option<Unpacked>, String> {
+        let before = self.used;
+        let entry = self.read()?;
+        if entry.is_some() || self.used > before {
+            return Ok(Some(Unpacked { entry, bytes: self.used - before }));
+        }
+        if !self.is_paused {
+            if matches!(self.format, Format::Unknown) && self.received > PREAMBLE_MAX {
+                return Err("snapshot format not detected within size limit".into());
+            }
+            return Ok(None);
+        }
+        if self.used >= COMPACT_AFTER || self.used == self.plain.len() {
+            self.plain.drain(..self.used);
+            self.used = 0;
+        }
+        let before = self.plain.len();
+        let progress = self.decoder.open(&[], &mut self.plain);
+        self.is_paused = progress.map_err(|error| error.to_string())? == Progress::Paused;
+        Ok(Some(Unpacked { entry: None, bytes: self.plain.len() - before }))
+    }
+
+    /// Whether the archive is a copy of storage blocks, which may still contain deleted messages.
+    pub(crate) const fn has_raw_blocks(&self) -> bool {
+        matches!(self.format, Format::Legacy(_))
+    }
+
+    fn read(&mut self) -> Result<Option<Entry>, String> {
+        let bytes = &self.plain[self.used..];
+        match &mut self.format {
+            Format::Unknown if bytes.len() < MAGIC.len() => Ok(None),
+            Format::Unknown => {
+                if bytes.starts_with(MAGIC) {
+                    self.format = Format::Current;
+                    self.used += MAGIC.len();
+                } else {
+                    self.format = Format::Legacy(Box::default());
+                }
+                self.read()
+            }
+            Format::Current => {
+                let Some((entry, used)) = read_entry(bytes, self.message_max)? else {
+                    return Ok(None);
+                };
+                self.used += used;
+                Ok(Some(entry))
+            }
+            Format::Legacy(archive) => {
+                let (entry, used) = archive.read(bytes, self.message_max)?;
+                self.used += used;
+                Ok(entry)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use transport::Level;
+    use transport::s2::Encoder;
+
+    use super::super::archive::{self, StoredState};
+    use super::*;
+
+    #[test]
+    fn endless_padding_is_rejected() {
+        let mut unpacker = Unpacker::new(1000);
+        unpacker.feed(b"\xff\x06\x00\x00S2sTwO");
+        let padding = [&[0xfe, 0, 0, 1][..], &vec![0; 1 << 16]].concat();
+        let error = (0..300).find_map(|_| {
+            unpacker.feed(&padding);
+            std::iter::from_fn(|| unpacker.step().transpose()).find_map(Result::err)
+        });
+        assert!(error.unwrap().contains("size limit"));
+    }
+
+    #[test]
+    fn chunk_boundaries_do_not_matter() {
+        let mut plain = Vec::new();
+        archive::begin(&mut plain, 1, &StoredState::default());
+        for seq in 1..200 {
+            archive::write_entry(&mut plain, b"a.b", 5, seq, b"", &[b'x'; 1000]);
+        }
+        archive::end(&mut plain);
+        let mut sealed = Vec::new();
+        Encoder::new().seal(Level::Fast, [&*plain], &mut sealed);
+        let mut unpacker = Unpacker::new(1000);
+        let (mut messages, mut is_over) = (0, false);
+        for chunk in sealed.chunks(7) {
+            unpacker.feed(chunk);
+            while let Some(Unpacked { entry, .. }) = unpacker.step().unwrap() {
+                let Some(entry) = entry else { continue };
+                messages += usize::from(matches!(entry, Entry::Message(_)));
+                is_over = entry == Entry::End;
+            }
+        }
+        assert_eq!((messages, is_over), (199, true));
+        unpacker.feed(b"no backup");
+        assert!(unpacker.step().is_err());
+    }
+}

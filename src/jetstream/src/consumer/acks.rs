@@ -1,0 +1,296 @@
+//! Consumer acknowledgements: ACK, NAK, in-progress, TERM and NXT.
+
+use routing::router::Delivered;
+
+use super::config::AckPolicy;
+use super::deliver::MessageAdvisory;
+use super::state::{Change, QUEUED};
+use super::{Consumer, StreamRef};
+use crate::bus::{Destination, MessageBus};
+use crate::core::{Core, MESSAGE_VISITS};
+use crate::stream::Stream;
+use crate::time::duration;
+
+/// Advisories about removed messages that a consumer sends before yielding.
+const ADVISORIES_PER_TURN: usize = 1024;
+
+/// The fields of an acknowledgement subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AckSubject<'a> {
+    pub(crate) stream: &'a str,
+    pub(crate) consumer: &'a str,
+    deliveries: u32,
+    stream_seq: u64,
+    consumer_seq: u64,
+}
+
+impl<'a> AckSubject<'a> {
+    /// Parses `$JS.ACK.<stream>.<consumer>.<deliveries>.<sseq>.<cseq>.<time>.<pending>`.
+    pub(crate) fn parse(subject: &'a [u8]) -> Option<Self> {
+        let text = std::str::from_utf8(subject).ok()?.strip_prefix("$JS.ACK.")?;
+        let mut tokens = text.split('.');
+        let (stream, consumer) = (tokens.next()?, tokens.next()?);
+        let deliveries = tokens.next()?.parse().ok()?;
+        let stream_seq = tokens.next()?.parse().ok()?;
+        let consumer_seq = tokens.next()?.parse().ok()?;
+        (tokens.count() == 2).then_some(Self {
+            stream,
+            consumer,
+            deliveries,
+            stream_seq,
+            consumer_seq,
+        })
+    }
+}
+
+/// The last delivery of a message that was removed before its acknowledgement.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Terminated {
+    deliveries: u32,
+    stream_seq: u64,
+    consumer_seq: u64,
+}
+
+/// The payload of an acknowledgement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AckKind<'a> {
+    Ack,
+    /// `+NXT`: an ACK followed by a pull request.
+    Next(&'a [u8]),
+    /// `-NAK`: redeliver after this many nanoseconds.
+    Nak(u64),
+    /// `+WPI`: restart the ack wait.
+    InProgress,
+    /// `+TERM`: never redeliver, with an optional reason.
+    Term(&'a [u8]),
+    Unknown,
+}
+
+impl<'a> AckKind<'a> {
+    fn of(body: &'a [u8]) -> Self {
+        match body {
+            b"" | b"+ACK" | b"+OK" => Self::Ack,
+            b"+WPI" => Self::InProgress,
+            _ => {
+                if let Some(rest) = body.strip_prefix(b"+NXT") {
+                    Self::Next(rest)
+                } else if let Some(rest) = body.strip_prefix(b"-NAK") {
+                    Self::Nak(delay(rest.trim_ascii()))
+                } else if let Some(rest) = body.strip_prefix(b"+TERM") {
+                    Self::Term(rest.trim_ascii())
+                } else {
+                    Self::Unknown
+                }
+            }
+        }
+    }
+}
+
+/// Parses a NAK delay: `{"delay":nanoseconds}` or a duration.
+fn delay(text: &[u8]) -> u64 {
+    #[derive(serde::Deserialize)]
+    struct Delay {
+        delay: u64,
+    }
+    if text.starts_with(b"{") {
+        return serde_json::from_slice(text).map_or(0, |Delay { delay }| delay);
+    }
+    std::str::from_utf8(text).ok().and_then(duration).unwrap_or(0)
+}
+
+impl Stream {
+    /// Applies an acknowledgement, and confirms it if it has a reply subject.
+    pub(crate) fn on_ack(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        ack: AckSubject<'_>,
+        message: &Delivered,
+    ) {
+        let slot = self.consumers.slot_of(ack.consumer);
+        let expects_acks = |slot: u32| self.consumers[slot].config.ack_policy != AckPolicy::None;
+        let Some(slot) = slot.filter(|slot| expects_acks(*slot)) else {
+            return self.send_no_responders(core, message);
+        };
+        let consumer = &mut self.consumers[slot];
+        let seq = ack.stream_seq;
+        let kind = AckKind::of(&message.body[message.header_len as usize..message.body.len() - 2]);
+        // A crash may have undone the record of its delivery. The message will be delivered again,
+        // so the client must not get a confirmation.
+        let is_unknown = seq > consumer.delivered.stream_seq;
+        if is_unknown && matches!(kind, AckKind::Ack | AckKind::Next(_) | AckKind::Term(_)) {
+            return;
+        }
+        consumer.active_at = core.now;
+        let is_pending = consumer.pending.contains_key(&seq);
+        let parent = StreamRef { account: self.account, name: &self.config.name };
+        let (mut acked, at) = (Vec::new(), core.now);
+        match kind {
+            AckKind::Ack | AckKind::Next(_) => {
+                consumer.sample(core, bus, parent, ack);
+                acked = consumer.acknowledge(core, seq, at);
+            }
+            AckKind::Nak(delay) if is_pending => {
+                let until = if delay == 0 { QUEUED } else { at.saturating_add(delay) };
+                consumer.record(core, Change::Delayed { seq, until });
+                consumer.send_ack_advisory(core, bus, parent, ack, None);
+            }
+            AckKind::InProgress if is_pending => {
+                consumer.record(core, Change::InProgress { seq, at });
+            }
+            AckKind::Term(reason) => {
+                acked = consumer.acknowledge(core, seq, consumer.ack_floor.last_active.0);
+                let reason = String::from_utf8_lossy(reason);
+                consumer.send_ack_advisory(core, bus, parent, ack, Some(&reason));
+            }
+            AckKind::Nak(_) | AckKind::InProgress | AckKind::Unknown => {}
+        }
+        if consumer.has_demand() {
+            consumer.wake(core, self.slot);
+        }
+        consumer.arm(core, self.slot);
+        self.release(core, &acked);
+        match (kind, &message.reply) {
+            (AckKind::Next(request), Some(reply)) => {
+                self.pull(core, bus, slot, request.trim_ascii(), reply);
+            }
+            (_, Some(reply)) => {
+                core.reply(self.account, reply, b"\r\n");
+            }
+            (_, None) => {}
+        }
+    }
+
+    /// Sends "no responders", so that a synchronous ack need not time out.
+    fn send_no_responders(&self, core: &mut Core, message: &Delivered) {
+        let Some(reply) = &message.reply else { return };
+        let line = format!("Nats-Subject: {}\r\n", String::from_utf8_lossy(&message.subject));
+        core.send_status_when_committed(Destination::response(self.account, reply), "503", &line);
+    }
+}
+
+impl Consumer {
+    /// Applies an ACK or a TERM. Returns the messages that it covers.
+    fn acknowledge(&mut self, core: &mut Core, seq: u64, at: u64) -> Vec<u64> {
+        if self.config.ack_policy != AckPolicy::All {
+            self.record(core, Change::Acked { seq, at });
+            return vec![seq];
+        }
+        let acked = self.unacked_up_to(seq);
+        self.record(core, Change::AckedUpTo { seq, at });
+        acked
+    }
+
+    /// Queues an advisory if a message that is about to be removed is unacknowledged. Returns
+    /// whether it is.
+    pub(crate) fn note_terminated(&mut self, stream_seq: u64) -> bool {
+        let Some(pending) = self.pending.get(&stream_seq) else { return false };
+        let (deliveries, consumer_seq) = (self.delivery_count(stream_seq), pending.consumer_seq);
+        self.terminated.push(Terminated { deliveries, stream_seq, consumer_seq });
+        true
+    }
+
+    /// Publishes the queued advisories, within the turn's budget.
+    pub(super) fn report_terminated(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+        stream_slot: u32,
+    ) {
+        let count = self.terminated.len().min(ADVISORIES_PER_TURN);
+        for &Terminated { deliveries, stream_seq, consumer_seq } in &self.terminated[..count] {
+            let consumer = &self.name;
+            let ack =
+                AckSubject { stream: stream.name, consumer, deliveries, stream_seq, consumer_seq };
+            let reason = Some("Unacknowledged message was deleted");
+            self.send_ack_advisory(core, bus, stream, ack, reason);
+        }
+        core.charge(count * MESSAGE_VISITS);
+        self.terminated.drain(..count);
+        if !self.terminated.is_empty() {
+            self.wake(core, stream_slot);
+        }
+    }
+
+    /// Publishes the advisory for a TERM or, without `term_reason`, for a NAK.
+    fn send_ack_advisory(
+        &self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+        ack: AckSubject<'_>,
+        term_reason: Option<&str>,
+    ) {
+        let (subject, kind, reason) = match term_reason {
+            Some(reason) => ("MSG_TERMINATED", "terminated", reason),
+            None => ("MSG_NAKED", "nak", ""),
+        };
+        let StreamRef { account, name: stream } = stream;
+        let advisory = MessageAdvisory {
+            stream,
+            consumer: &self.name,
+            consumer_seq: ack.consumer_seq,
+            stream_seq: ack.stream_seq,
+            ack_time: 0,
+            deliveries: ack.deliveries,
+            reason,
+        };
+        let subject = format!("ADVISORY.CONSUMER.{subject}.{stream}.{}", self.name);
+        core.send_advisory(bus, account, &subject, &format!("advisory.v1.{kind}"), &advisory);
+    }
+
+    /// Publishes the ack latency metric at the configured `sample_freq`.
+    fn sample(
+        &self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+        ack: AckSubject<'_>,
+    ) {
+        let StreamRef { account, name: stream } = stream;
+        let percent = self.config.sample_freq.trim_end_matches('%').parse::<u32>().unwrap_or(0);
+        let Some(pending) = self.pending.get(&ack.stream_seq).filter(|_| percent > 0) else {
+            return;
+        };
+        if core.random.u32(..100) >= percent {
+            return;
+        }
+        let advisory = MessageAdvisory {
+            stream,
+            consumer: &self.name,
+            consumer_seq: ack.consumer_seq,
+            stream_seq: ack.stream_seq,
+            ack_time: core.now.saturating_sub(pending.since),
+            deliveries: ack.deliveries,
+            reason: "",
+        };
+        let subject = format!("METRIC.CONSUMER.ACK.{stream}.{}", self.name);
+        core.send_advisory(bus, account, &subject, "metric.v1.consumer_ack", &advisory);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ack_subjects_are_parsed() {
+        let ack = AckSubject::parse(b"$JS.ACK.S.C.2.7.9.17.0").unwrap();
+        assert_eq!((ack.stream, ack.consumer, ack.stream_seq), ("S", "C", 7));
+        for wrong in ["$JS.ACK.S.C.2.7.9.17", "$JS.ACK.S.C.x.7.9.17.0", "$JS.ACX", ""] {
+            assert_eq!(AckSubject::parse(wrong.as_bytes()), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn ack_payloads_are_parsed() {
+        assert_eq!(AckKind::of(b""), AckKind::Ack);
+        assert_eq!(AckKind::of(b"-NAK {\"delay\":5}"), AckKind::Nak(5));
+        assert_eq!(AckKind::of(b"-NAK 5s"), AckKind::Nak(5_000_000_000));
+        assert_eq!(AckKind::of(b"-NAK soon"), AckKind::Nak(0));
+        assert_eq!(AckKind::of(b"+TERM no use"), AckKind::Term(b"no use"));
+        assert_eq!(AckKind::of(b"+NXT 5"), AckKind::Next(b" 5"));
+        assert_eq!(AckKind::of(b"hello"), AckKind::Unknown);
+    }
+}

@@ -1,0 +1,639 @@
+//! Message delivery for push and pull consumers, and consumer timers.
+//!
+//! A consumer delivers a bounded number of messages per turn, and backs off while its subscriber is
+//! slow.
+
+use std::rc::Rc;
+
+use auth::permissions::Principal;
+use base::ids::AccountId;
+use serde::Serialize;
+use storage::Meta;
+
+use super::config::{AckPolicy, PriorityPolicy};
+use super::pull::Pin;
+use super::state::Change;
+use super::{Consumer, Pick, StreamRef};
+use crate::bus::{Destination, MessageBus, PublishOutcome, publish};
+use crate::core::{Core, MESSAGE_VISITS};
+use crate::stream::Stream;
+use crate::stream::bodies::{Evicted, LoadedMessage, Reader, Wait};
+use crate::stream::headers::{extend_headers, line};
+
+/// Messages that a consumer delivers before yielding.
+const DELIVERIES_PER_TURN: usize = 256;
+/// The backoff after delivering to a slow subscriber, in nanoseconds.
+const SLOW_BACKOFF: u64 = 2_000_000;
+
+/// Whether the delivery loop continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Flow {
+    /// There may be more.
+    Continue,
+    /// Nothing can be delivered now.
+    Stop,
+}
+
+/// The next message to deliver.
+struct Next {
+    /// The index of the pull request that receives it; `None` for a push consumer.
+    pull_index: Option<usize>,
+    seq: u64,
+    deliveries: u32,
+    stored: Meta,
+    /// It is no longer in the stream, and so not in `num_pending`.
+    is_evicted: bool,
+}
+
+/// The body of NAK, TERM and max-deliveries advisories, and of the ack metric.
+#[derive(Serialize)]
+pub(crate) struct MessageAdvisory<'a> {
+    pub(crate) stream: &'a str,
+    pub(crate) consumer: &'a str,
+    #[serde(skip_serializing_if = "crate::json::is_default")]
+    pub(crate) consumer_seq: u64,
+    pub(crate) stream_seq: u64,
+    #[serde(skip_serializing_if = "crate::json::is_default")]
+    pub(crate) ack_time: u64,
+    pub(crate) deliveries: u32,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub(crate) reason: &'a str,
+}
+
+/// The body of pinned and unpinned advisories.
+#[derive(Serialize)]
+pub(crate) struct PinAdvisory<'a> {
+    pub(crate) stream: &'a str,
+    pub(crate) consumer: &'a str,
+    pub(crate) group: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub(crate) pinned_id: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub(crate) reason: &'a str,
+}
+
+impl Stream {
+    /// Delivers a consumer's available messages, within the turn's budget.
+    pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut dyn MessageBus) {
+        self.check_for_losses(core);
+        let stream_slot = self.slot;
+        let Some(consumer) = self.consumers.get_mut(slot) else { return };
+        consumer.is_ready = self.tasks.is_running() || self.tasks.has_request;
+        if consumer.is_ready {
+            return self.tasks.deferred_consumers.push(slot);
+        }
+        let parent = StreamRef { account: self.account, name: &self.config.name };
+        consumer.report_terminated(core, bus, parent, stream_slot);
+        if core.ledger.is_disabled(self.account) {
+            return;
+        }
+        consumer.check_binding(core, bus, self.account, stream_slot);
+        let mut acked = Vec::new();
+        if !consumer.is_paused(core.now) && consumer.delayed_until <= core.now {
+            let mut served = 0;
+            while self.deliver_one(slot, core, bus, &mut acked) == Flow::Continue {
+                served += 1;
+                core.charge(1 + self.consumers[slot].waiting.len() / 32);
+                if served == DELIVERIES_PER_TURN || core.is_budget_spent() {
+                    self.consumers[slot].wake(core, stream_slot);
+                    break;
+                }
+            }
+        } else {
+            consumer.evicted = None;
+        }
+        if !acked.is_empty() {
+            // One record covers all deliveries of the turn.
+            let consumer = &mut self.consumers[slot];
+            let last = consumer.delivered;
+            let (seq, consumer_seq, at) = (last.stream_seq, last.consumer_seq, last.last_active.0);
+            consumer.log(core, Change::Advanced { seq, consumer_seq, at });
+        }
+        self.release(core, &acked);
+        let consumer = &mut self.consumers[slot];
+        if self.config.num_replicas > 1 {
+            consumer.record_skipped(core);
+        }
+        consumer.end_no_wait_pulls(core, bus, self.account);
+        consumer.arm(core, stream_slot);
+    }
+
+    /// Selects the next message and reads its body into `core.body`.
+    fn find_next(
+        &mut self,
+        slot: u32,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+    ) -> Result<Next, Flow> {
+        let consumer = &mut self.consumers[slot];
+        let evicted = consumer.evicted.take().filter(|it| it.meta.seq == consumer.next);
+        let pull_index = match &consumer.push {
+            Some(push) if !push.is_bound || push.is_stalled() => return Err(Flow::Stop),
+            Some(_) => None,
+            None => Some(consumer.next_pull().ok_or(Flow::Stop)?),
+        };
+        // Timers fire up to a millisecond late, when the client has already abandoned the request.
+        if let Some(pull_index) = pull_index
+            && consumer.waiting[pull_index].is_expired(core.now)
+        {
+            consumer.end_pull(core, bus, self.account, pull_index, "408 Request Timeout");
+            return Err(Flow::Continue);
+        }
+        if pull_index
+            .is_some_and(|it| !self.commits.is_confirmed(consumer.waiting[it].read_barrier))
+        {
+            consumer.evicted = evicted;
+            return Err(self.park_consumer(core, slot, Wait::Commit));
+        }
+        if let Some(evicted) = evicted.filter(|it| consumer.may_deliver(core.now, &it.meta)) {
+            return self.next_evicted(core, slot, pull_index, evicted);
+        }
+        let Ok(pick) = consumer.pick(&self.messages) else {
+            return Err(self.park_consumer(core, slot, Wait::Disk));
+        };
+        let (seq, deliveries, stored) = match pick {
+            Pick::Nothing => return Err(Flow::Stop),
+            Pick::Skipped => return Err(Flow::Continue),
+            Pick::Removed { seq } => {
+                consumer.log_removed(core, seq);
+                return Err(Flow::Continue);
+            }
+            Pick::Exhausted { seq } => {
+                let parent = StreamRef { account: self.account, name: &self.config.name };
+                consumer.exhaust(core, bus, parent, seq);
+                return Err(Flow::Continue);
+            }
+            Pick::Message { seq, deliveries, stored } => (seq, deliveries, stored),
+        };
+        if let Some(at) = consumer.paced_until(core.now, stored.time) {
+            consumer.delayed_until = at;
+            return Err(Flow::Stop);
+        }
+        match self.read_body(core, &stored) {
+            Ok(true) => Ok(Next { pull_index, seq, deliveries, stored, is_evicted: false }),
+            Ok(false) => {
+                self.consumers[slot].skip(seq);
+                Err(Flow::Continue)
+            }
+            Err(wait) => {
+                if wait == Wait::Commit {
+                    self.await_commit(seq);
+                }
+                Err(self.park_consumer(core, slot, wait))
+            }
+        }
+    }
+
+    /// Selects an evicted message once it has committed.
+    fn next_evicted(
+        &mut self,
+        core: &mut Core,
+        slot: u32,
+        pull_index: Option<usize>,
+        evicted: Rc<Evicted>,
+    ) -> Result<Next, Flow> {
+        let seq = evicted.meta.seq;
+        if !self.is_visible(seq) {
+            self.consumers[slot].evicted = Some(evicted);
+            return Err(self.park_consumer(core, slot, Wait::Commit));
+        }
+        core.body.clone_from(&evicted.body);
+        Ok(Next { pull_index, seq, deliveries: 1, stored: evicted.meta.clone(), is_evicted: true })
+    }
+
+    /// Parks a consumer once, although it may run again before it is woken.
+    fn park_consumer(&mut self, core: &mut Core, slot: u32, wait: Wait) -> Flow {
+        if !std::mem::replace(&mut self.consumers[slot].is_parked[wait as usize], true) {
+            self.park(core, wait, Reader::Consumer(self.slot, slot, wait));
+        }
+        Flow::Stop
+    }
+
+    fn deliver_one(
+        &mut self,
+        slot: u32,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        acked: &mut Vec<u64>,
+    ) -> Flow {
+        let Next { pull_index, seq, deliveries, stored, is_evicted } =
+            match self.find_next(slot, core, bus) {
+                Ok(next) => next,
+                Err(flow) => return flow,
+            };
+        let (account, name) = (self.account, &*self.config.name);
+        let consumer = &mut self.consumers[slot];
+        if let Some(pull_index) = pull_index
+            && consumer.has_lost_pin(pull_index)
+        {
+            consumer.end_pull(core, bus, account, pull_index, "423 Nats-Wrong-Pin-Id");
+            return Flow::Continue;
+        }
+        if let Some(pull_index) = pull_index
+            && let pull = &consumer.waiting[pull_index]
+            && (consumer.is_pinned_next(pull_index) || pull.has_gateway_prefix())
+            && !pull.has_interest(bus, account, core.now)
+        {
+            return consumer.on_no_interest(core, account, self.slot, Some(pull_index));
+        }
+        let left = consumer.num_pending.saturating_sub(u64::from(deliveries == 1 && !is_evicted));
+        let (reply, size) = consumer.encode_reply(core, &stored, deliveries, left);
+        if let Some(pull_index) = pull_index
+            && consumer.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
+        {
+            core.scratch = reply;
+            consumer.end_pull(core, bus, account, pull_index, "409 Message Size Exceeds MaxBytes");
+            return Flow::Continue;
+        }
+        let pin = pull_index.and_then(|pull_index| {
+            consumer.pin_for(pull_index, core, bus, StreamRef { account, name })
+        });
+        let to = match pull_index {
+            Some(pull_index) => &*consumer.waiting[pull_index].reply,
+            None => consumer.config.deliver_subject.as_bytes(),
+        };
+        let found = LoadedMessage { stored: &stored, body: &core.body };
+        let sent = consumer.send(bus, account, to, &reply, found, pin.as_deref());
+        core.scratch = reply;
+        if sent == PublishOutcome::NoInterest {
+            return consumer.on_no_interest(core, account, self.slot, pull_index);
+        }
+        let change = Change::Delivered { seq, deliveries, at: core.now };
+        consumer.apply(change);
+        consumer.num_pending = left;
+        consumer.update_pace(core.now, stored.time, size);
+        if consumer.config.ack_policy == AckPolicy::None {
+            acked.push(seq);
+        } else {
+            consumer.log(core, change);
+        }
+        match pull_index {
+            Some(pull_index) => consumer.charge_pull(core, bus, account, pull_index, size),
+            None => consumer.charge_window(core, bus, StreamRef { account, name }, size),
+        }
+        if sent == PublishOutcome::Slow {
+            consumer.delayed_until = core.now + SLOW_BACKOFF;
+            return Flow::Stop;
+        }
+        Flow::Continue
+    }
+}
+
+/// The size of a headers-only delivery, including `Nats-Msg-Size`.
+fn headers_size(stored: &Meta) -> usize {
+    const EMPTY: usize = "NATS/1.0\r\n\r\n".len();
+    const LINE: usize = "Nats-Msg-Size: 0\r\n".len();
+    let payload = stored.body_len - 2 - stored.header_len;
+    let more_digits = payload.checked_ilog10().unwrap_or(0) as usize;
+    (stored.header_len as usize).max(EMPTY) + LINE + more_digits
+}
+
+impl Consumer {
+    /// Persists the cursor if it has passed the last delivery and nothing is left to deliver. As in
+    /// nats-server, a replicated consumer then reports the skipped messages as delivered.
+    fn record_skipped(&mut self, core: &mut Core) {
+        let seq = self.next.saturating_sub(1);
+        if self.persistence.is_some()
+            && self.num_pending == 0
+            && self.listed.is_empty()
+            && self.evicted.is_none()
+            && self.skipped_from.is_none()
+            && seq > self.delivered.stream_seq
+        {
+            self.record(core, Change::Skipped { seq });
+        }
+    }
+
+    /// Whether `max_ack_pending` and the pacing allow a first delivery now.
+    fn may_deliver(&self, now: u64, meta: &Meta) -> bool {
+        !self.is_full() && self.listed.is_empty() && self.paced_until(now, meta.time).is_none()
+    }
+
+    /// Builds `<ack subject>@<original subject>` in the scratch buffer, which the caller must put
+    /// back. Also returns the delivery's size for byte limits.
+    fn encode_reply(
+        &self,
+        core: &mut Core,
+        stored: &Meta,
+        deliveries: u32,
+        left: u64,
+    ) -> (Vec<u8>, u64) {
+        let mut reply = std::mem::take(&mut core.scratch);
+        reply.clear();
+        self.write_ack_subject(&mut reply, stored, deliveries, left);
+        let sent = if self.config.headers_only {
+            headers_size(stored)
+        } else {
+            stored.body_len as usize - 2
+        };
+        let size = (stored.subject.len() + reply.len() + sent) as u64;
+        reply.push(b'@');
+        reply.extend_from_slice(&stored.subject);
+        (reply, size)
+    }
+
+    /// Publishes a delivery, applying `headers_only` and the pin id.
+    fn send(
+        &self,
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        to: &[u8],
+        reply: &[u8],
+        found: LoadedMessage<'_>,
+        pin: Option<&str>,
+    ) -> PublishOutcome {
+        let principal = if self.push.is_some() { Principal::Delivery } else { Principal::Response };
+        let dest = Destination::new(principal, account, to);
+        let headers_only = self.config.headers_only;
+        if !headers_only && pin.is_none() {
+            let header_len = found.stored.header_len;
+            return publish(bus, dest, Some(reply), header_len, found.body);
+        }
+        let mut body = Vec::with_capacity(found.body.len() + 64);
+        let payload = found.payload();
+        let header_len = extend_headers(&mut body, found.headers(), |lines| {
+            if headers_only {
+                line(lines, "Nats-Msg-Size", &payload.len().to_string());
+            }
+            if let Some(pin) = pin {
+                line(lines, "Nats-Pin-Id", pin);
+            }
+        });
+        body.extend_from_slice(if headers_only { b"" } else { payload });
+        body.extend_from_slice(b"\r\n");
+        publish(bus, dest, Some(reply), header_len, &body)
+    }
+
+    /// Charges a delivery to a pull request, then completes or requeues it.
+    fn charge_pull(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        pull_index: usize,
+        size: u64,
+    ) {
+        let pull = &mut self.waiting[pull_index];
+        pull.left -= 1;
+        pull.sent += 1;
+        pull.last_sent = core.now;
+        if let Some(left) = &mut pull.bytes_left {
+            *left -= size;
+        }
+        if pull.left > 0 && pull.bytes_left != Some(0) {
+            return self.rotate(pull_index);
+        }
+        self.active_at = core.now;
+        if pull.bytes_left.is_some_and(|left| left > 0) {
+            self.end_pull(core, bus, account, pull_index, "409 Batch Completed");
+        } else {
+            self.waiting.remove(pull_index);
+        }
+    }
+
+    /// Ends a pull request with a status and its remaining message and byte counts.
+    pub(crate) fn end_pull(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        pull_index: usize,
+        status: &str,
+    ) {
+        if let Some(pull) = self.waiting.remove(pull_index) {
+            core.send_status(
+                bus,
+                Destination::response(account, &pull.reply),
+                status,
+                &pull.pending_headers(),
+            );
+        }
+    }
+
+    /// Ends `no_wait` requests if no message is available, or the consumer is paused.
+    fn end_no_wait_pulls(&mut self, core: &mut Core, bus: &mut dyn MessageBus, account: AccountId) {
+        let is_available = self.available() > 0 && !self.is_paused(core.now);
+        if is_available || !self.waiting.iter().any(|pull| pull.no_wait) {
+            return;
+        }
+        self.waiting.retain(|pull| {
+            if pull.ends_when_drained() {
+                core.send_status(
+                    bus,
+                    Destination::response(account, &pull.reply),
+                    "404 No Messages",
+                    "",
+                );
+            }
+            !pull.ends_when_drained()
+        });
+    }
+
+    /// Handles a delivery without interest: drops the pull request or suspends the push consumer.
+    fn on_no_interest(
+        &mut self,
+        core: &mut Core,
+        account: AccountId,
+        stream: u32,
+        pull_index: Option<usize>,
+    ) -> Flow {
+        match pull_index {
+            Some(pull_index) => {
+                self.waiting.remove(pull_index);
+                Flow::Continue
+            }
+            None => {
+                self.unbind(core, account, stream);
+                Flow::Stop
+            }
+        }
+    }
+
+    /// The pin id for a delivery. If the group is not pinned yet, pins it to this request.
+    fn pin_for(
+        &mut self,
+        pull_index: usize,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+    ) -> Option<Box<str>> {
+        let StreamRef { account, name: stream } = stream;
+        if self.config.priority_policy != PriorityPolicy::PinnedClient {
+            return None;
+        }
+        let group = self.waiting[pull_index].group.clone();
+        if let Some(pin) = self.pin_of(&group) {
+            return Some(pin.id.clone());
+        }
+        let id: Box<str> = core.random_name(22).into();
+        self.waiting[pull_index].id = id.clone();
+        let until = core.now + self.config.priority_timeout.unsigned_abs();
+        let advisory =
+            PinAdvisory { stream, consumer: &self.name, group: &group, pinned_id: &id, reason: "" };
+        let subject = format!("ADVISORY.CONSUMER.PINNED.{stream}.{}", self.name);
+        core.send_advisory(bus, account, &subject, "advisory.v1.consumer_group_pinned", &advisory);
+        self.pins.push(Pin { group, id: id.clone(), since: core.now, until });
+        Some(id)
+    }
+
+    /// Unpins a priority group and publishes the advisory.
+    pub(crate) fn unpin(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+        group: &str,
+        reason: &str,
+    ) {
+        let StreamRef { account, name: stream } = stream;
+        let before = self.pins.len();
+        self.pins.retain(|pin| *pin.group != *group);
+        if self.pins.len() == before {
+            return;
+        }
+        let advisory = PinAdvisory { stream, consumer: &self.name, group, pinned_id: "", reason };
+        let subject = format!("ADVISORY.CONSUMER.UNPINNED.{stream}.{}", self.name);
+        core.send_advisory(
+            bus,
+            account,
+            &subject,
+            "advisory.v1.consumer_group_unpinned",
+            &advisory,
+        );
+    }
+
+    /// Stops redelivering a message that has reached `max_deliver`. It can still be acknowledged.
+    fn exhaust(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+        stream_seq: u64,
+    ) {
+        let deliveries = self.delivery_count(stream_seq);
+        self.record(core, Change::Exhausted { seq: stream_seq });
+        core.charge(4 * MESSAGE_VISITS);
+        let StreamRef { account, name: stream } = stream;
+        let advisory = MessageAdvisory {
+            stream,
+            consumer: &self.name,
+            consumer_seq: 0,
+            stream_seq,
+            ack_time: 0,
+            deliveries,
+            reason: "",
+        };
+        let subject = format!("ADVISORY.CONSUMER.MAX_DELIVERIES.{stream}.{}", self.name);
+        core.send_advisory(bus, account, &subject, "advisory.v1.max_deliver", &advisory);
+    }
+
+    /// Schedules the consumer's timer for its earliest deadline.
+    pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
+        let mut at = self.next_ack_deadline().unwrap_or(u64::MAX).min(self.next_heartbeat());
+        core.charge(self.waiting.len() / 8);
+        for pull in &self.waiting {
+            at = at.min(pull.deadline());
+        }
+        for pin in &self.pins {
+            at = at.min(pin.until);
+        }
+        if self.is_paused(core.now) {
+            self.was_paused = true;
+            at = at.min(self.config.pause_until.0);
+        }
+        if self.delayed_until > core.now {
+            at = at.min(self.delayed_until);
+        }
+        at = at.min(self.inactive_deadline(core.now));
+        let due = self.timer_key(stream);
+        core.arm(&mut self.armed, at, due);
+    }
+
+    /// When the inactivity threshold expires.
+    fn inactive_deadline(&self, now: u64) -> u64 {
+        let threshold = self.config.inactive_threshold.unsigned_abs();
+        let is_used = match &self.push {
+            Some(push) => push.is_bound,
+            None => !self.waiting.is_empty(),
+        };
+        if threshold == 0 {
+            u64::MAX
+        } else if is_used {
+            // Check periodically, because loss of interest is not signalled.
+            now.saturating_add(threshold)
+        } else {
+            // A pull client may still be processing its unacknowledged messages.
+            let is_open = self.push.is_none() && !self.pending.is_empty();
+            let last = if is_open { self.last_ack_deadline() } else { 0 };
+            self.active_at.max(last).saturating_add(threshold)
+        }
+    }
+
+    /// Handles the consumer's timer. Returns whether it is inactive and must be deleted.
+    pub(crate) fn on_timer(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+        stream_slot: u32,
+    ) -> bool {
+        self.armed = None;
+        // What exceeds the budget stays overdue, so the timer fires again in the next turn.
+        while let Some(seq) = self.expire_next(core.now) {
+            if self.push.is_none() {
+                // The inactivity threshold starts only once the last ack wait has ended.
+                self.active_at = core.now;
+            }
+            if self.has_reached_max_deliver(seq) {
+                self.exhaust(core, bus, stream, seq);
+            }
+            core.charge(MESSAGE_VISITS);
+            if core.is_budget_spent() {
+                break;
+            }
+        }
+        self.expire_pulls(core, bus, stream.account);
+        let expired: Vec<Box<str>> = self
+            .pins
+            .iter()
+            .filter(|pin| pin.until <= core.now)
+            .map(|it| it.group.clone())
+            .collect();
+        for group in expired {
+            self.unpin(core, bus, stream, &group, "timeout");
+        }
+        self.check_binding(core, bus, stream.account, stream_slot);
+        self.send_heartbeat(core, bus, stream);
+        self.inactive_deadline(core.now) <= core.now
+    }
+
+    /// Ends pull requests that expired or lost interest, and sends idle heartbeats to the rest.
+    fn expire_pulls(&mut self, core: &mut Core, bus: &mut dyn MessageBus, account: AccountId) {
+        core.charge(self.waiting.len() * MESSAGE_VISITS);
+        let last = self.last_sequence_headers();
+        let active_at = &mut self.active_at;
+        // As in nats-server, any request's timer also ends `no_wait` requests that are blocked only
+        // by `max_ack_pending`. Clients rely on this.
+        let is_due = !self.is_parked[Wait::Commit as usize]
+            && self.waiting.iter().any(|pull| pull.deadline() <= core.now);
+        self.waiting.retain_mut(|pull| {
+            let to = Destination::response(account, &pull.reply);
+            if pull.is_expired(core.now) {
+                core.send_status(bus, to, "408 Request Timeout", &pull.pending_headers());
+                *active_at = core.now;
+                return false;
+            }
+            if is_due && pull.ends_when_drained() {
+                core.send_status(bus, to, "404 No Messages", "");
+                *active_at = core.now;
+                return false;
+            }
+            if pull.heartbeat > 0 && pull.last_sent + pull.heartbeat <= core.now {
+                pull.last_sent = core.now;
+                return core.send_status(bus, to, "100 Idle Heartbeat", &last)
+                    != PublishOutcome::NoInterest;
+            }
+            pull.has_interest(bus, account, core.now)
+        });
+    }
+}

@@ -1,0 +1,348 @@
+//! The encoding of a consumer in its stream's table.
+//!
+//! Its configuration is one value. Its delivery state is another: a checkpoint, to which changes
+//! are appended until they outweigh it. Each change therefore costs a constant number of bytes.
+
+use base::fields::{Fields, Reader};
+use base::ids::AccountId;
+use storage::Partition;
+
+use super::config::{ConsumerConfig, DeliverPolicy};
+use super::state::{Change, Progress};
+use super::{Consumer, SequencePair};
+use crate::core::{Core, Event};
+use crate::json::Stamp;
+use crate::quotas::Resource;
+use crate::stream::Stream;
+use crate::stream::table::Key;
+
+/// The fewest changes between two checkpoints.
+const CHANGES_MIN: usize = 256;
+/// Bytes that cost as much to encode as one subject visit.
+const BYTES_PER_VISIT: usize = 32;
+/// Definitions that may not fit in a backup before no further ones are tried.
+const OMITTED_MAX: usize = 8;
+
+/// Where a consumer is persisted.
+pub(crate) struct Persistence {
+    table: Partition,
+    progress_key: Box<[u8]>,
+    /// The changes since the checkpoint; `None` before the first one.
+    changes: Option<usize>,
+    scratch: Vec<u8>,
+}
+
+impl Persistence {
+    pub(crate) fn new(table: &Partition, name: &str) -> Self {
+        let progress_key = Key::Progress(name).encode().into();
+        Self { table: table.clone(), progress_key, changes: None, scratch: Vec::new() }
+    }
+}
+
+impl ConsumerConfig {
+    const fn is_backed_up(&self) -> bool {
+        !self.durable_name.is_empty() && !self.direct
+    }
+}
+
+impl Consumer {
+    /// Persists a change that has been applied.
+    pub(crate) fn log(&mut self, core: &Core, change: Change) {
+        // The interval grows with the state, so checkpoints add a constant cost per change.
+        let changes_max = CHANGES_MIN.max(self.state_len());
+        let Some(Persistence { table, progress_key, changes: Some(changes), scratch }) =
+            &mut self.persistence
+        else {
+            return;
+        };
+        *changes += 1;
+        if *changes > changes_max {
+            return self.log_progress(core);
+        }
+        scratch.clear();
+        encode_change(&mut Fields(scratch), change);
+        table.extend(progress_key, scratch);
+    }
+
+    /// Persists the removal of a pending message as an ack, so that all replicas compute the same
+    /// ack floor.
+    pub(crate) fn log_removed(&mut self, core: &Core, seq: u64) {
+        self.log(core, Change::Acked { seq, at: self.ack_floor.last_active.0 });
+    }
+
+    /// Persists the configuration and a checkpoint.
+    pub(crate) fn log_state(&mut self, core: &Core) {
+        let Some(persistence) = &self.persistence else { return };
+        let mut value = Vec::new();
+        Fields(&mut value).number(self.created);
+        crate::json::write(&mut value, &*self.config);
+        core.charge(value.len() / BYTES_PER_VISIT);
+        persistence.table.put(&Key::Consumer(&self.name).encode(), &value);
+        self.log_progress(core);
+    }
+
+    fn log_progress(&mut self, core: &Core) {
+        let mut value = Vec::new();
+        encode_progress(&mut Fields(&mut value), &self.progress());
+        core.charge(value.len() / BYTES_PER_VISIT);
+        if let Some(persistence) = &mut self.persistence {
+            persistence.table.put(&persistence.progress_key, &value);
+            persistence.changes = Some(0);
+        }
+    }
+
+    /// Restores the delivery state. Returns the number of changes since its checkpoint.
+    fn load_progress(&mut self, table: &Partition) -> Result<usize, String> {
+        let value = table.value(&Key::Progress(&self.name).encode()).unwrap_or_default();
+        let mut fields = Reader(&value);
+        self.restore(decode_progress(&mut fields)?);
+        let mut changes = 0;
+        while !fields.0.is_empty() {
+            self.apply(decode_change(&mut fields)?);
+            changes += 1;
+        }
+        Ok(changes)
+    }
+
+    /// Decodes a consumer of a follower, for monitoring. Only the leader knows `num_pending`.
+    pub(crate) fn inspect(core: &mut Core, table: &Partition, name: &str) -> Option<Self> {
+        let value = table.value(&Key::Consumer(name).encode())?;
+        let mut fields = Reader(&value);
+        let created = fields.number().ok()?;
+        let permit = core.quotas.charge(AccountId::SYSTEM, Resource::MetadataBytes, 0);
+        let mut consumer =
+            Self::new(core, "", 0, name, serde_json::from_slice(fields.0).ok()?, permit);
+        consumer.created = created;
+        consumer.load_progress(table).ok()?;
+        consumer.num_pending = 0;
+        Some(consumer)
+    }
+
+    /// Deletes the consumer from the table.
+    pub(crate) fn log_deleted(&mut self) {
+        if let Some(Persistence { table, progress_key, .. }) = self.persistence.take() {
+            table.delete(&Key::Consumer(&self.name).encode());
+            table.delete(&progress_key);
+        }
+    }
+}
+
+impl Stream {
+    /// Whether this is a clustered memory stream, whose consumer definitions the catalog keeps.
+    pub(crate) fn backs_up_consumers(&self) -> bool {
+        self.is_persisted && !self.messages.is_durable()
+    }
+
+    /// Schedules a catalog update if consumers with `config` are backed up.
+    pub(crate) fn on_consumer_changed(&self, core: &mut Core, config: &ConsumerConfig) {
+        if config.is_backed_up() {
+            self.request_consumer_backup(core);
+        }
+    }
+
+    pub(crate) fn request_consumer_backup(&self, core: &mut Core) {
+        if self.backs_up_consumers() {
+            core.events.push(Event::ConsumersChanged(self.group));
+        }
+    }
+
+    /// The definitions of the durable consumers in name order, one line of JSON each. Those that do
+    /// not fit in `bytes_max` are omitted, with one warning.
+    pub(crate) fn encode_consumers(&mut self, core: &Core, bytes_max: usize) -> String {
+        let (mut lines, mut omitted) = (String::new(), 0);
+        core.charge(self.consumers.len());
+        for consumer in self.consumers.by_name().filter(|it| it.config.is_backed_up()) {
+            // This bounds the work for a stream with very many consumers.
+            if omitted == OMITTED_MAX {
+                break;
+            }
+            let line = serde_json::to_string(&(consumer.created, &*consumer.config));
+            let line = line.expect("a configuration has only string keys") + "\n";
+            core.charge(line.len() / BYTES_PER_VISIT);
+            if lines.len() + line.len() <= bytes_max {
+                lines += &line;
+            } else {
+                omitted += 1;
+            }
+        }
+        if !std::mem::replace(&mut self.has_omitted_consumers, omitted > 0) && omitted > 0 {
+            tracing::warn!(
+                "JetStream memory stream '{} > {}' has too many or too large durable consumers. Some \
+                 will not survive a restart of all its replicas",
+                self.account_name,
+                self.config.name
+            );
+        }
+        lines
+    }
+
+    /// Gives a stream that has restarted empty the consumers from
+    /// [`encode_consumers`](Self::encode_consumers).
+    pub(crate) fn recreate_consumers(&mut self, core: &mut Core, lines: &str) {
+        for line in lines.lines() {
+            match serde_json::from_str::<(u64, ConsumerConfig)>(line) {
+                Ok((created, mut config))
+                    if self.consumers.slot_of(&config.durable_name).is_none() =>
+                {
+                    if config.sourcing {
+                        // Its start was a sequence of the lost messages.
+                        (config.deliver_policy, config.opt_start_seq) = (DeliverPolicy::All, 0);
+                        config.opt_start_time = None;
+                    }
+                    let slot = self.insert_consumer(core, &config.durable_name.clone(), config);
+                    self.consumers[slot].created = created;
+                    self.seek_to_start(core, slot);
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::error!("Stream {} has lost a consumer: {error}", self.config.name);
+                }
+            }
+        }
+    }
+
+    /// Adds a consumer from its value in the table. Its `num_pending` is not known yet.
+    pub(crate) fn load_consumer(
+        &mut self,
+        core: &mut Core,
+        name: &str,
+        mut fields: Reader<'_>,
+    ) -> Result<(), String> {
+        let created = fields.number()?;
+        let config: ConsumerConfig = serde_json::from_slice(fields.0)
+            .map_err(|error| format!("consumer {name}: {error}"))?;
+        let slot = self.insert_consumer(core, name, config);
+        let consumer = &mut self.consumers[slot];
+        consumer.created = created;
+        let changes = consumer.load_progress(&self.messages)?;
+        // A consumer that was persisted in a cluster stays so.
+        let persistence = Persistence::new(&self.messages, name);
+        consumer.persistence = Some(Persistence { changes: Some(changes), ..persistence });
+        Ok(())
+    }
+}
+
+fn encode_change(fields: &mut Fields<'_>, change: Change) {
+    let numbers: &[u64] = match change {
+        Change::Delivered { seq, deliveries, at } => &[0, seq, deliveries.into(), at],
+        Change::Advanced { seq, consumer_seq, at } => &[1, seq, consumer_seq, at],
+        Change::Acked { seq, at } => &[2, seq, at],
+        Change::AckedUpTo { seq, at } => &[3, seq, at],
+        Change::Delayed { seq, until } => &[4, seq, until],
+        Change::InProgress { seq, at } => &[5, seq, at],
+        Change::Exhausted { seq } => &[6, seq],
+        Change::Purged { first } => &[7, first],
+        Change::Skipped { seq } => &[8, seq],
+    };
+    encode_numbers(fields, numbers);
+}
+
+fn decode_change(fields: &mut Reader<'_>) -> Result<Change, String> {
+    let (kind, seq) = (fields.number()?, fields.number()?);
+    Ok(match kind {
+        0 => Change::Delivered { seq, deliveries: fields.small()?, at: fields.number()? },
+        1 => Change::Advanced { seq, consumer_seq: fields.number()?, at: fields.number()? },
+        2 => Change::Acked { seq, at: fields.number()? },
+        3 => Change::AckedUpTo { seq, at: fields.number()? },
+        4 => Change::Delayed { seq, until: fields.number()? },
+        5 => Change::InProgress { seq, at: fields.number()? },
+        6 => Change::Exhausted { seq },
+        7 => Change::Purged { first: seq },
+        8 => Change::Skipped { seq },
+        other => return Err(format!("unknown consumer change {other}")),
+    })
+}
+
+fn encode_progress(fields: &mut Fields<'_>, progress: &Progress) {
+    fields.number(progress.next);
+    for pair in [progress.delivered, progress.ack_floor] {
+        encode_numbers(fields, &[pair.consumer_seq, pair.stream_seq, pair.last_active.0]);
+    }
+    encode_rows(fields, &progress.listed, |seq| [*seq]);
+    encode_rows(fields, &progress.pending, |row| (*row).into());
+    encode_rows(fields, &progress.deliveries, |(seq, count)| [*seq, (*count).into()]);
+    encode_rows(fields, &progress.exhausted, |seq| [*seq]);
+    encode_rows(fields, &progress.delays, |row| (*row).into());
+}
+
+fn decode_progress(fields: &mut Reader<'_>) -> Result<Progress, String> {
+    let next = fields.number()?;
+    let mut pair = || {
+        let (consumer_seq, stream_seq) = (fields.number()?, fields.number()?);
+        Ok::<_, String>(SequencePair {
+            consumer_seq,
+            stream_seq,
+            last_active: Stamp(fields.number()?),
+        })
+    };
+    Ok(Progress {
+        next,
+        delivered: pair()?,
+        ack_floor: pair()?,
+        listed: decode_rows(fields, |[seq]| seq)?,
+        pending: decode_rows::<_, 3>(fields, Into::into)?,
+        deliveries: decode_rows(fields, |[seq, count]| {
+            (seq, u32::try_from(count).unwrap_or(u32::MAX))
+        })?,
+        exhausted: decode_rows(fields, |[seq]| seq)?,
+        delays: decode_rows::<_, 2>(fields, Into::into)?,
+    })
+}
+
+fn encode_numbers(fields: &mut Fields<'_>, numbers: &[u64]) {
+    for number in numbers {
+        fields.number(*number);
+    }
+}
+
+/// Encodes each number as its wrapping difference from the row before, which is mostly one byte.
+fn encode_rows<T, const N: usize>(
+    fields: &mut Fields<'_>,
+    rows: &[T],
+    numbers: impl Fn(&T) -> [u64; N],
+) {
+    fields.number(rows.len() as u64);
+    let mut before = [0; N];
+    for row in rows {
+        for (number, before) in numbers(row).into_iter().zip(&mut before) {
+            fields.number(number.wrapping_sub(std::mem::replace(before, number)));
+        }
+    }
+}
+
+fn decode_rows<T, const N: usize>(
+    fields: &mut Reader<'_>,
+    row: impl Fn([u64; N]) -> T,
+) -> Result<Vec<T>, String> {
+    let (mut rows, mut numbers) = (Vec::new(), [0_u64; N]);
+    for _ in 0..fields.number()? {
+        for number in &mut numbers {
+            *number = number.wrapping_add(fields.number()?);
+        }
+        rows.push(row(numbers));
+    }
+    Ok(rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_round_trips() {
+        let progress = Progress {
+            next: 9,
+            listed: vec![3, 700],
+            delivered: SequencePair { consumer_seq: 4, stream_seq: 8, last_active: Stamp(1 << 60) },
+            ack_floor: SequencePair::default(),
+            pending: vec![(1, 2, 1 << 60), (8, 1, 5)],
+            deliveries: vec![(1, u32::MAX)],
+            exhausted: vec![2],
+            delays: vec![(8, u64::MAX)],
+        };
+        let mut value = Vec::new();
+        encode_progress(&mut Fields(&mut value), &progress);
+        assert_eq!(decode_progress(&mut Reader(&value)), Ok(progress));
+        assert!(decode_progress(&mut Reader(&value[..value.len() - 1])).is_err());
+    }
+}

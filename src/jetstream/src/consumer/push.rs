@@ -1,0 +1,248 @@
+//! Push consumers: interest, idle heartbeats and flow control.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::ids::AccountId;
+
+use super::config::AckPolicy;
+use super::{Consumer, StreamRef};
+use crate::bus::{Destination, MessageBus};
+use crate::core::Core;
+
+/// Delivery state specific to push consumers.
+#[derive(Debug)]
+pub(crate) struct Push {
+    /// Whether the deliver subject has interest.
+    pub(crate) is_bound: bool,
+    /// The account's interest generation when that was last confirmed.
+    generation: Option<u64>,
+    /// When the last message or heartbeat was sent.
+    pub(crate) last_sent: u64,
+    /// The flow control window, in bytes.
+    window: u64,
+    /// Bytes sent and not yet confirmed.
+    unconfirmed: u64,
+    /// The reply subject of the outstanding flow control request, and the bytes it covers.
+    flow_request: Option<(Box<[u8]>, u64)>,
+}
+
+/// The push consumers that wait for a subscriber, by account and deliver subject.
+#[derive(Debug, Default)]
+pub(crate) struct Unbound(BTreeMap<AccountId, BTreeMap<Box<[u8]>, BTreeSet<Slots>>>);
+
+/// The slots of a stream and of one of its consumers.
+type Slots = (u32, u32);
+
+impl Unbound {
+    /// The consumers that deliver to `subject`.
+    pub(crate) fn on_subject(
+        &self,
+        account: AccountId,
+        subject: &[u8],
+    ) -> impl Iterator<Item = Slots> {
+        self.0.get(&account).and_then(|it| it.get(subject)).into_iter().flatten().copied()
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = Slots> {
+        self.0.values().flat_map(BTreeMap::values).flatten().copied()
+    }
+
+    fn insert(&mut self, account: AccountId, stream: u32, consumer: &Consumer) {
+        let subject = consumer.config.deliver_subject.as_bytes().into();
+        let subjects = self.0.entry(account).or_default();
+        subjects.entry(subject).or_default().insert((stream, consumer.slot));
+    }
+
+    /// Removes a consumer, if present. Call it before its deliver subject changes.
+    pub(crate) fn remove(&mut self, account: AccountId, stream: u32, consumer: &Consumer) {
+        let subject = consumer.config.deliver_subject.as_bytes();
+        if let Some(subjects) = self.0.get_mut(&account)
+            && let Some(consumers) = subjects.get_mut(subject)
+            && consumers.remove(&(stream, consumer.slot))
+            && consumers.is_empty()
+        {
+            subjects.remove(subject);
+        }
+    }
+}
+
+const WINDOW_INITIAL: u64 = 2 << 20;
+const WINDOW_MAX: u64 = 32 << 20;
+
+impl Default for Push {
+    fn default() -> Self {
+        Self {
+            is_bound: false,
+            generation: None,
+            last_sent: 0,
+            window: WINDOW_INITIAL,
+            unconfirmed: 0,
+            flow_request: None,
+        }
+    }
+}
+
+impl Push {
+    /// Whether the flow control window is exhausted.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.unconfirmed >= self.window
+    }
+}
+
+impl Consumer {
+    /// Whether this is a push consumer with interest in its deliver subject. As in nats-server, a
+    /// wildcard subscription or one outside the deliver group does not count: its owner would
+    /// consume the messages of an absent client.
+    pub(crate) fn has_push_interest(&self, bus: &dyn MessageBus, account: AccountId) -> bool {
+        let group = Some(self.config.deliver_group.as_bytes()).filter(|group| !group.is_empty());
+        let subject = self.config.deliver_subject.as_bytes();
+        self.push.is_some() && bus.has_literal_interest(account, subject, group)
+    }
+
+    /// Resumes a push consumer if its deliver subject has interest, and suspends it otherwise.
+    pub(crate) fn bind(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        stream: u32,
+    ) {
+        if !self.has_push_interest(bus, account) {
+            return self.unbind(core, account, stream);
+        }
+        core.unbound.remove(account, stream, self);
+        if let Some(push) = &mut self.push {
+            (push.is_bound, push.last_sent) = (true, core.now);
+        }
+        self.wake(core, stream);
+    }
+
+    /// Suspends a push consumer until its deliver subject gets a subscription.
+    pub(super) fn unbind(&mut self, core: &mut Core, account: AccountId, stream: u32) {
+        let Some(push) = &mut self.push else { return };
+        if std::mem::take(&mut push.is_bound) {
+            self.active_at = core.now;
+        }
+        core.unbound.insert(account, stream, self);
+    }
+
+    /// Suspends a push consumer whose subscriber has left.
+    pub(super) fn check_binding(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        stream: u32,
+    ) {
+        let Some(push) = self.push.as_mut().filter(|push| push.is_bound) else { return };
+        let generation = bus.generation(account);
+        if push.generation.replace(generation) != Some(generation)
+            && !self.has_push_interest(bus, account)
+        {
+            self.unbind(core, account, stream);
+        }
+    }
+
+    /// Accounts for a delivery, and requests flow control once half the window is used.
+    pub(crate) fn charge_window(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+        bytes: u64,
+    ) {
+        let flow_control = self.config.flow_control;
+        let needs_ack = self.config.ack_policy == AckPolicy::FlowControl && self.is_full();
+        let Some(push) = &mut self.push else { return };
+        push.last_sent = core.now;
+        if !flow_control {
+            return;
+        }
+        push.unconfirmed += bytes;
+        if push.unconfirmed > push.window / 2 || needs_ack {
+            self.request_flow_control(core, bus, stream);
+        }
+    }
+
+    /// Sends a flow control request, unless one is outstanding.
+    fn request_flow_control(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+    ) {
+        let StreamRef { account, name: stream } = stream;
+        let Some(push) = self.push.as_mut().filter(|push| push.flow_request.is_none()) else {
+            return;
+        };
+        let id = core.random_name(8);
+        let reply: Box<[u8]> = format!("$JS.FC.{stream}.{}.{id}", self.name).into_bytes().into();
+        push.flow_request = Some((reply.clone(), push.unconfirmed));
+        let to = Destination::response(account, self.config.deliver_subject.as_bytes());
+        core.send_status_with_reply(bus, to, Some(&reply), "100 FlowControl Request", "");
+    }
+
+    /// Forgets what was sent to a previous subscriber, which will never confirm it.
+    pub(crate) fn reset_flow_control(&mut self) {
+        if let Some(push) = &mut self.push {
+            (push.unconfirmed, push.flow_request) = (0, None);
+        }
+    }
+
+    /// Handles a flow control response. Returns whether it matches the outstanding request.
+    pub(crate) fn on_flow_response(&mut self, subject: &[u8]) -> bool {
+        let Some(push) = &mut self.push else { return false };
+        let Some((_, bytes)) =
+            push.flow_request.take_if(|(flow_request, _)| **flow_request == *subject)
+        else {
+            return false;
+        };
+        push.unconfirmed = push.unconfirmed.saturating_sub(bytes);
+        push.window = (push.window * 2).min(WINDOW_MAX);
+        true
+    }
+
+    /// Sends an idle heartbeat if one is due.
+    pub(crate) fn send_heartbeat(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+    ) {
+        let interval = self.config.idle_heartbeat.unsigned_abs();
+        let last = self.last_sequence_headers();
+        let Some(push) = &mut self.push else { return };
+        if interval == 0 || !push.is_bound || push.last_sent.saturating_add(interval) > core.now {
+            return;
+        }
+        push.last_sent = core.now;
+        // The request or its response may have been lost, and no other is sent until then.
+        let stalled = push.flow_request.as_ref().map_or_else(String::new, |(subject, _)| {
+            format!("Nats-Consumer-Stalled: {}\r\n", String::from_utf8_lossy(subject))
+        });
+        let to = Destination::response(stream.account, self.config.deliver_subject.as_bytes());
+        core.send_status(bus, to, "100 Idle Heartbeat", &(last + &stalled));
+        if self.config.ack_policy == AckPolicy::FlowControl && !self.pending.is_empty() {
+            self.request_flow_control(core, bus, stream);
+        }
+    }
+
+    /// The `Nats-Last-Consumer` and `Nats-Last-Stream` headers.
+    pub(crate) fn last_sequence_headers(&self) -> String {
+        // The stream sequence includes messages that the filters have skipped.
+        let last = self.listed.first().copied().unwrap_or(self.next).saturating_sub(1);
+        format!(
+            "Nats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n",
+            self.delivered.consumer_seq, last
+        )
+    }
+
+    /// When the next heartbeat is due.
+    pub(crate) fn next_heartbeat(&self) -> u64 {
+        let interval = self.config.idle_heartbeat.unsigned_abs();
+        match &self.push {
+            Some(push) if interval > 0 && push.is_bound => push.last_sent.saturating_add(interval),
+            Some(_) | None => u64::MAX,
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Positioning a consumer and counting its pending messages, in bounded steps.
+//!
+//! A `last_per_subject` consumer begins with a *start list*: the last sequence of each subject.
+//!
+//! The stream must not change between the steps; see [`tasks`](crate::stream::tasks).
+
+use std::ops::ControlFlow;
+
+use storage::Pending;
+
+use super::config::DeliverPolicy;
+use super::{Consumer, SequencePair};
+use crate::core::Core;
+use crate::stream::messages::Messages;
+use crate::stream::scan::SubjectScan;
+
+/// A scan of the subjects that a consumer matches.
+#[derive(Debug)]
+pub(crate) struct Seek {
+    goal: Goal,
+    scan: SubjectScan,
+    /// The consumer is new, and is persisted once it has its position.
+    is_new: bool,
+    /// The first matching message that a count has met, also before the cursor.
+    first: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Goal {
+    /// Position the cursor according to the deliver policy.
+    Start,
+    /// Drop the state of removed messages from this sequence on, and then count.
+    Reconcile(u64),
+    /// The number of messages from the cursor on, so far.
+    Count(u64),
+    /// The last message so far.
+    Last(Option<u64>),
+    LastPerSubject,
+}
+
+/// The cost of an insertion into a start list, in subject visits.
+const LIST_VISITS: usize = 4;
+
+impl Seek {
+    /// Recomputes `num_pending`.
+    pub(crate) fn recount(consumer: &Consumer) -> Self {
+        let scan = SubjectScan::new(consumer.filters.clone());
+        Self { goal: Goal::Count(0), scan, is_new: false, first: None }
+    }
+
+    /// Positions a new consumer.
+    pub(crate) fn start(consumer: &Consumer) -> Self {
+        Self { goal: Goal::Start, is_new: true, ..Self::recount(consumer) }
+    }
+
+    /// Catches up on removals that the consumer was not notified of.
+    pub(crate) fn reconcile(consumer: &Consumer) -> Self {
+        Self { goal: Goal::Reconcile(0), ..Self::recount(consumer) }
+    }
+
+    /// Does a bounded amount of work. Breaks once the consumer is updated.
+    pub(crate) fn step(
+        &mut self,
+        core: &mut Core,
+        consumer: &mut Consumer,
+        messages: &Messages,
+    ) -> Result<ControlFlow<()>, Pending> {
+        let needs_no_scan = consumer.filters.is_empty() || consumer.next > messages.last_seq();
+        match self.goal {
+            Goal::Start => (consumer.next, self.goal) = consumer.start_position(messages)?,
+            Goal::Reconcile(from) => {
+                let next = consumer.drop_if_missing(core, messages, from)?;
+                self.goal = next.map_or(Goal::Count(0), Goal::Reconcile);
+            }
+            Goal::Count(_) if needs_no_scan => {
+                self.goal = Goal::Count(messages.count_from(consumer.next)?);
+                self.finish(core, consumer);
+                return Ok(ControlFlow::Break(()));
+            }
+            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject if self.scan.is_done() => {
+                if self.is_new && consumer.config.deliver_policy == DeliverPolicy::ByStartTime {
+                    // As in nats-server, start at the first match unless it is the last message.
+                    let first = self.first.filter(|first| *first < messages.last_seq());
+                    consumer.next = consumer.next.max(first.unwrap_or(0));
+                }
+                self.finish(core, consumer);
+                return Ok(ControlFlow::Break(()));
+            }
+            Goal::Count(_) | Goal::Last(_) | Goal::LastPerSubject => {
+                self.scan(consumer, messages)?
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn scan(&mut self, consumer: &mut Consumer, messages: &Messages) -> Result<(), Pending> {
+        let result = self.scan.step::<()>(messages, |subject, state| {
+            match &mut self.goal {
+                Goal::Count(count) => {
+                    *count += messages.count_of(subject, state, consumer.next)?;
+                    self.first = Some(self.first.map_or(state.first, |it| it.min(state.first)));
+                }
+                Goal::Last(last) => *last = Some(state.last).max(*last),
+                Goal::LastPerSubject => {
+                    messages.charge(LIST_VISITS);
+                    consumer.listed.insert(state.last);
+                }
+                Goal::Start | Goal::Reconcile(_) => unreachable!("these goals precede the scan"),
+            }
+            Ok(ControlFlow::Continue(()))
+        });
+        consumer.charge_start_list();
+        result.map(drop)
+    }
+
+    fn finish(&self, core: &mut Core, consumer: &mut Consumer) {
+        let count = match self.goal {
+            Goal::Count(count) => count,
+            Goal::Last(Some(last)) => {
+                consumer.next = last;
+                1
+            }
+            Goal::Last(None) | Goal::LastPerSubject | Goal::Start | Goal::Reconcile(_) => 0,
+        };
+        consumer.num_pending = consumer.listed.len() as u64 + count;
+        consumer.is_counted = true;
+        if self.is_new {
+            let start = consumer.listed.first().copied().unwrap_or(consumer.next);
+            consumer.delivered = SequencePair { stream_seq: start - 1, ..SequencePair::default() };
+            consumer.ack_floor = consumer.delivered;
+            consumer.log_state(core);
+        }
+    }
+}
+
+impl Consumer {
+    /// The cursor according to the deliver policy, and what is left to find out.
+    fn start_position(&self, messages: &Messages) -> Result<(u64, Goal), Pending> {
+        let (first, end) = (messages.first_seq().max(1), messages.last_seq() + 1);
+        Ok(match self.config.deliver_policy {
+            DeliverPolicy::All => (first, Goal::Count(0)),
+            DeliverPolicy::New => (end, Goal::Count(0)),
+            DeliverPolicy::Last if self.filters.is_empty() => {
+                (messages.nth_newest(1)?.unwrap_or(end), Goal::Count(0))
+            }
+            DeliverPolicy::Last => (end, Goal::Last(None)),
+            DeliverPolicy::ByStartSequence => {
+                (self.config.opt_start_seq.max(first), Goal::Count(0))
+            }
+            DeliverPolicy::ByStartTime => {
+                let time = self.config.opt_start_time.unwrap_or_default();
+                (messages.first_at(time.0)?.max(first), Goal::Count(0))
+            }
+            DeliverPolicy::LastPerSubject => (end, Goal::LastPerSubject),
+        })
+    }
+}

@@ -1,0 +1,211 @@
+//! The consumers of one stream, indexed by slot, name and subject filter.
+//!
+//! Invariant: a consumer's filters change only through this table, which keeps the indexes
+//! in step.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Index, IndexMut};
+use std::rc::Rc;
+
+use base::ids::SubscriptionId;
+use base::subject::Filter;
+use base::work;
+use routing::sublist::{Member, Sublist};
+use slab::Slab;
+
+use super::Consumer;
+use super::config::ConsumerConfig;
+
+/// The consumer table of a stream.
+pub(crate) struct Consumers {
+    slots: Slab<Consumer>,
+    by_name: BTreeMap<Rc<str>, u32>,
+    /// Slots by filter; allocated with the first filter. A search mutates only its buffers.
+    by_filter: Option<Box<RefCell<Sublist>>>,
+    /// Consumers without filters.
+    unfiltered: BTreeSet<u32>,
+    /// The number of direct consumers, which are hidden from clients.
+    direct: usize,
+    /// Numbers the searches, to visit a consumer once even if several of its filters match.
+    search: u64,
+    seed: u64,
+}
+
+impl Consumers {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            slots: Slab::new(),
+            by_name: BTreeMap::new(),
+            by_filter: None,
+            unfiltered: BTreeSet::new(),
+            direct: 0,
+            search: 0,
+            seed,
+        }
+    }
+
+    /// Adds a consumer and assigns its slot.
+    pub(crate) fn insert(&mut self, mut consumer: Consumer) -> u32 {
+        let slot = u32::try_from(self.slots.vacant_key()).expect("slots fit in u32");
+        consumer.slot = slot;
+        self.by_name.insert(Rc::clone(&consumer.name), slot);
+        self.slots.insert(consumer);
+        self.link(slot);
+        slot
+    }
+
+    pub(crate) fn remove(&mut self, slot: u32) -> Option<Consumer> {
+        self.slots.get(slot as usize)?;
+        self.unlink(slot);
+        let consumer = self.slots.remove(slot as usize);
+        self.by_name.remove(&consumer.name);
+        Some(consumer)
+    }
+
+    /// Applies a validated configuration. Returns the previous filters if they have changed.
+    pub(crate) fn configure(
+        &mut self,
+        slot: u32,
+        config: ConsumerConfig,
+    ) -> Option<Vec<Box<[u8]>>> {
+        if *self[slot].config == config {
+            return None;
+        }
+        self.unlink(slot);
+        let before = std::mem::replace(&mut self[slot].filters, config.filters());
+        self[slot].configure(config);
+        self.link(slot);
+        let consumer = &mut self[slot];
+        if before == consumer.filters {
+            return None;
+        }
+        consumer.next = consumer.skipped_from.take().unwrap_or(consumer.next);
+        Some(before)
+    }
+
+    fn link(&mut self, slot: u32) {
+        let consumer = &self.slots[slot as usize];
+        self.direct += usize::from(consumer.config.direct);
+        if consumer.filters.is_empty() {
+            self.unfiltered.insert(slot);
+        }
+        let member = Member { id: SubscriptionId::at(slot as usize), weight: 1 };
+        // Only a corrupt record has an invalid filter. It matches nothing.
+        for filter in consumer.filters.iter().filter_map(|it| Filter::parse(it).ok()) {
+            let index = self.by_filter.get_or_insert_with(|| {
+                let mut index = Sublist::new(self.seed);
+                // A cache for every stream would be memory that no quota covers.
+                index.set_cached(false);
+                Box::new(RefCell::new(index))
+            });
+            index.get_mut().insert(filter, None, member);
+        }
+    }
+
+    fn unlink(&mut self, slot: u32) {
+        let consumer = &self.slots[slot as usize];
+        self.direct -= usize::from(consumer.config.direct);
+        self.unfiltered.remove(&slot);
+        let Some(index) = &mut self.by_filter else { return };
+        for filter in &consumer.filters {
+            index.get_mut().remove(filter, None, SubscriptionId::at(slot as usize));
+        }
+        if index.get_mut().is_empty() {
+            self.by_filter = None;
+        }
+    }
+
+    /// Visits each consumer that matches `subject`, once. Returns the cost in subject visits.
+    pub(crate) fn for_each_matching(
+        &mut self,
+        subject: &[u8],
+        mut visit: impl FnMut(&mut Consumer),
+    ) -> usize {
+        self.unfiltered.iter().for_each(|slot| visit(&mut self.slots[*slot as usize]));
+        let Some(index) = &mut self.by_filter else { return self.unfiltered.len() };
+        self.search += 1;
+        let matches = index.get_mut().matches(subject);
+        for member in &matches.plain {
+            let consumer = &mut self.slots[member.id.index()];
+            if std::mem::replace(&mut consumer.last_search, self.search) != self.search {
+                visit(consumer);
+            }
+        }
+        self.unfiltered.len() + matches.plain.len() + visits(matches.work)
+    }
+
+    /// Whether a consumer that matches `subject` satisfies a predicate, and the cost in subject
+    /// visits.
+    pub(crate) fn any_matching(
+        &self,
+        subject: &[u8],
+        predicate: impl Fn(&Consumer) -> bool,
+    ) -> (bool, usize) {
+        let mut cost = 0;
+        let mut holds = |slot: usize| {
+            cost += 1;
+            predicate(&self.slots[slot])
+        };
+        if self.unfiltered.iter().any(|slot| holds(*slot as usize)) {
+            return (true, cost);
+        }
+        let Some(index) = &self.by_filter else { return (false, cost) };
+        let mut index = index.borrow_mut();
+        let matches = index.matches(subject);
+        let found = matches.plain.iter().any(|member| holds(member.id.index()));
+        (found, cost + visits(matches.work))
+    }
+
+    pub(crate) fn slot_of(&self, name: &str) -> Option<u32> {
+        self.by_name.get(name).copied()
+    }
+
+    pub(crate) fn get_mut(&mut self, slot: u32) -> Option<&mut Consumer> {
+        self.slots.get_mut(slot as usize)
+    }
+
+    /// All consumers, sorted by name.
+    pub(crate) fn by_name(&self) -> impl Iterator<Item = &Consumer> {
+        self.by_name.values().map(|slot| &self[*slot])
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Consumer> {
+        self.slots.iter().map(|(_, consumer)| consumer)
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Consumer> {
+        self.slots.iter_mut().map(|(_, consumer)| consumer)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    /// The number of consumers that clients can see.
+    pub(crate) fn visible(&self) -> usize {
+        self.slots.len() - self.direct
+    }
+}
+
+impl Index<u32> for Consumers {
+    type Output = Consumer;
+
+    fn index(&self, slot: u32) -> &Consumer {
+        &self.slots[slot as usize]
+    }
+}
+
+impl IndexMut<u32> for Consumers {
+    fn index_mut(&mut self, slot: u32) -> &mut Consumer {
+        &mut self.slots[slot as usize]
+    }
+}
+
+fn visits(units: u64) -> usize {
+    usize::try_from(units / work::SUBJECT).unwrap_or(usize::MAX)
+}

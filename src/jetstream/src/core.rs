@@ -1,0 +1,333 @@
+//! State shared by all streams and consumers.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use auth::account::Accounts;
+use auth::permissions::Principal;
+use base::hist::Hist;
+use base::ids::AccountId;
+use base::jetstream::JetStreamOptions;
+use base::report::Step;
+use base::timer::Wheel;
+use proto::encode::single_line;
+use ring::Time;
+use slab::Slab;
+use storage::Health;
+
+use super::bus::{Destination, MessageBus, PublishOutcome, publish};
+use super::consumer::push::Unbound;
+use super::json::{self, Stamp};
+use super::ledger::Ledger;
+use super::margin::Margin;
+use super::outbox::Outbox;
+use super::quotas::Quotas;
+use super::stream::bodies::Waiting;
+
+/// The owner of a timer. The id detects reuse of a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Timer {
+    Stream {
+        stream: u32,
+        id: u32,
+    },
+    Consumer {
+        stream: u32,
+        consumer: u32,
+        id: u32,
+    },
+    /// A mirror or source link.
+    Upstream {
+        stream: u32,
+        number: u32,
+    },
+    Job(Job),
+    /// The end of a pause, by the key in [`Core::paused_gets`].
+    Get(usize),
+}
+
+impl Timer {
+    /// The slot of the stream that it belongs to.
+    pub(crate) const fn stream(self) -> Option<u32> {
+        match self {
+            Self::Stream { stream, .. }
+            | Self::Consumer { stream, .. }
+            | Self::Upstream { stream, .. } => Some(stream),
+            Self::Job(_) | Self::Get(_) => None,
+        }
+    }
+}
+
+/// The clock, timers and accounting that streams and consumers share.
+pub(crate) struct Core {
+    pub(crate) options: Arc<JetStreamOptions>,
+    /// The wall clock, in nanoseconds.
+    pub(crate) now: u64,
+    pub(crate) random: fastrand::Rng,
+    pub(crate) timers: Wheel<Timer>,
+    /// Expired timers that did not fit into their turn.
+    pub(crate) expired: VecDeque<Timer>,
+    /// Stream and consumer slots that may have messages to deliver, without duplicates.
+    pub(crate) ready: Vec<(u32, u32)>,
+    /// Push consumers whose deliver subject has no interest.
+    pub(crate) unbound: Unbound,
+    /// Streams with unfinished tasks or a backlog, in round-robin order.
+    pub(crate) busy: VecDeque<u32>,
+    /// All accounts, with their imports and exports.
+    pub(crate) accounts: Arc<Accounts>,
+    /// Storage usage and limits.
+    pub(crate) ledger: Ledger,
+    pub(crate) quotas: Quotas,
+    /// The stream that owns each mirror or source link, by link number.
+    pub(crate) upstream_owners: Slab<u32>,
+    /// Reusable buffers for outgoing messages and for the last body read.
+    pub(crate) scratch: Vec<u8>,
+    pub(crate) body: Vec<u8>,
+    /// The state of the shard's disk.
+    pub(crate) health: Health,
+    pub(crate) margin: Margin,
+    /// The largest message that fits on that disk, in bytes.
+    pub(crate) message_bytes_max: u64,
+    /// The output of the current operation, until [`Stream::settle`] takes it.
+    ///
+    /// [`Stream::settle`]: super::stream::Stream::settle
+    pub(crate) staged: Outbox,
+    /// That output reveals state without changing it, so the leader must confirm that it still leads.
+    pub(crate) is_read: bool,
+    /// The number of the next read barrier.
+    pub(crate) read_barrier: u64,
+    /// Readers that can resume, and that did not fit into their turn.
+    pub(crate) ready_readers: VecDeque<Waiting>,
+    /// Batched gets between two bursts.
+    pub(crate) paused_gets: Slab<Waiting>,
+    /// Requests to the replication layer.
+    pub(crate) events: Vec<Event>,
+    /// Work charged to the current turn, in subject visits.
+    pub(crate) visited: Rc<Cell<u64>>,
+    /// The trace event of the current message, if it is traced.
+    pub(crate) trace_event: Option<Step>,
+    /// The time from a change of a stream to its commit.
+    pub(crate) commit_latency: Hist,
+    last_id: u32,
+}
+
+/// The work budget of one event loop turn, in subject visits.
+const VISITS_PER_TURN: u64 = 20_000;
+/// Subject visits after which a request that searches once per message starts no further search.
+pub(crate) const VISITS_PER_REQUEST: u64 = 1_000_000;
+/// The cost of sending or removing a message, in subject visits.
+pub(crate) const MESSAGE_VISITS: usize = 4;
+
+/// A request from a stream to the replication layer. Streams are named by their group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Event {
+    /// Responses wait for a quorum to confirm the leader (ReadIndex).
+    ReadBarrier { group: u64, number: u64 },
+    /// The durable consumers of a memory stream may differ from those in the catalog.
+    ConsumersChanged(u64),
+    /// The stream was restored from a backup.
+    Restored(u64),
+    /// The stream is incomplete and must be deleted.
+    RestoreFailed(u64),
+}
+
+/// The base-62 alphabet of nats-server's name hashes.
+const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+
+impl Core {
+    /// Whether the turn's work budget is exhausted.
+    pub(crate) fn is_budget_spent(&self) -> bool {
+        self.visited.get() > VISITS_PER_TURN
+    }
+
+    /// Charges work to the current turn. The unit is one subject visit,
+    /// [`base::work::SUBJECT`].
+    pub(crate) fn charge(&self, visits: usize) {
+        self.visited.set(self.visited.get() + visits as u64);
+    }
+
+    pub(crate) fn new(options: Arc<JetStreamOptions>, seed: u64, now: Time) -> Self {
+        let ledger = Ledger::new(options.consumer_limits);
+        Self {
+            options,
+            now: now.nanos(),
+            random: fastrand::Rng::with_seed(seed),
+            timers: Wheel::new(now),
+            expired: VecDeque::new(),
+            ready: Vec::new(),
+            unbound: Unbound::default(),
+            busy: VecDeque::new(),
+            accounts: Arc::default(),
+            ledger,
+            quotas: Quotas::default(),
+            upstream_owners: Slab::new(),
+            scratch: Vec::new(),
+            body: Vec::new(),
+            health: Health::Ok,
+            margin: Margin::default(),
+            message_bytes_max: u64::MAX,
+            staged: Outbox::default(),
+            is_read: false,
+            read_barrier: 1,
+            ready_readers: VecDeque::new(),
+            paused_gets: Slab::new(),
+            events: Vec::new(),
+            visited: Rc::default(),
+            trace_event: None,
+            commit_latency: Hist::new(),
+            last_id: 0,
+        }
+    }
+
+    /// Allocates a unique stream or consumer id.
+    pub(crate) fn next_id(&mut self) -> u32 {
+        self.last_id = self.last_id.wrapping_add(1);
+        self.last_id
+    }
+
+    /// Responds to the current message once the stream's changes so far have committed.
+    pub(crate) fn reply(&mut self, account: AccountId, subject: &[u8], body: &[u8]) {
+        self.send_when_committed(Destination::response(account, subject), 0, body);
+    }
+
+    /// Sends a message once the stream's changes so far have committed.
+    pub(crate) fn send_when_committed(
+        &mut self,
+        to: Destination<'_>,
+        header_len: u32,
+        body: &[u8],
+    ) {
+        self.staged.push(to, header_len, body);
+    }
+
+    /// Like [`send_status`](Self::send_status), once the stream's changes so far have committed.
+    pub(crate) fn send_status_when_committed(
+        &mut self,
+        to: Destination<'_>,
+        status: &str,
+        headers: &str,
+    ) {
+        let header_len = self.encode_status(status, headers);
+        self.staged.push(to, header_len, &self.scratch);
+    }
+
+    /// Sends the output of an operation that concerns no stream.
+    pub(crate) fn flush(&mut self, bus: &mut dyn MessageBus) {
+        self.is_read = false;
+        self.staged.send_all(bus);
+    }
+
+    /// A random base-62 identifier.
+    pub(crate) fn random_name(&mut self, len: usize) -> String {
+        let random = &mut self.random;
+        (0..len).map(|_| char::from(BASE62[random.usize(..BASE62.len())])).collect()
+    }
+
+    /// Schedules a timer for `at`, unless `armed` shows that an earlier one is pending.
+    pub(crate) fn arm(&mut self, armed: &mut Option<u64>, at: u64, due: Timer) {
+        if at != u64::MAX && armed.is_none_or(|pending| at < pending) {
+            *armed = Some(at);
+            self.timers.schedule(Time::from_nanos(at), due);
+        }
+    }
+
+    /// Sends a message without headers immediately. `body` must end with CR LF.
+    pub(crate) fn send(
+        &self,
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        subject: &[u8],
+        body: &[u8],
+    ) -> PublishOutcome {
+        publish(bus, Destination::response(account, subject), None, 0, body)
+    }
+
+    /// Sends a status message. `status` follows `NATS/1.0 `; `headers` holds complete lines.
+    pub(crate) fn send_status(
+        &mut self,
+        bus: &mut dyn MessageBus,
+        to: Destination<'_>,
+        status: &str,
+        headers: &str,
+    ) -> PublishOutcome {
+        self.send_status_with_reply(bus, to, None, status, headers)
+    }
+
+    pub(crate) fn send_status_with_reply(
+        &mut self,
+        bus: &mut dyn MessageBus,
+        to: Destination<'_>,
+        reply: Option<&[u8]>,
+        status: &str,
+        headers: &str,
+    ) -> PublishOutcome {
+        let header_len = self.encode_status(status, headers);
+        publish(bus, to, reply, header_len, &self.scratch)
+    }
+
+    /// Encodes a status message in `scratch`, and returns its header length.
+    fn encode_status(&mut self, status: &str, headers: &str) -> u32 {
+        self.scratch.clear();
+        self.scratch.extend_from_slice(b"NATS/1.0 ");
+        // The description of an error may quote the request.
+        single_line(&mut self.scratch, status.as_bytes());
+        for part in ["\r\n", headers, "\r\n"] {
+            self.scratch.extend_from_slice(part.as_bytes());
+        }
+        let len = u32::try_from(self.scratch.len()).unwrap_or(u32::MAX);
+        self.scratch.extend_from_slice(b"\r\n");
+        len
+    }
+
+    /// Publishes an advisory under `$JS.EVENT.` after the commit, if there is interest. `kind` is the
+    /// schema name after `io.nats.jetstream.`.
+    pub(crate) fn send_advisory(
+        &mut self,
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        subject: &str,
+        kind: &str,
+        what: &impl serde::Serialize,
+    ) {
+        let subject = format!("$JS.EVENT.{subject}");
+        // The requests and streams of an unconfirmed account's namesake can reach this server.
+        if !bus.has_interest(account, subject.as_bytes(), None)
+            || self.accounts.is_unconfirmed(account)
+        {
+            return;
+        }
+        let id = self.random_name(22);
+        let advisory = Advisory {
+            r#type: format!("io.nats.jetstream.{kind}"),
+            id: &id,
+            timestamp: Stamp(self.now),
+            what,
+            domain: &self.options.domain,
+        };
+        let mut body = Vec::new();
+        json::write(&mut body, &advisory);
+        body.extend_from_slice(b"\r\n");
+        let to = Destination::new(Principal::Delivery, account, subject.as_bytes());
+        self.send_when_committed(to, 0, &body);
+    }
+}
+
+#[derive(serde::Serialize)]
+struct Advisory<'a, T> {
+    r#type: String,
+    id: &'a str,
+    timestamp: Stamp,
+    #[serde(flatten)]
+    what: &'a T,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    domain: &'a str,
+}
+
+/// Identifies a job by its slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Job {
+    Snapshot(u32),
+    Restore(u32),
+}

@@ -1,0 +1,294 @@
+//! The message blocks of one replica of a stream: `msgs/<number>.blk`.
+//!
+//! A block keeps the records of removed messages. A deletion appends a tombstone, but a removal by a
+//! limit or a TTL shows only in the index. For the time after the index, the reader therefore yields
+//! messages and tombstones in their original order, and the writer applies the limits again. A key
+//! whose last revision was purged thus does not fall back to one that `history` had dropped.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use highway::{HighwayHash, HighwayHasher};
+use roaring::RoaringTreemap;
+use transport::s2::{Decoder, Progress};
+
+use super::index::{Index, hasher};
+use super::layout::list;
+use super::{Error, Result};
+use crate::backup::archive::{StoredMessage, read_varint};
+use crate::backup::legacy_archive::Record;
+use crate::stream::headers::PublishHeaders;
+
+/// The blocks of a replica. One at a time is in memory.
+pub(super) struct Blocks {
+    directory: PathBuf,
+    /// The stream's name, from which the keys of the checksums derive.
+    name: String,
+    /// The number and size of each file, in ascending order.
+    files: Vec<(u64, u64)>,
+}
+
+/// One step of a stream's history.
+pub(super) enum Event {
+    Message(StoredMessage),
+    Removed(u64),
+    /// The preceding message replaces the earlier ones: of this subject, or else all.
+    RolledUp(Option<Vec<u8>>),
+    /// The files are read up to this many bytes.
+    Read(u64),
+}
+
+/// What a complete read has found.
+#[derive(Debug, Default)]
+pub(super) struct Summary {
+    pub(super) last_seq: u64,
+    /// The bytes of a record that nats-server was writing when it was killed.
+    pub(super) torn_bytes: usize,
+    /// Messages that are in no block, although the index has them and is otherwise current.
+    pub(super) missing: u64,
+    /// Whether several of those were in one block.
+    pub(super) lacks_block: bool,
+    /// When the index was written; `None` unless it is current.
+    pub(super) indexed: Option<u64>,
+}
+
+/// The beginning of a block that is compressed with S2. Its size and an S2 stream follow, and then
+/// the checksum of its last record.
+const COMPRESSED: &[u8] = b"cmp\x01";
+const S2_IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
+/// More than a full block and a message of the largest `max_payload`.
+const BLOCK_BYTES_MAX: usize = 256 << 20;
+/// Bounds the search for records in a damaged tail, which a payload can make quadratic.
+const SEARCH_BYTES_MAX: usize = 256 << 20;
+
+impl Blocks {
+    pub(super) fn list(stream: &Path, name: &str) -> Result<Self> {
+        // A purge prepares its replacement for `msgs` there, and takes effect once it has a block.
+        let purged = Self::list_in(stream.join("__new_msgs__"), name)?;
+        if purged.files.is_empty() { Self::list_in(stream.join("msgs"), name) } else { Ok(purged) }
+    }
+
+    fn list_in(directory: PathBuf, name: &str) -> Result<Self> {
+        let mut files = Vec::new();
+        for (file, path) in list(&directory)? {
+            if let Some(number) = file.strip_suffix(".blk").and_then(|it| it.parse().ok()) {
+                let metadata = path.metadata().map_err(Error::io(&path))?;
+                if !metadata.is_file() || metadata.len() > BLOCK_BYTES_MAX as u64 {
+                    return Err(Error::corrupt(&path, "it is too large, or not a regular file"));
+                }
+                files.push((number, metadata.len()));
+            }
+        }
+        files.sort_unstable();
+        Ok(Self { directory, name: name.into(), files })
+    }
+
+    /// nats-server keeps a block even for an empty stream.
+    pub(super) const fn is_absent(&self) -> bool {
+        self.files.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.files.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Orders the replicas of a stream. At the same sequence, fewer messages mean more removals.
+    pub(super) fn position(&self) -> Result<(u64, Option<std::cmp::Reverse<u64>>)> {
+        let index = self.index()?;
+        if self.is_current(&index)? {
+            return Ok((index.last_seq, Some(std::cmp::Reverse(index.messages))));
+        }
+        let mut last_seq = index.last_seq;
+        self.visit_tail(&mut |record| {
+            last_seq = last_seq.max(record.seq());
+            Ok(())
+        })?;
+        Ok((last_seq, None))
+    }
+
+    /// Visits the blocks from the last one backwards, until one has more than tombstones.
+    pub(super) fn visit_tail(&self, visit: &mut dyn FnMut(Record<'_>) -> Result<()>) -> Result<()> {
+        let mut has_message = false;
+        for (number, _) in self.files.iter().rev() {
+            self.visit(*number, &mut |record| {
+                has_message |= !record.is_tombstone();
+                visit(record)
+            })?;
+            if has_message {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Visits all records in order, those of removed messages included.
+    pub(super) fn visit_all(&self, visit: &mut dyn FnMut(Record<'_>) -> Result<()>) -> Result<()> {
+        self.files.iter().try_for_each(|(number, _)| self.visit(*number, visit).map(drop))
+    }
+
+    /// Yields the history. The stream has had its present limits since the time `configured`.
+    pub(super) fn read(
+        &self,
+        configured: u64,
+        emit: &mut dyn FnMut(Event) -> Result<()>,
+    ) -> Result<Summary> {
+        let index = self.index()?;
+        let is_current = self.is_current(&index)?;
+        let removed =
+            if is_current { RoaringTreemap::new() } else { self.tombstones_before(configured)? };
+        let mut summary = Summary::default();
+        let (mut found, mut bytes) = (RoaringTreemap::new(), 0);
+        for (number, len) in &self.files {
+            summary.torn_bytes = self.visit(*number, &mut |record| {
+                let seq = record.seq();
+                summary.last_seq = summary.last_seq.max(seq);
+                let is_live =
+                    (seq > index.last_seq || index.contains(seq)) && !removed.contains(seq);
+                if record.is_tombstone() && is_live && !is_current {
+                    emit(Event::Removed(seq))?;
+                } else if record.is_message() && is_live && found.try_push(seq).is_ok() {
+                    let message = record.to_message();
+                    let rollup = if is_current { None } else { rollup(&message) };
+                    [Event::Message(message)].into_iter().chain(rollup).try_for_each(&mut *emit)?;
+                }
+                Ok(())
+            })?;
+            bytes += len;
+            emit(Event::Read(bytes))?;
+        }
+        if summary.last_seq < index.last_seq && index.contains(index.last_seq) {
+            let reason =
+                format!("messages {} to {} are missing", summary.last_seq + 1, index.last_seq);
+            return Err(Error::corrupt(&self.directory, reason));
+        }
+        if is_current {
+            summary.indexed = Some(index.written);
+            summary.missing = index.messages.saturating_sub(found.len());
+            summary.lacks_block = summary.missing > 1 && index.missing(&found).any(|it| it > 1);
+        }
+        Ok(Summary { last_seq: summary.last_seq.max(index.last_seq), ..summary })
+    }
+
+    /// The index; an empty one if there is none.
+    fn index(&self) -> Result<Index> {
+        let path = self.directory.join("index.db");
+        Ok(Index::read(&path, &self.name).map_err(Error::io(&path))?.unwrap_or_default())
+    }
+
+    /// Whether nothing was appended after the index was written.
+    fn is_current(&self, index: &Index) -> Result<bool> {
+        let Some((number, len)) = self.files.last().copied() else { return Ok(false) };
+        let (path, mut checksum) = (self.path(number), [0; 8]);
+        if let Some(offset) = len.checked_sub(8) {
+            let read = File::open(&path).and_then(|it| it.read_exact_at(&mut checksum, offset));
+            read.map_err(Error::io(&path))?;
+        }
+        Ok(index.tail == (number, checksum))
+    }
+
+    /// The deletions from before the first message that is newer than `time`. They apply in
+    /// advance, because the limits may then have been higher, and a replay would drop too much.
+    fn tombstones_before(&self, time: u64) -> Result<RoaringTreemap> {
+        let (mut removed, mut is_past) = (RoaringTreemap::new(), false);
+        for (number, _) in &self.files {
+            self.visit(*number, &mut |record| {
+                is_past |= record.is_message() && record.time > time;
+                if record.is_tombstone() && !is_past {
+                    removed.insert(record.seq());
+                }
+                Ok(())
+            })?;
+            if is_past {
+                break;
+            }
+        }
+        Ok(removed)
+    }
+
+    /// Verifies and visits the records of a block. Returns the length of its torn tail.
+    fn visit(&self, number: u64, visit: &mut dyn FnMut(Record<'_>) -> Result<()>) -> Result<usize> {
+        let path = self.path(number);
+        let file = std::fs::read(&path).map_err(Error::io(&path))?;
+        let block = decompress(file).map_err(|reason| Error::corrupt(&path, reason))?;
+        let hasher = hasher(&format!("{}-{number}", self.name));
+        let mut rest = &block[..];
+        while let Some(record) = verified(rest, &hasher) {
+            rest = &rest[record.len..];
+            visit(record)?;
+        }
+        // Only the last write can be incomplete, so no valid record follows it.
+        let is_last = self.files.last().is_some_and(|(last, _)| *last == number);
+        if rest.is_empty() || (is_last && !self.was_complete(rest, &hasher)?) {
+            return Ok(rest.len());
+        }
+        let offset = block.len() - rest.len();
+        Err(Error::corrupt(&path, format!("the record at offset {offset} fails its checksum")))
+    }
+
+    /// Whether the invalid end of the last block was once written completely.
+    fn was_complete(&self, tail: &[u8], hasher: &HighwayHasher) -> Result<bool> {
+        Ok(may_have_record(tail, hasher) || self.is_current(&self.index()?)?)
+    }
+
+    fn path(&self, number: u64) -> PathBuf {
+        self.directory.join(format!("{number}.blk"))
+    }
+}
+
+/// Whether a valid record begins after the first byte, or there are too many candidates to tell.
+fn may_have_record(bytes: &[u8], hasher: &HighwayHasher) -> bool {
+    let mut hashed = 0;
+    (1..bytes.len()).map(|at| &bytes[at..]).any(|rest| {
+        hashed += Record::parse(rest).map_or(0, |record| record.len);
+        hashed > SEARCH_BYTES_MAX || verified(rest, hasher).is_some()
+    })
+}
+
+/// The record at the start of `bytes`, if it is complete and has the right checksum.
+fn verified<'a>(bytes: &'a [u8], hasher: &HighwayHasher) -> Option<Record<'a>> {
+    let record = Record::parse(bytes)?;
+    let mut hasher = hasher.clone();
+    // The sequence and the timestamp.
+    hasher.append(&bytes[4..20]);
+    hasher.append(record.subject);
+    hasher.append(record.body);
+    (hasher.finalize64().to_le_bytes() == record.checksum).then_some(record)
+}
+
+/// Version 2.10 writes no tombstones for what a rollup removes from the start of a stream.
+fn rollup(message: &StoredMessage) -> Option<Event> {
+    let value = PublishHeaders::of(&message.body[..message.header_len as usize]).rollup?;
+    match &value.to_ascii_lowercase()[..] {
+        b"sub" => Some(Event::RolledUp(Some(message.subject.clone()))),
+        b"all" => Some(Event::RolledUp(None)),
+        _ => None,
+    }
+}
+
+fn decompress(file: Vec<u8>) -> std::result::Result<Vec<u8>, String> {
+    let Some(mut rest) = file.strip_prefix(COMPRESSED) else { return Ok(file) };
+    // The length of a record can look like the prefix.
+    if !matches!(read_varint(&mut rest), Ok(Some(_))) || !rest.starts_with(S2_IDENTIFIER) {
+        return Ok(file);
+    }
+    let (stream, checksum) = rest.split_last_chunk::<8>().ok_or("it is truncated")?;
+    let mut block = decompress_stream(stream)?;
+    block.extend_from_slice(checksum);
+    Ok(block)
+}
+
+/// Decodes a complete S2 stream.
+pub(super) fn decompress_stream(stream: &[u8]) -> std::result::Result<Vec<u8>, String> {
+    let (mut decoder, mut block) = (Decoder::new(BLOCK_BYTES_MAX), Vec::new());
+    decoder.keep(stream);
+    while decoder.open(&[], &mut block).map_err(|error| error.to_string())? == Progress::Paused {
+        if block.len() > BLOCK_BYTES_MAX {
+            return Err("it is too large".into());
+        }
+    }
+    if decoder.buffered_bytes() > 0 {
+        return Err("it is truncated".into());
+    }
+    Ok(block)
+}

@@ -1,0 +1,279 @@
+//! The metadata of a nats-server cluster: which streams and consumers exist.
+//!
+//! A server that was offline still has the files of what was deleted meanwhile, and nothing in them
+//! distinguishes a stream from a later one of the same name. Each server's metadata group describes
+//! that server's files, and the most up-to-date one describes the cluster.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use serde_json::Value;
+use transport::s2;
+
+use super::blocks::decompress_stream;
+use super::layout::Layout;
+use super::raft::{Peer, Position, RaftGroup};
+use super::{Error, Result};
+
+/// The metadata of the servers to import.
+#[derive(Default)]
+pub(super) struct Cluster {
+    /// By the index of their directories. Standalone servers have none.
+    servers: BTreeMap<usize, Server>,
+    /// The server whose metadata is the most up to date.
+    latest: usize,
+}
+
+/// A stream, or one of its consumers.
+#[derive(Clone, Copy)]
+pub(super) struct Asset<'a> {
+    pub(super) account: &'a str,
+    pub(super) stream: &'a str,
+    pub(super) consumer: Option<&'a str>,
+}
+
+/// How up to date one server's replica of an asset is.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Standing {
+    /// False if the server has no assignment for its files, so that they may be a predecessor's.
+    pub(super) is_assigned: bool,
+    /// The end of its log; zero if the asset is not replicated.
+    pub(super) log: Position,
+    /// Whether it has the present configuration and placement.
+    pub(super) is_current: bool,
+}
+
+struct Server {
+    /// The directory of its Raft groups.
+    groups: PathBuf,
+    position: Position,
+    peers: Vec<Peer>,
+    /// By account and name.
+    streams: BTreeMap<(String, String), StreamAssignments>,
+}
+
+#[derive(Default)]
+struct StreamAssignments {
+    stream: Assignment,
+    consumers: BTreeMap<String, Assignment>,
+}
+
+#[derive(Default, PartialEq, Eq)]
+struct Assignment {
+    created: String,
+    group: Group,
+    /// A hash of the configuration.
+    config: u64,
+}
+
+#[derive(Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct Group {
+    name: String,
+    peers: Option<Vec<String>>,
+    /// `file` or `memory`.
+    store: String,
+}
+
+/// The assignment of a stream or consumer, as nats-server encodes it.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Encoded {
+    client: Client,
+    created: String,
+    group: Option<Group>,
+    /// The configuration of a stream, or the name of a consumer's stream.
+    stream: Value,
+    /// The name and configuration of a consumer.
+    name: String,
+    consumer: Value,
+    /// Only in a snapshot.
+    #[serde(rename = "Consumers")]
+    consumers: Option<Vec<Self>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Client {
+    acc: String,
+    /// The exporting account, if the request has passed a service import.
+    svc: String,
+}
+
+const METADATA_GROUP: &str = "_meta_";
+const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
+const ASSIGN_STREAM: u8 = 0;
+const ASSIGN_CONSUMER: u8 = 1;
+const REMOVE_STREAM: u8 = 2;
+const REMOVE_CONSUMER: u8 = 3;
+const ASSIGN_COMPRESSED_CONSUMER: u8 = 9;
+const UPDATE_STREAM: u8 = 11;
+
+const FOREIGN: &str = "this is not a server of the same cluster as the other directories. Import \
+    each cluster or standalone server into a store_dir of its own";
+const SEVERAL_GROUPS: &str = "another account has cluster metadata, too, as after a change of \
+    system_account. On every server, move `_js_` of all but the present system account out of \
+    store_dir";
+const UNASSIGNED: &str = "the cluster's metadata does not list this stream. If it was deleted, \
+    move it out of store_dir. If the server has since run standalone, move `_js_` away instead";
+
+impl Cluster {
+    pub(super) fn read(layouts: &[Layout]) -> Result<Self> {
+        let (mut servers, mut system_account) = (BTreeMap::new(), None);
+        for (index, Layout { directory, groups, .. }) in layouts.iter().enumerate() {
+            for path in groups.iter().filter(|it| it.join(METADATA_GROUP).is_dir()) {
+                // The positions of unrelated groups are not comparable.
+                let account = path.strip_prefix(directory).ok();
+                if *system_account.get_or_insert(account) != account {
+                    return Err(Error::Refused(path.clone(), SEVERAL_GROUPS));
+                }
+                servers.insert(index, Server::read(path)?);
+            }
+        }
+        let Some((&latest, server)) = servers.iter().max_by_key(|(_, it)| it.position) else {
+            return Ok(Self::default());
+        };
+        for (index, layout) in layouts.iter().enumerate().filter(|(index, _)| *index != latest) {
+            let mut peers = servers.get(&index).into_iter().flat_map(|it| &it.peers);
+            if !layout.streams.is_empty() && !peers.any(|it| server.peers.contains(it)) {
+                return Err(Error::Refused(layout.directory.clone(), FOREIGN));
+            }
+        }
+        Ok(Self { servers, latest })
+    }
+
+    /// Whether the directories are those of standalone servers.
+    pub(super) fn is_absent(&self) -> bool {
+        self.servers.is_empty()
+    }
+
+    /// The account and name of each stream with file storage.
+    pub(super) fn file_streams(&self) -> impl Iterator<Item = &(String, String)> {
+        let streams = self.servers.get(&self.latest).into_iter().flat_map(|it| &it.streams);
+        streams.filter(|(_, it)| it.stream.group.store == "file").map(|(key, _)| key)
+    }
+
+    /// `None` if the server's files in `directory` are those of a deleted asset.
+    pub(super) fn standing(
+        &self,
+        server: usize,
+        asset: Asset<'_>,
+        directory: &Path,
+    ) -> Result<Option<Standing>> {
+        let Some(server) = self.servers.get(&server) else {
+            return Ok(Some(Standing { is_current: true, ..Standing::default() }));
+        };
+        let (own, latest) = match (server.find(asset), self.servers[&self.latest].find(asset)) {
+            (Some(own), Some(latest)) => (own, latest),
+            (None, Some(_)) => return Ok(Some(Standing::default())),
+            // Nothing shows that the cluster ever had it, so it may be live.
+            (None, None) if asset.consumer.is_none() => {
+                return Err(Error::Refused(directory.into(), UNASSIGNED));
+            }
+            (_, None) => return Ok(None),
+        };
+        if !own.is_same_asset(latest) {
+            return Ok(None);
+        }
+        let mut log = Position::default();
+        if latest.group.peers.as_ref().is_some_and(|it| it.len() > 1) {
+            let group = RaftGroup::open(&server.groups, &latest.group.name);
+            // A damaged log costs the replica only its precedence.
+            log = match group.and_then(|it| it.position()) {
+                Err(Error::Corrupt(..)) => log,
+                other => other?,
+            };
+        }
+        Ok(Some(Standing { is_assigned: true, log, is_current: own == latest }))
+    }
+}
+
+impl Server {
+    fn read(groups: &Path) -> Result<Self> {
+        Self::replay(groups).map_err(|error| match error {
+            Error::Corrupt(path, reason) => Error::Metadata(path, reason),
+            other => other,
+        })
+    }
+
+    fn replay(groups: &Path) -> Result<Self> {
+        let invalid = |reason| Error::Corrupt(groups.join(METADATA_GROUP), reason);
+        let group = RaftGroup::open(groups, METADATA_GROUP)?;
+        let (position, peers) = (group.position()?, group.peers()?);
+        let mut server = Self { groups: groups.into(), position, peers, streams: BTreeMap::new() };
+        server.restore(&group.snapshot()?).map_err(invalid)?;
+        group.replay(&mut |command| server.apply(command).map_err(invalid))?;
+        Ok(server)
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> std::result::Result<(), String> {
+        if snapshot.is_empty() {
+            return Ok(());
+        }
+        let json = s2::decode_block(snapshot, SNAPSHOT_BYTES_MAX).map_err(|it| it.to_string())?;
+        let streams: Vec<Encoded> = serde_json::from_slice(&json).map_err(|it| it.to_string())?;
+        for mut stream in streams {
+            let consumers = stream.consumers.take().into_iter().flatten();
+            let consumers = consumers.map(|it| (it.name.clone(), it.into())).collect();
+            let key = stream.stream_key();
+            self.streams.insert(key, StreamAssignments { stream: stream.into(), consumers });
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, command: &[u8]) -> std::result::Result<(), String> {
+        let (&operation, body) = command.split_first().ok_or("a command is empty")?;
+        let is_compressed = operation == ASSIGN_COMPRESSED_CONSUMER;
+        let json = if is_compressed { decompress_stream(body)? } else { body.to_vec() };
+        let encoded: Encoded = serde_json::from_slice(&json).map_err(|it| it.to_string())?;
+        let (key, name) = (encoded.stream_key(), encoded.name.clone());
+        let assignment = Assignment::from(encoded);
+        match (operation, self.streams.get_mut(&key)) {
+            (ASSIGN_STREAM, _) => self.streams.entry(key).or_default().stream = assignment,
+            (UPDATE_STREAM, Some(found)) => found.stream = assignment,
+            (REMOVE_STREAM, _) => _ = self.streams.remove(&key),
+            (ASSIGN_CONSUMER | ASSIGN_COMPRESSED_CONSUMER, Some(found)) => {
+                found.consumers.insert(name, assignment);
+            }
+            (REMOVE_CONSUMER, Some(found)) => {
+                if found.consumers.get(&name).is_some_and(|it| it.is_same_asset(&assignment)) {
+                    found.consumers.remove(&name);
+                }
+            }
+            (UPDATE_STREAM | ASSIGN_CONSUMER | ASSIGN_COMPRESSED_CONSUMER | REMOVE_CONSUMER, _) => {
+            }
+            _ => return Err(format!("it has the unknown command {operation}")),
+        }
+        Ok(())
+    }
+
+    fn find(&self, Asset { account, stream, consumer }: Asset<'_>) -> Option<&Assignment> {
+        let found = self.streams.get(&(account.into(), stream.into()))?;
+        consumer.map_or(Some(&found.stream), |name| found.consumers.get(name))
+    }
+}
+
+impl Assignment {
+    /// Scaling can rename the group, and a repeated create request can change the time.
+    fn is_same_asset(&self, other: &Self) -> bool {
+        self.created == other.created || self.group.name == other.group.name
+    }
+}
+
+impl Encoded {
+    fn stream_key(&self) -> (String, String) {
+        let Client { acc, svc } = &self.client;
+        let name = self.stream.as_str().or_else(|| self.stream["name"].as_str());
+        (if svc.is_empty() { acc } else { svc }.clone(), name.unwrap_or_default().into())
+    }
+}
+
+impl From<Encoded> for Assignment {
+    fn from(Encoded { created, group, stream, consumer, .. }: Encoded) -> Self {
+        let mut hasher = DefaultHasher::new();
+        if consumer.is_null() { stream } else { consumer }.hash(&mut hasher);
+        Self { created, group: group.unwrap_or_default(), config: hasher.finish() }
+    }
+}

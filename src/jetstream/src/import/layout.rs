@@ -1,0 +1,124 @@
+//! The directory tree of nats-server: `jetstream/<account>/streams/<stream>/`.
+
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use data_encoding::HEXLOWER;
+use sha2::{Digest, Sha256};
+
+use super::blocks::Blocks;
+use super::{Error, Result};
+use crate::time::SECOND;
+
+/// What is in one server's `jetstream` directory.
+pub(super) struct Layout {
+    pub(super) directory: PathBuf,
+    /// The account, name and directory of each stream.
+    pub(super) streams: Vec<(String, String, PathBuf)>,
+    /// The directories that have Raft groups.
+    pub(super) groups: Vec<PathBuf>,
+}
+
+/// The configuration of a stream or consumer.
+pub(super) const META: &str = "meta.inf";
+
+impl Layout {
+    /// Searches the whole tree, because each `/` in the name of an account adds a level.
+    pub(super) fn read(directory: &Path) -> Result<Self> {
+        let mut layout = Self { directory: directory.into(), streams: vec![], groups: vec![] };
+        let mut pending = list(directory)?;
+        while let Some((relative, path)) = pending.pop() {
+            // Ringmesh servers that share this store_dir have a lock file.
+            if !path.is_dir() || path.ends_with("lost+found") || path.join("lock").is_file() {
+                continue;
+            }
+            if let Some((parent, name)) = relative.rsplit_once('/') {
+                if name == "_js_" && is_group_directory(&path)? {
+                    layout.groups.push(path);
+                    continue;
+                }
+                if let Some(account) = parent.strip_suffix("/streams") {
+                    // A dot marks a stream that was being deleted.
+                    if name.starts_with('.') {
+                        continue;
+                    }
+                    if !is_absent(&path.join(META)) || Blocks::list(&path, name)?.bytes() > 0 {
+                        layout.streams.push((account.into(), name.into(), path));
+                        continue;
+                    }
+                }
+            }
+            let children = list(&path)?.into_iter();
+            pending.extend(children.map(|(name, path)| (format!("{relative}/{name}"), path)));
+        }
+        layout.streams.sort_unstable();
+        Ok(layout)
+    }
+
+    /// Whether nats-server has neither streams nor Raft groups here.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.streams.is_empty() && self.groups.is_empty()
+    }
+}
+
+/// A stream may also have the name `_js_`.
+fn is_group_directory(path: &Path) -> Result<bool> {
+    Ok(is_absent(&path.join(META)) && !list(path)?.is_empty())
+}
+
+/// One line for each directory, which changes whenever a file of its streams does.
+pub(super) fn fingerprint(directories: &[PathBuf]) -> Result<String> {
+    let mut lines = String::new();
+    for directory in directories {
+        let mut digest = Sha256::new();
+        for (account, name, path) in Layout::read(directory)?.streams {
+            digest.update(format!("{account}/{name}\n"));
+            digest_files(&path, &mut digest)?;
+        }
+        lines += &(HEXLOWER.encode(&digest.finalize()) + "\n");
+    }
+    Ok(lines)
+}
+
+fn digest_files(directory: &Path, digest: &mut Sha256) -> Result<()> {
+    for (name, path) in list(directory)? {
+        let metadata = path.metadata().map_err(Error::io(&path))?;
+        if metadata.is_dir() {
+            digest_files(&path, digest)?;
+        } else {
+            digest.update(format!("{name} {} {}\n", metadata.len(), modified(&metadata)));
+        }
+    }
+    Ok(())
+}
+
+/// The names and paths in a directory, sorted; none if there is no such directory.
+pub(super) fn list(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
+    let entries = match std::fs::read_dir(directory) {
+        Err(error) if is_absence(&error) => return Ok(Vec::new()),
+        other => other.map_err(Error::io(directory))?,
+    };
+    let mut all = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(Error::io(directory))?;
+        all.push((entry.file_name().to_string_lossy().into_owned(), entry.path()));
+    }
+    all.sort_unstable();
+    Ok(all)
+}
+
+pub(super) fn is_absence(error: &std::io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
+}
+
+/// Unlike `!exists()`, false for a file that this user may not see.
+pub(super) fn is_absent(path: &Path) -> bool {
+    path.metadata().is_err_and(|error| is_absence(&error))
+}
+
+/// In nanoseconds since the Unix epoch.
+pub(super) fn modified(metadata: &std::fs::Metadata) -> u64 {
+    let seconds = u64::try_from(metadata.mtime()).unwrap_or(0);
+    seconds.saturating_mul(SECOND).saturating_add(metadata.mtime_nsec().unsigned_abs())
+}

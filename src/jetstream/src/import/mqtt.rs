@@ -1,0 +1,69 @@
+//! The MQTT records that nats-server stores differently from Ringmesh.
+
+use data_encoding::BASE64;
+use proto::encode::single_line;
+use serde::Deserialize;
+
+use crate::backup::archive::StoredMessage;
+use crate::stream::config::StreamConfig;
+
+const SESSIONS: &str = "$MQTT_sess";
+const RETAINED: &str = "$MQTT_rmsgs";
+
+/// A retained message of nats-server 2.10. Later versions store these fields as headers.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Retained {
+    origin: String,
+    topic: String,
+    /// The payload, in base64.
+    msg: String,
+    flags: u8,
+    source: String,
+}
+
+/// nats-server narrows the subject of the session stream to its domain.
+pub(super) fn convert_config(config: &mut StreamConfig) {
+    if config.name == SESSIONS {
+        config.subjects = vec!["$MQTT.sess.>".into()];
+    }
+}
+
+pub(super) fn convert_message(stream: &str, message: &mut StoredMessage) {
+    if stream != RETAINED || message.header_len != 0 {
+        return;
+    }
+    if let Some((header_len, body)) = convert_retained(&message.body) {
+        (message.header_len, message.body) = (header_len, body);
+    }
+}
+
+/// Returns the length of the headers, and the body.
+fn convert_retained(json: &[u8]) -> Option<(u32, Vec<u8>)> {
+    let Retained { origin, topic, msg, flags, source } = serde_json::from_slice(json).ok()?;
+    let flags = format!("{flags:x}");
+    let mut body = b"NATS/1.0\r\n".to_vec();
+    let fields = [("Topic", topic), ("Flags", flags), ("Origin", origin), ("Source", source)];
+    for (name, value) in fields.iter().filter(|(_, value)| !value.is_empty()) {
+        single_line(&mut body, format!("Nmqtt-R{name}:{value}").as_bytes());
+        body.extend_from_slice(b"\r\n");
+    }
+    body.extend_from_slice(b"\r\n");
+    let header_len = u32::try_from(body.len()).ok()?;
+    body.extend(BASE64.decode(msg.as_bytes()).ok()?);
+    body.extend_from_slice(b"\r\n");
+    Some((header_len, body))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_retained_message_of_version_2_10_gets_headers() {
+        let json = br#"{"origin":"n","subject":"a.b","topic":"a/b","msg":"aGk=","flags":3}"#;
+        let headers = "NATS/1.0\r\nNmqtt-RTopic:a/b\r\nNmqtt-RFlags:3\r\nNmqtt-ROrigin:n\r\n\r\n";
+        let (header_len, body) = convert_retained(json).unwrap();
+        assert_eq!(body.split_at(header_len as usize), (headers.as_bytes(), &b"hi\r\n"[..]));
+    }
+}

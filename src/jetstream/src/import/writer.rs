@@ -1,0 +1,335 @@
+//! Writes streams to a store, through a standalone replication node with blocking I/O.
+//!
+//! A stream is complete once the definition in its table says so. A resumed import keeps the
+//! complete streams, and writes the interrupted one again.
+
+#![expect(clippy::disallowed_methods, reason = "an import runs without a ring, in real time")]
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use auth::account::{Accounts, GLOBAL};
+use base::ids::AccountId;
+use base::jetstream::JetStreamOptions;
+use replication::{Create, Destination, GroupId, Limits, Node, Profile, Spec};
+use ring::file::{Disk, LocalDisk};
+use ring::{Op, Time};
+use roaring::RoaringTreemap;
+use storage::{Directory, Encryption, Health, Partition, Store, blocking};
+
+use super::blocks::Event;
+use super::source::{SourceConsumer, SourceStream};
+use super::{Error, Progress, Result};
+use crate::backup::archive::ConsumerState;
+use crate::consumer::config::{ConsumerConfig, DeliverPolicy};
+use crate::core::Core;
+use crate::stream::config::LEVEL;
+use crate::stream::table::Definition;
+use crate::stream::{Identity, Role, Stream};
+
+/// The new store.
+pub(super) struct Writer {
+    node: Node,
+    path: PathBuf,
+    /// The wall clock and the monotonic clock at the start.
+    started: (Time, Instant),
+}
+
+/// The server's and the accounts' limits apply to what is stored after the import.
+const UNLIMITED: u64 = 1 << 60;
+/// The size of a log entry.
+const ENTRY_BYTES: usize = 4 << 20;
+/// What a message or a removal counts towards that, besides its body.
+const EVENT_BYTES: usize = 256;
+const IDLE_INTERVAL: Duration = Duration::from_millis(1);
+/// How long the store may have nothing to write although it is waited for.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Writer {
+    /// Opens the store with one shard. The server spreads the streams over its own.
+    pub(super) fn open(path: PathBuf, encryption: Option<Encryption>) -> Result<Self> {
+        let now = Time::ZERO + SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let settings = storage::Options::new(path.clone(), fastrand::u64(..));
+        let settings = storage::Options { encryption, ..settings };
+        let directory = Directory::open(Arc::new(LocalDisk), settings, 1).map_err(failed)?;
+        let options = replication::Options {
+            shard: 0,
+            shards: 1,
+            boot_id: fastrand::u64(..),
+            seed: fastrand::u64(..),
+            clustered: false,
+            may_observe: false,
+            profile: Profile {
+                name: "import".into(),
+                store_bytes_max: UNLIMITED,
+                level: u32::try_from(LEVEL).unwrap_or(u32::MAX),
+                ..Profile::default()
+            },
+            limits: Limits::default(),
+        };
+        let store = Store::open(&directory, 0, now).map_err(failed)?;
+        let node = Node::open(options, store, now).map_err(failed)?;
+        let mut writer = Self { node, path, started: (now, Instant::now()) };
+        writer.run_until(|node| node.is_recovered() && node.is_metadata_leader())?;
+        Ok(writer)
+    }
+
+    /// Imports a stream with its consumers, and describes the result.
+    pub(super) fn write(
+        &mut self,
+        source: &SourceStream,
+        report: &mut dyn FnMut(Progress),
+    ) -> Result<String> {
+        if self.resume(source)? {
+            return Ok("done before an interruption".into());
+        }
+        let mut core = new_core(self.now());
+        let mut stream = self.create(source, &mut core)?;
+        self.write_messages(source, &mut core, &mut stream, report)?;
+        let count = source.consumers.len();
+        for consumer in source.read_consumers() {
+            add_consumer(&mut core, &mut stream, consumer?);
+            if stream.messages.uncommitted_bytes() > ENTRY_BYTES as u64 {
+                self.commit(&stream.messages)?;
+            }
+        }
+        self.expire(&mut core, &mut stream)?;
+        stream.is_complete = true;
+        stream.save_definition();
+        self.commit(&stream.messages)?;
+        let (messages, last_seq) = (stream.messages.len(), stream.messages.last_seq());
+        Ok(format!("{messages} messages, last sequence {last_seq}, {count} consumers"))
+    }
+
+    /// Takes a last checkpoint.
+    pub(super) fn close(mut self) -> Result<()> {
+        self.run_until(|node| node.is_committed(node.catalog_ticket()))?;
+        self.node.store().shut_down();
+        self.run_until(|node| node.store().is_idle())
+    }
+
+    /// Returns whether an earlier run has completed the stream. Deletes it if it has only begun.
+    fn resume(&mut self, source: &SourceStream) -> Result<bool> {
+        let found = self.node.catalog().find(&source.account, &source.config.name);
+        let Some(group) = found.map(|it| it.group) else { return Ok(false) };
+        let partition = self.node.partition(group).filter(|_| is_serving(&self.node, group));
+        let definition = partition.and_then(|it| Definition::load(it).ok()?);
+        if definition.is_some_and(|it| !it.is_restoring) {
+            return Ok(true);
+        }
+        let ticket = self.node.delete(group).map_err(failed)?;
+        self.run_until(|node| node.is_committed(ticket) && node.hosted(group).is_none())?;
+        Ok(false)
+    }
+
+    fn create(&mut self, source: &SourceStream, core: &mut Core) -> Result<Stream> {
+        let definition = Definition {
+            account: source.account.as_str().into(),
+            config: source.config.clone(),
+            created: source.created,
+            version: 1,
+            is_restoring: false,
+            consumers: String::new(),
+        };
+        let reserved_bytes = source.config.reserved();
+        let create = Create {
+            namespace: source.account.clone(),
+            name: source.config.name.clone(),
+            definition: serde_json::to_vec(&definition).map_err(failed)?,
+            spec: Spec { replicas: 1, durable: true, reserved_bytes, ..Spec::default() },
+            preferred_cluster: None,
+        };
+        let (group, _) = self.node.create(create).map_err(failed)?;
+        self.run_until(|node| is_serving(node, group))?;
+        let partition = self.node.partition(group).expect("a serving group is hosted").clone();
+        let identity =
+            Identity { slot: 0, group: group.0, account: AccountId::GLOBAL, role: Role::Leader };
+        let stream =
+            Stream::new(core, identity, partition, Definition { is_restoring: true, ..definition });
+        stream.persist_config();
+        Ok(stream)
+    }
+
+    fn write_messages(
+        &mut self,
+        source: &SourceStream,
+        core: &mut Core,
+        stream: &mut Stream,
+        report: &mut dyn FnMut(Progress),
+    ) -> Result<()> {
+        let (mut bytes, mut source_bytes, mut invalid) = (0, 0, RoaringTreemap::new());
+        let last_seq = source.read(report, &mut |event| {
+            match event {
+                Event::Message(message) => {
+                    bytes += message.subject.len() + message.body.len();
+                    // What had expired by then did not count towards the limits.
+                    stream.remove_expired_by(core, message.time.min(core.now));
+                    if stream.check_restored(core, &message, &mut source_bytes).is_err() {
+                        invalid.insert(message.seq);
+                        return Ok(());
+                    }
+                    stream.store_restored(core, message).map_err(|error| {
+                        Error::Unsupported(source.directory.clone(), error.description.to_string())
+                    })?;
+                }
+                Event::Removed(seq) => {
+                    invalid.remove(seq);
+                    stream.take(core, seq);
+                }
+                // The message with the header was skipped.
+                Event::RolledUp(_) if invalid.max() > Some(stream.messages.last_seq()) => {}
+                Event::RolledUp(subject) => {
+                    while let Some(seq) = replaced(&stream.messages, subject.as_deref()) {
+                        stream.take(core, seq);
+                        self.commit_if_full(&stream.messages, &mut bytes)?;
+                    }
+                }
+                Event::Read(_) => {}
+            }
+            self.commit_if_full(&stream.messages, &mut bytes)
+        })?;
+        source.report_skipped(&invalid, "schedule or source headers", report);
+        stream.messages.skip_to(last_seq.max(stream.config.first_seq.saturating_sub(1)));
+        Ok(())
+    }
+
+    /// Removes what has expired by now, so that it is never served.
+    fn expire(&mut self, core: &mut Core, stream: &mut Stream) -> Result<()> {
+        core.now = self.now().nanos();
+        loop {
+            core.visited.set(0);
+            blocking(|| {
+                stream.expire(core);
+                Ok(())
+            });
+            if core.visited.get() == 0 {
+                return Ok(());
+            }
+            self.commit(&stream.messages)?;
+        }
+    }
+
+    /// Counts an event towards the `bytes` of the current entry.
+    fn commit_if_full(&mut self, partition: &Partition, bytes: &mut usize) -> Result<()> {
+        *bytes += EVENT_BYTES;
+        if *bytes < ENTRY_BYTES {
+            return Ok(());
+        }
+        *bytes = 0;
+        self.commit(partition)
+    }
+
+    fn commit(&mut self, partition: &Partition) -> Result<()> {
+        self.run_until(|node| !partition.has_uncommitted() && node.store().health() == Health::Ok)
+    }
+
+    /// Runs turns until the condition holds and the store has nothing more to write.
+    fn run_until(&mut self, is_done: impl Fn(&mut Node) -> bool) -> Result<()> {
+        let mut active = Instant::now();
+        loop {
+            if self.turn() {
+                active = Instant::now();
+            } else if self.node.next_deadline().is_none_or(|at| at > self.now()) {
+                if is_done(&mut self.node) {
+                    return Ok(());
+                }
+                std::thread::sleep(IDLE_INTERVAL);
+            }
+            match self.node.store().health() {
+                Health::Full => return Err(Error::NoSpace(self.path.clone(), None)),
+                Health::Failed(error) => return Err(failed(error)),
+                _ if active.elapsed() > STALL_TIMEOUT => {
+                    return Err(failed("it makes no progress"));
+                }
+                Health::Ok | Health::Congested => {}
+            }
+        }
+    }
+
+    /// Returns whether there was any I/O.
+    fn turn(&mut self) -> bool {
+        let now = self.now();
+        let (node, mut frames, mut ops) = (&mut self.node, Vec::new(), Vec::new());
+        node.poll(now);
+        while node.poll_event().is_some() {}
+        node.end_turn(now);
+        while node.poll_event().is_some() {}
+        node.take_frames(&mut frames);
+        frames.retain(|frame| matches!(frame.to, Destination::Local(_)));
+        node.store().take_ops(now, &mut ops);
+        let is_active = !ops.is_empty() || !frames.is_empty();
+        frames.iter().for_each(|frame| node.handle_frame(now, frame.to_bytes()));
+        for (token, op) in ops {
+            let Op::File(op) = op else { unreachable!("a store has only file operations") };
+            node.store().complete(token, LocalDisk.run(op));
+        }
+        is_active
+    }
+
+    fn now(&self) -> Time {
+        self.started.0 + self.started.1.elapsed()
+    }
+}
+
+/// The oldest message, of a subject or of all, unless it is the stream's last.
+fn replaced(messages: &Partition, subject: Option<&[u8]>) -> Option<u64> {
+    let first = blocking(|| match subject {
+        Some(subject) => messages.subject_next(subject, 0),
+        None => messages.next_seq(0),
+    });
+    first.filter(|seq| *seq < messages.totals().last_seq)
+}
+
+fn is_serving(node: &Node, group: GroupId) -> bool {
+    node.status(group).is_some_and(|status| status.serving)
+}
+
+fn failed(error: impl std::fmt::Display) -> Error {
+    Error::Store(error.to_string())
+}
+
+/// The surroundings of one stream. Its real account need not be known.
+fn new_core(now: Time) -> Core {
+    let options = JetStreamOptions { max_storage: UNLIMITED, ..JetStreamOptions::default() };
+    let mut core = Core::new(Arc::new(options), fastrand::u64(..), now);
+    let mut accounts = Accounts::default();
+    accounts.add(GLOBAL, true);
+    core.ledger.set_limits(&accounts);
+    core
+}
+
+fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
+    let SourceConsumer { config, created, state } = source;
+    let mut state = state.unwrap_or_else(|| initial_state(&config, created, stream));
+    if state.delivered.consumer_seq > 0 {
+        // The stream's end was lost, and its sequences will be assigned again.
+        for cursor in [&mut state.delivered, &mut state.ack_floor] {
+            cursor.stream_seq = cursor.stream_seq.min(stream.messages.last_seq());
+        }
+    }
+    let name = config.name.clone();
+    let slot = stream.insert_consumer(core, &name, config);
+    let (consumer, messages) = (&mut stream.consumers[slot], &stream.messages);
+    consumer.created = created;
+    consumer.restore(state.into());
+    let mut from = Some(0);
+    while let Some(seq) = from {
+        from = blocking(|| consumer.drop_if_missing(core, messages, seq));
+    }
+    consumer.log_state(core);
+}
+
+/// The state of a consumer that has none on disk. In doubt it starts early, and misses nothing.
+fn initial_state(config: &ConsumerConfig, created: u64, stream: &Stream) -> ConsumerState {
+    let first_at = |time| blocking(|| stream.messages.first_at(time));
+    let start = match config.deliver_policy {
+        DeliverPolicy::All | DeliverPolicy::Last | DeliverPolicy::LastPerSubject => 0,
+        DeliverPolicy::New => first_at(created),
+        DeliverPolicy::ByStartSequence => config.opt_start_seq,
+        DeliverPolicy::ByStartTime => first_at(config.opt_start_time.unwrap_or_default().0),
+    };
+    let mut state = ConsumerState::default();
+    state.delivered.stream_seq = start.saturating_sub(1);
+    state
+}

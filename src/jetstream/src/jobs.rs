@@ -1,0 +1,103 @@
+//! Background jobs: snapshots and restores, run in steps so that they do not delay other clients.
+//!
+//! Each turn runs one step of one job. Jobs have per-account quotas.
+
+use std::collections::VecDeque;
+
+use routing::router::Delivered;
+use slab::Slab;
+
+use super::backup::restore::Restore;
+use super::backup::snapshot::Snapshot;
+use super::bus::{MessageBus, RESTORES, SNAPSHOTS};
+use super::core::{Job, Timer};
+use super::streams::Streams;
+
+/// The jobs in progress and their run queue.
+#[derive(Default)]
+pub(crate) struct Jobs {
+    pub(crate) snapshots: Slab<Snapshot>,
+    pub(crate) restores: Slab<Restore>,
+    /// Runnable jobs in FIFO order, without duplicates.
+    ready: VecDeque<Job>,
+}
+
+/// The result of running one step of a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Still runnable.
+    More,
+    /// Blocked until it is woken or this deadline passes.
+    Blocked(u64),
+    Done,
+}
+
+/// The work budget of one step, in message bytes.
+pub(crate) const STEP_BYTES: usize = 256 << 10;
+/// The fixed cost of a message, in bytes.
+pub(crate) const MESSAGE_OVERHEAD: usize = 256;
+
+impl Jobs {
+    /// Makes a job runnable.
+    pub(crate) fn wake(&mut self, job: Job) {
+        if !self.ready.contains(&job) {
+            self.ready.push_back(job);
+        }
+    }
+
+    /// The deadline of the job's pending timer.
+    fn armed(&mut self, job: Job) -> Option<&mut Option<u64>> {
+        match job {
+            Job::Snapshot(slot) => Some(&mut self.snapshots.get_mut(slot as usize)?.armed),
+            Job::Restore(slot) => Some(&mut self.restores.get_mut(slot as usize)?.armed),
+        }
+    }
+
+    /// Handles the expiry of a job's timer.
+    pub(crate) fn on_timer(&mut self, job: Job) {
+        if let Some(armed) = self.armed(job) {
+            *armed = None;
+            self.wake(job);
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.ready.is_empty()
+    }
+}
+
+impl Streams {
+    /// Runs one step of the next job.
+    pub(crate) fn run_jobs(&mut self, bus: &mut dyn MessageBus) {
+        // Jobs have their own budget, so that they cannot starve deliveries.
+        let visited = self.core.visited.take();
+        self.step_next_job(bus);
+        self.core.visited.set(visited);
+    }
+
+    fn step_next_job(&mut self, bus: &mut dyn MessageBus) {
+        let Some(job) = self.jobs.ready.pop_front() else { return };
+        let step = match job {
+            Job::Snapshot(slot) => self.step_snapshot(slot, bus),
+            Job::Restore(slot) => self.step_restore(slot, bus),
+        };
+        match step {
+            Step::More => self.jobs.wake(job),
+            Step::Blocked(until) => {
+                if let Some(armed) = self.jobs.armed(job) {
+                    self.core.arm(armed, until, Timer::Job(job));
+                }
+            }
+            Step::Done => {}
+        }
+    }
+
+    /// Handles a restore chunk or the acknowledgement of a snapshot chunk.
+    pub(crate) fn on_job_message(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
+        if message.subscription >= RESTORES {
+            self.on_restore_chunk(message.subscription - RESTORES, message, bus);
+        } else {
+            self.on_snapshot_ack(message.subscription - SNAPSHOTS, &message);
+        }
+    }
+}

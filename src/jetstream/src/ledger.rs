@@ -1,0 +1,437 @@
+//! The storage ledger: each account's configured limits, and its usage.
+//!
+//! A shard counts the bytes of the streams that it leads, and publishes its changes to the other
+//! shards once per turn, before their acknowledgements leave. Concurrent publishers can therefore
+//! exceed a limit by one turn's messages per shard, and by half a second's per server. For up to
+//! 3 seconds after a leader change, other servers may leave the stream out.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use auth::account::{Accounts, StorageLimits, Tiers};
+use base::ids::AccountId;
+use base::jetstream::ConsumerLimits;
+
+use super::consumer::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
+use super::error::{ACCOUNT_MAX, ApiError, NO_TIER, NOT_ENABLED};
+use super::stream::config::{Storage, StreamConfig};
+
+/// The maximum `num_replicas`.
+pub(crate) const REPLICAS_MAX: usize = 5;
+
+/// How long a former leader's report may still count a stream, in nanoseconds: it is compiled, sent
+/// and read every 500 ms.
+const HANDOVER_PERIOD: u64 = 1_500_000_000;
+
+/// The bytes of one replica of each stream, summed by replica count and storage type.
+pub(crate) type Table<T = u64> = [[T; 2]; REPLICAS_MAX + 1];
+
+/// One shard's view of the stored bytes, for the server and for each account.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    shared: Arc<SharedUsage>,
+    /// The bytes of this shard's leaders and followers, by storage type.
+    used: [Share; 2],
+    /// The part of `used` that followers hold.
+    followed: [u64; 2],
+    /// Indexed by account id.
+    accounts: Vec<AccountUsage>,
+    /// Accounts with unpublished changes.
+    dirty: Vec<AccountId>,
+    /// Oldest first.
+    handovers: VecDeque<Handover>,
+    /// The server's limits of each consumer.
+    pub(crate) consumers: ConsumerLimits,
+}
+
+/// The sums over all shards of a server.
+#[derive(Debug, Default)]
+pub(crate) struct SharedUsage {
+    used: [AtomicU64; 2],
+    /// Indexed by account id. It is locked only when a shard first meets an account.
+    accounts: Mutex<Vec<Arc<SharedAccount>>>,
+}
+
+#[derive(Debug, Default)]
+struct SharedAccount {
+    /// The streams that this server leads.
+    local: Table<AtomicU64>,
+    /// Those that other servers lead.
+    remote: Table<AtomicU64>,
+    /// The part of `local` that `remote` may include too, because its leader has just changed.
+    inherited: Table<AtomicU64>,
+}
+
+/// A stream that this shard has recently begun to lead.
+#[derive(Debug)]
+struct Handover {
+    ends_at: u64,
+    account: AccountId,
+    replicas: usize,
+    storage: Storage,
+    bytes: u64,
+}
+
+/// One shard's contribution to a shared sum.
+#[derive(Clone, Copy, Debug, Default)]
+struct Share {
+    bytes: u64,
+    published: u64,
+}
+
+#[derive(Debug, Default)]
+struct AccountUsage {
+    /// The account may not use JetStream. Its streams are kept, but suspended.
+    is_disabled: bool,
+    limits: StorageLimits,
+    /// Limits by replica count. If any exist, they replace `limits`.
+    tiers: Tiers,
+    used: Table<Share>,
+    shared: Arc<SharedAccount>,
+    is_dirty: bool,
+}
+
+pub(crate) fn replicas(stream: &StreamConfig) -> usize {
+    usize::try_from(stream.num_replicas).unwrap_or(0).min(REPLICAS_MAX)
+}
+
+impl Share {
+    fn total(self, sum: &AtomicU64) -> u64 {
+        sum.load(Ordering::Relaxed) - self.published + self.bytes
+    }
+
+    fn publish(&mut self, sum: &AtomicU64) {
+        if self.published != self.bytes {
+            sum.fetch_add(self.bytes.wrapping_sub(self.published), Ordering::Relaxed);
+            self.published = self.bytes;
+        }
+    }
+}
+
+impl AccountUsage {
+    /// The bytes of one replica of each stream in a tier, over the whole cluster.
+    fn used(&self, replicas: usize, storage: Storage) -> u64 {
+        let (shared, storage) = (&self.shared, storage as usize);
+        let local = self.used[replicas][storage].total(&shared.local[replicas][storage]);
+        let [remote, inherited] = [&shared.remote, &shared.inherited]
+            .map(|table| table[replicas][storage].load(Ordering::Relaxed));
+        local.saturating_add(remote.saturating_sub(inherited))
+    }
+}
+
+impl Ledger {
+    pub(crate) fn new(consumers: ConsumerLimits) -> Self {
+        Self { consumers, ..Self::default() }
+    }
+
+    /// Joins the other shards of the server. Call it before anything else.
+    pub(crate) fn share(&mut self, shared: Arc<SharedUsage>) {
+        self.shared = shared;
+    }
+
+    /// Loads the accounts' configured limits.
+    pub(crate) fn set_limits(&mut self, accounts: &Accounts) {
+        for (id, account) in accounts.iter() {
+            let usage = self.of(id);
+            (usage.limits, usage.tiers) = (account.storage, account.tiers.clone());
+            usage.is_disabled = !account.jetstream;
+        }
+    }
+
+    pub(crate) fn is_disabled(&self, account: AccountId) -> bool {
+        self.accounts.get(account.index()).is_some_and(|usage| usage.is_disabled)
+    }
+
+    fn of(&mut self, account: AccountId) -> &mut AccountUsage {
+        let index = account.index();
+        if self.accounts.len() <= index {
+            let mut shared = self.shared.accounts.lock().unwrap_or_else(PoisonError::into_inner);
+            let len = shared.len().max(index + 1);
+            shared.resize_with(len, Arc::default);
+            let new = shared[self.accounts.len()..=index].iter().cloned();
+            self.accounts
+                .extend(new.map(|shared| AccountUsage { shared, ..AccountUsage::default() }));
+        }
+        &mut self.accounts[index]
+    }
+
+    /// The account's untiered limits.
+    pub(crate) fn limits(&self, account: AccountId) -> StorageLimits {
+        self.accounts.get(account.index()).map_or(StorageLimits::NONE, |usage| usage.limits)
+    }
+
+    /// The account's tiered limits, if it has any.
+    pub(crate) fn tiers(&self, account: AccountId) -> Option<&Tiers> {
+        self.accounts.get(account.index()).map(|usage| &usage.tiers).filter(|it| !it.is_empty())
+    }
+
+    /// The limits that apply to a stream with this configuration.
+    pub(crate) fn limits_of(
+        &self,
+        account: AccountId,
+        stream: &StreamConfig,
+    ) -> Result<StorageLimits, ApiError> {
+        match self.tiers(account) {
+            None => Ok(self.limits(account)),
+            Some(tiers) => tiers.get(&stream.num_replicas).copied().ok_or(NO_TIER),
+        }
+    }
+
+    /// The tier that a consumer counts towards: that of its own `num_replicas` if the account has
+    /// it, or else its stream's.
+    pub(crate) fn tier_of(
+        &self,
+        account: AccountId,
+        stream: &StreamConfig,
+        consumer: &ConsumerConfig,
+    ) -> i64 {
+        let has_own = self.tiers(account).is_some_and(|it| it.contains_key(&consumer.num_replicas));
+        if has_own { consumer.num_replicas } else { stream.num_replicas }
+    }
+
+    /// Bytes of all replicas on this server.
+    pub(crate) fn used(&self, storage: Storage) -> u64 {
+        self.used[storage as usize].total(&self.shared.used[storage as usize])
+    }
+
+    /// An account's bytes in the streams that this shard leads.
+    pub(crate) fn own(&self, account: AccountId) -> Table {
+        let usage = self.accounts.get(account.index());
+        usage.map(|it| it.used.map(|tier| tier.map(|share| share.bytes))).unwrap_or_default()
+    }
+
+    /// An account's bytes in the streams that this server leads, except those that their former
+    /// leaders may still report.
+    pub(crate) fn reported(&self, account: AccountId) -> Table {
+        let Some(AccountUsage { shared, .. }) = self.accounts.get(account.index()) else {
+            return Table::default();
+        };
+        std::array::from_fn(|tier| {
+            std::array::from_fn(|storage| {
+                let load = |table: &Table<AtomicU64>| table[tier][storage].load(Ordering::Relaxed);
+                load(&shared.local).saturating_sub(load(&shared.inherited))
+            })
+        })
+    }
+
+    /// Records that `bytes`, which were just [added](Self::add), have been a follower's here and a
+    /// leader's elsewhere. Counting them twice would reject publishes after each leader change.
+    pub(crate) fn inherit(
+        &mut self,
+        account: AccountId,
+        stream: &StreamConfig,
+        bytes: u64,
+        now: u64,
+    ) {
+        let (replicas, storage) = (replicas(stream), stream.storage);
+        let mut followed = self.followed;
+        followed[storage as usize] = followed[storage as usize].saturating_sub(bytes);
+        self.set_followed(followed);
+        self.of(account).shared.inherited[replicas][storage as usize]
+            .fetch_add(bytes, Ordering::Relaxed);
+        let ends_at = now + HANDOVER_PERIOD;
+        self.handovers.push_back(Handover { ends_at, account, replicas, storage, bytes });
+    }
+
+    /// Counts in full the streams that no former leader reports any more.
+    pub(crate) fn end_handovers(&mut self, now: u64) {
+        while self.handovers.front().is_some_and(|it| it.ends_at <= now)
+            && let Some(it) = self.handovers.pop_front()
+        {
+            let inherited = &self.of(it.account).shared.inherited;
+            inherited[it.replicas][it.storage as usize].fetch_sub(it.bytes, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether an account has a storage limit.
+    pub(crate) fn is_limited(&self, account: AccountId) -> bool {
+        let limits = self.limits(account);
+        limits.max_memory >= 0 || limits.max_storage >= 0 || self.tiers(account).is_some()
+    }
+
+    /// Sets an account's bytes in the streams that other servers lead.
+    pub(crate) fn set_remote(&self, account: AccountId, bytes: &Table) {
+        let cells = self
+            .accounts
+            .get(account.index())
+            .into_iter()
+            .flat_map(|it| it.shared.remote.as_flattened());
+        cells
+            .zip(bytes.as_flattened())
+            .for_each(|(cell, bytes)| cell.store(*bytes, Ordering::Relaxed));
+    }
+
+    /// Sets the bytes of this shard's followers, by storage type.
+    pub(crate) fn set_followed(&mut self, bytes: [u64; 2]) {
+        for (storage, share) in self.used.iter_mut().enumerate() {
+            share.bytes = share.bytes - self.followed[storage] + bytes[storage];
+        }
+        self.followed = bytes;
+    }
+
+    pub(crate) fn add(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
+        self.used[stream.storage as usize].bytes += bytes;
+        *self.counter(account, stream) += bytes;
+    }
+
+    pub(crate) fn remove(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
+        self.used[stream.storage as usize].bytes -= bytes;
+        *self.counter(account, stream) -= bytes;
+    }
+
+    fn counter(&mut self, account: AccountId, stream: &StreamConfig) -> &mut u64 {
+        if !std::mem::replace(&mut self.of(account).is_dirty, true) {
+            self.dirty.push(account);
+        }
+        &mut self.accounts[account.index()].used[replicas(stream)][stream.storage as usize].bytes
+    }
+
+    /// Makes this shard's changes visible to the others.
+    pub(crate) fn publish(&mut self) {
+        self.used.iter_mut().zip(&self.shared.used).for_each(|(share, sum)| share.publish(sum));
+        for account in self.dirty.drain(..) {
+            let AccountUsage { used, shared, is_dirty, .. } = &mut self.accounts[account.index()];
+            *is_dirty = false;
+            let cells = used.as_flattened_mut().iter_mut().zip(shared.local.as_flattened());
+            cells.for_each(|(share, sum)| share.publish(sum));
+        }
+    }
+
+    /// Defaults `max_ack_pending` and `max_batch` from the account and server limits, and rejects
+    /// values above them.
+    pub(crate) fn limit_consumer(
+        &self,
+        account: AccountId,
+        stream: &StreamConfig,
+        config: &mut ConsumerConfig,
+    ) -> Result<(), ApiError> {
+        let longest = self.consumers.max_request_batch;
+        if longest > 0 && !config.is_push() {
+            if config.max_batch <= 0 {
+                config.max_batch = longest;
+            }
+            if config.max_batch > longest {
+                let text = format!("consumer max request batch exceeds server limit of {longest}");
+                return Err(ApiError::new(400, 10125, text));
+            }
+        }
+        let of_account = self.limits_of(account, stream)?;
+        let both = [self.consumers.max_ack_pending, of_account.max_ack_pending];
+        let Some(max) = both.into_iter().filter(|max| *max > 0).min() else { return Ok(()) };
+        let has_acks = config.ack_policy != AckPolicy::None;
+        if config.max_ack_pending == 0 && has_acks {
+            match stream.consumer_limits.max_ack_pending {
+                ..=0 => config.max_ack_pending = max.min(MAX_ACK_PENDING),
+                inherited if inherited > max => config.max_ack_pending = max,
+                _ => {}
+            }
+        }
+        let is_unlimited = config.max_ack_pending < 0 && has_acks;
+        if is_unlimited || config.max_ack_pending > max { Err(too_many_acks(max)) } else { Ok(()) }
+    }
+
+    /// Checks that `more` bytes fit the account's storage limit. Without tiers every replica counts.
+    pub(super) fn check(
+        &self,
+        account: AccountId,
+        stream: &StreamConfig,
+        more: u64,
+    ) -> Result<(), ApiError> {
+        let Some(usage) = self.accounts.get(account.index()) else { return Ok(()) };
+        if usage.is_disabled {
+            return Err(NOT_ENABLED);
+        }
+        let (storage, copies) = (stream.storage, replicas(stream));
+        let Ok(max) = u64::try_from(bytes_max(&self.limits_of(account, stream)?, storage)) else {
+            return Ok(());
+        };
+        let wanted = if usage.tiers.is_empty() {
+            let tiers =
+                (1..=REPLICAS_MAX).map(|it| usage.used(it, storage).saturating_mul(it as u64));
+            tiers.fold(more * copies as u64, u64::saturating_add)
+        } else {
+            usage.used(copies, storage).saturating_add(more)
+        };
+        if more > 0 && wanted > max { Err(ACCOUNT_MAX) } else { Ok(()) }
+    }
+}
+
+pub(crate) const fn bytes_max(limits: &StorageLimits, storage: Storage) -> i64 {
+    match storage {
+        Storage::Memory => limits.max_memory,
+        Storage::File => limits.max_storage,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_account_cannot_exceed_its_storage_limit() {
+        let mut accounts = Accounts::default();
+        let (a, b) = (accounts.add("A", true), accounts.add("B", true));
+        let limits = StorageLimits { max_memory: 10, ..StorageLimits::NONE };
+        accounts.limit(a, limits, Tiers::new());
+        let memory =
+            StreamConfig { storage: Storage::Memory, num_replicas: 1, ..StreamConfig::default() };
+        let file =
+            StreamConfig { storage: Storage::File, num_replicas: 1, ..StreamConfig::default() };
+        let mut ledger = Ledger::default();
+        // Recovery charges streams before the account limits are known.
+        ledger.add(a, &memory, 8);
+        ledger.set_limits(&accounts);
+        assert_eq!(ledger.check(a, &memory, 2), Ok(()));
+        assert_eq!(ledger.check(a, &memory, 3), Err(ACCOUNT_MAX));
+        assert_eq!(ledger.check(a, &file, 3), Ok(()));
+        assert_eq!(ledger.check(b, &memory, 3), Ok(()));
+        ledger.remove(a, &memory, 8);
+        assert_eq!(ledger.check(a, &memory, 3), Ok(()));
+        assert_eq!(ledger.used(Storage::Memory), 0);
+    }
+
+    #[test]
+    fn a_stream_counts_once_after_a_leader_change() {
+        let mut accounts = Accounts::default();
+        let a = accounts.add("A", true);
+        accounts.limit(a, StorageLimits { max_storage: 100, ..StorageLimits::NONE }, Tiers::new());
+        let config = StreamConfig { num_replicas: 3, ..StreamConfig::default() };
+        let (mut ledger, mut table) = (Ledger::default(), Table::default());
+        table[3][Storage::File as usize] = 30;
+        ledger.set_limits(&accounts);
+        ledger.set_remote(a, &table);
+        ledger.set_followed(table[3]);
+        ledger.add(a, &config, 30);
+        ledger.inherit(a, &config, 30, 0);
+        ledger.publish();
+        let admitted = |ledger: &Ledger| [3, 4].map(|more| ledger.check(a, &config, more).is_ok());
+        assert_eq!((admitted(&ledger), ledger.used(Storage::File)), ([true, false], 30));
+        assert_eq!(ledger.reported(a), Table::<u64>::default());
+        ledger.set_remote(a, &Table::default());
+        assert_eq!(admitted(&ledger), [true, false]);
+        ledger.end_handovers(HANDOVER_PERIOD);
+        assert_eq!((admitted(&ledger), ledger.reported(a)), ([true, false], table));
+    }
+
+    #[test]
+    fn other_shards_other_servers_and_replicas_count() {
+        let mut accounts = Accounts::default();
+        let a = accounts.add("A", true);
+        accounts.limit(a, StorageLimits { max_storage: 100, ..StorageLimits::NONE }, Tiers::new());
+        let config = |num_replicas| StreamConfig { num_replicas, ..StreamConfig::default() };
+        let shared = Arc::new(SharedUsage::default());
+        let [mut here, mut there] =
+            [(); 2].map(|()| Ledger { shared: Arc::clone(&shared), ..Ledger::default() });
+        here.set_limits(&accounts);
+        there.add(a, &config(3), 20);
+        there.set_followed([5, 0]);
+        there.publish();
+        let mut remote = Table::default();
+        remote[1][Storage::File as usize] = 10;
+        there.set_remote(a, &remote);
+        assert_eq!(here.used(Storage::File), 25);
+        assert_eq!([30, 31].map(|more| here.check(a, &config(1), more).is_ok()), [true, false]);
+        assert_eq!([10, 11].map(|more| here.check(a, &config(3), more).is_ok()), [true, false]);
+    }
+}

@@ -1,0 +1,165 @@
+//! Admission of messages and consumers within the configured limits.
+//!
+//! [`Stream::put`] requires an [`Admission`], which only this module can issue, so every way into a
+//! stream is checked. Lowering a limit deletes nothing; it applies to later allocations.
+
+use auth::account::StorageLimits;
+use auth::permissions::Principal;
+use storage::Health;
+
+use super::consumer::config::{ConsumerConfig, DeliverPolicy};
+use super::core::Core;
+use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT};
+use super::quotas::{Permit, Resource, metadata_size};
+use super::stream::Stream;
+use super::stream::config::Storage;
+
+/// Consumers of a stream, including those of mirrors and sources, unless a limit is higher.
+const CONSUMERS_CEILING: usize = 100_000;
+/// Consumers that mirrors and sources may add to a stream beyond the account's `max_consumers`.
+/// nats-server does not count these, but a client of another server can imitate their requests.
+const SOURCING_ALLOWANCE: usize = 64;
+
+/// What one or more messages would add to a stream.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Demand {
+    /// The sum of their [`message_size`](super::stream::messages::message_size).
+    pub(crate) bytes: u64,
+    /// How many of them have a message id.
+    pub(crate) ids: usize,
+}
+
+/// Proof that a [`Demand`] fits the limits. It reserves nothing, and must be used at once.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    bytes: u64,
+}
+
+impl Admission {
+    /// Enters a stored message in the ledger.
+    pub(crate) fn spend(&mut self, core: &mut Core, stream: &mut Stream, bytes: u64) {
+        debug_assert!(bytes <= self.bytes, "stored more than was admitted");
+        self.bytes = self.bytes.saturating_sub(bytes);
+        stream.charged_bytes += bytes;
+        core.ledger.add(stream.account, &stream.config, bytes);
+    }
+}
+
+impl Stream {
+    /// Checks a demand against the limits of the server and of the account.
+    pub(crate) fn admit(&self, core: &Core, demand: Demand) -> Result<Admission, ApiError> {
+        let Demand { bytes, ids } = demand;
+        let capacity = match self.config.storage {
+            Storage::Memory => core.options.max_memory,
+            Storage::File => core.options.max_storage,
+        };
+        if core.ledger.used(self.config.storage) + bytes > capacity {
+            return Err(INSUFFICIENT);
+        }
+        core.ledger.check(self.account, &self.config, bytes)?;
+        let tracks_ids = ids > 0 && self.config.duplicate_window > 0;
+        if tracks_ids && !core.quotas.allows(self.account, Resource::MessageIds, ids) {
+            return Err(INSUFFICIENT);
+        }
+        Ok(Admission { bytes })
+    }
+
+    /// Checks one more consumer against the limits of the stream and of the account.
+    pub(crate) fn admit_consumer(
+        &self,
+        core: &Core,
+        config: &ConsumerConfig,
+        creator: Principal,
+    ) -> Result<(), ApiError> {
+        let of_account = self.account_consumers_max(core, config)?;
+        let limit = positive(self.config.max_consumers).into_iter().chain(of_account).min();
+        let limit = limit.unwrap_or(core.options.stream_limits.default_max_consumers);
+        let total = self.consumers.len();
+        if total >= limit {
+            core.charge(total);
+            let ordinary = self.consumers.iter().filter(|it| !it.config.is_sourcing());
+            let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_CEILING));
+            let is_rejected = if config.is_sourcing() {
+                creator == Principal::User
+            } else {
+                ordinary.count() >= limit
+            };
+            if is_rejected || total >= ceiling + SOURCING_ALLOWANCE {
+                return Err(CONSUMERS_MAX);
+            }
+        }
+        // The length of a start list is known only after a scan, so the last one may overshoot.
+        if config.deliver_policy == DeliverPolicy::LastPerSubject
+            && !core.quotas.allows(self.account, Resource::StartListBytes, 1)
+        {
+            return Err(ACCOUNT_MAX);
+        }
+        let fits = core.quotas.allows(self.account, Resource::MetadataBytes, config.memory_size());
+        if fits { Ok(()) } else { Err(ACCOUNT_MAX) }
+    }
+
+    /// The account's `max_consumers` for a new consumer, raised by the consumers that count towards
+    /// other tiers. An update can overfill a tier, which raises nothing.
+    fn account_consumers_max(
+        &self,
+        core: &Core,
+        config: &ConsumerConfig,
+    ) -> Result<Option<usize>, ApiError> {
+        let limits = core.ledger.limits_of(self.account, &self.config)?;
+        let Some(tiers) = core.ledger.tiers(self.account) else {
+            return Ok(positive(limits.max_consumers));
+        };
+        let tier_of = |it: &ConsumerConfig| core.ledger.tier_of(self.account, &self.config, it);
+        let share = |(tier, limits): (&i64, &StorageLimits)| {
+            let max = positive(limits.max_consumers);
+            if *tier == tier_of(config) {
+                return max;
+            }
+            core.charge(self.consumers.len());
+            let count = self.consumers.iter().filter(|it| tier_of(&it.config) == *tier).count();
+            Some(max.map_or(count, |max| max.min(count)))
+        };
+        Ok(tiers.iter().map(share).sum())
+    }
+
+    /// Takes the account's slot for one more batch of a kind.
+    pub(crate) fn admit_batch(&self, core: &mut Core, kind: Resource) -> Option<Permit> {
+        if core.quotas.used(self.account, kind) >= core.options.stream_limits.batches_per_account {
+            return None;
+        }
+        core.quotas.acquire(self.account, kind, 1)
+    }
+
+    /// Admits the creation, update or deletion of a consumer on a disk that may be full.
+    pub(crate) fn resize_consumer(
+        &self,
+        core: &Core,
+        old: Option<&ConsumerConfig>,
+        new: Option<&ConsumerConfig>,
+    ) -> Result<(), ApiError> {
+        if core.health != Health::Full || !self.messages.is_durable() {
+            return Ok(());
+        }
+        let [old, new] = [old, new].map(|config| {
+            let config = config.filter(|it| it.is_persisted(core.options.is_replicated));
+            config.map_or(0, metadata_size)
+        });
+        core.margin.resize(old, new)
+    }
+
+    /// Brings the ledger up to date with the stream's messages, regardless of limits.
+    pub(crate) fn charge_bytes(&mut self, core: &mut Core) {
+        self.release_bytes(core);
+        self.charged_bytes = self.messages.bytes();
+        core.ledger.add(self.account, &self.config, self.charged_bytes);
+    }
+
+    /// Removes the stream's bytes from the ledger.
+    pub(crate) fn release_bytes(&mut self, core: &mut Core) {
+        core.ledger.remove(self.account, &self.config, std::mem::take(&mut self.charged_bytes));
+    }
+}
+
+fn positive(limit: i64) -> Option<usize> {
+    usize::try_from(limit).ok().filter(|limit| *limit > 0)
+}

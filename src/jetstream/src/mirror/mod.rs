@@ -1,0 +1,471 @@
+//! Mirrors and sources: streams that copy messages from other streams.
+//!
+//! A gap in the consumer sequence reveals a lost delivery; the stream then recreates the consumer
+//! after its last message. A mirror preserves the origin's sequences and timestamps. A source
+//! records them in a header, from which it resumes after a restart.
+//!
+//! Flow control bounds the data in flight, and failed requests are retried with exponential
+//! backoff.
+
+pub(super) mod config;
+pub(super) mod upstream;
+
+use std::collections::BTreeMap;
+
+use auth::permissions::Principal;
+use auth::permissions::namespace::Namespace;
+use base::subject::{self, Subject};
+use proto::headers;
+use routing::router::Delivered;
+
+use self::config::{Source, SourceProgress, hash, write_header};
+use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
+use super::bus::{Destination, MessageBus, PublishOutcome, publish};
+use super::consumer::SequencePair;
+use super::consumer::config::AckPolicy;
+use super::core::Core;
+use super::error::{ApiError, MIRROR_NEEDS_FLOW_CONTROL, SOURCE_NEEDS_FLOW_CONTROL};
+use super::stream::Stream;
+use super::stream::headers::line;
+use super::stream::publish::{Arrival, Origin, invalid_subject};
+use super::stream::table::Key;
+use super::time::SECOND;
+
+/// The timeout of a consumer create request.
+const REQUEST_TIMEOUT: u64 = 5 * SECOND;
+/// The consumer is considered lost after five missed heartbeats.
+const HEARTBEAT_TIMEOUT: u64 = 5 * SECOND;
+/// A mirror starts serving its origin's direct gets below this lag, in messages.
+const DIRECT_GET_LAG_MAX: u64 = 10;
+/// Error codes which indicate that the origin's server lacks the requested API level.
+const UNSUPPORTED_LEVEL: [u16; 2] = [10185, 10025];
+/// The error code for an origin that was recreated.
+const IDENTITY_MISMATCH: u16 = 10225;
+/// Bytes that are retained from an origin's response, which any subscriber can forge.
+const RETAINED_BYTES_MAX: usize = 1024;
+
+impl Stream {
+    /// Reconciles the upstream links with the configuration.
+    pub(crate) fn start_sourcing(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        if self.is_reader {
+            return;
+        }
+        let mirror = self.config.mirror.iter().map(|source| (true, source.clone()));
+        let sources = self.config.sources.iter().map(|source| (false, source.clone()));
+        let wanted: Vec<(bool, Source)> = mirror.chain(sources).collect();
+        core.charge(wanted.len() * wanted.len());
+        let is_wanted = |it: &Upstream| wanted.iter().any(|(_, source)| *source == it.source);
+        let all = std::mem::take(&mut self.upstreams).into_iter();
+        let (kept, removed) = all.partition(|(_, upstream)| is_wanted(upstream));
+        self.upstreams = kept;
+        let removed: BTreeMap<u32, Upstream> = removed;
+        for (number, upstream) in removed {
+            if !upstream.is_mirror {
+                self.delete_key(Key::SourceConsumer(&upstream.key));
+            }
+            self.close_upstream(core, bus, number, upstream);
+        }
+        for (is_mirror, source) in wanted {
+            if self.upstreams.values().any(|upstream| upstream.source == source) {
+                continue;
+            }
+            let requested_name = self.name_consumer(core, is_mirror, &source);
+            let number =
+                u32::try_from(core.upstream_owners.insert(self.slot)).expect("slots fit in u32");
+            self.upstreams.insert(number, Upstream::new(number, source, is_mirror, requested_name));
+            self.request_consumer(core, bus, number);
+        }
+    }
+
+    /// Closes all upstream links and deletes their durable consumers.
+    pub(crate) fn stop_sourcing(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        for (number, upstream) in std::mem::take(&mut self.upstreams) {
+            self.close_upstream(core, bus, number, upstream);
+        }
+        self.serve_origin_gets(core, bus, false);
+    }
+
+    /// Disconnects from all origins, but keeps the durable consumers there: without its consumer,
+    /// an origin with interest retention would drop the messages that are not copied yet.
+    pub(crate) fn pause_sourcing(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        for (number, mut upstream) in std::mem::take(&mut self.upstreams) {
+            core.upstream_owners.remove(number as usize);
+            upstream.stop(bus);
+        }
+        self.serve_origin_gets(core, bus, false);
+    }
+
+    /// Resolves sources in other accounts again. They subscribe in the exporter's account, and
+    /// would otherwise outlive the imports that allowed that.
+    pub(crate) fn reconnect_imported_sources(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        let imported = self.upstreams.iter().filter(|(_, it)| it.account != self.account);
+        let imported: Vec<u32> = imported.map(|(number, _)| *number).collect();
+        for number in imported {
+            self.request_consumer(core, bus, number);
+        }
+    }
+
+    fn close_upstream(
+        &self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        number: u32,
+        mut upstream: Upstream,
+    ) {
+        core.upstream_owners.remove(number as usize);
+        upstream.stop(bus);
+        if upstream.is_durable() {
+            let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
+            let call = format!("CONSUMER.DELETE.{stream}.{consumer}");
+            let (account, to) = upstream.call(core, self.account, &call);
+            let dest = Destination::new(Principal::Source, account, &to);
+            publish(bus, dest, None, 0, b"\r\n");
+        }
+    }
+
+    /// The name is deterministic, so that a durable consumer is resumed after a restart.
+    fn name_consumer(&self, core: &Core, is_mirror: bool, source: &Source) -> String {
+        let mut id = format!("{} {}", self.config.name, self.account_name);
+        if !core.options.domain.is_empty() {
+            id = format!("{id} {}", core.options.domain);
+        }
+        id = hash(&id);
+        if is_mirror {
+            return format!("JS_MIRROR_{id}");
+        }
+        // The name depends on the other sources, so it is persisted. A later leader could otherwise
+        // derive a different one, and orphan a consumer that retains messages forever.
+        let key = Key::SourceConsumer(&source.key()).encode();
+        if let Some(name) = self.table().and_then(|table| table.value(&key)) {
+            return String::from_utf8_lossy(&name).into_owned();
+        }
+        if self.config.sources.iter().filter(|other| other.name == source.name).count() > 1 {
+            id = format!("{id} {}", source.key());
+        }
+        let name = format!("JS_SRC_{}", hash(&id));
+        self.table().inspect(|table| table.put(&key, name.as_bytes()));
+        name
+    }
+
+    /// Requests a consumer on the origin that starts after the last message received.
+    fn request_consumer(&mut self, core: &mut Core, bus: &mut dyn MessageBus, number: u32) {
+        let (own, last_seq) = (self.account, self.messages.last_seq());
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        if upstream.is_mirror {
+            upstream.seq = last_seq;
+        } else if let Some(progress) =
+            self.source_tracker.get(&upstream.key).filter(|_| upstream.consumer.is_empty())
+        {
+            (upstream.seq, upstream.identity) = (progress.seq, progress.identity.clone());
+        }
+        upstream.inbox = format!("$JSC.R.{}", core.random_name(8));
+        (upstream.phase, upstream.due) = (Phase::Requested, core.now + REQUEST_TIMEOUT);
+        let mut body = Vec::new();
+        upstream.write_headers(&mut body);
+        let header_len = u32::try_from(body.len()).unwrap_or(0);
+        let call = upstream.write_request(core, &mut body);
+        body.extend_from_slice(b"\r\n");
+        let (account, to) = upstream.call(core, own, &call);
+        upstream.account = account;
+        upstream.listen(bus);
+        let reply = upstream.inbox.as_bytes();
+        let dest = Destination::new(Principal::Source, account, &to);
+        if publish(bus, dest, Some(reply), header_len, &body) == PublishOutcome::NoInterest {
+            upstream.fail_unreachable(core, bus);
+        }
+        upstream.arm(core, self.slot);
+    }
+
+    /// Handles a link's timer: retry, request timeout or missed heartbeats.
+    pub(crate) fn on_upstream_timer(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        number: u32,
+    ) {
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        upstream.armed = None;
+        if upstream.phase == Phase::Active
+            && let Some(last_seen) = upstream.last_seen
+        {
+            upstream.due = last_seen + HEARTBEAT_TIMEOUT;
+        }
+        if upstream.due <= core.now {
+            match upstream.phase {
+                Phase::Backoff => {
+                    if upstream.is_origin_offline() && upstream.lag < DIRECT_GET_LAG_MAX {
+                        self.update_origin_gets(core, bus, true);
+                    }
+                    return self.request_consumer(core, bus, number);
+                }
+                Phase::Active => return self.request_consumer(core, bus, number),
+                Phase::Requested => upstream.fail(core, bus, None),
+            }
+        }
+        upstream.arm(core, self.slot);
+    }
+
+    /// Handles a message on a link: the create response, a delivery or a control message.
+    pub(crate) fn on_upstream(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        number: u32,
+        message: Delivered,
+    ) {
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        if upstream.account != message.account {
+            // The link's number was reused since the message was queued.
+            return;
+        }
+        let is_response = *message.subject == *upstream.inbox.as_bytes();
+        match upstream.phase {
+            Phase::Requested if is_response => {
+                return self.on_create_response(core, bus, number, &message);
+            }
+            Phase::Active if *message.subject == *upstream.deliver.as_bytes() => {}
+            Phase::Requested if *message.subject == *upstream.deliver.as_bytes() => {
+                return upstream.buffer_early(core, self.account, message);
+            }
+            Phase::Backoff | Phase::Requested | Phase::Active => return,
+        }
+        upstream.last_seen = Some(core.now);
+        let (subject, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
+        match upstream.read(&message, reply) {
+            Event::Ignored => {}
+            Event::Gap => self.request_consumer(core, bus, number),
+            Event::FlowControl(to) => self.respond_to_flow_control(core, number, to),
+            Event::Message(delivery) => {
+                let copied = self.copy(core, bus, number, delivery, subject, &message);
+                if let Some(upstream) = self.upstreams.get_mut(&number) {
+                    match copied {
+                        Ok(()) => upstream.lag = delivery.pending.saturating_sub(1),
+                        Err(error) => upstream.fail(core, bus, Some(error)),
+                    }
+                    upstream.arm(core, self.slot);
+                }
+            }
+        }
+    }
+
+    fn on_create_response(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        number: u32,
+        message: &Delivered,
+    ) {
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        let (block, body) = message.body.split_at(message.header_len as usize);
+        let parsed = serde_json::from_slice::<CreateResponse>(body).ok().filter(|it| {
+            let error_len = it.error.as_ref().map_or(0, |error| error.description.len());
+            let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
+            it.name.len() + identity.len() + error_len <= RETAINED_BYTES_MAX
+        });
+        let Some(response) = parsed else {
+            let is_no_responders = body.trim_ascii().is_empty();
+            upstream.fail(core, bus, (!is_no_responders).then(|| upstream.invalid_response()));
+            return upstream.arm(core, self.slot);
+        };
+        if let Some(error) = response.error {
+            if UNSUPPORTED_LEVEL.contains(&error.err_code) && upstream.level > 0 {
+                upstream.level = if upstream.level == 5 { 4 } else { 0 };
+                return self.request_consumer(core, bus, number);
+            }
+            if error.err_code == IDENTITY_MISMATCH && !upstream.identity.is_empty() {
+                (upstream.seq, upstream.identity) = (0, Box::default());
+                return self.request_consumer(core, bus, number);
+            }
+            upstream.fail(core, bus, Some(error));
+            return upstream.arm(core, self.slot);
+        }
+        let Some(config) = response.config else {
+            upstream.fail(core, bus, Some(upstream.invalid_response()));
+            return upstream.arm(core, self.slot);
+        };
+        if upstream.source.consumer.is_some() && config.ack_policy != AckPolicy::FlowControl {
+            let is_mirror = upstream.is_mirror;
+            let error =
+                if is_mirror { MIRROR_NEEDS_FLOW_CONTROL } else { SOURCE_NEEDS_FLOW_CONTROL };
+            upstream.fail(core, bus, Some(error));
+            return upstream.arm(core, self.slot);
+        }
+        let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
+        upstream.identity = String::from_utf8_lossy(identity).into();
+        upstream.succeed(core.now, response.name);
+        // A consumer that has delivered already does not reveal where it started.
+        let SequencePair { consumer_seq, stream_seq, .. } = response.delivered;
+        let start = if consumer_seq == 0 { stream_seq } else { 0 };
+        upstream.seq = upstream.seq.max(start);
+        upstream.due = core.now + HEARTBEAT_TIMEOUT;
+        upstream.arm(core, self.slot);
+        let early = upstream.take_early();
+        if upstream.is_mirror {
+            self.messages.skip_to(start);
+            self.update_origin_gets(core, bus, response.num_pending < DIRECT_GET_LAG_MAX);
+        }
+        early.for_each(|message| self.on_upstream(core, bus, number, message));
+    }
+
+    /// Serves the origin's direct gets if the mirror has messages and is not known to lag. A new
+    /// leader cannot wait for a delivery to find that out: the origin may be idle or unreachable.
+    fn update_origin_gets(&mut self, core: &Core, bus: &mut dyn MessageBus, is_current: bool) {
+        let serves = is_current && self.config.mirror_direct && self.messages.totals().messages > 0;
+        self.serve_origin_gets(core, bus, serves);
+    }
+
+    /// Responds to flow control. The origin may delete the messages that this acknowledges.
+    fn respond_to_flow_control(&self, core: &mut Core, number: u32, to: &[u8]) {
+        let Some(upstream) = self.upstreams.get(&number) else { return };
+        let block = format!(
+            "NATS/1.0\r\nNats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n\r\n",
+            upstream.consumer_seq, upstream.seq
+        );
+        let header_len = u32::try_from(block.len()).unwrap_or(0);
+        // The sender chose the reply subject, so it gets no access to the consumer API.
+        let is_flow_control = Namespace::of(upstream.account, to) == Namespace::FlowControl;
+        let principal = if is_flow_control { Principal::Source } else { Principal::Response };
+        let body = block + "\r\n";
+        let dest = Destination::new(principal, upstream.account, to);
+        core.send_when_committed(dest, header_len, body.as_bytes());
+    }
+
+    /// Stores a message delivered by the origin.
+    fn copy(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        number: u32,
+        delivery: Delivery<'_>,
+        subject: &[u8],
+        message: &Delivered,
+    ) -> Result<(), ApiError> {
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return Ok(()) };
+        let (block, payload) = message.body.split_at(message.header_len as usize);
+        let transformed = upstream
+            .rules
+            .iter()
+            .find_map(|rule| rule.apply(subject, &mut core.random).transpose());
+        let transformed = transformed.transpose().map_err(invalid_subject)?;
+        let stored = transformed.as_deref().map_or(subject, Subject::as_bytes);
+        let (is_mirror, seq) = (upstream.is_mirror, delivery.stream_seq);
+        let source = if is_mirror {
+            None
+        } else {
+            let subject = String::from_utf8_lossy(subject);
+            Some(write_header(&upstream.key, seq, &subject, &upstream.identity))
+        };
+        let mut body = Vec::with_capacity(message.body.len() + 128);
+        let header_len = copy_headers(&mut body, block, source.as_deref());
+        body.extend_from_slice(payload);
+        let origin = if is_mirror { Origin::Mirror(seq, delivery.time) } else { Origin::Source };
+        let arrival = Arrival {
+            subject: stored,
+            header_len,
+            body: body.into(),
+            origin,
+            is_trace_only: false,
+        };
+        let accepted = self.accept(core, arrival)?;
+        let is_near = delivery.pending < DIRECT_GET_LAG_MAX;
+        if let Some(upstream) = self.upstreams.get_mut(&number) {
+            (upstream.consumer_seq, upstream.seq) = (delivery.consumer_seq, seq);
+            if !is_mirror && !accepted.is_stored {
+                let identity = upstream.identity.clone();
+                let progress = SourceProgress { seq, identity };
+                let key = upstream.key.clone();
+                self.set_source_progress(&key, progress);
+            }
+        }
+        if is_mirror && is_near && self.config.mirror_direct {
+            self.serve_origin_gets(core, bus, true);
+        }
+        self.arm(core);
+        Ok(())
+    }
+}
+
+/// Copies headers, except expectations and batch headers, and sets `Nats-Stream-Source`.
+fn copy_headers(out: &mut Vec<u8>, block: &[u8], source: Option<&str>) -> u32 {
+    let from = out.len();
+    let is_stripped = |line: &[u8]| {
+        let prefixes = [&b"Nats-Expected-"[..], b"Nats-Batch-"];
+        prefixes.iter().any(|prefix| line.starts_with(prefix))
+            || (source.is_some() && line.starts_with(b"Nats-Stream-Source:"))
+    };
+    let mut lines = 0;
+    for line in block.split_inclusive(|byte| *byte == b'\n') {
+        if !is_stripped(line) && line != b"\r\n" {
+            out.extend_from_slice(line);
+            lines += 1;
+        }
+    }
+    if let Some(source) = source {
+        if lines == 0 {
+            out.extend_from_slice(b"NATS/1.0\r\n");
+        }
+        line(out, "Nats-Stream-Source", source);
+        lines += 2;
+    }
+    // Drop a block that has only the version line.
+    if lines < 2 {
+        out.truncate(from);
+        return 0;
+    }
+    out.extend_from_slice(b"\r\n");
+    u32::try_from(out.len() - from).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use ring::sim::{SimOptions, SimWorld};
+
+    use super::*;
+    use crate::tests::process::Process;
+
+    #[track_caller]
+    fn check(block: &str, source: Option<&str>, expected: &str) {
+        let mut found = Vec::new();
+        let len = copy_headers(&mut found, block.as_bytes(), source);
+        assert_eq!((len as usize, &*String::from_utf8(found).unwrap()), (expected.len(), expected));
+    }
+
+    #[test]
+    fn origin_specific_headers_are_stripped() {
+        check("", None, "");
+        check("", Some("S 1 > > a"), "NATS/1.0\r\nNats-Stream-Source: S 1 > > a\r\n\r\n");
+        check("NATS/1.0\r\nNats-Expected-Stream: S\r\n\r\n", None, "");
+        check(
+            "NATS/1.0\r\nNats-Batch-Id: 1\r\nA: b\r\nNats-Stream-Source: R 1 > > a\r\n\r\n",
+            Some("S 1 > > a"),
+            "NATS/1.0\r\nA: b\r\nNats-Stream-Source: S 1 > > a\r\n\r\n",
+        );
+        check(
+            "NATS/1.0\r\nNats-Stream-Source: R 1 > > a\r\n\r\n",
+            None,
+            "NATS/1.0\r\nNats-Stream-Source: R 1 > > a\r\n\r\n",
+        );
+    }
+
+    #[test]
+    fn a_missing_origin_is_retried_with_backoff() {
+        let sim = SimWorld::with(SimOptions { seed: 1, ..SimOptions::default() });
+        let mut process = Process::start(&sim);
+        let mirror = r#"{"name":"M","mirror":{"name":"S","external":{"api":"$JS.absent.API"}}}"#;
+        process.send("$JS.API.STREAM.CREATE.M", mirror);
+        assert_eq!(process.undeliverable(), 1);
+        // Backoffs of 250 ms, 500 ms and 1 s.
+        for _ in 0..20 {
+            sim.advance(Duration::from_millis(100));
+            process.end_turn();
+        }
+        assert_eq!(process.undeliverable(), 4);
+        for _ in 0..100 {
+            sim.advance(Duration::from_millis(100));
+            process.end_turn();
+        }
+        assert!((13..=15).contains(&process.undeliverable()), "one attempt per second");
+    }
+}

@@ -1,0 +1,530 @@
+//! The link from a mirror or source to its origin stream.
+//!
+//! It uses an ordinary push consumer, so the origin may be on any server and in any account. The
+//! parent module drives the state machine.
+
+use auth::account::{Account, Accounts};
+use base::ids::{AccountId, SubscriptionId};
+use base::subject;
+use base::subject::transform::Transform;
+use proto::headers;
+use routing::router::Delivered;
+use serde::{Deserialize, Serialize};
+
+use super::config::{External, Source};
+use crate::bus::{MessageBus, UPSTREAMS, subscribe};
+use crate::consumer::SequencePair;
+use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use crate::core::{Core, Timer};
+use crate::error::{ApiError, STREAM_OFFLINE, UNAVAILABLE};
+use crate::json::{self, Stamp, is_default};
+use crate::quotas::{Permit, Resource};
+use crate::stream::config::SubjectTransform;
+use crate::stream::headers::line;
+
+/// The state of one link.
+pub(crate) struct Upstream {
+    /// Identifies its subscriptions and timer.
+    number: u32,
+    pub(crate) is_mirror: bool,
+    pub(crate) source: Source,
+    /// See [`Source::key`].
+    pub(crate) key: String,
+    pub(crate) rules: Vec<Transform>,
+    /// The consumer name to request.
+    requested_name: String,
+    /// The consumer name that the origin assigned.
+    pub(crate) consumer: String,
+    pub(crate) phase: Phase,
+    /// The last origin sequence received.
+    pub(crate) seq: u64,
+    /// The last consumer sequence received.
+    pub(crate) consumer_seq: u64,
+    /// Detects that the origin was recreated.
+    pub(crate) identity: Box<str>,
+    /// Messages pending at the origin.
+    pub(crate) lag: u64,
+    /// When the origin last sent anything.
+    pub(crate) last_seen: Option<u64>,
+    pub(crate) error: Option<ApiError>,
+    /// The API level to require. It is lowered when the origin's server rejects it.
+    pub(crate) level: u64,
+    /// The reply subject of the create request.
+    pub(crate) inbox: String,
+    /// The deliver subject. Deliveries can overtake the create response.
+    pub(crate) deliver: String,
+    /// The origin's account.
+    pub(crate) account: AccountId,
+    subscriptions: Vec<SubscriptionId>,
+    /// Deliveries that overtook the create response, and their quota.
+    early: (Vec<Delivered>, Option<Permit>),
+    failures: u32,
+    /// The next retry or timeout.
+    pub(crate) due: u64,
+    pub(crate) armed: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// Backing off before the next request.
+    Backoff,
+    /// Awaiting the create response.
+    Requested,
+    /// Receiving messages.
+    Active,
+}
+
+/// The `mirror` or a `sources` entry of the stream info.
+#[derive(PartialEq, Eq, Serialize)]
+pub(crate) struct SourceInfo<'a> {
+    name: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    external: Option<&'a External>,
+    lag: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    seq: u64,
+    /// Nanoseconds since the last activity; -1 if there was none.
+    active: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'a ApiError>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    filter_subject: &'a str,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    subject_transforms: &'a [SubjectTransform],
+}
+
+#[derive(Serialize)]
+struct CreateRequest<'a> {
+    stream_name: &'a str,
+    config: ConsumerConfig,
+}
+
+/// The relevant fields of a consumer create response.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct CreateResponse {
+    pub(crate) error: Option<ApiError>,
+    pub(crate) name: String,
+    pub(crate) config: Option<CreatedConfig>,
+    pub(crate) delivered: SequencePair,
+    pub(crate) num_pending: u64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct CreatedConfig {
+    pub(crate) ack_policy: AckPolicy,
+}
+
+/// The metadata in a delivery's acknowledgement subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Delivery<'a> {
+    consumer: &'a str,
+    deliveries: u64,
+    pub(crate) stream_seq: u64,
+    pub(crate) consumer_seq: u64,
+    pub(crate) time: u64,
+    pub(crate) pending: u64,
+}
+
+/// The classification of a message from the consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Event<'a> {
+    Message(Delivery<'a>),
+    /// A flow control request, or a heartbeat that repeats it, with the subject to respond to.
+    FlowControl(&'a [u8]),
+    /// A heartbeat, a duplicate or a stale delivery.
+    Ignored,
+    /// A delivery was lost.
+    Gap,
+}
+
+/// Bytes buffered before the create response: twice the initial flow control window.
+const EARLY_MAX: usize = 4 << 20;
+const HEARTBEAT: i64 = 1_000_000_000;
+/// The origin deletes the consumer after this long without interest.
+const INACTIVE_THRESHOLD: i64 = 10_000_000_000;
+const ACK_WAIT: i64 = 22 * 3600 * 1_000_000_000;
+/// The initial and maximum retry backoff.
+const BACKOFF_INITIAL: u64 = 250_000_000;
+const BACKOFF_MAX: u64 = 10_000_000_000;
+/// Limits the backoff to one second while the origin is unreachable.
+const UNREACHABLE_DOUBLINGS_MAX: u32 = 2;
+
+impl<'a> Delivery<'a> {
+    /// Parses an acknowledgement subject, with or without the domain and account hash.
+    pub(crate) fn parse(reply: &'a [u8]) -> Option<Self> {
+        let text = std::str::from_utf8(reply).ok()?.strip_prefix("$JS.ACK.")?;
+        let count = text.split('.').count();
+        let ahead = if count >= 9 { 2 } else { 0 };
+        let mut tokens = text.split('.').skip(ahead + 1);
+        let consumer = tokens.next()?;
+        let mut number = || tokens.next()?.parse::<u64>().ok();
+        Some(Self {
+            consumer,
+            deliveries: number()?,
+            stream_seq: number()?,
+            consumer_seq: number()?,
+            time: number()?,
+            pending: number()?,
+        })
+    }
+}
+
+impl Upstream {
+    pub(crate) fn new(
+        number: u32,
+        source: Source,
+        is_mirror: bool,
+        requested_name: String,
+    ) -> Self {
+        Self {
+            number,
+            is_mirror,
+            key: source.key(),
+            rules: source.rules(),
+            source,
+            requested_name,
+            consumer: String::new(),
+            phase: Phase::Backoff,
+            seq: 0,
+            consumer_seq: 0,
+            identity: Box::default(),
+            lag: 0,
+            last_seen: None,
+            error: None,
+            level: if is_mirror { 4 } else { 5 },
+            inbox: String::new(),
+            deliver: String::new(),
+            account: AccountId::GLOBAL,
+            subscriptions: Vec::new(),
+            early: Default::default(),
+            failures: 0,
+            due: 0,
+            armed: None,
+        }
+    }
+
+    pub(crate) fn info(&self, now: u64) -> SourceInfo<'_> {
+        let since = |at| i64::try_from(now.saturating_sub(at)).unwrap_or(i64::MAX);
+        // nats-server reports a mirror's filter only once it is connected.
+        let is_new = self.is_mirror && self.last_seen.is_none();
+        SourceInfo {
+            name: &self.source.name,
+            external: self.source.external.as_ref(),
+            lag: self.lag,
+            seq: if self.is_mirror { 0 } else { self.seq },
+            active: self.last_seen.map_or(-1, since),
+            error: self.error.as_ref(),
+            filter_subject: if is_new { "" } else { &self.source.filter_subject },
+            subject_transforms: &self.source.subject_transforms,
+        }
+    }
+
+    /// Replaces the subscriptions with ones to the current inbox and deliver subject.
+    pub(crate) fn listen(&mut self, bus: &mut dyn MessageBus) {
+        self.stop(bus);
+        for subject in [&self.inbox, &self.deliver] {
+            self.subscriptions.extend(subscribe(
+                bus,
+                self.account,
+                subject,
+                None,
+                UPSTREAMS + self.number,
+            ));
+        }
+    }
+
+    pub(crate) fn stop(&mut self, bus: &mut dyn MessageBus) {
+        self.early = Default::default();
+        for id in self.subscriptions.drain(..) {
+            bus.unsubscribe(id);
+        }
+    }
+
+    /// Buffers a delivery until the create response. Gap detection recovers any overflow.
+    pub(crate) fn buffer_early(&mut self, core: &mut Core, owner: AccountId, message: Delivered) {
+        let (messages, permit) = &mut self.early;
+        let permit = permit
+            .get_or_insert_with(|| core.quotas.charge(owner, Resource::EarlyDeliveryBytes, 0));
+        let bytes = permit.amount() + message.memory_size();
+        if (messages.is_empty() || bytes <= EARLY_MAX) && permit.try_resize(bytes) {
+            messages.push(message);
+        }
+    }
+
+    /// Takes the buffered deliveries, starting at consumer sequence 1.
+    pub(crate) fn take_early(&mut self) -> impl Iterator<Item = Delivered> + use<> {
+        let is_first = |message: &Delivered| {
+            let reply = subject::delivered_as(&message.subject, message.reply.as_deref()).1;
+            reply.and_then(Delivery::parse).is_some_and(|it| it.consumer_seq == 1)
+        };
+        std::mem::take(&mut self.early).0.into_iter().skip_while(move |it| !is_first(it))
+    }
+
+    /// Records a failure and backs off.
+    pub(crate) fn fail(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        error: Option<ApiError>,
+    ) {
+        self.stop(bus);
+        self.error = error;
+        self.phase = Phase::Backoff;
+        self.due = core.now + (BACKOFF_INITIAL << self.failures.min(16)).min(BACKOFF_MAX);
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Records that a request had no recipient. It has cost the origin nothing, so it is repeated
+    /// soon, and copying resumes shortly after a route or leaf node has reconnected.
+    pub(crate) fn fail_unreachable(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        self.failures = self.failures.min(UNREACHABLE_DOUBLINGS_MAX);
+        self.fail(core, bus, None);
+    }
+
+    /// Whether the last attempt has failed because the origin was unreachable or had no leader.
+    pub(crate) fn is_origin_offline(&self) -> bool {
+        let codes = [UNAVAILABLE.err_code, STREAM_OFFLINE.err_code];
+        self.error.as_ref().is_none_or(|error| codes.contains(&error.err_code))
+    }
+
+    /// The error for a create response that describes neither a consumer nor an error.
+    pub(crate) fn invalid_response(&self) -> ApiError {
+        let err_code = if self.is_mirror { 10029 } else { 10045 };
+        ApiError::new(500, err_code, "invalid response to the request for a consumer")
+    }
+
+    /// Marks the link as established.
+    pub(crate) fn succeed(&mut self, now: u64, consumer: String) {
+        self.phase = Phase::Active;
+        self.consumer = consumer;
+        (self.consumer_seq, self.failures) = (0, 0);
+        (self.error, self.last_seen) = (None, Some(now));
+    }
+
+    /// Whether the origin made the consumer durable, in which case it kept the requested name.
+    pub(crate) fn is_durable(&self) -> bool {
+        self.source.consumer.is_none() && self.consumer == self.requested_name
+    }
+
+    /// Schedules the link's timer.
+    pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
+        let due = Timer::Upstream { stream, number: self.number };
+        core.arm(&mut self.armed, self.due, due);
+    }
+
+    /// The account and subject for an API request to the origin. `own` is the local stream's
+    /// account.
+    pub(crate) fn call(&self, core: &Core, own: AccountId, call: &str) -> (AccountId, Vec<u8>) {
+        let subject = self.call_subject(core, call).into_bytes();
+        let is_external = self.source.external.is_some();
+        let exporter = is_external.then(|| self.exporter(&core.accounts, own, &subject)).flatten();
+        exporter.unwrap_or((own, subject))
+    }
+
+    /// The account from which `own` imports both the API and the deliveries, and the mapped
+    /// subject.
+    fn exporter(
+        &self,
+        accounts: &Accounts,
+        own: AccountId,
+        subject: &[u8],
+    ) -> Option<(AccountId, Vec<u8>)> {
+        let Account { services, streams, .. } = accounts.get(own);
+        let deliver = self.deliver.as_bytes();
+        services.iter().find_map(|service| {
+            let wanted = service.request(subject)?;
+            let mut same = streams.iter().filter(|stream| stream.exporter == service.exporter);
+            same.any(|stream| stream.wanted_by(deliver).is_some_and(|it| *it == *deliver))
+                .then_some(())?;
+            Some((accounts.find(service.exporter.as_bytes())?, wanted.to_vec()))
+        })
+    }
+
+    fn call_subject(&self, core: &Core, call: &str) -> String {
+        let options = &core.options;
+        match &self.source.external {
+            Some(external) if !external.api.is_empty() => {
+                format!("{}.{call}", external.api.trim_end_matches('.'))
+            }
+            Some(_) | None if options.requires_domain_prefix => {
+                format!("$JS.{}.API.{call}", options.domain)
+            }
+            Some(_) | None => format!("$JS.API.{call}"),
+        }
+    }
+
+    /// Writes the required API level and the expected stream identity.
+    pub(crate) fn write_headers(&self, body: &mut Vec<u8>) {
+        if self.level > 0 {
+            let level = format!("NATS/1.0\r\nNats-Required-Api-Level: {}\r\n", self.level);
+            body.extend_from_slice(level.as_bytes());
+            if self.level == 5 {
+                line(body, "Nats-Stream-Identity", &*self.identity);
+            }
+            body.extend_from_slice(b"\r\n");
+        }
+    }
+
+    /// Writes the consumer request. Returns its subject without the API prefix.
+    pub(crate) fn write_request(&mut self, core: &mut Core, body: &mut Vec<u8>) -> String {
+        let name = &self.source.name;
+        if let Some(consumer) = &self.source.consumer {
+            self.deliver.clone_from(&consumer.deliver_subject);
+            return format!("CONSUMER.RESET.{name}.{}", consumer.name);
+        }
+        let kind = if self.is_mirror { 'M' } else { 'S' };
+        let external = self.source.external.as_ref().map_or("", |external| &external.deliver);
+        let prefix = if external.is_empty() { "$JS" } else { external.trim_end_matches('.') };
+        self.deliver = format!("{prefix}.{kind}.{}", core.random_name(8));
+        let config = self.consumer_config(core);
+        let call = match &*config.filter_subject {
+            "" => format!("CONSUMER.CREATE.{name}"),
+            filter => format!("CONSUMER.CREATE.{name}.{}.{filter}", config.name),
+        };
+        json::write(body, &CreateRequest { stream_name: name, config });
+        call
+    }
+
+    fn consumer_config(&self, core: &mut Core) -> ConsumerConfig {
+        let mut filters = self.source.filters();
+        let filter_subject = if filters.len() == 1 { filters.remove(0) } else { String::new() };
+        let sourcing = self.level > 0;
+        // Older servers do not make the name unique.
+        let name = if sourcing {
+            self.requested_name.clone()
+        } else {
+            format!("{}_{}", self.requested_name, core.random_name(8))
+        };
+        let source = &self.source;
+        let (deliver_policy, opt_start_seq, opt_start_time) = if self.seq > 0 {
+            (DeliverPolicy::ByStartSequence, self.seq.saturating_add(1), None)
+        } else if source.opt_start_seq > 0 {
+            (DeliverPolicy::ByStartSequence, source.opt_start_seq, None)
+        } else if source.opt_start_time != Stamp::default() {
+            (DeliverPolicy::ByStartTime, 0, Some(source.opt_start_time))
+        } else {
+            (DeliverPolicy::All, 0, None)
+        };
+        ConsumerConfig {
+            name,
+            deliver_policy,
+            opt_start_seq,
+            opt_start_time,
+            ack_wait: ACK_WAIT,
+            max_deliver: 1,
+            filter_subject,
+            filter_subjects: filters,
+            flow_control: true,
+            deliver_subject: self.deliver.clone(),
+            idle_heartbeat: HEARTBEAT,
+            inactive_threshold: INACTIVE_THRESHOLD,
+            direct: true,
+            sourcing,
+            ..ConsumerConfig::default()
+        }
+    }
+
+    /// Classifies a message from the consumer.
+    pub(crate) fn read<'a>(
+        &mut self,
+        message: &'a Delivered,
+        reply: Option<&'a [u8]>,
+    ) -> Event<'a> {
+        let block = &message.body[..message.header_len as usize];
+        if block.starts_with(b"NATS/1.0 100") {
+            if let Some(reply) = reply {
+                return Event::FlowControl(reply);
+            }
+            let last = headers::value(block, b"Nats-Last-Consumer");
+            let last = last.and_then(crate::stream::headers::number).unwrap_or(0);
+            if last > 0 && last != self.consumer_seq {
+                return Event::Gap;
+            }
+            let stalled = headers::value(block, b"Nats-Consumer-Stalled");
+            let stalled = stalled.filter(|it| subject::is_valid_literal(it));
+            return stalled.map_or(Event::Ignored, Event::FlowControl);
+        }
+        let Some(delivery) = reply.and_then(Delivery::parse) else { return Event::Ignored };
+        if delivery.consumer != self.consumer || delivery.deliveries > 1 {
+            return Event::Ignored;
+        }
+        let is_next = delivery.consumer_seq == self.consumer_seq + 1;
+        if delivery.stream_seq <= self.seq {
+            self.consumer_seq += u64::from(is_next);
+            return Event::Ignored;
+        }
+        if is_next { Event::Message(delivery) } else { Event::Gap }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn delivery(reply: &[u8]) -> Option<(&str, u64, u64, u64, u64)> {
+        Delivery::parse(reply)
+            .map(|it| (it.consumer, it.stream_seq, it.consumer_seq, it.time, it.pending))
+    }
+
+    #[test]
+    fn both_ack_subject_formats_are_parsed() {
+        let expected = Some(("C", 7, 9, 17, 5));
+        assert_eq!(delivery(b"$JS.ACK.S.C.1.7.9.17.5"), expected);
+        assert_eq!(delivery(b"$JS.ACK._.hash.S.C.1.7.9.17.5"), expected);
+        assert_eq!(delivery(b"$JS.ACK._.hash.S.C.1.7.9.17.5.x"), expected);
+        assert_eq!(delivery(b"$JS.ACK.S.C.1.7.9.17"), None);
+        assert_eq!(delivery(b"x"), None);
+    }
+
+    #[test]
+    fn a_lost_delivery_is_detected() {
+        let mut upstream = Upstream::new(0, Source::default(), false, "C".into());
+        upstream.succeed(1, "C".into());
+        let mut read = |reply: &str, status: &str| {
+            let message = Delivered {
+                subscription: 0,
+                account: AccountId(1),
+                subject: b"$JS.S.x"[..].into(),
+                reply: None,
+                header_len: u32::try_from(status.len()).unwrap(),
+                body: format!("{status}\r\n").into_bytes().into(),
+                requester: None,
+                principal: auth::permissions::Principal::User,
+                traced: None,
+            };
+            let reply = Some(reply.as_bytes()).filter(|reply| !reply.is_empty());
+            let event = upstream.read(&message, reply);
+            if let Event::Message(delivery) = event {
+                (upstream.consumer_seq, upstream.seq) =
+                    (delivery.consumer_seq, delivery.stream_seq);
+                return "message";
+            }
+            match event {
+                Event::FlowControl(_) => "flow control",
+                Event::Gap => "gap",
+                Event::Ignored | Event::Message(_) => "nothing",
+            }
+        };
+        assert_eq!(read("$JS.ACK.S.C.1.3.1.17.0", ""), "message");
+        assert_eq!(read("$JS.ACK.S.C.1.3.1.17.0", ""), "nothing");
+        assert_eq!(read("$JS.ACK.S.OLD.1.9.2.17.0", ""), "nothing");
+        assert_eq!(
+            read("", "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 1\r\n\r\n"),
+            "nothing"
+        );
+        assert_eq!(
+            read("$JS.FC.S.C.x", "NATS/1.0 100 FlowControl Request\r\n\r\n"),
+            "flow control"
+        );
+        let stalled = |last: u64| {
+            let headers =
+                format!("Nats-Last-Consumer: {last}\r\nNats-Consumer-Stalled: $JS.FC.S.C.x");
+            format!("NATS/1.0 100 Idle Heartbeat\r\n{headers}\r\n\r\n")
+        };
+        assert_eq!([read("", &stalled(1)), read("", &stalled(2))], ["flow control", "gap"]);
+        assert_eq!(read("$JS.ACK.S.C.1.9.3.17.0", ""), "gap");
+        assert_eq!(read("", "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 2\r\n\r\n"), "gap");
+    }
+}

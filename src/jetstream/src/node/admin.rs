@@ -1,0 +1,254 @@
+//! Requests that change where streams are and who leads them.
+
+use base::api::JsOp;
+use base::ids::AccountId;
+use replication::{Error, GroupId, NodeId, Server};
+use routing::router::Delivered;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::context::Context;
+use super::definitions::{self, Request, api_error};
+use super::gather::Query;
+use super::metadata::Decision;
+use super::operations::Parsed;
+use super::view::peer_id;
+use crate::api::{ApiResult, json_response, originates_in, success};
+use crate::error::{
+    ApiError, BAD_REQUEST, CONSUMER_NOT_FOUND, NOT_CLUSTERED, NOT_MEMBER, PEER_REMAP,
+    SERVER_NOT_MEMBER, STREAM_NOT_FOUND,
+};
+use crate::json;
+use crate::stream::config::Placement;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PeerRequest {
+    /// A server name or a peer id.
+    peer: String,
+    peer_id: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct MoveRequest {
+    server: String,
+    /// If set, the server must be in this cluster and this domain.
+    cluster: String,
+    domain: String,
+    tags: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct StepDownRequest {
+    placement: Placement,
+}
+
+/// Decides a request on the metadata leader.
+pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision, ApiError> {
+    let Parsed { op, names: [first, second], body } = request.parsed;
+    let find =
+        |account: &str, name: &str| definitions::find(account, name, ctx).map(|(group, _)| group);
+    let own = find(ctx.account_name(request.account), first);
+    let result = match op {
+        JsOp::AccountPurge => purge(first, ctx),
+        JsOp::MetaStepDown => step_down_metadata(body, ctx),
+        JsOp::ServerRemove => return remove_server(body, ctx),
+        JsOp::ServerEvacuate => {
+            let server = find_server(&json::read(body)?, ctx).ok_or(SERVER_NOT_MEMBER)?.id;
+            ctx.node.evacuate_server(server).map_err(api_error).and_then(|_| success())
+        }
+        // A consumer has the replicas of its stream.
+        JsOp::StreamPeerRemove | JsOp::ConsumerPeerRemove => replace_peer(own?, body, true, ctx),
+        JsOp::StreamPeerEvacuate | JsOp::ConsumerPeerEvacuate => {
+            replace_peer(own?, body, false, ctx)
+        }
+        JsOp::StreamCancelMove => return cancel_move(own?, ctx),
+        JsOp::AccountStreamCancelMove => return cancel_move(find(first, second)?, ctx),
+        JsOp::AccountStreamMove => return move_stream(find(first, second)?, body, ctx),
+        _ => Err(NOT_CLUSTERED),
+    };
+    Ok(Decision::Respond(result))
+}
+
+/// Deletes the streams of an account, which need not exist any more.
+fn purge(account: &str, ctx: &mut Context) -> ApiResult {
+    let groups: Vec<_> = ctx.node.catalog().list(account).map(|it| it.group).collect();
+    ctx.node.purge(account).map_err(api_error)?;
+    groups.into_iter().for_each(|group| ctx.index.refresh(group, ctx.node.catalog()));
+    json_response(&json!({ "initiated": true }))
+}
+
+fn find_server<'a>(request: &PeerRequest, ctx: &'a Context) -> Option<&'a Server> {
+    let is_named = |name: &str| match &*request.peer_id {
+        "" => name == request.peer || peer_id(name) == request.peer,
+        id => peer_id(name) == id,
+    };
+    let catalog = ctx.node.catalog();
+    // A server that was removed while it was online can be removed again once it is gone.
+    let member = catalog.servers().find(|server| is_named(&server.profile.name));
+    member.or_else(|| catalog.server_named(&request.peer))
+}
+
+fn remove_server(body: &[u8], ctx: &mut Context) -> Result<Decision, ApiError> {
+    let server = find_server(&json::read(body)?, ctx).ok_or(SERVER_NOT_MEMBER)?.clone();
+    ctx.node.remove_server(server.id).map_err(api_error)?;
+    let name = &server.profile.name;
+    let fields =
+        json!({ "server": name, "server_id": peer_id(name), "cluster": server.profile.cluster });
+    Ok(Decision::ServerRemoved(fields))
+}
+
+fn replace_peer(group: GroupId, body: &[u8], may_give_up: bool, ctx: &mut Context) -> ApiResult {
+    let request: PeerRequest = json::read(body)?;
+    if request.peer.is_empty() {
+        return Err(BAD_REQUEST);
+    }
+    // A removed server can still be a peer.
+    let replicas = ctx.node.catalog().get(group).into_iter().flat_map(|it| &it.replicas);
+    let is_named = |node: &NodeId| {
+        ctx.node
+            .server_name(*node)
+            .is_some_and(|it| it == request.peer || peer_id(it) == request.peer)
+    };
+    let peer = replicas.map(|it| it.member.node).find(is_named).ok_or(NOT_MEMBER)?;
+    let result = if may_give_up {
+        ctx.node.remove_peer(group, peer)
+    } else {
+        ctx.node.evacuate_peer(group, peer)
+    };
+    match result {
+        Ok(_) => success(),
+        Err(Error::Placement(_)) => Err(PEER_REMAP),
+        Err(error) => Err(api_error(error)),
+    }
+}
+
+fn move_stream(group: GroupId, body: &[u8], ctx: &mut Context) -> Result<Decision, ApiError> {
+    let request: MoveRequest = json::read(body)?;
+    let catalog = ctx.node.catalog();
+    let from = if request.server.is_empty() {
+        catalog.get(group).and_then(|it| it.target().next()).ok_or(STREAM_NOT_FOUND)?.member.node
+    } else {
+        let is_match = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
+        let server = catalog.server_named(&request.server).filter(|server| {
+            is_match(&request.cluster, &server.profile.cluster)
+                && is_match(&request.domain, &ctx.options().domain)
+        });
+        server.ok_or(SERVER_NOT_MEMBER)?.id
+    };
+    ctx.node.move_replica(group, from, &request.tags).map_err(api_error)?;
+    Ok(Decision::Gather(Query::Info(group)))
+}
+
+/// Cancels a reconfiguration, and makes the configuration show what applies again.
+fn cancel_move(group: GroupId, ctx: &mut Context) -> Result<Decision, ApiError> {
+    ctx.node.cancel_move(group).map_err(api_error)?;
+    let spec = ctx.node.catalog().get(group).ok_or(STREAM_NOT_FOUND)?.spec.clone();
+    let mut definition = ctx.index.get(group).ok_or(STREAM_NOT_FOUND)?.clone();
+    let placement = Placement {
+        cluster: spec.cluster.unwrap_or_default(),
+        tags: spec.tags,
+        ..Placement::default()
+    };
+    definition.config.placement = Some(placement).filter(|it| *it != Placement::default());
+    definition.config.num_replicas = i64::try_from(spec.replicas).unwrap_or(1);
+    definitions::replace(group, &definition, ctx)?;
+    Ok(Decision::Gather(Query::Info(group)))
+}
+
+fn step_down_metadata(body: &[u8], ctx: &mut Context) -> ApiResult {
+    let voters: Vec<_> = ctx
+        .node
+        .servers()
+        .iter()
+        .filter(|it| it.voter && it.online)
+        .map(|it| it.server.id)
+        .collect();
+    let successor = choose_successor(body, &voters, &candidates(body, ctx), ctx)?;
+    ctx.node.step_down_metadata(successor).map_err(api_error)?;
+    success()
+}
+
+/// Handles the step-down of a stream, or of a consumer, which shares its stream's leader.
+pub(super) fn step_down(
+    group: GroupId,
+    request: Parsed<'_>,
+    candidates: Value,
+    ctx: &mut Context,
+) -> ApiResult {
+    let stream = ctx.streams.stream(group.0).ok_or(STREAM_NOT_FOUND)?;
+    let is_consumer = request.op == JsOp::ConsumerStepDown;
+    if is_consumer && stream.consumers.slot_of(request.names[1]).is_none() {
+        return Err(CONSUMER_NOT_FOUND);
+    }
+    let moves_others = is_consumer && stream.consumers.len() > 1;
+    let members = ctx.node.status(group).map(|it| it.members).unwrap_or_default();
+    let voters: Vec<_> = members.iter().filter(|it| it.voter).map(|it| it.member.node).collect();
+    if voters.len() > 1 {
+        if moves_others {
+            reject_preferred_leader(request.body)?;
+        }
+        let candidates: Vec<NodeId> = serde_json::from_value(candidates).unwrap_or_default();
+        let successor = choose_successor(request.body, &voters, &candidates, ctx)?;
+        ctx.node.step_down(group, successor).map_err(api_error)?;
+    }
+    success()
+}
+
+/// A consumer cannot be placed apart from the others of its stream. If that seemed to succeed, a
+/// balancer would move the stream once per consumer.
+fn reject_preferred_leader(body: &[u8]) -> Result<(), ApiError> {
+    if json::read_optional::<StepDownRequest>(body)?.placement.preferred.is_empty() {
+        return Ok(());
+    }
+    let text = "consumers share the leader of their stream: step down or balance streams instead";
+    Err(ApiError::new(400, 10005, text))
+}
+
+/// The servers that have the cluster and the tags of a step-down request.
+pub(super) fn candidates(body: &[u8], ctx: &Context) -> Vec<NodeId> {
+    let placement = json::read_optional::<StepDownRequest>(body).unwrap_or_default().placement;
+    let is_match = |server: &&Server| {
+        let has =
+            |tag: &String| server.profile.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
+        (placement.cluster.is_empty() || placement.cluster == server.profile.cluster)
+            && placement.tags.iter().all(has)
+    };
+    ctx.node.catalog().servers().filter(is_match).map(|server| server.id).collect()
+}
+
+/// The voter that a step-down request selects; `None` if any will do.
+fn choose_successor(
+    body: &[u8],
+    voters: &[NodeId],
+    candidates: &[NodeId],
+    ctx: &Context,
+) -> Result<Option<NodeId>, ApiError> {
+    let Placement { cluster, tags, preferred } =
+        json::read_optional::<StepDownRequest>(body)?.placement;
+    let rejected = |text: String| ApiError::new(400, 10005, text);
+    if preferred == ctx.options().server_name {
+        return Err(rejected(format!("preferred server {preferred:?} is already leader")));
+    }
+    let mut others = voters.iter().copied().filter(|it| *it != ctx.address().node);
+    if !preferred.is_empty() {
+        let found = others.find(|it| ctx.node.server_name(*it) == Some(&preferred));
+        return found
+            .map(Some)
+            .ok_or_else(|| rejected(format!("preferred server {preferred:?} not known")));
+    }
+    if cluster.is_empty() && tags.is_empty() {
+        return Ok(None);
+    }
+    others
+        .find(|it| candidates.contains(it))
+        .map(Some)
+        .ok_or_else(|| rejected("no replacement peer connected".into()))
+}
+
+/// Whether a request was published in the system account rather than imported into it.
+pub(super) fn is_authorized(message: &Delivered, ctx: &Context) -> bool {
+    originates_in(&message.body[..message.header_len as usize], ctx.account_name(AccountId::SYSTEM))
+}

@@ -1,0 +1,341 @@
+//! Calls to the metadata leader, to a stream's leader or to a shard.
+//!
+//! Only the caller retries, and only after a refusal or if the call has no effect. Every call ends
+//! with exactly one [`Finished`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use replication::{Address, GroupId, Node, NodeId};
+use ring::Time;
+
+use super::envelope::{Caller, Head, Method, Outcome};
+use super::transport::Transport;
+use crate::quotas::Permit;
+
+/// The longest pause between two attempts.
+const BACKOFF_MAX: Duration = Duration::from_millis(50);
+/// How often a call checks that the server it waits for is online, and still has the call.
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(250);
+/// Redirections that are followed without a pause. Stale leaders may name each other.
+const REDIRECTS_MAX: u32 = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Target {
+    Metadata,
+    Leader(GroupId),
+    Shard(Address),
+}
+
+/// Who gets the outcome of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Owner {
+    Nobody,
+    /// A client's request.
+    Frontend(u64),
+    /// One part of an operation of the metadata leader.
+    Gather(u64, usize),
+}
+
+pub(super) struct Call {
+    pub(super) target: Target,
+    pub(super) method: Method,
+    pub(super) payload: Bytes,
+    pub(super) owner: Owner,
+    /// It may be repeated when its outcome is unknown.
+    pub(super) is_idempotent: bool,
+    /// Until when it waits for a leader.
+    pub(super) hold_until: Time,
+    /// How long it waits for the reply to one attempt.
+    pub(super) timeout: Duration,
+    /// The quota of a call whose owner holds none.
+    pub(super) _permit: Option<Permit>,
+}
+
+/// The end of a call. The outcome is `Retry` only if its stream has been deleted.
+pub(super) struct Finished {
+    pub(super) owner: Owner,
+    pub(super) outcome: Outcome,
+    pub(super) payload: Bytes,
+}
+
+struct Active {
+    call: Call,
+    attempts: u32,
+    /// The catalog has had its stream, so a missing one is deleted rather than new.
+    was_listed: bool,
+    /// Where and when the attempt in progress was sent.
+    sent: Option<(Address, Time)>,
+    due: Time,
+}
+
+/// The calls that one shard has in progress.
+pub(super) struct Calls {
+    active: BTreeMap<u64, Active>,
+    timers: BTreeSet<(Time, u64)>,
+    /// The leaders of replicated streams that have last served a call.
+    leaders: BTreeMap<GroupId, Address>,
+    pub(super) finished: VecDeque<Finished>,
+    last_id: u64,
+}
+
+/// What routing a call needs.
+pub(super) struct Network<'a> {
+    pub(super) now: Time,
+    pub(super) node: &'a Node,
+    pub(super) transport: &'a mut Transport,
+}
+
+impl Calls {
+    /// Ids start at a random number, so that a reply to an earlier process matches no call.
+    pub(super) fn new(seed: u64) -> Self {
+        let (active, timers, leaders) = Default::default();
+        Self { active, timers, leaders, finished: VecDeque::new(), last_id: seed >> 16 }
+    }
+
+    pub(super) fn start(&mut self, call: Call, network: &mut Network<'_>) {
+        self.last_id += 1;
+        let active = Active { call, attempts: 0, was_listed: false, sent: None, due: network.now };
+        self.attempt(self.last_id, active, None, network);
+    }
+
+    /// Whether a call to a stream will most likely reach its leader at the first attempt.
+    pub(super) fn knows_leader(&self, group: GroupId) -> bool {
+        self.leaders.contains_key(&group)
+    }
+
+    /// The server that last served a call to a stream.
+    pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
+        self.leaders.get(&group).map(|it| it.node)
+    }
+
+    pub(super) fn forget(&mut self, group: GroupId) {
+        self.leaders.remove(&group);
+    }
+
+    fn attempt(
+        &mut self,
+        id: u64,
+        mut active: Active,
+        hint: Option<NodeId>,
+        network: &mut Network<'_>,
+    ) {
+        active.attempts += 1;
+        if let Target::Leader(group) = active.call.target {
+            let is_listed = network.node.catalog().get(group).is_some();
+            if std::mem::replace(&mut active.was_listed, is_listed) && !is_listed {
+                return self.finish(&active, Outcome::Retry(None), Bytes::new());
+            }
+        }
+        let Some(to) = self.route(&active, hint, network) else {
+            return self.back_off(id, active, network.now);
+        };
+        let head = Head::Call(
+            Caller { address: network.transport.address, id },
+            active.call.method.clone(),
+        );
+        network.transport.send(to, head, active.call.payload.clone());
+        active.sent = Some((to, network.now));
+        let due = network.now + LIVENESS_INTERVAL.min(active.call.timeout);
+        self.schedule(id, active, due);
+    }
+
+    fn route(
+        &self,
+        active: &Active,
+        hint: Option<NodeId>,
+        network: &Network<'_>,
+    ) -> Option<Address> {
+        let (node, own) = (network.node, network.transport.address);
+        let group = match active.call.target {
+            Target::Shard(address) => return Some(address),
+            // Only the first shard knows the leader, and redirects the others.
+            Target::Metadata if own.shard != 0 || hint.is_some() => {
+                return Some(Address { node: hint.unwrap_or(own.node), shard: 0 });
+            }
+            Target::Metadata => {
+                let leader = node.metadata_leader().filter(|it| network.is_online(*it))?;
+                return Some(Address { node: leader, shard: 0 });
+            }
+            Target::Leader(group) => group,
+        };
+        if let Some(shard) = hint.and_then(|it| node.shard_of(group, it)) {
+            return hint.map(|node| Address { node, shard });
+        }
+        if let Some(leader) = self.leaders.get(&group).filter(|it| network.is_online(it.node)) {
+            return Some(*leader);
+        }
+        let replicas = node.catalog().get(group)?.replicas.iter().filter(|it| it.loss.is_none());
+        let online: Vec<_> =
+            replicas.map(|it| it.member.node).filter(|it| network.is_online(*it)).collect();
+        let server = *online.get((active.attempts as usize - 1).checked_rem(online.len())?)?;
+        Some(Address { node: server, shard: node.shard_of(group, server)? })
+    }
+
+    fn schedule(&mut self, id: u64, mut active: Active, due: Time) {
+        active.due = due;
+        self.timers.insert((due, id));
+        self.active.insert(id, active);
+    }
+
+    fn take(&mut self, id: u64) -> Option<Active> {
+        let active = self.active.remove(&id)?;
+        self.timers.remove(&(active.due, id));
+        Some(active)
+    }
+
+    fn back_off(&mut self, id: u64, mut active: Active, now: Time) {
+        if active.call.hold_until <= now {
+            return self.finish(&active, Outcome::Unavailable, Bytes::new());
+        }
+        active.sent = None;
+        let pause = Duration::from_micros(250 << active.attempts.min(10)).min(BACKOFF_MAX);
+        self.schedule(id, active, now + pause);
+    }
+
+    fn finish(&mut self, active: &Active, outcome: Outcome, payload: Bytes) {
+        self.finished.push_back(Finished { owner: active.call.owner, outcome, payload });
+    }
+
+    pub(super) fn on_reply(
+        &mut self,
+        id: u64,
+        outcome: Outcome,
+        payload: Bytes,
+        network: &mut Network<'_>,
+    ) {
+        let Some(active) = self.take(id) else { return };
+        let is_served = matches!(outcome, Outcome::Done(_) | Outcome::Proceed(..));
+        if let Target::Leader(group) = active.call.target {
+            match active.sent.filter(|_| is_served && network.node.catalog().get(group).is_some()) {
+                Some((leader, _)) => self.leaders.insert(group, leader),
+                None => self.leaders.remove(&group),
+            };
+        }
+        match outcome {
+            Outcome::Retry(Some(leader))
+                if network.is_online(leader) && !active.attempts.is_multiple_of(REDIRECTS_MAX) =>
+            {
+                self.attempt(id, active, Some(leader), network);
+            }
+            Outcome::Retry(_) => self.back_off(id, active, network.now),
+            Outcome::Unavailable if active.call.is_idempotent => {
+                self.back_off(id, active, network.now)
+            }
+            Outcome::Done(_) | Outcome::Proceed(..) | Outcome::Unavailable => {
+                self.finish(&active, outcome, payload);
+            }
+        }
+    }
+
+    /// The owner of a call that is in progress.
+    pub(super) fn owner_of(&self, id: u64) -> Option<Owner> {
+        Some(self.active.get(&id)?.call.owner)
+    }
+
+    /// Ends an attempt that a route has lost, as when it reconnects or lacks the interest so far.
+    pub(super) fn on_lost(&mut self, id: u64, attempt: u32, network: &mut Network<'_>) {
+        if self.active.get(&id).is_some_and(|it| it.sent.is_some() && it.attempts == attempt) {
+            self.on_reply(id, Outcome::Unavailable, Bytes::new(), network);
+        }
+    }
+
+    /// Retries and times out the calls that are due.
+    pub(super) fn expire(&mut self, network: &mut Network<'_>) {
+        let now = network.now;
+        while let Some(&(due, id)) = self.timers.first()
+            && due <= now
+            && let Some(active) = self.take(id)
+        {
+            match active.sent {
+                None => self.attempt(id, active, None, network),
+                Some((to, at)) if network.is_online(to.node) && now < at + active.call.timeout => {
+                    let caller = Caller { address: network.transport.address, id };
+                    if to.node != caller.address.node {
+                        let inquiry = Head::Inquiry(caller, active.attempts);
+                        network.transport.send(to, inquiry, Bytes::new());
+                    }
+                    let due = (now + LIVENESS_INTERVAL).min(at + active.call.timeout);
+                    self.schedule(id, active, due);
+                }
+                Some(_) => {
+                    self.active.insert(id, active);
+                    self.on_reply(id, Outcome::Unavailable, Bytes::new(), network);
+                }
+            }
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.timers.first().map(|(due, _)| *due)
+    }
+}
+
+impl Network<'_> {
+    /// Only the first shard knows which servers are online.
+    fn is_online(&self, server: NodeId) -> bool {
+        let own = self.transport.address;
+        server == own.node || own.shard != 0 || self.node.is_online(server)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use replication::{Limits, Options, Profile};
+    use storage::Store;
+
+    use super::*;
+
+    #[test]
+    fn a_lost_call_is_repeated_long_before_its_timeout_and_a_slow_one_is_not() {
+        let (profile, limits) = (Profile::default(), Limits::default());
+        let options = Options {
+            shard: 1,
+            shards: 2,
+            boot_id: 1,
+            seed: 1,
+            clustered: true,
+            may_observe: false,
+            profile,
+            limits,
+        };
+        let node = Node::open(options, Store::without_disk(), Time::ZERO).unwrap();
+        let (mut transport, mut callee) = (Transport::new(1, "", 1), Transport::new(0, "", 2));
+        callee.address.node = NodeId(2);
+        let network = &mut Network { now: Time::ZERO, node: &node, transport: &mut transport };
+        let timeout = Duration::from_secs(15);
+        let call = Call {
+            target: Target::Shard(callee.address),
+            method: Method::Describe(GroupId(1)),
+            payload: Bytes::new(),
+            owner: Owner::Nobody,
+            is_idempotent: true,
+            hold_until: Time::ZERO + timeout,
+            timeout,
+            _permit: None,
+        };
+        let (mut calls, mut received) = (Calls::new(0), 0);
+        calls.start(call, network);
+        assert_eq!(network.transport.take_remote().len(), 1);
+        for _ in 0..8 {
+            network.now = network.now + LIVENESS_INTERVAL;
+            calls.expire(network);
+            for head in network.transport.take_remote() {
+                match head {
+                    Head::Call(caller, _) => {
+                        callee.on_call(caller);
+                        received += 1;
+                    }
+                    Head::Inquiry(caller, attempt) => callee.on_inquiry(caller, attempt),
+                    other => panic!("{other:?}"),
+                }
+            }
+            for head in callee.take_remote() {
+                let Head::Lost(id, attempt) = head else { panic!("{head:?}") };
+                calls.on_lost(id, attempt, network);
+            }
+        }
+        assert_eq!(received, 1);
+    }
+}

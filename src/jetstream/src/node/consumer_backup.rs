@@ -1,0 +1,142 @@
+//! Keeps the definitions of a memory stream's durable consumers in the catalog.
+//!
+//! Consumers live in their stream's partition, which a memory stream loses when all its replicas
+//! restart. Its next leader then recreates them from the catalog, without progress, as nats-server
+//! does.
+//!
+//! The stream's leader compares its consumers with the catalog whenever either changes, and repeats
+//! an update until they agree. No response to a client waits for that.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use base::ids::AccountId;
+use replication::GroupId;
+use ring::Time;
+
+use super::calls::{Owner, Target};
+use super::context::Context;
+use super::envelope::{Method, Outcome};
+use super::index;
+use super::metadata::redirect;
+use crate::quotas::Resource;
+use crate::stream::table::Definition;
+
+/// The encoded definitions per stream. Every server holds them in memory.
+const BYTES_MAX: usize = 512 << 10;
+/// How long an update may take before it is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay per byte of an update. Each has all definitions of its stream, so this limits an
+/// account to 250 kB/s of the metadata log per shard.
+const PAUSE_PER_BYTE: Duration = Duration::from_micros(4);
+
+/// The streams of this shard whose consumers may differ from the catalog.
+#[derive(Default)]
+pub(super) struct ConsumerBackups {
+    /// The streams to compare, in FIFO order. Each of these accounts has one timer.
+    queues: BTreeMap<AccountId, VecDeque<GroupId>>,
+    queued: BTreeSet<GroupId>,
+    timers: BTreeSet<(Time, AccountId)>,
+    /// When to compare again after an update, in ascending order and once per stream.
+    retries: VecDeque<(Time, GroupId)>,
+    retrying: BTreeSet<GroupId>,
+}
+
+impl ConsumerBackups {
+    /// Queues a comparison, if this shard leads the group and it is a memory stream.
+    pub(super) fn schedule(&mut self, group: GroupId, ctx: &Context) {
+        if let Some(stream) = ctx.streams.stream(group.0).filter(|it| it.backs_up_consumers())
+            && self.queued.insert(group)
+        {
+            let queue = self.queues.entry(stream.account).or_insert_with(|| {
+                self.timers.insert((ctx.now, stream.account));
+                VecDeque::new()
+            });
+            queue.push_back(group);
+        }
+    }
+
+    /// Runs the comparisons that the rate limits and the turn's budget allow.
+    pub(super) fn poll(&mut self, ctx: &mut Context) {
+        while let Some(&(due, group)) = self.retries.front()
+            && due <= ctx.now
+        {
+            self.retries.pop_front();
+            self.retrying.remove(&group);
+            self.schedule(group, ctx);
+        }
+        while let Some(&(due, account)) = self.timers.first()
+            && due <= ctx.now
+        {
+            self.timers.pop_first();
+            let Some(group) = self.queues.get_mut(&account).and_then(VecDeque::pop_front) else {
+                self.queues.remove(&account);
+                continue;
+            };
+            self.queued.remove(&group);
+            let bytes = send_update(group, ctx);
+            if bytes.is_some() && self.retrying.insert(group) {
+                self.retries.push_back((ctx.now + RETRY_INTERVAL, group));
+            }
+            let bytes = u32::try_from(bytes.unwrap_or(0)).unwrap_or(u32::MAX);
+            self.timers.insert((ctx.now + PAUSE_PER_BYTE * bytes, account));
+            if ctx.streams.core.is_budget_spent() {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        let retry = self.retries.front().map(|(due, _)| *due);
+        self.timers.first().map(|(due, _)| *due).into_iter().chain(retry).min()
+    }
+}
+
+/// Returns the size of the new catalog record in bytes, or `None` if no update is needed.
+fn send_update(group: GroupId, ctx: &mut Context) -> Option<usize> {
+    let consumers = ctx.streams.encode_consumers(group.0, BYTES_MAX)?;
+    let assignment = ctx.node.hosted(group)?;
+    let saved = index::decode(assignment)?;
+    if saved.is_restoring || saved.consumers == consumers {
+        return None;
+    }
+    let bytes = assignment.definition.len().saturating_sub(saved.consumers.len()) + consumers.len();
+    let method = Method::SaveConsumers { group, version: saved.version };
+    ctx.query(Target::Metadata, method, consumers.into(), Owner::Nobody, RETRY_INTERVAL);
+    Some(bytes)
+}
+
+/// Applies an update on the metadata leader, unless the definition has changed since `version`. A
+/// delayed update thus cannot undo a later one.
+pub(super) fn save(
+    group: GroupId,
+    version: u64,
+    payload: &[u8],
+    ctx: &mut Context,
+) -> Result<(), Outcome> {
+    if !ctx.node.is_metadata_leader() {
+        return Err(redirect(ctx));
+    }
+    let consumers = std::str::from_utf8(payload).ok().filter(|it| it.len() <= BYTES_MAX);
+    let assignment = ctx.node.catalog().get(group).filter(|it| it.version == version);
+    if let (Some(consumers), Some(assignment), Some(old)) =
+        (consumers, assignment, ctx.index.get(group))
+        && admits(old, consumers.len(), ctx)
+    {
+        let definition = index::encode(&Definition { consumers: consumers.into(), ..old.clone() });
+        // After a refusal, the stream's leader tries again.
+        _ = ctx.node.update(group, definition, assignment.spec.clone(), None);
+        ctx.index.refresh(group, ctx.node.catalog());
+    }
+    Ok(())
+}
+
+/// Whether the consumers of a definition may take `bytes`. They must not grow into the margin of a
+/// full disk, which removals need, or beyond the account's quota.
+fn admits(old: &Definition, bytes: usize, ctx: &Context) -> bool {
+    let growth = bytes.saturating_sub(old.consumers.len());
+    let used = ctx.index.account(&old.account).map_or(0, |it| it.metadata_bytes);
+    growth == 0
+        || (used + growth <= Resource::MetadataBytes.limit()
+            && ctx.node.servers().iter().all(|it| it.writable || !it.online))
+}

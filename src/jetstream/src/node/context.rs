@@ -1,0 +1,158 @@
+//! What the parts of a shard's JetStream share.
+
+use std::time::Duration;
+
+use base::ids::AccountId;
+use base::jetstream::JetStreamOptions;
+use bytes::Bytes;
+use replication::{Address, Node};
+use ring::Time;
+use routing::router::Delivered;
+use serde::Serialize;
+
+use super::alerts::Alerts;
+use super::calls::{Call, Calls, Network, Owner, Target};
+use super::envelope::{Caller, Method, Outcome};
+use super::index::Index;
+use super::responses::{Intercept, Responses};
+use super::transport::Transport;
+use crate::api::ApiResult;
+use crate::bus::{API_ID, MessageBus};
+use crate::streams::Streams;
+
+/// How long a request waits for an election. Clients time out after 2 seconds or more.
+pub(super) const HOLD: Duration = Duration::from_millis(1500);
+/// Shards always acknowledge a fence, so a standalone server does not give up on a slow one.
+pub(super) const STANDALONE_FENCE_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) struct Context {
+    pub(super) now: Time,
+    /// The number of shards of this server.
+    pub(super) shards: u32,
+    /// The name of this server's cluster; empty if it is standalone.
+    pub(super) cluster: Box<str>,
+    pub(super) node: Node,
+    /// The decoded catalog. Empty on all shards but the first.
+    pub(super) index: Index,
+    pub(super) streams: Streams,
+    pub(super) transport: Transport,
+    pub(super) calls: Calls,
+    pub(super) responses: Responses,
+    pub(super) alerts: Alerts,
+}
+
+impl Context {
+    pub(super) fn options(&self) -> &JetStreamOptions {
+        &self.streams.core.options
+    }
+
+    pub(super) fn is_clustered(&self) -> bool {
+        self.options().is_replicated
+    }
+
+    pub(super) const fn address(&self) -> Address {
+        self.transport.address
+    }
+
+    pub(super) fn account_name(&self, account: AccountId) -> &str {
+        self.streams.core.accounts.name(account)
+    }
+
+    /// Runs stream code, which may respond to forwarded requests.
+    pub(super) fn with_streams<T>(
+        &mut self,
+        bus: &mut dyn MessageBus,
+        act: impl FnOnce(&mut Streams, &mut Intercept<'_>) -> T,
+    ) -> T {
+        act(&mut self.streams, &mut self.responses.intercept(bus))
+    }
+
+    pub(super) fn with_calls(&mut self, act: impl FnOnce(&mut Calls, &mut Network<'_>)) {
+        let Self { now, node, transport, calls, .. } = self;
+        act(calls, &mut Network { now: *now, node, transport });
+    }
+
+    /// Starts an idempotent call that ends within about `timeout`.
+    pub(super) fn query(
+        &mut self,
+        target: Target,
+        method: Method,
+        payload: Bytes,
+        owner: Owner,
+        timeout: Duration,
+    ) {
+        let hold_until =
+            if matches!(target, Target::Shard(_)) { self.now } else { self.now + timeout };
+        let call = Call {
+            target,
+            method,
+            payload,
+            owner,
+            is_idempotent: true,
+            hold_until,
+            timeout,
+            _permit: None,
+        };
+        self.with_calls(|calls, network| calls.start(call, network));
+    }
+
+    /// Repeats an idempotent call to the metadata leader until it succeeds or `hold` has passed.
+    pub(super) fn notify_metadata_leader(&mut self, method: Method, hold: Duration) {
+        let call = Call {
+            target: Target::Metadata,
+            method,
+            payload: Bytes::new(),
+            owner: Owner::Nobody,
+            is_idempotent: true,
+            hold_until: self.now + hold,
+            timeout: HOLD,
+            _permit: None,
+        };
+        self.with_calls(|calls, network| calls.start(call, network));
+    }
+
+    /// Passes an API request to the streams of this shard.
+    pub(super) fn serve(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
+        let message = Delivered { subscription: API_ID, ..message };
+        self.with_streams(bus, |streams, bus| streams.handle(message, bus));
+    }
+
+    /// Responds to an API request, counts it and sends the audit advisory.
+    pub(super) fn respond(
+        &mut self,
+        message: &Delivered,
+        result: ApiResult,
+        bus: &mut dyn MessageBus,
+    ) {
+        self.with_streams(bus, |streams, bus| streams.respond(message, result, bus));
+    }
+
+    /// Ends a forwarded request without a response for its client.
+    pub(super) fn finish(&mut self, message: &Delivered, outcome: Outcome) {
+        self.responses.finish(message, outcome, &mut self.transport);
+    }
+
+    /// Replies once no shard or server can act on this shard's earlier interest.
+    pub(super) fn reply_after_fence(&mut self, caller: Caller, timeout: Duration) {
+        let timeout = if self.is_clustered() { timeout } else { STANDALONE_FENCE_TIMEOUT };
+        self.responses.reply_after_fence(
+            caller,
+            Outcome::Done(0),
+            Bytes::new(),
+            self.now + timeout,
+        );
+    }
+
+    /// Publishes `$JS.EVENT.ADVISORY.<subject>` with the type `advisory.v1.<kind>`.
+    pub(super) fn send_advisory(
+        &mut self,
+        (account, subject): (AccountId, &str),
+        kind: &str,
+        fields: &impl Serialize,
+        bus: &mut dyn MessageBus,
+    ) {
+        let (subject, kind) = (format!("ADVISORY.{subject}"), format!("advisory.v1.{kind}"));
+        self.streams.core.send_advisory(bus, account, &subject, &kind, fields);
+        self.streams.core.flush(bus);
+    }
+}

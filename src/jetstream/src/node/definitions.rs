@@ -1,0 +1,347 @@
+//! Creates, updates and restores streams in the catalog, on the metadata leader.
+
+use base::ids::AccountId;
+use replication::{Create, Error, GroupId, Spec};
+use serde::Deserialize;
+
+use super::context::Context;
+use super::index::{self, Tier};
+use super::operations::Parsed;
+use super::view;
+use crate::backup::archive::StoredState;
+use crate::error::{
+    ACCOUNT_MAX, ApiError, BAD_REQUEST, CONSUMERS_MAX, MAX_BYTES_MISSING, MEMORY_MAX,
+    MIRROR_CHANGED, NAME_TAKEN_FOR_RESTORE, NOT_MEMBER, NOT_RECONFIGURING, RECONFIGURING, REPLICAS,
+    STORAGE_MAX, STREAM_BYTES_MAX, STREAM_NAME_IN_USE, STREAM_NAME_MISMATCH, STREAM_NOT_FOUND,
+    STREAM_OFFLINE, STREAMS_MAX, SUBJECTS_OVERLAP, TOO_MANY_REQUESTS, UNAVAILABLE,
+};
+use crate::json;
+use crate::ledger::{bytes_max, replicas};
+use crate::quotas::{Resource, metadata_size};
+use crate::stream::config::{REQUIRED_LEVEL, Storage, StreamConfig};
+use crate::stream::filters::Budget;
+use crate::stream::table::Definition;
+
+/// The hard limit on streams per account; each takes a few kilobytes.
+const STREAMS_MAX_COUNT: usize = 100_000;
+
+/// A request about one stream of an account.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'a> {
+    pub(super) account: AccountId,
+    /// The cluster of the client's server.
+    pub(super) cluster: &'a str,
+    pub(super) parsed: Parsed<'a>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RestoreRequest {
+    config: StreamConfig,
+    state: StoredState,
+}
+
+/// Handles `STREAM.CREATE`. An equal stream counts as success.
+pub(super) fn create(request: Request<'_>, ctx: &mut Context) -> Result<GroupId, ApiError> {
+    let (config, pedantic) = read_config(request.parsed.body)?;
+    check_name(request, &config)?;
+    if config.mirror_direct && config.mirror.is_none() {
+        return Err(ApiError::config("stream has no mirror but does have mirror direct"));
+    }
+    let config = check_config(request.account, config, pedantic, ctx)?;
+    if config.sealed {
+        return Err(ApiError::config("stream configuration for create can not be sealed"));
+    }
+    check_replicas(request.account, &config, ctx)?;
+    if let Some(existing) = ctx.node.catalog().find(ctx.account_name(request.account), &config.name)
+    {
+        let is_equal = ctx
+            .index
+            .get(existing.group)
+            .is_some_and(|it| !it.is_restoring && it.config.is_equivalent(&config));
+        return if is_equal { Ok(existing.group) } else { Err(STREAM_NAME_IN_USE) };
+    }
+    insert(request, config, false, ctx)
+}
+
+/// Handles `STREAM.RESTORE`. The stream stays hidden until its leader reports the end.
+pub(super) fn restore(request: Request<'_>, ctx: &mut Context) -> Result<GroupId, ApiError> {
+    if json::is_empty(request.parsed.body) {
+        return Err(BAD_REQUEST);
+    }
+    let RestoreRequest { mut config, state } = json::read(request.parsed.body)?;
+    if config.name.is_empty() {
+        request.parsed.names[0].clone_into(&mut config.name);
+    }
+    check_name(request, &config)?;
+    // The metadata of a backup from before API levels is preserved.
+    let has_level = config.metadata.contains_key(REQUIRED_LEVEL);
+    let mut config = check_config(request.account, config, false, ctx)?;
+    config.metadata.retain(|key, _| has_level || key != REQUIRED_LEVEL);
+    check_replicas(request.account, &config, ctx)?;
+    let name = ctx.account_name(request.account);
+    if ctx.node.catalog().find(name, &config.name).is_some() {
+        return Err(NAME_TAKEN_FOR_RESTORE);
+    }
+    if !state.is_valid() {
+        return Err(ApiError::new(500, 10062, "restore failed: invalid stream state"));
+    }
+    if ctx.index.account(name).is_some_and(|it| it.restores >= Resource::Restores.limit()) {
+        return Err(TOO_MANY_REQUESTS);
+    }
+    insert(request, config, true, ctx)
+}
+
+fn insert(
+    request: Request<'_>,
+    config: StreamConfig,
+    is_restoring: bool,
+    ctx: &mut Context,
+) -> Result<GroupId, ApiError> {
+    check_resources(request.account, &config, None, ctx)?;
+    let account = ctx.account_name(request.account);
+    let (name, spec) = (config.name.clone(), spec_of(&config, ctx));
+    let definition = Definition {
+        account: account.into(),
+        config,
+        created: ctx.now.nanos(),
+        version: 1,
+        is_restoring,
+        consumers: String::new(),
+    };
+    let create = Create {
+        namespace: account.into(),
+        name,
+        definition: index::encode(&definition),
+        spec,
+        preferred_cluster: Some(request.cluster.to_owned()).filter(|it| !it.is_empty()),
+    };
+    let (group, _) = ctx.node.create(create).map_err(api_error)?;
+    ctx.index.refresh(group, ctx.node.catalog());
+    Ok(group)
+}
+
+/// Validates `STREAM.UPDATE` as far as the catalog can, and returns the new definition.
+pub(super) fn check_update(
+    request: Request<'_>,
+    ctx: &Context,
+) -> Result<(GroupId, Definition), ApiError> {
+    let (config, pedantic) = read_config(request.parsed.body)?;
+    let mut config = check_config(request.account, config, pedantic, ctx)?;
+    check_name(request, &config)?;
+    let (group, old) = find(ctx.account_name(request.account), &config.name, ctx)?;
+    if view::is_offline(group, ctx) {
+        return Err(STREAM_OFFLINE);
+    }
+    check_replicas(request.account, &config, ctx)?;
+    // Removing `mirror` is allowed: it promotes the mirror to an ordinary stream.
+    if config.mirror.is_some() && config.mirror != old.config.mirror {
+        return Err(MIRROR_CHANGED);
+    }
+    config.check_update(&old.config)?;
+    check_resources(request.account, &config, Some(group), ctx)?;
+    ctx.streams.core.margin.resize(metadata_size(&old.config), metadata_size(&config))?;
+    let (account, consumers) = (old.account.clone(), old.consumers.clone());
+    Ok((group, Definition { account, config, consumers, ..*old }))
+}
+
+/// Replaces a stream's definition, which may scale or move it.
+pub(super) fn replace(
+    group: GroupId,
+    definition: &Definition,
+    ctx: &mut Context,
+) -> Result<(), ApiError> {
+    let spec = spec_of(&definition.config, ctx);
+    let leader = ctx.calls.leader(group);
+    ctx.node.update(group, index::encode(definition), spec, leader).map_err(api_error)?;
+    ctx.index.refresh(group, ctx.node.catalog());
+    Ok(())
+}
+
+/// A stream that clients can see.
+pub(super) fn find<'a>(
+    account: &str,
+    name: &str,
+    ctx: &'a Context,
+) -> Result<(GroupId, &'a Definition), ApiError> {
+    let group = ctx.node.catalog().find(account, name).ok_or(STREAM_NOT_FOUND)?.group;
+    Ok((group, ctx.index.get(group).filter(|it| !it.is_restoring).ok_or(STREAM_NOT_FOUND)?))
+}
+
+/// As in nats-server, a standalone server ignores placement.
+fn spec_of(config: &StreamConfig, ctx: &Context) -> Spec {
+    let placement = config.placement.clone().filter(|_| ctx.is_clustered()).unwrap_or_default();
+    Spec {
+        replicas: replicas(config),
+        durable: config.storage == Storage::File,
+        reserved_bytes: config.reserved(),
+        cluster: Some(placement.cluster).filter(|it| !it.is_empty()),
+        tags: placement.tags,
+    }
+}
+
+/// Decodes a stream configuration and the `pedantic` flag.
+fn read_config(body: &[u8]) -> Result<(StreamConfig, bool), ApiError> {
+    if body.trim_ascii().is_empty() {
+        return Err(STREAM_NAME_MISMATCH);
+    }
+    let mut value = json::parse(body)?;
+    let pedantic = value.as_object_mut().and_then(|fields| fields.remove("pedantic"));
+    Ok((json::from_value(value)?, pedantic.is_some_and(|value| value == true)))
+}
+
+/// Checks that the subject and the body name the same stream.
+fn check_name(request: Request<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+    if config.name == request.parsed.names[0] { Ok(()) } else { Err(STREAM_NAME_MISMATCH) }
+}
+
+fn check_config(
+    account: AccountId,
+    config: StreamConfig,
+    pedantic: bool,
+    ctx: &Context,
+) -> Result<StreamConfig, ApiError> {
+    let window_max = ctx.options().stream_limits.duplicate_window;
+    let config = config.check(pedantic, window_max, &|name| {
+        let config = &find(ctx.account_name(account), name, ctx).ok()?.1.config;
+        // Source validation walks these lists.
+        ctx.streams.core.charge((1 + config.sources.len()) * (1 + config.subjects.len()));
+        Some(config)
+    })?;
+    if config.placement.as_ref().is_some_and(|it| !it.preferred.is_empty()) {
+        return Err(ApiError::config("preferred server not permitted in placement"));
+    }
+    Ok(config)
+}
+
+fn check_replicas(
+    account: AccountId,
+    config: &StreamConfig,
+    ctx: &Context,
+) -> Result<(), ApiError> {
+    ctx.streams.core.ledger.limits_of(account, config)?;
+    if config.num_replicas > 1 && !ctx.is_clustered() { Err(REPLICAS) } else { Ok(()) }
+}
+
+/// Checks account limits, subject overlap and the reservation. `own` is the stream being updated.
+fn check_resources(
+    account: AccountId,
+    config: &StreamConfig,
+    own: Option<GroupId>,
+    ctx: &Context,
+) -> Result<(), ApiError> {
+    check_account_limits(account, config, own, ctx)?;
+    if let Some(streams) = ctx.index.account(ctx.account_name(account)) {
+        let budget = Budget::new();
+        let checked = config.subjects.iter().try_for_each(|subject| {
+            let found = streams.overlapping(subject.as_bytes(), &budget)?;
+            if found.iter().all(|it| Some(*it) == own) { Ok(()) } else { Err(SUBJECTS_OVERLAP) }
+        });
+        ctx.streams.core.charge(budget.visits());
+        checked?;
+    }
+    // In a cluster, placement checks each server.
+    if ctx.is_clustered() { Ok(()) } else { check_reservation(config, own, ctx) }
+}
+
+fn check_reservation(
+    config: &StreamConfig,
+    own: Option<GroupId>,
+    ctx: &Context,
+) -> Result<(), ApiError> {
+    let (load, options) = (ctx.node.catalog().load(ctx.address().node), ctx.options());
+    let (reserved, max, error) = match config.storage {
+        Storage::Memory => (load.memory_bytes, options.max_memory, MEMORY_MAX),
+        Storage::File => (load.store_bytes, options.max_storage, STORAGE_MAX),
+    };
+    let before = own.and_then(|it| ctx.index.get(it)).map_or(0, |it| it.config.reserved());
+    let growth = config.reserved().saturating_sub(before);
+    if max == 0 || (growth > 0 && reserved.saturating_add(growth) > max) {
+        Err(error)
+    } else {
+        Ok(())
+    }
+}
+
+fn check_account_limits(
+    account: AccountId,
+    config: &StreamConfig,
+    own: Option<GroupId>,
+    ctx: &Context,
+) -> Result<(), ApiError> {
+    let ledger = &ctx.streams.core.ledger;
+    let limits = ledger.limits_of(account, config)?;
+    let streams = ctx.index.account(ctx.account_name(account));
+    let others = streams.map_or(0, |it| it.metadata_bytes)
+        - own.map_or(0, |it| ctx.index.metadata_bytes(it));
+    if others + metadata_size(config) > Resource::MetadataBytes.limit() {
+        return Err(ACCOUNT_MAX);
+    }
+    let mut tiers = streams.map(|it| it.tiers).unwrap_or_default();
+    if let Some(old) = own.and_then(|it| ctx.index.get(it)) {
+        let tier = &mut tiers[replicas(&old.config)];
+        tier.streams -= 1;
+        tier.reserved[old.config.storage as usize] -= u128::from(old.config.reserved());
+    }
+    let is_tiered = ledger.tiers(account).is_some();
+    let (count, reserved) = demand(&tiers, config, is_tiered);
+    let total: usize = tiers.iter().map(|tier| tier.streams).sum();
+    if total >= STREAMS_MAX_COUNT
+        || usize::try_from(limits.max_streams).is_ok_and(|max| max > 0 && count > max)
+    {
+        return Err(STREAMS_MAX);
+    }
+    if limits.max_consumers > 0 && config.max_consumers > limits.max_consumers {
+        return Err(CONSUMERS_MAX);
+    }
+    if limits.max_bytes_required && config.max_bytes <= 0 {
+        return Err(MAX_BYTES_MISSING);
+    }
+    let (stream_bytes_max, full) = match config.storage {
+        Storage::Memory => (limits.memory_max_stream_bytes, MEMORY_MAX),
+        Storage::File => (limits.storage_max_stream_bytes, STORAGE_MAX),
+    };
+    let is_full = u128::try_from(bytes_max(&limits, config.storage)).is_ok_and(|it| reserved > it);
+    let is_too_large = stream_bytes_max > 0 && config.max_bytes > stream_bytes_max;
+    // Only a standalone nats-server checks a new stream's reservation before its size.
+    if is_full && (!is_too_large || (own.is_none() && !ctx.is_clustered())) {
+        return Err(full);
+    }
+    if is_too_large { Err(STREAM_BYTES_MAX) } else { Ok(()) }
+}
+
+/// The streams and reserved bytes that count towards the limits of a stream, itself included.
+/// Without tiers every replica counts.
+fn demand(tiers: &[Tier], config: &StreamConfig, is_tiered: bool) -> (usize, u128) {
+    let storage = config.storage as usize;
+    // An unlimited stream needs at least one unreserved byte.
+    let own = u128::from(config.reserved().max(1));
+    if is_tiered {
+        let tier = tiers[replicas(config)];
+        return (tier.streams + 1, tier.reserved[storage] + own);
+    }
+    let reserved: u128 =
+        (0..).zip(tiers).map(|(copies, tier)| copies * tier.reserved[storage]).sum();
+    let streams: usize = tiers.iter().map(|tier| tier.streams).sum();
+    // As in nats-server, the highest limit admits one stream of any size.
+    let own = (own * replicas(config) as u128).min(i64::MAX.unsigned_abs().into());
+    (streams + 1, reserved + own)
+}
+
+/// The API's form of a refusal by the replication layer.
+pub(super) fn api_error(error: Error) -> ApiError {
+    match error {
+        Error::NotLeader => UNAVAILABLE,
+        Error::Exists => STREAM_NAME_IN_USE,
+        Error::NotFound => STREAM_NOT_FOUND,
+        Error::NotMember => NOT_MEMBER,
+        Error::Reconfiguring => RECONFIGURING,
+        Error::NotReconfiguring => NOT_RECONFIGURING,
+        Error::Storage => STORAGE_MAX,
+        Error::Placement(reasons) => ApiError::new(400, 10005, reasons.to_string()),
+        Error::NoSuccessor | Error::NoQuorum | Error::HasLeader | Error::Behind(_) => {
+            ApiError::new(500, 10041, error.to_string())
+        }
+        Error::Invalid(text) => ApiError::new(400, 10003, format!("bad request: {text}")),
+    }
+}

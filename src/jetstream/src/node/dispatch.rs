@@ -1,0 +1,294 @@
+//! Dispatches events, envelopes and finished calls to their handlers.
+
+use std::time::Duration;
+
+use base::api::JsOp;
+use base::ids::AccountId;
+use bytes::Bytes;
+use replication::{Event, GroupId, NodeId};
+use routing::router::Delivered;
+use serde_json::{Value, json};
+
+use super::calls::Owner;
+use super::consumer_backup;
+use super::context::{Context, STANDALONE_FENCE_TIMEOUT};
+use super::envelope::{Caller, Envelope, Forwarded, Head, Method, Outcome};
+use super::frontend::Frontend;
+use super::metadata::{self, Metadata};
+use super::missing_accounts::MissingAccounts;
+use super::operations::Parsed;
+use super::replicas::{FENCE_TIMEOUT, Replicas};
+use super::responses::Inbound;
+use super::usage::ShardUsage;
+use super::view;
+use crate::bus::{API_ID, FORWARDED_ID, MessageBus};
+
+/// How long a response waits for routes to confirm a consumer's interest. Servers also retry a pull
+/// that is ahead of it.
+const CONSUMER_FENCE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The roles of one shard.
+#[derive(Default)]
+pub(super) struct Handlers {
+    pub(super) frontend: Frontend,
+    metadata: Metadata,
+    pub(super) replicas: Replicas,
+    pub(super) missing_accounts: MissingAccounts,
+    /// Requests for the inbox.
+    pub(super) forwarded: Vec<Delivered>,
+}
+
+impl Handlers {
+    /// Runs until nothing is pending. Returns whether anything but commits was handled.
+    ///
+    /// The node's events come first, because they end the right to mutate a partition.
+    pub(super) fn dispatch(&mut self, ctx: &mut Context, bus: &mut dyn MessageBus) -> bool {
+        let mut has_acted = false;
+        loop {
+            while let Some(event) = ctx.node.poll_event() {
+                has_acted |= !matches!(event, Event::Committed(_) | Event::ReadConfirmed(..));
+                self.on_event(event, ctx, bus);
+            }
+            ctx.responses.flush(ctx.now, &mut ctx.transport);
+            if let Some(envelope) = ctx.transport.received.pop_front() {
+                self.on_envelope(envelope, ctx, bus);
+            } else if let Some(finished) = ctx.calls.finished.pop_front() {
+                match finished.owner {
+                    Owner::Nobody => {}
+                    Owner::Frontend(id) => self.frontend.on_finished(id, &finished, ctx, bus),
+                    Owner::Gather(id, part) => {
+                        self.metadata.on_finished((id, part), finished, ctx, bus)
+                    }
+                }
+            } else if ctx.streams.core.events.is_empty() {
+                return has_acted;
+            } else {
+                for event in ctx.streams.take_events() {
+                    self.replicas.on_stream_event(event, ctx, bus);
+                }
+            }
+            has_acted = true;
+        }
+    }
+
+    fn on_event(&mut self, event: Event, ctx: &mut Context, bus: &mut dyn MessageBus) {
+        match event {
+            Event::Identified(node) => {
+                ctx.transport.address.node = node;
+                if ctx.is_clustered() {
+                    ctx.transport.listen(bus);
+                }
+            }
+            Event::Serving(group) => self.replicas.on_serving(group, ctx, bus),
+            Event::Draining(group) => self.replicas.on_draining(group, ctx, bus),
+            Event::Stopped(group, reason) => self.replicas.on_stopped(group, reason, ctx, bus),
+            Event::DefinitionChanged(group) => self.replicas.on_definition_changed(group, ctx, bus),
+            Event::Committed(group) => {
+                ctx.with_streams(bus, |streams, bus| streams.on_commit(group.0, bus))
+            }
+            Event::SpaceChanged(group) => ctx.streams.set_full(group.0, ctx.node.is_full(group)),
+            Event::Ready(group) => {
+                ctx.with_streams(bus, |streams, bus| streams.on_ready(group.0, bus))
+            }
+            Event::ReadConfirmed(group, index) => {
+                self.replicas.on_read_confirmed(group, index, ctx, bus)
+            }
+            Event::LeaderChanged(group, Some(_)) => self.replicas.stop_reader(group, ctx, bus),
+            Event::QuorumLost(group) => self.replicas.on_quorum_lost(group, ctx, bus),
+            Event::MetadataServing => announce_metadata_leader(ctx, bus),
+            Event::MetadataStopped => self.metadata.on_stopped(ctx, bus),
+            Event::MetadataLeaderChanged(leader) => log_metadata_leader(leader, ctx),
+            Event::CatalogCommitted(_) => self.metadata.release(0, ctx, bus),
+            Event::CatalogReadConfirmed(number) => self.metadata.release(number, ctx, bus),
+            Event::AssignmentChanged(group) => {
+                ctx.index.refresh(group, ctx.node.catalog());
+                ctx.calls.forget(group);
+                if let Some(assignment) = ctx.node.catalog().get(group) {
+                    self.missing_accounts.require(&assignment.namespace, ctx);
+                }
+            }
+            Event::LeaderChanged(_, None) => {}
+        }
+    }
+
+    fn on_envelope(&mut self, envelope: Envelope, ctx: &mut Context, bus: &mut dyn MessageBus) {
+        let Envelope { head, payload } = envelope;
+        match head {
+            Head::Call(caller, method) => {
+                ctx.transport.on_call(caller);
+                if let Err(refusal) = self.on_call(caller, method, &payload, ctx, bus) {
+                    ctx.transport.reply(caller, refusal, Bytes::new());
+                }
+            }
+            Head::Reply(id, outcome) => {
+                ctx.with_calls(|calls, network| calls.on_reply(id, outcome, payload, network))
+            }
+            Head::Accepted(id) => {
+                if let Some(Owner::Frontend(id)) = ctx.calls.owner_of(id) {
+                    self.frontend.on_accepted(id, ctx);
+                }
+            }
+            Head::Inquiry(caller, attempt) => ctx.transport.on_inquiry(caller, attempt),
+            Head::Lost(id, attempt) => {
+                ctx.with_calls(|calls, network| calls.on_lost(id, attempt, network))
+            }
+            Head::Probe(from, bytes) => {
+                ctx.transport.send(from, Head::ProbeAck(ctx.address().node, bytes), Bytes::new())
+            }
+            Head::ProbeAck(from, bytes) => {
+                ctx.transport.on_probe_ack(ctx.now, from, bytes, &mut ctx.node);
+            }
+        }
+    }
+
+    fn on_call(
+        &mut self,
+        caller: Caller,
+        method: Method,
+        payload: &[u8],
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) -> Result<(), Outcome> {
+        let result = match method {
+            Method::Catalog(_) if !ctx.node.is_metadata_leader() => {
+                return Err(metadata::redirect(ctx));
+            }
+            Method::Catalog(request) => {
+                return self.accept((caller, None), request, payload, ctx, bus);
+            }
+            Method::Stream { group, version, from_catalog, request } => {
+                self.replicas.check_leader(group, version, ctx)?;
+                return self.accept(
+                    (caller, Some((group, from_catalog))),
+                    request,
+                    payload,
+                    ctx,
+                    bus,
+                );
+            }
+            Method::EndRestore { group, is_complete } => {
+                self.metadata.end_restore(caller, (group, is_complete), ctx, bus);
+                return Ok(());
+            }
+            Method::SaveConsumers { group, version } => {
+                consumer_backup::save(group, version, payload, ctx)?;
+                Bytes::new()
+            }
+            Method::AwaitRemoval(group) => {
+                self.replicas.await_removal(group, caller, ctx.now);
+                return Ok(());
+            }
+            Method::Describe(group) => self.replicas.describe(group, ctx)?,
+            Method::CheckUpdate(group) => self.replicas.check_update(group, payload, ctx)?,
+            Method::Usage(name) => {
+                let usage = ctx
+                    .streams
+                    .core
+                    .accounts
+                    .find(name.as_bytes())
+                    .map(|it| ShardUsage::of(it, ctx));
+                serde_json::to_vec(&usage.unwrap_or_default()).unwrap_or_default().into()
+            }
+        };
+        ctx.transport.reply(caller, Outcome::Done(0), result);
+        Ok(())
+    }
+
+    /// Queues a client's request for a stream, or else for the metadata leader.
+    fn accept(
+        &mut self,
+        (caller, stream): (Caller, Option<(GroupId, Value)>),
+        mut request: Forwarded,
+        body: &[u8],
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) -> Result<(), Outcome> {
+        let cluster = std::mem::take(&mut request.cluster);
+        // The account may still be on its way to this server.
+        if self.missing_accounts.require(&request.account, ctx) {
+            return Err(Outcome::Retry(None));
+        }
+        let mut message = request
+            .into_message(body, &ctx.streams.core.accounts, FORWARDED_ID)
+            .ok_or(Outcome::Retry(None))?;
+        let op = Parsed::new(&message).ok_or(Outcome::Unavailable)?.op;
+        if message.reply.is_some() {
+            ctx.transport.reply(caller, Outcome::Done(0), Bytes::new());
+            ctx.serve(Delivered { subscription: API_ID, ..message }, bus);
+            return Ok(());
+        }
+        let is_here = ctx.transport.is_here(caller);
+        let fence = fence_timeout(op, is_here, ctx).filter(|_| stream.is_some());
+        let (group, from_catalog) =
+            stream.map_or((None, Value::Null), |(group, data)| (Some(group), data));
+        let inbound = Inbound { caller, group, cluster, from_catalog, is_started: false, fence };
+        ctx.responses.register(ctx.now, inbound, &mut message);
+        if is_here {
+            // It has been through this inbox already.
+            self.handle_forwarded(message, ctx, bus);
+        } else {
+            self.forwarded.push(message);
+        }
+        Ok(())
+    }
+
+    /// Handles a forwarded request whose turn has come.
+    pub(super) fn handle_forwarded(
+        &mut self,
+        message: Delivered,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) {
+        let Some(inbound) = ctx.responses.find(&message) else { return };
+        inbound.is_started = true;
+        match (inbound.group, inbound.caller, inbound.from_catalog.take()) {
+            (Some(group), caller, from_catalog) => {
+                if Parsed::new(&message).is_some_and(Parsed::is_erasure)
+                    && self.replicas.check_leader(group, 0, ctx).is_ok()
+                {
+                    ctx.transport.send(caller.address, Head::Accepted(caller.id), Bytes::new());
+                }
+                self.replicas.handle(group, from_catalog, message, ctx, bus)
+            }
+            (None, ..) => self.metadata.handle(message, false, ctx, bus),
+        }
+    }
+}
+
+/// How long a response may wait until the interest that its request has added is known everywhere.
+/// `None` if the client cannot be ahead of that interest.
+fn fence_timeout(op: JsOp, is_here: bool, ctx: &Context) -> Option<Duration> {
+    let timeout = match op {
+        JsOp::StreamCreate | JsOp::StreamUpdate | JsOp::StreamRestore => FENCE_TIMEOUT,
+        // Its own client gets the response after the interest.
+        JsOp::ConsumerCreate | JsOp::DurableCreate if !is_here => CONSUMER_FENCE_TIMEOUT,
+        _ => return None,
+    };
+    if ctx.is_clustered() {
+        Some(timeout)
+    } else {
+        (ctx.shards > 1).then_some(STANDALONE_FENCE_TIMEOUT)
+    }
+}
+
+fn announce_metadata_leader(ctx: &mut Context, bus: &mut dyn MessageBus) {
+    if ctx.is_clustered() {
+        tracing::info!("Self is new JetStream cluster metadata leader");
+        let leader = view::peer_id(&ctx.options().server_name);
+        let fields =
+            json!({ "leader": leader, "replicas": view::servers(ctx), "cluster": ctx.cluster });
+        ctx.send_advisory(
+            (AccountId::SYSTEM, "DOMAIN.LEADER_ELECTED"),
+            "domain_leader_elected",
+            &fields,
+            bus,
+        );
+    }
+}
+
+fn log_metadata_leader(leader: Option<NodeId>, ctx: &Context) {
+    let other = leader.filter(|it| *it != ctx.address().node);
+    if let Some(name) = other.and_then(|it| ctx.node.server_name(it)) {
+        tracing::info!("JetStream cluster new metadata leader: {name}");
+    }
+}

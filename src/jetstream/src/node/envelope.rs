@@ -1,0 +1,152 @@
+//! The messages that shards and servers exchange to serve the API.
+//!
+//! An envelope is a JSON head, a newline and an opaque payload. Later versions may add fields. A
+//! head that cannot be parsed is dropped, and its call times out.
+
+use auth::account::Accounts;
+use auth::permissions::Principal;
+use base::ids::AccountId;
+use bytes::Bytes;
+use replication::{Address, GroupId, NodeId};
+use routing::router::{ClientDetails, Delivered, Requester};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// One message.
+#[derive(Debug)]
+pub(super) struct Envelope {
+    pub(super) head: Head,
+    pub(super) payload: Bytes,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Head {
+    Call(Caller, Method),
+    Reply(u64, Outcome),
+    /// The call has taken its place in its stream's order. Its reply is small, and may take long.
+    Accepted(u64),
+    /// Checks that this attempt of a call is still in progress. It follows the call on its route.
+    Inquiry(Caller, u32),
+    /// It is not, so the call or its reply was lost.
+    Lost(u64, u32),
+    /// Requests an acknowledgement of this many bytes of Raft frames.
+    Probe(Address, u64),
+    ProbeAck(NodeId, u64),
+}
+
+/// Where the reply to a call goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Caller {
+    pub(super) address: Address,
+    pub(super) id: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Method {
+    /// A client's request to the metadata leader. The payload has its headers and body.
+    Catalog(Forwarded),
+    /// Notifies the metadata leader that a restore has ended.
+    EndRestore { group: GroupId, is_complete: bool },
+    /// Replaces the consumers of a definition that has this version by those in the payload.
+    SaveConsumers { group: GroupId, version: u64 },
+    /// A client's request to the leader of a stream whose definition has at least this version.
+    /// `from_catalog` is what the request needs of the catalog, which only first shards have: the
+    /// alternates of a stream, or the servers that match a step-down.
+    Stream { group: GroupId, version: u64, from_catalog: Value, request: Forwarded },
+    /// Requests a stream's info from its leader. The reply is empty for a hidden stream.
+    Describe(GroupId),
+    /// Checks the configuration in the payload against a stream's consumers. The reply is an error
+    /// or empty.
+    CheckUpdate(GroupId),
+    /// Requests a shard's usage for the named account.
+    Usage(String),
+    /// Replies once a shard has removed a stream, and all servers have dropped its interest.
+    AwaitRemoval(GroupId),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Outcome {
+    /// The payload is the result. That of a client's request starts with this many header bytes.
+    Done(u32),
+    /// The catalog has committed. The stream's leader responds, once it has this version.
+    Proceed(GroupId, u64),
+    /// Nothing was done, because the receiver does not lead. It names the leader if it knows one.
+    Retry(Option<NodeId>),
+    /// There is no leader, or it was lost with the call in progress.
+    Unavailable,
+}
+
+/// A client's request without its body. Account ids differ between servers, so it has the name.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Forwarded {
+    pub(super) account: String,
+    subject: String,
+    header_len: u32,
+    principal: u8,
+    requester: Option<(u64, Box<str>)>,
+    #[serde(default)]
+    details: Box<ClientDetails>,
+    /// The cluster of the client's server, where new streams go by default.
+    pub(super) cluster: String,
+    /// Set if the stream responds to the client directly, as it does to pull requests.
+    pub(super) reply: Option<Box<[u8]>>,
+}
+
+impl Envelope {
+    /// Appends the encoded envelope.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        serde_json::to_writer(&mut *out, &self.head).expect("a head has only string keys");
+        out.push(b'\n');
+        out.extend_from_slice(&self.payload);
+    }
+
+    pub(super) fn parse(bytes: &Bytes) -> Option<Self> {
+        let end = memchr::memchr(b'\n', bytes)?;
+        Some(Self {
+            head: serde_json::from_slice(&bytes[..end]).ok()?,
+            payload: bytes.slice(end + 1..),
+        })
+    }
+}
+
+impl Forwarded {
+    pub(super) fn new(message: &Delivered, accounts: &Accounts, cluster: &str) -> Self {
+        Self {
+            account: accounts.name(message.account).into(),
+            subject: String::from_utf8_lossy(&message.subject).into(),
+            header_len: message.header_len,
+            principal: message.principal as u8,
+            requester: message.requester.as_ref().map(|it| (it.cid, it.user.clone())),
+            details: Box::new(
+                message.requester.as_ref().map(|it| it.details.clone()).unwrap_or_default(),
+            ),
+            cluster: cluster.into(),
+            reply: None,
+        }
+    }
+
+    /// Rebuilds the request. `None` if its account is unknown here, or if it is malformed.
+    pub(super) fn into_message(
+        self,
+        body: &[u8],
+        accounts: &Accounts,
+        id: u32,
+    ) -> Option<Delivered> {
+        let account: AccountId = accounts.find(self.account.as_bytes())?;
+        let content = body.strip_suffix(b"\r\n")?;
+        let details = *self.details;
+        let requester =
+            |(cid, user)| Box::new(Requester { cid, user, details, ..Requester::default() });
+        (self.header_len as usize <= content.len()).then_some(Delivered {
+            subscription: id,
+            account,
+            subject: self.subject.into_bytes().into(),
+            reply: self.reply,
+            header_len: self.header_len,
+            body: body.into(),
+            requester: self.requester.map(requester),
+            principal: *Principal::ALL.get(usize::from(self.principal))?,
+            traced: None,
+        })
+    }
+}

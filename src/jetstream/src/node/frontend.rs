@@ -1,0 +1,357 @@
+//! Routes the API requests that a server has received, on its first shard.
+//!
+//! A request goes to the stream's leader if the local catalog has the stream, and otherwise to the
+//! metadata leader, whose catalog is authoritative. Creating or updating a stream takes both: the
+//! metadata leader commits the change, and the stream's leader responds once it has applied it.
+//!
+//! The requests that name one stream form a lane and keep their order. A lane waits while its
+//! stream is being changed or its leader is unknown. A change waits for the requests before it,
+//! which it would otherwise overtake on its way through the metadata leader.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use base::api::{self, JsOp};
+use base::ids::AccountId;
+use bytes::Bytes;
+use replication::GroupId;
+use ring::Time;
+use routing::router::Delivered;
+use serde_json::Value;
+
+use super::calls::{Call, Finished, Owner, Target};
+use super::context::{Context, HOLD};
+use super::envelope::{Forwarded, Method, Outcome};
+use super::operations::{Route, is_idempotent, route_of};
+use super::{admin, rescue, view};
+use crate::api::Request;
+use crate::bus::{self, API_ID, Destination, MessageBus};
+use crate::error::{NOT_CLUSTERED, STREAM_OFFLINE, TOO_MANY_REQUESTS, UNAVAILABLE};
+use crate::quotas::{Permit, Resource};
+
+/// Forwarded requests per account that await their responses, each of which can be large.
+const IN_FLIGHT_MAX: usize = 128;
+/// The memory of a routed request beside its message.
+const OVERHEAD_BYTES: usize = 512;
+/// How long a request waits for a leader after the catalog has committed it.
+const STARTUP_HOLD: Duration = Duration::from_secs(10);
+/// How long a request waits for its response in a cluster, where the response can be lost.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
+const STANDALONE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The requests that are being routed.
+#[derive(Default)]
+pub(super) struct Frontend {
+    tenants: BTreeMap<AccountId, Tenant>,
+    in_flight: BTreeMap<u64, Routed>,
+    last_id: u64,
+}
+
+#[derive(Default)]
+struct Tenant {
+    in_flight: usize,
+    /// By stream name. A lane is in `ready` unless it waits for requests in flight.
+    lanes: BTreeMap<Box<str>, Lane>,
+    ready: VecDeque<Box<str>>,
+}
+
+#[derive(Default)]
+struct Lane {
+    waiting: VecDeque<Routed>,
+    in_flight: usize,
+    /// It is in `ready`.
+    is_ready: bool,
+    /// A request in flight must finish before the next one starts.
+    is_blocked: bool,
+    /// Its last request found no leader, so the time in the lane counts towards [`HOLD`].
+    is_failing: bool,
+}
+
+struct Routed {
+    /// Its body is in `payload`.
+    message: Delivered,
+    payload: Bytes,
+    op: JsOp,
+    lane: Box<str>,
+    arrived_at: Time,
+    is_blocking: bool,
+    /// It no longer counts as in flight, and no longer blocks its lane.
+    is_released: bool,
+    _permit: Permit,
+}
+
+impl Frontend {
+    /// Handles a request without a domain prefix. Like nats-server, it ignores unknown subjects.
+    pub(super) fn handle(
+        &mut self,
+        mut message: Delivered,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) {
+        let Some((op, request)) = Request::parse(&message) else { return };
+        let is_admin = message.account == AccountId::SYSTEM;
+        let lane: Box<str> = request.stream().into();
+        if is_admin && !admin::is_authorized(&message, ctx) {
+            return;
+        }
+        if !is_admin && let Err(error) = ctx.streams.admit(&request) {
+            return ctx.respond(&message, Err(error), bus);
+        }
+        match route_of(op) {
+            Route::Server => return rescue::handle(&message, ctx, bus),
+            Route::Membership | Route::StepDown if !ctx.is_clustered() => {
+                return ctx.respond(&message, Err(NOT_CLUSTERED), bus);
+            }
+            Route::Stream if self.is_local(&message, &lane, ctx) => return ctx.serve(message, bus),
+            Route::Stream | Route::StepDown | Route::Catalog | Route::Membership => {}
+        }
+        let (account, size) = (message.account, message.memory_size() + OVERHEAD_BYTES);
+        let quotas = &mut ctx.streams.core.quotas;
+        if !quotas.allows(account, Resource::ForwardedBytes, 1) {
+            ctx.alerts.on_request_rejected();
+            return ctx.respond(&message, Err(TOO_MANY_REQUESTS), bus);
+        }
+        let permit = quotas.charge(account, Resource::ForwardedBytes, size);
+        let payload = std::mem::take(&mut message.body).into();
+        let routed = Routed {
+            message,
+            payload,
+            op,
+            lane,
+            arrived_at: ctx.now,
+            is_blocking: false,
+            is_released: false,
+            _permit: permit,
+        };
+        self.tenants.entry(account).or_default().push(routed);
+        self.advance(account, ctx);
+    }
+
+    /// Handles a request under `$JS.<domain>.API.`.
+    pub(super) fn handle_prefixed(
+        &mut self,
+        mut message: Delivered,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) {
+        let prefix = format!("$JS.{}.API.", ctx.options().domain);
+        let Some(rest) = message.subject.strip_prefix(prefix.as_bytes()) else { return };
+        if rest.starts_with(b"$KV.") || rest.starts_with(b"$OBJ.") {
+            message.subject = rest.into();
+            return republish(&message, bus);
+        }
+        message.subject = [b"$JS.API.", rest].concat().into();
+        message.subscription = API_ID;
+        let Some(call) = api::resolve(message.account, &message.subject) else { return };
+        if !call.jetstream().is_some_and(JsOp::is_served_by_asset) {
+            return self.handle(message, ctx, bus);
+        }
+        let name = call.names[0].unwrap_or_default();
+        if ctx.streams.stream_named(message.account, name).is_some() {
+            ctx.serve(message, bus);
+        } else if !ctx.options().requires_domain_prefix {
+            // In the account it cannot overtake the interest in its reply subject.
+            republish(&message, bus);
+        } else if let Some(group) = find(message.account, name, ctx) {
+            forward_with_reply(message, group, ctx);
+        }
+    }
+
+    /// Whether the request can skip routing: a standalone server leads the stream on this shard.
+    fn is_local(&self, message: &Delivered, name: &str, ctx: &Context) -> bool {
+        let tenant = self.tenants.get(&message.account);
+        !ctx.is_clustered()
+            && tenant.is_none_or(|it| !it.lanes.contains_key(name))
+            && ctx.streams.stream_named(message.account, name).is_some()
+    }
+
+    /// Starts the waiting requests of an account that may go now.
+    fn advance(&mut self, account: AccountId, ctx: &mut Context) {
+        let Some(tenant) = self.tenants.get_mut(&account) else { return };
+        while tenant.in_flight < IN_FLIGHT_MAX
+            && let Some(name) = tenant.ready.pop_front()
+        {
+            let lane = tenant.lanes.get_mut(&name).expect("a ready lane exists");
+            lane.is_ready = false;
+            let mut routed = lane.waiting.pop_front().expect("a ready lane has a request");
+            self.last_id += 1;
+            let since = if lane.is_failing { routed.arrived_at } else { ctx.now };
+            routed.start(self.last_id, since + HOLD, ctx);
+            tenant.in_flight += 1;
+            lane.in_flight += 1;
+            lane.is_blocked = routed.is_blocking;
+            tenant.schedule(name);
+            self.in_flight.insert(self.last_id, routed);
+        }
+        if tenant.in_flight == 0 && tenant.lanes.is_empty() {
+            self.tenants.remove(&account);
+        }
+    }
+
+    /// Handles the end of a request's call.
+    pub(super) fn on_finished(
+        &mut self,
+        id: u64,
+        finished: &Finished,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) {
+        let Some(mut routed) = self.in_flight.remove(&id) else { return };
+        let (account, payload) = (routed.message.account, &finished.payload);
+        match finished.outcome {
+            Outcome::Proceed(group, version) => {
+                let hold = if version == 0 { HOLD } else { STARTUP_HOLD };
+                routed.call(id, Some((group, version)), ctx.now + hold, ctx);
+                self.in_flight.insert(id, routed);
+                return;
+            }
+            Outcome::Retry(_) if matches!(route_of(routed.op), Route::Stream | Route::StepDown) => {
+                routed.call(id, None, ctx.now + HOLD, ctx);
+                self.in_flight.insert(id, routed);
+                return;
+            }
+            Outcome::Done(header_len) => {
+                let is_valid =
+                    payload.strip_suffix(b"\r\n").is_some_and(|it| it.len() >= header_len as usize);
+                if let Some(reply) = routed.message.reply.as_deref().filter(|_| is_valid) {
+                    bus::publish(
+                        bus,
+                        Destination::response(account, reply),
+                        None,
+                        header_len,
+                        payload,
+                    );
+                }
+            }
+            Outcome::Retry(_) | Outcome::Unavailable => {
+                routed.message.body = routed.payload.as_ref().into();
+                let is_offline = routed.op == JsOp::StreamInfo
+                    && find(account, &routed.lane, ctx).is_some_and(|it| view::is_offline(it, ctx));
+                let error = if is_offline { STREAM_OFFLINE } else { UNAVAILABLE };
+                ctx.respond(&routed.message, Err(error), bus);
+            }
+        }
+        self.release(&mut routed, finished.outcome == Outcome::Unavailable, ctx);
+    }
+
+    /// Lets other requests proceed while an erasure waits for the disk, which may be full.
+    pub(super) fn on_accepted(&mut self, id: u64, ctx: &mut Context) {
+        if let Some(mut routed) = self.in_flight.remove(&id) {
+            self.release(&mut routed, false, ctx);
+            self.in_flight.insert(id, routed);
+        }
+    }
+
+    /// Starts the requests that have waited for this one.
+    fn release(&mut self, routed: &mut Routed, has_failed: bool, ctx: &mut Context) {
+        if std::mem::replace(&mut routed.is_released, true) {
+            return;
+        }
+        let account = routed.message.account;
+        let tenant = self.tenants.get_mut(&account).expect("it has a request in flight");
+        tenant.in_flight -= 1;
+        let lane = tenant.lanes.get_mut(&routed.lane).expect("it has a request in flight");
+        lane.in_flight -= 1;
+        if routed.is_blocking {
+            (lane.is_blocked, lane.is_failing) = (false, has_failed);
+        }
+        tenant.schedule(routed.lane.clone());
+        self.advance(account, ctx);
+    }
+}
+
+impl Tenant {
+    fn push(&mut self, routed: Routed) {
+        let name = routed.lane.clone();
+        self.lanes.entry(name.clone()).or_default().waiting.push_back(routed);
+        self.schedule(name);
+    }
+
+    /// Makes a lane ready if its next request may start, or removes it if it is idle.
+    fn schedule(&mut self, name: Box<str>) {
+        let lane = self.lanes.get_mut(&name).expect("the lane exists");
+        let Some(next) = lane.waiting.front() else {
+            if lane.in_flight == 0 {
+                self.lanes.remove(&name);
+            }
+            return;
+        };
+        let would_overtake =
+            lane.in_flight > 0 && !name.is_empty() && route_of(next.op) == Route::Catalog;
+        if !lane.is_ready && !lane.is_blocked && !would_overtake {
+            lane.is_ready = true;
+            self.ready.push_back(name);
+        }
+    }
+}
+
+impl Routed {
+    fn start(&mut self, id: u64, hold_until: Time, ctx: &mut Context) {
+        let is_for_stream = matches!(route_of(self.op), Route::Stream | Route::StepDown);
+        let group = find(self.message.account, &self.lane, ctx).filter(|_| is_for_stream);
+        self.is_blocking =
+            !self.lane.is_empty() && !group.is_some_and(|it| ctx.calls.knows_leader(it));
+        self.call(id, group.map(|group| (group, 0)), hold_until, ctx);
+    }
+
+    /// Sends the request to the leader of a stream, with the version that it needs, or else to the
+    /// metadata leader.
+    fn call(&self, id: u64, stream: Option<(GroupId, u64)>, hold_until: Time, ctx: &mut Context) {
+        let request = Forwarded::new(&self.message, &ctx.streams.core.accounts, &ctx.cluster);
+        let (target, method) = if let Some((group, version)) = stream {
+            let from_catalog = match self.op {
+                JsOp::StreamInfo => view::alternates(group, ctx),
+                JsOp::StreamStepDown | JsOp::ConsumerStepDown => {
+                    let body = &self.payload[self.message.header_len as usize..];
+                    serde_json::json!(admin::candidates(body, ctx))
+                }
+                _ => Value::Null,
+            };
+            (Target::Leader(group), Method::Stream { group, version, from_catalog, request })
+        } else {
+            (Target::Metadata, Method::Catalog(request))
+        };
+        let call = Call {
+            target,
+            method,
+            payload: self.payload.clone(),
+            owner: Owner::Frontend(id),
+            // A stream's leader only reports the result of a committed create or update.
+            is_idempotent: is_idempotent(self.op)
+                || (stream.is_some() && matches!(self.op, JsOp::StreamCreate | JsOp::StreamUpdate)),
+            hold_until,
+            timeout: if ctx.is_clustered() { CLUSTER_TIMEOUT } else { STANDALONE_TIMEOUT },
+            _permit: None,
+        };
+        ctx.with_calls(|calls, network| calls.start(call, network));
+    }
+}
+
+fn find(account: AccountId, name: &str, ctx: &Context) -> Option<GroupId> {
+    ctx.node.catalog().find(ctx.account_name(account), name).map(|it| it.group)
+}
+
+fn republish(message: &Delivered, bus: &mut dyn MessageBus) {
+    let to = Destination::new(message.principal, message.account, &message.subject);
+    bus::publish(bus, to, message.reply.as_deref(), message.header_len, &message.body);
+}
+
+/// Forwards a pull or a direct get, to which the stream responds by itself.
+fn forward_with_reply(message: Delivered, group: GroupId, ctx: &mut Context) {
+    let mut request = Forwarded::new(&message, &ctx.streams.core.accounts, &ctx.cluster);
+    let size = message.memory_size() + OVERHEAD_BYTES;
+    let permit = ctx.streams.core.quotas.acquire(message.account, Resource::ForwardedBytes, size);
+    let Some(reply) = message.reply.filter(|_| permit.is_some()) else { return };
+    request.reply = Some(reply);
+    let call = Call {
+        target: Target::Leader(group),
+        method: Method::Stream { group, version: 0, from_catalog: Value::Null, request },
+        payload: message.body.into(),
+        owner: Owner::Nobody,
+        is_idempotent: false,
+        hold_until: ctx.now + HOLD,
+        timeout: HOLD,
+        _permit: permit,
+    };
+    ctx.with_calls(|calls, network| calls.start(call, network));
+}

@@ -1,0 +1,149 @@
+//! Responses of the metadata leader that need the replies of other shards.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use replication::{Address, GroupId};
+use routing::router::Delivered;
+
+use super::calls::{Finished, Owner, Target};
+use super::context::{Context, HOLD};
+use super::envelope::{Method, Outcome};
+use super::listing::{self, Listed};
+use super::usage;
+use crate::api::{Page, success};
+use crate::bus::MessageBus;
+use crate::error::UNAVAILABLE;
+use crate::stream::config::StreamConfig;
+
+/// The timeout of a standalone server, whose shards always reply.
+const STANDALONE_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) enum Query {
+    /// The usage of the request's account on every shard.
+    Usage,
+    /// The infos of a page of streams.
+    List(Page, Vec<(GroupId, String)>),
+    /// The info of one stream.
+    Info(GroupId),
+    /// Whether a stream's consumers permit an update.
+    CheckUpdate(GroupId, Box<StreamConfig>),
+    /// Finds a stream's leader, so that a scale-down can keep it. A failure is ignored.
+    Locate(GroupId),
+    /// Awaits the removal of a deleted stream from these shards.
+    Removal(GroupId, Vec<Address>),
+}
+
+struct Gather {
+    message: Delivered,
+    query: Query,
+    replies: Vec<Listed>,
+    outstanding: usize,
+}
+
+/// The gathers in progress. The window of each forwarding server bounds their number.
+#[derive(Default)]
+pub(super) struct Gathers {
+    active: BTreeMap<u64, Gather>,
+    last_id: u64,
+}
+
+impl Gathers {
+    pub(super) fn start(
+        &mut self,
+        message: Delivered,
+        query: Query,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) {
+        let (calls, payload) = query.calls(&message, ctx);
+        let gather = Gather {
+            message,
+            query,
+            replies: vec![Listed::Missing; calls.len()],
+            outstanding: calls.len(),
+        };
+        if calls.is_empty() {
+            gather.finish(ctx, bus);
+            return;
+        }
+        self.last_id += 1;
+        self.active.insert(self.last_id, gather);
+        let timeout = if ctx.is_clustered() { HOLD } else { STANDALONE_TIMEOUT };
+        for (part, (target, method)) in calls.into_iter().enumerate() {
+            ctx.query(target, method, payload.clone(), Owner::Gather(self.last_id, part), timeout);
+        }
+    }
+
+    /// Records a reply. Returns an update request that may now be decided.
+    pub(super) fn on_finished(
+        &mut self,
+        (id, part): (u64, usize),
+        finished: Finished,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) -> Option<Delivered> {
+        let gather = self.active.get_mut(&id)?;
+        gather.replies[part] = match finished.outcome {
+            Outcome::Done(_) if !finished.payload.is_empty() => Listed::Found(finished.payload),
+            Outcome::Done(_) | Outcome::Retry(_) => Listed::Empty,
+            Outcome::Proceed(..) | Outcome::Unavailable => Listed::Missing,
+        };
+        gather.outstanding -= 1;
+        if gather.outstanding > 0 { None } else { self.active.remove(&id)?.finish(ctx, bus) }
+    }
+}
+
+impl Query {
+    fn calls(&self, message: &Delivered, ctx: &Context) -> (Vec<(Target, Method)>, Bytes) {
+        let describe = |group| (Target::Leader(group), Method::Describe(group));
+        let calls = match self {
+            Self::Usage => {
+                let method = Method::Usage(ctx.account_name(message.account).into());
+                online_shards(ctx)
+                    .into_iter()
+                    .map(|it| (Target::Shard(it), method.clone()))
+                    .collect()
+            }
+            Self::List(_, streams) => streams.iter().map(|(group, _)| describe(*group)).collect(),
+            Self::Info(group) | Self::Locate(group) => vec![describe(*group)],
+            Self::CheckUpdate(group, config) => {
+                let payload = serde_json::to_vec(config).unwrap_or_default().into();
+                return (vec![(Target::Leader(*group), Method::CheckUpdate(*group))], payload);
+            }
+            Self::Removal(group, shards) => {
+                let online = online_shards(ctx);
+                let shards = shards.iter().filter(|it| online.contains(it));
+                shards.map(|it| (Target::Shard(*it), Method::AwaitRemoval(*group))).collect()
+            }
+        };
+        (calls, Bytes::new())
+    }
+}
+
+impl Gather {
+    fn finish(self, ctx: &mut Context, bus: &mut dyn MessageBus) -> Option<Delivered> {
+        let Self { message, query, replies, .. } = self;
+        let result = match (query, replies.first()) {
+            (Query::Usage, _) => usage::account_info(message.account, &replies, ctx),
+            (Query::List(page, streams), _) => listing::encode(page, streams, replies),
+            (Query::Removal(..), _) => success(),
+            (Query::Info(_), Some(Listed::Found(info))) => Ok(info.to_vec()),
+            (Query::CheckUpdate(..), Some(Listed::Empty)) | (Query::Locate(_), _) => {
+                return Some(message);
+            }
+            (Query::CheckUpdate(..), Some(Listed::Found(error))) => {
+                Err(serde_json::from_slice(error).unwrap_or(UNAVAILABLE))
+            }
+            (Query::Info(_) | Query::CheckUpdate(..), _) => Err(UNAVAILABLE),
+        };
+        ctx.respond(&message, result, bus);
+        None
+    }
+}
+
+fn online_shards(ctx: &Context) -> Vec<Address> {
+    let servers = ctx.node.servers().into_iter().filter(|it| it.online).map(|it| it.server);
+    servers.flat_map(|it| (0..it.shards).map(|shard| Address { node: it.id, shard })).collect()
+}

@@ -1,0 +1,199 @@
+//! The stream definitions of the catalog, decoded and indexed so that validating one stream does
+//! not visit the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use replication::{Assignment, Catalog, GroupId};
+
+use crate::error::ApiError;
+use crate::ledger::{REPLICAS_MAX, replicas};
+use crate::quotas::metadata_size;
+use crate::stream::filters::Budget;
+use crate::stream::table::Definition;
+
+#[derive(Default)]
+pub(super) struct Index {
+    entries: BTreeMap<GroupId, Entry>,
+    accounts: BTreeMap<Box<str>, AccountIndex>,
+}
+
+struct Entry {
+    definition: Definition,
+    metadata_bytes: usize,
+}
+
+/// The streams of one account.
+#[derive(Default)]
+pub(super) struct AccountIndex {
+    subjects: BTreeSet<(Vec<u8>, GroupId)>,
+    /// Mirrors by the name of their origin.
+    mirrors: BTreeSet<(String, GroupId)>,
+    /// Indexed by replica count.
+    pub(super) tiers: [Tier; REPLICAS_MAX + 1],
+    pub(super) metadata_bytes: usize,
+    /// Streams that are being restored.
+    pub(super) restores: usize,
+}
+
+/// The streams that have one replica count.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Tier {
+    pub(super) streams: usize,
+    /// The sum of their `max_bytes`, by storage type.
+    pub(super) reserved: [u128; 2],
+}
+
+/// The definition of an assignment; `None` if a later version wrote one that this one cannot read.
+pub(super) fn decode(assignment: &Assignment) -> Option<Definition> {
+    let definition = serde_json::from_slice(&assignment.definition).ok()?;
+    Some(Definition { version: assignment.version, ..definition })
+}
+
+pub(super) fn encode(definition: &Definition) -> Vec<u8> {
+    serde_json::to_vec(definition).expect("a definition has only string keys")
+}
+
+impl Index {
+    pub(super) fn get(&self, group: GroupId) -> Option<&Definition> {
+        self.entries.get(&group).map(|entry| &entry.definition)
+    }
+
+    pub(super) fn metadata_bytes(&self, group: GroupId) -> usize {
+        self.entries.get(&group).map_or(0, |entry| entry.metadata_bytes)
+    }
+
+    pub(super) fn account(&self, name: &str) -> Option<&AccountIndex> {
+        self.accounts.get(name)
+    }
+
+    /// Brings one group in line with the catalog.
+    pub(super) fn refresh(&mut self, group: GroupId, catalog: &Catalog) {
+        let definition = catalog.get(group).and_then(|it| decode(it));
+        if let Some(old) = self.entries.remove(&group) {
+            let name = &old.definition.account;
+            let account = self.accounts.get_mut(name).expect("an entry has an account");
+            account.remove(group, &old);
+            if account.tiers.iter().all(|tier| tier.streams == 0) {
+                self.accounts.remove(name);
+            }
+        }
+        if let Some(definition) = definition {
+            let metadata_bytes = metadata_size(&definition.config) + definition.consumers.len();
+            let entry = Entry { definition, metadata_bytes };
+            self.accounts
+                .entry(entry.definition.account.clone())
+                .or_default()
+                .insert(group, &entry);
+            self.entries.insert(group, entry);
+        }
+    }
+}
+
+impl AccountIndex {
+    fn insert(&mut self, group: GroupId, entry: &Entry) {
+        let config = &entry.definition.config;
+        self.subjects.extend(config.subjects.iter().map(|it| (it.clone().into_bytes(), group)));
+        self.mirrors.extend(config.mirror.iter().map(|it| (it.name.clone(), group)));
+        let tier = &mut self.tiers[replicas(config)];
+        tier.streams += 1;
+        tier.reserved[config.storage as usize] += u128::from(config.reserved());
+        self.metadata_bytes += entry.metadata_bytes;
+        self.restores += usize::from(entry.definition.is_restoring);
+    }
+
+    fn remove(&mut self, group: GroupId, entry: &Entry) {
+        let config = &entry.definition.config;
+        for subject in &config.subjects {
+            self.subjects.remove(&(subject.clone().into_bytes(), group));
+        }
+        if let Some(mirror) = &config.mirror {
+            self.mirrors.remove(&(mirror.name.clone(), group));
+        }
+        let tier = &mut self.tiers[replicas(config)];
+        tier.streams -= 1;
+        tier.reserved[config.storage as usize] -= u128::from(config.reserved());
+        self.metadata_bytes -= entry.metadata_bytes;
+        self.restores -= usize::from(entry.definition.is_restoring);
+    }
+
+    pub(super) fn mirrors_of<'a>(&'a self, name: &'a str) -> impl Iterator<Item = GroupId> + 'a {
+        let from = self.mirrors.range((name.to_owned(), GroupId(0))..);
+        from.take_while(move |(origin, _)| origin == name).map(|(_, group)| *group)
+    }
+
+    /// The streams with a subject that overlaps `filter`.
+    ///
+    /// The sorted subjects serve as a trie. The search follows the filter's literal tokens and `*`,
+    /// and scans only below its first wildcard.
+    pub(super) fn overlapping(
+        &self,
+        filter: &[u8],
+        budget: &Budget,
+    ) -> Result<BTreeSet<GroupId>, ApiError> {
+        let mut found = BTreeSet::new();
+        let mut paths = vec![(Vec::new(), filter)];
+        while let Some((prefix, rest)) = paths.pop() {
+            budget.spend(prefix.len())?;
+            let mut tokens = rest.splitn(2, |byte| *byte == b'.');
+            let (token, tail) = (tokens.next().unwrap_or_default(), tokens.next());
+            if matches!(token, b"*" | b">") {
+                for (subject, group) in self.below(&prefix) {
+                    found.extend(budget.overlap(subject, filter)?.then_some(*group));
+                }
+                continue;
+            }
+            found.extend(self.exactly(&[&prefix, &b">"[..]].concat()));
+            for token in [token, b"*"] {
+                let mut path = [&prefix, token].concat();
+                let Some(tail) = tail else {
+                    found.extend(self.exactly(&path));
+                    continue;
+                };
+                path.push(b'.');
+                if self.below(&path).next().is_some() {
+                    paths.push((path, tail));
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    fn below<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a (Vec<u8>, GroupId)> {
+        let from = self.subjects.range((prefix.to_vec(), GroupId(0))..);
+        from.take_while(move |(subject, _)| subject.starts_with(prefix))
+    }
+
+    fn exactly<'a>(&'a self, subject: &'a [u8]) -> impl Iterator<Item = GroupId> + 'a {
+        self.below(subject).take_while(move |(it, _)| it == subject).map(|(_, group)| *group)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::subject::overlap;
+
+    use super::*;
+
+    #[test]
+    fn the_search_finds_what_a_scan_finds() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut filter = || {
+            let mut tokens: Vec<_> =
+                (0..random.usize(1..4)).map(|_| ["a", "ab", "b", "*"][random.usize(..4)]).collect();
+            tokens.extend((random.u8(..4) == 0).then_some(">"));
+            tokens.join(".").into_bytes()
+        };
+        let subjects = (0..60).map(|group| (filter(), GroupId(group))).collect();
+        let index = AccountIndex { subjects, ..AccountIndex::default() };
+        for filter in (0..500).map(|_| filter()).chain([b">".to_vec()]) {
+            let matching = index.subjects.iter().filter(|(subject, _)| overlap(subject, &filter));
+            let expected = matching.map(|(_, group)| *group).collect();
+            assert_eq!(
+                index.overlapping(&filter, &Budget::new()),
+                Ok(expected),
+                "{}",
+                filter.escape_ascii()
+            );
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! The API of the metadata leader.
+//!
+//! A request is decided at once, against a catalog that includes uncommitted changes. The decision
+//! takes effect when those have committed and a quorum has confirmed the leadership, so neither a
+//! success nor an error reveals state that a failover can undo.
+
+use std::collections::VecDeque;
+
+use base::api::JsOp;
+use base::ids::AccountId;
+use bytes::Bytes;
+use replication::{Address, GroupId};
+use routing::router::Delivered;
+use storage::Ticket;
+
+use super::calls::Finished;
+use super::context::Context;
+use super::definitions::{self, Request, api_error};
+use super::envelope::{Caller, Outcome};
+use super::gather::{Gathers, Query};
+use super::operations::{Parsed, Route, route_of};
+use super::{admin, listing};
+use crate::api::{ApiResult, success};
+use crate::bus::MessageBus;
+use crate::error::{ApiError, NOT_EMPTY, STREAM_NOT_FOUND};
+use crate::json;
+use crate::stream::table::Definition;
+
+/// JSON that costs as much to parse and validate as one subject visit.
+const JSON_BYTES_PER_VISIT: usize = 2;
+
+/// What becomes of a request.
+pub(super) enum Decision {
+    Respond(ApiResult),
+    /// Success, after an advisory with these fields.
+    ServerRemoved(serde_json::Value),
+    /// The stream's leader responds, once it has this version.
+    Proceed(GroupId, u64),
+    /// The request names no stream. Its handler chooses among the possible errors.
+    NotFound,
+    /// The response needs data from other shards.
+    Gather(Query),
+}
+
+struct Decided {
+    ticket: Ticket,
+    barrier: u64,
+    subject: Subject,
+}
+
+enum Subject {
+    Request(Delivered, Decision),
+    /// A call that only awaits the commit.
+    Call(Caller),
+}
+
+/// The requests that the metadata leader has in progress.
+#[derive(Default)]
+pub(super) struct Metadata {
+    decided: VecDeque<Decided>,
+    /// The last confirmed read barrier.
+    confirmed: u64,
+    gathers: Gathers,
+}
+
+impl Metadata {
+    /// Handles a forwarded request. `is_checked` is set once the stream's leader was queried.
+    pub(super) fn handle(
+        &mut self,
+        message: Delivered,
+        is_checked: bool,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) {
+        if !ctx.node.is_metadata_leader() {
+            return ctx.finish(&message, redirect(ctx));
+        }
+        let Some(cluster) = ctx.responses.find(&message).map(|it| it.cluster.clone()) else {
+            return;
+        };
+        let Some(parsed) = Parsed::new(&message) else {
+            return ctx.finish(&message, Outcome::Unavailable);
+        };
+        ctx.streams.core.charge(parsed.body.len() / JSON_BYTES_PER_VISIT);
+        let request = Request { account: message.account, cluster: &cluster, parsed };
+        let decision =
+            decide(request, is_checked, ctx).unwrap_or_else(|error| Decision::Respond(Err(error)));
+        if parsed.op == JsOp::MetaStepDown {
+            // The leadership is about to end.
+            return self.execute(message, decision, ctx, bus);
+        }
+        self.hold(Subject::Request(message, decision), ctx, bus);
+    }
+
+    /// Reveals a restored stream, or deletes one whose restore has failed.
+    pub(super) fn end_restore(
+        &mut self,
+        caller: Caller,
+        (group, is_complete): (GroupId, bool),
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) {
+        if !ctx.node.is_metadata_leader() {
+            return ctx.transport.reply(caller, redirect(ctx), Bytes::new());
+        }
+        let result = match ctx.index.get(group).filter(|it| it.is_restoring).cloned() {
+            Some(old) if is_complete => {
+                definitions::replace(group, &Definition { is_restoring: false, ..old }, ctx)
+            }
+            Some(_) => delete(group, ctx),
+            None => Ok(()),
+        };
+        match result {
+            Ok(()) => self.hold(Subject::Call(caller), ctx, bus),
+            Err(_) => ctx.transport.reply(caller, Outcome::Retry(None), Bytes::new()),
+        }
+    }
+
+    fn hold(&mut self, subject: Subject, ctx: &mut Context, bus: &mut dyn MessageBus) {
+        // Without a barrier the leader is stepping down, and `on_stopped` follows.
+        let barrier = ctx.node.catalog_read_barrier().unwrap_or(u64::MAX);
+        self.decided.push_back(Decided { ticket: ctx.node.catalog_ticket(), barrier, subject });
+        self.release(0, ctx, bus);
+    }
+
+    /// Executes the decisions that are committed, given that barriers up to `confirmed` are.
+    pub(super) fn release(&mut self, confirmed: u64, ctx: &mut Context, bus: &mut dyn MessageBus) {
+        self.confirmed = self.confirmed.max(confirmed);
+        while self
+            .decided
+            .front()
+            .is_some_and(|it| it.barrier <= self.confirmed && ctx.node.is_committed(it.ticket))
+            && let Some(decided) = self.decided.pop_front()
+        {
+            match decided.subject {
+                Subject::Request(message, decision) => self.execute(message, decision, ctx, bus),
+                Subject::Call(caller) => {
+                    ctx.transport.reply(caller, Outcome::Done(0), Bytes::new())
+                }
+            }
+        }
+    }
+
+    fn execute(
+        &mut self,
+        message: Delivered,
+        decision: Decision,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) {
+        match decision {
+            Decision::Respond(result) => ctx.respond(&message, result, bus),
+            Decision::ServerRemoved(fields) => {
+                let to = (AccountId::SYSTEM, "SERVER.REMOVED");
+                ctx.send_advisory(to, "server_removed", &fields, bus);
+                ctx.respond(&message, success(), bus);
+            }
+            Decision::Proceed(group, version) => {
+                ctx.finish(&message, Outcome::Proceed(group, version))
+            }
+            Decision::NotFound => ctx.serve(message, bus),
+            Decision::Gather(query) => self.gathers.start(message, query, ctx, bus),
+        }
+    }
+
+    /// Handles the reply to one part of a gather.
+    pub(super) fn on_finished(
+        &mut self,
+        part: (u64, usize),
+        finished: Finished,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) {
+        if let Some(approved) = self.gathers.on_finished(part, finished, ctx, bus) {
+            self.handle(approved, true, ctx, bus);
+        }
+    }
+
+    /// Fails the requests whose commit is now unknown.
+    pub(super) fn on_stopped(&mut self, ctx: &mut Context, bus: &mut dyn MessageBus) {
+        self.confirmed = 0;
+        for decided in self.decided.drain(..) {
+            match decided.subject {
+                Subject::Request(message, Decision::NotFound | Decision::Proceed(_, 0)) => {
+                    ctx.finish(&message, Outcome::Retry(None));
+                }
+                // It changed nothing, and the offline servers are why the quorum is lost.
+                Subject::Request(message, Decision::Respond(Err(error)))
+                    if error.is_peer_offline() =>
+                {
+                    ctx.respond(&message, Err(error), bus);
+                }
+                Subject::Request(message, _) => ctx.finish(&message, Outcome::Unavailable),
+                Subject::Call(caller) => {
+                    ctx.transport.reply(caller, Outcome::Unavailable, Bytes::new())
+                }
+            }
+        }
+    }
+}
+
+/// The reply of a server that is not the metadata leader.
+pub(super) fn redirect(ctx: &Context) -> Outcome {
+    Outcome::Retry(ctx.node.metadata_leader().filter(|it| *it != ctx.address().node))
+}
+
+fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<Decision, ApiError> {
+    let Parsed { op, names: [name, _], body } = request.parsed;
+    let assigned =
+        ctx.node.catalog().find(ctx.account_name(request.account), name).map(|it| it.group);
+    if matches!(route_of(op), Route::Stream | Route::StepDown) {
+        return Ok(assigned.map_or(Decision::NotFound, |group| Decision::Proceed(group, 0)));
+    }
+    let group = match op {
+        JsOp::StreamCreate => definitions::create(request, ctx)?,
+        JsOp::StreamRestore => definitions::restore(request, ctx)?,
+        JsOp::StreamUpdate => {
+            let (group, new) = definitions::check_update(request, ctx)?;
+            let old = ctx.index.get(group).map(|it| &it.config.consumer_limits);
+            if !is_checked && old != Some(&new.config.consumer_limits) {
+                return Ok(Decision::Gather(Query::CheckUpdate(group, Box::new(new.config))));
+            }
+            let is_smaller = |old: &Definition| new.config.num_replicas < old.config.num_replicas;
+            if !is_checked && ctx.index.get(group).is_some_and(is_smaller) {
+                return Ok(Decision::Gather(Query::Locate(group)));
+            }
+            definitions::replace(group, &new, ctx)?;
+            group
+        }
+        JsOp::StreamDelete if !json::is_empty(body) => return Err(NOT_EMPTY),
+        JsOp::StreamDelete => {
+            let group = assigned.ok_or(STREAM_NOT_FOUND)?;
+            let shards = shards_of(group, ctx);
+            delete(group, ctx)?;
+            return Ok(Decision::Gather(Query::Removal(group, shards)));
+        }
+        JsOp::AccountInfo => return Ok(Decision::Gather(Query::Usage)),
+        JsOp::StreamNames => return Ok(Decision::Respond(listing::names(request, ctx))),
+        JsOp::StreamList => return listing::list(request, ctx).map(Decision::Gather),
+        _ => return admin::decide(request, ctx),
+    };
+    let version = ctx.node.catalog().get(group).ok_or(STREAM_NOT_FOUND)?.version;
+    Ok(Decision::Proceed(group, version))
+}
+
+fn delete(group: GroupId, ctx: &mut Context) -> Result<(), ApiError> {
+    ctx.node.delete(group).map_err(api_error)?;
+    ctx.index.refresh(group, ctx.node.catalog());
+    Ok(())
+}
+
+/// The shards that have a replica of a stream.
+fn shards_of(group: GroupId, ctx: &Context) -> Vec<Address> {
+    let replicas = ctx.node.catalog().get(group).into_iter().flat_map(|it| &it.replicas);
+    let address = |node| Some(Address { node, shard: ctx.node.shard_of(group, node)? });
+    replicas.filter_map(|replica| address(replica.member.node)).collect()
+}

@@ -1,0 +1,227 @@
+//! One shard's part of `/metrics` and the dashboard. A page takes bounded work and reads no messages.
+
+use std::time::Duration;
+
+use base::ids::AccountId;
+use base::report::{
+    Children, ConsumerMetrics, ConsumerPosition, FollowerMetrics, JetStreamReport,
+    JetStreamRequest, LeaderMetrics, METRICS_ACCOUNTS_MAX, METRICS_PAGE_WORK, MetricsPage,
+    MetricsRequest, ReplicaHealth, ServerMetrics, SourceMetrics, StoreMetrics, StreamMetrics,
+};
+use replication::{Assignment, GroupId, Role, Status, Unhealthy};
+use storage::Health;
+
+use super::context::Context;
+use super::replicas::Replicas;
+use super::{report, view};
+use crate::consumer::{Consumer, SequencePair};
+use crate::mirror::upstream::Upstream;
+use crate::stream::Stream;
+
+/// The bytes that are kept of free text in a label.
+const LABEL_BYTES_MAX: usize = 256;
+
+/// The page that `request` selects; `None` if this shard has reported everything.
+pub(super) fn page(
+    request: &MetricsRequest,
+    replicas: &Replicas,
+    ctx: &mut Context,
+) -> Option<MetricsPage> {
+    let cursors = match request {
+        MetricsRequest::Streams(cursors) => cursors,
+        MetricsRequest::Children(limits) => {
+            let children = limits.iter().filter_map(|&(group, limit)| {
+                let stream = ctx.streams.stream(group).filter(|it| !it.is_reader)?;
+                Some((group, children(stream, limit, ctx.now.nanos())))
+            });
+            return Some(MetricsPage { children: children.collect(), ..MetricsPage::default() });
+        }
+    };
+    let (mut page, from) = match cursors.get(ctx.address().shard as usize) {
+        Some(cursor) => (MetricsPage::default(), (*cursor)?),
+        None if cursors.is_empty() => (first_page(ctx), 0),
+        None => return None,
+    };
+    let mut work = 0;
+    for assignment in ctx.node.hosted_groups_from(GroupId(from)) {
+        if work >= METRICS_PAGE_WORK as u64 {
+            page.next = Some(assignment.group.0);
+            break;
+        }
+        work += add_replica(&mut page, assignment, replicas, ctx);
+    }
+    Some(page)
+}
+
+fn first_page(ctx: &mut Context) -> MetricsPage {
+    let mut totals = report::settings(ctx);
+    report::add_accounts(&mut totals, &JetStreamRequest::default(), ctx);
+    totals.ha_assets = u64::from(ctx.is_clustered() && ctx.node.metadata_status().is_some());
+    let server = (ctx.address().shard == 0).then(|| server_metrics(ctx));
+    MetricsPage { totals, server, store: Some(store_metrics(ctx)), ..MetricsPage::default() }
+}
+
+fn store_metrics(ctx: &mut Context) -> StoreMetrics {
+    let [ok, congested, full, failed] = StoreMetrics::STATES;
+    let state = match ctx.node.store().health() {
+        Health::Ok => ok,
+        Health::Congested => congested,
+        Health::Full => full,
+        Health::Failed(_) => failed,
+    };
+    let stats = ctx.node.store().stats();
+    StoreMetrics {
+        state,
+        fsync_pending: stats
+            .wal_writes
+            .pending_since
+            .map_or(Duration::ZERO, |at| ctx.now.since(at)),
+        wal_bytes: stats.wal_file_bytes,
+        blocking_reads: stats.blocking_reads,
+    }
+}
+
+fn server_metrics(ctx: &Context) -> ServerMetrics {
+    let core = &ctx.streams.core;
+    let enabled = core.accounts.iter().filter(|(id, it)| it.jetstream && *id != AccountId::SYSTEM);
+    let accounts = enabled.take(METRICS_ACCOUNTS_MAX).map(|(id, account)| {
+        let limits = core.ledger.limits(id);
+        (account.name.to_string(), limits.max_memory, limits.max_storage)
+    });
+    ServerMetrics {
+        is_metadata_current: matches!(ctx.node.health(), Ok(()) | Err(Unhealthy::Storage)),
+        offline_servers: ctx.node.servers().iter().filter(|it| !it.online).count() as u64,
+        accounts: accounts.collect(),
+    }
+}
+
+/// Adds a replica to the page. Returns the work.
+fn add_replica(
+    page: &mut MetricsPage,
+    assignment: &Assignment,
+    replicas: &Replicas,
+    ctx: &Context,
+) -> u64 {
+    let mut own = JetStreamReport::default();
+    own.details.entry(assignment.namespace.clone()).or_default();
+    report::add_totals(&mut own, assignment, replicas, ctx);
+    let status = ctx.node.status(assignment.group);
+    let followers = check_health(&mut page.health, assignment, status.as_ref(), replicas, ctx);
+    let stream = ctx.streams.stream(assignment.group.0).filter(|it| !it.is_reader);
+    // A follower has scanned its table to count the consumers.
+    let work = 2 + if stream.is_none() { own.consumers / 8 } else { 0 };
+    if let Some(metrics) = stream_metrics(assignment, status.as_ref(), &own, ctx) {
+        let led = stream.map(|it| leader_metrics(it, followers));
+        page.streams.push(StreamMetrics { led, ..metrics });
+    }
+    page.totals = std::mem::take(&mut page.totals).merge(own);
+    work
+}
+
+/// Counts the problems of a replica. On a leader, returns its followers.
+fn check_health(
+    health: &mut ReplicaHealth,
+    assignment: &Assignment,
+    status: Option<&Status>,
+    replicas: &Replicas,
+    ctx: &Context,
+) -> Vec<FollowerMetrics> {
+    let group = assignment.group;
+    let has_leader = status.is_some_and(|it| it.leader.is_some());
+    health.leaderless += u64::from(!has_leader || replicas.error_of(group).is_some());
+    health.forced += u64::from(assignment.data_loss.is_some());
+    for lost in ctx.node.partition(group).map(|it| it.lost()).unwrap_or_default() {
+        health.lost_messages = health.lost_messages.saturating_add(lost.last - lost.first + 1);
+    }
+    let Some(status) = status.filter(|it| it.role == Role::Leader) else { return Vec::new() };
+    let followers = view::replicas(assignment, status, ctx);
+    let online = 1 + followers.iter().filter(|it| !it.offline).count();
+    health.under_replicated += u64::from(online < assignment.spec.replicas);
+    health.lag_max = followers.iter().map(|it| it.lag).fold(health.lag_max, u64::max);
+    let followers = followers.iter().map(|it| FollowerMetrics {
+        name: it.name.to_owned(),
+        lag: it.lag,
+        is_current: it.current,
+        is_offline: it.offline,
+    });
+    followers.collect()
+}
+
+fn stream_metrics(
+    assignment: &Assignment,
+    status: Option<&Status>,
+    own: &JetStreamReport,
+    ctx: &Context,
+) -> Option<StreamMetrics> {
+    let totals = ctx.node.partition(assignment.group)?.totals();
+    let is_drained = totals.messages == 0 && totals.last_seq > 0;
+    let leader = status.and_then(|it| ctx.node.server_name(it.leader?.node));
+    let is_replicated = assignment.replicas.len() > 1;
+    Some(StreamMetrics {
+        group: assignment.group.0,
+        account: assignment.namespace.clone(),
+        name: assignment.name.clone(),
+        leader: leader.unwrap_or_default().to_owned(),
+        raft_group: if is_replicated { view::group_name(assignment) } else { String::new() },
+        replicas: assignment.spec.replicas,
+        messages: own.messages,
+        bytes: own.bytes,
+        first_seq: if is_drained { totals.last_seq + 1 } else { totals.first_seq },
+        last_seq: totals.last_seq,
+        consumer_count: own.consumers,
+        led: None,
+    })
+}
+
+fn leader_metrics(stream: &Stream, followers: Vec<FollowerMetrics>) -> LeaderMetrics {
+    LeaderMetrics {
+        subjects: stream.messages.recent_subject_count(),
+        max_messages: stream.config.max_msgs,
+        max_bytes: stream.config.max_bytes,
+        followers,
+        source_count: stream.upstreams.len() as u64,
+        children: Children::default(),
+    }
+}
+
+/// Describes at most `limit` sources and consumers.
+fn children(stream: &Stream, limit: usize, now: u64) -> Children {
+    let sources: Vec<_> =
+        stream.upstreams.values().take(limit).map(|it| source_metrics(it, now)).collect();
+    let consumers = stream.consumers.by_name().filter(|it| !it.config.direct);
+    let consumers = consumers.take(limit - sources.len()).map(|it| consumer_metrics(it, now));
+    Children { consumers: consumers.collect(), sources }
+}
+
+fn source_metrics(upstream: &Upstream, now: u64) -> SourceMetrics {
+    let external = upstream.source.external.as_ref();
+    let (api, deliver) = external.map_or(("", ""), |it| (it.api.as_str(), it.deliver.as_str()));
+    SourceMetrics {
+        is_mirror: upstream.is_mirror,
+        labels: [upstream.source.name.as_str(), api, deliver].map(label),
+        lag: upstream.lag,
+        silence: upstream.last_seen.map(|at| Duration::from_nanos(now.saturating_sub(at))),
+    }
+}
+
+fn consumer_metrics(consumer: &Consumer, now: u64) -> ConsumerMetrics {
+    let position = |SequencePair { consumer_seq, stream_seq, last_active }| {
+        let age = (last_active.0 > 0).then(|| now.saturating_sub(last_active.0));
+        ConsumerPosition { consumer_seq, stream_seq, age: age.map(Duration::from_nanos) }
+    };
+    ConsumerMetrics {
+        name: consumer.name.to_string(),
+        description: label(&consumer.config.description),
+        delivered: position(consumer.delivered),
+        ack_floor: position(consumer.ack_floor),
+        ack_pending: consumer.pending.len() as u64,
+        redelivered: consumer.deliveries.len() as u64,
+        waiting: consumer.waiting.len() as u64,
+        pending: consumer.num_pending,
+    }
+}
+
+fn label(text: &str) -> String {
+    let fits = |(at, it): &(usize, char)| at + it.len_utf8() <= LABEL_BYTES_MAX;
+    text.char_indices().take_while(fits).map(|(_, it)| it).collect()
+}

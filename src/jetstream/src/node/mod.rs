@@ -1,0 +1,564 @@
+//! JetStream on one shard: a replication node, the streams that it leads, and the routing of API
+//! requests. A standalone server runs the same code as a cluster.
+//!
+//! | module | role | shard |
+//! |---|---|---|
+//! | `subscriptions`, `frontend`, `rescue` | receive API requests and route them | first |
+//! | `metadata`, `definitions`, `admin`, `gather` | the metadata leader's API | first |
+//! | `replicas` | starts and stops streams, and serves their requests | all |
+//! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
+//! | `extension` | whether a leaf node joins its hub's JetStream, and for which accounts | all |
+//! | `missing_accounts` | loads accounts from an on-demand resolver | all |
+//! | `usage`, `view`, `report`, `metrics`, `alerts` | accounting and monitoring | all |
+
+mod admin;
+mod alerts;
+mod calls;
+mod consumer_backup;
+mod context;
+mod definitions;
+mod dispatch;
+mod envelope;
+mod extension;
+mod frontend;
+mod gather;
+mod index;
+mod listing;
+mod metadata;
+mod metrics;
+mod missing_accounts;
+mod operations;
+mod replicas;
+mod report;
+mod rescue;
+mod responses;
+mod subscriptions;
+mod transport;
+mod usage;
+mod view;
+mod window;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+
+use bytes::Bytes;
+use replication::{Limits, Node, OpenError, Profile, Topology};
+use ring::{FileOutcome, Op, Time, Token};
+use storage::Store;
+
+use self::calls::Calls;
+use self::context::Context;
+use self::dispatch::Handlers;
+use self::extension::{Access, Extender};
+use self::responses::Responses;
+use self::subscriptions::Subscriptions;
+use self::transport::Transport;
+
+use auth::account::Accounts;
+use base::hist::Hist;
+use base::ids::{AccountId, ShardId};
+use base::jetstream::ExtensionStatus;
+use base::jetstream::{JetStreamOptions, Peers};
+use base::report::{JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage};
+use routing::router::Delivered;
+
+use self::usage::Reporter;
+use super::bus::{API_ID, DOMAIN_ID, FORWARDED_ID, GROUP_ID, MessageBus, RESCUE_ID};
+use super::ledger::SharedUsage;
+use super::stream::config::LEVEL;
+use super::streams::Streams;
+
+/// A shard's least snapshot window. It also limits the size of a chunk, and each chunk of a full
+/// window takes a round trip.
+const CATCHUP_BYTES_MIN: u64 = 4096;
+
+/// What the shards of one server share.
+#[derive(Debug)]
+pub struct SharedState {
+    shards: u16,
+    boot_id: u64,
+    usage: Arc<SharedUsage>,
+    /// The server takes the API requests of its clients. It does not if nats-server members do.
+    serves_api: AtomicBool,
+    /// Shards whose stores have only the current encryption key.
+    reencrypted: AtomicU16,
+    may_found: AtomicBool,
+    /// A hub has accepted this server since it started.
+    has_hub: AtomicBool,
+}
+
+impl SharedState {
+    /// The state of a server with this many shards. `boot_id` is random for every start.
+    #[must_use]
+    pub fn new(shards: u16, boot_id: u64) -> Arc<Self> {
+        Arc::new(Self {
+            shards,
+            boot_id,
+            usage: Arc::default(),
+            serves_api: AtomicBool::new(true),
+            reencrypted: AtomicU16::new(0),
+            may_found: AtomicBool::new(true),
+            has_hub: AtomicBool::new(false),
+        })
+    }
+
+    /// Makes an empty server wait for an existing cluster, because it is known to have had data.
+    pub fn inhibit_founding(&self) {
+        self.may_found.store(false, Ordering::Relaxed);
+    }
+
+    /// Records that a hub lets this server extend its JetStream.
+    pub fn on_hub_accepted(&self) {
+        self.has_hub.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether this server takes the API requests of its clients.
+    #[must_use]
+    pub fn serves_api(&self) -> bool {
+        self.serves_api.load(Ordering::Relaxed)
+    }
+}
+
+/// One shard's part of JetStream.
+///
+/// A turn is [`begin_turn`](Self::begin_turn), the packets, [`poll`](Self::poll), the messages and
+/// [`end_turn`](Self::end_turn). The host then takes the output: file operations, packets for other
+/// shards, forwarded requests and fences.
+pub struct JetStream {
+    ctx: Context,
+    handlers: Handlers,
+    subscriptions: Subscriptions,
+    reporter: Reporter,
+    extender: Extender,
+    access: Access,
+    shared: Arc<SharedState>,
+    /// A nats-server with JetStream has been seen in the cluster.
+    has_seen_nats_server: bool,
+    /// One is connected now.
+    has_nats_server: bool,
+    /// Handlers have run after the node's turn, and may have left it work.
+    needs_turn: bool,
+    fsync_latency: Hist,
+    /// The store is encrypted, and may still have data with another key.
+    is_reencrypting: bool,
+}
+
+impl JetStream {
+    /// Takes over the recovered store of a shard. Call [`configure`](Self::configure) next.
+    ///
+    /// # Errors
+    /// If the store's metadata is unusable.
+    pub fn open(
+        options: Arc<JetStreamOptions>,
+        (shared, shard): (Arc<SharedState>, ShardId),
+        store: Store,
+        cluster: &str,
+        (seed, now): (u64, Time),
+    ) -> Result<Self, OpenError> {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let (shard, shards) = (u32::from(shard.0), u32::from(shared.shards));
+        let catchup_bytes =
+            (options.max_outstanding_catchup as u64 / u64::from(shards)).max(CATCHUP_BYTES_MIN);
+        let node_options = replication::Options {
+            shard,
+            shards,
+            boot_id: shared.boot_id,
+            seed: random.u64(..),
+            clustered: options.is_replicated,
+            may_observe: options.extends_hub,
+            profile: profile(&options, cluster),
+            limits: Limits { catchup_bytes, ..Limits::default() },
+        };
+        let transport = Transport::new(shard, &options.domain, shared.boot_id);
+        let is_reencrypting = options.is_encrypted;
+        let mut node = Node::open(node_options, store, now)?;
+        let extender = Extender::new(options.extends_hub, &mut node, now);
+        let mut streams = Streams::new(options, random.u64(..), now);
+        streams.core.ledger.share(Arc::clone(&shared.usage));
+        let ctx = Context {
+            now,
+            shards,
+            cluster: cluster.into(),
+            node,
+            index: index::Index::default(),
+            streams,
+            transport,
+            calls: Calls::new(random.u64(..)),
+            responses: Responses::new(random.u64(..)),
+            alerts: alerts::Alerts::default(),
+        };
+        let (handlers, subscriptions, reporter) = Default::default();
+        Ok(Self {
+            ctx,
+            handlers,
+            subscriptions,
+            reporter,
+            extender,
+            access: Access::default(),
+            shared,
+            has_seen_nats_server: false,
+            has_nats_server: false,
+            needs_turn: true,
+            fsync_latency: Hist::new(),
+            is_reencrypting,
+        })
+    }
+
+    /// Applies the options that a reload can change, the accounts and the cluster name.
+    pub fn configure(
+        &mut self,
+        options: &JetStreamOptions,
+        accounts: &Arc<Accounts>,
+        cluster: &str,
+        bus: &mut dyn MessageBus,
+    ) {
+        let ctx = &mut self.ctx;
+        ctx.cluster = cluster.into();
+        ctx.node.set_profile(profile(options, cluster));
+        ctx.streams.set_limits(options);
+        self.access.configure(accounts, &options.unconfirmed_accounts);
+        self.apply_accounts(bus);
+    }
+
+    fn apply_accounts(&mut self, bus: &mut dyn MessageBus) {
+        let ctx = &mut self.ctx;
+        let accounts = self.access.accounts(&ctx.node);
+        ctx.with_streams(bus, |streams, bus| streams.set_accounts(&accounts, bus));
+        self.handlers.replicas.set_missing_views(ctx);
+        self.subscribe(bus);
+        self.needs_turn = true;
+    }
+
+    fn subscribe(&mut self, bus: &mut dyn MessageBus) {
+        let is_stopping = self.handlers.replicas.is_stopping();
+        if self.ctx.address().shard == 0 && self.shared.serves_api() && !is_stopping {
+            self.subscriptions.update(&self.ctx, bus);
+        }
+    }
+
+    /// Applies the mesh's view of the cluster.
+    pub fn set_peers(&mut self, peers: Peers, bus: &mut dyn MessageBus) {
+        let ctx = &mut self.ctx;
+        if ctx.options().requires_domain_prefix != peers.has_other_domains {
+            ctx.with_streams(bus, |streams, bus| {
+                streams.require_domain_prefix(peers.has_other_domains, bus)
+            });
+            self.subscriptions.clear(bus);
+        }
+        if ctx.address().shard != 0 {
+            return;
+        }
+        if let Some(name) = peers.nats_servers.first().filter(|_| !self.has_seen_nats_server) {
+            self.has_seen_nats_server = true;
+            warn_of_nats_server(name, ctx.node.has_history());
+        }
+        self.has_nats_server = !peers.nats_servers.is_empty();
+        // A cluster that has formed without nats-servers does not have them among its routes.
+        self.has_seen_nats_server &= self.has_nats_server || !ctx.node.has_formed();
+        let topology = Topology {
+            peers: peers.members.into_iter().collect(),
+            absent: peers.absent,
+            clusters: peers.clusters.into_iter().collect(),
+            has_gateways: peers.has_gateways,
+            inhibited: self.has_seen_nats_server || !self.shared.may_found.load(Ordering::Relaxed),
+            has_hub: false,
+        };
+        self.extender.set_mesh(topology, &mut ctx.node, ctx.now);
+        self.update_participation(bus);
+        self.subscribe(bus);
+        self.needs_turn = true;
+    }
+
+    /// Leaves the API to nats-server members, unless this cluster has had streams of its own.
+    fn update_participation(&mut self, bus: &mut dyn MessageBus) {
+        let serves = !self.has_seen_nats_server || self.ctx.node.has_history();
+        if self.shared.serves_api.swap(serves, Ordering::Relaxed) != serves {
+            self.subscriptions.clear(bus);
+            self.subscribe(bus);
+        }
+    }
+
+    /// What leaf node connections need to know of this server's JetStream.
+    #[must_use]
+    pub fn extension_status(&self) -> ExtensionStatus {
+        ExtensionStatus {
+            is_observer: self.ctx.node.is_observer(),
+            cluster: self.ctx.node.cluster_id(),
+        }
+    }
+
+    /// What this server's shards share.
+    #[must_use]
+    pub fn shared(&self) -> Arc<SharedState> {
+        Arc::clone(&self.shared)
+    }
+
+    /// Updates the clock and resets the work budget.
+    pub fn begin_turn(&mut self, now: Time) {
+        self.ctx.now = now;
+        self.ctx.streams.begin_turn(now);
+    }
+
+    /// Whether a message is a packet from another server, which must not queue behind tenants.
+    #[must_use]
+    pub const fn is_replication(message: &Delivered) -> bool {
+        message.subscription == GROUP_ID
+    }
+
+    /// Handles a message for which [`is_replication`](Self::is_replication) holds.
+    pub fn handle_replication(&mut self, message: Delivered) {
+        if message.header_len == 0 && !self.ctx.transport.is_echo(&message.subject) {
+            let len = message.body.len().saturating_sub(2);
+            self.handle_packet(&Bytes::from(message.body).slice(..len));
+        }
+    }
+
+    /// Handles a packet from [`take_packets`](Self::take_packets) of another shard.
+    pub fn handle_packet(&mut self, packet: &Bytes) {
+        self.ctx.transport.handle_packet(self.ctx.now, packet, &mut self.ctx.node);
+    }
+
+    /// Runs timers, and applies what the packets and file completions of this turn allow.
+    pub fn poll(&mut self, bus: &mut dyn MessageBus) {
+        self.ctx.node.poll(self.ctx.now);
+        if self.ctx.address().shard == 0 {
+            let has_hub = self.shared.has_hub.load(Ordering::Relaxed);
+            self.extender.poll(has_hub, &mut self.ctx.node, self.ctx.now);
+        }
+        if self.access.is_stale(&self.ctx.node) {
+            self.apply_accounts(bus);
+        }
+        let ctx = &mut self.ctx;
+        let health = ctx.node.store().health();
+        ctx.streams.core.margin.must_pause = ctx.node.store().must_pause();
+        ctx.streams.core.message_bytes_max = ctx.node.store().message_bytes_max();
+        self.handlers.dispatch(ctx, bus);
+        ctx.alerts.set_health(&health);
+        alerts::poll(ctx, bus);
+        ctx.with_streams(bus, |streams, bus| streams.set_health(health, bus));
+        ctx.with_calls(Calls::expire);
+        ctx.responses.expire(ctx.now, &mut ctx.transport);
+        self.reporter.poll(ctx);
+        if self.has_seen_nats_server {
+            self.update_participation(bus);
+        }
+    }
+
+    /// Handles a message from the inbox. Its body ends with CR LF.
+    pub fn handle(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
+        let Self { ctx, handlers, .. } = self;
+        match message.subscription {
+            API_ID => handlers.frontend.handle(message, ctx, bus),
+            DOMAIN_ID => handlers.frontend.handle_prefixed(message, ctx, bus),
+            FORWARDED_ID => handlers.handle_forwarded(message, ctx, bus),
+            RESCUE_ID => rescue::observe(&message, ctx, bus),
+            _ => return ctx.with_streams(bus, |streams, bus| streams.handle(message, bus)),
+        }
+        // A request for this shard takes effect before the client's next message.
+        handlers.dispatch(ctx, bus);
+    }
+
+    /// Responds with error 429 to a message that was not queued. Its body is not read.
+    pub fn reject(&mut self, mut message: Delivered, bus: &mut dyn MessageBus) {
+        if message.subscription == FORWARDED_ID {
+            message.subscription = API_ID;
+        }
+        if matches!(message.subscription, API_ID | DOMAIN_ID) {
+            self.ctx.alerts.on_request_rejected();
+        }
+        self.ctx.with_streams(bus, |streams, bus| streams.reject(&message, bus));
+    }
+
+    /// Runs deliveries and tasks, replicates the turn's changes and sends what has committed.
+    pub fn end_turn(&mut self, bus: &mut dyn MessageBus) {
+        let Self { ctx, handlers, .. } = self;
+        ctx.with_streams(bus, |streams, bus| streams.end_turn(bus));
+        handlers.dispatch(ctx, bus);
+        ctx.node.end_turn(ctx.now);
+        self.needs_turn = handlers.dispatch(ctx, bus);
+        ctx.with_streams(bus, |streams, bus| streams.after_commits(bus));
+        handlers.replicas.poll(ctx, bus);
+        ctx.streams.core.ledger.publish();
+        ctx.transport.flush(ctx.now, &mut ctx.node, bus);
+        if self.is_reencrypting && ctx.node.store().has_current_key() {
+            self.is_reencrypting = false;
+            if self.shared.reencrypted.fetch_add(1, Ordering::Relaxed) + 1 == self.shared.shards {
+                tracing::info!(
+                    "JetStream: everything stored is encrypted with the current key now"
+                );
+            }
+        }
+    }
+
+    /// Returns and resets the work charged since the last call, in [`base::work`] units.
+    pub fn take_visits(&mut self) -> u64 {
+        self.ctx.streams.take_visits()
+    }
+
+    /// Whether an account's messages should stay queued until earlier ones have committed.
+    #[must_use]
+    pub fn is_blocked(&self, account: AccountId) -> bool {
+        self.ctx.streams.is_blocked(account)
+    }
+
+    /// Packets for other shards of this server. They must arrive, and in order.
+    pub fn take_packets(&mut self) -> impl Iterator<Item = (ShardId, Bytes)> {
+        self.ctx.transport.local.drain(..)
+    }
+
+    /// Requests from other shards and servers. They belong in the inbox, behind the messages that
+    /// their clients have published before.
+    pub fn take_forwarded(&mut self) -> impl Iterator<Item = Delivered> {
+        self.handlers.forwarded.drain(..)
+    }
+
+    /// The public keys of the accounts that the resolver should load.
+    pub fn take_missing_accounts(&mut self) -> Vec<Box<str>> {
+        self.handlers.missing_accounts.take_due(&self.ctx)
+    }
+
+    /// The number of a fence to start. Report with [`on_fence`](Self::on_fence) when all shards and
+    /// routes have applied the interest changes of this shard so far.
+    pub fn take_fence(&mut self) -> Option<u32> {
+        self.ctx.responses.take_fence()
+    }
+
+    /// Handles a completed fence.
+    pub fn on_fence(&mut self, number: u32) {
+        self.ctx.responses.on_fence(number, &mut self.ctx.transport);
+    }
+
+    /// Lets the store write from the ring's registered pool.
+    pub fn set_registered_pool(&mut self, pool: &ring::RegisteredPool) {
+        self.ctx.node.store().set_registered_pool(pool.clone());
+    }
+
+    /// Appends the file operations to submit in this turn.
+    pub fn take_ops(&mut self, now: Time, ops: &mut Vec<(Token, Op)>) {
+        self.ctx.node.store().take_ops(now, ops);
+        self.ctx.node.store().take_fsync_latencies(|it| self.fsync_latency.record(it));
+    }
+
+    /// Handles a completed file operation.
+    pub fn complete(&mut self, token: Token, outcome: FileOutcome) {
+        self.ctx.node.store().complete(token, outcome);
+        self.needs_turn = true;
+    }
+
+    /// The earliest timer deadline.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Time> {
+        let ctx = &self.ctx;
+        let deadlines = [
+            ctx.node.next_deadline(),
+            ctx.streams.next_deadline(),
+            ctx.alerts.next_deadline(),
+            ctx.calls.next_deadline(),
+            ctx.responses.next_deadline(),
+            ctx.transport.next_deadline(),
+            self.handlers.replicas.next_deadline(),
+            self.handlers.missing_accounts.next_deadline(),
+            self.reporter.next_deadline(ctx),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Whether the event loop may sleep.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        let ctx = &self.ctx;
+        !self.needs_turn
+            && ctx.streams.is_idle()
+            && ctx.transport.is_idle()
+            && ctx.responses.is_idle()
+    }
+
+    /// Whether every stream of this shard that needs no other server is being served.
+    #[must_use]
+    pub fn is_recovered(&self) -> bool {
+        self.ctx.node.is_recovered()
+    }
+
+    /// Hands this shard's leaderships to other servers, and takes no new ones.
+    pub fn resign(&mut self) {
+        self.ctx.node.resign();
+        self.needs_turn = true;
+    }
+
+    /// Whether the transfers that [`resign`](Self::resign) began have ended.
+    #[must_use]
+    pub fn has_resigned(&self) -> bool {
+        self.ctx.node.has_resigned()
+    }
+
+    /// Stops all streams, and fails their pull requests so that clients need not wait for a missed
+    /// heartbeat.
+    pub fn stop(&mut self, bus: &mut dyn MessageBus) {
+        self.subscriptions.clear(bus);
+        self.handlers.replicas.stop_all(&mut self.ctx, bus);
+    }
+
+    /// Starts the final checkpoint. Keep running turns until [`has_ended`](Self::has_ended).
+    pub fn shut_down(&mut self) {
+        self.ctx.node.store().shut_down();
+        self.needs_turn = true;
+    }
+
+    /// Whether the store has nothing left to write.
+    pub fn has_ended(&mut self) -> bool {
+        self.ctx.node.store().is_idle()
+    }
+
+    /// Returns this shard's totals, and the details that `request` selects.
+    pub fn report(&mut self, request: &JetStreamRequest, bus: &dyn MessageBus) -> JetStreamReport {
+        let mut report = report::report(request, &self.handlers.replicas, &mut self.ctx, bus);
+        if self.has_nats_server && !self.shared.serves_api() {
+            // The streams are on nats-server members, so nothing is expected of this one.
+            report.problems.clear();
+        }
+        report
+    }
+
+    /// The page of `/metrics` that `request` selects; `None` if this shard has no more.
+    pub fn metrics(&mut self, request: &MetricsRequest) -> Option<MetricsPage> {
+        let mut page = metrics::page(request, &self.handlers.replicas, &mut self.ctx)?;
+        if let Some(server) = &mut page.server {
+            server.is_metadata_current |= !self.shared.serves_api();
+        }
+        Some(page)
+    }
+
+    /// The histograms of fsync and commit latency.
+    #[must_use]
+    pub fn latencies(&self) -> Vec<(Stage, Hist)> {
+        let commit = self.ctx.streams.core.commit_latency.clone();
+        vec![(Stage::Fsync, self.fsync_latency.clone()), (Stage::Commit, commit)]
+    }
+}
+
+fn profile(options: &JetStreamOptions, cluster: &str) -> Profile {
+    Profile {
+        name: options.server_name.clone(),
+        cluster: cluster.into(),
+        tags: options.tags.clone(),
+        store_bytes_max: options.max_storage,
+        memory_bytes_max: options.max_memory,
+        ha_assets_max: options.max_ha_assets,
+        unique_tag: options.unique_tag.clone(),
+        level: u32::try_from(LEVEL).unwrap_or(u32::MAX),
+    }
+}
+
+fn warn_of_nats_server(name: &str, has_history: bool) {
+    if has_history {
+        tracing::warn!(
+            "Server \"{name}\" is a nats-server with JetStream, which cannot join the streams of this \
+             cluster. Disable JetStream there, or give it a different domain"
+        );
+    } else {
+        tracing::warn!(
+            "JetStream is off here: \"{name}\" stores the streams of the cluster. To store others \
+             here, give this server a different domain"
+        );
+    }
+}

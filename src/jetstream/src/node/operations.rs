@@ -1,0 +1,99 @@
+//! Who serves each API operation.
+
+use base::api::{self, JsOp};
+use routing::router::Delivered;
+
+use crate::api::messages::is_erasure;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    /// The stream's leader.
+    Stream,
+    /// The same, in a cluster only.
+    StepDown,
+    /// The metadata leader.
+    Catalog,
+    /// The same, in a cluster only.
+    Membership,
+    /// The server that has received the request.
+    Server,
+}
+
+pub(super) const fn route_of(op: JsOp) -> Route {
+    match op {
+        JsOp::ConsumerNext
+        | JsOp::DirectGet
+        | JsOp::StreamInfo
+        | JsOp::StreamPurge
+        | JsOp::MessageGet
+        | JsOp::MessageDelete
+        | JsOp::StreamSnapshot
+        | JsOp::ConsumerCreate
+        | JsOp::DurableCreate
+        | JsOp::ConsumerNames
+        | JsOp::ConsumerList
+        | JsOp::ConsumerInfo
+        | JsOp::ConsumerDelete
+        | JsOp::ConsumerPause
+        | JsOp::ConsumerUnpin
+        | JsOp::ConsumerReset => Route::Stream,
+        JsOp::StreamStepDown | JsOp::ConsumerStepDown => Route::StepDown,
+        JsOp::AccountInfo
+        | JsOp::StreamCreate
+        | JsOp::StreamUpdate
+        | JsOp::StreamNames
+        | JsOp::StreamList
+        | JsOp::StreamDelete
+        | JsOp::StreamRestore
+        | JsOp::AccountPurge => Route::Catalog,
+        JsOp::StreamPeerRemove
+        | JsOp::StreamPeerEvacuate
+        | JsOp::StreamCancelMove
+        | JsOp::ConsumerPeerRemove
+        | JsOp::ConsumerPeerEvacuate
+        | JsOp::MetaStepDown
+        | JsOp::ServerRemove
+        | JsOp::ServerEvacuate
+        | JsOp::AccountStreamMove
+        | JsOp::AccountStreamCancelMove => Route::Membership,
+        JsOp::MetaRescue => Route::Server,
+    }
+}
+
+/// Whether a request may be repeated after its leader was lost.
+pub(super) const fn is_idempotent(op: JsOp) -> bool {
+    matches!(
+        op,
+        JsOp::AccountInfo
+            | JsOp::StreamCreate
+            | JsOp::StreamNames
+            | JsOp::StreamList
+            | JsOp::StreamInfo
+            | JsOp::MessageGet
+            | JsOp::ConsumerNames
+            | JsOp::ConsumerList
+            | JsOp::ConsumerInfo
+    )
+}
+
+/// The parts of an API request.
+#[derive(Clone, Copy)]
+pub(super) struct Parsed<'a> {
+    pub(super) op: JsOp,
+    /// The names in the subject; empty where it has none.
+    pub(super) names: [&'a str; 2],
+    pub(super) body: &'a [u8],
+}
+
+impl<'a> Parsed<'a> {
+    pub(super) fn new(message: &'a Delivered) -> Option<Self> {
+        let call = api::resolve(message.account, &message.subject)?;
+        let body = &message.body[message.header_len as usize..message.body.len() - 2];
+        Some(Self { op: call.jetstream()?, names: call.names.map(Option::unwrap_or_default), body })
+    }
+
+    /// Whether its response waits until a message has left the disk.
+    pub(super) fn is_erasure(self) -> bool {
+        self.op == JsOp::MessageDelete && is_erasure(self.body)
+    }
+}

@@ -1,0 +1,309 @@
+//! One shard's part of `/jsz`, `/raftz`, `/healthz` and `/varz`. It covers followers too.
+
+use std::rc::Rc;
+
+use base::ids::AccountId;
+use base::report::{
+    JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
+};
+use replication::{Assignment, DataLoss, Unhealthy};
+use serde_json::{Value, json};
+use storage::{Health, Partition};
+
+use super::context::Context;
+use super::replicas::Replicas;
+use super::{index, view};
+use crate::api::streams::StreamState;
+use crate::bus::MessageBus;
+use crate::consumer::Consumer;
+use crate::json::Stamp;
+use crate::stream::config::{LEVEL, Storage};
+use crate::stream::messages::{Messages, stored_bytes};
+use crate::stream::table::Key;
+
+/// The stream problems that one shard reports.
+const PROBLEMS_MAX: usize = 100;
+
+pub(super) fn report(
+    request: &JetStreamRequest,
+    replicas: &Replicas,
+    ctx: &mut Context,
+    bus: &dyn MessageBus,
+) -> JetStreamReport {
+    let mut report = settings(ctx);
+    add_accounts(&mut report, request, ctx);
+    report
+        .problems
+        .extend(server_problem(ctx).map(|error| JetStreamProblem { stream: None, error }));
+    report.missing = missing_asset(request, ctx);
+    let system = ctx.account_name(AccountId::SYSTEM);
+    if let Some(status) = ctx.node.metadata_status().filter(|_| ctx.is_clustered()) {
+        report.ha_assets += 1;
+        if request.raft && (request.account.is_empty() || request.account == system) {
+            report
+                .raft_groups
+                .entry(system.into())
+                .or_default()
+                .insert("_meta_".into(), view::raft_group(&status, ctx));
+        }
+    }
+    // Probes and `/varz` must not copy the assignments, whose size tenants choose.
+    let mut detailed = Vec::new();
+    for assignment in ctx.node.hosted_groups() {
+        add_totals(&mut report, assignment, replicas, ctx);
+        if request.account.is_empty() || request.account == assignment.namespace {
+            add_status(&mut report, request, assignment, replicas, ctx);
+            detailed.extend(request.streams.then(|| assignment.clone()));
+        }
+    }
+    for assignment in &detailed {
+        add_details(&mut report, request, assignment, replicas, ctx, bus);
+    }
+    report
+}
+
+pub(super) fn settings(ctx: &Context) -> JetStreamReport {
+    let options = ctx.options();
+    JetStreamReport {
+        level: LEVEL,
+        max_memory: options.max_memory,
+        // Clients decode it as a signed integer.
+        max_storage: options.max_storage.min(i64::MAX.unsigned_abs()),
+        max_ha_assets: options.max_ha_assets as u64,
+        default_max_consumers: options.stream_limits.default_max_consumers as u64,
+        unique_tag: options.unique_tag.clone(),
+        store_dir: options.store_dir.display().to_string(),
+        domain: options.domain.clone(),
+        meta_cluster: view::meta_cluster(ctx),
+        leads: ctx.is_clustered() && ctx.node.is_metadata_leader(),
+        ..JetStreamReport::default()
+    }
+}
+
+pub(super) fn add_accounts(
+    report: &mut JetStreamReport,
+    request: &JetStreamRequest,
+    ctx: &Context,
+) {
+    for (id, account) in ctx.streams.core.accounts.iter() {
+        let (requests, errors) = ctx.streams.request_counts(id);
+        report.requests += requests;
+        report.errors += errors;
+        if !account.jetstream || id == AccountId::SYSTEM {
+            continue;
+        }
+        report.accounts += 1;
+        if request.accounts && (request.account.is_empty() || *request.account == *account.name) {
+            let limits = ctx.streams.core.ledger.limits(id);
+            let (max_memory, max_storage) = (limits.max_memory, limits.max_storage);
+            let detail = JetStreamAccount {
+                max_memory,
+                max_storage,
+                requests,
+                errors,
+                ..JetStreamAccount::default()
+            };
+            report.details.insert(account.name.to_string(), detail);
+        }
+    }
+}
+
+pub(super) fn storage_of(assignment: &Assignment) -> Storage {
+    if assignment.spec.durable { Storage::File } else { Storage::Memory }
+}
+
+pub(super) fn add_totals(
+    report: &mut JetStreamReport,
+    assignment: &Assignment,
+    replicas: &Replicas,
+    ctx: &Context,
+) {
+    let Some(partition) = ctx.node.partition(assignment.group) else { return };
+    let (totals, storage) = (partition.totals(), storage_of(assignment));
+    let bytes = stored_bytes(&totals, storage);
+    let (used, reserved) = match storage {
+        Storage::Memory => (&mut report.memory, &mut report.reserved_memory),
+        Storage::File => (&mut report.storage, &mut report.reserved_storage),
+    };
+    *used += bytes;
+    *reserved = reserved.saturating_add(assignment.spec.reserved_bytes);
+    report.bytes += bytes;
+    report.messages += totals.messages;
+    report.streams += 1;
+    report.ha_assets += u64::from(assignment.spec.replicas > 1);
+    let leads = replicas.leader_since(assignment.group).is_some();
+    report.streams_led += u64::from(leads);
+    let stream = ctx.streams.stream(assignment.group.0).filter(|_| leads);
+    report.consumers +=
+        stream.map_or_else(|| consumer_count(partition), |it| it.consumer_count()) as u64;
+    if let Some(account) = report.details.get_mut(&assignment.namespace) {
+        *if assignment.spec.durable { &mut account.storage } else { &mut account.memory } += bytes;
+    }
+}
+
+fn add_details(
+    report: &mut JetStreamReport,
+    request: &JetStreamRequest,
+    assignment: &Assignment,
+    replicas: &Replicas,
+    ctx: &mut Context,
+    bus: &dyn MessageBus,
+) {
+    let (group, account, name) = (assignment.group, &assignment.namespace, &assignment.name);
+    let leads = replicas.leader_since(group).is_some();
+    if let Some(details) = report.details.get_mut(account).filter(|_| leads || !request.led_only) {
+        let detail = if leads {
+            replicas.refresh_view(group, ctx);
+            ctx.streams.stream_detail(group.0, request, bus)
+        } else {
+            follower_detail(assignment, request, ctx)
+        };
+        let Some(mut detail) = detail else { return };
+        if request.raft && ctx.is_clustered() {
+            view::add_group_names(&mut detail, assignment);
+        }
+        details.streams.insert(name.clone(), detail);
+    }
+}
+
+/// Adds the state of the Raft group and the result of the health check, if they are requested.
+fn add_status(
+    report: &mut JetStreamReport,
+    request: &JetStreamRequest,
+    assignment: &Assignment,
+    replicas: &Replicas,
+    ctx: &Context,
+) {
+    let (group, account, name) = (assignment.group, &assignment.namespace, &assignment.name);
+    if let Some(status) =
+        (request.raft && assignment.replicas.len() > 1).then(|| ctx.node.status(group)).flatten()
+    {
+        let groups = report.raft_groups.entry(account.clone()).or_default();
+        groups.insert(view::group_name(assignment), view::raft_group(&status, ctx));
+    }
+    if request.health
+        && (request.stream.is_empty() || request.stream == *name)
+        && report.problems.len() < PROBLEMS_MAX
+        && let Some(problem) = stream_problem(assignment, request, replicas, ctx)
+    {
+        let error = format!("JetStream stream {assignment} {problem}");
+        report
+            .problems
+            .push(JetStreamProblem { stream: Some((account.clone(), name.clone())), error });
+    }
+}
+
+fn consumer_count(partition: &Partition) -> usize {
+    let mut count = 0;
+    partition.for_each(&Key::Consumer("").encode(), &mut |_, _| count += 1);
+    count
+}
+
+/// The consumers that a partition has persisted.
+fn consumer_names(partition: &Partition) -> Vec<String> {
+    let mut names = Vec::new();
+    partition.for_each(&Key::Consumer("").encode(), &mut |key, _| {
+        if let Some(Key::Consumer(name)) = Key::decode(key) {
+            names.push(name.to_owned());
+        }
+    });
+    names
+}
+
+/// What a follower can report from its partition alone.
+fn follower_detail(
+    assignment: &Assignment,
+    request: &JetStreamRequest,
+    ctx: &mut Context,
+) -> Option<Value> {
+    let definition = index::decode(assignment).filter(|it| !it.is_restoring)?;
+    let partition = ctx.node.partition(assignment.group)?;
+    let cluster = view::cluster_info(assignment.group, None, ctx);
+    let messages = Messages::new(partition.clone(), definition.config.storage, Rc::default());
+    let names = consumer_names(partition);
+    let state = StreamState::new(&messages, names.len());
+    let mut detail =
+        json!({ "name": assignment.name, "created": Stamp(definition.created), "state": state });
+    if request.config {
+        detail["config"] = json!(definition.config);
+    }
+    if request.consumers {
+        let describe = |name: &String| {
+            let consumer = Consumer::inspect(&mut ctx.streams.core, &messages, name)?;
+            let mut info = json!(consumer.info(&ctx.streams.core, &assignment.name, false));
+            info["cluster"] = cluster.clone();
+            Some(info)
+        };
+        detail["consumer_detail"] = names.iter().filter_map(describe).collect();
+    }
+    detail["cluster"] = cluster;
+    Some(detail)
+}
+
+/// Why the disk or the membership of this server is not in order.
+fn server_problem(ctx: &mut Context) -> Option<String> {
+    match ctx.node.store().health() {
+        Health::Full => return Some("JetStream storage is full".into()),
+        Health::Failed(error) => return Some(format!("JetStream storage has failed: {error}")),
+        Health::Ok | Health::Congested => {}
+    }
+    Some(match ctx.node.health().err()? {
+        Unhealthy::NoMetadataLeader => {
+            "JetStream has not established contact with a meta leader".into()
+        }
+        Unhealthy::MetadataBehind => "JetStream is not current with the meta leader".into(),
+        other => format!("JetStream is unavailable: {other}"),
+    })
+}
+
+fn stream_problem(
+    assignment: &Assignment,
+    request: &JetStreamRequest,
+    replicas: &Replicas,
+    ctx: &Context,
+) -> Option<String> {
+    if let Some(error) = replicas.error_of(assignment.group) {
+        return Some(format!("is offline: {error}"));
+    }
+    if let Err(problem) = ctx.node.group_health(assignment.group) {
+        return Some(format!("is not current: {problem}"));
+    }
+    // A loss is permanent. It must not fail the server's probes, which would restart it forever.
+    if request.account.is_empty() {
+        return None;
+    }
+    match (assignment.data_loss, ctx.node.partition(assignment.group)?.lost().first()) {
+        (_, Some(lost)) => Some(format!("has lost messages {} to {}", lost.first, lost.last)),
+        (Some(DataLoss::Emptied), None) => {
+            Some("has lost all its replicas, and restarted empty".into())
+        }
+        (Some(DataLoss::Forced), None) => {
+            Some("was recovered without a quorum, and may have lost messages".into())
+        }
+        (None, None) => None,
+    }
+}
+
+/// Any shard may find the consumer missing, but only the first has the catalog.
+fn missing_asset(request: &JetStreamRequest, ctx: &Context) -> Option<MissingAsset> {
+    let JetStreamRequest { account, stream, consumer, .. } = request;
+    if account.is_empty() {
+        return None;
+    }
+    let accounts = &ctx.streams.core.accounts;
+    if !accounts.find(account.as_bytes()).is_some_and(|id| accounts.get(id).jetstream) {
+        return Some(MissingAsset::Account);
+    }
+    if !stream.is_empty()
+        && ctx.address().shard == 0
+        && ctx.node.catalog().find(account, stream).is_none()
+    {
+        return Some(MissingAsset::Stream);
+    }
+    let mut hosted = ctx.node.hosted_groups().filter(|_| !consumer.is_empty());
+    let group = hosted.find(|it| it.namespace == *account && it.name == *stream)?.group;
+    let is_running =
+        ctx.streams.stream(group.0).is_some_and(|it| it.consumers.slot_of(consumer).is_some());
+    let is_stored = ctx.node.partition(group)?.value(&Key::Consumer(consumer).encode()).is_some();
+    (!is_running && !is_stored).then_some(MissingAsset::Consumer)
+}

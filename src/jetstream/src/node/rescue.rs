@@ -1,0 +1,79 @@
+//! `META.RESCUE`: makes the catalog of one server authoritative after the loss of a majority.
+//!
+//! Only one server applies a request, because two would start rival epochs. As in nats-server, all
+//! of them respond to one that is invalid or unnecessary.
+
+use auth::permissions::Principal;
+use base::ids::AccountId;
+use routing::router::Delivered;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::admin;
+use super::context::Context;
+use super::operations::Parsed;
+use crate::api::json_response;
+use crate::bus::MessageBus;
+use crate::error::{ApiError, BAD_REQUEST};
+use crate::json;
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct RescueRequest {
+    quorum_needed: i64,
+}
+
+/// Handles a request on the server that has taken it.
+pub(super) fn handle(message: &Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
+    let (mut fields, quorum) = (identity(ctx), quorum(ctx));
+    if let Err(error) = check(message, ctx).and_then(|()| ctx.node.rescue().map_err(refused)) {
+        return refuse(message, &error, ctx, bus);
+    }
+    (fields["prev_quorum"], fields["new_quorum"]) = (json!(quorum), json!(1));
+    ctx.respond(message, json_response(&fields), bus);
+    fields["cluster"] = json!(ctx.cluster);
+    ctx.send_advisory((AccountId::SYSTEM, "SERVER.META_RESCUE"), "meta_rescue", &fields, bus);
+}
+
+/// Handles the copy of a request that every server receives. It never applies it.
+pub(super) fn observe(message: &Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
+    // The client's own server has taken the request itself.
+    if message.principal == Principal::Server
+        && admin::is_authorized(message, ctx)
+        && let Err(error) = check(message, ctx)
+    {
+        refuse(message, &error, ctx, bus);
+    }
+}
+
+fn check(message: &Delivered, ctx: &Context) -> Result<(), ApiError> {
+    let body = Parsed::new(message).map(|it| it.body).filter(|it| !json::is_empty(it));
+    let RescueRequest { quorum_needed } = json::read(body.ok_or(BAD_REQUEST)?)?;
+    if !usize::try_from(quorum_needed).is_ok_and(|it| (1..=quorum(ctx)).contains(&it)) {
+        Err(refused("raft: rescue quorum must be between 1 and current quorum"))
+    } else if ctx.node.metadata_leader().is_some() {
+        Err(refused("raft: leader is known"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Responds with an error that names this server.
+fn refuse(message: &Delivered, error: &ApiError, ctx: &mut Context, bus: &mut dyn MessageBus) {
+    let mut fields = identity(ctx);
+    fields["error"] = json!(error);
+    ctx.respond(message, json_response(&fields), bus);
+}
+
+fn refused(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::new(400, 10224, format!("JetStream system rescue not applied: {reason}"))
+}
+
+fn identity(ctx: &Context) -> Value {
+    json!({ "server": ctx.options().server_name, "server_id": ctx.options().server_id })
+}
+
+fn quorum(ctx: &Context) -> usize {
+    let status = ctx.node.metadata_status();
+    status.map_or(0, |it| it.members.iter().filter(|it| it.voter).count()) / 2 + 1
+}

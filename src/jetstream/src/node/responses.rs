@@ -1,0 +1,263 @@
+//! Returns the responses to forwarded requests through the shard that forwarded them.
+//!
+//! A response that was published here could overtake the interest in the client's inbox, which
+//! travels on another path. A forwarded request therefore gets a private reply subject, and
+//! [`Intercept`] captures what the handler publishes to it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::ids::{AccountId, SubscriptionId};
+use base::report::Step;
+use bytes::Bytes;
+use replication::GroupId;
+use ring::Time;
+use routing::router::{Delivered, InterestKey, Message};
+use serde_json::Value;
+
+use super::envelope::{Caller, Outcome};
+use super::transport::Transport;
+use crate::bus::{MessageBus, PublishOutcome};
+
+/// A request that is still without a response after this time fails.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Fence numbers wrap here, to fit a token. The host has the higher ones.
+const FENCES_MAX: u32 = 1 << 23;
+
+/// A forwarded request in progress.
+pub(super) struct Inbound {
+    pub(super) caller: Caller,
+    /// Its stream; `None` for a request to the metadata leader.
+    pub(super) group: Option<GroupId>,
+    /// The cluster of the client's server.
+    pub(super) cluster: String,
+    pub(super) from_catalog: Value,
+    /// It has left the inbox, and may have had an effect.
+    pub(super) is_started: bool,
+    /// How long its response may wait for a [fence](Responses::reply_after_fence), if it needs one.
+    pub(super) fence: Option<Duration>,
+}
+
+struct Fenced {
+    caller: Caller,
+    outcome: Outcome,
+    payload: Bytes,
+    deadline: Time,
+}
+
+/// The forwarded requests that one shard is serving.
+pub(super) struct Responses {
+    /// The start of the private reply subjects. It is random, so that no client can name one.
+    prefix: Box<[u8]>,
+    inbound: BTreeMap<u64, (Inbound, Time)>,
+    last_id: u64,
+    /// The id, header length and body of each captured response.
+    captured: Vec<(u64, u32, Bytes)>,
+    /// Replies by the number of the fence that they wait for.
+    fenced: BTreeMap<u32, Vec<Fenced>>,
+    /// The number of the fence that the shard starts next.
+    next_fence: u32,
+}
+
+impl Responses {
+    pub(super) fn new(secret: u64) -> Self {
+        Self {
+            prefix: format!("_RM_.{secret:x}.").into_bytes().into(),
+            inbound: BTreeMap::new(),
+            last_id: 0,
+            captured: Vec::new(),
+            fenced: BTreeMap::new(),
+            next_fence: 0,
+        }
+    }
+
+    /// Registers a request and gives it its private reply subject.
+    pub(super) fn register(&mut self, now: Time, inbound: Inbound, message: &mut Delivered) {
+        self.last_id += 1;
+        self.inbound.insert(self.last_id, (inbound, now + REQUEST_TIMEOUT));
+        message.reply = Some([&*self.prefix, self.last_id.to_string().as_bytes()].concat().into());
+    }
+
+    /// The registration of a request, unless it has been failed meanwhile.
+    pub(super) fn find(&mut self, message: &Delivered) -> Option<&mut Inbound> {
+        let id = id_of(&self.prefix, message.reply.as_deref()?)?;
+        self.inbound.get_mut(&id).map(|(inbound, _)| inbound)
+    }
+
+    /// Ends a request without a response for its client.
+    pub(super) fn finish(
+        &mut self,
+        message: &Delivered,
+        outcome: Outcome,
+        transport: &mut Transport,
+    ) {
+        let id = message.reply.as_deref().and_then(|reply| id_of(&self.prefix, reply));
+        if let Some((inbound, _)) = id.and_then(|id| self.inbound.remove(&id)) {
+            transport.reply(inbound.caller, outcome, Bytes::new());
+        }
+    }
+
+    /// Fails the requests to a stream that has stopped, or is gone. Captured responses are valid.
+    pub(super) fn fail(&mut self, now: Time, group: GroupId, transport: &mut Transport) {
+        self.flush(now, transport);
+        self.inbound.retain(|_, (inbound, _)| {
+            if inbound.group != Some(group) {
+                return true;
+            }
+            let outcome =
+                if inbound.is_started { Outcome::Unavailable } else { Outcome::Retry(None) };
+            transport.reply(inbound.caller, outcome, Bytes::new());
+            false
+        });
+    }
+
+    pub(super) fn intercept<'a>(&'a mut self, bus: &'a mut dyn MessageBus) -> Intercept<'a> {
+        Intercept { bus, prefix: &self.prefix, captured: &mut self.captured }
+    }
+
+    /// Sends the captured responses.
+    pub(super) fn flush(&mut self, now: Time, transport: &mut Transport) {
+        for (id, header_len, payload) in std::mem::take(&mut self.captured) {
+            let Some((Inbound { caller, fence, .. }, _)) = self.inbound.remove(&id) else {
+                continue;
+            };
+            match fence {
+                Some(timeout) => self.reply_after_fence(
+                    caller,
+                    Outcome::Done(header_len),
+                    payload,
+                    now + timeout,
+                ),
+                None => transport.reply(caller, Outcome::Done(header_len), payload),
+            }
+        }
+    }
+
+    /// Replies once all shards and routes have applied this shard's interest changes so far. The
+    /// deadline keeps an unresponsive route from delaying the API.
+    pub(super) fn reply_after_fence(
+        &mut self,
+        caller: Caller,
+        outcome: Outcome,
+        payload: Bytes,
+        deadline: Time,
+    ) {
+        let waiting = self.fenced.entry(self.next_fence).or_default();
+        waiting.push(Fenced { caller, outcome, payload, deadline });
+    }
+
+    /// The number of a fence that the shard must start.
+    pub(super) fn take_fence(&mut self) -> Option<u32> {
+        let number = self.next_fence;
+        self.fenced.contains_key(&number).then(|| {
+            self.next_fence = (number + 1) % FENCES_MAX;
+            number
+        })
+    }
+
+    pub(super) fn on_fence(&mut self, number: u32, transport: &mut Transport) {
+        for Fenced { caller, outcome, payload, .. } in
+            self.fenced.remove(&number).unwrap_or_default()
+        {
+            transport.reply(caller, outcome, payload);
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Time, transport: &mut Transport) {
+        while let Some(oldest) = self.inbound.first_entry().filter(|it| it.get().1 <= now) {
+            transport.reply(oldest.remove().0.caller, Outcome::Unavailable, Bytes::new());
+        }
+        for waiting in self.fenced.values_mut() {
+            for late in waiting.extract_if(.., |it| it.deadline <= now) {
+                transport.reply(late.caller, late.outcome, late.payload);
+            }
+        }
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.fenced.values().flatten().map(|it| it.deadline).min()
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.captured.is_empty() && !self.fenced.contains_key(&self.next_fence)
+    }
+}
+
+fn id_of(prefix: &[u8], subject: &[u8]) -> Option<u64> {
+    std::str::from_utf8(subject.strip_prefix(prefix)?).ok()?.parse().ok()
+}
+
+/// The bus of the request handlers.
+pub(super) struct Intercept<'a> {
+    bus: &'a mut dyn MessageBus,
+    prefix: &'a [u8],
+    captured: &'a mut Vec<(u64, u32, Bytes)>,
+}
+
+impl MessageBus for Intercept<'_> {
+    fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
+        let Some(id) = id_of(self.prefix, message.subject) else {
+            return self.bus.publish(message);
+        };
+        self.captured.push((
+            id,
+            message.header_len.unwrap_or(0),
+            Bytes::copy_from_slice(message.body),
+        ));
+        PublishOutcome::Queued
+    }
+
+    fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
+        self.bus.subscribe(key, id)
+    }
+
+    fn unsubscribe(&mut self, id: SubscriptionId) {
+        self.bus.unsubscribe(id);
+    }
+
+    fn count_replicated(&mut self, account: AccountId, messages: u64, bytes: u64) {
+        self.bus.count_replicated(account, messages, bytes);
+    }
+
+    fn discard_queued(&mut self, account: AccountId, id: u32) {
+        self.bus.discard_queued(account, id);
+    }
+
+    fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        self.bus.has_interest(account, subject, queue)
+    }
+
+    fn has_literal_interest(
+        &self,
+        account: AccountId,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+    ) -> bool {
+        self.bus.has_literal_interest(account, subject, queue)
+    }
+
+    fn take_new_interest(&mut self, visit: &mut dyn FnMut(AccountId, &[u8])) {
+        self.bus.take_new_interest(visit);
+    }
+
+    fn generation(&self, account: AccountId) -> u64 {
+        self.bus.generation(account)
+    }
+
+    fn is_backlogged(&self, account: AccountId) -> bool {
+        self.bus.is_backlogged(account)
+    }
+
+    fn max_pending(&self) -> usize {
+        self.bus.max_pending()
+    }
+
+    fn max_payload(&self) -> u32 {
+        self.bus.max_payload()
+    }
+
+    fn record_trace_event(&mut self, trace: u32, step: Option<Step>) {
+        self.bus.record_trace_event(trace, step);
+    }
+}

@@ -1,0 +1,92 @@
+//! The subscriptions through which a server's first shard receives API requests.
+//!
+//! In a cluster they form a queue group, so that exactly one server takes each request. The router
+//! prefers the publisher's own server.
+
+use std::sync::Arc;
+
+use auth::account::imports::ServiceImport;
+use base::api::{ENDPOINTS, JsOp, Operation, Scope};
+use base::ids::{AccountId, SubscriptionId};
+use base::subject::API_QUEUE;
+
+use super::context::Context;
+use crate::bus::{API_ID, DOMAIN_ID, MessageBus, RESCUE_ID, subscribe};
+
+/// Each account's interest under `$JS.API.`. It is coarser than [`ENDPOINTS`], which decides what is
+/// served, to keep the number of subscriptions low. It leaves out what streams subscribe to.
+const REQUESTS: &[&str] = &[
+    "*",
+    "STREAM.>",
+    "CONSUMER.CREATE.>",
+    "CONSUMER.DURABLE.>",
+    "CONSUMER.NAMES.>",
+    "CONSUMER.LIST.>",
+    "CONSUMER.INFO.>",
+    "CONSUMER.DELETE.>",
+    "CONSUMER.PAUSE.>",
+    "CONSUMER.UNPIN.>",
+    "CONSUMER.LEADER.>",
+    "CONSUMER.PEER.>",
+];
+
+/// Subscriptions by account id.
+#[derive(Default)]
+pub(super) struct Subscriptions(Vec<Vec<SubscriptionId>>);
+
+impl Subscriptions {
+    /// Subscribes for the accounts that have no subscriptions yet.
+    pub(super) fn update(&mut self, ctx: &Context, bus: &mut dyn MessageBus) {
+        let accounts = &ctx.streams.core.accounts;
+        let queue = ctx.is_clustered().then_some(API_QUEUE);
+        let (tenant, system) = (tenant_subjects(ctx), system_subjects(ctx));
+        self.0.resize_with(accounts.len(), Vec::new);
+        for (id, account) in accounts.iter() {
+            let held = &mut self.0[id.index()];
+            let covers_api = |it: &Arc<ServiceImport>| it.request(b"$JS.API.INFO").is_some();
+            // The other side of a leaf node connection responds, or the exporter.
+            let is_served_elsewhere = || {
+                account.shares_jetstream_api()
+                    || account.delegates_domain(&ctx.options().domain)
+                    || account.services.iter().any(covers_api)
+            };
+            if id != AccountId::SYSTEM
+                && !account.jetstream
+                && (account.is_jetstream_refused || is_served_elsewhere())
+            {
+                held.drain(..).for_each(|id| bus.unsubscribe(id));
+            } else if held.is_empty() {
+                for (subject, tag) in if id == AccountId::SYSTEM { &system } else { &tenant } {
+                    let queue = queue.filter(|_| *tag != RESCUE_ID);
+                    held.extend(subscribe(bus, id, subject, queue, *tag));
+                }
+            }
+        }
+    }
+
+    pub(super) fn clear(&mut self, bus: &mut dyn MessageBus) {
+        self.0.drain(..).flatten().for_each(|id| bus.unsubscribe(id));
+    }
+}
+
+fn tenant_subjects(ctx: &Context) -> Vec<(String, u32)> {
+    let requests = REQUESTS.iter().filter(|_| !ctx.options().requires_domain_prefix);
+    requests.map(|it| (format!("$JS.API.{it}"), API_ID)).chain(domain_subject(ctx)).collect()
+}
+
+/// As in nats-server, a standalone server does not subscribe to requests about clusters.
+fn system_subjects(ctx: &Context) -> Vec<(String, u32)> {
+    let is_served = |op| ctx.is_clustered() || matches!(op, JsOp::AccountPurge | JsOp::MetaRescue);
+    let rows = ENDPOINTS.iter().filter(|row| {
+        matches!(row.operation, Operation::JetStream(op) if row.scope == Scope::System && is_served(op))
+    });
+    let copies = JsOp::MetaRescue.patterns().filter(|_| ctx.is_clustered());
+    let all = rows.map(|row| (row.pattern, API_ID)).chain(copies.map(|it| (it, RESCUE_ID)));
+    let all = all.filter(|_| !ctx.options().requires_domain_prefix);
+    all.map(|(subject, id)| (subject.to_owned(), id)).chain(domain_subject(ctx)).collect()
+}
+
+fn domain_subject(ctx: &Context) -> Option<(String, u32)> {
+    let domain = &ctx.options().domain;
+    (!domain.is_empty()).then(|| (format!("$JS.{domain}.API.>"), DOMAIN_ID))
+}

@@ -1,0 +1,224 @@
+//! Carries Raft frames and envelopes: through mailboxes to other shards, and over reserved subjects
+//! of the system account to other servers.
+//!
+//! Routes buffer without limit and may belong to other shards, so flow control is end to end: a
+//! server acknowledges the frames that it has received.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use auth::permissions::Principal;
+use base::ids::{AccountId, ShardId, SubscriptionId};
+use base::jetstream::replication_prefix;
+use bytes::Bytes;
+use replication::{Address, Destination, Frame, Node, NodeId};
+use ring::Time;
+
+use super::envelope::{Caller, Envelope, Head, Outcome};
+use super::window::Window;
+use crate::bus::{self, GROUP_ID, MessageBus};
+
+/// The first byte of a packet.
+const FRAME: u8 = 1;
+const ENVELOPE: u8 = 2;
+
+/// What one shard sends to others.
+pub(super) struct Transport {
+    /// This shard. The node id is 0 until it is known.
+    pub(super) address: Address,
+    /// `$RM.` and the domain.
+    prefix: String,
+    /// The subject of this server's broadcasts.
+    broadcast: String,
+    subscriptions: Vec<SubscriptionId>,
+    /// Envelopes for this shard.
+    pub(super) received: VecDeque<Envelope>,
+    /// Packets for other shards of this server.
+    pub(super) local: Vec<(ShardId, Bytes)>,
+    remote: Vec<(Address, Envelope)>,
+    /// The calls of other servers that have no reply yet.
+    unanswered: BTreeSet<Caller>,
+    frames: Vec<Frame>,
+    flows: BTreeMap<NodeId, Flow>,
+    buffer: Vec<u8>,
+}
+
+/// The traffic to one server.
+#[derive(Default)]
+struct Flow {
+    window: Window,
+    /// The shard that the last frame went to.
+    shard: u32,
+}
+
+impl Transport {
+    pub(super) fn new(shard: u32, domain: &str, boot_id: u64) -> Self {
+        let prefix = replication_prefix(domain);
+        Self {
+            address: Address { node: NodeId(0), shard },
+            broadcast: format!("{prefix}.all.{boot_id:x}"),
+            prefix,
+            subscriptions: Vec::new(),
+            received: VecDeque::new(),
+            local: Vec::new(),
+            remote: Vec::new(),
+            unanswered: BTreeSet::new(),
+            frames: Vec::new(),
+            flows: BTreeMap::new(),
+            buffer: Vec::new(),
+        }
+    }
+
+    /// Subscribes to the packets from other servers.
+    pub(super) fn listen(&mut self, bus: &mut dyn MessageBus) {
+        self.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
+        let all = (self.address.shard == 0).then(|| format!("{}.all.*", self.prefix));
+        for subject in all.into_iter().chain([self.subject_of(self.address)]) {
+            self.subscriptions.extend(bus::subscribe(
+                bus,
+                AccountId::SYSTEM,
+                &subject,
+                None,
+                GROUP_ID,
+            ));
+        }
+    }
+
+    fn subject_of(&self, to: Address) -> String {
+        format!("{}.{:x}.{}", self.prefix, to.node.0, to.shard)
+    }
+
+    /// Whether a subject is that of this server's own broadcasts.
+    pub(super) fn is_echo(&self, subject: &[u8]) -> bool {
+        subject == self.broadcast.as_bytes()
+    }
+
+    /// Whether a call came from this shard.
+    pub(super) fn is_here(&self, caller: Caller) -> bool {
+        caller.address == self.address
+    }
+
+    pub(super) fn send(&mut self, to: Address, head: Head, payload: Bytes) {
+        let envelope = Envelope { head, payload };
+        if to == self.address {
+            self.received.push_back(envelope);
+        } else if to.node == self.address.node {
+            let mut packet = vec![ENVELOPE];
+            envelope.encode(&mut packet);
+            self.post(to.shard, packet);
+        } else {
+            self.remote.push((to, envelope));
+        }
+    }
+
+    /// Records a call, which must end with a [`reply`](Self::reply).
+    pub(super) fn on_call(&mut self, caller: Caller) {
+        if caller.address.node != self.address.node {
+            self.unanswered.insert(caller);
+        }
+    }
+
+    pub(super) fn on_inquiry(&mut self, caller: Caller, attempt: u32) {
+        if !self.unanswered.contains(&caller) {
+            self.send(caller.address, Head::Lost(caller.id, attempt), Bytes::new());
+        }
+    }
+
+    pub(super) fn reply(&mut self, to: Caller, outcome: Outcome, payload: Bytes) {
+        self.unanswered.remove(&to);
+        self.send(to.address, Head::Reply(to.id, outcome), payload);
+    }
+
+    fn post(&mut self, shard: u32, packet: Vec<u8>) {
+        if let Ok(shard) = u16::try_from(shard) {
+            self.local.push((ShardId(shard), packet.into()));
+        }
+    }
+
+    /// Handles a packet from another shard or server. Malformed ones are dropped.
+    pub(super) fn handle_packet(&mut self, now: Time, packet: &Bytes, node: &mut Node) {
+        match packet.first() {
+            Some(&FRAME) => node.handle_frame(now, packet.slice(1..)),
+            Some(&ENVELOPE) => self.received.extend(Envelope::parse(&packet.slice(1..))),
+            Some(_) | None => {}
+        }
+    }
+
+    pub(super) fn on_probe_ack(&mut self, now: Time, from: NodeId, bytes: u64, node: &mut Node) {
+        let Some(Flow { window, .. }) = self.flows.get_mut(&from) else { return };
+        window.on_ack(now, bytes);
+        node.set_credit(from, window.credit());
+    }
+
+    /// Sends the node's frames, then the envelopes. A reply thus follows the commit that it implies.
+    pub(super) fn flush(&mut self, now: Time, node: &mut Node, bus: &mut dyn MessageBus) {
+        let mut frames = std::mem::take(&mut self.frames);
+        node.take_frames(&mut frames);
+        let envelopes = std::mem::take(&mut self.local);
+        frames.drain(..).for_each(|frame| self.send_frame(&frame, bus));
+        self.local.extend(envelopes);
+        self.frames = frames;
+        self.probe(now, node);
+        for (to, envelope) in std::mem::take(&mut self.remote) {
+            let mut packet = vec![ENVELOPE];
+            envelope.encode(&mut packet);
+            publish(bus, &self.subject_of(to), &mut packet);
+        }
+    }
+
+    fn send_frame(&mut self, frame: &Frame, bus: &mut dyn MessageBus) {
+        let parts = [&[FRAME][..], &frame.header, &frame.body];
+        let subject = match frame.to {
+            Destination::Local(shard) => return self.post(shard, parts.concat()),
+            Destination::Broadcast => self.broadcast.clone(),
+            Destination::Remote(to) => {
+                let flow = self.flows.entry(to.node).or_default();
+                flow.window.on_sent(frame.body.len() as u64);
+                flow.shard = to.shard;
+                self.subject_of(to)
+            }
+        };
+        self.buffer.clear();
+        parts.iter().for_each(|part| self.buffer.extend_from_slice(part));
+        publish(bus, &subject, &mut self.buffer);
+    }
+
+    fn probe(&mut self, now: Time, node: &mut Node) {
+        self.flows.retain(|id, Flow { window, shard }| {
+            let is_retry = window.retry_at().is_some_and(|at| at <= now);
+            if is_retry && node.server_name(*id).is_none() {
+                node.set_credit(*id, Window::default().credit());
+                return false;
+            }
+            if let Some(bytes) = window.poll_probe(now) {
+                let envelope =
+                    Envelope { head: Head::Probe(self.address, bytes), payload: Bytes::new() };
+                // A restarted server may have fewer shards.
+                let shard = if is_retry { 0 } else { *shard };
+                self.remote.push((Address { node: *id, shard }, envelope));
+                node.set_credit(*id, window.credit());
+            }
+            true
+        });
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.flows.values().filter_map(|flow| flow.window.retry_at()).min()
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.received.is_empty() && self.local.is_empty() && self.remote.is_empty()
+    }
+}
+
+#[cfg(test)]
+impl Transport {
+    pub(super) fn take_remote(&mut self) -> Vec<Head> {
+        self.remote.drain(..).map(|(_, envelope)| envelope.head).collect()
+    }
+}
+
+fn publish(bus: &mut dyn MessageBus, subject: &str, packet: &mut Vec<u8>) {
+    packet.extend_from_slice(b"\r\n");
+    let to = bus::Destination::new(Principal::Server, AccountId::SYSTEM, subject.as_bytes());
+    bus::publish(bus, to, None, 0, packet);
+}

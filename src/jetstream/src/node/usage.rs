@@ -1,0 +1,219 @@
+//! Usage across shards and servers: account info, and the reports that let servers enforce an
+//! account's storage limits together.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use auth::account::StorageLimits;
+use base::ids::AccountId;
+use ring::Time;
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+use super::context::Context;
+use super::listing::Listed;
+use crate::api::{ApiResult, json_response};
+use crate::ledger::{REPLICAS_MAX, Table, replicas};
+use crate::stream::config::{LEVEL, Storage};
+use crate::stream::messages::stored_bytes;
+
+/// How often a clustered shard counts its followers' bytes, and a server reports its usage.
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// An entry of a report: the hash of an account's name, a cell of its [`Table`], and the bytes.
+const ENTRY_BYTES: usize = 17;
+/// The limit of [`replication::Usage::report`].
+const REPORT_BYTES_MAX: usize = 256 << 10;
+
+/// What one shard holds for an account. Its streams are those that the shard leads.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct ShardUsage {
+    bytes: Table,
+    /// By tier.
+    consumers: [usize; REPLICAS_MAX + 1],
+    requests: u64,
+    errors: u64,
+}
+
+impl ShardUsage {
+    pub(super) fn of(account: AccountId, ctx: &Context) -> Self {
+        let (requests, errors) = ctx.streams.request_counts(account);
+        let mut usage = Self {
+            bytes: ctx.streams.core.ledger.own(account),
+            requests,
+            errors,
+            ..Self::default()
+        };
+        let core = &ctx.streams.core;
+        for stream in ctx.streams.of_account(account) {
+            core.charge(1);
+            if core.ledger.tiers(account).is_none() {
+                usage.consumers[replicas(&stream.config)] += stream.consumer_count();
+                continue;
+            }
+            core.charge(stream.consumers.len());
+            for consumer in stream.consumers.iter().filter(|it| !it.config.direct) {
+                let tier = core.ledger.tier_of(account, &stream.config, &consumer.config);
+                usage.consumers[usize::try_from(tier).unwrap_or(0).min(REPLICAS_MAX)] += 1;
+            }
+        }
+        usage
+    }
+}
+
+#[derive(Serialize)]
+struct AccountInfo<'a> {
+    #[serde(flatten)]
+    all: Usage,
+    /// Usage by replica count, if the account has tiered limits.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    tiers: BTreeMap<String, Usage>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    domain: &'a str,
+    api: ApiStats,
+}
+
+/// The usage and limits of an account or tier. As in nats-server, stored bytes count every replica
+/// and reservations do not.
+#[derive(Serialize)]
+struct Usage {
+    memory: u64,
+    storage: u64,
+    reserved_memory: u64,
+    reserved_storage: u64,
+    streams: usize,
+    consumers: usize,
+    limits: StorageLimits,
+}
+
+#[derive(Serialize)]
+struct ApiStats {
+    level: u64,
+    total: u64,
+    errors: u64,
+}
+
+/// The response to `INFO`, from the replies of all shards.
+pub(super) fn account_info(account: AccountId, replies: &[Listed], ctx: &Context) -> ApiResult {
+    let parse = |reply: &Listed| match reply {
+        Listed::Found(usage) => serde_json::from_slice::<ShardUsage>(usage).ok(),
+        Listed::Empty | Listed::Missing => None,
+    };
+    let shards: Vec<_> = replies.iter().filter_map(parse).collect();
+    let total =
+        |field: &dyn Fn(&ShardUsage) -> u64| shards.iter().map(field).fold(0, u64::saturating_add);
+    let catalog =
+        ctx.index.account(ctx.account_name(account)).map(|it| it.tiers).unwrap_or_default();
+    let usage = |limits, only: Option<i64>| {
+        let tiers = || {
+            (1..=REPLICAS_MAX)
+                .filter(move |it| only.is_none_or(|only| usize::try_from(only) == Ok(*it)))
+        };
+        let stored = |storage: Storage| {
+            let of_tier = |tier: usize| {
+                total(&|it| it.bytes[tier][storage as usize]).saturating_mul(tier as u64)
+            };
+            tiers().map(of_tier).fold(0, u64::saturating_add)
+        };
+        let reserved = |storage: Storage| {
+            u64::try_from(tiers().map(|it| catalog[it].reserved[storage as usize]).sum::<u128>())
+                .unwrap_or(u64::MAX)
+        };
+        let consumers = tiers().flat_map(|tier| shards.iter().map(move |it| it.consumers[tier]));
+        Usage {
+            memory: stored(Storage::Memory),
+            storage: stored(Storage::File),
+            reserved_memory: reserved(Storage::Memory),
+            reserved_storage: reserved(Storage::File),
+            streams: tiers().map(|it| catalog[it].streams).sum(),
+            consumers: consumers.fold(0, usize::saturating_add),
+            limits,
+        }
+    };
+    let ledger = &ctx.streams.core.ledger;
+    let mut tiers = ledger.tiers(account).cloned().unwrap_or_default();
+    if !tiers.is_empty() {
+        // Streams outlive the removal of their tier.
+        for (tier, _) in (0..).zip(&catalog).filter(|(_, it)| it.streams > 0) {
+            tiers.entry(tier).or_insert(StorageLimits::TIERED);
+        }
+    }
+    let tiers: BTreeMap<_, _> =
+        tiers.iter().map(|(tier, it)| (format!("R{tier}"), usage(*it, Some(*tier)))).collect();
+    let limits = if tiers.is_empty() { ledger.limits(account) } else { StorageLimits::TIERED };
+    let api =
+        ApiStats { level: LEVEL, total: total(&|it| it.requests), errors: total(&|it| it.errors) };
+    json_response(&AccountInfo {
+        all: usage(limits, None),
+        tiers,
+        domain: &ctx.options().domain,
+        api,
+    })
+}
+
+/// Exchanges usage with the other servers of a cluster.
+#[derive(Default)]
+pub(super) struct Reporter {
+    due: Time,
+}
+
+impl Reporter {
+    pub(super) fn next_deadline(&self, ctx: &Context) -> Option<Time> {
+        ctx.is_clustered().then_some(self.due)
+    }
+
+    pub(super) fn poll(&mut self, ctx: &mut Context) {
+        if ctx.now < self.due || !ctx.is_clustered() {
+            return;
+        }
+        self.due = ctx.now + REPORT_INTERVAL;
+        let followed = followed_bytes(ctx);
+        ctx.streams.core.ledger.set_followed(followed);
+        ctx.streams.core.ledger.end_handovers(ctx.now.nanos());
+        if ctx.address().shard == 0 {
+            exchange(ctx);
+        }
+    }
+}
+
+/// The bytes of this shard's replicas that no stream accounts for, by storage type.
+fn followed_bytes(ctx: &Context) -> [u64; 2] {
+    let mut bytes = [0; 2];
+    for assignment in ctx.node.hosted_groups().filter(|it| ctx.streams.stream(it.group.0).is_none())
+    {
+        let storage = super::report::storage_of(assignment);
+        let totals = ctx.node.partition(assignment.group).map(storage::Partition::totals);
+        bytes[storage as usize] += totals.map_or(0, |totals| stored_bytes(&totals, storage));
+    }
+    bytes
+}
+
+/// Reports what this server's leaders store for accounts with limits, and reads the others' reports.
+fn exchange(ctx: &mut Context) {
+    let mut remote: BTreeMap<u64, Table> = BTreeMap::new();
+    for server in
+        ctx.node.servers().iter().filter(|it| it.online && it.server.id != ctx.address().node)
+    {
+        for entry in server.report.as_chunks::<ENTRY_BYTES>().0 {
+            let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| entry[at + byte]));
+            if let Some(cell) =
+                remote.entry(word(0)).or_default().as_flattened_mut().get_mut(usize::from(entry[8]))
+            {
+                *cell = cell.saturating_add(word(9));
+            }
+        }
+    }
+    let (ledger, mut report) = (&ctx.streams.core.ledger, Vec::new());
+    for (id, account) in ctx.streams.core.accounts.iter().filter(|(id, _)| ledger.is_limited(*id)) {
+        let hash = SipHasher13::new().hash(account.name.as_bytes());
+        ledger.set_remote(id, &remote.get(&hash).copied().unwrap_or_default());
+        for (cell, bytes) in
+            (0..).zip(ledger.reported(id).as_flattened()).filter(|(_, bytes)| **bytes > 0)
+        {
+            report.extend(hash.to_le_bytes().into_iter().chain([cell]).chain(bytes.to_le_bytes()));
+        }
+    }
+    report.truncate(REPORT_BYTES_MAX / ENTRY_BYTES * ENTRY_BYTES);
+    let (store_bytes, memory_bytes) = (ledger.used(Storage::File), ledger.used(Storage::Memory));
+    ctx.node.set_usage(replication::Usage { store_bytes, memory_bytes, report: report.into() });
+}

@@ -1,0 +1,268 @@
+//! Raft groups in the forms that nats-server's clients and tools expect.
+
+use std::time::Duration;
+
+use base::ids::AccountId;
+use replication::{Assignment, GroupId, MemberStatus, NodeId, Role, Status};
+use ring::Time;
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+
+use super::context::Context;
+use crate::api::streams::NAMES_PER_PAGE;
+use crate::json::{Stamp, is_default};
+pub(super) use proto::route::node_hash as peer_id;
+
+/// A replica that is silent for this time is reported as offline.
+const OFFLINE_AFTER: Duration = Duration::from_secs(3);
+
+/// Another server of a group.
+#[derive(Serialize)]
+pub(super) struct PeerInfo<'a> {
+    pub(super) name: &'a str,
+    pub(super) current: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) offline: bool,
+    /// Nanoseconds since the last contact.
+    active: u64,
+    /// In log entries.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) lag: u64,
+    peer: String,
+}
+
+/// A group's name in nats-server's format.
+pub(super) fn group_name(assignment: &Assignment) -> String {
+    format!("S-{}-{}", group_class(assignment), peer_id(&assignment.group.0.to_string()))
+}
+
+/// The replica count and the storage type, such as `R3F`.
+fn group_class(assignment: &Assignment) -> String {
+    let storage = if assignment.spec.durable { 'F' } else { 'M' };
+    format!("R{}{storage}", assignment.spec.replicas)
+}
+
+/// Adds the names of Raft groups to a stream of `/jsz`. Consumers share their stream's group, but
+/// each gets a name of its own, because `nats server consumer-check` identifies them by it.
+pub(super) fn add_group_names(detail: &mut Value, assignment: &Assignment) {
+    let class = group_class(assignment);
+    let consumers = detail["consumer_detail"].as_array().into_iter().flatten();
+    let describe = |name: &str| {
+        let id = peer_id(&format!("{}.{name}", assignment.group.0));
+        json!({ "name": name, "raft_group": format!("C-{class}-{id}") })
+    };
+    let groups: Vec<_> = consumers.filter_map(|it| it["name"].as_str()).map(describe).collect();
+    if !groups.is_empty() {
+        detail["consumer_raft_groups"] = groups.into();
+    }
+    detail["stream_raft_group"] = group_name(assignment).into();
+}
+
+fn name_of(node: NodeId, ctx: &Context) -> &str {
+    ctx.node.server_name(node).unwrap_or_default()
+}
+
+/// Tools read 0 as "not seen", so a contact in this very turn is 1.
+fn nanos(duration: Option<Duration>) -> u64 {
+    duration.map_or(0, |it| u64::try_from(it.as_nanos().max(1)).unwrap_or(u64::MAX))
+}
+
+/// The replicas of a hosted stream other than its leader, including those that are yet to join.
+pub(super) fn replicas<'a>(
+    assignment: &Assignment,
+    status: &Status,
+    ctx: &'a Context,
+) -> Vec<PeerInfo<'a>> {
+    let mut nodes: Vec<_> = assignment.replicas.iter().map(|it| it.member.node).collect();
+    nodes.retain(|node| status.leader.is_none_or(|it| it.node != *node));
+    nodes.sort_by_key(|node| (name_of(*node, ctx), *node));
+    nodes.dedup();
+    let info = |node: NodeId| {
+        let replica = assignment.replica_on(node).map(|it| it.member);
+        let member: Option<&MemberStatus> =
+            status.members.iter().find(|it| Some(it.member) == replica);
+        let (is_own, silence) = (node == ctx.address().node, member.and_then(|it| it.silence));
+        let (name, leads) = (name_of(node, ctx), status.role == Role::Leader);
+        PeerInfo {
+            name,
+            current: if is_own {
+                status.current
+            } else {
+                member.is_some_and(|it| it.current && it.voter)
+            },
+            offline: !is_own
+                && silence.map_or_else(|| leads && member.is_some(), |it| it >= OFFLINE_AFTER),
+            active: nanos(silence),
+            lag: if leads {
+                status.commit.saturating_sub(member.map_or(0, |it| it.matched))
+            } else {
+                0
+            },
+            peer: peer_id(name),
+        }
+    };
+    nodes.into_iter().map(info).collect()
+}
+
+/// The `cluster` block of a hosted stream and its consumers. `since` is when this server took over.
+pub(super) fn cluster_info(group: GroupId, since: Option<Time>, ctx: &Context) -> Value {
+    if !ctx.is_clustered() {
+        return json!({ "leader": ctx.options().server_name });
+    }
+    let (Some(assignment), Some(status)) = (ctx.node.hosted(group), ctx.node.status(group)) else {
+        return json!({ "name": ctx.cluster });
+    };
+    let mut info = json!({ "name": ctx.cluster });
+    if let Some(leader) = status.leader {
+        info["leader"] = json!(name_of(leader.node, ctx));
+    }
+    if assignment.replicas.len() > 1 {
+        info["raft_group"] = json!(group_name(assignment));
+        info["system_account"] = json!(true);
+        info["traffic_account"] = json!(ctx.account_name(AccountId::SYSTEM));
+        info["replicas"] = json!(replicas(assignment, &status, ctx));
+        if let Some(since) = since {
+            info["leader_since"] = json!(Stamp(since.nanos()));
+        }
+    }
+    if assignment.is_reconfiguring() {
+        info["desired"] = desired(assignment, ctx);
+    }
+    info
+}
+
+fn desired(assignment: &Assignment, ctx: &Context) -> Value {
+    let peers = assignment.target().map(|it| name_of(it.member.node, ctx));
+    let peers: Vec<_> = peers.map(|name| json!({ "name": name, "peer": peer_id(name) })).collect();
+    let status = json!({ "type": "catchup", "description": "changing the membership" });
+    let mut desired = json!({ "name": assignment.cluster, "replicas": peers, "status": status });
+    if let Some(origin) = &assignment.origin {
+        desired["origin"] = json!({ "replicas": origin.spec.replicas });
+    }
+    desired
+}
+
+/// A stream and its mirrors, those of this cluster first. Null without mirrors or a cluster.
+pub(super) fn alternates(group: GroupId, ctx: &Context) -> Value {
+    let catalog = ctx.node.catalog();
+    let Some(origin) = catalog.get(group).filter(|_| ctx.is_clustered()) else {
+        return Value::Null;
+    };
+    let mirrors =
+        ctx.index.account(&origin.namespace).into_iter().flat_map(|it| it.mirrors_of(&origin.name));
+    let mut all: Vec<_> = mirrors.filter_map(|it| catalog.get(it)).take(NAMES_PER_PAGE).collect();
+    if all.is_empty() {
+        return Value::Null;
+    }
+    all.insert(0, origin);
+    all.sort_by_key(|it| *it.cluster != *ctx.cluster);
+    let describe = |assignment: &Assignment| {
+        let mut alternate = json!({ "name": assignment.name, "cluster": assignment.cluster });
+        if !ctx.options().domain.is_empty() {
+            alternate["domain"] = json!(ctx.options().domain);
+        }
+        alternate
+    };
+    all.into_iter().map(|it| describe(it)).collect()
+}
+
+/// Whether all servers of a stream are offline. A server without a metadata leader cannot know,
+/// because it may be the one that is cut off.
+pub(super) fn is_offline(group: GroupId, ctx: &Context) -> bool {
+    let is_online = |node| node == ctx.address().node || ctx.node.is_online(node);
+    let assignment = ctx.node.catalog().get(group).filter(|_| ctx.is_clustered());
+    ctx.node.metadata_leader().is_some_and(is_online)
+        && assignment.is_some_and(|it| !it.replicas.iter().any(|it| is_online(it.member.node)))
+}
+
+/// The other members of the cluster.
+pub(super) fn servers(ctx: &Context) -> Vec<PeerInfo<'_>> {
+    let others = ctx.node.servers().into_iter().filter(|it| it.server.id != ctx.address().node);
+    let mut peers: Vec<_> = others
+        .map(|it| PeerInfo {
+            name: &it.server.profile.name,
+            current: it.current,
+            offline: !it.online,
+            active: nanos(it.silence),
+            lag: it.lag,
+            peer: peer_id(&it.server.profile.name),
+        })
+        .collect();
+    peers.sort_by_key(|it| it.name);
+    peers
+}
+
+/// The metadata group for `/jsz`; null on a standalone server.
+pub(super) fn meta_cluster(ctx: &Context) -> Value {
+    if !ctx.is_clustered() {
+        return Value::Null;
+    }
+    let members = ctx.node.servers();
+    let status = ctx.node.metadata_status();
+    let uncompacted = |it: &Status| (it.last_index + 1).saturating_sub(it.first_index);
+    let mut view = json!({
+        "name": ctx.cluster,
+        "cluster_size": members.len(),
+        "quorum_needed": members.iter().filter(|it| it.voter).count() / 2 + 1,
+        "snapshot": { "pending_entries": status.as_ref().map_or(0, uncompacted) },
+        "pending": status.map_or(0, |it| it.last_index.saturating_sub(it.applied)),
+        "replicas": servers(ctx),
+    });
+    if let Some(leader) = ctx.node.metadata_leader().and_then(|it| ctx.node.server_name(it)) {
+        view["leader"] = json!(leader);
+        view["peer"] = json!(peer_id(leader));
+    }
+    view
+}
+
+/// A group for `/raftz`.
+pub(super) fn raft_group(status: &Status, ctx: &Context) -> Value {
+    let state = match status.role {
+        Role::Leader => "LEADER",
+        Role::Candidate => "CANDIDATE",
+        Role::Follower | Role::Learner | Role::Joining => "FOLLOWER",
+        Role::Failed(_) => "CLOSED",
+    };
+    let others = status.members.iter().filter(|it| it.member.node != ctx.address().node);
+    let describe = |peer: &MemberStatus| {
+        let name = name_of(peer.member.node, ctx);
+        let mut info =
+            json!({ "name": name, "known": true, "last_replicated_index": peer.matched });
+        if let Some(silence) = peer.silence {
+            info["last_seen"] = json!(format!("{}ms", silence.as_millis()));
+        }
+        (peer_id(name), info)
+    };
+    json!({
+        "id": peer_id(&ctx.options().server_name),
+        "state": state,
+        "size": status.members.len(),
+        "quorum_needed": status.members.iter().filter(|it| it.voter).count() / 2 + 1,
+        "observer": status.role == Role::Learner,
+        "committed": status.commit,
+        "applied": status.applied,
+        "catching_up": status.leader.is_some() && !status.current,
+        "leader": status.leader.map(|it| peer_id(name_of(it.node, ctx))).unwrap_or_default(),
+        "ever_had_leader": status.commit > 0,
+        "term": status.term,
+        "pindex": status.last_index,
+        "system_account": true,
+        "traffic_account": ctx.account_name(AccountId::SYSTEM),
+        "peers": others.map(describe).collect::<Map<_, _>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_contact_in_this_turn_differs_from_none() {
+        assert_eq!([nanos(None), nanos(Some(Duration::ZERO))], [0, 1]);
+    }
+
+    #[test]
+    fn servers_have_the_peer_ids_that_nats_server_gives_them() {
+        assert_eq!([peer_id("n1"), peer_id("n2")], ["fjFyEjc1", "44jzkV9D"]);
+    }
+}

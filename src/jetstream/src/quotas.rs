@@ -1,0 +1,190 @@
+//! Fixed per-account limits on the memory and the table slots that JetStream allocates for tenants.
+//!
+//! Whatever occupies such a resource owns a [`Permit`], which releases it on drop, so no error path
+//! can leak quota. There is deliberately no server-wide pool, which one tenant could exhaust for
+//! all. The limits that operators configure are in [`limits`](super::limits).
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use base::ids::AccountId;
+
+/// Something of which each account may hold a bounded amount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Resource {
+    /// Restores in progress.
+    Restores,
+    /// Snapshots in progress.
+    Snapshots,
+    /// Consumer state held by restores and snapshots in progress.
+    BackupBytes,
+    /// Uncommitted atomic batches.
+    AtomicBatches,
+    /// Messages of uncommitted atomic batches.
+    StagedBytes,
+    /// Open fast batches.
+    FastBatches,
+    /// Message ids within their duplicate windows.
+    MessageIds,
+    /// Stream and consumer definitions.
+    MetadataBytes,
+    /// Start lists of `last_per_subject` consumers.
+    StartListBytes,
+    /// Progress entries of sources, including those that mirrors find in message headers.
+    SourceProgressBytes,
+    /// Waiting pull requests.
+    PullBytes,
+    /// Messages that wait for a busy stream.
+    BacklogBytes,
+    /// Read requests that wait for the disk.
+    ReadBytes,
+    /// Deliveries to a mirror or source that overtook the response to its consumer request.
+    EarlyDeliveryBytes,
+    /// API requests that await the response of another shard or server.
+    ForwardedBytes,
+    /// Changes that are not committed yet.
+    UncommittedBytes,
+    /// Responses that wait for a sync or a quorum.
+    HeldReplyBytes,
+}
+
+impl Resource {
+    const COUNT: usize = Self::HeldReplyBytes as usize + 1;
+
+    /// The limit for each account, as documented in docs/jetstream.md.
+    pub(crate) const fn limit(self) -> usize {
+        match self {
+            Self::Restores => 8,
+            Self::Snapshots => 16,
+            Self::AtomicBatches => 1000,
+            Self::FastBatches => 50_000,
+            Self::MessageIds => 8_000_000,
+            Self::BacklogBytes | Self::ForwardedBytes => 16 << 20,
+            Self::ReadBytes | Self::UncommittedBytes | Self::SourceProgressBytes => 16 << 20,
+            Self::PullBytes | Self::EarlyDeliveryBytes | Self::HeldReplyBytes => 64 << 20,
+            Self::StagedBytes | Self::BackupBytes => 128 << 20,
+            Self::MetadataBytes | Self::StartListBytes => 256 << 20,
+        }
+    }
+}
+
+type Usage = [Cell<usize>; Resource::COUNT];
+
+/// Usage of every [`Resource`], indexed by account.
+#[derive(Debug, Default)]
+pub(crate) struct Quotas {
+    accounts: Vec<Rc<Usage>>,
+}
+
+impl Quotas {
+    /// Whether `amount` more would stay within the account's limit.
+    pub(crate) fn allows(&self, account: AccountId, resource: Resource, amount: usize) -> bool {
+        amount <= resource.limit().saturating_sub(self.used(account, resource))
+    }
+
+    pub(crate) fn used(&self, account: AccountId, resource: Resource) -> usize {
+        self.accounts.get(account.index()).map_or(0, |it| it[resource as usize].get())
+    }
+
+    /// Takes `amount` of a resource, or returns `None` if that would exceed the limit.
+    pub(crate) fn acquire(
+        &mut self,
+        account: AccountId,
+        resource: Resource,
+        amount: usize,
+    ) -> Option<Permit> {
+        self.allows(account, resource, amount).then(|| self.charge(account, resource, amount))
+    }
+
+    /// Accounts for an allocation that cannot be refused, because it was already admitted or was
+    /// recovered from disk.
+    pub(crate) fn charge(
+        &mut self,
+        account: AccountId,
+        resource: Resource,
+        amount: usize,
+    ) -> Permit {
+        if self.accounts.len() <= account.index() {
+            self.accounts.resize_with(account.index() + 1, Rc::default);
+        }
+        let usage = Rc::clone(&self.accounts[account.index()]);
+        let mut permit = Permit { usage, resource, amount: 0 };
+        permit.resize(amount);
+        permit
+    }
+}
+
+/// An amount of one account's [`Resource`], released on drop.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Permit {
+    usage: Rc<Usage>,
+    resource: Resource,
+    amount: usize,
+}
+
+impl Permit {
+    pub(crate) const fn amount(&self) -> usize {
+        self.amount
+    }
+
+    /// An empty permit for another resource of the same account.
+    pub(crate) fn sibling(&self, resource: Resource) -> Self {
+        Self { usage: Rc::clone(&self.usage), resource, amount: 0 }
+    }
+
+    /// Changes the amount regardless of the limit; see [`Quotas::charge`].
+    pub(crate) fn resize(&mut self, amount: usize) {
+        let used = &self.usage[self.resource as usize];
+        used.set(used.get() - self.amount + amount);
+        self.amount = amount;
+    }
+
+    /// Whether the amount could change to `amount` without growing beyond the limit.
+    pub(crate) fn allows(&self, amount: usize) -> bool {
+        let free = self.resource.limit().saturating_sub(self.usage[self.resource as usize].get());
+        amount <= self.amount + free
+    }
+
+    /// Changes the amount unless growing would exceed the limit. Returns whether it did.
+    #[must_use]
+    pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
+        let fits = self.allows(amount);
+        if fits {
+            self.resize(amount);
+        }
+        fits
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+/// Estimates the memory of an empty stream or consumer with this configuration, in bytes.
+pub(crate) fn metadata_size(config: &impl serde::Serialize) -> usize {
+    const FIXED: usize = 512;
+    // Each string is an allocation and a slot in a list or map, however short it is.
+    const PER_QUOTE: usize = 16;
+    let json = serde_json::to_vec(config).unwrap_or_default();
+    FIXED + json.len() + PER_QUOTE * memchr::memchr_iter(b'"', &json).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permits_count_against_one_account_until_dropped() {
+        let (mut quotas, resource) = (Quotas::default(), Resource::Restores);
+        let (a, b) = (AccountId(2), AccountId(3));
+        let mut all = quotas.acquire(a, resource, resource.limit()).unwrap();
+        assert!(quotas.acquire(a, resource, 1).is_none());
+        assert!(!all.try_resize(resource.limit() + 1));
+        assert!(quotas.allows(a, Resource::Snapshots, 1) && quotas.allows(b, resource, 1));
+        drop(all);
+        assert!(quotas.allows(a, resource, resource.limit()));
+    }
+}

@@ -1,0 +1,499 @@
+//! Atomic batch publish: either all messages of a batch are stored, or none.
+//!
+//! A batch is staged in memory until it commits. Each message is then validated as if its
+//! predecessors were stored. The changes of a turn form one log entry, so the batch is also atomic
+//! across a crash.
+//!
+//! Batches are limited in size, in idle time, and in number per stream and per account.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use routing::router::Delivered;
+use serde::Serialize;
+
+use super::Stream;
+use super::config::{Discard, LEVEL};
+use super::counters::Count;
+use super::headers::{PublishHeaders, has_level, number, with_header};
+use super::messages::{Incoming, message_size};
+use super::publish::{Effects, Origin};
+use crate::bus::MessageBus;
+use crate::core::{Core, VISITS_PER_REQUEST};
+use crate::error::{
+    API_LEVEL, ApiError, BATCH_COMMIT, BATCH_DUPLICATE, BATCH_ID, BATCH_INCOMPLETE, BATCH_SEQUENCE,
+    BATCHES_MAX, INSUFFICIENT, MESSAGE_TOO_LARGE, SEALED, WRONG_SEQUENCE,
+};
+use crate::limits::Demand;
+use crate::quotas::{Permit, Resource};
+
+/// Bytes per batch, which is stored in one turn.
+const BATCH_BYTES_MAX: usize = 7 << 20;
+/// Open batches per stream, unless a limit is configured.
+const PER_STREAM_MAX: usize = 50;
+const ID_MAX: usize = 64;
+
+/// A stream's uncommitted batches, by id.
+#[derive(Debug, Default)]
+pub(crate) struct Batches {
+    open: BTreeMap<Box<[u8]>, Batch>,
+}
+
+#[derive(Debug)]
+struct Batch {
+    _slot: Permit,
+    memory: Permit,
+    messages: Vec<Staged>,
+    bytes: usize,
+    /// It is abandoned unless another message arrives by then.
+    deadline: u64,
+}
+
+#[derive(Debug)]
+struct Staged {
+    subject: Box<[u8]>,
+    header_len: u32,
+    body: Box<[u8]>,
+}
+
+/// A staged message that passed validation.
+struct Checked {
+    message: Staged,
+    expires: u64,
+    is_marker: bool,
+    effects: Effects,
+}
+
+/// The batch headers of one message.
+struct BatchHeaders {
+    seq: u64,
+    /// The batch size so far, excluding an end-of-batch marker.
+    size: u64,
+    end: CommitMode,
+}
+
+/// The value of `Nats-Batch-Commit`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CommitMode {
+    None,
+    /// `1`: commit, including this message.
+    Final,
+    /// `eob`: commit without storing this message.
+    EndOfBatch,
+    /// Any other value.
+    Unknown,
+}
+
+/// The error that aborts a batch, and the reason for the advisory, if one is due.
+type Failure = (ApiError, Option<&'static str>);
+
+/// A committed batch.
+struct Committed {
+    /// The stream sequence of its last message.
+    seq: u64,
+    count: usize,
+    id: Box<[u8]>,
+}
+
+/// The cumulative effect of the messages validated so far.
+#[derive(Default)]
+struct Draft {
+    /// Messages by subject.
+    subjects: BTreeMap<Box<[u8]>, u64>,
+    ids: BTreeSet<Box<[u8]>>,
+    counts: BTreeMap<Box<[u8]>, Count>,
+    messages: u64,
+    bytes: u64,
+}
+
+#[derive(Serialize)]
+struct AbandonedAdvisory<'a> {
+    stream: &'a str,
+    batch: &'a str,
+    reason: &'a str,
+}
+
+impl Batches {
+    /// When the next batch times out.
+    pub(crate) fn deadline(&self) -> u64 {
+        self.open.values().map(|batch| batch.deadline).min().unwrap_or(u64::MAX)
+    }
+}
+
+impl Stream {
+    /// Stages a message. The response is empty until the batch commits or fails.
+    pub(crate) fn stage(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        mut message: Delivered,
+    ) {
+        let reply = message.reply.take().filter(|_| !self.config.no_ack);
+        let outcome = self.stage_one(core, bus, message);
+        self.arm(core);
+        let Some(reply) = reply else { return };
+        let mut text = std::mem::take(&mut core.scratch);
+        text.clear();
+        match outcome {
+            Ok(None) => text.extend_from_slice(b"\r\n"),
+            Ok(Some(Committed { seq, count, id })) => {
+                self.write_batch_ack(&mut text, seq, false, &id, count as u64);
+            }
+            Err(error) => {
+                core.is_read |= error.reveals_state();
+                self.write_error(&mut text, &error);
+            }
+        }
+        core.reply(self.account, &reply, &text);
+        core.scratch = text;
+    }
+
+    fn stage_one(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        message: Delivered,
+    ) -> Result<Option<Committed>, ApiError> {
+        let Delivered { subject, header_len, body, .. } = message;
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
+        let id: Box<[u8]> = headers.batch.unwrap_or_default().into();
+        self.check_staged(core, &subject, header_len, &body)?;
+        if id.len() > ID_MAX {
+            return Err(BATCH_ID);
+        }
+        let part = BatchHeaders::of(&headers)?;
+        self.open_batch(core, &id, &part)?;
+        let mut staged = self.check_part(core, &id, &part, &body[..header_len as usize]);
+        if staged.is_ok() && part.end != CommitMode::EndOfBatch {
+            staged = self.add_to_batch(core, &id, Staged { subject, header_len, body });
+        }
+        if let Err((error, reason)) = staged {
+            self.batches.open.remove(&id);
+            self.send_abandoned_advisory(core, bus, &id, reason);
+            return Err(error);
+        }
+        if part.end == CommitMode::None {
+            return Ok(None);
+        }
+        let mut messages = self.batches.open.remove(&id).ok_or(BATCH_INCOMPLETE)?.messages;
+        if let Some(last) = messages.last_mut().filter(|_| part.end == CommitMode::EndOfBatch) {
+            (last.header_len, last.body) =
+                with_header(&last.body, last.header_len, "Nats-Batch-Commit", "1");
+        }
+        let count = messages.len();
+        let seq = self.commit(core, messages)?;
+        Ok(Some(Committed { seq, count, id }))
+    }
+
+    /// Rejects early a message that could never be stored.
+    pub(crate) fn check_staged(
+        &self,
+        core: &Core,
+        subject: &[u8],
+        header_len: u32,
+        body: &[u8],
+    ) -> Result<(), ApiError> {
+        let (storage, len) = (self.config.storage, body.len() - 2);
+        let size = message_size(storage, subject.len(), header_len as usize, len);
+        if self.config.sealed {
+            return Err(SEALED);
+        }
+        self.admit(core, Demand { bytes: size, ids: 0 })?;
+        if usize::try_from(self.config.max_msg_size).is_ok_and(|max| len > max) {
+            return Err(MESSAGE_TOO_LARGE);
+        }
+        Ok(())
+    }
+
+    /// Opens the batch if this is its first message.
+    fn open_batch(
+        &mut self,
+        core: &mut Core,
+        id: &[u8],
+        part: &BatchHeaders,
+    ) -> Result<(), ApiError> {
+        let limits = core.options.stream_limits;
+        if !self.batches.open.contains_key(id) {
+            if part.seq != 1 {
+                let is_large = part.size > limits.batch_messages;
+                return Err(if is_large { too_large(core) } else { BATCH_INCOMPLETE });
+            }
+            if self.batches.open.len() >= limits.batches_per_stream.unwrap_or(PER_STREAM_MAX) {
+                return Err(BATCHES_MAX);
+            }
+            let slot = self.admit_batch(core, Resource::AtomicBatches);
+            let batch = Batch {
+                _slot: slot.ok_or(BATCHES_MAX)?,
+                memory: core.quotas.charge(self.account, Resource::StagedBytes, 0),
+                messages: Vec::new(),
+                bytes: 0,
+                deadline: core.now.saturating_add(limits.batch_timeout),
+            };
+            self.batches.open.insert(id.into(), batch);
+        }
+        Ok(())
+    }
+
+    /// Checks that a message continues its batch. A failure aborts the batch.
+    fn check_part(
+        &self,
+        core: &Core,
+        id: &[u8],
+        part: &BatchHeaders,
+        headers: &[u8],
+    ) -> Result<(), Failure> {
+        let before = self.batches.open.get(id).map_or(0, |batch| batch.messages.len() as u64);
+        if part.end == CommitMode::Unknown {
+            Err((BATCH_COMMIT, None))
+        } else if !has_level(headers, LEVEL) {
+            Err((API_LEVEL, Some("unsupported")))
+        } else if part.seq != before + 1 || part.size == 0 {
+            Err((BATCH_INCOMPLETE, Some("incomplete")))
+        } else if part.size > core.options.stream_limits.batch_messages {
+            Err((too_large(core), Some("large")))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn add_to_batch(&mut self, core: &Core, id: &[u8], staged: Staged) -> Result<(), Failure> {
+        let bytes = staged.subject.len() + staged.body.len();
+        let batch = self.batches.open.get_mut(id);
+        let batch = batch.filter(|batch| batch.bytes + bytes <= BATCH_BYTES_MAX);
+        let batch = batch.ok_or_else(|| (too_large(core), Some("large")))?;
+        if !batch.memory.try_resize(batch.memory.amount() + size_of::<Staged>() + bytes) {
+            return Err((BATCHES_MAX, Some("large")));
+        }
+        batch.bytes += bytes;
+        batch.deadline = core.now.saturating_add(core.options.stream_limits.batch_timeout);
+        batch.messages.push(staged);
+        Ok(())
+    }
+
+    /// Abandons idle batches.
+    pub(crate) fn expire_batches(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        let expired = self.batches.open.iter().filter(|(_, batch)| batch.deadline <= core.now);
+        let expired: Vec<Box<[u8]>> = expired.map(|(id, _)| id.clone()).collect();
+        for id in expired {
+            self.batches.open.remove(&id);
+            self.send_abandoned_advisory(core, bus, &id, Some("timeout"));
+        }
+    }
+
+    fn send_abandoned_advisory(
+        &self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        id: &[u8],
+        reason: Option<&str>,
+    ) {
+        let Some(reason) = reason else { return };
+        let stream = &self.config.name;
+        let advisory = AbandonedAdvisory { stream, batch: &String::from_utf8_lossy(id), reason };
+        let subject = format!("ADVISORY.STREAM.BATCH_ABANDONED.{stream}");
+        core.send_advisory(
+            bus,
+            self.account,
+            &subject,
+            "advisory.v1.stream_batch_abandoned",
+            &advisory,
+        );
+    }
+
+    /// Validates and stores a whole batch. Returns the last sequence.
+    fn commit(&mut self, core: &mut Core, messages: Vec<Staged>) -> Result<u64, ApiError> {
+        let mut draft = Draft::default();
+        let mut checked = Vec::with_capacity(messages.len());
+        self.expire_ids(core.now);
+        let visits_max =
+            core.visited.get() + VISITS_PER_REQUEST + self.messages.recent_subject_count();
+        for mut message in messages {
+            // Each wildcard in a condition or roll-up scans the subject index.
+            if core.visited.get() > visits_max {
+                return Err(INSUFFICIENT);
+            }
+            if let Some(subject) = self.stored_subject(core, &message.subject)? {
+                message.subject = subject.as_bytes().into();
+            }
+            checked.push(self.check_in_batch(core, &mut draft, message)?);
+        }
+        let mut admission =
+            self.admit(core, Demand { bytes: draft.bytes, ids: draft.ids.len() })?;
+        self.check_disk(core, draft.bytes)?;
+        for Checked { message, expires, is_marker, effects } in checked {
+            let Staged { subject, header_len, body } = message;
+            let (time, subject) = (core.now, &*subject);
+            let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
+            let admission = self.has_interest(subject).then_some(&mut admission);
+            self.store_checked(core, self.messages.last_seq() + 1, message, effects, admission);
+        }
+        Ok(self.messages.last_seq())
+    }
+
+    /// Validates a message against the stream and its predecessors. Returns its stored form.
+    fn check_in_batch(
+        &self,
+        core: &Core,
+        draft: &mut Draft,
+        message: Staged,
+    ) -> Result<Checked, ApiError> {
+        let Staged { subject, mut header_len, mut body } = message;
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
+        if headers.last_msg_id.is_some() {
+            let text = "atomic publish unsupported header used: Nats-Expected-Last-Msg-Id";
+            return Err(ApiError::new(400, 10177, text));
+        }
+        self.check_shape(header_len, body.len() - 2)?;
+        self.check_headers(&headers, body.len() - 2 > header_len as usize)?;
+        let expires = self.expiry_of(core.now, &headers, Origin::Publisher)?;
+        if let Some(id) = headers.msg_id
+            && (self.ids.find(id).is_some() || !draft.ids.insert(id.into()))
+        {
+            return Err(BATCH_DUPLICATE);
+        }
+        self.check_order(draft, &headers, &subject)?;
+        self.check_schedule(&headers, &subject, core.now)?;
+        self.check_rollup(&headers)?;
+        let failed = |text: &str| Err(ApiError::new(500, 10111, text));
+        match headers.rollup {
+            Some(b"sub") if draft.subjects.contains_key(&subject) => {
+                return failed("batch rollup sub invalid");
+            }
+            Some(b"all") if draft.messages > 0 => return failed("batch rollup all invalid"),
+            Some(_) | None => {}
+        }
+        let (effects, rolls_up) = (self.effects_of(&headers), headers.rollup.is_some());
+        let (before, is_marker) = (draft.counts.get(&subject), headers.marker.is_some());
+        let rewritten =
+            self.rewrite(&headers, &subject, before, header_len, &body, Origin::Publisher)?;
+        if let Some(rewritten) = rewritten {
+            (header_len, body) = (rewritten.header_len, rewritten.body);
+            draft.counts.extend(rewritten.count.map(|count| (subject.clone(), count)));
+        }
+        let (storage, len) = (self.config.storage, body.len() - 2);
+        draft.add(&subject, message_size(storage, subject.len(), header_len as usize, len));
+        self.check_batch_discard_new(draft, &subject, rolls_up)?;
+        let message = Staged { subject, header_len, body };
+        Ok(Checked { message, expires, is_marker, effects })
+    }
+
+    /// Checks the expected sequences. They may not refer to a subject that the batch has written.
+    fn check_order(
+        &self,
+        draft: &Draft,
+        headers: &PublishHeaders<'_>,
+        subject: &[u8],
+    ) -> Result<(), ApiError> {
+        let condition = headers.last_subject.unwrap_or(subject);
+        let is_written =
+            headers.last_subject_seq.is_some() && draft.subjects.contains_key(condition);
+        let last = self.messages.last_seq() + draft.messages;
+        self.check_sequences(headers, subject, last, is_written)?;
+        if headers.last_seq.is_some() && draft.messages > 0 { Err(WRONG_SEQUENCE) } else { Ok(()) }
+    }
+
+    /// Enforces the stream limits under `discard: new`.
+    fn check_batch_discard_new(
+        &self,
+        draft: &Draft,
+        subject: &[u8],
+        rolls_up: bool,
+    ) -> Result<(), ApiError> {
+        let config = &self.config;
+        if config.discard == Discard::Old {
+            return Ok(());
+        }
+        let is_over = |max: i64, sum: u64| u64::try_from(max).is_ok_and(|max| sum > max);
+        if is_over(config.max_msgs, self.messages.len() + draft.messages) {
+            return Err(ApiError::store("maximum messages exceeded"));
+        }
+        if is_over(config.max_bytes, self.messages.bytes() + draft.bytes) {
+            return Err(ApiError::store("maximum bytes exceeded"));
+        }
+        if !config.discard_new_per_subject || rolls_up {
+            return Ok(());
+        }
+        let before = self.messages.of_subject(subject).map_or(0, |state| state.count);
+        let of_subject = before + draft.subjects.get(subject).copied().unwrap_or(0);
+        if is_over(config.max_msgs_per_subject, of_subject) {
+            return Err(ApiError::store("maximum messages per subject exceeded"));
+        }
+        Ok(())
+    }
+}
+
+impl BatchHeaders {
+    fn of(headers: &PublishHeaders<'_>) -> Result<Self, ApiError> {
+        let seq = headers.batch_seq.and_then(number).ok_or(BATCH_SEQUENCE)?;
+        let end = match headers.batch_commit {
+            None => CommitMode::None,
+            Some(b"1") => CommitMode::Final,
+            Some(b"eob") => CommitMode::EndOfBatch,
+            Some(_) => CommitMode::Unknown,
+        };
+        let size = if end == CommitMode::EndOfBatch { seq.saturating_sub(1) } else { seq };
+        Ok(Self { seq, size, end })
+    }
+}
+
+impl Draft {
+    fn add(&mut self, subject: &[u8], size: u64) {
+        *self.subjects.entry(subject.into()).or_default() += 1;
+        self.messages += 1;
+        self.bytes += size;
+    }
+}
+
+fn too_large(core: &Core) -> ApiError {
+    let max = core.options.stream_limits.batch_messages;
+    ApiError::new(400, 10199, format!("atomic publish batch is too large: {max}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use ring::sim::{SimOptions, SimWorld};
+
+    use crate::tests::process::Process;
+
+    /// Starts a server with a stream that allows atomic batches.
+    fn start(sim: &SimWorld) -> Process {
+        let mut process = Process::start(sim);
+        let config =
+            r#"{"name":"S","subjects":["s.*"],"allow_atomic":true,"allow_rollup_hdrs":true}"#;
+        process.send("$JS.API.STREAM.CREATE.S", config);
+        process
+    }
+
+    fn send_batch(process: &mut Process, header: &str) {
+        let headers = format!(
+            "NATS/1.0\r\nNats-Batch-Id: x\r\nNats-Batch-Sequence: 1\r\nNats-Batch-Commit: 1\r\n\
+             {header}\r\n\r\n"
+        );
+        process.send_with(b"s.a", &headers, "x");
+    }
+
+    #[test]
+    fn batches_count_against_the_message_id_quota() {
+        let mut process = start(&SimWorld::with(SimOptions::default()));
+        let (account, ids) = (process.jetstream.streams[0].account, super::Resource::MessageIds);
+        let _all = process.jetstream.core.quotas.charge(account, ids, ids.limit());
+        send_batch(&mut process, "Nats-Msg-Id: y");
+        assert_eq!(process.jetstream.streams[0].messages.last_seq(), 0);
+        send_batch(&mut process, "A: b");
+        assert_eq!(process.jetstream.streams[0].messages.last_seq(), 1);
+    }
+
+    #[test]
+    fn a_large_rollup_in_a_batch_does_not_trigger_the_limits() {
+        let sim = SimWorld::with(SimOptions::default());
+        let mut process = start(&sim);
+        process.send("s.first", "x");
+        (0..3000).for_each(|_| process.send("s.a", ""));
+        // The batch fits only once most of the older messages are gone.
+        let stream = &mut process.jetstream.streams[0];
+        stream.config.max_bytes = i64::try_from(stream.messages.bytes()).unwrap();
+        process.end_turn();
+        send_batch(&mut process, &format!("Nats-Rollup: sub\r\nA: {}", "x".repeat(64_000)));
+        (0..10).for_each(|_| _ = process.end_turn());
+        assert_eq!(process.seqs(0), [1, 3002]);
+    }
+}

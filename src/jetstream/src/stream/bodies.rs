@@ -1,0 +1,224 @@
+//! Reading message bodies, and the readers that wait for the disk or for a commit.
+//!
+//! On a cache miss the reader is parked until the disk read completes. Nothing else blocks.
+//!
+//! Invariant: clients never see an uncommitted message. After a crash its sequence could be
+//! reassigned, and a consumer that had passed it would miss the new message.
+//!
+//! Parked requests count against a per-account quota.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::ids::AccountId;
+use ring::Time;
+use routing::router::Delivered;
+use storage::{Meta, Pending, Ticket};
+
+use super::Stream;
+use super::get_flow::Flow;
+use crate::core::{Core, Job, Timer};
+use crate::quotas::{Permit, Resource};
+
+/// A parked reader.
+pub(crate) enum Reader {
+    /// A consumer, by stream slot and consumer slot. Waking another one instead is harmless.
+    Consumer(u32, u32, Wait),
+    Job(Job),
+    /// A request to retry, and the slot of its stream.
+    Request(Box<Delivered>, u32),
+    /// A partly completed direct get.
+    Batched(Box<BatchedGet>),
+}
+
+/// What a reader waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wait {
+    Disk,
+    /// A commit, or the confirmation of a read barrier.
+    Commit,
+}
+
+impl From<Pending> for Wait {
+    fn from(_: Pending) -> Self {
+        Self::Disk
+    }
+}
+
+/// The parked readers of a stream.
+#[derive(Default)]
+pub(crate) struct Readers {
+    /// By [`Wait`].
+    waiting: [Vec<Waiting>; 2],
+    /// The messages whose commit a consumer has waited for.
+    awaited: BTreeSet<u64>,
+}
+
+/// A message that a limit has removed while a consumer was waiting for its commit. It is still
+/// delivered, or the watcher of a key that changes faster than it commits would receive nothing.
+pub(crate) struct Evicted {
+    pub(crate) meta: Meta,
+    pub(crate) body: Vec<u8>,
+}
+
+impl Readers {
+    #[cfg(test)]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.iter().all(Vec::is_empty)
+    }
+
+    /// Schedules the readers that wait for an event. They may have to wait again.
+    pub(crate) fn wake(&mut self, core: &mut Core, event: Wait) {
+        core.ready_readers.extend(std::mem::take(&mut self.waiting[event as usize]));
+    }
+}
+
+pub(crate) struct Waiting {
+    pub(crate) reader: Reader,
+    /// Consumers and jobs need none: their number is limited already.
+    _permit: Option<Permit>,
+}
+
+impl From<Reader> for Waiting {
+    fn from(reader: Reader) -> Self {
+        Self { reader, _permit: None }
+    }
+}
+
+/// A message and its body.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LoadedMessage<'a> {
+    pub(crate) stored: &'a Meta,
+    /// Headers, payload and CR LF.
+    pub(crate) body: &'a [u8],
+}
+
+impl<'a> LoadedMessage<'a> {
+    pub(crate) fn headers(self) -> &'a [u8] {
+        &self.body[..self.stored.header_len as usize]
+    }
+
+    pub(crate) fn payload(self) -> &'a [u8] {
+        &self.body[self.stored.header_len as usize..self.body.len() - 2]
+    }
+}
+
+/// The least that a waiting request is charged, which also limits the disk reads in flight.
+const REQUEST_BYTES_MIN: usize = 4096;
+/// Bytes of a body that cost as much to copy as one subject visit. The router charges only for
+/// bytes that reach a subscriber.
+const COPIED_BYTES_PER_VISIT: usize = 512;
+
+impl Stream {
+    /// Reads a committed message into `core.body`. Returns false if it was lost to corruption.
+    pub(crate) fn read_body(&self, core: &mut Core, meta: &Meta) -> Result<bool, Wait> {
+        if !self.is_visible(meta.seq) {
+            return Err(Wait::Commit);
+        }
+        Ok(self.read_uncommitted_body(core, meta)?)
+    }
+
+    /// Like [`read_body`](Self::read_body), for output that is held until the commit.
+    pub(crate) fn read_uncommitted_body(
+        &self,
+        core: &mut Core,
+        meta: &Meta,
+    ) -> Result<bool, Pending> {
+        core.charge(meta.body_len as usize / COPIED_BYTES_PER_VISIT);
+        let is_found = self.messages.read_body(meta.seq, &mut core.body)?;
+        // The storage engine and the replicas treat bodies as opaque.
+        let payload = core.body.get(meta.header_len as usize..);
+        Ok(is_found && payload.is_some_and(|it| it.ends_with(b"\r\n")))
+    }
+
+    /// Records that a consumer waits for the commit of a message.
+    pub(crate) fn await_commit(&mut self, seq: u64) {
+        while self.readers.awaited.first().is_some_and(|first| self.is_visible(*first)) {
+            self.readers.awaited.pop_first();
+        }
+        self.readers.awaited.insert(seq);
+    }
+
+    /// Removes a message to enforce a limit. Consumers that wait for its commit get a copy.
+    pub(super) fn evict(&mut self, core: &mut Core, seq: u64) -> bool {
+        let mut body = Vec::new();
+        let is_copied = self.readers.awaited.remove(&seq)
+            && self.messages.read_body(seq, &mut body) == Ok(true);
+        let Some(meta) = self.take(core, seq) else { return false };
+        if is_copied {
+            let evicted = Rc::new(Evicted { meta, body });
+            let visits = self.consumers.for_each_matching(&evicted.meta.subject, |consumer| {
+                if consumer.next == seq && consumer.has_demand() {
+                    consumer.evicted = Some(Rc::clone(&evicted));
+                }
+            });
+            core.charge(visits + evicted.body.len() / COPIED_BYTES_PER_VISIT);
+        }
+        true
+    }
+
+    /// Parks a reader.
+    pub(crate) fn park(&mut self, core: &mut Core, wait: Wait, reader: Reader) {
+        let size = match &reader {
+            Reader::Request(message, _) => Some(message.memory_size()),
+            Reader::Batched(get) => Some(get.memory_size()),
+            Reader::Consumer(..) | Reader::Job(_) => None,
+        };
+        let permit = size.map(|size| {
+            core.quotas.charge(self.account, Resource::ReadBytes, size.max(REQUEST_BYTES_MIN))
+        });
+        self.readers.waiting[wait as usize].push(Waiting { reader, _permit: permit });
+    }
+}
+
+impl Core {
+    /// Parks a batched get for a while, so that its recipient can catch up.
+    pub(crate) fn pause_get(&mut self, get: Box<BatchedGet>, pause: Duration) {
+        let size = get.memory_size().max(REQUEST_BYTES_MIN);
+        let permit = Some(self.quotas.charge(get.account, Resource::ReadBytes, size));
+        let key =
+            self.paused_gets.insert(Waiting { reader: Reader::Batched(get), _permit: permit });
+        self.timers.schedule(Time::from_nanos(self.now) + pause, Timer::Get(key));
+    }
+
+    /// Whether one more request may wait for the disk.
+    pub(crate) fn may_wait(&self, account: AccountId) -> bool {
+        self.quotas.allows(account, Resource::ReadBytes, REQUEST_BYTES_MIN)
+    }
+}
+
+/// A batched direct get in progress.
+pub(crate) struct BatchedGet {
+    pub(crate) account: AccountId,
+    pub(crate) reply: Box<[u8]>,
+    /// The stream's slot and id.
+    pub(crate) stream: (u32, u32),
+    pub(crate) seqs: VecDeque<u64>,
+    /// The rest of its response is held until this ticket has committed.
+    pub(crate) ticket: Ticket,
+    /// Some of its response may still be in the stream's outbox.
+    pub(crate) has_held: bool,
+    pub(crate) no_headers: bool,
+    pub(crate) batch: Batch,
+    pub(crate) flow: Flow,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Batch {
+    /// What remains of `max_bytes`.
+    pub(crate) bytes_left: usize,
+    /// Matching messages that were not selected.
+    pub(crate) left: u64,
+    /// The last sequence sent.
+    pub(crate) last_seq: u64,
+    /// The upper bound of a `multi_last` request.
+    pub(crate) up_to: Option<u64>,
+}
+
+impl BatchedGet {
+    /// The bytes that it occupies while it waits for the disk.
+    fn memory_size(&self) -> usize {
+        size_of::<Self>() + self.reply.len() + self.seqs.capacity() * size_of::<u64>()
+    }
+}

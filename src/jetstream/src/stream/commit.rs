@@ -1,0 +1,200 @@
+//! When a stream's changes become visible: after their commit, or at once with
+//! `persist_mode: async`.
+
+use std::collections::VecDeque;
+
+use storage::{ErasureMark, Health, Ticket};
+
+use super::Stream;
+use super::config::PersistMode;
+use crate::bus::MessageBus;
+use crate::core::{Core, Event};
+use crate::outbox::{Gate, Outbox};
+use crate::quotas::{Permit, Resource};
+
+/// The turns per stream whose commit latency is measured at once.
+const TIMED_MAX: usize = 64;
+/// The responses to direct gets that a stream holds per commit, in bytes. Further gets are parked.
+const HELD_GET_BYTES_MAX: usize = 4 << 20;
+
+/// The output of a stream that waits for a commit, and the quota that this takes.
+pub(crate) struct Commits {
+    pub(crate) outbox: Outbox,
+    /// Responses that also wait for erased messages to leave the disk. They delay no others.
+    pub(crate) erasures: Outbox,
+    /// The erasure that each of them waits for, by the ticket of its gate.
+    erasure_marks: VecDeque<(Ticket, ErasureMark)>,
+    /// The response that ends a restore. It waits until the catalog has revealed or deleted the
+    /// stream.
+    pub(crate) after_restore: Outbox,
+    /// The last read barrier requested, and the last one confirmed.
+    read_requested: u64,
+    read_confirmed: u64,
+    /// Covers the last removal of a message.
+    pub(crate) removed_at: Ticket,
+    /// The responses to direct gets that were held since the last commit, in bytes.
+    pub(crate) held_get_bytes: usize,
+    /// The messages that the current operation has stored, and their size in bytes.
+    pub(crate) stored: (u64, u64),
+    /// The current operation has erased a message.
+    pub(crate) has_erased: bool,
+    /// Commits need the reserve of a replica's full disk, which is for removals.
+    pub(crate) is_full: bool,
+    /// The last ticket and the time of each turn that has uncommitted changes.
+    timed: VecDeque<(Ticket, u64)>,
+    held_bytes: Permit,
+    uncommitted_bytes: Permit,
+}
+
+impl Commits {
+    pub(crate) fn new(account: &Permit) -> Self {
+        Self {
+            outbox: Outbox::default(),
+            erasures: Outbox::default(),
+            erasure_marks: VecDeque::new(),
+            after_restore: Outbox::default(),
+            read_requested: 0,
+            read_confirmed: 0,
+            removed_at: Ticket::default(),
+            held_get_bytes: 0,
+            stored: (0, 0),
+            has_erased: false,
+            is_full: false,
+            timed: VecDeque::new(),
+            held_bytes: account.sibling(Resource::HeldReplyBytes),
+            uncommitted_bytes: account.sibling(Resource::UncommittedBytes),
+        }
+    }
+
+    pub(crate) const fn is_confirmed(&self, read_barrier: u64) -> bool {
+        read_barrier <= self.read_confirmed
+    }
+
+    pub(crate) fn confirm_read(&mut self, number: u64) {
+        self.read_confirmed = self.read_confirmed.max(number);
+    }
+}
+
+impl Stream {
+    /// Changes up to this ticket may be revealed.
+    pub(crate) fn visible_ticket(&self) -> Ticket {
+        match self.config.persist_mode {
+            PersistMode::Default => self.messages.committed_ticket(),
+            PersistMode::Async => Ticket(u64::MAX),
+        }
+    }
+
+    /// Whether a message may be revealed.
+    pub(crate) fn is_visible(&self, seq: u64) -> bool {
+        self.config.persist_mode == PersistMode::Async || seq <= self.messages.committed_seq()
+    }
+
+    /// Whether the absence of a message must not be revealed yet.
+    pub(crate) fn has_uncommitted_removal(&self) -> bool {
+        self.visible_ticket() < self.commits.removed_at
+    }
+
+    /// Whether one more response to a direct get may be held. If not, a commit is outstanding.
+    pub(crate) fn may_hold_get(&self) -> bool {
+        self.commits.held_get_bytes < HELD_GET_BYTES_MAX
+            || self.messages.ticket() <= self.visible_ticket()
+    }
+
+    /// Ends an operation: holds its staged output, and sends what has committed.
+    pub(crate) fn settle(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        let (is_read, has_erased) =
+            (std::mem::take(&mut core.is_read), std::mem::take(&mut self.commits.has_erased));
+        let reached =
+            Gate { ticket: self.visible_ticket(), read_barrier: self.commits.read_confirmed };
+        self.commits.outbox.send(reached, bus);
+        if !core.staged.is_empty() {
+            let gate =
+                Gate { ticket: self.messages.ticket(), read_barrier: self.barrier(core, is_read) };
+            let commits = &mut self.commits;
+            if has_erased {
+                commits.erasures.append(&mut core.staged, gate);
+                commits.erasure_marks.push_back((gate.ticket, self.messages.erasure_mark()));
+            } else if commits.outbox.is_empty() && gate.is_open(reached) {
+                core.staged.send_all(bus);
+            } else {
+                commits.outbox.append(&mut core.staged, gate);
+            }
+        }
+        if !self.commits.erasures.is_empty() {
+            self.confirm_erasures(reached, bus);
+        }
+        let (messages, bytes) = std::mem::take(&mut self.commits.stored);
+        let followers = self.config.num_replicas.unsigned_abs().saturating_sub(1);
+        if messages > 0 && followers > 0 {
+            bus.count_replicated(self.account, messages * followers, bytes * followers);
+        }
+        self.charge_uncommitted(core);
+        self.time_commits(core);
+    }
+
+    /// Sends the responses that precede the first erasure in progress.
+    fn confirm_erasures(&mut self, mut reached: Gate, bus: &mut dyn MessageBus) {
+        let marks = &mut self.commits.erasure_marks;
+        while marks.front().is_some_and(|(_, mark)| self.messages.is_erased(*mark)) {
+            marks.pop_front();
+        }
+        if let Some((Ticket(pending), _)) = marks.front() {
+            reached.ticket = reached.ticket.min(Ticket(pending - 1));
+        }
+        self.commits.erasures.send(reached, bus);
+    }
+
+    /// Records one commit latency for each turn that has changed the stream.
+    fn time_commits(&mut self, core: &mut Core) {
+        let (latest, committed) = (self.messages.ticket(), self.messages.committed_ticket());
+        let timed = &mut self.commits.timed;
+        while let Some((_, since)) = timed.front().filter(|(ticket, _)| *ticket <= committed) {
+            core.commit_latency.record_nanos(core.now.saturating_sub(*since));
+            timed.pop_front();
+        }
+        let is_full = timed.len() >= TIMED_MAX;
+        match timed.back_mut() {
+            Some((ticket, since)) if *since == core.now || *ticket == latest => *ticket = latest,
+            _ if latest > committed && !is_full => timed.push_back((latest, core.now)),
+            _ => {}
+        }
+    }
+
+    /// The read barrier for output that only reveals state, or 0 if it needs none.
+    fn barrier(&mut self, core: &mut Core, is_read: bool) -> u64 {
+        // An entry that is proposed from now on confirms the leader by committing.
+        if !is_read || self.messages.has_changes() { 0 } else { self.request_read_barrier(core) }
+    }
+
+    /// Has a quorum confirm that this replica still leads. Returns the number of the barrier, or 0
+    /// if none is needed.
+    pub(crate) fn request_read_barrier(&mut self, core: &mut Core) -> u64 {
+        if !core.options.is_replicated || self.is_reader {
+            return 0;
+        }
+        let number = core.read_barrier;
+        if std::mem::replace(&mut self.commits.read_requested, number) != number {
+            core.events.push(Event::ReadBarrier { group: self.group, number });
+        }
+        number
+    }
+
+    /// Whether nothing will commit any more, because the disk has failed.
+    pub(crate) fn has_failed(&self, core: &Core) -> bool {
+        matches!(core.health, Health::Failed(_)) && self.messages.is_durable()
+    }
+
+    fn charge_uncommitted(&mut self, core: &Core) {
+        let mut uncommitted = self.messages.uncommitted_bytes();
+        if self.has_failed(core) {
+            // The account must not be blocked for ever.
+            self.commits.outbox.clear();
+            self.commits.erasures.clear();
+            self.commits.erasure_marks.clear();
+            uncommitted = 0;
+        }
+        let commits = &mut self.commits;
+        commits.held_bytes.resize(commits.outbox.memory_size() + commits.erasures.memory_size());
+        commits.uncommitted_bytes.resize(usize::try_from(uncommitted).unwrap_or(usize::MAX / 2));
+    }
+}

@@ -1,0 +1,231 @@
+//! Message deduplication: the `Nats-Msg-Id` values that a stream saw within its duplicate window.
+//!
+//! Only a keyed 128-bit digest of each id is kept, so an id takes about 40 bytes whatever its
+//! length. Their number is charged to the account. The table has the digests in pages, which are
+//! deleted when their newest id has expired.
+
+use std::collections::VecDeque;
+
+use base::fields::{Fields, Reader};
+use hashbrown::HashTable;
+use siphasher::sip128::SipHasher13;
+use storage::Partition;
+
+use super::table::Key;
+use crate::quotas::Permit;
+
+/// Entries that one call to [`DedupWindow::expire`] removes one by one.
+const EXPIRED_PER_CALL: usize = 4096;
+/// Capacity that is not worth giving back.
+const CAPACITY_KEPT: usize = 64;
+/// Ids per page of the table.
+const PAGE_LEN: usize = 1024;
+
+/// The message ids within a stream's duplicate window.
+#[derive(Debug)]
+pub(crate) struct DedupWindow {
+    /// The key of the digests.
+    keys: [u64; 2],
+    log: Log,
+    /// For each digest, the offset of its latest entry in `log`.
+    index: HashTable<u32>,
+    /// Entries up to this timestamp have expired, even if they are not removed yet.
+    expired_until: Option<u64>,
+    newest: u64,
+    /// The number and the newest timestamp of each page, oldest first.
+    pages: VecDeque<(u64, u64)>,
+    /// Ids that still fit into the last page.
+    page_capacity: usize,
+    scratch: Vec<u8>,
+    pub(crate) permit: Permit,
+}
+
+/// Entries in insertion order, addressed by wrapping offsets that survive removal from the front.
+#[derive(Debug, Default)]
+struct Log {
+    entries: VecDeque<Entry>,
+    start: u32,
+    end: u32,
+}
+
+#[derive(Debug)]
+struct Entry {
+    digest: [u64; 2],
+    time: u64,
+    seq: u64,
+}
+
+impl Log {
+    fn at(&self, offset: u32) -> &Entry {
+        &self.entries[offset.wrapping_sub(self.start) as usize]
+    }
+}
+
+impl DedupWindow {
+    pub(crate) fn new(permit: Permit, keys: [u64; 2]) -> Self {
+        let (log, index) = (Log::default(), HashTable::new());
+        let (pages, scratch) = (VecDeque::new(), Vec::new());
+        Self {
+            keys,
+            log,
+            index,
+            expired_until: None,
+            newest: 0,
+            pages,
+            page_capacity: 0,
+            scratch,
+            permit,
+        }
+    }
+
+    fn digest(&self, id: &[u8]) -> [u64; 2] {
+        // SipHash, not the usual table hash: a collision would discard a message as a duplicate.
+        SipHasher13::new_with_keys(self.keys[0], self.keys[1]).hash(id).as_u64().into()
+    }
+
+    fn has_expired(&self, time: u64) -> bool {
+        self.expired_until.is_some_and(|until| time <= until)
+    }
+
+    /// The sequence of the message with this id, as of the last call to [`expire`](Self::expire).
+    pub(crate) fn find(&self, id: &[u8]) -> Option<u64> {
+        let digest = self.digest(id);
+        let offset = self.index.find(digest[0], |it| self.log.at(*it).digest == digest)?;
+        let entry = self.log.at(*offset);
+        (!self.has_expired(entry.time)).then_some(entry.seq)
+    }
+
+    /// Records and persists the id of the message `seq`.
+    pub(crate) fn insert(&mut self, table: Option<&Partition>, time: u64, id: &[u8], seq: u64) {
+        let digest = self.digest(id);
+        self.index(Entry { digest, time, seq });
+        let Some(table) = table else { return };
+        if self.page_capacity == 0 || self.pages.is_empty() {
+            self.pages.push_back((seq, time));
+            self.page_capacity = PAGE_LEN;
+        }
+        self.page_capacity -= 1;
+        let (page, newest) = self.pages.back_mut().expect("a page was just added");
+        *newest = time.max(*newest);
+        self.scratch.clear();
+        Fields(&mut self.scratch).number(digest[0]).number(digest[1]).number(time).number(seq);
+        table.extend(&Key::Ids(*page).encode(), &self.scratch);
+    }
+
+    /// Loads the next page from the table.
+    pub(crate) fn load_page(&mut self, page: u64, mut fields: Reader<'_>) -> Result<(), String> {
+        let mut newest = 0;
+        while !fields.0.is_empty() {
+            let digest = [fields.number()?, fields.number()?];
+            let (time, seq) = (fields.number()?, fields.number()?);
+            newest = time.max(newest);
+            self.index(Entry { digest, time, seq });
+        }
+        self.pages.push_back((page, newest));
+        Ok(())
+    }
+
+    fn index(&mut self, entry: Entry) {
+        let Entry { digest, time, .. } = entry;
+        let Self { log, index, .. } = self;
+        match index.find_mut(digest[0], |it| log.at(*it).digest == digest) {
+            Some(offset) => *offset = log.end,
+            None => {
+                index.insert_unique(digest[0], log.end, |it| log.at(*it).digest[0]);
+            }
+        }
+        log.entries.push_back(entry);
+        log.end = log.end.wrapping_add(1);
+        self.newest = self.newest.max(time);
+        self.permit.resize(self.log.entries.len());
+    }
+
+    /// Expires the ids older than `window` nanoseconds, and frees a bounded number of them.
+    pub(crate) fn expire(&mut self, table: Option<&Partition>, now: u64, window: u64) {
+        self.expired_until = now.checked_sub(window);
+        while let Some((page, newest)) = self.pages.front().copied()
+            && let Some(table) = table.filter(|_| self.has_expired(newest))
+        {
+            table.delete(&Key::Ids(page).encode());
+            self.pages.pop_front();
+        }
+        if self.has_expired(self.newest) && self.log.entries.len() > CAPACITY_KEPT {
+            (self.log, self.index) = (Log::default(), HashTable::new());
+        }
+        for _ in 0..EXPIRED_PER_CALL {
+            let front = self.log.entries.front().filter(|it| self.has_expired(it.time));
+            let Some(front) = front else { break };
+            // If the id was used again, the index points to the later entry, which stays.
+            if let Ok(found) = self.index.find_entry(front.digest[0], |it| *it == self.log.start) {
+                found.remove();
+            }
+            self.log.entries.pop_front();
+            self.log.start = self.log.start.wrapping_add(1);
+        }
+        let len = self.log.entries.len();
+        if self.log.entries.capacity() > 4 * len.max(CAPACITY_KEPT) {
+            self.log.entries.shrink_to(2 * len);
+            self.index.shrink_to(2 * len, |it| self.log.at(*it).digest[0]);
+        }
+        self.permit.resize(len);
+    }
+
+    /// The timestamp of the entry that is removed next.
+    pub(crate) fn oldest(&self) -> Option<u64> {
+        self.log.entries.front().map(|entry| entry.time)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::ids::AccountId;
+
+    use super::*;
+    use crate::quotas::{Quotas, Resource};
+
+    fn empty() -> DedupWindow {
+        DedupWindow::new(
+            Quotas::default().charge(AccountId::GLOBAL, Resource::MessageIds, 0),
+            [1, 2],
+        )
+    }
+
+    #[test]
+    fn ids_expire_after_the_window() {
+        let mut ids = empty();
+        ids.insert(None, 10, b"a", 1);
+        ids.insert(None, 20, b"b", 2);
+        ids.expire(None, 19, 10);
+        assert_eq!((ids.find(b"a"), ids.find(b"b"), ids.oldest()), (Some(1), Some(2), Some(10)));
+        ids.expire(None, 20, 10);
+        assert_eq!((ids.find(b"a"), ids.find(b"b"), ids.oldest()), (None, Some(2), Some(20)));
+        assert_eq!(ids.permit.amount(), 1);
+    }
+
+    #[test]
+    fn the_table_holds_the_ids_within_the_window() {
+        let (mut ids, table) = (empty(), Partition::volatile(storage::PartitionId(1)));
+        (1..=3000_u64).for_each(|seq| ids.insert(Some(&table), seq, &seq.to_le_bytes(), seq));
+        ids.insert(Some(&table), 3001, &2000_u64.to_le_bytes(), 3001);
+        ids.expire(Some(&table), 3001, 1500);
+        let mut loaded = empty();
+        table.for_each(b"", &mut |key, value| {
+            let Some(Key::Ids(page)) = Key::decode(key) else { panic!("{key:?}") };
+            loaded.load_page(page, Reader(value)).unwrap();
+        });
+        let found = [1024_u64, 1502, 2000].map(|it| loaded.find(&it.to_le_bytes()));
+        assert_eq!(found, [None, Some(1502), Some(3001)]);
+    }
+
+    #[test]
+    fn memory_is_freed_in_bounded_steps() {
+        let mut ids = empty();
+        (ids.log.start, ids.log.end) = (u32::MAX - 5, u32::MAX - 5);
+        (1..=5000_u64).for_each(|seq| ids.insert(None, seq, &seq.to_le_bytes(), seq));
+        for left in [5000 - EXPIRED_PER_CALL, 1] {
+            ids.expire(None, 5000, 1);
+            assert_eq!((ids.permit.amount(), ids.index.len()), (left, left));
+            assert_eq!([4999_u64, 5000].map(|it| ids.find(&it.to_le_bytes())), [None, Some(5000)]);
+        }
+    }
+}

@@ -1,0 +1,394 @@
+//! Fast batch publish: non-atomic batches with periodic, cumulative acknowledgements.
+//!
+//! Messages are stored as they arrive. The batch state is carried in the reply subject,
+//! `<inbox>.<id>.<flow>.<gap>.<sequence>.<operation>.$FI`. The ack interval shrinks as more batches
+//! are open.
+//!
+//! Batches are limited in idle time, and in number per stream and per account.
+
+use std::collections::BTreeMap;
+
+use routing::router::Delivered;
+use serde::Serialize;
+
+use super::Stream;
+use super::headers::{has_level, number};
+use super::publish::{Accepted, Arrival, Origin};
+use crate::core::Core;
+use crate::error::{
+    API_LEVEL, ApiError, FAST_BATCH_ID, FAST_BATCH_PATTERN, FAST_BATCH_UNKNOWN, FAST_BATCHES_MAX,
+    FAST_DISABLED,
+};
+use crate::json;
+use crate::quotas::{Permit, Resource};
+
+/// Open batches per stream, unless a limit is configured.
+const PER_STREAM_MAX: usize = 1000;
+const ID_MAX: usize = 64;
+/// The ack interval in messages, divided among a stream's open batches.
+const FLOW_MAX: u64 = 500;
+/// The ack interval if the publisher requests none.
+const FLOW_DEFAULT: u64 = 10;
+/// The suffix of a fast batch's reply subject.
+const SUFFIX: &[u8] = b".$FI";
+
+/// A stream's open fast batches, by id.
+#[derive(Debug, Default)]
+pub(crate) struct FastBatches {
+    open: BTreeMap<Box<[u8]>, FastBatch>,
+    /// No batch times out before this.
+    check_at: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+struct FastBatch {
+    _slot: Option<Permit>,
+    /// The last batch sequence received.
+    last: u64,
+    /// The stream sequence of the last message stored.
+    stored: u64,
+    /// The last batch sequence acknowledged.
+    acked: u64,
+    /// The current ack interval, and the publisher's maximum.
+    flow: u64,
+    flow_max: u64,
+    /// Gap mode `ok`: missing messages do not end the batch.
+    allows_gaps: bool,
+    last_activity: u64,
+    /// The batch consists of one duplicate message.
+    is_duplicate: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Operation {
+    Start,
+    Append,
+    /// Store this message and end the batch.
+    Commit,
+    /// End the batch without storing this message.
+    End,
+    /// Request an acknowledgement.
+    Ping,
+}
+
+/// A parsed reply subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct BatchReply<'a> {
+    id: &'a [u8],
+    flow: u64,
+    allows_gaps: bool,
+    seq: u64,
+    operation: Operation,
+}
+
+/// Flow messages sent to the publisher before the final PubAck.
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+enum FlowMessage<'a> {
+    Ack { seq: u64, msgs: u64 },
+    Gap { last_seq: u64, seq: u64 },
+    Err { seq: u64, error: &'a ApiError },
+}
+
+/// Whether a message belongs to a fast batch.
+pub(crate) fn is_fast(reply: Option<&[u8]>) -> bool {
+    reply.is_some_and(|reply| reply.ends_with(SUFFIX))
+}
+
+/// The end of a reply subject that describes a fast batch, from the dot before its id.
+#[must_use]
+pub fn fast_batch_tokens(reply: &[u8]) -> Option<&[u8]> {
+    let inbox = reply.strip_suffix(SUFFIX)?.rsplitn(6, |byte| *byte == b'.').nth(5)?;
+    Some(&reply[inbox.len()..])
+}
+
+impl<'a> BatchReply<'a> {
+    fn parse(reply: &'a [u8]) -> Option<Self> {
+        let mut tokens = reply.strip_suffix(SUFFIX)?.rsplitn(6, |byte| *byte == b'.');
+        let operation = match tokens.next()? {
+            b"0" => Operation::Start,
+            b"1" => Operation::Append,
+            b"2" => Operation::Commit,
+            b"3" => Operation::End,
+            b"4" => Operation::Ping,
+            _ => return None,
+        };
+        let seq = number(tokens.next()?).filter(|seq| (1..u64::MAX).contains(seq))?;
+        let fits = match operation {
+            Operation::Start => seq == 1,
+            Operation::Append | Operation::End => seq > 1,
+            Operation::Commit | Operation::Ping => true,
+        };
+        let allows_gaps = match tokens.next()? {
+            b"ok" => true,
+            b"fail" => false,
+            _ => return None,
+        };
+        let flow = number(tokens.next()?).filter(|flow| *flow > 0).unwrap_or(FLOW_DEFAULT);
+        let (id, _inbox) = (tokens.next()?, tokens.next()?);
+        let flow = flow.min(u16::MAX.into());
+        fits.then_some(Self { id, flow, allows_gaps, seq, operation })
+    }
+}
+
+impl FastBatches {
+    /// The earliest time at which a batch can time out.
+    pub(crate) fn deadline(&self) -> u64 {
+        self.check_at.unwrap_or(u64::MAX)
+    }
+
+    /// The maximum ack interval of each open batch.
+    fn share(&self) -> u64 {
+        (FLOW_MAX / self.open.len().max(1) as u64).max(1)
+    }
+}
+
+impl FastBatch {
+    /// Returns an acknowledgement if one is due, and adapts the interval.
+    fn progress(&mut self, share: u64) -> Option<FlowMessage<'static>> {
+        let steps = (self.last - self.acked) / self.flow;
+        if steps == 0 {
+            return None;
+        }
+        self.acked += steps * self.flow;
+        let max = share.min(self.flow_max);
+        self.flow =
+            if self.flow < max { (self.flow * 2).min(max) } else { (self.flow / 2).max(max) };
+        Some(self.ack())
+    }
+
+    const fn ack(&self) -> FlowMessage<'static> {
+        FlowMessage::Ack { seq: self.acked, msgs: self.flow }
+    }
+}
+
+impl Stream {
+    /// Handles a message of a fast batch.
+    pub(crate) fn ingest_fast(&mut self, core: &mut Core, mut message: Delivered) {
+        let Some(reply) = message.reply.take() else { return };
+        if let Err(error) = self.try_ingest_fast(core, &reply, message) {
+            let mut text = Vec::new();
+            self.write_error(&mut text, &error);
+            self.send_fast_response(core, &reply, &text);
+        }
+        self.arm(core);
+    }
+
+    fn try_ingest_fast(
+        &mut self,
+        core: &mut Core,
+        reply: &[u8],
+        message: Delivered,
+    ) -> Result<(), ApiError> {
+        self.check_staged(core, &message.subject, message.header_len, &message.body)?;
+        if !self.config.allow_batched {
+            return Err(FAST_DISABLED);
+        }
+        let part = BatchReply::parse(reply).ok_or(FAST_BATCH_PATTERN)?;
+        self.open_fast(core, &part)?;
+        let headers = &message.body[..message.header_len as usize];
+        if !has_level(headers, super::config::LEVEL) {
+            self.fast_batches.open.remove(part.id);
+            return Err(API_LEVEL);
+        }
+        if !self.handle_control(core, reply, &part) {
+            return Ok(());
+        }
+        let Delivered { subject, header_len, body, .. } = message;
+        let arrival = Arrival {
+            subject: &subject,
+            header_len,
+            body,
+            origin: Origin::Publisher,
+            is_trace_only: false,
+        };
+        match self.accept(core, arrival) {
+            Ok(accepted) => self.advance_fast(core, reply, &part, &accepted),
+            Err(error) => return self.fail_fast(core, reply, &part, error),
+        }
+        Ok(())
+    }
+
+    fn open_fast(&mut self, core: &mut Core, part: &BatchReply<'_>) -> Result<(), ApiError> {
+        if part.id.len() > ID_MAX {
+            return Err(FAST_BATCH_ID);
+        }
+        let (others, limits) = (self.fast_batches.open.len(), core.options.stream_limits);
+        if let Some(batch) = self.fast_batches.open.get_mut(part.id) {
+            batch.last_activity = core.now;
+            return Ok(());
+        }
+        if part.seq != 1 || part.operation == Operation::Ping {
+            return Err(FAST_BATCH_UNKNOWN);
+        }
+        let slot = self.admit_batch(core, Resource::FastBatches);
+        if others >= limits.batches_per_stream.unwrap_or(PER_STREAM_MAX) || slot.is_none() {
+            return Err(FAST_BATCHES_MAX);
+        }
+        let batch = FastBatch {
+            _slot: slot,
+            // Slow start when other batches are open.
+            flow: if others > 0 { 1 } else { part.flow.min(FLOW_MAX) },
+            flow_max: part.flow,
+            allows_gaps: part.allows_gaps,
+            last_activity: core.now,
+            ..FastBatch::default()
+        };
+        let batches = &mut self.fast_batches;
+        batches.open.insert(part.id.into(), batch);
+        batches.check_at.get_or_insert_with(|| core.now.saturating_add(limits.batch_timeout));
+        Ok(())
+    }
+
+    /// Handles gaps, pings and end markers. Returns whether the message should be stored.
+    fn handle_control(&mut self, core: &mut Core, reply: &[u8], part: &BatchReply<'_>) -> bool {
+        let share = self.fast_batches.share();
+        let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return false };
+        let is_ping = part.operation == Operation::Ping;
+        let expected = batch.last + 1;
+        let is_missing = if is_ping { part.seq >= expected } else { part.seq != expected };
+        if is_missing {
+            let seq = if is_ping { part.seq + 1 } else { part.seq };
+            let fits = batch.allows_gaps && part.seq >= expected;
+            batch.last = if fits { part.seq - u64::from(!is_ping) } else { batch.last };
+            self.send_flow_message(core, reply, &FlowMessage::Gap { last_seq: expected, seq });
+            if !fits {
+                self.commit_fast(core, reply, part.id);
+                return false;
+            }
+        }
+        let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return false };
+        match part.operation {
+            Operation::Ping => {
+                let update = batch.progress(share).unwrap_or_else(|| batch.ack());
+                self.send_flow_message(core, reply, &update);
+                return false;
+            }
+            Operation::End => {
+                self.commit_fast(core, reply, part.id);
+                return false;
+            }
+            Operation::Start | Operation::Append | Operation::Commit => batch.last = part.seq,
+        }
+        if part.seq == 1 && part.operation != Operation::Commit {
+            let update = batch.ack();
+            self.send_flow_message(core, reply, &update);
+        }
+        true
+    }
+
+    /// Advances the batch after a message was stored or deduplicated.
+    fn advance_fast(
+        &mut self,
+        core: &mut Core,
+        reply: &[u8],
+        part: &BatchReply<'_>,
+        accepted: &Accepted,
+    ) {
+        let share = self.fast_batches.share();
+        let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return };
+        let is_last = part.operation == Operation::Commit;
+        // nats-server reports a batch of one duplicate message as a duplicate.
+        let is_duplicate = accepted.is_duplicate && part.seq == 1 && !part.allows_gaps;
+        if !accepted.is_duplicate || (is_duplicate && is_last) {
+            batch.stored = accepted.seq;
+        }
+        batch.is_duplicate = is_duplicate;
+        let update = if is_last && !accepted.is_duplicate { None } else { batch.progress(share) };
+        if let Some(update) = update {
+            self.send_flow_message(core, reply, &update);
+        }
+        if is_last {
+            self.commit_fast(core, reply, part.id);
+        }
+    }
+
+    /// Reports a rejected message, which ends the batch unless gaps are allowed.
+    fn fail_fast(
+        &mut self,
+        core: &mut Core,
+        reply: &[u8],
+        part: &BatchReply<'_>,
+        error: ApiError,
+    ) -> Result<(), ApiError> {
+        if part.seq == 1 && !part.allows_gaps {
+            self.fast_batches.open.remove(part.id);
+            return Err(error);
+        }
+        self.send_flow_message(core, reply, &FlowMessage::Err { seq: part.seq, error: &error });
+        if part.allows_gaps && part.operation != Operation::Commit {
+            return Ok(());
+        }
+        if let Some(batch) = self.fast_batches.open.get_mut(part.id) {
+            batch.last -= 1;
+        }
+        self.commit_fast(core, reply, part.id);
+        Ok(())
+    }
+
+    /// Ends a batch and sends the final PubAck.
+    fn commit_fast(&mut self, core: &mut Core, reply: &[u8], id: &[u8]) {
+        if let Some(batch) = self.fast_batches.open.remove(id) {
+            let mut text = Vec::new();
+            self.write_batch_ack(&mut text, batch.stored, batch.is_duplicate, id, batch.last);
+            self.send_fast_response(core, reply, &text);
+        }
+    }
+
+    fn send_flow_message(&self, core: &mut Core, reply: &[u8], update: &FlowMessage<'_>) {
+        let mut text = Vec::new();
+        json::write(&mut text, update);
+        text.extend_from_slice(b"\r\n");
+        self.send_fast_response(core, reply, &text);
+    }
+
+    fn send_fast_response(&self, core: &mut Core, reply: &[u8], text: &[u8]) {
+        if !self.config.no_ack {
+            core.reply(self.account, reply, text);
+        }
+    }
+
+    /// Drops idle batches.
+    pub(crate) fn expire_fast_batches(&mut self, core: &Core) {
+        let batches = &mut self.fast_batches;
+        if batches.deadline() > core.now {
+            return;
+        }
+        let timeout = core.options.stream_limits.batch_timeout;
+        let end = |batch: &FastBatch| batch.last_activity.saturating_add(timeout);
+        batches.open.retain(|_, batch| end(batch) > core.now);
+        batches.check_at = batches.open.values().map(end).min();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reply_subjects_are_parsed() {
+        let parse = |text: &'static str| BatchReply::parse(text.as_bytes());
+        let part = BatchReply {
+            id: b"id",
+            flow: 5,
+            allows_gaps: true,
+            seq: 1,
+            operation: Operation::Start,
+        };
+        assert_eq!(parse("_INBOX.a.id.5.ok.1.0.$FI"), Some(part));
+        let other = BatchReply { flow: 10, allows_gaps: false, seq: 7, ..part };
+        let other = BatchReply { operation: Operation::End, ..other };
+        assert_eq!(parse("in.id.0.fail.7.3.$FI"), Some(other));
+        for text in [
+            "in.id.5.ok.1.5.$FI",
+            "in.id.5.ok.2.0.$FI",
+            "in.id.5.ok.1.1.$FI",
+            "in.id.5.ok.0.2.$FI",
+            "in.id.5.maybe.1.0.$FI",
+            "5.ok.1.0.$FI",
+            "in.id.5.ok.1.0",
+        ] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! A skip scan over sorted subjects for those that match a filter.
+//!
+//! Subjects with a common prefix are adjacent, so ranges that cannot match are skipped: `a.*.b`
+//! seeks once per second token instead of visiting everything under `a`.
+
+use std::ops::Bound;
+
+use memchr::{memchr, memchr2};
+use storage::{Pending, SubjectState, Visit};
+
+use super::messages::Messages;
+
+/// Subjects skipped linearly before seeking.
+const STEPS: usize = 8;
+
+/// A cursor over the subjects that match a filter, which holds one page of them.
+#[derive(Debug, Default)]
+pub(crate) struct SubjectPage {
+    names: Vec<u8>,
+    /// The end of each subject in `names`, and its state when the page was loaded.
+    entries: Vec<(usize, SubjectState)>,
+    /// The last subject visited, matching or not; empty at the start.
+    after: Vec<u8>,
+    is_last: bool,
+}
+
+impl SubjectPage {
+    /// Whether no page follows.
+    pub(crate) const fn is_last(&self) -> bool {
+        self.is_last
+    }
+
+    /// The subject at `index` of this page.
+    pub(crate) fn get(&self, index: usize) -> Option<(&[u8], SubjectState)> {
+        let (end, state) = *self.entries.get(index)?;
+        let start = index.checked_sub(1).map_or(0, |before| self.entries[before].0);
+        Some((&self.names[start..end], state))
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], SubjectState)> {
+        (0..).map_while(|index| self.get(index))
+    }
+
+    /// Replaces the page with the matches among the next subjects, of which it visits about
+    /// `visits`. If that is pending, the page is empty.
+    pub(crate) fn load_next(
+        &mut self,
+        messages: &Messages,
+        filter: &[u8],
+        visits: u64,
+    ) -> Result<(), Pending> {
+        self.names.clear();
+        self.entries.clear();
+        messages.charge(1);
+        let Some(wildcard) = memchr2(b'*', b'>', filter) else {
+            messages.subject(filter)?.into_iter().for_each(|state| self.push(filter, state));
+            self.is_last = true;
+            return Ok(());
+        };
+        let (prefix, after) = (&filter[..wildcard], self.after.clone());
+        let from =
+            if after.is_empty() { Bound::Included(prefix) } else { Bound::Excluded(&*after) };
+        let visited_max = messages.visited.get() + visits;
+        let (mut skip, mut is_paused) = (Skip::default(), false);
+        let result = messages.subjects(from, &mut |subject, state| {
+            if !subject.starts_with(prefix) {
+                return Visit::Stop;
+            }
+            messages.charge(1 + subject.len() / 64);
+            subject.clone_into(&mut self.after);
+            let (is_match, visit) = skip.visit(filter, subject);
+            if is_match {
+                self.push(subject, state);
+            }
+            is_paused = messages.visited.get() >= visited_max;
+            if is_paused { Visit::Stop } else { visit }
+        });
+        self.is_last = result.is_ok() && !is_paused;
+        if self.entries.is_empty() { result } else { Ok(()) }
+    }
+
+    fn push(&mut self, subject: &[u8], state: SubjectState) {
+        self.names.extend_from_slice(subject);
+        self.entries.push((self.names.len(), state));
+    }
+}
+
+/// The range of subjects that is being skipped.
+#[derive(Default)]
+struct Skip {
+    /// No subject before this one matches.
+    next: Vec<u8>,
+    passed: usize,
+}
+
+impl Skip {
+    /// Whether `subject` matches, and where to continue.
+    fn visit(&mut self, filter: &[u8], subject: &[u8]) -> (bool, Visit) {
+        // `memcmp` is slow at the dangling address of an empty vector.
+        if self.next.is_empty() || *subject >= *self.next {
+            self.passed = 0;
+            return (matches(filter, subject, &mut self.next), Visit::Next);
+        }
+        self.passed += 1;
+        (false, if self.passed == STEPS { Visit::Seek(self.next.clone()) } else { Visit::Next })
+    }
+}
+
+/// Whether `filter` matches. If not, sets `next` to a lower bound for the next match, or clears it.
+fn matches(filter: &[u8], subject: &[u8], next: &mut Vec<u8>) -> bool {
+    next.clear();
+    let mut tokens = filter.split(|byte| *byte == b'.').peekable();
+    let mut at = 0;
+    while let Some(wanted) = tokens.next() {
+        let Some(rest) = subject.get(at..) else { return false };
+        let end = memchr(b'.', rest).unwrap_or(rest.len());
+        if wanted == b">" {
+            return true;
+        }
+        if wanted != b"*" && *wanted != rest[..end] {
+            next.extend_from_slice(&subject[..at]);
+            next.extend_from_slice(wanted);
+            next.extend(tokens.peek().map(|_| b'.'));
+            if **next <= *subject {
+                pass_all(&subject[..at], next);
+            }
+            return false;
+        }
+        at += end + 1;
+    }
+    if at > subject.len() {
+        return true;
+    }
+    pass_all(&subject[..at], next);
+    false
+}
+
+/// Sets `next` past all subjects with the prefix `tokens`, which ends with a dot.
+fn pass_all(tokens: &[u8], next: &mut Vec<u8>) {
+    next.clear();
+    if let Some((dot, tokens)) = tokens.split_last() {
+        next.extend_from_slice(tokens);
+        next.push(dot + 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use base::subject;
+
+    use super::super::messages::tests::messages;
+    use super::*;
+
+    fn found(messages: &Messages, filter: &[u8]) -> (Vec<Vec<u8>>, u64) {
+        let (mut page, mut all) = (SubjectPage::default(), Vec::new());
+        while !page.is_last() {
+            page.load_next(messages, filter, 100).unwrap();
+            all.extend(page.iter().map(|(subject, _)| subject.to_vec()));
+        }
+        (all, messages.visited.take())
+    }
+
+    #[test]
+    fn the_skip_scan_agrees_with_a_linear_scan() {
+        // Characters that sort next to the dot are the edge cases.
+        const TOKENS: [&str; 9] = ["a", "b", "a-", "a/", "-", "/", "a0", "ab", "!"];
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut text = |wildcards: bool| {
+            let count = random.usize(1..5);
+            let mut tokens: Vec<&str> =
+                (0..count).map(|_| *random.choice(&TOKENS).unwrap()).collect();
+            if wildcards {
+                for token in &mut tokens {
+                    if random.usize(0..3) == 0 {
+                        *token = "*";
+                    }
+                }
+                if random.usize(0..4) == 0 {
+                    tokens[count - 1] = ">";
+                }
+            }
+            tokens.join(".").into_bytes()
+        };
+        let mut matched = 0;
+        for _ in 0..300 {
+            let names: BTreeSet<Vec<u8>> = (0..200).map(|_| text(false)).collect();
+            let subjects = messages(&Vec::from_iter(&names));
+            for _ in 0..50 {
+                let filter = text(true);
+                let naive = names.iter().filter(|it| subject::matches(&filter, it)).cloned();
+                let naive: Vec<_> = naive.collect();
+                matched += naive.len();
+                let shown = String::from_utf8_lossy(&filter);
+                assert_eq!(found(&subjects, &filter).0, naive, "{shown}");
+            }
+        }
+        assert!(matched > 10_000, "{matched}");
+    }
+
+    #[test]
+    fn ranges_that_cannot_match_are_skipped() {
+        let subject = |number: usize| format!("s.{}.{}", number % 40, number / 40).into_bytes();
+        let subjects = messages(&Vec::from_iter((0..40_000).map(subject)));
+        for (filter, matched) in [("s.*.none", 0), ("s.*.7", 40), ("s.*", 0), ("s.7.>", 1000)] {
+            let (all, visited) = found(&subjects, filter.as_bytes());
+            assert_eq!(all.len(), matched, "{filter}");
+            assert!(visited < 1100, "{filter}: {visited}");
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! A stream's view of its partition: sizes as nats-server counts them, and searches by filter.
+//!
+//! Reads return [`Pending`] on a cache miss. Callers suspend and retry when the partition is ready,
+//! or use [`storage::blocking`] where [`prefetch`](super::prefetch) has already loaded the data.
+
+use std::cell::Cell;
+use std::ops::{ControlFlow, Deref};
+use std::rc::Rc;
+
+use base::subject;
+use storage::{Meta, Partition, Pending, Scan, SubjectState, blocking};
+
+use super::config::Storage;
+use super::filters::any_matches;
+use super::matching::SubjectPage;
+
+/// The expiry time of a message with `Nats-TTL: never`.
+pub(crate) const NEVER: u64 = u64::MAX;
+/// The flag of a subject delete marker.
+pub(crate) const MARKER: u8 = 1;
+
+/// The highest sequence that can be skipped to, so that sequences never overflow.
+const SKIPPED_MAX: u64 = u64::MAX / 2;
+/// Messages that are scanned before the subject index is consulted.
+const SCANNED_MIN: usize = 256;
+/// Newest messages that are checked for the last match of a wildcard.
+const RECENT: u64 = 32;
+
+/// A message to store.
+#[derive(Debug)]
+pub(crate) struct Incoming<'a> {
+    pub(crate) time: u64,
+    pub(crate) subject: &'a [u8],
+    pub(crate) header_len: u32,
+    /// When its TTL expires: 0 without a TTL, [`NEVER`] for `Nats-TTL: never`.
+    pub(crate) expires: u64,
+    /// It is a subject delete marker.
+    pub(crate) is_marker: bool,
+    /// Headers, payload and CR LF.
+    pub(crate) body: &'a [u8],
+}
+
+/// The size counted against limits, including nats-server's per-message overhead.
+pub(crate) fn message_size(
+    storage: Storage,
+    subject_len: usize,
+    header_len: usize,
+    body_len: usize,
+) -> u64 {
+    let frame = match storage {
+        Storage::Memory => 16,
+        Storage::File if header_len > 0 => 34,
+        Storage::File => 30,
+    };
+    (subject_len + body_len + frame) as u64
+}
+
+/// The messages of one stream. Stored bodies end with CR LF.
+#[derive(Debug)]
+pub(crate) struct Messages {
+    partition: Partition,
+    storage: Storage,
+    /// The sequence and timestamp of the first message, when it was last looked up.
+    first: Cell<(u64, u64)>,
+    /// The number of subjects, when it was last known.
+    subject_count: Cell<u64>,
+    /// The turn's work counter, shared by all streams.
+    pub(crate) visited: Rc<Cell<u64>>,
+}
+
+impl Deref for Messages {
+    type Target = Partition;
+
+    fn deref(&self) -> &Partition {
+        &self.partition
+    }
+}
+
+impl Messages {
+    pub(crate) fn new(partition: Partition, storage: Storage, visited: Rc<Cell<u64>>) -> Self {
+        Self { partition, storage, first: Cell::default(), subject_count: Cell::new(0), visited }
+    }
+
+    /// Charges work to the current turn, in subject visits.
+    pub(crate) fn charge(&self, visits: usize) {
+        self.visited.set(self.visited.get() + visits as u64);
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.totals().messages
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The last sequence assigned.
+    pub(crate) fn last_seq(&self) -> u64 {
+        self.totals().last_seq
+    }
+
+    /// The first sequence: `last_seq + 1` if the stream is empty, 0 if it was never written.
+    pub(crate) fn first_seq(&self) -> u64 {
+        let totals = self.totals();
+        if totals.messages > 0 || totals.last_seq == 0 {
+            totals.first_seq
+        } else {
+            totals.last_seq + 1
+        }
+    }
+
+    /// The sum of [`message_size`] over all messages.
+    pub(crate) fn bytes(&self) -> u64 {
+        stored_bytes(&self.totals(), self.storage)
+    }
+
+    /// The [`message_size`] of a stored message.
+    pub(crate) fn size_of(&self, meta: &Meta) -> u64 {
+        let body_len = (meta.body_len as usize).saturating_sub(2);
+        message_size(self.storage, meta.subject.len(), meta.header_len as usize, body_len)
+    }
+
+    /// The timestamp of the first message, or 0.
+    pub(crate) fn first_time(&self) -> Result<u64, Pending> {
+        let seq = self.totals().first_seq;
+        if self.first.get().0 != seq {
+            self.first.set((seq, self.get(seq)?.map_or(0, |meta| meta.time)));
+        }
+        Ok(self.first.get().1)
+    }
+
+    /// The number of subjects. While it is being computed, the last known number.
+    pub(crate) fn recent_subject_count(&self) -> u64 {
+        if let Ok(count) = self.subject_count() {
+            self.subject_count.set(count);
+        }
+        self.subject_count.get().clamp(self.len().min(1), self.len())
+    }
+
+    /// Advances the last sequence without storing messages.
+    pub(crate) fn skip_to(&self, last_seq: u64) {
+        let last_seq = last_seq.min(SKIPPED_MAX);
+        if last_seq > self.last_seq() {
+            self.partition.skip_to(last_seq);
+        }
+    }
+
+    /// The state of a subject that was prefetched.
+    pub(crate) fn of_subject(&self, subject: &[u8]) -> Option<SubjectState> {
+        blocking(|| self.subject(subject))
+    }
+
+    /// The last message that a filter matches. For a wildcard this may visit every subject.
+    pub(crate) fn last_matching(&self, filter: &[u8]) -> Result<Option<u64>, Pending> {
+        if !subject::has_wildcard(filter) {
+            return Ok(self.subject(filter)?.map(|state| state.last));
+        }
+        if let Some(seq) = self.recent_matching(filter)? {
+            return Ok(Some(seq));
+        }
+        let (mut page, mut last) = (SubjectPage::default(), None);
+        while !page.is_last() {
+            page.load_next(self, filter, 1024)?;
+            last = page.iter().map(|(_, state)| state.last).chain(last).max();
+        }
+        Ok(last)
+    }
+
+    /// The last message that a filter matches, if it is among the newest few.
+    pub(crate) fn recent_matching(&self, filter: &[u8]) -> Result<Option<u64>, Pending> {
+        let mut seq = self.last_seq();
+        for _ in 0..RECENT {
+            let Some(meta) = self.prev_from(seq)? else { break };
+            if subject::matches(filter, &meta.subject) {
+                return Ok(Some(meta.seq));
+            }
+            seq = meta.seq - 1;
+        }
+        Ok(None)
+    }
+
+    /// The first message at or after `seq` that matches the sorted `filters`. No filters match all.
+    pub(crate) fn next_matching(
+        &self,
+        mut seq: u64,
+        filters: &[Box<[u8]>],
+    ) -> Result<Option<Meta>, Pending> {
+        loop {
+            match self.search(seq, filters, usize::MAX) {
+                Scan::Found(meta) => return Ok(Some(meta)),
+                Scan::Paused(next) => seq = next,
+                Scan::Pending(_) => return Err(Pending),
+                Scan::End => return Ok(None),
+            }
+        }
+    }
+
+    /// Like [`next_matching`](Self::next_matching), but pauses after a few times `effort_max`
+    /// visits.
+    ///
+    /// Scanning messages costs the distance to the match, and the subject index costs the number of
+    /// matching subjects. Neither is known, so the two alternate with doubling effort. That costs a
+    /// constant factor more than the cheaper one, which keeps a pass over a stream linear.
+    pub(crate) fn search(&self, mut seq: u64, filters: &[Box<[u8]>], effort_max: usize) -> Scan {
+        let is_literal = match filters {
+            [] => return scan_result(seq, self.next_from(seq)),
+            [filter] => !subject::has_wildcard(filter),
+            _ => false,
+        };
+        let mut effort = if is_literal { 1 } else { SCANNED_MIN };
+        loop {
+            let scanned = self.scan(seq, effort, &mut |_, subject| {
+                self.charge(1);
+                any_matches(filters, subject)
+            });
+            let (Scan::Paused(next) | Scan::Pending(next)) = scanned else { return scanned };
+            seq = next;
+            match self.search_subjects(seq, filters, (effort as u64 / 4).max(2)) {
+                Ok(ControlFlow::Break(None)) => return Scan::End,
+                Ok(ControlFlow::Break(Some(next))) => return scan_result(next, self.get(next)),
+                Err(Pending) if is_literal => return Scan::Pending(seq),
+                Ok(ControlFlow::Continue(())) | Err(Pending) => {}
+            }
+            if matches!(scanned, Scan::Pending(_)) || effort >= effort_max {
+                return scanned;
+            }
+            effort = effort.saturating_mul(2);
+        }
+    }
+
+    /// Breaks with the first match at or after `seq`, unless that takes more than `visits`.
+    fn search_subjects(
+        &self,
+        seq: u64,
+        filters: &[Box<[u8]>],
+        visits: u64,
+    ) -> Result<ControlFlow<Option<u64>>, Pending> {
+        if let [filter] = filters
+            && !subject::has_wildcard(filter)
+        {
+            return Ok(ControlFlow::Break(self.subject_next(filter, seq)?));
+        }
+        let visited_max = self.visited.get() + visits;
+        let mut next = None;
+        for filter in filters {
+            let Some(left) = visited_max.checked_sub(self.visited.get()) else {
+                return Ok(ControlFlow::Continue(()));
+            };
+            let mut page = SubjectPage::default();
+            page.load_next(self, filter, left)?;
+            if !page.is_last() {
+                return Ok(ControlFlow::Continue(()));
+            }
+            for (subject, state) in page.iter() {
+                next = self.next_of(subject, state, seq)?.into_iter().chain(next).min();
+            }
+        }
+        Ok(ControlFlow::Break(next))
+    }
+
+    /// A subject's first sequence at or after `seq`.
+    pub(crate) fn next_of(
+        &self,
+        subject: &[u8],
+        state: SubjectState,
+        seq: u64,
+    ) -> Result<Option<u64>, Pending> {
+        match seq {
+            _ if seq <= state.first => Ok(Some(state.first)),
+            _ if seq > state.last => Ok(None),
+            _ => self.subject_next(subject, seq),
+        }
+    }
+
+    /// The number of a subject's messages at or after `seq`.
+    pub(crate) fn count_of(
+        &self,
+        subject: &[u8],
+        state: SubjectState,
+        seq: u64,
+    ) -> Result<u64, Pending> {
+        match seq {
+            _ if seq <= state.first => Ok(state.count),
+            _ if seq > state.last => Ok(0),
+            _ => self.subject_count_from(subject, seq),
+        }
+    }
+}
+
+/// The sum of [`message_size`] over the messages of a partition.
+pub(crate) const fn stored_bytes(totals: &storage::Totals, storage: Storage) -> u64 {
+    // Each stored body includes its CR LF.
+    match storage {
+        Storage::Memory => totals.bytes + 14 * totals.messages,
+        Storage::File => totals.bytes + 28 * totals.messages + 4 * totals.with_headers,
+    }
+}
+
+/// The result of a lookup that found no match below `seq`.
+fn scan_result(seq: u64, found: Result<Option<Meta>, Pending>) -> Scan {
+    match found {
+        Ok(Some(meta)) => Scan::Found(meta),
+        Ok(None) => Scan::End,
+        Err(Pending) => Scan::Pending(seq),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use storage::{Message, PartitionId};
+
+    use super::*;
+
+    /// A memory stream with one message on each subject.
+    pub(crate) fn messages(subjects: &[impl AsRef<[u8]>]) -> Messages {
+        let partition = Partition::volatile(PartitionId(1));
+        for (seq, subject) in (1..).zip(subjects) {
+            let (time, subject, body) = (seq * 10, subject.as_ref(), b"x\r\n");
+            partition.append(Message {
+                seq,
+                time,
+                subject,
+                header_len: 0,
+                expires: 0,
+                flags: 0,
+                body,
+            });
+        }
+        Messages::new(partition, Storage::Memory, Rc::default())
+    }
+
+    fn next(all: &Messages, seq: u64, filters: &[&str]) -> Option<u64> {
+        let filters: Vec<_> = filters.iter().map(|filter| filter.as_bytes().into()).collect();
+        all.next_matching(seq, &filters).unwrap().map(|meta| meta.seq)
+    }
+
+    #[test]
+    fn messages_are_found_by_filters() {
+        let all = messages(&["a.1", "b", "a.2", "a.1", "c"]);
+        assert_eq!(next(&all, 2, &["a.*"]), Some(3));
+        assert_eq!(next(&all, 2, &["a.1"]), Some(4));
+        assert_eq!(next(&all, 2, &["b", "c"]), Some(2));
+        assert_eq!(next(&all, 5, &["a.*"]), None);
+        assert_eq!(all.last_matching(b"a.*"), Ok(Some(4)));
+        assert!(all.remove(4).is_some());
+        assert_eq!(all.last_matching(b"a.1"), Ok(Some(1)));
+        assert_eq!((all.first_seq(), all.len(), all.bytes()), (1, 4, 16 * 4 + 4 + 3 + 1 + 3 + 1));
+    }
+
+    #[test]
+    fn a_selective_filter_falls_back_to_the_subject_index() {
+        let mut subjects = vec!["x"; 6000];
+        subjects[3000] = "a.b";
+        let all = messages(&subjects);
+        assert_eq!(next(&all, 1, &["a.*"]), Some(3001));
+        assert_eq!(all.last_matching(b"a.*"), Ok(Some(3001)));
+        assert!(all.visited.get() < 300, "{}", all.visited.get());
+    }
+}

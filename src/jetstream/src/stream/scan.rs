@@ -1,0 +1,122 @@
+//! Resumable scans of a stream's index.
+//!
+//! A scan keeps its position as a subject or a sequence, so messages may be removed between steps.
+
+use std::ops::ControlFlow;
+
+use base::subject;
+use storage::{Meta, Pending, Scan, SubjectState};
+
+use super::filters::any_matches;
+use super::matching::SubjectPage;
+use super::messages::Messages;
+
+/// Subject visits after which a scan pauses, so that its caller can check the turn's budget.
+const VISITS_PER_STEP: u64 = 512;
+/// The effort of one search for the next message; see [`Messages::search`].
+pub(crate) const SEARCH_EFFORT_MAX: usize = 4096;
+
+/// The subjects that match any of a sorted list of filters, each once.
+#[derive(Debug)]
+pub(crate) struct SubjectScan {
+    filters: Vec<Box<[u8]>>,
+    /// The index of the filter that is being scanned.
+    current: usize,
+    page: SubjectPage,
+    /// The index of the next subject in `page`.
+    next: usize,
+}
+
+impl SubjectScan {
+    /// No filters match all subjects.
+    pub(crate) fn new(mut filters: Vec<Box<[u8]>>) -> Self {
+        if filters.is_empty() {
+            filters.push(b">"[..].into());
+        }
+        Self { filters, current: 0, page: SubjectPage::default(), next: 0 }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.current == self.filters.len()
+    }
+
+    /// Visits a bounded number of subjects, or fewer if `visit` breaks. Returns its result then.
+    /// If `visit` is pending, the next step repeats it for the same subject.
+    pub(crate) fn step<T>(
+        &mut self,
+        messages: &Messages,
+        mut visit: impl FnMut(&[u8], SubjectState) -> Result<ControlFlow<T>, Pending>,
+    ) -> Result<Option<T>, Pending> {
+        let Some(filter) = self.filters.get(self.current) else { return Ok(None) };
+        if self.page.get(self.next).is_none() && !self.page.is_last() {
+            self.next = 0;
+            self.page.load_next(messages, filter, VISITS_PER_STEP)?;
+        }
+        while let Some((subject, state)) = self.page.get(self.next) {
+            let is_new = !any_matches(&self.filters[..self.current], subject);
+            let flow = if is_new { visit(subject, state)? } else { ControlFlow::Continue(()) };
+            self.next += 1;
+            if let ControlFlow::Break(found) = flow {
+                return Ok(Some(found));
+            }
+        }
+        if self.page.is_last() {
+            (self.current, self.page) = (self.current + 1, SubjectPage::default());
+        }
+        Ok(None)
+    }
+}
+
+/// The result of one step of a [`MessageScan`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Scanned {
+    Message(Meta),
+    /// Nothing was found in this step.
+    Paused,
+    Done,
+}
+
+/// The messages below a sequence that match a sorted list of filters, in sequence order. That order
+/// reads each batch once, and lets removals coalesce.
+#[derive(Debug)]
+pub(crate) struct MessageScan {
+    filters: Vec<Box<[u8]>>,
+    from: u64,
+    below: u64,
+}
+
+impl MessageScan {
+    /// No filters match all messages.
+    pub(crate) const fn new(filters: Vec<Box<[u8]>>, below: u64) -> Self {
+        Self { filters, from: 0, below }
+    }
+
+    pub(crate) fn step(&mut self, messages: &Messages) -> Result<Scanned, Pending> {
+        messages.charge(1);
+        if self.from >= self.below {
+            return Ok(Scanned::Done);
+        }
+        if let (0, [filter]) = (self.from, &*self.filters)
+            && !subject::has_wildcard(filter)
+        {
+            // A roll-up must not load the start of the stream.
+            self.from = messages.subject(filter)?.map_or(u64::MAX, |state| state.first);
+            return Ok(Scanned::Paused);
+        }
+        match messages.search(self.from, &self.filters, SEARCH_EFFORT_MAX) {
+            Scan::Found(meta) if meta.seq < self.below => {
+                self.from = meta.seq + 1;
+                Ok(Scanned::Message(meta))
+            }
+            Scan::Found(_) | Scan::End => Ok(Scanned::Done),
+            Scan::Paused(next) => {
+                self.from = next;
+                Ok(Scanned::Paused)
+            }
+            Scan::Pending(next) => {
+                self.from = next;
+                Err(Pending)
+            }
+        }
+    }
+}

@@ -1,0 +1,453 @@
+//! Message schedules: stored messages that the server publishes to a target subject in the same
+//! stream, once or repeatedly.
+//!
+//! Only the last message of a subject can be a schedule. The table has the next firing time of
+//! each, and the message is read when it fires.
+//!
+//! The stream's limits bound their number, and a bounded number fires per turn.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::fields::{Fields, Reader};
+use base::subject;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use storage::{Meta, Pending};
+
+use super::Stream;
+use super::cron::Cron;
+use super::headers::{PublishHeaders, extend_headers, line, ttl};
+use super::messages::Incoming;
+use super::publish::{Arrival, Origin};
+use super::table::Key;
+use crate::core::Core;
+use crate::error::{
+    ApiError, SCHEDULE_PATTERN, SCHEDULE_ROLLUP, SCHEDULE_SOURCE, SCHEDULE_TARGET, SCHEDULE_TTL,
+    SCHEDULE_ZONE, SCHEDULER_INVALID, SCHEDULES_DISABLED, TTL_DISABLED,
+};
+use crate::json::Stamp;
+use crate::time::{SECOND, duration};
+
+/// Schedules fired per turn.
+const FIRED_PER_TURN: usize = 256;
+
+/// The retry interval while a message is read from disk.
+const RETRY_INTERVAL: u64 = SECOND / 200;
+
+/// The schedules of a stream.
+#[derive(Debug, Default)]
+pub(crate) struct Schedules {
+    by_subject: BTreeMap<Box<[u8]>, Schedule>,
+    /// Subjects ordered by their next firing time.
+    due: BTreeSet<(u64, Box<[u8]>)>,
+    /// Nothing fires before this time, because a message is being read.
+    retry_at: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Schedule {
+    /// The sequence of its message.
+    seq: u64,
+    at: u64,
+}
+
+/// A message that a schedule publishes.
+struct Firing {
+    target: Box<[u8]>,
+    header_len: u32,
+    body: Box<[u8]>,
+    /// The next firing time; `None` for a one-shot schedule.
+    next: Option<u64>,
+}
+
+/// A parsed `Nats-Schedule` header.
+enum Pattern {
+    At(u64),
+    Every(u64),
+    Cron(Box<Cron>),
+}
+
+impl Pattern {
+    /// Parses the schedule headers; `None` if the message is not a schedule.
+    fn of(headers: &PublishHeaders<'_>) -> Result<Option<Self>, ApiError> {
+        let zone = headers.schedule_zone.map(|name| {
+            let name = std::str::from_utf8(name).ok().filter(|name| !name.is_empty());
+            name.and_then(|name| TimeZone::get(name).ok()).ok_or(SCHEDULE_ZONE)
+        });
+        let zone = zone.transpose()?;
+        let Some(pattern) = headers.schedule.filter(|pattern| !pattern.is_empty()) else {
+            return Ok(None);
+        };
+        let pattern = std::str::from_utf8(pattern).ok();
+        let pattern = pattern.and_then(|text| Self::parse(text, zone));
+        pattern.map(Some).ok_or(SCHEDULE_PATTERN)
+    }
+
+    fn parse(text: &str, zone: Option<TimeZone>) -> Option<Self> {
+        if let Some(time) = text.strip_prefix("@at ") {
+            let time: Timestamp = time.parse().ok().filter(|_| zone.is_none())?;
+            return Some(Self::At(Stamp::from(time).0));
+        }
+        if let Some(text) = text.strip_prefix("@every ") {
+            let interval = duration(text).filter(|nanos| *nanos >= SECOND && zone.is_none());
+            return interval.map(Self::Every);
+        }
+        let cron = Cron::parse(text, zone.unwrap_or(TimeZone::UTC))?;
+        Some(Self::Cron(Box::new(cron)))
+    }
+
+    /// The next firing time after `from`. Firings missed during downtime are coalesced.
+    fn next(&self, from: u64, now: u64) -> Option<u64> {
+        let round_to_second = |time: u64| time.saturating_add(SECOND / 2) / SECOND * SECOND;
+        match self {
+            Self::At(time) => Some(*time),
+            Self::Every(interval) => {
+                let next = round_to_second(from).saturating_add(*interval);
+                Some(if next < now { round_to_second(now).saturating_add(*interval) } else { next })
+            }
+            Self::Cron(cron) => {
+                let next = cron.next(from)?;
+                if next < now { cron.next(round_to_second(now)) } else { Some(next) }
+            }
+        }
+    }
+
+    const fn is_repeated(&self) -> bool {
+        !matches!(self, Self::At(_))
+    }
+}
+
+impl Schedules {
+    pub(crate) fn deadline(&self) -> u64 {
+        self.due.first().map_or(u64::MAX, |(at, _)| self.retry_at.max(*at))
+    }
+
+    fn insert(&mut self, subject: &[u8], schedule: Schedule) {
+        self.remove(subject);
+        self.due.insert((schedule.at, subject.into()));
+        self.by_subject.insert(subject.into(), schedule);
+    }
+
+    fn remove(&mut self, subject: &[u8]) -> Option<Schedule> {
+        let schedule = self.by_subject.remove(subject)?;
+        self.due.remove(&(schedule.at, subject.into()));
+        Some(schedule)
+    }
+
+    /// Loads the schedule that the message `seq` defines from the table.
+    pub(crate) fn load(&mut self, seq: u64, mut fields: Reader<'_>) -> Result<(), String> {
+        let at = fields.number()?;
+        self.insert(fields.bytes()?, Schedule { seq, at });
+        Ok(())
+    }
+
+    /// Removes any schedule, and returns the sequence of its message.
+    pub(crate) fn pop(&mut self) -> Option<u64> {
+        self.due.pop_first();
+        self.by_subject.pop_first().map(|(_, schedule)| schedule.seq)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_subject.is_empty()
+    }
+}
+
+impl Stream {
+    fn set_schedule(&mut self, subject: &[u8], schedule: Schedule) {
+        self.schedules.insert(subject, schedule);
+        if let Some(table) = self.table() {
+            let mut value = Vec::new();
+            Fields(&mut value).number(schedule.at).bytes(subject);
+            table.put(&Key::Schedule(schedule.seq).encode(), &value);
+        }
+    }
+
+    fn cancel_schedule(&mut self, subject: &[u8]) {
+        if let Some(schedule) = self.schedules.remove(subject) {
+            self.delete_key(Key::Schedule(schedule.seq));
+        }
+    }
+
+    fn postpone_schedule(&mut self, subject: &[u8], at: u64) {
+        if let Some(schedule) = self.schedules.by_subject.get(subject).copied() {
+            self.set_schedule(subject, Schedule { at, ..schedule });
+        }
+    }
+
+    /// Cancels the schedule, if any, that a removed message defined.
+    pub(crate) fn unindex_schedule(&mut self, meta: &Meta) {
+        if self.schedules.by_subject.get(&*meta.subject).is_some_and(|it| it.seq == meta.seq) {
+            self.cancel_schedule(&meta.subject);
+        }
+    }
+
+    /// Validates the schedule headers of a published message.
+    pub(crate) fn check_schedule(
+        &self,
+        headers: &PublishHeaders<'_>,
+        subject: &[u8],
+        now: u64,
+    ) -> Result<(), ApiError> {
+        if headers.schedule.or(headers.scheduler).or(headers.schedule_next).is_none() {
+            return Ok(());
+        }
+        let config = &self.config;
+        self.messages.charge(config.subjects.len());
+        let is_ours = |name: &[u8]| {
+            // A schedule in a backup may be older than the stream's current subjects.
+            !self.is_complete
+                || config.subjects.iter().any(|filter| subject::overlap(filter.as_bytes(), name))
+        };
+        let pattern = Pattern::of(headers);
+        let has_schedule = !matches!(pattern, Ok(None));
+        if has_schedule && !config.allow_msg_schedules {
+            return Err(SCHEDULES_DISABLED);
+        }
+        if let Some(pattern) = pattern? {
+            pattern.next(now, now).ok_or(SCHEDULE_PATTERN)?;
+            let own_ttl = headers.schedule_ttl.filter(|text| !text.is_empty());
+            if own_ttl.is_some_and(|text| ttl(text).is_err()) {
+                return Err(SCHEDULE_TTL);
+            }
+            if !matches!(headers.schedule_rollup, None | Some(b"" | b"sub")) {
+                return Err(SCHEDULE_ROLLUP);
+            }
+            if own_ttl.is_some() && !config.allow_msg_ttl {
+                return Err(TTL_DISABLED);
+            }
+            let is_other = |name: &[u8]| name != subject && subject::is_valid_literal(name);
+            let target = headers.schedule_target.unwrap_or_default();
+            if !is_other(target) {
+                return Err(SCHEDULE_TARGET);
+            }
+            let source = headers.schedule_source.filter(|name| !name.is_empty());
+            if source.is_some_and(|name| !is_other(name) || name == target) {
+                return Err(SCHEDULE_SOURCE);
+            }
+            if !is_ours(target) {
+                return Err(SCHEDULE_TARGET);
+            }
+            if source.is_some_and(|name| !is_ours(name)) {
+                return Err(SCHEDULE_SOURCE);
+            }
+            if !matches!(headers.rollup, None | Some(b"" | b"sub")) {
+                return Err(SCHEDULE_ROLLUP);
+            }
+        }
+        self.check_scheduler(headers, subject)
+    }
+
+    /// Publishers may set `Nats-Scheduler` only to cancel a schedule.
+    fn check_scheduler(
+        &self,
+        headers: &PublishHeaders<'_>,
+        subject: &[u8],
+    ) -> Result<(), ApiError> {
+        let name = headers.scheduler.unwrap_or_default();
+        let next = headers.schedule_next.unwrap_or_default();
+        if name.is_empty() && next.is_empty() {
+            return Ok(());
+        }
+        if next != b"purge" || name == subject || !subject::is_valid_literal(name) {
+            return Err(SCHEDULER_INVALID);
+        }
+        if !self.config.allow_msg_schedules {
+            return Err(SCHEDULES_DISABLED);
+        }
+        let exists = self.messages.of_subject(name).is_some();
+        let is_schedule = self.schedules.by_subject.contains_key(name);
+        if exists && !is_schedule { Err(SCHEDULER_INVALID) } else { Ok(()) }
+    }
+
+    /// Indexes the schedule that a stored message defines or advances.
+    pub(crate) fn index_schedule(&mut self, seq: u64, message: &Incoming<'_>) {
+        if !self.config.allow_msg_schedules {
+            return;
+        }
+        let Incoming { time, subject, header_len, body, .. } = *message;
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
+        let scheduler = headers.scheduler.unwrap_or_default();
+        let pattern = Pattern::of(&headers).ok().flatten();
+        if let Some(at) = pattern.and_then(|pattern| pattern.next(time, time)) {
+            self.cancel_schedule(subject);
+            self.set_schedule(subject, Schedule { seq, at });
+        } else if scheduler.is_empty() {
+            self.cancel_schedule(subject);
+        }
+        // In a backup, only the messages that a schedule produced show how far it has got.
+        let next = headers.schedule_next.and_then(|text| std::str::from_utf8(text).ok());
+        let next = next.and_then(|text| text.parse::<Timestamp>().ok());
+        if let Some(next) = next.and_then(|it| u64::try_from(it.as_nanosecond()).ok())
+            && self.schedules.by_subject.get(scheduler).is_some_and(|it| it.at < next)
+        {
+            self.postpone_schedule(scheduler, next);
+        }
+    }
+
+    /// Fires the schedules that are due.
+    pub(crate) fn fire_schedules(&mut self, core: &mut Core) {
+        let due = self.schedules.due.iter().take_while(|(at, _)| *at <= core.now);
+        let mut due: Vec<(u64, Box<[u8]>)> = due
+            .take(FIRED_PER_TURN)
+            .filter_map(|(_, name)| Some((self.schedules.by_subject.get(name)?.seq, name.clone())))
+            .collect();
+        due.sort_unstable();
+        for (index, (_, name)) in due.into_iter().enumerate() {
+            if index > 0 && core.is_budget_spent() {
+                break;
+            }
+            let Firing { target, header_len, body, next } = match self.scheduled(core, &name) {
+                Ok(Some(firing)) => firing,
+                Ok(None) => {
+                    self.cancel_schedule(&name);
+                    continue;
+                }
+                Err(Pending) => {
+                    self.schedules.retry_at = core.now + RETRY_INTERVAL;
+                    break;
+                }
+            };
+            core.charge(body.len() / 64);
+            let arrival = Arrival {
+                subject: &target,
+                header_len,
+                body,
+                origin: Origin::Schedule,
+                is_trace_only: false,
+            };
+            // Storing the message would advance the schedule, but interest retention may drop it.
+            match (self.accept(core, arrival), next) {
+                (Ok(_), Some(next)) => self.postpone_schedule(&name, next),
+                (Ok(_), None) => {
+                    self.purge(core, &name, 0, 0);
+                }
+                // Retry: the stream may have capacity later.
+                (Err(_), _) => self.postpone_schedule(&name, core.now + SECOND),
+            }
+        }
+    }
+
+    /// Builds the message that a due schedule publishes; `None` if it has ended.
+    fn scheduled(&self, core: &mut Core, name: &[u8]) -> Result<Option<Firing>, Pending> {
+        let Some(schedule) = self.schedules.by_subject.get(name) else { return Ok(None) };
+        let mut own = Vec::new();
+        let Some(own_len) = self.load_message(schedule.seq, &mut own)? else { return Ok(None) };
+        let block = &own[..own_len as usize];
+        core.charge(block.len() / 4);
+        let headers = PublishHeaders::of(block);
+        let pattern = Pattern::of(&headers).ok().flatten();
+        let next = pattern.filter(Pattern::is_repeated).map(|it| it.next(schedule.at, core.now));
+        if next == Some(None) {
+            return Ok(None);
+        }
+        let next = next.flatten();
+        let source = headers.schedule_source.filter(|name| !name.is_empty());
+        let source = source.map(|name| self.messages.subject(name)).transpose()?.flatten();
+        let source = source.map(|it| self.load_message(it.last, &mut core.body)).transpose()?;
+        let (len, content) = source.flatten().map_or((own_len, &own), |len| (len, &core.body));
+        let (block, payload) = content.split_at(len as usize);
+        let mut body = Vec::with_capacity(content.len() + 128);
+        let header_len = extend_headers(&mut body, &strip_schedule_headers(block), |lines| {
+            line(lines, "Nats-Scheduler", name);
+            let next = next.map_or_else(|| "purge".to_owned(), |next| Stamp(next).to_string());
+            line(lines, "Nats-Schedule-Next", &next);
+            let own =
+                [("Nats-TTL", headers.schedule_ttl), ("Nats-Rollup", headers.schedule_rollup)];
+            for (header, value) in own {
+                if let Some(value) = value.filter(|value| !value.is_empty()) {
+                    line(lines, header, value);
+                }
+            }
+        });
+        body.extend_from_slice(payload);
+        Ok(Some(Firing {
+            target: headers.schedule_target.unwrap_or_default().into(),
+            header_len,
+            body: body.into(),
+            next,
+        }))
+    }
+
+    /// Reads a message into `body`. Returns its header length, unless it is absent.
+    fn load_message(&self, seq: u64, body: &mut Vec<u8>) -> Result<Option<u32>, Pending> {
+        let Some(meta) = self.messages.get(seq)? else { return Ok(None) };
+        Ok(self.messages.read_body(seq, body)?.then_some(meta.header_len))
+    }
+}
+
+/// Strips the schedule's own headers, and those that could cause a rejection.
+fn strip_schedule_headers(block: &[u8]) -> Vec<u8> {
+    let is_stripped = |text: &&[u8]| {
+        let prefixes = [
+            &b"Nats-Schedule"[..],
+            b"Nats-Expected-",
+            b"Nats-Msg-Id:",
+            b"Nats-TTL:",
+            b"Nats-Rollup:",
+        ];
+        prefixes.iter().any(|prefix| text.starts_with(prefix))
+    };
+    block
+        .split_inclusive(|byte| *byte == b'\n')
+        .filter(|text| !is_stripped(text))
+        .flatten()
+        .copied()
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+    use std::time::Duration;
+
+    use ring::sim::{SimOptions, SimWorld};
+
+    use crate::tests::process::Process;
+
+    /// Simulates ten seconds, a restart, and one more second. Returns both last sequences.
+    fn simulate(retention: &str, subject: &[u8], schedule: &str, rest: &str) -> [u64; 2] {
+        let sim = SimWorld::with(SimOptions::default());
+        let mut process = Process::start(&sim);
+        let config = format!(
+            r#"{{"name":"S","subjects":["s.>"],"retention":"{retention}","allow_msg_schedules":true}}"#
+        );
+        process.send("$JS.API.STREAM.CREATE.S", &config);
+        let consumer =
+            r#"{"stream_name":"S","config":{"durable_name":"C","filter_subject":"s.a"}}"#;
+        process.send("$JS.API.CONSUMER.DURABLE.CREATE.S.C", consumer);
+        let schedule = format!("Nats-Schedule: {schedule}\r\nNats-Schedule-Target: s.out");
+        let headers = format!("NATS/1.0\r\n{schedule}\r\nNats-Rollup: sub\r\n{rest}");
+        process.send_with(subject, &headers, "x");
+        let last_seq = |process: &mut Process, turns: usize| {
+            for _ in 0..turns {
+                process.end_turn();
+                sim.advance(Duration::from_millis(20));
+            }
+            process.jetstream.streams[0].messages.last_seq()
+        };
+        let before = last_seq(&mut process, 500);
+        process.ring.kill();
+        [before, last_seq(&mut Process::start(&sim), 50)]
+    }
+
+    #[test]
+    fn a_schedule_fires_exactly_once_per_occurrence() {
+        type Expected = [RangeInclusive<u64>; 2];
+        let check = |retention, subject: &[u8], schedule, rest, expected: Expected| {
+            let found = simulate(retention, subject, schedule, rest);
+            let is_right = expected.iter().zip(&found).all(|(range, seq)| range.contains(seq));
+            let subject = String::from_utf8_lossy(subject);
+            assert!(is_right, "{retention} {subject} {schedule} {rest:?}: {found:?}");
+        };
+        let (every, often) = ("@every 1s", [10..=11, 11..=13]);
+        check("limits", b"s.a", every, "\r\n", often.clone());
+        check("limits", b"s.\xff", every, "\r\n", often.clone());
+        // No consumer has interest in the target.
+        check("interest", b"s.a", every, "\r\n", often.clone());
+        // The header block is unterminated.
+        check("limits", b"s.a", every, "A: b", often);
+        let (at, once) = ("@at 1970-01-01T00:00:01Z", [2..=2, 2..=2]);
+        check("limits", b"s.\xff", at, "\r\n", once.clone());
+        check("limits", b"s.a", at, "A: b", once);
+    }
+}

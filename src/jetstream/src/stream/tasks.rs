@@ -1,0 +1,568 @@
+//! Operations whose cost grows with the size of a stream: bulk removals and subject scans.
+//!
+//! A task starts in the turn that requests it, where a small one on cached data also ends.
+//! Otherwise it continues
+//! with a bounded amount of work per turn, and the stream is *busy*: its messages, timers and
+//! deliveries wait (see `jetstream::backlog`), so that no request observes a partial result. Other
+//! streams are not affected.
+//!
+//! Invariant: a removal that outlasts its first turn is persisted as an *intent* along with its
+//! first effects. Recovery or a new leader completes it; repeating one is harmless.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap, VecDeque};
+use std::ops::ControlFlow;
+
+use base::fields::{Fields, Reader};
+use storage::Pending;
+
+use super::Stream;
+use super::config::{Discard, Retention};
+use super::headers::PublishHeaders;
+use super::publish::Origin;
+use super::scan::{MessageScan, Scanned, SubjectScan};
+use super::schedules::Schedules;
+use super::select::{Selected, Selection};
+use super::table::Key;
+use crate::consumer::seek::Seek;
+use crate::consumer::state::Change;
+use crate::core::{Core, MESSAGE_VISITS};
+
+/// The unfinished tasks of a stream.
+#[derive(Default)]
+pub(crate) struct Tasks {
+    queue: VecDeque<Task>,
+    /// The table has intents.
+    has_intents: bool,
+    /// The first task, or the first message of the backlog, waits for the disk.
+    pub(crate) is_waiting: bool,
+    /// The stream is in [`Core::busy`]: it has tasks, or a backlog that they caused.
+    pub(crate) is_busy: bool,
+    /// The request that started the tasks awaits its response. No delivery may precede that: a
+    /// mirror or source takes a consumer's position in the response as its own.
+    pub(crate) has_request: bool,
+    /// Consumers whose deliveries wait for the tasks, or for that response.
+    pub(crate) deferred_consumers: Vec<u32>,
+    /// The result of the last purge.
+    pub(crate) purged: u64,
+    /// The result of the last subject listing.
+    pub(crate) listing: Listing,
+    /// The result of the last selection.
+    pub(crate) selected: Selected,
+    /// The wildcard in the condition of the next publish, and its last sequence.
+    pub(crate) condition: Option<(Box<[u8]>, u64)>,
+}
+
+/// A page of subjects with their message counts.
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    pub(crate) subjects: Vec<(Box<[u8]>, u64)>,
+    /// The number of matching subjects, on all pages.
+    pub(crate) total: usize,
+}
+
+enum Task {
+    /// Finds the `keep` newest messages, and then purges the others.
+    KeepAny(u64),
+    /// Finds the `keep` newest messages that match a filter, and then purges the others.
+    Keep {
+        filter: Box<[u8]>,
+        keep: u64,
+        scan: MessageScan,
+        newest: BinaryHeap<Reverse<u64>>,
+    },
+    Purge {
+        filter: Box<[u8]>,
+        below: u64,
+        scan: MessageScan,
+    },
+    /// Enforces `max_msgs_per_subject`, then `max_msgs` and `max_bytes` with `discard: old`.
+    Limits {
+        subjects: Option<SubjectScan>,
+        subject: Option<Box<[u8]>>,
+    },
+    Interest {
+        scan: MessageScan,
+    },
+    /// Removes those of the acknowledged messages that no consumer needs.
+    Release(VecDeque<u64>),
+    /// Loads the per-message keys of the table after this one, and then expires messages.
+    Load(Option<Vec<u8>>),
+    /// Applies the TTLs of the messages from this sequence on, which were stored without them.
+    ApplyTtls(u64),
+    /// Deletes the keys of purged messages.
+    Sweep {
+        expiring: BTreeSet<(u64, u64)>,
+        schedules: Schedules,
+    },
+    /// Finds the last message for [`Tasks::condition`].
+    Condition(Box<[u8]>, Selection),
+    /// Positions a consumer and counts its pending messages.
+    Seek {
+        slot: u32,
+        seek: Seek,
+    },
+    Select(Selection),
+    List {
+        scan: SubjectScan,
+        page: std::ops::Range<usize>,
+    },
+}
+
+/// Work that a task may do even if the turn's budget is spent, so that small ones never wait.
+const VISITS_MIN: u64 = 512;
+
+impl Tasks {
+    /// Whether a task is unfinished.
+    pub(crate) fn is_running(&self) -> bool {
+        !self.queue.is_empty()
+    }
+}
+
+impl Task {
+    fn purge(filter: &[u8], below: u64) -> Self {
+        Self::Purge { filter: filter.into(), below, scan: scan_of(filter, below) }
+    }
+
+    /// Appends the persistent form of a removal.
+    fn encode_intent(&self, out: &mut Vec<u8>) {
+        let mut fields = Fields(out);
+        match self {
+            Self::Purge { filter, below, .. } => fields.number(PURGE).bytes(filter).number(*below),
+            Self::Limits { .. } => fields.number(LIMITS),
+            Self::Interest { .. } => fields.number(INTEREST),
+            Self::ApplyTtls(_) => fields.number(APPLY_TTLS),
+            Self::Release(seqs) => {
+                seqs.iter().fold(fields.number(RELEASE).number(seqs.len() as u64), |fields, seq| {
+                    fields.number(*seq)
+                })
+            }
+            Self::KeepAny(_)
+            | Self::Keep { .. }
+            | Self::Load(_)
+            | Self::Sweep { .. }
+            | Self::Condition(..)
+            | Self::Seek { .. }
+            | Self::Select(_)
+            | Self::List { .. } => &mut fields,
+        };
+    }
+}
+
+/// The kinds of intents.
+const PURGE: u64 = 0;
+const LIMITS: u64 = 1;
+const INTEREST: u64 = 2;
+const RELEASE: u64 = 3;
+const APPLY_TTLS: u64 = 4;
+
+fn scan_of(filter: &[u8], below: u64) -> MessageScan {
+    let filters = if filter.is_empty() { Vec::new() } else { vec![filter.into()] };
+    MessageScan::new(filters, below)
+}
+
+impl Stream {
+    /// Purges the messages that match `filter`: those below `seq`, or all but the newest `keep`. An
+    /// empty or zero argument is unset. The number removed accumulates in [`Tasks::purged`].
+    pub(crate) fn purge(&mut self, core: &mut Core, filter: &[u8], seq: u64, keep: u64) {
+        let filter = if filter == b">" { b"" } else { filter };
+        let end = self.messages.last_seq() + 1;
+        let below = if seq > 0 { seq.min(end) } else { end };
+        self.tasks.purged = 0;
+        let task = match (filter, keep) {
+            (b"", 0) if below == end => {
+                self.tasks.purged = self.take_all(core);
+                self.messages.skip_to(seq.saturating_sub(1));
+                return self.skip_consumers(core);
+            }
+            (_, 0) => Task::purge(filter, below),
+            (b"", _) => Task::KeepAny(keep),
+            (_, _) => {
+                let (scan, newest) = (scan_of(filter, below), BinaryHeap::new());
+                Task::Keep { filter: filter.into(), keep, scan, newest }
+            }
+        };
+        self.start(core, task);
+    }
+
+    /// Moves the consumers that are behind the first message up to it, as nats-server does after a
+    /// purge.
+    fn skip_consumers(&mut self, core: &mut Core) {
+        let first = self.messages.first_seq();
+        core.charge(self.consumers.len());
+        let last = first.saturating_sub(1);
+        for consumer in self.consumers.iter_mut().filter(|it| it.ack_floor.stream_seq < last) {
+            consumer.record(core, Change::Purged { first });
+        }
+    }
+
+    /// Enforces the limits once the removals that are queued so far have finished.
+    pub(crate) fn enforce_limits(&mut self, core: &mut Core, per_subject: bool) {
+        // An earlier pass would discard messages to free capacity that a later roll-up frees.
+        self.tasks.queue.retain(|task| !matches!(task, Task::Limits { subjects: None, .. }));
+        self.start(core, self.limits_task(per_subject));
+    }
+
+    fn limits_task(&self, per_subject: bool) -> Task {
+        let is_limited = per_subject && self.config.max_msgs_per_subject > 0;
+        Task::Limits { subjects: is_limited.then(|| SubjectScan::new(Vec::new())), subject: None }
+    }
+
+    /// Applies interest retention to the messages that a consumer with these filters has given up.
+    pub(crate) fn release_matching(&mut self, core: &mut Core, filters: Vec<Box<[u8]>>) {
+        if self.config.retention != Retention::Interest {
+            return;
+        }
+        if self.consumers.is_empty() {
+            return self.purge(core, b"", 0, 0);
+        }
+        self.start(core, Task::Interest { scan: MessageScan::new(filters, u64::MAX) });
+    }
+
+    /// Removes what the consumers had acknowledged before the stream got interest retention.
+    pub(super) fn release_acknowledged(&mut self, core: &mut Core) {
+        core.charge(self.consumers.len());
+        let filters: BTreeSet<_> = self.consumers.iter().flat_map(|it| &it.filters).collect();
+        let covers_all = self.consumers.iter().any(|it| it.filters.is_empty());
+        let filters = filters.into_iter().filter(|_| !covers_all).cloned().collect();
+        self.release_matching(core, filters);
+    }
+
+    /// Positions a new consumer according to its deliver policy, then persists it.
+    pub(crate) fn seek_to_start(&mut self, core: &mut Core, slot: u32) {
+        self.start(core, Task::Seek { slot, seek: Seek::start(&self.consumers[slot]) });
+    }
+
+    /// Recomputes a consumer's `num_pending`.
+    pub(crate) fn recount(&mut self, core: &mut Core, slot: u32) {
+        self.start(core, Task::Seek { slot, seek: Seek::recount(&self.consumers[slot]) });
+    }
+
+    /// Collects a page of the subjects that match `filter` in [`Tasks::listing`].
+    pub(crate) fn list_subjects(
+        &mut self,
+        core: &mut Core,
+        filter: &[u8],
+        page: std::ops::Range<usize>,
+    ) {
+        self.tasks.listing = Listing::default();
+        self.start(core, Task::List { scan: SubjectScan::new(vec![filter.into()]), page });
+    }
+
+    /// Runs the scan of a get request, and leaves its result in [`Tasks::selected`].
+    pub(crate) fn select(&mut self, core: &mut Core, selection: Selection) {
+        self.start(core, Task::Select(selection));
+    }
+
+    /// Runs the scan for the wildcard in the condition of a publish.
+    pub(super) fn find_last(&mut self, core: &mut Core, filter: &[u8], selection: Selection) {
+        self.start(core, Task::Condition(filter.into(), selection));
+    }
+
+    pub(super) fn release_later(&mut self, core: &mut Core, seqs: &[u64]) {
+        self.start(core, Task::Release(seqs.iter().copied().collect()));
+    }
+
+    /// Applies the `Nats-TTL` of the messages that were copied before TTLs were enabled.
+    pub(super) fn apply_ttls(&mut self, core: &mut Core) {
+        self.start(core, Task::ApplyTtls(0));
+    }
+
+    /// Drops the TTLs and schedules of all messages.
+    pub(super) fn sweep_table(&mut self, core: &mut Core) {
+        if !self.expiring.is_empty() || !self.schedules.is_empty() {
+            let expiring = std::mem::take(&mut self.expiring);
+            let schedules = std::mem::take(&mut self.schedules);
+            self.start(core, Task::Sweep { expiring, schedules });
+        }
+    }
+
+    /// Restarts the persisted removals, and rebuilds the state that is not persisted.
+    pub(super) fn resume_tasks(&mut self, core: &mut Core, intents: &[u8]) -> Result<(), String> {
+        let (mut fields, mut removals) = (Reader(intents), Vec::new());
+        while !fields.0.is_empty() {
+            removals.push(match fields.number()? {
+                PURGE => Task::purge(fields.bytes()?, fields.number()?),
+                LIMITS => self.limits_task(true),
+                INTEREST => Task::Interest { scan: scan_of(b"", u64::MAX) },
+                RELEASE => Task::Release(fields.numbers()?.into()),
+                APPLY_TTLS => Task::ApplyTtls(0),
+                other => return Err(format!("unknown removal {other}")),
+            });
+        }
+        self.tasks.has_intents = !removals.is_empty();
+        self.start(core, Task::Load(Some(Vec::new())));
+        removals.into_iter().for_each(|task| self.enqueue(core, task));
+        self.recount_all(core);
+        Ok(())
+    }
+
+    /// Reconciles every consumer with the messages.
+    pub(super) fn recount_all(&mut self, core: &mut Core) {
+        let slots: Vec<u32> = self.consumers.iter().map(|it| it.slot).collect();
+        slots.into_iter().for_each(|slot| self.reconcile(core, slot));
+    }
+
+    /// Drops a consumer's state of messages that are gone, and recomputes `num_pending`.
+    pub(crate) fn reconcile(&mut self, core: &mut Core, slot: u32) {
+        self.start(core, Task::Seek { slot, seek: Seek::reconcile(&self.consumers[slot]) });
+    }
+
+    fn start(&mut self, core: &mut Core, mut task: Task) {
+        // Purges commute, which lets each roll-up of a batch take effect at once.
+        let is_purge = |task: &Task| matches!(task, Task::Purge { .. } | Task::Sweep { .. });
+        let may_run = self.tasks.queue.front().is_none_or(|it| is_purge(it) && is_purge(&task));
+        if !(may_run && self.advance(core, &mut task) == Ok(true)) {
+            self.persist_intent(&task);
+            self.enqueue(core, task);
+        }
+    }
+
+    fn persist_intent(&mut self, task: &Task) {
+        let mut intent = Vec::new();
+        task.encode_intent(&mut intent);
+        if let Some(table) = self.table().filter(|_| !intent.is_empty()) {
+            table.extend(&Key::Intents.encode(), &intent);
+            self.tasks.has_intents = true;
+        }
+    }
+
+    fn enqueue(&mut self, core: &mut Core, task: Task) {
+        self.tasks.queue.push_back(task);
+        self.set_busy(core);
+    }
+
+    /// Defers the stream's messages and timers until its backlog has run.
+    pub(crate) fn set_busy(&mut self, core: &mut Core) {
+        if !std::mem::replace(&mut self.tasks.is_busy, true) {
+            core.busy.push_back(self.slot);
+        }
+    }
+
+    /// Continues the tasks until the turn's budget is spent or they wait for the disk.
+    pub(crate) fn run_tasks(&mut self, core: &mut Core) {
+        while !core.is_budget_spent()
+            && !self.tasks.is_waiting
+            && let Some(mut task) = self.tasks.queue.pop_front()
+        {
+            let was_keep = matches!(task, Task::Keep { .. } | Task::KeepAny(_));
+            let result = self.advance(core, &mut task);
+            self.tasks.is_waiting = result.is_err();
+            if result != Ok(true) {
+                if was_keep {
+                    self.persist_intent(&task);
+                }
+                self.tasks.queue.push_front(task);
+            }
+        }
+        if !self.tasks.is_running() {
+            // The stream accepts no change until now, so finished intents could stay meanwhile.
+            if std::mem::take(&mut self.tasks.has_intents) {
+                self.delete_key(Key::Intents);
+            }
+            self.wake_deferred_consumers(core);
+        }
+    }
+
+    pub(crate) fn wake_deferred_consumers(&mut self, core: &mut Core) {
+        let waiting = self.tasks.deferred_consumers.drain(..);
+        core.ready.extend(waiting.map(|slot| (self.slot, slot)));
+    }
+
+    /// Runs a task until the turn's budget is spent. Returns whether it has finished.
+    fn advance(&mut self, core: &mut Core, task: &mut Task) -> Result<bool, Pending> {
+        let visited_min = core.visited.get() + VISITS_MIN;
+        while core.visited.get() < visited_min || !core.is_budget_spent() {
+            if self.step(core, task)?.is_break() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Removes at most one message or visits a few subjects. Breaks when the task has finished.
+    fn step(&mut self, core: &mut Core, task: &mut Task) -> Result<ControlFlow<()>, Pending> {
+        let is_done = match task {
+            Task::KeepAny(keep) => {
+                *task = Task::purge(b"", self.messages.nth_newest(*keep)?.unwrap_or(0));
+                false
+            }
+            Task::Keep { filter, keep, scan, newest } => {
+                if let Some(below) = self.step_keep(scan, *keep, newest)? {
+                    *task = Task::purge(filter, below);
+                }
+                false
+            }
+            Task::Purge { filter, scan, .. } => self.step_purge(core, filter, scan)?,
+            Task::Limits { subjects, subject } => self.step_limits(core, subjects, subject)?,
+            Task::Interest { scan } => self.step_interest(core, scan)?,
+            Task::Release(seqs) => self.step_release(core, seqs)?,
+            Task::Load(after) => self.step_load(core, after)?,
+            Task::ApplyTtls(from) => self.step_apply_ttls(core, from)?,
+            Task::Sweep { expiring, schedules } => {
+                core.charge(4);
+                let expiry = expiring.pop_first().map(|(_, seq)| Key::Expiry(seq));
+                let key = expiry.or_else(|| schedules.pop().map(Key::Schedule));
+                key.inspect(|key| self.delete_key(*key)).is_none()
+            }
+            Task::Seek { slot, seek } => {
+                return seek.step(core, &mut self.consumers[*slot], &self.messages);
+            }
+            Task::Condition(filter, selection) => {
+                let is_done = selection.step(&self.messages)?.is_break();
+                let last = selection.selected.seqs.last().copied().unwrap_or(0);
+                self.tasks.condition = is_done.then(|| (filter.clone(), last));
+                is_done
+            }
+            Task::Select(selection) => {
+                let is_done = selection.step(&self.messages)?.is_break();
+                if is_done {
+                    self.tasks.selected = std::mem::take(&mut selection.selected);
+                }
+                is_done
+            }
+            Task::List { scan, page } => self.step_list(scan, page)?,
+        };
+        Ok(if is_done { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+    }
+
+    /// Returns the lowest sequence to keep, once it is known.
+    fn step_keep(
+        &self,
+        scan: &mut MessageScan,
+        keep: u64,
+        newest: &mut BinaryHeap<Reverse<u64>>,
+    ) -> Result<Option<u64>, Pending> {
+        match scan.step(&self.messages)? {
+            Scanned::Message(meta) => {
+                self.messages.charge(2);
+                newest.push(Reverse(meta.seq));
+                if newest.len() as u64 > keep {
+                    newest.pop();
+                }
+            }
+            Scanned::Paused => {}
+            Scanned::Done => return Ok(Some(newest.peek().map_or(0, |it| it.0))),
+        }
+        Ok(None)
+    }
+
+    fn step_purge(
+        &mut self,
+        core: &mut Core,
+        filter: &[u8],
+        scan: &mut MessageScan,
+    ) -> Result<bool, Pending> {
+        match scan.step(&self.messages)? {
+            Scanned::Message(meta) => {
+                self.tasks.purged += u64::from(self.take_purged(core, meta.seq));
+            }
+            Scanned::Paused => {}
+            Scanned::Done => {
+                if filter.is_empty() && self.tasks.purged > 0 {
+                    self.skip_consumers(core);
+                }
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn step_interest(&mut self, core: &mut Core, scan: &mut MessageScan) -> Result<bool, Pending> {
+        let scanned = scan.step(&self.messages)?;
+        if let Scanned::Message(meta) = &scanned {
+            self.release_one(core, meta);
+        }
+        Ok(scanned == Scanned::Done)
+    }
+
+    fn step_release(&mut self, core: &mut Core, seqs: &mut VecDeque<u64>) -> Result<bool, Pending> {
+        let Some(seq) = seqs.front() else { return Ok(true) };
+        core.charge(1);
+        self.messages.get(*seq)?.inspect(|meta| self.release_one(core, meta));
+        seqs.pop_front();
+        Ok(false)
+    }
+
+    fn step_load(&mut self, core: &mut Core, after: &mut Option<Vec<u8>>) -> Result<bool, Pending> {
+        core.charge(1);
+        if let Some(key) = after {
+            if !self.load_step(core, key) {
+                *after = None;
+            }
+            return Ok(false);
+        }
+        // Nobody may see what has expired while the stream had no leader.
+        let is_done = !self.expire_one(core)?;
+        if is_done {
+            self.arm(core);
+        }
+        Ok(is_done)
+    }
+
+    fn step_apply_ttls(&mut self, core: &mut Core, from: &mut u64) -> Result<bool, Pending> {
+        core.charge(MESSAGE_VISITS);
+        let Some(meta) = self.messages.next_from(*from)? else {
+            // The scan is over: expire what is due, as after loading.
+            return self.step_load(core, &mut None);
+        };
+        if meta.header_len > 0 && meta.expires == 0 && self.read_uncommitted_body(core, &meta)? {
+            let headers = PublishHeaders::of(&core.body[..meta.header_len as usize]);
+            let expires = self.expiry_of(meta.time, &headers, Origin::Source).unwrap_or(0);
+            self.index_ttl(meta.seq, expires);
+        }
+        *from = meta.seq + 1;
+        Ok(false)
+    }
+
+    fn step_list(
+        &mut self,
+        scan: &mut SubjectScan,
+        page: &std::ops::Range<usize>,
+    ) -> Result<bool, Pending> {
+        let listing = &mut self.tasks.listing;
+        scan.step::<()>(&self.messages, |subject, state| {
+            if page.contains(&listing.total) {
+                listing.subjects.push((subject.into(), state.count));
+            }
+            listing.total += 1;
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(scan.is_done())
+    }
+
+    fn step_limits(
+        &mut self,
+        core: &mut Core,
+        subjects: &mut Option<SubjectScan>,
+        subject: &mut Option<Box<[u8]>>,
+    ) -> Result<bool, Pending> {
+        core.charge(1);
+        if let Some(seq) =
+            subject.as_ref().map(|it| self.excess_of_subject(it)).transpose()?.flatten()
+        {
+            self.messages.get(seq)?;
+            if self.take(core, seq).is_none() {
+                *subject = None;
+            }
+        } else if let Some(scan) = subjects.as_mut().filter(|it| !it.is_done()) {
+            let max = u64::try_from(self.config.max_msgs_per_subject).unwrap_or(u64::MAX);
+            *subject = scan.step(&self.messages, |subject, state| {
+                let is_over = state.count > max;
+                Ok(if is_over {
+                    ControlFlow::Break(subject.into())
+                } else {
+                    ControlFlow::Continue(())
+                })
+            })?;
+        } else if self.config.discard == Discard::Old
+            && self.is_over_limits(0, 0)
+            && let Some(first) = self.messages.next_from(self.messages.first_seq())?
+        {
+            self.take(core, first.seq);
+        } else {
+            return Ok(true);
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,632 @@
+//! The streams that a shard serves, and the dispatch of their messages and timers.
+//!
+//! A stream exists here only while the shard leads its group. It is loaded from its partition by
+//! [`Streams::start`], and dropped by [`Streams::stop`]. Every operation on a stream ends with
+//! [`Stream::settle`], which holds its output until its changes have committed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use auth::account::Accounts;
+use base::ids::AccountId;
+use base::jetstream::JetStreamOptions;
+use base::work;
+use ring::Time;
+use routing::router::Delivered;
+use slab::Slab;
+use storage::{Health, Partition};
+
+use super::api::consumers::ConsumerAdvisory;
+use super::backlog::Backlogs;
+use super::bus::{
+    ACK_ID, API_ID, CONSUMER_ID, DIRECT_ID, DISCARDED_ID, Destination, FLOW_ID, MIRROR_GETS,
+    MessageBus, SNAPSHOTS, STREAMS, UPSTREAMS,
+};
+use super::consumer::StreamRef;
+use super::consumer::acks::AckSubject;
+use super::core::{Core, Event, MESSAGE_VISITS, Timer};
+use super::jobs::Jobs;
+use super::stream::bodies::{Reader, Wait};
+use super::stream::table::Definition;
+use super::stream::{Identity, Role, Stream, View};
+
+/// Why a shard stops serving a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stop {
+    Deleted,
+    LeadershipChange,
+    Shutdown,
+}
+
+/// Per-account state.
+#[derive(Default)]
+pub(crate) struct Account {
+    is_enabled: bool,
+    /// Stream slots by name.
+    streams: BTreeMap<Box<str>, u32>,
+    /// API requests that this shard has responded to, and the errors among them.
+    pub(crate) requests: u64,
+    pub(crate) errors: u64,
+}
+
+/// The streams and consumers of a shard.
+pub(crate) struct Streams {
+    pub(crate) core: Core,
+    pub(super) streams: Slab<Stream>,
+    /// Stream slots by group.
+    groups: BTreeMap<u64, u32>,
+    /// Streams whose account is not known yet, by group.
+    dormant: BTreeMap<u64, (Partition, Definition, Role)>,
+    /// Indexed by account id.
+    pub(crate) accounts: Vec<Account>,
+    pub(super) jobs: Jobs,
+    pub(super) backlogs: Backlogs,
+    due: Vec<Timer>,
+}
+
+impl Streams {
+    pub(crate) fn new(options: Arc<JetStreamOptions>, seed: u64, now: Time) -> Self {
+        Self {
+            core: Core::new(options, seed, now),
+            streams: Slab::new(),
+            groups: BTreeMap::new(),
+            dormant: BTreeMap::new(),
+            accounts: Vec::new(),
+            jobs: Jobs::default(),
+            backlogs: Backlogs::default(),
+            due: Vec::new(),
+        }
+    }
+
+    /// Applies a new set of accounts.
+    pub(crate) fn set_accounts(&mut self, accounts: &Arc<Accounts>, bus: &mut dyn MessageBus) {
+        let previous = std::mem::replace(&mut self.core.accounts, Arc::clone(accounts));
+        self.accounts.resize_with(accounts.len(), Account::default);
+        self.core.ledger.set_limits(accounts);
+        for (id, account) in accounts.iter().filter(|(id, _)| *id != AccountId::SYSTEM) {
+            let ours = &mut self.accounts[id.index()];
+            let was_enabled = std::mem::replace(&mut ours.is_enabled, account.jetstream);
+            let before = (id.index() < previous.len()).then(|| previous.get(id));
+            let has_new_imports = before
+                .is_some_and(|it| it.services != account.services || it.streams != account.streams);
+            for slot in ours.streams.values() {
+                let stream = &mut self.streams[*slot as usize];
+                match (was_enabled, ours.is_enabled) {
+                    (false, true) => stream.open(&mut self.core, bus),
+                    (true, false) => {
+                        stream.suspend(&mut self.core, bus, "409 JetStream Not Enabled")
+                    }
+                    _ if has_new_imports => stream.reconnect_imported_sources(&mut self.core, bus),
+                    _ => {}
+                }
+            }
+        }
+        for (group, (partition, definition, role)) in std::mem::take(&mut self.dormant) {
+            let name = definition.config.name.clone();
+            if let Err(error) = self.start(group, partition, definition, role, bus) {
+                tracing::error!("Stream {name} is not served: {error}");
+            }
+        }
+        // A reload can permit deliveries that an existing subscription was denied.
+        self.bind_push_consumers(self.core.unbound.all().collect(), bus);
+    }
+
+    /// Applies the server's storage and consumer limits. Existing consumers keep their settings.
+    pub(crate) fn set_limits(&mut self, options: &JetStreamOptions) {
+        let own = Arc::make_mut(&mut self.core.options);
+        (own.max_memory, own.max_storage) = (options.max_memory, options.max_storage);
+        (own.consumer_limits, own.max_ha_assets) = (options.consumer_limits, options.max_ha_assets);
+        own.stream_limits = options.stream_limits;
+        self.core.ledger.consumers = options.consumer_limits;
+    }
+
+    /// Serves requests only under the domain prefix, or without it again.
+    pub(crate) fn require_domain_prefix(&mut self, is_required: bool, bus: &mut dyn MessageBus) {
+        if self.core.options.requires_domain_prefix != is_required {
+            Arc::make_mut(&mut self.core.options).requires_domain_prefix = is_required;
+            for (_, stream) in &mut self.streams {
+                stream.suspend(&mut self.core, bus, "409 Leadership Change");
+                stream.open(&mut self.core, bus);
+            }
+        }
+    }
+
+    /// Reports the state of the shard's disk.
+    pub(crate) fn set_health(&mut self, health: Health, bus: &mut dyn MessageBus) {
+        if std::mem::discriminant(&self.core.health) == std::mem::discriminant(&health) {
+            return;
+        }
+        self.core.margin.set_health(&health);
+        self.core.health = health;
+        for slot in &self.core.busy {
+            self.streams[*slot as usize].tasks.is_waiting = false;
+        }
+        if matches!(self.core.health, Health::Failed(_)) {
+            self.streams.iter_mut().for_each(|(_, stream)| stream.settle(&mut self.core, bus));
+        }
+    }
+
+    /// Reports whether a disk that a group's quorum needs is full.
+    pub(crate) fn set_full(&mut self, group: u64, is_full: bool) {
+        if let Some(slot) = self.groups.get(&group) {
+            self.streams[*slot as usize].commits.is_full = is_full;
+        }
+    }
+
+    /// See [`Stream::encode_consumers`]. `None` unless this shard leads a memory stream in a cluster.
+    pub(crate) fn encode_consumers(&mut self, group: u64, bytes_max: usize) -> Option<String> {
+        let stream = &mut self.streams[*self.groups.get(&group)? as usize];
+        stream.backs_up_consumers().then(|| stream.encode_consumers(&self.core, bytes_max))
+    }
+
+    /// Starts serving a stream. The newer of `definition` and the one in the partition applies.
+    ///
+    /// # Errors
+    /// If the partition's table is invalid, or if a reader would see uncommitted changes.
+    pub(crate) fn start(
+        &mut self,
+        group: u64,
+        partition: Partition,
+        definition: Definition,
+        role: Role,
+        bus: &mut dyn MessageBus,
+    ) -> Result<(), String> {
+        self.stop(group, Stop::LeadershipChange, bus);
+        let Some(account) = self.core.accounts.find(definition.account.as_bytes()) else {
+            self.dormant.insert(group, (partition, definition, role));
+            return Ok(());
+        };
+        let is_reader = role == Role::Reader;
+        if is_reader && partition.has_uncommitted() {
+            return Err("the replica has uncommitted changes".into());
+        }
+        let stored = Definition::load(&partition)?;
+        let (is_new, current) = (stored.is_none(), stored.unwrap_or_else(|| definition.clone()));
+        // The name is free, although the deletion of its former stream may not have arrived yet.
+        if let Some(former) = self.accounts[account.index()].streams.get(&*current.config.name) {
+            self.stop(self.streams[*former as usize].group, Stop::Deleted, bus);
+        }
+        let slot = u32::try_from(self.streams.vacant_key()).map_err(|error| error.to_string())?;
+        let identity = Identity { slot, group, account, role };
+        let stream = Stream::new(&mut self.core, identity, partition, current);
+        self.accounts[account.index()].streams.insert(stream.config.name.as_str().into(), slot);
+        self.groups.insert(group, slot);
+        self.streams.insert(stream);
+        if !is_reader && let Err(error) = self.take_over(slot, is_new, &definition) {
+            self.stop(group, Stop::LeadershipChange, bus);
+            return Err(error);
+        }
+        let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
+        if role == Role::FencedLeader && stream.charged_bytes > 0 {
+            core.ledger.inherit(account, &stream.config, stream.charged_bytes, core.now);
+        }
+        stream.open(core, bus);
+        self.update(group, definition, bus);
+        Ok(())
+    }
+
+    /// Initializes or loads a stream that this shard leads from now on.
+    fn take_over(
+        &mut self,
+        slot: u32,
+        is_new: bool,
+        definition: &Definition,
+    ) -> Result<(), String> {
+        let (stream, is_restoring) = (&mut self.streams[slot as usize], definition.is_restoring);
+        stream.charge_bytes(&mut self.core);
+        if is_new {
+            stream.messages.skip_to(stream.config.first_seq.saturating_sub(1));
+            stream.persist_config();
+            stream.is_new = !is_restoring;
+            stream.recreate_consumers(&mut self.core, &definition.consumers);
+        } else {
+            stream.load(&mut self.core)?;
+        }
+        // The former leader may not have saved its last change.
+        stream.request_consumer_backup(&mut self.core);
+        match (stream.is_complete, is_new) {
+            (true, _) if is_restoring => self.core.events.push(Event::Restored(stream.group)),
+            (true, _) => {}
+            (false, true) => stream.await_restore(&mut self.core),
+            (false, false) => self.core.events.push(Event::RestoreFailed(stream.group)),
+        }
+        Ok(())
+    }
+
+    /// Applies a definition if it is newer, after what is already queued for the stream.
+    pub(crate) fn update(&mut self, group: u64, definition: Definition, bus: &mut dyn MessageBus) {
+        if let Some((_, known, _)) = self.dormant.get_mut(&group) {
+            *known = definition;
+        } else if let Some(slot) = self.groups.get(&group).copied()
+            && let Some(definition) = self.defer_update(slot, definition)
+        {
+            self.streams[slot as usize].update(&mut self.core, bus, definition);
+            self.settle(Some(slot), bus);
+        }
+    }
+
+    /// Withdraws a stream's interest before a leadership transfer, so that its writes can drain.
+    pub(crate) fn drain(&mut self, group: u64, bus: &mut dyn MessageBus) {
+        if let Some(slot) = self.groups.get(&group) {
+            self.streams[*slot as usize].unsubscribe(bus);
+        }
+    }
+
+    /// Stops serving a stream. Unless it was deleted, its uncommitted output is dropped, and clients
+    /// retry with the next leader.
+    pub(crate) fn stop(&mut self, group: u64, reason: Stop, bus: &mut dyn MessageBus) {
+        self.dormant.remove(&group);
+        let Some(slot) = self.groups.remove(&group) else { return };
+        self.abort_restore(slot, bus);
+        let Self { core, streams, accounts, .. } = self;
+        let mut stream = streams.remove(slot as usize);
+        accounts[stream.account.index()].streams.remove(&*stream.config.name);
+        stream.release_bytes(core);
+        stream.consumers.iter().for_each(|it| core.unbound.remove(stream.account, slot, it));
+        stream.readers.wake(core, Wait::Disk);
+        stream.readers.wake(core, Wait::Commit);
+        if reason != Stop::Deleted {
+            // A retry would report that the stream does not exist.
+            core.ready_readers
+                .retain(|it| !matches!(it.reader, Reader::Request(_, of) if of == slot));
+        }
+        bus.discard_queued(stream.account, STREAMS + slot);
+        if reason == Stop::Deleted && !stream.is_reader {
+            stream.on_deleted(core, bus);
+        }
+        let status = match reason {
+            Stop::Deleted => "409 Consumer Deleted",
+            Stop::LeadershipChange => "409 Leadership Change",
+            Stop::Shutdown => "409 Server Shutdown",
+        };
+        stream.suspend(core, bus, status);
+        core.flush(bus);
+        self.detach_backlog(slot, reason == Stop::Deleted, bus);
+    }
+
+    /// Handles progress of a group's commit index.
+    pub(crate) fn on_commit(&mut self, group: u64, bus: &mut dyn MessageBus) {
+        if let Some(slot) = self.groups.get(&group) {
+            let stream = &mut self.streams[*slot as usize];
+            stream.commits.held_get_bytes = 0;
+            stream.readers.wake(&mut self.core, Wait::Commit);
+            stream.settle(&mut self.core, bus);
+        }
+    }
+
+    /// Resumes what waits for the disk reads of a group.
+    pub(crate) fn on_ready(&mut self, group: u64, bus: &mut dyn MessageBus) {
+        if let Some(slot) = self.groups.get(&group) {
+            let stream = &mut self.streams[*slot as usize];
+            stream.tasks.is_waiting = false;
+            stream.readers.wake(&mut self.core, Wait::Disk);
+            stream.check_for_losses(&mut self.core);
+            stream.settle(&mut self.core, bus);
+        }
+    }
+
+    /// Handles the confirmation of an [`Event::ReadBarrier`].
+    pub(crate) fn on_read_confirmed(&mut self, group: u64, number: u64, bus: &mut dyn MessageBus) {
+        if let Some(slot) = self.groups.get(&group) {
+            let stream = &mut self.streams[*slot as usize];
+            stream.commits.confirm_read(number);
+            stream.readers.wake(&mut self.core, Wait::Commit);
+            stream.settle(&mut self.core, bus);
+        }
+    }
+
+    /// The requests to the replication layer since the last call.
+    pub(crate) fn take_events(&mut self) -> Vec<Event> {
+        self.core.read_barrier += 1;
+        std::mem::take(&mut self.core.events)
+    }
+
+    /// What responses report of a stream's replicas.
+    pub(crate) fn view_mut(&mut self, group: u64) -> Option<&mut View> {
+        Some(&mut self.streams[*self.groups.get(&group)? as usize].view)
+    }
+
+    /// The stream of a group.
+    pub(crate) fn stream(&self, group: u64) -> Option<&Stream> {
+        Some(&self.streams[*self.groups.get(&group)? as usize])
+    }
+
+    /// An account's stream, unless it is being restored.
+    pub(crate) fn stream_named(&self, account: AccountId, name: &str) -> Option<&Stream> {
+        Some(&self.streams[self.find(account, name)? as usize])
+    }
+
+    /// All streams, including readers and those that are being restored.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Stream> {
+        self.streams.iter().map(|(_, stream)| stream)
+    }
+
+    /// The streams of one account.
+    pub(crate) fn of_account(&self, account: AccountId) -> impl Iterator<Item = &Stream> {
+        let slots =
+            self.accounts.get(account.index()).into_iter().flat_map(|it| it.streams.values());
+        slots.map(|slot| &self.streams[*slot as usize])
+    }
+
+    /// The API requests of an account that this shard has responded to, and the errors among them.
+    pub(crate) fn request_counts(&self, account: AccountId) -> (u64, u64) {
+        self.accounts.get(account.index()).map_or((0, 0), |it| (it.requests, it.errors))
+    }
+
+    /// The slot of an account's stream. An account without JetStream has none.
+    pub(super) fn find(&self, account: AccountId, name: &str) -> Option<u32> {
+        self.find_any(account, name).filter(|slot| self.streams[*slot as usize].is_complete)
+    }
+
+    /// Like [`find`](Self::find), including a stream that is being restored.
+    pub(super) fn find_any(&self, account: AccountId, name: &str) -> Option<u32> {
+        self.accounts.get(account.index()).filter(|it| it.is_enabled)?.streams.get(name).copied()
+    }
+
+    pub(super) fn is_enabled(&self, account: AccountId) -> bool {
+        self.accounts.get(account.index()).is_some_and(|it| it.is_enabled)
+    }
+
+    /// Ends an operation on the stream in `slot`, or on none.
+    pub(super) fn settle(&mut self, slot: Option<u32>, bus: &mut dyn MessageBus) {
+        match slot.and_then(|slot| self.streams.get_mut(slot as usize)) {
+            Some(stream) => stream.settle(&mut self.core, bus),
+            None => self.core.flush(bus),
+        }
+    }
+
+    /// Updates the clock and resets the work budget.
+    pub(crate) fn begin_turn(&mut self, now: Time) {
+        self.core.now = now.nanos();
+        self.core.visited.set(0);
+    }
+
+    /// Returns and resets the work charged since the last call, in [`work`] units.
+    pub(crate) fn take_visits(&mut self) -> u64 {
+        self.core.visited.take() * work::SUBJECT
+    }
+
+    /// The earliest timer deadline.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        let backlogs = self.backlogs.next_deadline(self.core.now);
+        let deadlines = [self.core.timers.next_deadline(), backlogs];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Whether the event loop may sleep.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.core.ready.is_empty()
+            && self.core.expired.is_empty()
+            && self.core.ready_readers.is_empty()
+            && self.core.events.is_empty()
+            && self.jobs.is_idle()
+            && !self.has_runnable_backlog()
+    }
+
+    /// Handles a message from a stream's subscription, or an API request for one of the streams.
+    /// Its body ends with CR LF.
+    pub(crate) fn handle(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
+        let slot = self.stream_for(&message);
+        if let Some(message) = self.defer_message(slot, message) {
+            self.handle_now(slot, message, bus);
+        }
+    }
+
+    /// Handles a message for the stream in `slot`, which is not busy.
+    pub(super) fn handle_now(
+        &mut self,
+        slot: Option<u32>,
+        message: Delivered,
+        bus: &mut dyn MessageBus,
+    ) {
+        let traced = message.traced;
+        self.dispatch_message(slot, message, bus);
+        self.settle(slot, bus);
+        if let Some(traced) = traced {
+            bus.record_trace_event(traced.number, self.core.trace_event.take());
+        }
+    }
+
+    fn dispatch_message(
+        &mut self,
+        slot: Option<u32>,
+        message: Delivered,
+        bus: &mut dyn MessageBus,
+    ) {
+        let core = &mut self.core;
+        let stream = slot.and_then(|slot| self.streams.get_mut(slot as usize));
+        match (message.subscription, stream.filter(|stream| !stream.is_reader)) {
+            (DISCARDED_ID, _) => {}
+            (API_ID | CONSUMER_ID | DIRECT_ID | MIRROR_GETS..UPSTREAMS, _) => {
+                self.on_request(&message, bus)
+            }
+            (SNAPSHOTS..MIRROR_GETS, _) => self.on_job_message(message, bus),
+            (ACK_ID, Some(stream)) => {
+                if let Some(ack) = AckSubject::parse(&message.subject) {
+                    stream.on_ack(core, bus, ack, &message);
+                }
+            }
+            (FLOW_ID, Some(stream)) => {
+                let name =
+                    std::str::from_utf8(&message.subject).ok().and_then(|it| it.split('.').nth(3));
+                if let Some(slot) = name.and_then(|name| stream.consumers.slot_of(name)) {
+                    stream.on_flow_response(core, bus, slot, &message);
+                }
+            }
+            (id @ UPSTREAMS.., Some(stream)) => {
+                stream.on_upstream(core, bus, id - UPSTREAMS, message)
+            }
+            (STREAMS..SNAPSHOTS, Some(stream)) => {
+                stream.ingest(core, bus, message);
+                stream.tasks.condition = None;
+            }
+            _ => {}
+        }
+    }
+
+    /// Runs readers, timers, tasks and deliveries.
+    pub(crate) fn end_turn(&mut self, bus: &mut dyn MessageBus) {
+        self.rebind_push_consumers(bus);
+        self.wake_readers(bus);
+        self.expire(bus);
+        self.run_backlogs(bus);
+        self.run_jobs(bus);
+        self.run_consumers(bus);
+        debug_assert!(self.core.staged.is_empty(), "an operation has not settled");
+    }
+
+    /// Delivers what the commits of this turn have made visible, within the turn's budget.
+    pub(crate) fn after_commits(&mut self, bus: &mut dyn MessageBus) {
+        self.wake_readers(bus);
+        self.run_consumers(bus);
+    }
+
+    fn run_consumers(&mut self, bus: &mut dyn MessageBus) {
+        // Consumers that become ready meanwhile, or exceed the budget, run in the next turn.
+        let mut ready = std::mem::take(&mut self.core.ready).into_iter();
+        while !self.core.is_budget_spent()
+            && let Some((stream, consumer)) = ready.next()
+        {
+            if let Some(stream) = self.streams.get_mut(stream as usize) {
+                stream.serve(consumer, &mut self.core, bus);
+                stream.settle(&mut self.core, bus);
+            }
+        }
+        self.core.ready.splice(..0, ready);
+    }
+
+    /// Runs expired timers. They have their own budget, so that they cannot starve deliveries.
+    fn expire(&mut self, bus: &mut dyn MessageBus) {
+        self.core.timers.advance(Time::from_nanos(self.core.now), &mut self.due);
+        self.core.expired.extend(self.due.drain(..));
+        let visited = self.core.visited.take();
+        while !self.core.is_budget_spent()
+            && let Some(due) = self.core.expired.pop_front()
+        {
+            self.core.charge(MESSAGE_VISITS);
+            if let Some(due) = self.defer_timer(due) {
+                self.on_timer(due, bus);
+            }
+        }
+        self.core.visited.set(visited);
+    }
+
+    pub(super) fn on_timer(&mut self, due: Timer, bus: &mut dyn MessageBus) {
+        let Self { core, streams, .. } = self;
+        match due {
+            Timer::Stream { stream, id } => {
+                if let Some(stream) = streams.get_mut(stream as usize)
+                    && stream.id == id
+                {
+                    stream.on_timer(core, bus);
+                }
+            }
+            Timer::Upstream { stream, number } => {
+                if let Some(stream) = streams.get_mut(stream as usize) {
+                    stream.on_upstream_timer(core, bus, number);
+                }
+            }
+            Timer::Job(job) => self.jobs.on_timer(job),
+            Timer::Get(key) => core.ready_readers.extend(core.paused_gets.try_remove(key)),
+            Timer::Consumer { stream, consumer, id } => {
+                self.on_consumer_timer(stream, consumer, id, bus);
+            }
+        }
+        self.settle(due.stream(), bus);
+    }
+
+    fn on_consumer_timer(
+        &mut self,
+        stream_slot: u32,
+        slot: u32,
+        id: u32,
+        bus: &mut dyn MessageBus,
+    ) {
+        let Self { core, streams, .. } = self;
+        let Some(stream) = streams.get_mut(stream_slot as usize) else { return };
+        let parent = StreamRef { account: stream.account, name: &stream.config.name };
+        let Some(consumer) = stream.consumers.get_mut(slot).filter(|consumer| consumer.id == id)
+        else {
+            return;
+        };
+        if consumer.on_timer(core, bus, parent, stream_slot) {
+            return self.remove_consumer(stream_slot, slot, bus);
+        }
+        if !consumer.is_paused(core.now) && std::mem::take(&mut consumer.was_paused) {
+            let pause_until = consumer.config.pause_until;
+            stream.send_pause_advisory(core, bus, slot, pause_until);
+        }
+        stream.serve(slot, core, bus);
+    }
+
+    /// Resumes push consumers whose deliver subject has gained interest.
+    fn rebind_push_consumers(&mut self, bus: &mut dyn MessageBus) {
+        let (unbound, mut subjects) = (&self.core.unbound, BTreeSet::new());
+        bus.take_new_interest(&mut |account, subject| {
+            if unbound.on_subject(account, subject).next().is_some() {
+                subjects.insert((account, Box::<[u8]>::from(subject)));
+            }
+        });
+        let slots = subjects.iter().flat_map(|(account, it)| unbound.on_subject(*account, it));
+        let slots = slots.collect();
+        self.bind_push_consumers(slots, bus);
+    }
+
+    fn bind_push_consumers(&mut self, slots: Vec<(u32, u32)>, bus: &mut dyn MessageBus) {
+        self.core.charge(slots.len());
+        for (stream_slot, slot) in slots {
+            let stream = &mut self.streams[stream_slot as usize];
+            stream.consumers[slot].bind(&mut self.core, bus, stream.account, stream_slot);
+        }
+    }
+
+    /// Deletes a consumer, fails its pull requests and removes messages that only it retained.
+    pub(super) fn remove_consumer(
+        &mut self,
+        stream_slot: u32,
+        slot: u32,
+        bus: &mut dyn MessageBus,
+    ) {
+        let Self { core, streams, .. } = self;
+        let stream = &mut streams[stream_slot as usize];
+        let Some(mut consumer) = stream.consumers.remove(slot) else { return };
+        core.unbound.remove(stream.account, stream_slot, &consumer);
+        _ = stream.resize_consumer(core, Some(&consumer.config), None);
+        consumer.log_deleted();
+        stream.on_consumer_changed(core, &consumer.config);
+        stream.release_matching(core, std::mem::take(&mut consumer.filters));
+        consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
+        for pull in consumer.waiting.drain(..) {
+            let to = Destination::response(stream.account, &pull.reply);
+            core.send_status_when_committed(to, "409 Consumer Deleted", "");
+        }
+        let name = &stream.config.name;
+        let advisory =
+            ConsumerAdvisory { stream: name, consumer: &consumer.name, action: "delete" };
+        let subject = format!("ADVISORY.CONSUMER.DELETED.{name}.{}", consumer.name);
+        core.send_advisory(bus, stream.account, &subject, "advisory.v1.consumer_action", &advisory);
+    }
+
+    /// Resumes readers. They have their own budget, so that they cannot starve deliveries.
+    fn wake_readers(&mut self, bus: &mut dyn MessageBus) {
+        let visited = self.core.visited.take();
+        while !self.core.is_budget_spent()
+            && let Some(reader) = self.core.ready_readers.pop_front().map(|it| it.reader)
+        {
+            self.core.charge(1);
+            match reader {
+                Reader::Consumer(stream_slot, slot, wait) => {
+                    let stream = self.streams.get_mut(stream_slot as usize);
+                    if let Some(consumer) = stream.and_then(|it| it.consumers.get_mut(slot)) {
+                        consumer.is_parked[wait as usize] = false;
+                        consumer.wake(&mut self.core, stream_slot);
+                    }
+                }
+                Reader::Job(job) => self.jobs.wake(job),
+                Reader::Request(message, _) => self.retry(*message, bus),
+                Reader::Batched(get) => self.resume_batched_get(get, bus),
+            }
+        }
+        self.core.visited.set(visited);
+    }
+}

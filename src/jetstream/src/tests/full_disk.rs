@@ -1,0 +1,68 @@
+//! No request can use up the space that removals need on a full disk.
+
+use base::ids::AccountId;
+use storage::Health;
+
+use super::*;
+
+fn large_config() -> Value {
+    json!({"metadata": (0..9).map(|key| (key.to_string(), "x".repeat(12_000))).collect::<Value>()})
+}
+
+fn full_server() -> Server {
+    let mut server = Server::new(&json!({}));
+    server.consumer("LARGE", &large_config());
+    server.advance(10 * SECOND);
+    server.process.ring.disk().set_free_space(Some(8 << 20));
+    let mut server = server.restart();
+    while server.process.store.health() != Health::Full {
+        server.process.send("s.a", &"x".repeat(20_000));
+        run(&mut server, 10);
+        if server.process.store.health() == Health::Full {
+            // The WAL shrinks, which may make space for more.
+            run(&mut server, 1500);
+        }
+    }
+    server
+}
+
+fn run(server: &mut Server, millis: usize) {
+    for _ in 0..millis {
+        server.sim.advance(Duration::from_millis(1));
+        server.turn();
+    }
+}
+
+fn purge_and_recover(server: &mut Server) {
+    let purge = server.request("STREAM.PURGE.S", &Value::Null);
+    run(server, 3000);
+    assert!(server.response(purge).is_some());
+    assert_eq!(server.process.store.health(), Health::Ok);
+}
+
+#[test]
+fn consumers_grow_only_a_little_on_a_full_disk() {
+    let mut server = full_server();
+    let request = Server::consumer_request("B", &large_config());
+    assert_eq!(server.try_call("CONSUMER.CREATE.S.B", &request)["error"]["err_code"], 10047);
+    server.consumer("SMALL", &json!({}));
+    purge_and_recover(&mut server);
+    server.call("CONSUMER.CREATE.S.B", &request);
+}
+
+#[test]
+fn a_burst_of_changes_does_not_exhaust_the_wal_on_a_full_disk() {
+    let mut server = full_server();
+    for _ in 0..60 {
+        // As the inbox does.
+        for turn in 0.. {
+            if !server.process.jetstream.is_blocked(AccountId::GLOBAL) {
+                break;
+            }
+            assert!(turn < 10_000, "the account stays blocked");
+            run(&mut server, 1);
+        }
+        server.request("CONSUMER.PAUSE.S.LARGE", &Value::Null);
+    }
+    purge_and_recover(&mut server);
+}

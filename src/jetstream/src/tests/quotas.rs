@@ -1,0 +1,102 @@
+//! What small requests can make the server write, read or keep.
+
+use base::ids::AccountId;
+
+use super::*;
+use crate::quotas::Resource;
+
+fn start(sim: &SimWorld, consumer: &Value) -> Process {
+    let mut process = Process::start(sim);
+    process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S","allow_direct":true}"#);
+    let request = json!({"stream_name": "S", "config": consumer});
+    process.send("$JS.API.CONSUMER.CREATE.S.C", &request.to_string());
+    process
+}
+
+#[test]
+fn state_that_a_small_request_rewrites_is_charged_to_its_account() {
+    let sim = SimWorld::with(SimOptions::default());
+    let mut process = start(&sim, &json!({"metadata": {"k": "x".repeat(120_000)}}));
+    for _ in 0..140 {
+        process.jetstream.take_visits();
+        process.send("$JS.API.CONSUMER.PAUSE.S.C", "");
+        assert!(process.jetstream.take_visits() > work::bytes(120_000));
+    }
+    assert!(process.jetstream.is_blocked(AccountId::GLOBAL));
+}
+
+#[test]
+fn reads_that_waited_for_the_disk_resume_over_several_turns() {
+    let sim = SimWorld::with(SimOptions::default());
+    let mut process = start(&sim, &json!({}));
+    process.send("S", &"x".repeat(30_000));
+    (0..1000).for_each(|_| process.send("$JS.API.DIRECT.GET.S.S", ""));
+    process.sync(&sim);
+    process.end_turn();
+    process.end_turn();
+    assert!(!process.jetstream.core.ready_readers.is_empty() && !process.jetstream.is_idle());
+    (0..10).for_each(|_| _ = process.end_turn());
+    assert!(process.jetstream.core.ready_readers.is_empty());
+}
+
+#[test]
+fn consumer_state_is_written_in_proportion_to_deliveries() {
+    const MESSAGES: u64 = 10_000;
+    let sim = SimWorld::with(SimOptions::default());
+    let config = json!({"ack_policy": "explicit", "max_ack_pending": -1});
+    let mut process = start(&sim, &config);
+    for _ in 0..MESSAGES / 200 {
+        (0..200).for_each(|_| process.send("S", ""));
+        process.write_all(&sim);
+        process.send("$JS.API.CONSUMER.MSG.NEXT.S.C", "200");
+    }
+    let per_delivery = process.logged_bytes as u64 / MESSAGES;
+    assert!((5..100).contains(&per_delivery), "{per_delivery} bytes");
+}
+
+#[test]
+fn start_lists_are_charged_until_they_are_delivered() {
+    let sim = SimWorld::with(SimOptions::default());
+    let mut process = start(&sim, &json!({}));
+    process.send("S", "");
+    process.write_all(&sim);
+    let (quotas, resource) = (&mut process.jetstream.core.quotas, Resource::StartListBytes);
+    let _others = quotas.charge(AccountId::GLOBAL, resource, resource.limit() - 8);
+    let create = |process: &mut Process, name: &str| {
+        let config = json!({"deliver_policy": "last_per_subject", "filter_subject": "S"});
+        let request = json!({"stream_name": "S", "config": config}).to_string();
+        process.send(&format!("$JS.API.CONSUMER.CREATE.S.{name}"), &request);
+        process.jetstream.streams[0].consumer_count()
+    };
+    assert_eq!([create(&mut process, "D"), create(&mut process, "E")], [2, 2]);
+    process.send("$JS.API.CONSUMER.MSG.NEXT.S.D", "1");
+    process.write_all(&sim);
+    process.end_turn();
+    assert_eq!(create(&mut process, "E"), 3);
+}
+
+#[test]
+fn held_responses_to_direct_gets_are_bounded() {
+    let mut server = Server::new(&json!({"allow_direct": true}));
+    server.process.send("s.a", &"x".repeat(500_000));
+    (0..40).for_each(|_| _ = server.request("DIRECT.GET.S.s.a", &Value::Null));
+    assert!(server.process.jetstream.streams[0].commits.outbox.memory_size() < 5 << 20);
+    server.settle();
+    assert_eq!(
+        server.take_sent("in.answer.").iter().filter(|it| it.body.len() > 500_000).count(),
+        40
+    );
+}
+
+#[test]
+fn gets_that_waited_for_the_disk_respect_the_quota_of_held_responses() {
+    let mut server = Server::cold(&"x".repeat(100_000));
+    let (quotas, resource) = (&mut server.process.jetstream.core.quotas, Resource::HeldReplyBytes);
+    let _others = quotas.charge(AccountId::GLOBAL, resource, resource.limit() - 200_000);
+    (0..20).for_each(|_| _ = server.request("STREAM.MSG.GET.S", &json!({"seq": 1})));
+    server.process.send("s.b", "");
+    server.complete_reads();
+    assert!(server.process.jetstream.streams[0].commits.outbox.memory_size() < 400_000);
+    server.settle();
+    assert_eq!(server.take_sent("in.answer.").len(), 21);
+}

@@ -1,0 +1,59 @@
+//! Gateway gossip. A server that discovers a remote cluster announces it to its own cluster, so
+//! that every member connects to it.
+//!
+//! The mesh only relays these announcements; it does not dial gateways.
+
+use std::collections::BTreeMap;
+
+use base::ids::ConnId;
+use proto::gateway_handshake::GOSSIP;
+use proto::route_info::RouteInfo;
+
+use super::event::Action;
+use super::state::{Mesh, Step};
+use super::urls::sanitize_urls;
+
+/// Gateway URLs by remote cluster name.
+pub type RemoteGateways = BTreeMap<String, Vec<String>>;
+
+impl Mesh {
+    /// Replaces the known gateways and gossips the new or changed ones.
+    pub(super) fn handle_gateways(&mut self, known: RemoteGateways, step: &mut Step<'_>) {
+        let before = std::mem::replace(&mut self.gateways, known);
+        let is_new = |(name, urls): &(&String, &Vec<String>)| before.get(*name) != Some(*urls);
+        for (name, urls) in self.gateways.iter().filter(is_new) {
+            for conn in self.remotes.values().filter_map(|remote| remote.first_pooled()) {
+                self.gossip_gateway(conn, name, urls, step);
+            }
+        }
+    }
+
+    /// Sends all known gateways to a new peer.
+    pub(super) fn gossip_gateways(&self, conn: ConnId, step: &mut Step<'_>) {
+        for (name, urls) in &self.gateways {
+            self.gossip_gateway(conn, name, urls, step);
+        }
+    }
+
+    fn gossip_gateway(&self, conn: ConnId, name: &str, urls: &[String], step: &mut Step<'_>) {
+        let info = RouteInfo {
+            // A different id marks the INFO as not describing this server.
+            server_id: format!("GW{}", self.options.server_id),
+            gateway: name.to_owned(),
+            gateway_urls: urls.to_vec(),
+            gateway_cmd: GOSSIP,
+            ..RouteInfo::default()
+        };
+        let mut bytes = Vec::new();
+        info.encode_forwarded_line(&mut bytes);
+        step.out.push(Action::Send { conn, bytes });
+    }
+}
+
+/// Handles gateway gossip from a peer.
+pub(super) fn handle_gateway_gossip(info: &RouteInfo, step: &mut Step<'_>) {
+    let urls = sanitize_urls(&info.gateway_urls);
+    if info.gateway_cmd == GOSSIP && !urls.is_empty() {
+        step.out.push(Action::Gateway { name: info.gateway.clone(), urls });
+    }
+}

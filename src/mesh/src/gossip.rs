@@ -1,0 +1,205 @@
+//! Peer discovery by gossip, and other INFO updates on registered routes.
+//!
+//! A server forwards each new peer's INFO to its existing peers, which then dial the new one. A
+//! route's gossip mode controls whether the other side forwards the INFO in turn.
+
+use base::close::CloseReason;
+use base::ids::ConnId;
+use proto::route_info::RouteInfo;
+use ring::Time;
+
+use super::close::GOSSIP_DISABLED;
+use super::conn::{Remote, Role};
+use super::event::Action;
+use super::gateways::handle_gateway_gossip;
+use super::handshake::{Refusal, is_token};
+use super::name::{self, NameVerdict};
+use super::state::{Mesh, Step};
+use super::target::{DialKey, Endpoint};
+
+impl Mesh {
+    /// Gossips a peer whose first pooled route, or a dedicated route, has just registered.
+    pub(super) fn forward(&mut self, id: ConnId, info: &RouteInfo, step: &mut Step<'_>) {
+        let Some(conn) = self.conns.get(&id) else { return };
+        let is_configured = conn.key().is_some_and(|key| self.is_configured(&key.endpoint));
+        let is_acceptor = conn.is_acceptor();
+        let is_from_gossip = match conn.role {
+            Role::Acceptor => false,
+            Role::Solicitor { gossip_mode, .. } => !is_configured && gossip_mode != GOSSIP_OVERRIDE,
+        };
+        if is_from_gossip || info.gossip_mode == GOSSIP_DISABLED {
+            return self.gossip_reconnected(info, step);
+        }
+        let account = &info.route_account;
+        let has_pool = |remote: &Remote| remote.first_pooled().is_some();
+        let is_announced = self.remotes.get(&info.server_id).is_some_and(has_pool);
+        for (other, remote) in &self.remotes {
+            let is_for_account = !account.is_empty();
+            // Ringmesh dials all pinned accounts on the first gossip about a peer.
+            let is_redundant = is_for_account
+                && is_announced
+                && (remote.is_ringmesh || remote.pool_size.is_none());
+            let via = remote.accounts.get(account).copied().or_else(|| remote.first_pooled());
+            let Some(via) = via.filter(|_| *other != info.server_id && !is_redundant) else {
+                continue;
+            };
+            let other_is_configured = self.conns.get(&via).is_some_and(|conn| conn.configured);
+            let gossip_mode = match (is_acceptor, is_configured, other_is_configured) {
+                (true, _, true) | (false, true, _) => GOSSIP_OVERRIDE,
+                (true, _, false) => GOSSIP_DISABLED,
+                (false, false, _) => 0,
+            };
+            step.gossip(via, info, gossip_mode);
+        }
+    }
+
+    /// Gossips a reconnected peer to the servers that joined during its absence. They would not
+    /// learn of it otherwise.
+    fn gossip_reconnected(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
+        let found = self.targets.values_mut().find(|target| {
+            target.remote.as_deref() == Some(&*info.server_id) && target.lost_at.is_some()
+        });
+        let Some(lost_at) = found.and_then(|target| target.lost_at.take()) else { return };
+        for (other, remote) in &self.remotes {
+            let is_newer = remote.joined > lost_at && *other != info.server_id;
+            if let Some(via) = remote.first_pooled().filter(|_| is_newer) {
+                step.gossip(via, info, GOSSIP_DISABLED);
+            }
+        }
+    }
+
+    /// Resends gossip that may have been written to a dead connection.
+    pub(super) fn resend_gossip(&mut self, id: &str, step: &mut Step<'_>) {
+        let Some(remote) = self.remotes.get(id) else { return };
+        let (Some(via), Some((since, _))) = (remote.first_pooled(), remote.unconfirmed_gossip)
+        else {
+            return;
+        };
+        for (other, remote) in &self.remotes {
+            if other != id && remote.joined > since {
+                step.gossip(via, &remote.info, GOSSIP_DISABLED);
+            }
+        }
+    }
+
+    /// Handles an INFO on a registered route.
+    pub(super) fn handle_info_update(&mut self, id: ConnId, info: RouteInfo, step: &mut Step<'_>) {
+        let Some(conn) = self.conns.get(&id) else { return };
+        if !info.route_acc_add_reqid.is_empty() {
+            return self.handle_pin_info(id, info, step);
+        }
+        if !info.gateway.is_empty() {
+            return handle_gateway_gossip(&info, step);
+        }
+        if info.server_id != conn.remote_id {
+            return self.handle_gossip(&info, step);
+        }
+        if info.ldm {
+            return self.handle_peer_lame_duck(&info.server_id, step);
+        }
+        let (claim, name) = (self.cluster.claim(), info.cluster.as_str());
+        let theirs = name::NameClaim { name, is_dynamic: info.cluster_dynamic };
+        if !name.is_empty() && name::negotiate(claim, theirs) == NameVerdict::Reject {
+            return self.refuse(id, Refusal::silent(CloseReason::ClusterNameConflict), step);
+        }
+        if let Some(remote) = self.remotes.get_mut(&info.server_id) {
+            remote.info.ringmesh.clone_from(&info.ringmesh);
+        }
+        let Some(conn) = self.conns.get_mut(&id) else { return };
+        if conn.import != info.import || conn.export != info.export {
+            conn.import.clone_from(&info.import);
+            conn.export.clone_from(&info.export);
+            let (import, export) = (info.import, info.export);
+            step.out.push(Action::PeerPermissions { conn: id, import, export });
+        }
+    }
+
+    fn handle_gossip(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
+        if info.server_id == self.options.server_id || !is_token(&info.server_id) {
+            return;
+        }
+        let account = &info.route_account;
+        let is_known = self.remotes.get(&info.server_id).is_some_and(|remote| {
+            if account.is_empty() {
+                remote.first_pooled().is_some()
+            } else {
+                remote.accounts.contains_key(account)
+            }
+        });
+        let has_lane =
+            account.is_empty() || (self.options.pool_size.is_some() && self.is_dedicated(account));
+        if is_known || !has_lane {
+            return;
+        }
+        if let Some(configured) = self.configured_for(info) {
+            // Configured routes are retried anyway, but the peer is now known to be up.
+            self.dial_now(&configured, step);
+            return;
+        }
+        match Endpoint::parse(&info.ip) {
+            Some(endpoint) => self.dial_gossiped(&endpoint, info, step),
+            None => tracing::error!("Error parsing URL from INFO: \"{}\"", info.ip),
+        }
+    }
+
+    /// Starts a scheduled dial immediately.
+    fn dial_now(&mut self, endpoint: &Endpoint, step: &mut Step<'_>) {
+        let key = DialKey { endpoint: endpoint.clone(), account: None };
+        if self.attempts.contains_key(&key) {
+            self.schedule(key, step.now);
+            self.expire_attempts(step);
+        }
+    }
+
+    /// Records a peer's shutdown event, which may arrive after its routes have closed. A forged
+    /// event for a peer that keeps running is harmless.
+    pub(super) fn handle_peer_shutdown(&mut self, id: &str, now: Time) {
+        if let Some(remote) = self.remotes.get_mut(id) {
+            remote.shutdown_at = Some(now);
+            return;
+        }
+        let targets = self.targets.values_mut().filter(|it| it.remote.as_deref() == Some(id));
+        targets.for_each(|target| target.has_shut_down = true);
+    }
+
+    /// Stops advertising a peer that entered lame duck mode.
+    pub(super) fn handle_peer_lame_duck(&mut self, id: &str, step: &mut Step<'_>) {
+        let Some(remote) = self.remotes.get_mut(id) else { return };
+        if !remote.is_lame_duck {
+            tracing::info!("Server {} is about to stop", remote.name);
+        }
+        remote.is_lame_duck = true;
+        let urls = std::mem::take(&mut remote.client_urls);
+        if self.urls.remove(&urls) {
+            step.out.push(Action::ClientUrls(self.urls.list()));
+        }
+    }
+
+    /// Notifies peers that this server entered lame duck mode.
+    pub(super) fn handle_lame_duck(&mut self, step: &mut Step<'_>) {
+        self.is_lame_duck = true;
+        let info = RouteInfo { ldm: true, ..self.own_info() };
+        for conn in self.remotes.values().filter_map(|remote| remote.first_pooled()) {
+            step.send_info(conn, &info);
+        }
+    }
+}
+
+impl Step<'_> {
+    /// Forwards another server's INFO.
+    fn gossip(&mut self, via: ConnId, info: &RouteInfo, gossip_mode: i64) {
+        let forwarded = RouteInfo { gossip_mode, nonce: String::new(), ..info.clone() };
+        let mut bytes = Vec::new();
+        forwarded.encode_forwarded_line(&mut bytes);
+        if bytes.len() <= GOSSIP_BYTES_MAX {
+            self.out.push(Action::Send { conn: via, bytes });
+        }
+    }
+}
+
+/// The gossip mode that forces forwarding even though the peer was itself learned by gossip.
+const GOSSIP_OVERRIDE: i64 = 2;
+
+/// Maximum size of a forwarded INFO: ample for servers with many addresses, and well below the line
+/// limit of peers.
+const GOSSIP_BYTES_MAX: usize = 32 * 1024;

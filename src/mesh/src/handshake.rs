@@ -1,0 +1,468 @@
+//! The route handshake, for accepted and solicited connections, up to registration.
+
+use std::net::SocketAddr;
+
+use auth::{Credentials, Verdict};
+use base::close::{CloseReason, ErrorText};
+use base::ids::ConnId;
+use proto::route_info::{RouteConnect, RouteInfo};
+use transport::Mode;
+
+use super::close::{CloseCause, GOSSIP_DISABLED};
+use super::conn::{Conn, Role, Stage};
+use super::event::Action;
+use super::name::{self, NameClaim, NameVerdict, RESERVED};
+use super::state::{HANDSHAKES_MAX, Mesh, Step};
+use super::target::{Attempt, AttemptStage};
+
+/// Why a handshake was rejected.
+pub(super) struct Refusal {
+    pub(super) reason: CloseReason,
+    /// The `-ERR` text to send, if any.
+    pub(super) error: Option<String>,
+}
+
+impl Refusal {
+    pub(super) fn silent(reason: CloseReason) -> Self {
+        Self { reason, error: None }
+    }
+
+    pub(super) fn with(reason: CloseReason, error: String) -> Self {
+        Self { reason, error: Some(error) }
+    }
+
+    fn authorization() -> Self {
+        let text = ErrorText::AuthorizationViolation.as_str();
+        Self::with(CloseReason::AuthenticationFailure, text.to_owned())
+    }
+}
+
+/// The next step after a handshake line.
+pub(super) enum Next {
+    /// Resume reading.
+    Continue,
+    /// Wait for password verification.
+    Wait,
+    /// The handshake is complete.
+    Register,
+}
+
+impl Mesh {
+    pub(super) fn handle_accepted(&mut self, id: ConnId, conn: Conn, step: &mut Step<'_>) {
+        let handshakes = self.conns.values().filter(|conn| !conn.is_registered()).count();
+        if handshakes >= HANDSHAKES_MAX {
+            // Legitimate servers send CONNECT immediately, so evict the oldest silent connection.
+            let accepted =
+                self.conns.iter().filter(|(_, it)| it.is_acceptor() && !it.is_registered());
+            let sent_connect = |it: &Conn| !matches!(it.stage, Stage::AwaitConnect);
+            let oldest =
+                accepted.min_by_key(|(_, it)| (sent_connect(it), it.rid)).map(|(id, _)| *id);
+            let Some(oldest) = oldest else {
+                return step.close(id, CloseReason::MaxConnectionsExceeded, None);
+            };
+            self.close_route(
+                oldest,
+                CloseReason::MaxConnectionsExceeded,
+                None,
+                CloseCause::Refused,
+                step,
+            );
+        }
+        tracing::info!("{} - rid:{} - Route connection created", conn.peer, conn.rid);
+        let info = self.first_info(self.options.mode());
+        step.send_info(id, &info);
+        self.conns.insert(id, conn);
+    }
+
+    pub(super) fn handle_dialed(
+        &mut self,
+        dial: u64,
+        id: ConnId,
+        (rid, peer): (u64, SocketAddr),
+        step: &mut Step<'_>,
+    ) {
+        let dialing = AttemptStage::Dialing { dial };
+        let found = self.attempts.iter_mut().find(|(_, attempt)| attempt.stage == dialing);
+        let Some((key, attempt)) = found else {
+            // The dial was cancelled.
+            return step.close(id, CloseReason::RouteRemoved, None);
+        };
+        *attempt = Attempt { stage: AttemptStage::Handshake { conn: id }, ..*attempt };
+        let key = key.clone();
+        let target = self.targets.get(&key.endpoint);
+        let gossip_mode = target.map_or(0, |target| target.gossip_mode);
+        let auth = target.and_then(|target| target.auth.clone());
+        let is_retry = self.is_refused(&key);
+        if is_retry {
+            tracing::debug!("{peer} - rid:{rid} - Route connection created");
+        } else {
+            tracing::info!("{peer} - rid:{rid} - Route connection created");
+        }
+
+        let (user, pass) = auth.map(|auth| (auth.user, auth.password)).unwrap_or_default();
+        let connect = RouteConnect {
+            echo: true,
+            user,
+            pass,
+            tls_required: self.options.tls,
+            headers: self.options.headers,
+            name: self.options.server_id.clone(),
+            cluster: self.cluster.name.clone(),
+            cluster_dynamic: self.cluster.is_dynamic,
+            lnoc: true,
+            ln: true,
+            ..RouteConnect::default()
+        };
+        let mut bytes = Vec::new();
+        connect.encode_line(&mut bytes);
+        step.out.push(Action::Send { conn: id, bytes });
+
+        let mut conn = Conn::new(rid, peer, Role::Solicitor { key, gossip_mode });
+        conn.is_retry = is_retry;
+        let is_pooled = conn.key().is_some_and(|key| key.account.is_none());
+        // Otherwise our INFO must wait for the peer's, which determines the pool index and the
+        // compression mode.
+        if !self.options.mode().negotiates() && (!is_pooled || self.options.pool_size.is_none()) {
+            self.send_registering_info(&mut conn, id, 0, step);
+        }
+        self.conns.insert(id, conn);
+    }
+
+    pub(super) fn handle_connect(&mut self, id: ConnId, json: &[u8], step: &mut Step<'_>) {
+        let Some(conn) = self.conns.get_mut(&id) else { return };
+        if !matches!(conn.stage, Stage::AwaitConnect) {
+            // A second CONNECT changes nothing.
+            if !conn.is_registered() {
+                step.out.push(Action::Continue { conn: id });
+            }
+            return;
+        }
+        let next = match RouteConnect::parse(json) {
+            Ok(connect) => match check_credentials(&self.authenticator, &connect) {
+                Ok(None) => self.admit(id, &connect, step),
+                Ok(Some(job)) => {
+                    conn.stage = Stage::AwaitPasswordCheck(Box::new(connect));
+                    step.out.push(Action::CheckPassword { conn: id, job });
+                    Ok(Next::Wait)
+                }
+                Err(refusal) => Err(refusal),
+            },
+            Err(_malformed) => Err(Refusal::silent(CloseReason::ProtocolViolation)),
+        };
+        self.advance_handshake(id, next, None, step);
+    }
+
+    pub(super) fn handle_password_checked(
+        &mut self,
+        id: ConnId,
+        accepted: bool,
+        step: &mut Step<'_>,
+    ) {
+        let Some(conn) = self.conns.get_mut(&id) else { return };
+        if !matches!(conn.stage, Stage::AwaitPasswordCheck(_)) {
+            return;
+        }
+        let Stage::AwaitPasswordCheck(connect) =
+            std::mem::replace(&mut conn.stage, Stage::AwaitInfo)
+        else {
+            return;
+        };
+        let next =
+            if accepted { self.admit(id, &connect, step) } else { Err(Refusal::authorization()) };
+        self.advance_handshake(id, next, None, step);
+    }
+
+    pub(super) fn handle_info(&mut self, id: ConnId, json: &[u8], step: &mut Step<'_>) {
+        let Some(conn) = self.conns.get(&id) else { return };
+        let is_registered = conn.is_registered();
+        let info = RouteInfo::parse(json);
+        if is_registered {
+            return match info {
+                Ok(info) => self.handle_info_update(id, info, step),
+                Err(_malformed) => {
+                    self.refuse(id, Refusal::silent(CloseReason::ProtocolViolation), step);
+                }
+            };
+        }
+        match info {
+            Ok(info) => {
+                let next = self.handle_handshake_info(id, &info, step);
+                self.advance_handshake(id, next, Some(info), step);
+            }
+            Err(_malformed) => {
+                let refusal = match conn.stage {
+                    Stage::AwaitConnect => Refusal::authorization(),
+                    Stage::AwaitPasswordCheck(_) | Stage::AwaitInfo | Stage::Registered { .. } => {
+                        Refusal::silent(CloseReason::ProtocolViolation)
+                    }
+                };
+                self.refuse(id, refusal, step);
+            }
+        }
+    }
+
+    /// Registers an authenticated peer by its CONNECT alone: without pooling, compression or
+    /// headers, and without an address to gossip.
+    pub(super) fn handle_info_omitted(&mut self, id: ConnId, step: &mut Step<'_>) {
+        let Some(conn) = self.conns.get(&id) else { return };
+        let info = RouteInfo {
+            server_id: conn.remote_id.clone(),
+            server_name: conn.remote_id.clone(),
+            gossip_mode: GOSSIP_DISABLED,
+            ..RouteInfo::default()
+        };
+        let next = self.handle_handshake_info(id, &info, step);
+        self.advance_handshake(id, next, Some(info), step);
+    }
+
+    /// Executes the outcome of a handshake line.
+    fn advance_handshake(
+        &mut self,
+        id: ConnId,
+        next: Result<Next, Refusal>,
+        info: Option<RouteInfo>,
+        step: &mut Step<'_>,
+    ) {
+        let next = match (next, info) {
+            (Ok(Next::Register), Some(info)) => self.register(id, info, step),
+            (Ok(Next::Register | Next::Wait), _) => Ok(()),
+            (Ok(Next::Continue), _) => {
+                step.out.push(Action::Continue { conn: id });
+                Ok(())
+            }
+            (Err(refusal), _) => Err(refusal),
+        };
+        if let Err(refusal) = next {
+            self.refuse(id, refusal, step);
+        }
+    }
+
+    /// Validates an authenticated CONNECT.
+    fn admit(
+        &mut self,
+        id: ConnId,
+        connect: &RouteConnect,
+        step: &mut Step<'_>,
+    ) -> Result<Next, Refusal> {
+        if !connect.lang.is_empty() {
+            let text = ErrorText::RoutePort.as_str().to_owned();
+            return Err(Refusal::with(CloseReason::IncorrectPort, text));
+        }
+        if !connect.gateway.is_empty() {
+            let text = format!(
+                "Rejecting connection from gateway \"{}\" on the Route port",
+                connect.gateway
+            );
+            return Err(Refusal::with(CloseReason::WrongGateway, text));
+        }
+        let theirs = NameClaim { name: &connect.cluster, is_dynamic: connect.cluster_dynamic };
+        if theirs.name == RESERVED {
+            let text = format!("Rejecting connection, cluster name \"{RESERVED}\" is reserved");
+            return Err(Refusal::with(CloseReason::ClusterNameConflict, text));
+        }
+        match name::negotiate(self.cluster.claim(), theirs) {
+            NameVerdict::Same => {}
+            NameVerdict::Adopt => {
+                // A configured name, once adopted, is final.
+                self.cluster.is_dynamic &= connect.cluster_dynamic;
+                self.adopt_name(&connect.cluster, &connect.name, step);
+            }
+            NameVerdict::Reject => {
+                let text = mismatch(&connect.cluster, &self.cluster.name);
+                return Err(Refusal::with(CloseReason::ClusterNameConflict, text));
+            }
+        }
+        if let Some(conn) = self.conns.get_mut(&id) {
+            conn.stage = Stage::AwaitInfo;
+            conn.remote_id.clone_from(&connect.name);
+        }
+        Ok(Next::Continue)
+    }
+
+    /// Validates a handshake INFO and negotiates compression.
+    fn handle_handshake_info(
+        &mut self,
+        id: ConnId,
+        info: &RouteInfo,
+        step: &mut Step<'_>,
+    ) -> Result<Next, Refusal> {
+        let Some(conn) = self.conns.get(&id) else { return Ok(Next::Wait) };
+        match conn.stage {
+            // An accepted connection must start with CONNECT.
+            Stage::AwaitConnect => return Err(Refusal::authorization()),
+            Stage::AwaitPasswordCheck(_) => return Ok(Next::Wait),
+            Stage::AwaitInfo | Stage::Registered { .. } => {}
+        }
+        let is_acceptor = conn.is_acceptor();
+        if info.server_id == self.options.server_id {
+            self.mark_self(id);
+            return Err(Refusal::silent(CloseReason::DuplicateRoute));
+        }
+        if !is_token(&info.server_id) {
+            return Err(Refusal::silent(CloseReason::ProtocolViolation));
+        }
+        self.check_name_in_info(info, step)?;
+        if is_acceptor && info.server_name == self.options.server_name {
+            tracing::error!("Remote server has a duplicate name: \"{}\"", info.server_name);
+            return Err(Refusal::silent(CloseReason::DuplicateServerName));
+        }
+        self.negotiate(id, info, step)
+    }
+
+    fn check_name_in_info(&mut self, info: &RouteInfo, step: &mut Step<'_>) -> Result<(), Refusal> {
+        let theirs = NameClaim { name: &info.cluster, is_dynamic: info.cluster_dynamic };
+        if theirs.name == RESERVED {
+            return Err(Refusal::silent(CloseReason::ClusterNameConflict));
+        }
+        if theirs.name.is_empty() {
+            return Ok(());
+        }
+        match name::negotiate(self.cluster.claim(), theirs) {
+            NameVerdict::Same => Ok(()),
+            NameVerdict::Adopt => {
+                self.adopt_name(&info.cluster, &info.server_id, step);
+                Ok(())
+            }
+            NameVerdict::Reject => {
+                tracing::error!("{}", mismatch(&self.cluster.name, &info.cluster));
+                Err(Refusal::silent(CloseReason::ClusterNameConflict))
+            }
+        }
+    }
+
+    /// Negotiates compression once. With S2, the peer sends a second INFO in the compressed stream.
+    fn negotiate(
+        &mut self,
+        id: ConnId,
+        info: &RouteInfo,
+        step: &mut Step<'_>,
+    ) -> Result<Next, Refusal> {
+        let own = self.options.mode();
+        let Some(conn) = self.conns.get_mut(&id) else { return Ok(Next::Wait) };
+        if conn.compression.is_some() {
+            return Ok(Next::Register);
+        }
+        let remote = info.compression.as_deref();
+        let mode = transport::negotiate(own, remote).map_err(|unsupported| {
+            Refusal::with(CloseReason::ProtocolViolation, unsupported.to_string())
+        })?;
+        let is_unsupported = remote.is_none_or(str::is_empty) || own == Mode::NotSupported;
+        conn.compression = Some(match mode {
+            Mode::Off if is_unsupported => Mode::NotSupported,
+            mode => mode,
+        });
+        if !mode.compresses() {
+            return Ok(Next::Register);
+        }
+        let account = conn.key().and_then(|key| key.account.clone());
+        let is_acceptor = conn.is_acceptor();
+        let mut response = self.first_info(mode);
+        response.route_account = account.unwrap_or_default();
+        // The solicitor's INFO is the last plain line of its direction, the acceptor's the first
+        // compressed one.
+        if is_acceptor {
+            step.out.push(Action::Compress { conn: id, mode });
+            step.send_info(id, &response);
+        } else {
+            step.send_info(id, &response);
+            step.out.push(Action::Compress { conn: id, mode });
+        }
+        Ok(Next::Continue)
+    }
+
+    /// Sends the INFO that lets the acceptor register a solicited route.
+    pub(super) fn send_registering_info(
+        &mut self,
+        conn: &mut Conn,
+        id: ConnId,
+        index: u16,
+        step: &mut Step<'_>,
+    ) {
+        if conn.info_sent || conn.is_acceptor() {
+            return;
+        }
+        conn.info_sent = true;
+        let mut info = self.first_info(conn.compression.unwrap_or_else(|| self.options.mode()));
+        info.route_pool_idx = index.into();
+        info.gossip_mode = conn.gossip_mode();
+        let account = conn.key().and_then(|key| key.account.clone());
+        info.route_account = account.unwrap_or_default();
+        step.send_info(id, &info);
+    }
+
+    /// Adopts a peer's cluster name and closes the routes to all other servers.
+    fn adopt_name(&mut self, name: &str, except: &str, step: &mut Step<'_>) {
+        tracing::info!("Cluster name updated to {name}");
+        name.clone_into(&mut self.cluster.name);
+        step.out.push(Action::ClusterName(name.to_owned()));
+        let is_other =
+            |(_, conn): &(&ConnId, &Conn)| conn.is_registered() && conn.remote_id != except;
+        let others: Vec<_> = self.conns.iter().filter(is_other).map(|(id, _)| *id).collect();
+        for id in others {
+            self.close_route(id, CloseReason::ClusterNameConflict, None, CloseCause::Lost, step);
+        }
+    }
+
+    /// Marks a target as this server's own address, so that it is not dialled again.
+    fn mark_self(&mut self, id: ConnId) {
+        let endpoint = self.conns.get(&id).and_then(Conn::key).map(|key| key.endpoint.clone());
+        if let Some(endpoint) = endpoint {
+            tracing::debug!("Route to {endpoint} leads to this server");
+            if let Some(target) = self.targets.get_mut(&endpoint) {
+                target.is_self = true;
+            }
+        }
+    }
+
+    pub(super) fn refuse(&mut self, id: ConnId, refusal: Refusal, step: &mut Step<'_>) {
+        if let Some(error) = &refusal.error
+            && let Some(conn) = self.conns.get(&id)
+        {
+            let is_login = refusal.reason == CloseReason::AuthenticationFailure;
+            let text = if is_login { "authentication error" } else { error };
+            tracing::error!("{} - rid:{} - {text}", conn.peer, conn.rid);
+        }
+        self.close_route(id, refusal.reason, refusal.error, CloseCause::Refused, step);
+    }
+}
+
+impl super::state::ClusterName {
+    pub(super) fn claim(&self) -> NameClaim<'_> {
+        NameClaim { name: &self.name, is_dynamic: self.is_dynamic }
+    }
+}
+
+/// The error text for conflicting cluster names.
+fn mismatch(theirs: &str, own: &str) -> String {
+    format!("Rejecting connection, cluster name \"{theirs}\" does not match \"{own}\"")
+}
+
+/// Authenticates a route. Returns a job if a bcrypt hash must still be verified.
+fn check_credentials(
+    authenticator: &auth::Authenticator,
+    connect: &RouteConnect,
+) -> Result<Option<auth::HashJob>, Refusal> {
+    if !connect.account.is_empty() || connect.new_account {
+        return Err(Refusal::authorization());
+    }
+    let (user, pass) = (Some(&*connect.user), Some(&*connect.pass));
+    let credentials = Credentials { user, pass, ..Credentials::default() };
+    match authenticator.check(&credentials) {
+        Verdict::Accepted(_) => Ok(None),
+        Verdict::Rejected
+        | Verdict::Unsigned(_)
+        | Verdict::Untrusted(_)
+        | Verdict::Uncertified(_) => Err(Refusal::authorization()),
+        Verdict::Hash(job) => Ok(Some(job)),
+    }
+}
+
+/// Whether `text` is a valid subject token. Server ids appear in system subjects.
+pub(super) fn is_token(text: &str) -> bool {
+    !text.is_empty()
+        && text.len() <= ID_BYTES_MAX
+        && text.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'.' | b'*' | b'>'))
+}
+
+/// Maximum length of a server id; several times the usual length.
+const ID_BYTES_MAX: usize = 256;

@@ -1,0 +1,52 @@
+//! Reports the cluster's JetStream servers. The metadata group bootstraps from this view, and takes
+//! a lost route as a hint that a server has failed.
+
+use base::jetstream::Peers;
+
+use super::conn::Remote;
+use super::event::Action;
+use super::state::{Mesh, Step};
+
+impl Mesh {
+    /// Notifies the control plane if the view has changed.
+    pub(super) fn update_jetstream_peers(&mut self, step: &mut Step<'_>) {
+        if !self.options.has_jetstream {
+            return;
+        }
+        let peers = self.jetstream_peers();
+        if self.jetstream_peers.as_ref() != Some(&peers) {
+            self.jetstream_peers = Some(peers.clone());
+            step.out.push(Action::JetStreamPeers(peers));
+        }
+    }
+
+    fn jetstream_peers(&self) -> Peers {
+        let servers = || self.remotes.values().filter(|remote| remote.has_jetstream());
+        let in_domain = || servers().filter(|remote| self.shares_domain(remote));
+        let names = |is_ringmesh| {
+            let of_kind = in_domain().filter(|remote| remote.is_ringmesh == is_ringmesh);
+            of_kind.map(|remote| remote.name.clone()).collect()
+        };
+        Peers {
+            members: names(true),
+            nats_servers: names(false),
+            absent: self.links().iter().filter(|link| link.conns.is_empty()).count(),
+            has_other_domains: !self.options.domain.is_empty()
+                && servers().any(|remote| !self.shares_domain(remote)),
+            ..Peers::default()
+        }
+    }
+
+    /// nats-server serves the unprefixed API in any domain, so it competes with a server that has
+    /// no domain.
+    fn shares_domain(&self, remote: &Remote) -> bool {
+        let domain = &self.options.domain;
+        remote.info.domain == *domain || (domain.is_empty() && !remote.is_ringmesh)
+    }
+}
+
+impl Remote {
+    fn has_jetstream(&self) -> bool {
+        self.info.ringmesh.as_ref().map_or(self.info.jetstream, |it| it.jetstream)
+    }
+}

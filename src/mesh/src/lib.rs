@@ -1,0 +1,55 @@
+//! Cluster membership, as a sans-I/O state machine.
+//!
+//! A [`Mesh`] consumes [`Event`]s and emits [`Action`]s. It runs route handshakes, resolves
+//! duplicate routes, schedules dials, gossips peers and tracks the URLs advertised to clients. It
+//! has no sockets or clock and never sees a message: shards do the I/O and hold each route's
+//! interest.
+//!
+//! Until a route is [registered](Action::Register), its shard pauses reading after each line and
+//! waits for the mesh. The handshake states are:
+//!
+//! ```text
+//! accepted ─ INFO ▶ await CONNECT ▶ (bcrypt) ▶ await INFO ┬ plain ─────────────────▶ registered
+//!                                                         └ S2: INFO ▶ await INFO ─▶ registered
+//! dialled ─ CONNECT ▶ await INFO ┬ plain ───────────────────────▶ registered ─ INFO, interest ▶
+//!                                └ INFO, then S2 ▶ await INFO ──▶ registered ─ INFO, interest ▶
+//! ```
+//!
+//! Pooled routes are opened sequentially: the first PONG on one triggers the next dial. Dedicated
+//! routes for pinned accounts are dialled in parallel.
+//!
+//! Invariant: two servers have at most one registered route per pool index and per pinned account,
+//! and all tables stay bounded regardless of peer input.
+
+#![forbid(unsafe_code)]
+
+mod accounts;
+mod close;
+mod conn;
+mod dialing;
+mod dns;
+mod event;
+mod gateways;
+mod gossip;
+mod handshake;
+mod jetstream;
+mod links;
+mod name;
+mod options;
+mod register;
+mod reload;
+mod state;
+mod target;
+mod tasks;
+mod urls;
+
+#[cfg(test)]
+mod tests;
+
+pub use event::{Action, Event, Lane, Registration};
+pub use gateways::RemoteGateways;
+pub use links::{Link, LinkConn};
+pub use options::{MeshOptions, RouteAuth, RouteUrl};
+pub use state::Mesh;
+pub use tasks::Task;
+pub use urls::ClientUrls;

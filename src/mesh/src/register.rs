@@ -1,0 +1,377 @@
+//! Route registration: pool slot assignment and duplicate resolution.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::close::CloseReason;
+use base::ids::ConnId;
+use proto::route_info::RouteInfo;
+use ring::Time;
+use transport::Mode;
+
+use super::close::CloseCause;
+use super::conn::{Conn, PoolFallback, Remote, Stage};
+use super::event::{Action, Lane, Registration};
+use super::handshake::Refusal;
+use super::state::{CAP_FENCES, CAP_INTEREST_GRACE, CAP_QUEUES_ONLY, Mesh, REMOTES_MAX, Step};
+use super::target::Endpoint;
+use super::urls::ClientUrls;
+
+impl Mesh {
+    /// Registers a connection whose handshake is complete, or rejects it.
+    pub(super) fn register(
+        &mut self,
+        id: ConnId,
+        mut info: RouteInfo,
+        step: &mut Step<'_>,
+    ) -> Result<(), Refusal> {
+        let Some(conn) = self.conns.get_mut(&id) else { return Ok(()) };
+        conn.remote_id.clone_from(&info.server_id);
+        if info.ip.is_empty() {
+            let port = u16::try_from(info.port).unwrap_or_default();
+            info.ip = Endpoint { port, ..Endpoint::from(conn.peer) }.url();
+        }
+        if let Some(key) = conn.key() {
+            info.route_account = key.account.clone().unwrap_or_default();
+        }
+        self.record_remote(id, &info);
+        let lane = self.lane_for(id, &info)?;
+        if !self.remotes.contains_key(&info.server_id) && self.remotes.len() >= REMOTES_MAX {
+            return Err(Refusal::silent(CloseReason::MaxConnectionsExceeded));
+        }
+        let lane = self.claim_slot(id, lane, &info, step)?;
+        self.install(id, lane, info, step);
+        Ok(())
+    }
+
+    /// Determines which accounts the route carries. A solicited pooled route gets its index later,
+    /// in `claim_slot`.
+    fn lane_for(&self, id: ConnId, info: &RouteInfo) -> Result<Lane, Refusal> {
+        let violation = |text: String| Refusal::with(CloseReason::ProtocolViolation, text);
+        let account = &info.route_account;
+        if !account.is_empty() && !self.options.accounts_known.contains(account) {
+            let text = format!("Unable to lookup account \"{account}\": account missing");
+            return Err(Refusal::with(CloseReason::MissingAccount, text));
+        }
+        let is_acceptor = self.conns.get(&id).is_some_and(Conn::is_acceptor);
+        let index = info.route_pool_idx;
+        match self.pool_size_with(info) {
+            None if !account.is_empty() => {
+                return Err(violation(format!(
+                    "Not possible to have a dedicated route for account \"{account}\" between \
+                     those servers"
+                )));
+            }
+            None => return Ok(Lane::Unpooled),
+            Some(_) if !is_acceptor && index != 0 => {
+                return Err(violation(format!(
+                    "Route pool index should not be set but is set to {index}"
+                )));
+            }
+            Some(size) if index < 0 || index >= i64::from(size) => {
+                return Err(violation(format!(
+                    "Invalid route pool index: {index} - pool size is {}",
+                    info.route_pool_size
+                )));
+            }
+            Some(_) => {}
+        }
+        if account.is_empty() {
+            Ok(Lane::Pool(u16::try_from(index).unwrap_or_default()))
+        } else if self.is_dedicated(account) {
+            Ok(Lane::Account(account.clone()))
+        } else {
+            Err(violation(format!("No route for account \"{account}\"")))
+        }
+    }
+
+    /// The pool size to use with this peer, or `None` if either side does not use pooling.
+    fn pool_size_with(&self, info: &RouteInfo) -> Option<u16> {
+        let own = self.options.pool_size?;
+        let theirs = u16::try_from(info.route_pool_size.clamp(0, POOL_SIZE_MAX)).ok()?;
+        (theirs > 0).then(|| own.max(theirs))
+    }
+
+    /// Finds a free slot for the route, or resolves a duplicate by closing one of the two.
+    fn claim_slot(
+        &mut self,
+        id: ConnId,
+        lane: Lane,
+        info: &RouteInfo,
+        step: &mut Step<'_>,
+    ) -> Result<Lane, Refusal> {
+        let pool_size = self.pool_size_with(info);
+        let is_acceptor = self.conns.get(&id).is_some_and(Conn::is_acceptor);
+        let Some(remote) = self.remotes.get_mut(&info.server_id) else { return Ok(lane) };
+        if remote.first_pooled().is_none() {
+            remote.pool_size = pool_size;
+            remote.slots.resize(pool_size.map_or(1, usize::from), None);
+        }
+        let (occupant, lane) = match (&lane, remote.pool_size) {
+            (Lane::Pool(index), Some(_)) => {
+                // The peer's pool may have grown in a configuration reload.
+                let size = pool_size.map_or(1, usize::from).max(remote.slots.len());
+                remote.slots.resize(size, None);
+                remote.pool_size = u16::try_from(size).ok();
+                if is_acceptor {
+                    (remote.at(&Lane::Pool(*index)), lane)
+                } else if let Some(free) = remote.free_slot() {
+                    (None, Lane::Pool(u16::try_from(free).unwrap_or_default()))
+                } else {
+                    tracing::debug!("Route pool size reached, closing extra connection");
+                    (remote.first_pooled(), lane)
+                }
+            }
+            (Lane::Pool(_) | Lane::Unpooled, _) => (remote.first_pooled(), lane),
+            (Lane::Account(_), _) => (remote.at(&lane), lane),
+        };
+        let Some(occupant) = occupant else { return Ok(lane) };
+        if is_acceptor && self.newer_survives(occupant, info, step) {
+            self.close_route(
+                occupant,
+                CloseReason::DuplicateRoute,
+                None,
+                CloseCause::Replaced { by: id },
+                step,
+            );
+            return Ok(lane);
+        }
+        self.inherit_solicited(id, occupant, &info.server_id, step);
+        Err(Refusal::silent(CloseReason::DuplicateRoute))
+    }
+
+    /// Whether a newly accepted route replaces the one that occupies its slot.
+    ///
+    /// nats-server always keeps the older route, so simultaneous dials can lose both. Between
+    /// Ringmesh servers, both sides keep the route dialled by the smaller server id. A peer only
+    /// dials for a slot that it considers free, so unless the dials were simultaneous, the older
+    /// route must be half-open.
+    fn newer_survives(&self, occupant: ConnId, info: &RouteInfo, step: &Step<'_>) -> bool {
+        let Some(older) = self.conns.get(&occupant) else { return true };
+        let Stage::Registered { since } = older.stage else { return true };
+        info.ringmesh.is_some()
+            && (older.is_acceptor()
+                || info.server_id < self.options.server_id
+                || step.now.since(since) > SIMULTANEOUS_DIAL_WINDOW)
+    }
+
+    /// Transfers the responsibility for redialling from a closed duplicate to the surviving routes.
+    fn inherit_solicited(&mut self, from: ConnId, to: ConnId, remote: &str, step: &mut Step<'_>) {
+        let Some(key) = self.conns.get(&from).and_then(Conn::key).cloned() else { return };
+        let is_configured = self.is_configured(&key.endpoint);
+        let pooled = self.remotes.get(remote).into_iter().flat_map(|remote| &remote.slots);
+        let survivors: Vec<_> = pooled.flatten().copied().chain([to]).collect();
+        for survivor in survivors {
+            self.mark_solicited(survivor, is_configured, step);
+        }
+    }
+
+    /// Makes this server redial the route on loss, whichever side dialled it.
+    fn mark_solicited(&mut self, id: ConnId, is_configured: bool, step: &mut Step<'_>) {
+        self.update_flags(id, step, |conn| {
+            conn.solicited = true;
+            conn.configured |= is_configured;
+        });
+    }
+
+    /// Recomputes which connected peers are listed in the configured routes.
+    pub(super) fn mark_listed(&mut self, step: &mut Step<'_>) {
+        let of_remote = |remote: &Remote| {
+            let is_listed = self.configured_for(&remote.info).is_some();
+            remote.conns().map(move |conn| (conn, is_listed)).collect::<Vec<_>>()
+        };
+        let conns: Vec<_> = self.remotes.values().flat_map(of_remote).collect();
+        for (conn, is_listed) in conns {
+            self.update_flags(conn, step, |conn| conn.listed = is_listed);
+        }
+    }
+
+    /// Updates a route's solicited and configured flags, and notifies its shard of any change.
+    fn update_flags(&mut self, id: ConnId, step: &mut Step<'_>, change: impl FnOnce(&mut Conn)) {
+        let Some(conn) = self.conns.get_mut(&id) else { return };
+        let before = (conn.is_solicited(), conn.is_configured());
+        change(conn);
+        let (solicited, configured) = (conn.is_solicited(), conn.is_configured());
+        if conn.is_registered() && before != (solicited, configured) {
+            step.out.push(Action::SetSolicited { conn: id, solicited, configured });
+        }
+    }
+
+    /// Installs a route in its free slot and notifies shards, peers and clients.
+    fn install(&mut self, id: ConnId, lane: Lane, mut info: RouteInfo, step: &mut Step<'_>) {
+        let Some(mut conn) = self.conns.remove(&id) else { return };
+        let is_solicitor = !conn.is_acceptor();
+        let is_configured = conn.key().is_some_and(|key| self.is_configured(&key.endpoint));
+        conn.stage = Stage::Registered { since: step.now };
+        conn.last_seen = step.now;
+        conn.lane = Some(lane.clone());
+        conn.import = info.import.clone();
+        conn.export = info.export.clone();
+        conn.solicited |= is_solicitor;
+        conn.listed = self.configured_for(&info).is_some();
+        conn.configured |= is_configured;
+        let index = if let Lane::Pool(index) = lane { index } else { 0 };
+        self.send_registering_info(&mut conn, id, index, step);
+
+        let is_new = !self.remotes.contains_key(&info.server_id);
+        let pool_size = self.pool_size_with(&info);
+        let joined = self.joined_before(&info.server_id).unwrap_or(step.now);
+        if is_new {
+            let pooled = self.unconfirmed_accounts().collect();
+            let remote = Remote::new(&info, pool_size, joined, pooled);
+            self.remotes.insert(info.server_id.clone(), remote);
+            self.drop_previous_incarnation(&info);
+        }
+        let is_unconfirmed = self.confirm_account(&info.server_id, &lane, is_solicitor, step);
+        let Some(remote) = self.remotes.get_mut(&info.server_id) else { return };
+        let is_first_pooled = !matches!(lane, Lane::Account(_)) && remote.first_pooled().is_none();
+        remote.set(&lane, Some(id));
+        conn.is_probing =
+            is_solicitor && matches!(lane, Lane::Pool(_)) && remote.free_slot().is_some();
+        let needs_ping = conn.is_probing || is_unconfirmed;
+        let registration = self.registration(&conn, &lane, &info);
+        self.conns.insert(id, conn);
+        if is_new {
+            let (id, name) = (info.server_id.clone(), info.server_name.clone());
+            step.out.push(Action::RemoteJoined { id, name });
+        }
+        step.out.push(Action::Register { conn: id, registration: Box::new(registration) });
+        if needs_ping {
+            step.out.push(Action::Ping { conn: id });
+        }
+        self.share_solicited(&info.server_id, id, step);
+        if is_first_pooled {
+            self.apply_client_urls(&info, step);
+            self.gossip_gateways(id, step);
+        }
+        if is_first_pooled || matches!(lane, Lane::Account(_)) {
+            // nats-server requires gossip to carry the recipient's cluster name.
+            if !info.cluster.is_empty() {
+                info.cluster.clone_from(&self.cluster.name);
+            }
+            self.forward(id, &info, step);
+        }
+        let just_replaced =
+            |remote: &Remote| remote.unconfirmed_gossip.is_some_and(|(_, at)| at == step.now);
+        if self.remotes.get(&info.server_id).is_some_and(just_replaced) {
+            // The replaced route may have been dead for some time.
+            self.resend_gossip(&info.server_id, step);
+        }
+        self.finish_attempt(id);
+        self.after_registration(&info.server_id, is_solicitor, step);
+    }
+
+    /// Confirms a pinned account if the peer dialled its route. Returns whether it is still
+    /// unconfirmed, in which case the caller probes with a PING.
+    fn confirm_account(
+        &mut self,
+        id: &str,
+        lane: &Lane,
+        is_solicitor: bool,
+        step: &mut Step<'_>,
+    ) -> bool {
+        let Lane::Account(account) = lane else { return false };
+        if !is_solicitor {
+            self.account_confirmed(id, account, step);
+        }
+        self.remotes.get(id).is_some_and(|remote| remote.pooled.contains_key(account))
+    }
+
+    fn registration(&self, conn: &Conn, lane: &Lane, info: &RouteInfo) -> Registration {
+        let remote = &self.remotes[&info.server_id];
+        let url = conn.key().map_or_else(|| remote.endpoint.url(), |key| key.endpoint.url());
+        Registration {
+            remote_id: info.server_id.clone(),
+            remote_name: info.server_name.clone(),
+            ringmesh: info.ringmesh.is_some(),
+            supports_queues_only: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_QUEUES_ONLY)),
+            supports_fences: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_FENCES)),
+            retains_interest: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_INTEREST_GRACE)),
+            lane: lane.clone(),
+            pool_size: remote.pool_size.unwrap_or(1),
+            pinned_accounts: self.pinned_accounts(remote),
+            headers: self.options.headers && info.headers,
+            proto: info.proto,
+            lnoc: info.lnoc,
+            lnocu: info.lnocu,
+            ln: info.ln,
+            jetstream: info.jetstream,
+            import: info.import.clone(),
+            export: info.export.clone(),
+            solicited: conn.is_solicited(),
+            configured: conn.is_configured(),
+            url,
+            compression: conn.compression.unwrap_or(Mode::Off),
+        }
+    }
+
+    /// When a reconnecting peer originally joined.
+    fn joined_before(&self, id: &str) -> Option<Time> {
+        let targets = self.targets.values().filter(|target| target.remote.as_deref() == Some(id));
+        targets.filter(|target| target.lost_at.is_some()).filter_map(|target| target.joined).min()
+    }
+
+    /// Marks the whole pool as solicited if any of its routes is.
+    fn share_solicited(&mut self, remote: &str, id: ConnId, step: &mut Step<'_>) {
+        let Some(remote) = self.remotes.get(remote) else { return };
+        if self.conns.get(&id).is_some_and(|conn| matches!(conn.lane, Some(Lane::Account(_)))) {
+            return;
+        }
+        let pool: Vec<_> = remote.slots.iter().flatten().copied().collect();
+        let marks =
+            |pick: fn(&Conn) -> bool| pool.iter().any(|id| self.conns.get(id).is_some_and(pick));
+        let (solicited, configured) = (marks(|c| c.solicited), marks(|c| c.configured));
+        for id in pool.into_iter().filter(|_| solicited) {
+            self.mark_solicited(id, configured, step);
+        }
+    }
+
+    /// Drops the gossiped addresses of a server that has restarted with the same name and a new id.
+    fn drop_previous_incarnation(&mut self, info: &RouteInfo) {
+        self.prune_targets(|target| !target.is_configured() && target.name == info.server_name);
+    }
+
+    fn apply_client_urls(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
+        let urls = ClientUrls::of(info).advertised(self.options.no_advertise);
+        if self.urls.add(&urls) {
+            step.out.push(Action::ClientUrls(self.urls.list()));
+        }
+        if let Some(remote) = self.remotes.get_mut(&info.server_id) {
+            remote.client_urls = urls;
+        }
+    }
+}
+
+impl Remote {
+    fn new(
+        info: &RouteInfo,
+        pool_size: Option<u16>,
+        joined: Time,
+        pooled: BTreeMap<String, PoolFallback>,
+    ) -> Self {
+        let endpoint = Endpoint::parse(&info.ip);
+        Self {
+            name: info.server_name.clone(),
+            info: info.clone(),
+            is_ringmesh: info.ringmesh.is_some(),
+            pool_size,
+            slots: vec![None; pool_size.map_or(1, usize::from)],
+            accounts: BTreeMap::new(),
+            pooled,
+            endpoint: endpoint.unwrap_or_else(|| Endpoint::new(&info.host, 0)),
+            client_urls: ClientUrls::default(),
+            joined,
+            unconfirmed_gossip: None,
+            is_lame_duck: false,
+            shutdown_at: None,
+            repair_at: None,
+            repairs: 0,
+        }
+    }
+}
+
+/// Two dials for the same slot within this window count as simultaneous.
+const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(2);
+
+/// Upper bound on the pool size that a peer can request.
+const POOL_SIZE_MAX: i64 = 256;

@@ -1,0 +1,161 @@
+//! Configuration reload for the cluster.
+
+use base::close::CloseReason;
+use base::ids::ConnId;
+use transport::Mode;
+
+use super::close::CloseCause;
+use super::event::Action;
+use super::options::{MeshOptions, RouteUrl};
+use super::state::{ClusterName, Mesh, Step, authenticator};
+use super::target::{Endpoint, Origin};
+
+impl Mesh {
+    pub(super) fn handle_options(&mut self, options: MeshOptions, step: &mut Step<'_>) {
+        let before = std::mem::replace(&mut self.options, options);
+        self.authenticator = authenticator(&self.options);
+        if before.cluster != self.options.cluster {
+            self.rename(step);
+        }
+        self.change_routes(&before, step);
+        self.refresh_targets();
+        let reason = self.reconnect_reason(&before);
+        if let Some(reason) = reason {
+            self.reconnect(reason, |_, _| true, step);
+        } else if before.auth != self.options.auth {
+            // Only accepted routes authenticate to this server, so only they must reconnect.
+            self.reconnect(CloseReason::AuthenticationExpired, Self::is_accepted, step);
+        }
+        self.change_accounts(&before.accounts, step);
+        let rules = (&self.options.import, &self.options.export);
+        if rules != (&before.import, &before.export) {
+            let info = self.own_info();
+            for conn in self.registered() {
+                step.send_info(conn, &info);
+            }
+        }
+        self.change_client_urls(&before, step);
+        self.expire_names(step);
+        self.expire_attempts(step);
+    }
+
+    fn rename(&mut self, step: &mut Step<'_>) {
+        self.cluster = ClusterName::new(self.options.cluster.as_deref(), &mut self.rng);
+        tracing::info!("Cluster name is {}", self.cluster.name);
+        step.out.push(Action::ClusterName(self.cluster.name.clone()));
+        self.reconnect(CloseReason::ClusterNameConflict, |_, _| true, step);
+    }
+
+    fn change_routes(&mut self, before: &MeshOptions, step: &mut Step<'_>) {
+        let (old, new) = (before.routes.clone(), self.options.routes.clone());
+        let differs = |url: &&RouteUrl, others: &[RouteUrl]| !others.contains(url);
+        for url in old.iter().filter(|url| differs(url, &new)) {
+            self.remove_configured_route(&url.endpoint(), step);
+        }
+        for url in new.iter().filter(|url| differs(url, &old)) {
+            self.add_configured_route(url, step.now);
+        }
+        self.mark_listed(step);
+    }
+
+    /// Updates the targets' TLS names and the credentials presented to gossiped peers.
+    fn refresh_targets(&mut self) {
+        let auth = self.gossip_auth();
+        let names: Vec<_> = self
+            .targets
+            .iter()
+            .map(|(endpoint, target)| match &target.origin {
+                Origin::Hostname(name) => self.tls_name_for(name),
+                Origin::Configured | Origin::Gossiped => self.tls_name_for(endpoint),
+            })
+            .collect();
+        for (target, tls_name) in self.targets.values_mut().zip(names) {
+            target.tls_name = tls_name;
+            if target.auth.is_some() && !target.is_configured() {
+                target.auth.clone_from(&auth);
+            }
+        }
+    }
+
+    fn remove_configured_route(&mut self, endpoint: &Endpoint, step: &mut Step<'_>) {
+        self.names.remove(endpoint);
+        let targets: Vec<_> = self
+            .targets
+            .iter()
+            .filter(|(own, target)| match &target.origin {
+                Origin::Configured => *own == endpoint,
+                Origin::Hostname(name) => name == endpoint,
+                Origin::Gossiped => false,
+            })
+            .map(|(endpoint, target)| (endpoint.clone(), target.remote.clone()))
+            .collect();
+        for (endpoint, remote) in targets {
+            self.drop_target(&endpoint);
+            let Some(remote) = remote else { continue };
+            let conns: Vec<_> =
+                self.remotes.get(&remote).into_iter().flat_map(|remote| remote.conns()).collect();
+            for conn in conns {
+                let is_configured = self.conns.get(&conn).is_some_and(|conn| conn.configured);
+                if is_configured {
+                    let reason = CloseReason::RouteRemoved;
+                    self.close_route(conn, reason, None, CloseCause::Reconfigured, step);
+                }
+            }
+        }
+    }
+
+    /// The close reason, if the new options require all routes to reconnect.
+    fn reconnect_reason(&self, before: &MeshOptions) -> Option<CloseReason> {
+        let now = &self.options;
+        let mode_class = |mode: Mode| match mode {
+            Mode::Off | Mode::NotSupported | Mode::Accept => mode,
+            // The compression level can change on a live connection.
+            Mode::Auto | Mode::Uncompressed | Mode::Fast | Mode::Better | Mode::Best => Mode::Auto,
+        };
+        let changes = before.pool_size != now.pool_size
+            || before.tls != now.tls
+            || mode_class(before.mode()) != mode_class(now.mode());
+        changes.then_some(CloseReason::RouteRemoved)
+    }
+
+    fn is_accepted(&self, id: ConnId) -> bool {
+        self.conns.get(&id).is_some_and(|conn| conn.is_acceptor())
+    }
+
+    /// Closes and redials the routes that match `filter`.
+    fn reconnect(
+        &mut self,
+        reason: CloseReason,
+        filter: impl Fn(&Self, ConnId) -> bool,
+        step: &mut Step<'_>,
+    ) {
+        let conns: Vec<_> = self.conns.keys().copied().filter(|id| filter(self, *id)).collect();
+        for conn in conns {
+            self.close_route(conn, reason, None, CloseCause::Lost, step);
+        }
+    }
+
+    fn registered(&self) -> Vec<ConnId> {
+        let registered = self.conns.iter().filter(|(_, conn)| conn.is_registered());
+        registered.map(|(id, _)| *id).collect()
+    }
+
+    fn change_client_urls(&mut self, before: &MeshOptions, step: &mut Step<'_>) {
+        let earlier = self.urls.list();
+        self.urls.set_own(self.options.client_urls.clone().advertised(self.options.no_advertise));
+        if before.no_advertise != self.options.no_advertise {
+            for remote in self.remotes.values_mut() {
+                let had = std::mem::take(&mut remote.client_urls);
+                self.urls.remove(&had);
+                if !remote.is_lame_duck {
+                    remote.client_urls =
+                        super::ClientUrls::of(&remote.info).advertised(self.options.no_advertise);
+                    self.urls.add(&remote.client_urls);
+                }
+            }
+        }
+        if earlier != self.urls.list() {
+            step.out.push(Action::ClientUrls(self.urls.list()));
+        }
+    }
+}

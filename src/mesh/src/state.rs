@@ -1,0 +1,293 @@
+//! The membership state machine: its state and event dispatch.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use auth::{AuthConfig, AuthMethod, Authenticator, User};
+use base::close::CloseReason;
+use base::ids::ConnId;
+use conn::route::RouteEvent;
+use fastrand::Rng;
+use proto::info::LANGUAGE;
+use proto::route_info::{MESSAGE_TRACES, Ringmesh, RouteInfo};
+use ring::Time;
+use transport::Mode;
+
+use super::conn::{Conn, Remote, Role};
+use super::event::{Action, Event};
+use super::gateways::RemoteGateways;
+use super::options::MeshOptions;
+use super::target::{Attempt, DialKey, Endpoint, Hostname, Target};
+use super::urls::KnownUrls;
+
+/// This server's view of cluster membership.
+#[derive(Debug)]
+pub struct Mesh {
+    pub(super) options: MeshOptions,
+    pub(super) authenticator: Authenticator,
+    pub(super) rng: Rng,
+    pub(super) cluster: ClusterName,
+    pub(super) conns: BTreeMap<ConnId, Conn>,
+    pub(super) remotes: BTreeMap<String, Remote>,
+    pub(super) targets: BTreeMap<Endpoint, Target>,
+    pub(super) attempts: BTreeMap<DialKey, Attempt>,
+    pub(super) names: BTreeMap<Endpoint, Hostname>,
+    pub(super) urls: KnownUrls,
+    pub(super) gateways: RemoteGateways,
+    /// Accounts pinned at a peer's request, whether or not they are also pinned locally.
+    pub(super) peer_pinned: BTreeSet<String>,
+    /// Pin requests sent since the last reload: account by request id.
+    pub(super) pin_requests: BTreeMap<String, String>,
+    pub(super) is_lame_duck: bool,
+    /// The last value of [`Action::JetStreamPeers`].
+    pub(super) jetstream_peers: Option<base::jetstream::Peers>,
+    /// The last id assigned to a dial or DNS lookup.
+    pub(super) last_id: u64,
+}
+
+/// The name of the cluster, and where it comes from.
+#[derive(Debug)]
+pub(super) struct ClusterName {
+    pub(super) name: String,
+    /// Whether a peer's name may still replace it.
+    pub(super) is_dynamic: bool,
+    /// Whether the initial name was generated. Sent as `cluster_dynamic` in INFO, even after
+    /// another name has been adopted.
+    pub(super) was_generated: bool,
+}
+
+/// The context of one state machine step: the current time and the output actions.
+pub(super) struct Step<'a> {
+    pub(super) now: Time,
+    pub(super) out: &'a mut Vec<Action>,
+}
+
+impl Mesh {
+    /// Creates a mesh with no peers. The first [`expire`](Self::expire) starts dialling.
+    #[must_use]
+    pub fn new(options: MeshOptions, seed: u64, now: Time) -> Self {
+        let mut rng = Rng::with_seed(seed);
+        let cluster = ClusterName::new(options.cluster.as_deref(), &mut rng);
+        let mut mesh = Self {
+            authenticator: authenticator(&options),
+            rng,
+            cluster,
+            conns: BTreeMap::new(),
+            remotes: BTreeMap::new(),
+            targets: BTreeMap::new(),
+            attempts: BTreeMap::new(),
+            names: BTreeMap::new(),
+            urls: KnownUrls::new(options.client_urls.clone().advertised(options.no_advertise)),
+            gateways: RemoteGateways::new(),
+            peer_pinned: BTreeSet::new(),
+            pin_requests: BTreeMap::new(),
+            is_lame_duck: false,
+            jetstream_peers: None,
+            last_id: 0,
+            options,
+        };
+        tracing::info!("Cluster name is {}", mesh.cluster.name);
+        if mesh.cluster.was_generated {
+            tracing::warn!("Cluster name was dynamically generated, consider setting one");
+        }
+        mesh.add_configured_routes(now);
+        mesh
+    }
+
+    /// The current cluster name. A dynamic name may still change.
+    #[must_use]
+    pub fn cluster_name(&self) -> &str {
+        &self.cluster.name
+    }
+
+    /// Handles an event and appends the resulting actions to `out`.
+    pub fn handle(&mut self, now: Time, event: Event, out: &mut Vec<Action>) {
+        let step = &mut Step { now, out };
+        match event {
+            Event::Route(event) => self.handle_route(event, step),
+            Event::Verdict { conn, accepted } => self.handle_password_checked(conn, accepted, step),
+            Event::Resolved { lookup, addresses } => self.handle_resolved(lookup, addresses, step),
+            Event::ClientUrls(urls) => {
+                self.options.client_urls.clone_from(&urls);
+                if self.urls.set_own(urls.advertised(self.options.no_advertise)) {
+                    step.out.push(Action::ClientUrls(self.urls.list()));
+                }
+            }
+            Event::Gateways(known) => self.handle_gateways(known, step),
+            Event::LameDuck => self.handle_lame_duck(step),
+            Event::PeerShutdown { id } => self.handle_peer_shutdown(&id, step.now),
+            Event::Options(options) => self.handle_options(*options, step),
+        }
+        self.update_jetstream_peers(step);
+    }
+
+    fn handle_route(&mut self, event: RouteEvent, step: &mut Step<'_>) {
+        match event {
+            RouteEvent::Accepted { conn, rid, peer } => {
+                self.handle_accepted(conn, Conn::new(rid, peer, Role::Acceptor), step);
+            }
+            RouteEvent::Dialed { dial, conn, rid, peer } => {
+                self.handle_dialed(dial, conn, (rid, peer), step);
+            }
+            RouteEvent::DialFailed { dial, error } => self.handle_dial_failed(dial, &error, step),
+            RouteEvent::Connect { conn, json } => self.handle_connect(conn, &json, step),
+            RouteEvent::Info { conn, json } => self.handle_info(conn, &json, step),
+            RouteEvent::InfoOmitted { conn } => self.handle_info_omitted(conn, step),
+            RouteEvent::Pong { conn, rtt } => self.handle_pong(conn, rtt, step),
+            RouteEvent::Refused { conn, text } => self.handle_refused(conn, &text, step),
+            RouteEvent::Closed { conn, reason } => self.handle_closed(conn, reason, step),
+        }
+    }
+
+    /// When [`expire`](Self::expire) must next be called.
+    #[must_use]
+    pub fn deadline(&self) -> Option<Time> {
+        let repairs = self.remotes.values().filter_map(|remote| remote.repair_at);
+        self.dialing_deadline().into_iter().chain(repairs).min()
+    }
+
+    /// Runs the timers that are due.
+    pub fn expire(&mut self, now: Time, out: &mut Vec<Action>) {
+        let step = &mut Step { now, out };
+        self.expire_repairs(step);
+        self.expire_names(step);
+        self.expire_attempts(step);
+        // Expire gossiped addresses that have been unreachable for too long.
+        self.prune_targets(|target| target.expires_at <= step.now);
+        self.update_jetstream_peers(step);
+    }
+
+    /// Allocates an id for a dial or DNS lookup.
+    pub(super) fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// Returns the INFO in which this server describes itself.
+    pub(super) fn own_info(&self) -> RouteInfo {
+        let options = &self.options;
+        let (host, port) = options.advertised();
+        let urls = options.client_urls.clone().advertised(options.no_advertise);
+        let ip = match &options.advertise {
+            Some((host, port)) => Endpoint::new(host, *port).url(),
+            None => String::new(),
+        };
+        RouteInfo {
+            server_id: options.server_id.clone(),
+            server_name: options.server_name.clone(),
+            version: options.version.clone(),
+            proto: MESSAGE_TRACES,
+            go: LANGUAGE.to_owned(),
+            host: host.to_owned(),
+            port: port.into(),
+            headers: options.headers,
+            auth_required: self.authenticator.required(),
+            tls_required: options.tls,
+            tls_verify: options.tls,
+            max_payload: options.max_payload.into(),
+            ip,
+            cluster: self.cluster.name.clone(),
+            cluster_dynamic: self.cluster.was_generated,
+            connect_urls: urls.plain,
+            ws_connect_urls: urls.websocket,
+            gateway_url: options.client_urls.gateways.first().cloned().unwrap_or_default(),
+            leafnode_urls: urls.leafnodes,
+            import: options.import.clone(),
+            export: options.export.clone(),
+            domain: options.domain.clone(),
+            lnoc: true,
+            lnocu: true,
+            ln: true,
+            route_pool_size: options.pool_size.map_or(0, i64::from),
+            ringmesh: Some(Ringmesh {
+                v: EXTENSION_VERSION,
+                caps: CAPS.map(str::to_owned).into(),
+                jetstream: options.has_jetstream,
+            }),
+            ..RouteInfo::default()
+        }
+    }
+
+    /// The handshake INFO, with the configured or negotiated compression mode.
+    pub(super) fn first_info(&mut self, compression: Mode) -> RouteInfo {
+        let nonce = (0..NONCE_LEN).map(|_| self.rng.alphanumeric()).collect();
+        // The level that `s2_auto` selects varies with the RTT, so advertise `s2_auto` itself.
+        let advertised = if self.options.mode() == Mode::Auto { Mode::Auto } else { compression };
+        RouteInfo { nonce, compression: Some(advertised.as_str().to_owned()), ..self.own_info() }
+    }
+}
+
+impl Step<'_> {
+    pub(super) fn close(&mut self, conn: ConnId, reason: CloseReason, error: Option<String>) {
+        self.out.push(Action::Close { conn, reason, error });
+    }
+
+    pub(super) fn send_info(&mut self, conn: ConnId, info: &RouteInfo) {
+        let mut bytes = Vec::new();
+        info.encode_info_line(&mut bytes);
+        self.out.push(Action::Send { conn, bytes });
+    }
+}
+
+impl ClusterName {
+    pub(super) fn new(configured: Option<&str>, rng: &mut Rng) -> Self {
+        match configured {
+            Some(name) => Self { name: name.to_owned(), is_dynamic: false, was_generated: false },
+            None => {
+                let name = (0..GENERATED_NAME_LEN).map(|_| rng.alphanumeric()).collect();
+                Self { name, is_dynamic: true, was_generated: true }
+            }
+        }
+    }
+}
+
+/// Builds the authenticator for inbound routes.
+pub(super) fn authenticator(options: &MeshOptions) -> Authenticator {
+    let method = match &options.auth {
+        Some(auth) => AuthMethod::User(User {
+            name: auth.user.clone(),
+            password: auth.password.clone(),
+            ..User::default()
+        }),
+        None => AuthMethod::None,
+    };
+    // The shard enforces the authentication timeout.
+    let timeout = std::time::Duration::ZERO;
+    Authenticator::new(AuthConfig {
+        method,
+        no_auth_user: None,
+        allows_anonymous: false,
+        permissions: None,
+        timeout,
+    })
+}
+
+/// The version of the `ringmesh` extension in INFO.
+const EXTENSION_VERSION: i64 = 1;
+
+/// Capability: of two simultaneous dials, the one from the smaller server id wins.
+const CAP_PICK: &str = "pick";
+
+/// Capability: messages can be flagged for queue groups only.
+pub(super) const CAP_QUEUES_ONLY: &str = "queues-only";
+
+/// Capability: interest is retained after a disconnect and reused on reconnect.
+pub(super) const CAP_INTEREST_GRACE: &str = "interest-grace";
+
+/// Capability: messages name the fence groups of the streams that they are for.
+pub(super) const CAP_FENCES: &str = "fences";
+
+/// The protocol extensions that this server supports.
+const CAPS: [&str; 4] = [CAP_PICK, CAP_QUEUES_ONLY, CAP_INTEREST_GRACE, CAP_FENCES];
+
+/// The length of nats-server's nonces.
+const NONCE_LEN: usize = 15;
+
+/// The length of nats-server's generated cluster names.
+const GENERATED_NAME_LEN: usize = 22;
+
+/// Maximum number of peers. Each costs a few kilobytes and several connections, and gossip is
+/// linear in their number.
+pub(super) const REMOTES_MAX: usize = 1024;
+
+/// Maximum number of concurrent handshakes before inbound ones are evicted.
+pub(super) const HANDSHAKES_MAX: usize = 1024;

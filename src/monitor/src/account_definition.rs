@@ -1,0 +1,184 @@
+//! The part of `/accountz` that describes an account's configuration or JWT.
+
+use std::collections::BTreeMap;
+
+use auth::account::imports::LatencyTracking;
+use auth::account::mapping::{Mapping, WeightedDestination};
+use auth::jwt::{self, Revocations};
+use base::ids::AccountId;
+use config::{AccountOptions, ShareKind};
+use serde::Serialize;
+use serde_json::Value;
+
+use super::Source;
+use super::format::{is_false, time_of_seconds};
+
+/// Mappings, exports, imports and claims, under nats-server's names.
+#[derive(Debug, Serialize)]
+pub(super) struct Definition {
+    expired: bool,
+    /// The exporters of all its imports are known.
+    complete: bool,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    mappings: BTreeMap<String, Vec<Destination>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    exports: Vec<Export>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    imports: Vec<Import>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    jwt: Option<String>,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    issuer_key: Value,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    tags: Value,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    decoded_jwt: Value,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    validation_result_jwt: Vec<Issue>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    revoked_user: BTreeMap<String, String>,
+}
+
+impl Definition {
+    pub(super) fn new(source: &dyn Source, id: AccountId) -> Self {
+        let accounts = source.accounts();
+        let (options, token) = source.account(accounts.name(id)).unwrap_or_default();
+        let claims = options.jwt.as_ref().map(|account| &account.jwt.claims);
+        let decoded_jwt = token.as_deref().and_then(jwt::raw_claims).unwrap_or_default();
+        // Only the validity period can disable an account that has usable claims.
+        let expired = options.problem.is_some() && claims.is_some();
+        let issue = |description| Issue { description, blocking: !expired, time_check: expired };
+        let names = source.details();
+        let mapping =
+            |it: &Mapping| (it.source().into(), it.destinations().map(Into::into).collect());
+        Self {
+            expired,
+            complete: options.imports.iter().all(|it| names.accounts.contains(&it.account)),
+            mappings: accounts.get(id).mappings.iter().map(mapping).collect(),
+            exports: options.exports.iter().map(|it| Export::new(it, claims)).collect(),
+            imports: imports(&options),
+            jwt: token,
+            issuer_key: decoded_jwt["iss"].clone(),
+            tags: decoded_jwt["nats"]["tags"].clone(),
+            decoded_jwt,
+            validation_result_jwt: options.problem.clone().map(issue).into_iter().collect(),
+            revoked_user: claims.map(|it| times(&it.revocations)).unwrap_or_default(),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Issue {
+    description: String,
+    blocking: bool,
+    time_check: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct Destination {
+    subject: String,
+    weight: u8,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    cluster: String,
+}
+
+impl From<WeightedDestination> for Destination {
+    fn from(WeightedDestination { subject, weight, cluster }: WeightedDestination) -> Self {
+        Self { subject, weight, cluster }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Export {
+    subject: String,
+    r#type: &'static str,
+    #[serde(skip_serializing_if = "is_false")]
+    token_req: bool,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    response_type: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    service_latency: Option<Latency>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    approved_accounts: Vec<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    revoked_activations: BTreeMap<String, String>,
+}
+
+impl Export {
+    fn new(export: &config::Export, claims: Option<&jwt::Account>) -> Self {
+        let r#type = export.kind.name();
+        let mut issued = claims.into_iter().flat_map(|claims| &claims.exports);
+        let issued = issued.find(|it| it.subject == export.subject && it.r#type == r#type);
+        Self {
+            subject: export.subject.clone(),
+            r#type,
+            token_req: export.needs_token,
+            response_type: match (export.kind, export.responses.is_streamed) {
+                (ShareKind::Stream, _) => "",
+                (ShareKind::Service, false) => "Singleton",
+                (ShareKind::Service, true) => "Streamed",
+            },
+            service_latency: export.latency.as_deref().map(Latency::new),
+            approved_accounts: export.accounts.clone(),
+            revoked_activations: issued.map(|it| times(&it.revocations)).unwrap_or_default(),
+        }
+    }
+}
+
+#[derive(Debug, Default, Serialize)]
+struct Import {
+    subject: String,
+    account: String,
+    /// The deprecated name of a service's `local_subject`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    to: String,
+    local_subject: String,
+    r#type: &'static str,
+    invalid: bool,
+    share: bool,
+    tracking: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    latency: Option<Latency>,
+}
+
+/// The imports that are in force, and then those that have failed.
+fn imports(account: &AccountOptions) -> Vec<Import> {
+    let import = |kind: ShareKind, exporter: &str, subject: &str, local: &str| Import {
+        subject: subject.into(),
+        account: exporter.into(),
+        to: if kind == ShareKind::Service { local.into() } else { String::new() },
+        local_subject: local.into(),
+        r#type: kind.name(),
+        ..Import::default()
+    };
+    let streams = account.streams.iter();
+    let streams =
+        streams.map(|it| import(ShareKind::Stream, &it.exporter, it.subject(), it.local()));
+    let services = account.services.iter().map(|it| Import {
+        share: it.shares_client_info,
+        latency: it.latency.as_deref().map(Latency::new),
+        ..import(ShareKind::Service, &it.exporter, it.subject(), it.local())
+    });
+    let failed = account.imports.iter().map(|it: &config::Import| Import {
+        invalid: true,
+        ..import(it.kind, &it.account, &it.subject, &it.local)
+    });
+    streams.chain(services).chain(failed).collect()
+}
+
+#[derive(Debug, Serialize)]
+struct Latency {
+    sampling: Value,
+    results: String,
+}
+
+impl Latency {
+    fn new(tracking: &LatencyTracking) -> Self {
+        let sampling = tracking.sampling.map_or_else(|| "headers".into(), Into::into);
+        Self { sampling, results: String::from_utf8_lossy(&tracking.results).into_owned() }
+    }
+}
+
+fn times(revocations: &Revocations) -> BTreeMap<String, String> {
+    revocations.iter().map(|(key, until)| (key.to_owned(), time_of_seconds(until))).collect()
+}

@@ -1,0 +1,259 @@
+//! Dispatch of the JSON endpoints. Options come from an HTTP query string or from the JSON payload
+//! of a system account request.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::query::Query;
+use super::{
+    HttpReply, Monitor, Source, accountz, connz, format, gatewayz, healthz, jsz, latencyz, leafz,
+    raftz, routez, slowz, subsz,
+};
+
+/// A monitoring endpoint with a JSON response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Body {
+    /// General server information.
+    Varz,
+    /// Connections.
+    Connz,
+    /// Subscriptions.
+    Subsz,
+    /// Routes and cluster topology.
+    Routez,
+    /// The accounts.
+    Accountz,
+    /// Per-account statistics.
+    Accstatz,
+    /// Gateways.
+    Gatewayz,
+    /// Leaf nodes.
+    Leafz,
+    /// JetStream statistics.
+    Jsz,
+    /// Raft groups.
+    Raftz,
+    /// Whether clients can be served.
+    Healthz,
+    /// Internal latency percentiles.
+    Latencyz,
+    /// Stalls and slow consumers.
+    Slowz,
+}
+
+impl Body {
+    /// The endpoint's path, relative to `http_base_path`.
+    pub(super) const fn path(self) -> &'static str {
+        match self {
+            Self::Varz => "/varz",
+            Self::Connz => "/connz",
+            Self::Subsz => "/subsz",
+            Self::Routez => "/routez",
+            Self::Accountz => "/accountz",
+            Self::Accstatz => "/accstatz",
+            Self::Gatewayz => "/gatewayz",
+            Self::Leafz => "/leafz",
+            Self::Jsz => "/jsz",
+            Self::Raftz => "/raftz",
+            Self::Healthz => "/healthz",
+            Self::Latencyz => "/latencyz",
+            Self::Slowz => "/slowz",
+        }
+    }
+}
+
+/// An endpoint with its validated parameters.
+#[derive(Debug)]
+pub(super) enum Params {
+    Varz,
+    Connz(connz::Params),
+    Subsz(subsz::Params),
+    Routez(routez::Params),
+    Accountz(accountz::Params),
+    Accstatz(accountz::StatsParams),
+    Gatewayz(gatewayz::Params),
+    Leafz(leafz::LeafParams),
+    Jsz(jsz::Params),
+    Raftz(raftz::Params),
+    Healthz(healthz::Params),
+    Latencyz { buckets: bool },
+    Slowz,
+}
+
+impl Params {
+    /// Parses an HTTP query.
+    ///
+    /// # Errors
+    /// The error text for an invalid parameter.
+    pub(super) fn from_query(
+        body: Body,
+        query: &Query,
+        source: &dyn Source,
+    ) -> Result<Self, String> {
+        Ok(match body {
+            Body::Varz => Self::Varz,
+            Body::Connz => Self::Connz(connz::Params::from_query(query)?),
+            Body::Subsz => Self::Subsz(subsz::Params::from_query(query)?),
+            Body::Routez => Self::Routez(routez::Params::from_query(query)?),
+            Body::Accountz => {
+                let options = accountz::Options::from_query(query);
+                Self::Accountz(accountz::Params::new(&options, source)?)
+            }
+            Body::Accstatz => Self::Accstatz(accountz::StatsParams::from_query(query)?),
+            Body::Gatewayz => Self::Gatewayz(gatewayz::Params::from_query(query)?),
+            Body::Leafz => Self::Leafz(leafz::LeafParams::from_query(query)?),
+            Body::Jsz => Self::Jsz(jsz::Params::from_query(query)?),
+            Body::Raftz => Self::Raftz(raftz::Params::from_query(query)),
+            Body::Healthz => Self::Healthz(healthz::Params::from_query(query)?),
+            Body::Latencyz => Self::Latencyz { buckets: query.boolean("buckets")? },
+            Body::Slowz => Self::Slowz,
+        })
+    }
+
+    /// Rejects a leader-only request unless this server is the JetStream leader.
+    ///
+    /// # Errors
+    /// [`NOT_LEADER`](super::NOT_LEADER).
+    pub(super) async fn check_leader(&self, source: &dyn Source) -> Result<(), String> {
+        match self {
+            Self::Jsz(params) => params.check_leader(source).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Parses JSON options.
+    ///
+    /// # Errors
+    /// Status 400 for an option of the wrong type, 500 for an invalid value.
+    fn from_options(body: Body, options: &Value, source: &dyn Source) -> Result<Self, Refused> {
+        Ok(match body {
+            Body::Varz => Self::Varz,
+            Body::Connz => {
+                Self::Connz(connz::Params::new(parse_options(options)?).map_err(invalid_value)?)
+            }
+            Body::Subsz => {
+                Self::Subsz(subsz::Params::new(parse_options(options)?).map_err(invalid_value)?)
+            }
+            Body::Routez => Self::Routez(parse_options(options)?),
+            Body::Accountz => {
+                let params = accountz::Params::new(&parse_options(options)?, source);
+                Self::Accountz(params.map_err(invalid_value)?)
+            }
+            Body::Accstatz => Self::Accstatz(parse_options(options)?),
+            Body::Gatewayz => Self::Gatewayz(parse_options(options)?),
+            Body::Leafz => Self::Leafz(parse_options(options)?),
+            Body::Jsz => Self::Jsz(parse_options(options)?),
+            Body::Raftz => Self::Raftz(parse_options(options)?),
+            Body::Healthz => Self::Healthz(parse_options(options)?),
+            Body::Latencyz => Self::Latencyz { buckets: false },
+            Body::Slowz => Self::Slowz,
+        })
+    }
+}
+
+/// A failed request: status code and description.
+pub type Refused = (u16, String);
+
+/// Deserializes options. `null` selects the defaults.
+fn parse_options<T: DeserializeOwned + Default>(options: &Value) -> Result<T, Refused> {
+    if options.is_null() {
+        return Ok(T::default());
+    }
+    T::deserialize(options).map_err(|error| (400, error.to_string()))
+}
+
+const fn invalid_value(text: String) -> Refused {
+    (500, text)
+}
+
+/// An output representation of a response body.
+pub(super) trait Renderer {
+    /// The rendered body.
+    type Output;
+
+    /// Renders `body`.
+    fn render(self, body: &impl Serialize) -> Self::Output;
+}
+
+/// Renders an HTTP reply.
+pub(super) struct HttpRenderer;
+
+impl Renderer for HttpRenderer {
+    type Output = HttpReply;
+
+    fn render(self, body: &impl Serialize) -> HttpReply {
+        HttpReply::json(body)
+    }
+}
+
+/// Renders a JSON value.
+struct JsonRenderer;
+
+impl Renderer for JsonRenderer {
+    type Output = Value;
+
+    fn render(self, body: &impl Serialize) -> Value {
+        serde_json::to_value(body).expect(format::SERIALIZABLE)
+    }
+}
+
+impl Monitor {
+    /// Serves a request with JSON options, such as a system account request. `options` uses
+    /// nats-server's field names; `null` selects the defaults.
+    ///
+    /// # Errors
+    /// Status 400 for malformed options, 500 for invalid values (as in nats-server), and 503 if
+    /// the shards time out.
+    pub async fn body(&self, body: Body, options: &Value) -> Result<Value, Refused> {
+        let params = Params::from_options(body, options, &*self.source)?;
+        params.check_leader(&*self.source).await.map_err(|text| (400, text))?;
+        timeout(self.limits.response_timeout, self.dispatch(params, JsonRenderer))
+            .await
+            .map_err(|_| (503, "the shards did not respond in time".into()))
+    }
+
+    /// Collects and renders the response.
+    pub(super) async fn dispatch<F: Renderer>(&self, params: Params, renderer: F) -> F::Output {
+        let source = &*self.source;
+        match params {
+            Params::Varz => self.varz(renderer).await,
+            Params::Connz(params) => {
+                let _permit = self.scans.acquire().await;
+                renderer.render(&connz::connz(source, params).await)
+            }
+            Params::Subsz(params) => {
+                let _permit = self.scans.acquire().await;
+                renderer.render(&subsz::subsz(source, &params).await)
+            }
+            Params::Routez(params) => {
+                let _permit = if params.scans() { Some(self.scans.acquire().await) } else { None };
+                renderer.render(&routez::routez(source, &params).await)
+            }
+            Params::Accountz(params) => {
+                let _permit = self.scans.acquire().await;
+                renderer.render(&accountz::accountz(source, &params).await)
+            }
+            Params::Accstatz(params) => {
+                let _permit = self.scans.acquire().await;
+                renderer.render(&accountz::accstatz(source, &params).await)
+            }
+            Params::Gatewayz(params) => {
+                let _permit = if params.scans() { Some(self.scans.acquire().await) } else { None };
+                renderer.render(&gatewayz::gatewayz(source, &params).await)
+            }
+            Params::Leafz(params) => {
+                let _permit = self.scans.acquire().await;
+                renderer.render(&leafz::leafz(source, &params).await)
+            }
+            Params::Raftz(params) => renderer.render(&raftz::raftz(source, params).await),
+            Params::Jsz(params) => renderer.render(&jsz::jsz(source, params).await),
+            Params::Healthz(params) => renderer.render(&self.health(&params).await),
+            Params::Latencyz { buckets } => {
+                renderer.render(&latencyz::latencyz(source, buckets).await)
+            }
+            Params::Slowz => renderer.render(&slowz::slowz(source).await),
+        }
+    }
+}

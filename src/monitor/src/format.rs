@@ -1,0 +1,154 @@
+//! Formatting that matches nats-server's output: Go's JSON, timestamps and durations.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use ring::Time;
+use serde::{Serialize, Serializer};
+
+pub(super) use base::duration::show as duration;
+
+/// JSON indented by two spaces, with HTML metacharacters escaped.
+pub(super) fn json(value: &impl Serialize) -> String {
+    escape_html(&serde_json::to_string_pretty(value).expect(SERIALIZABLE))
+}
+
+/// JSON in one line, escaped the same way.
+pub(super) fn json_compact(value: &impl Serialize) -> String {
+    escape_html(&serde_json::to_string(value).expect(SERIALIZABLE))
+}
+
+pub(super) const SERIALIZABLE: &str = "a plain struct with string keys always has a JSON form";
+
+/// These characters occur only inside JSON strings, so a global replacement is safe.
+fn escape_html(json: &str) -> String {
+    let mut out = String::with_capacity(json.len() + json.len() / 16);
+    for c in json.chars() {
+        match c {
+            '<' => out.push_str("\\u003c"),
+            '>' => out.push_str("\\u003e"),
+            '&' => out.push_str("\\u0026"),
+            '\u{2028}' => out.push_str("\\u2028"),
+            '\u{2029}' => out.push_str("\\u2029"),
+            other => out.push(other),
+        }
+    }
+    out
+}
+
+/// A time as RFC 3339 in UTC, with as many fractional digits as it needs.
+pub(super) fn time(time: Time) -> String {
+    let nanos = i128::from(time.nanos());
+    Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
+}
+
+/// Formats a Unix timestamp in seconds, which may be far in the future.
+pub(super) fn time_of_seconds(seconds: i64) -> String {
+    Timestamp::from_second(seconds).map_or_else(|_| String::new(), |at| at.to_string())
+}
+
+/// Formats an uptime in whole seconds: `1y2d3h4m5s`.
+pub(super) fn uptime(span: Duration) -> String {
+    let seconds = span.as_secs();
+    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let years = days / 365;
+    if years > 0 {
+        format!("{years}y{}d{}h{}m{}s", days % 365, hours % 24, minutes % 60, seconds % 60)
+    } else if days > 0 {
+        format!("{days}d{}h{}m{}s", hours % 24, minutes % 60, seconds % 60)
+    } else if hours > 0 {
+        format!("{hours}h{}m{}s", minutes % 60, seconds % 60)
+    } else if minutes > 0 {
+        format!("{minutes}m{}s", seconds % 60)
+    } else {
+        format!("{seconds}s")
+    }
+}
+
+/// A floating-point number, printed without a fraction when it has none.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Float(pub(super) f64);
+
+impl Float {
+    /// Rounds to three decimal places.
+    pub(super) fn rounded(self) -> Self {
+        Self((self.0 * 1000.0).round() / 1000.0)
+    }
+
+    /// For `skip_serializing_if`.
+    pub(super) fn is_zero(&self) -> bool {
+        self.0 == 0.0
+    }
+}
+
+impl Serialize for Float {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if self.0.fract() == 0.0 && self.0.abs() < EXACT_INTEGER_MAX {
+            #[expect(clippy::cast_possible_truncation, reason = "a whole number under 2^53")]
+            return serializer.serialize_i64(self.0 as i64);
+        }
+        serializer.serialize_f64(self.0)
+    }
+}
+
+/// 2^53: all integers up to this are exactly representable as `f64`.
+const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
+
+/// The quotient of two counts; zero when nothing was counted.
+pub(super) fn ratio(part: u64, whole: u64) -> Float {
+    #[expect(clippy::cast_precision_loss, reason = "a rate needs no more than 53 bits")]
+    Float(if whole == 0 { 0.0 } else { part as f64 / whole as f64 })
+}
+
+/// A duration in nanoseconds, as configuration values are reported.
+pub(super) fn nanos(span: Duration) -> u64 {
+    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// For `skip_serializing_if`.
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+pub(super) const fn is_zero(value: &u64) -> bool {
+    *value == 0
+}
+
+/// For `skip_serializing_if`.
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+pub(super) const fn is_false(value: &bool) -> bool {
+    !*value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uptime_omits_only_leading_zero_units() {
+        let check = |seconds, text: &str| assert_eq!(uptime(Duration::from_secs(seconds)), text);
+        check(0, "0s");
+        check(60, "1m0s");
+        check(3_601, "1h0m1s");
+        check(86_400, "1d0h0m0s");
+        check(366 * 86_400 + 62, "1y1d0h1m2s");
+    }
+
+    #[test]
+    fn timestamp_omits_trailing_zeros() {
+        let check = |nanos, text: &str| assert_eq!(time(Time::from_nanos(nanos)), text);
+        check(0, "1970-01-01T00:00:00Z");
+        check(1_795_425_444_949_520_000, "2026-11-23T09:17:24.94952Z");
+    }
+
+    #[test]
+    fn json_escapes_html_metacharacters() {
+        assert_eq!(json_compact(&"a<b>&c\u{2028}µ\n"), r#""a\u003cb\u003e\u0026c\u2028µ\n""#);
+    }
+
+    #[test]
+    fn a_whole_number_has_no_fraction() {
+        let check = |value, text: &str| assert_eq!(json_compact(&Float(value)), text);
+        check(0.0, "0");
+        check(2.0, "2");
+        check(1.0 / 6.0, "0.16666666666666666");
+        check(0.5, "0.5");
+    }
+}

@@ -1,0 +1,91 @@
+//! Scans shard tables in small slices, so that monitoring never stalls message delivery.
+
+use std::collections::BTreeMap;
+
+use base::report::{ConnectionReport, ReportRequest, ShardReport, Slots, SubscriptionReport};
+
+use super::{LIST_MAX, Source};
+
+/// Calls `visit` for every open connection.
+pub(super) async fn connections(source: &dyn Source, mut visit: impl FnMut(ConnectionReport)) {
+    let request = |slots| ReportRequest { connections: Some(slots), ..ReportRequest::default() };
+    scan(source, request, |report| {
+        report.connections.into_iter().for_each(&mut visit);
+        report.connection_slots
+    })
+    .await;
+}
+
+/// Calls `visit` for every retained closed connection.
+pub(super) async fn closed(source: &dyn Source, mut visit: impl FnMut(ConnectionReport)) {
+    let request = |slots| ReportRequest { closed: Some(slots), ..ReportRequest::default() };
+    scan(source, request, |report| {
+        report.closed.into_iter().for_each(&mut visit);
+        report.closed_slots
+    })
+    .await;
+}
+
+/// Calls `visit` for every subscription that a connection has made.
+pub(super) async fn subscriptions(source: &dyn Source, mut visit: impl FnMut(SubscriptionReport)) {
+    subscriptions_and_shadows(source, |report| {
+        if !report.is_shadow {
+            visit(report);
+        }
+    })
+    .await;
+}
+
+/// Calls `visit` for every subscription, and for its shadows in exporting accounts.
+pub(super) async fn subscriptions_and_shadows(
+    source: &dyn Source,
+    mut visit: impl FnMut(SubscriptionReport),
+) {
+    let request = |slots| ReportRequest { subscriptions: Some(slots), ..ReportRequest::default() };
+    scan(source, request, |report| {
+        report.subscriptions.into_iter().for_each(&mut visit);
+        report.subscription_slots
+    })
+    .await;
+}
+
+/// The wanted subscriptions of routes and gateways, by connection id; at most [`LIST_MAX`] in total.
+pub(super) async fn remote_subscriptions(
+    source: &dyn Source,
+    is_wanted: impl Fn(&SubscriptionReport) -> bool,
+) -> BTreeMap<u64, Vec<SubscriptionReport>> {
+    let (mut found, mut count) = (BTreeMap::<u64, Vec<_>>::new(), 0);
+    let request = |slots| ReportRequest { route_subscriptions: Some(slots), ..Default::default() };
+    scan(source, request, |report| {
+        let wanted = report.route_subscriptions.into_iter().filter(&is_wanted);
+        for subscription in wanted.take(LIST_MAX - count) {
+            count += 1;
+            found.entry(subscription.cid).or_default().push(subscription);
+        }
+        report.subscription_slots
+    })
+    .await;
+    found
+}
+
+/// Requests consecutive slices until all shards are exhausted. `visit` returns the shard's total
+/// number of slots.
+async fn scan(
+    source: &dyn Source,
+    request: impl Fn(Slots) -> ReportRequest,
+    mut visit: impl FnMut(ShardReport) -> u32,
+) {
+    let mut from = 0;
+    loop {
+        let slots = Slots { from, to: from.saturating_add(SLICE_SLOTS) };
+        let reports = source.reports(request(slots)).await;
+        let end = reports.into_iter().map(&mut visit).max().unwrap_or(0);
+        if end <= slots.to {
+            return;
+        }
+        from = slots.to;
+    }
+}
+
+/// Slots scanned per request, which takes a shard some tens of microseconds.
+const SLICE_SLOTS: u32 = 256;

@@ -1,0 +1,183 @@
+//! `/healthz`: whether the server can serve clients.
+
+use base::report::{JetStreamProblem, JetStreamRequest, MissingAsset};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::format::json_compact;
+use super::query::Query;
+use super::{ContentType, HttpReply, Monitor, Source, jsz};
+
+/// The parameters of a request.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Params {
+    account: String,
+    stream: String,
+    consumer: String,
+    details: bool,
+    /// Check only that JetStream is enabled, not that its cluster is ready.
+    #[serde(rename = "js-server-only", alias = "js-enabled-only", alias = "js-enabled")]
+    js_server_only: bool,
+    /// Check the disk and the metadata group, but no stream.
+    #[serde(rename = "js-meta-only")]
+    js_meta_only: bool,
+}
+
+impl Params {
+    /// Parses the HTTP query.
+    ///
+    /// # Errors
+    /// The error text for an invalid parameter.
+    pub(super) fn from_query(query: &Query) -> Result<Self, String> {
+        let js_enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
+        let js_server_only = js_enabled_only | query.boolean("js-server-only")?;
+        Ok(Self {
+            js_meta_only: query.boolean("js-meta-only")?,
+            js_server_only,
+            details: query.boolean("details")?,
+            account: query.text("account").into(),
+            stream: query.text("stream").into(),
+            consumer: query.text("consumer").into(),
+        })
+    }
+}
+
+/// Renders the HTTP reply.
+pub(super) fn reply(health: &Health) -> HttpReply {
+    let status = health.status_code.unwrap_or(200);
+    // The status code is already in the status line.
+    let body = json_compact(&Health { status_code: None, ..health.clone() });
+    HttpReply { status, kind: ContentType::Json, body }
+}
+
+impl Monitor {
+    /// Runs the health checks.
+    pub(super) async fn health(&self, params: &Params) -> Health {
+        let problems = match check_request(self.source.readiness_error(), params) {
+            None => self.check_shards(params).await,
+            Some(problem) => vec![problem],
+        };
+        let Some(first) = problems.first() else {
+            return Health {
+                status: "ok",
+                status_code: Some(200),
+                error: None,
+                errors: Vec::new(),
+            };
+        };
+        let code = first.status;
+        let is_unavailable = code == 503 || (code == 404 && !params.details);
+        let status = if is_unavailable { "unavailable" } else { "error" };
+        let mut errors = problems.into_iter().map(|problem| problem.describe(params));
+        let error = if params.details { None } else { errors.next().map(|it| it.error) };
+        let errors = if params.details { errors.collect() } else { Vec::new() };
+        Health { status, status_code: Some(code), error, errors }
+    }
+
+    /// Fails if a shard is unresponsive or JetStream reports a problem, such as having no leader.
+    async fn check_shards(&self, params: &Params) -> Vec<Problem> {
+        let limit = self.limits.health_timeout;
+        let request = JetStreamRequest {
+            health: !params.js_server_only && !params.js_meta_only,
+            account: params.account.clone(),
+            stream: params.stream.clone(),
+            consumer: params.consumer.clone(),
+            ..JetStreamRequest::default()
+        };
+        let Ok(report) = timeout(limit, jsz::report(&*self.source, request)).await else {
+            let error = format!("a shard has not answered within {limit:?}");
+            return vec![Problem::new(503, "CONNECTION", error)];
+        };
+        let report = report.filter(|_| !params.js_server_only).unwrap_or_default();
+        let problems = report.problems.into_iter().map(|JetStreamProblem { stream, error }| {
+            let kind = if stream.is_some() { "STREAM" } else { "JETSTREAM" };
+            Problem { status: 503, kind, error, stream }
+        });
+        problems.chain(report.missing.map(|missing| not_found(missing, params))).collect()
+    }
+}
+
+/// The problem of an account, stream or consumer that does not exist, in nats-server's words.
+fn not_found(missing: MissingAsset, params: &Params) -> Problem {
+    let Params { account, stream, consumer, .. } = params;
+    let (kind, what) = match missing {
+        MissingAsset::Account => ("ACCOUNT", format!("account {account:?} not found")),
+        MissingAsset::Stream => {
+            ("STREAM", format!("stream {stream:?} not found on account {account:?}"))
+        }
+        MissingAsset::Consumer => (
+            "CONSUMER",
+            format!("consumer {consumer:?} not found for stream {stream:?} on account {account:?}"),
+        ),
+    };
+    Problem::new(404, kind, format!("JetStream {what}"))
+}
+
+/// Checks readiness and validates the parameters.
+fn check_request(readiness_error: Option<String>, params: &Params) -> Option<Problem> {
+    let missing = |name: &str, kind: &str| {
+        let error = format!("\"{name}\" must not be empty when checking {kind} health");
+        Some(Problem::new(400, "BAD_REQUEST", error))
+    };
+    if let Some(error) = readiness_error {
+        return Some(Problem::new(500, "CONNECTION", error));
+    }
+    if !params.stream.is_empty() && params.account.is_empty() {
+        return missing("account", "stream");
+    }
+    if !params.consumer.is_empty() && params.stream.is_empty() {
+        return missing("stream", "consumer");
+    }
+    None
+}
+
+struct Problem {
+    status: u16,
+    kind: &'static str,
+    error: String,
+    /// The account and stream, if they are not those of the request.
+    stream: Option<(String, String)>,
+}
+
+impl Problem {
+    const fn new(status: u16, kind: &'static str, error: String) -> Self {
+        Self { status, kind, error, stream: None }
+    }
+
+    fn describe(self, params: &Params) -> HealthError {
+        let Self { kind, error, stream, .. } = self;
+        let (account, stream) =
+            stream.unwrap_or_else(|| (params.account.clone(), params.stream.clone()));
+        let name = |name: String, kinds: &[&str]| kinds.contains(&kind).then_some(name);
+        let account = name(account, &["ACCOUNT", "STREAM", "CONSUMER"]);
+        let stream = name(stream, &["STREAM", "CONSUMER"]);
+        let consumer = name(params.consumer.clone(), &["CONSUMER"]);
+        HealthError { r#type: kind, account, stream, consumer, error }
+    }
+}
+
+/// The `/healthz` response.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Health {
+    status: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status_code: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    errors: Vec<HealthError>,
+}
+
+/// One failed check.
+#[derive(Clone, Debug, Serialize)]
+struct HealthError {
+    r#type: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    account: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consumer: Option<String>,
+    error: String,
+}

@@ -1,0 +1,379 @@
+//! The HTTP server of the monitor.
+//!
+//! Limits apply to concurrent connections, concurrent table scans, the size of request headers, and
+//! the time to send a request and read a response. Request bodies are not read.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::report::{JetStreamRequest, ReportRequest, ServerDetails, ShardReport};
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{
+    ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, LOCATION,
+    X_CONTENT_TYPE_OPTIONS,
+};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::spawn_local;
+use tokio::time::{sleep, timeout};
+
+use super::accountz::StatsParams;
+use super::body::{Body, HttpRenderer, Params, Renderer};
+use super::lenient::Lenient;
+use super::limiter::{ConnectionLimiter, ConnectionState, Permit};
+use super::metrics::{self, Scrape};
+use super::process::{self, ProcessMeter};
+use super::query::Query;
+use super::varz::{ProcessStats, Varz};
+use super::{ContentType, HttpReply, RequestCounts, Source, healthz, index, ui};
+
+/// The resources that the monitor may use.
+#[derive(Clone, Copy, Debug)]
+pub struct MonitorLimits {
+    /// Maximum concurrent connections. At the limit, a new connection evicts the longest idle one.
+    pub connections_max: usize,
+    /// Maximum concurrent requests that scan all connections or subscriptions.
+    pub scans_max: usize,
+    /// The timeout for request headers and for idle connections.
+    pub header_timeout: Duration,
+    /// The timeout for collecting a response from the shards.
+    pub response_timeout: Duration,
+    /// The timeout for the shards' health check.
+    pub health_timeout: Duration,
+    /// The timeout for a client to read a response. Enforced within twice this time.
+    pub read_timeout: Duration,
+}
+
+impl Default for MonitorLimits {
+    fn default() -> Self {
+        Self {
+            connections_max: 64,
+            scans_max: 2,
+            header_timeout: Duration::from_secs(5),
+            response_timeout: Duration::from_secs(10),
+            health_timeout: Duration::from_secs(2),
+            read_timeout: Duration::from_secs(30),
+        }
+    }
+}
+
+/// The monitoring endpoints of one server.
+pub struct Monitor {
+    pub(super) source: Rc<dyn Source>,
+    pub(super) limits: MonitorLimits,
+    limiter: Rc<ConnectionLimiter>,
+    pub(super) scans: Semaphore,
+    requests: RefCell<RequestCounts>,
+    meter: RefCell<ProcessMeter>,
+}
+
+impl Monitor {
+    /// Creates a monitor that reports on `source`.
+    #[must_use]
+    pub fn new(source: Rc<dyn Source>, limits: MonitorLimits) -> Rc<Self> {
+        Rc::new(Self {
+            source,
+            limits,
+            limiter: ConnectionLimiter::new(limits.connections_max),
+            scans: Semaphore::new(limits.scans_max),
+            requests: RefCell::default(),
+            meter: RefCell::default(),
+        })
+    }
+
+    /// Accepts connections until the future is dropped. Must run inside a tokio `LocalSet`.
+    pub async fn serve(self: Rc<Self>, listener: TcpListener) {
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => {
+                    let permit = self.limiter.acquire();
+                    spawn_local(Rc::clone(&self).serve_connection(stream, permit));
+                }
+                // Avoid spinning when out of file descriptors.
+                Err(_) => sleep(ACCEPT_PAUSE).await,
+            }
+        }
+    }
+
+    /// Serves one connection, under TLS where that is configured.
+    async fn serve_connection(self: Rc<Self>, stream: TcpStream, permit: Permit) {
+        let Some(tls) = self.source.tls() else { return self.serve_stream(stream, permit).await };
+        let accepted = tokio_rustls::TlsAcceptor::from(tls).accept(stream);
+        let accepted = tokio::select! {
+            accepted = timeout(self.limits.header_timeout, accepted) => accepted,
+            () = permit.evicted() => return,
+        };
+        if let Ok(Ok(stream)) = accepted {
+            self.serve_stream(stream, permit).await;
+        }
+    }
+
+    async fn serve_stream(
+        self: Rc<Self>,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        permit: Permit,
+    ) {
+        let service = service_fn(|request| {
+            let (monitor, permit) = (&self, &permit);
+            async move {
+                permit.set(ConnectionState::Busy);
+                let response = monitor.respond(&request).await;
+                permit.set(ConnectionState::Idle);
+                Ok::<_, Infallible>(response)
+            }
+        });
+        let mut connection = pin!(
+            http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout(self.limits.header_timeout)
+                .max_buf_size(HEAD_BYTES_MAX)
+                .title_case_headers(true)
+                .serve_connection(TokioIo::new(Lenient::new(stream)), service)
+        );
+        loop {
+            let since = permit.since();
+            tokio::select! {
+                // Disconnects and protocol errors are not worth logging.
+                _ = connection.as_mut() => return,
+                () = permit.evicted() => return,
+                () = sleep(self.limits.read_timeout) => if permit.since() == since { return },
+            }
+        }
+    }
+
+    async fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+        let path = request.uri().path();
+        if let Some(clean) = normalized(path) {
+            return redirect(&clean);
+        }
+        let info = self.source.details();
+        let below = path.strip_prefix(info.http_base_path.as_str());
+        if let Some(asset) = below.and_then(ui::Asset::find) {
+            return asset_response(asset);
+        }
+        if below == Some("/ui/") {
+            // The page's links are relative.
+            return redirect(path.trim_end_matches('/'));
+        }
+        let endpoint =
+            below.and_then(|below| Endpoint::parse(below, !info.http_base_path.is_empty()));
+        let Some(endpoint) = endpoint else {
+            return not_found();
+        };
+        *self.requests.borrow_mut().entry(endpoint.path()).or_default() += 1;
+        let query = Query::parse(request.uri().query().unwrap_or(""));
+        let reply = self.reply(endpoint, &query, &info);
+        response(timeout(self.limits.response_timeout, reply).await.unwrap_or_else(|_| timed_out()))
+    }
+
+    async fn reply(&self, endpoint: Endpoint, query: &Query, info: &ServerDetails) -> HttpReply {
+        let body = match endpoint {
+            Endpoint::Index => return index::reply(info),
+            Endpoint::Metrics => return self.metrics(info).await,
+            Endpoint::Streams => return ui::streams(&*self.source).await,
+            Endpoint::Body(body) => body,
+        };
+        match Params::from_query(body, query, &*self.source) {
+            Err(text) => HttpReply::bad_request(text),
+            Ok(Params::Healthz(params)) => healthz::reply(&self.health(&params).await),
+            Ok(params) => match params.check_leader(&*self.source).await {
+                Ok(()) => self.dispatch(params, HttpRenderer).await,
+                Err(text) => HttpReply::bad_request(text),
+            },
+        }
+    }
+
+    /// The body of `/varz`.
+    pub(super) async fn varz<F: Renderer>(&self, renderer: F) -> F::Output {
+        let jetstream = Some(JetStreamRequest::default());
+        let request = ReportRequest { jetstream, ..ReportRequest::default() };
+        let reports = self.source.reports(request).await;
+        self.with_varz(&*self.source.details(), &reports, |varz| renderer.render(varz))
+    }
+
+    async fn metrics(&self, info: &ServerDetails) -> HttpReply {
+        let request = ReportRequest {
+            accounts: true,
+            latency: true,
+            routes: true,
+            ..ReportRequest::default()
+        };
+        let jetstream = metrics::collect(&*self.source).await;
+        let mut reports = self.source.reports(request).await;
+        if let Some(first) = reports.first_mut() {
+            // For the `jetstream` section of `/varz`.
+            first.jetstream.clone_from(&jetstream.totals);
+        }
+        let accounts = StatsParams::for_metrics(info).stats(&*self.source, &reports);
+        self.with_varz(info, &reports, |varz| {
+            Scrape {
+                server_id: &info.server_id,
+                server_name: &info.server_name,
+                varz,
+                reports: &reports,
+                accounts: &accounts,
+                jetstream: &jetstream,
+                healthy: self.source.readiness_error().is_none(),
+                missing_links: self.source.mesh().map(|mesh| mesh.missing_links()),
+                now: self.source.now(),
+            }
+            .reply()
+        })
+    }
+
+    fn with_varz<T>(
+        &self,
+        info: &ServerDetails,
+        reports: &[ShardReport],
+        render: impl FnOnce(&Varz<'_>) -> T,
+    ) -> T {
+        let now = self.source.now();
+        let process = ProcessStats {
+            resident_bytes: process::resident_bytes(),
+            cpu_percent: self.meter.borrow_mut().cpu_percent(info.start, now),
+            cores: process::cores(),
+        };
+        let requests = self.requests.borrow();
+        let remotes = self.source.mesh().map_or(0, |mesh| mesh.remotes()) as u64;
+        render(&Varz::new(info, process, &requests, (reports, remotes), now))
+    }
+}
+
+/// An HTTP endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Endpoint {
+    Index,
+    Metrics,
+    /// The dashboard's table of streams.
+    Streams,
+    Body(Body),
+}
+
+impl Endpoint {
+    /// Parses a path relative to the base path. The bare base path also serves the index.
+    fn parse(path: &str, has_base: bool) -> Option<Self> {
+        Some(match path {
+            "/" => Self::Index,
+            "" if has_base => Self::Index,
+            "/metrics" => Self::Metrics,
+            "/ui/streams" => Self::Streams,
+            "/varz" => Self::Body(Body::Varz),
+            "/connz" => Self::Body(Body::Connz),
+            "/subsz" | "/subscriptionsz" => Self::Body(Body::Subsz),
+            "/healthz" => Self::Body(Body::Healthz),
+            "/routez" => Self::Body(Body::Routez),
+            "/accountz" => Self::Body(Body::Accountz),
+            "/accstatz" => Self::Body(Body::Accstatz),
+            "/gatewayz" => Self::Body(Body::Gatewayz),
+            "/leafz" => Self::Body(Body::Leafz),
+            "/raftz" => Self::Body(Body::Raftz),
+            "/jsz" => Self::Body(Body::Jsz),
+            "/latencyz" => Self::Body(Body::Latencyz),
+            "/slowz" => Self::Body(Body::Slowz),
+            _ => return None,
+        })
+    }
+
+    /// The key under which requests are counted in `http_req_stats`.
+    const fn path(self) -> &'static str {
+        match self {
+            Self::Index => "/",
+            Self::Metrics => "/metrics",
+            Self::Streams => "/ui/streams",
+            Self::Body(body) => body.path(),
+        }
+    }
+}
+
+/// Removes empty, `.` and `..` segments. Returns `None` if the path is already normalized.
+fn normalized(path: &str) -> Option<String> {
+    let inner = path.strip_prefix('/')?;
+    let mut kept = Vec::new();
+    for part in inner.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(kept.pop()),
+            part => kept.push(part),
+        }
+    }
+    let slash = if kept.is_empty() || !path.ends_with('/') { "" } else { "/" };
+    let clean = format!("/{}{slash}", kept.join("/"));
+    (clean != path).then_some(clean)
+}
+
+fn redirect(to: &str) -> Response<Full<Bytes>> {
+    let escaped = to.replace('&', "&amp;").replace('<', "&lt;").replace('"', "&#34;");
+    let body = format!("<a href=\"{escaped}\">Temporary Redirect</a>.\n\n");
+    let mut response = Response::new(Full::from(body));
+    *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(HTML));
+    if let Ok(location) = HeaderValue::from_str(to) {
+        headers.insert(LOCATION, location);
+    }
+    response
+}
+
+fn asset_response(asset: ui::Asset) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::from(asset.body));
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(asset.content_type));
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(ui::CONTENT_SECURITY_POLICY));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+fn not_found() -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::from("404 page not found\n"));
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+/// The reply when a shard is unresponsive.
+fn timed_out() -> HttpReply {
+    HttpReply {
+        status: 503,
+        kind: ContentType::Text,
+        body: "the shards did not respond in time".into(),
+    }
+}
+
+fn response(reply: HttpReply) -> Response<Full<Bytes>> {
+    let content_type = match reply.kind {
+        ContentType::Json => "application/json",
+        ContentType::Html => HTML,
+        ContentType::Text => TEXT,
+        ContentType::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
+    };
+    let mut response = Response::new(Full::from(reply.body));
+    *response.status_mut() =
+        StatusCode::from_u16(reply.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    if reply.kind == ContentType::Json {
+        // Allow cross-origin dashboards.
+        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
+    }
+    response
+}
+
+const HTML: &str = "text/html; charset=utf-8";
+const TEXT: &str = "text/plain; charset=utf-8";
+
+/// Maximum size of the request line and headers.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
+
+/// The backoff after a failed accept.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

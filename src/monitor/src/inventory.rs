@@ -1,0 +1,203 @@
+//! A bounded selection of the streams and consumers of a server, for `/metrics` and the dashboard.
+//!
+//! Shards first report all replicas in pages, and then the consumers and sources of those that were
+//! selected. Accounts get equal shares of each limit, so that none can crowd out another.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+
+use base::report::{
+    Children, JetStreamReport, METRICS_PAGE_WORK, MetricsPage, MetricsRequest, ReplicaHealth,
+    ReportRequest, ServerMetrics, StoreMetrics, StreamMetrics,
+};
+
+use super::Source;
+
+/// The merged pages of all shards.
+#[derive(Default)]
+pub(super) struct Inventory {
+    /// `None` if JetStream is disabled.
+    pub(super) totals: Option<JetStreamReport>,
+    pub(super) health: ReplicaHealth,
+    pub(super) server: ServerMetrics,
+    /// By shard.
+    pub(super) stores: Vec<(String, StoreMetrics)>,
+    /// The selected replicas.
+    pub(super) streams: Vec<StreamMetrics>,
+    /// The consumers and the sources of all led streams, selected or not.
+    pub(super) children: [u64; 2],
+}
+
+/// The consumers, sources and mirrors that are selected.
+const CHILDREN_MAX: usize = 2000;
+/// Those of one stream, so that it cannot hide the other streams of its account.
+const CHILDREN_PER_STREAM_MAX: u64 = 500;
+/// An object counts against a limit once for each this many bytes of labels that tenants choose.
+const LABEL_BYTES_PER_UNIT: usize = 256;
+
+impl Inventory {
+    /// Selects up to `streams_max` streams: within each account, those that are first by `order`.
+    pub(super) async fn collect<K: Ord>(
+        source: &dyn Source,
+        streams_max: usize,
+        order: impl Fn(&StreamMetrics) -> K,
+    ) -> Self {
+        let mut inventory = Self::collect_replicas(source).await;
+        let streams = &mut inventory.streams;
+        streams.sort_unstable_by_key(|it| (order(it), it.group));
+        let costs = streams.iter().map(|it| (it.account.as_str(), cost([&it.name])));
+        let mut selected = share(costs, streams_max).into_iter();
+        // Prometheus rejects duplicate series, and shards can briefly have two streams of one name.
+        let mut names = BTreeSet::new();
+        streams.retain(|it| {
+            selected.next() == Some(true) && names.insert((it.account.clone(), it.name.clone()))
+        });
+        inventory.collect_children(source).await;
+        inventory.limit_children();
+        inventory
+    }
+
+    /// Requests pages until every shard is done.
+    async fn collect_replicas(source: &dyn Source) -> Self {
+        let (mut inventory, mut cursors) = (Self::default(), Vec::new());
+        loop {
+            let request = request(MetricsRequest::Streams(std::mem::take(&mut cursors)));
+            for report in source.reports(request).await {
+                let Some(page) = report.jetstream_metrics else { continue };
+                cursors.resize(usize::from(report.shard.0), None);
+                cursors.push(page.next);
+                inventory.add(report.shard.to_string(), page);
+            }
+            if cursors.iter().all(Option::is_none) {
+                return inventory;
+            }
+        }
+    }
+
+    fn add(&mut self, shard: String, page: MetricsPage) {
+        self.totals = Some(match self.totals.take() {
+            Some(totals) => totals.merge(page.totals),
+            None => page.totals,
+        });
+        self.health.merge(&page.health);
+        if let Some(server) = page.server {
+            self.server = server;
+        }
+        self.stores.extend(page.store.map(|store| (shard, store)));
+        for stream in page.streams {
+            if let Some(led) = &stream.led {
+                self.children[0] += stream.consumer_count;
+                self.children[1] += led.source_count;
+            }
+            self.streams.push(stream);
+        }
+    }
+
+    async fn collect_children(&mut self, source: &dyn Source) {
+        let (mut found, mut batch, mut work) = (BTreeMap::new(), Vec::new(), 0);
+        let mut limits = self.children_limits().into_iter().peekable();
+        while let Some((group, limit)) = limits.next() {
+            batch.push((group, limit));
+            work += limit;
+            if work >= METRICS_PAGE_WORK || limits.peek().is_none() {
+                work = 0;
+                let request = request(MetricsRequest::Children(std::mem::take(&mut batch)));
+                let pages = source.reports(request).await.into_iter();
+                found
+                    .extend(pages.filter_map(|it| it.jetstream_metrics).flat_map(|it| it.children));
+            }
+        }
+        for stream in &mut self.streams {
+            if let (Some(led), Some(children)) = (&mut stream.led, found.remove(&stream.group)) {
+                led.children = children;
+                // Sources may differ only in their filters, which would be duplicate series.
+                let sources = &mut led.children.sources;
+                sources.sort_by(|a, b| a.labels.cmp(&b.labels).then(b.lag.cmp(&a.lag)));
+                sources.dedup_by(|a, b| a.labels == b.labels);
+            }
+        }
+    }
+
+    /// How many consumers and sources to request of each group.
+    fn children_limits(&self) -> BTreeMap<u64, usize> {
+        let mut taken = BTreeMap::<&str, usize>::new();
+        let mut candidates = Vec::new();
+        for stream in &self.streams {
+            let count = stream.led.as_ref().map_or(0, |it| it.source_count + stream.consumer_count);
+            let taken = taken.entry(&stream.account).or_default();
+            let count = usize::try_from(count.min(CHILDREN_PER_STREAM_MAX)).unwrap_or_default();
+            let count = count.min(CHILDREN_MAX - *taken);
+            *taken += count;
+            candidates.extend(std::iter::repeat_n(stream, count));
+        }
+        let selected = share(candidates.iter().map(|it| (it.account.as_str(), 1)), CHILDREN_MAX);
+        let mut limits = BTreeMap::new();
+        for (stream, _) in candidates.iter().zip(selected).filter(|(_, it)| *it) {
+            *limits.entry(stream.group).or_default() += 1;
+        }
+        limits
+    }
+
+    /// Applies the limit again, now that the labels are known.
+    fn limit_children(&mut self) {
+        let mut costs = Vec::new();
+        for StreamMetrics { account, name, led, .. } in &self.streams {
+            let Some(Children { sources, consumers }) = led.as_ref().map(|it| &it.children) else {
+                continue;
+            };
+            let sources = sources.iter().map(|it| cost(it.labels.iter().chain([name])));
+            let consumers = consumers.iter().map(|it| cost([name, &it.name, &it.description]));
+            costs.extend(sources.chain(consumers).map(|cost| (account.as_str(), cost)));
+        }
+        let mut selected = share(costs.into_iter(), CHILDREN_MAX).into_iter();
+        for led in self.streams.iter_mut().filter_map(|it| it.led.as_mut()) {
+            led.children.sources.retain(|_| selected.next() == Some(true));
+            led.children.consumers.retain(|_| selected.next() == Some(true));
+        }
+    }
+}
+
+fn request(page: MetricsRequest) -> ReportRequest {
+    ReportRequest { jetstream_metrics: Some(page), ..ReportRequest::default() }
+}
+
+/// What an object with these labels counts against a limit. Escapes are included.
+fn cost<'a>(labels: impl IntoIterator<Item = &'a String>) -> usize {
+    let escaped_len = |it: &String| it.len() + it.matches(['"', '\\', '\n']).count();
+    labels.into_iter().map(escaped_len).sum::<usize>().div_ceil(LABEL_BYTES_PER_UNIT).max(1)
+}
+
+/// Max-min fair selection among `items`, each an account and a cost. An account gets its first
+/// items, and the next one is always that of the account that has used least of the `budget`.
+fn share<'a>(items: impl Iterator<Item = (&'a str, usize)>, mut budget: usize) -> Vec<bool> {
+    let (mut used, mut queue) = (BTreeMap::<_, usize>::new(), BinaryHeap::new());
+    for (index, (account, cost)) in items.enumerate() {
+        let used = used.entry(account).or_default();
+        *used += cost;
+        queue.push(Reverse((*used, index, cost)));
+    }
+    let mut selected = vec![false; queue.len()];
+    while let Some(Reverse((_, index, cost))) = queue.pop()
+        && cost <= budget
+    {
+        budget -= cost;
+        selected[index] = true;
+    }
+    selected
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accounts_get_equal_shares_and_what_others_leave() {
+        let items = [("a", 1), ("a", 1), ("a", 1), ("a", 1), ("b", 3), ("b", 3), ("c", 1)];
+        for (budget, expected) in [(2, "1000001"), (7, "1110101"), (10, "1111101"), (11, "1111111")]
+        {
+            let selected = share(items.into_iter(), budget);
+            let selected: String = selected.iter().map(|it| if *it { '1' } else { '0' }).collect();
+            assert_eq!(selected, expected, "budget {budget}");
+        }
+    }
+}

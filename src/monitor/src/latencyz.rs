@@ -1,0 +1,91 @@
+//! `/latencyz`: internal latency by shard and stage. nats-server has no such endpoint.
+
+use std::collections::BTreeMap;
+
+use base::hist::Hist;
+use base::report::{ReportRequest, ShardReport, Stage};
+use serde::Serialize;
+
+use super::Source;
+use super::format::time;
+
+/// Builds the response. `buckets` adds the histograms of the whole server.
+pub(super) async fn latencyz(source: &dyn Source, buckets: bool) -> Latencyz {
+    let request = ReportRequest { latency: true, ..ReportRequest::default() };
+    let reports = source.reports(request).await;
+    let latency = |(stage, hist): (&Stage, &Hist)| Latency {
+        buckets: hist.buckets().filter(|_| buckets).collect(),
+        ..Latency::new(*stage, hist)
+    };
+    Latencyz {
+        server_id: source.details().server_id.clone(),
+        now: time(source.now()),
+        stages: merged(&reports).iter().map(latency).collect(),
+        shards: reports.iter().map(ShardLatency::new).collect(),
+    }
+}
+
+/// Merges the shards' histograms by stage.
+fn merged(reports: &[ShardReport]) -> BTreeMap<Stage, Hist> {
+    let mut all: BTreeMap<Stage, Hist> = BTreeMap::new();
+    for (stage, hist) in reports.iter().flat_map(|report| &report.latency) {
+        all.entry(*stage).or_default().merge(hist);
+    }
+    all
+}
+
+/// The `/latencyz` response.
+#[derive(Debug, Serialize)]
+pub(super) struct Latencyz {
+    server_id: String,
+    now: String,
+    stages: Vec<Latency>,
+    shards: Vec<ShardLatency>,
+}
+
+#[derive(Debug, Serialize)]
+struct ShardLatency {
+    shard: u16,
+    stages: Vec<Latency>,
+}
+
+impl ShardLatency {
+    fn new(report: &ShardReport) -> Self {
+        let stages = report.latency.iter().map(|(stage, hist)| Latency::new(*stage, hist));
+        Self { shard: report.shard.0, stages: stages.collect() }
+    }
+}
+
+/// Percentiles of one stage since the start. Each is at most 1/16 too high, `max_ns` is exact.
+#[derive(Debug, Serialize)]
+struct Latency {
+    stage: &'static str,
+    count: u64,
+    mean_ns: u64,
+    p50_ns: u64,
+    p90_ns: u64,
+    p99_ns: u64,
+    p999_ns: u64,
+    p9999_ns: u64,
+    max_ns: u64,
+    /// The upper bound in nanoseconds and the count of each bucket that is not empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    buckets: Vec<(u64, u64)>,
+}
+
+impl Latency {
+    fn new(stage: Stage, hist: &Hist) -> Self {
+        Self {
+            stage: stage.name(),
+            count: hist.count(),
+            mean_ns: hist.sum_nanos().checked_div(hist.count()).unwrap_or(0),
+            p50_ns: hist.percentile_nanos(50.0),
+            p90_ns: hist.percentile_nanos(90.0),
+            p99_ns: hist.percentile_nanos(99.0),
+            p999_ns: hist.percentile_nanos(99.9),
+            p9999_ns: hist.percentile_nanos(99.99),
+            max_ns: hist.max_nanos(),
+            buckets: Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! `/leafz`, the leaf nodes.
+
+use std::collections::BTreeMap;
+
+use base::report::{ConnectionKind, ConnectionReport};
+use serde::{Deserialize, Serialize};
+
+use super::format::{duration, is_false, time};
+use super::query::Query;
+use super::{LIST_MAX, Source, gather};
+
+/// The `/leafz` options.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct LeafParams {
+    /// Whether to list subscriptions.
+    subscriptions: bool,
+    /// Only leaf nodes bound to this account.
+    account: String,
+}
+
+impl LeafParams {
+    /// Parses the HTTP query.
+    ///
+    /// # Errors
+    /// The error text for an invalid parameter.
+    pub(super) fn from_query(query: &Query) -> Result<Self, String> {
+        let account = query.text("acc").to_owned();
+        Ok(Self { subscriptions: query.boolean("subs")?, account })
+    }
+}
+
+/// The body of `/leafz`.
+pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
+    let mut leafs = Vec::new();
+    let is_selected = |report: &ConnectionReport| {
+        report.kind != ConnectionKind::Client
+            && (params.account.is_empty() || params.account == report.account)
+    };
+    gather::connections(source, |report| {
+        if is_selected(&report) && leafs.len() < LIST_MAX {
+            leafs.push(Leaf::new(report));
+        }
+    })
+    .await;
+    if params.subscriptions && !leafs.is_empty() {
+        let indexes = leafs.iter().enumerate().map(|(index, leaf)| (leaf.id, index));
+        let indexes: BTreeMap<u64, usize> = indexes.collect();
+        gather::subscriptions(source, |report| {
+            if let Some(index) = indexes.get(&report.cid) {
+                let list = leafs[*index].subscriptions_list.get_or_insert_default();
+                if list.len() < LIST_MAX {
+                    list.push(report.subject);
+                }
+            }
+        })
+        .await;
+    }
+    Leafz {
+        server_id: source.details().server_id.clone(),
+        now: time(source.now()),
+        leafnodes: leafs.len(),
+        leafs,
+    }
+}
+
+/// The `/leafz` response.
+#[derive(Debug, Serialize)]
+pub(super) struct Leafz {
+    server_id: String,
+    now: String,
+    leafnodes: usize,
+    leafs: Vec<Leaf>,
+}
+
+/// One leaf node connection.
+#[derive(Debug, Serialize)]
+struct Leaf {
+    id: u64,
+    name: String,
+    is_spoke: bool,
+    #[serde(skip_serializing_if = "is_false")]
+    is_isolated: bool,
+    account: String,
+    ip: String,
+    port: u16,
+    rtt: String,
+    in_msgs: u64,
+    out_msgs: u64,
+    in_bytes: u64,
+    out_bytes: u64,
+    subscriptions: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    subscriptions_list: Option<Vec<String>>,
+    compression: &'static str,
+    #[serde(skip_serializing_if = "is_false")]
+    websocket: bool,
+}
+
+impl Leaf {
+    fn new(report: ConnectionReport) -> Self {
+        Self {
+            id: report.cid,
+            name: report.name,
+            is_spoke: report.kind == ConnectionKind::Hub,
+            is_isolated: report.is_isolated,
+            websocket: report.is_websocket,
+            account: report.account,
+            ip: report.peer.ip().to_canonical().to_string(),
+            port: report.peer.port(),
+            rtt: duration(report.rtt),
+            in_msgs: report.in_msgs,
+            out_msgs: report.out_msgs,
+            in_bytes: report.in_bytes,
+            out_bytes: report.out_bytes,
+            subscriptions: report.subscriptions,
+            subscriptions_list: None,
+            compression: report.compression,
+        }
+    }
+}

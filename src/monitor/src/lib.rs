@@ -1,0 +1,139 @@
+//! The monitoring endpoints, served over HTTP and through the system account.
+//!
+//! Everything here runs on the control thread and gets its data through a [`Source`]: statistics as
+//! [`ShardReport`]s, identity and configuration as [`ServerDetails`].
+//!
+//! Option names, response fields and their order match nats-server's.
+
+#![forbid(unsafe_code)]
+
+mod account_definition;
+mod account_stats;
+mod accountz;
+mod body;
+mod connz;
+mod format;
+mod gatewayz;
+mod gather;
+mod healthz;
+mod http;
+mod index;
+mod inventory;
+mod jsz;
+mod latencyz;
+mod leafz;
+mod lenient;
+mod limiter;
+mod mesh;
+mod metrics;
+mod process;
+mod query;
+mod raftz;
+mod routez;
+mod slowz;
+mod subsz;
+mod ui;
+mod varz;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use auth::account::Accounts;
+use base::report::{ReportRequest, ServerDetails, ShardReport};
+use config::AccountOptions;
+use ring::Time;
+
+pub use account_stats::{AccountStats, Traffic};
+pub use body::{Body, Refused};
+pub use http::{Monitor, MonitorLimits};
+pub use jsz::{NOT_LEADER, jetstream_statsz};
+pub use mesh::{Member, MeshView, RouteRules};
+pub use process::{ProcessMeter, cores, resident_bytes};
+
+/// The monitor's interface to the server.
+pub trait Source: 'static {
+    /// The current time.
+    fn now(&self) -> Time;
+
+    /// The TLS configuration for HTTPS, or `None` for plain HTTP.
+    fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
+        None
+    }
+
+    /// The server's identity and current configuration.
+    fn details(&self) -> Arc<ServerDetails>;
+
+    /// Why the server cannot serve clients; `None` when it can.
+    fn readiness_error(&self) -> Option<String>;
+
+    /// The accounts.
+    fn accounts(&self) -> Arc<Accounts>;
+
+    /// The definition of an account, and its encoded JWT if it has one.
+    fn account(&self, _name: &str) -> Option<(AccountOptions, Option<String>)> {
+        None
+    }
+
+    /// The cluster topology, or `None` outside a cluster.
+    fn mesh(&self) -> Option<MeshView>;
+
+    /// Collects a report from every shard, in shard order. Shards that have stopped are omitted.
+    fn reports(&self, request: ReportRequest) -> Reports<'_>;
+}
+
+/// The pending result of [`Source::reports`].
+pub type Reports<'a> = Pin<Box<dyn Future<Output = Vec<ShardReport>> + 'a>>;
+
+/// Request counts by endpoint path.
+type RequestCounts = BTreeMap<&'static str, u64>;
+
+/// An endpoint's status and body, before HTTP headers are added.
+#[derive(Debug, PartialEq, Eq)]
+struct HttpReply {
+    status: u16,
+    kind: ContentType,
+    body: String,
+}
+
+/// The content type of a reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ContentType {
+    Json,
+    Html,
+    Text,
+    Prometheus,
+}
+
+impl HttpReply {
+    /// A JSON reply, indented like nats-server's.
+    fn json(value: &impl serde::Serialize) -> Self {
+        Self { status: 200, kind: ContentType::Json, body: format::json(value) }
+    }
+
+    /// The reply to a request with invalid parameters.
+    const fn bad_request(text: String) -> Self {
+        Self { status: 400, kind: ContentType::Text, body: text }
+    }
+}
+
+/// The page size for a `limit` parameter. Zero or less selects the default.
+fn list_limit(limit: i64) -> usize {
+    match usize::try_from(limit) {
+        Err(_) | Ok(0) => LIST_DEFAULT,
+        Ok(limit) => limit.min(LIST_MAX),
+    }
+}
+
+/// The default page size, as in nats-server.
+const LIST_DEFAULT: usize = 1024;
+
+/// The maximum page size: about 10 MB of JSON. Clients page with `offset`.
+const LIST_MAX: usize = 16_384;
+
+/// The default account.
+const GLOBAL_ACCOUNT: &str = "$G";
+
+#[cfg(test)]
+mod tests;

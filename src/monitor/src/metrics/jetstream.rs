@@ -1,0 +1,299 @@
+//! The JetStream metrics. Those that start with `jetstream_` have the names, types and labels of
+//! prometheus-nats-exporter with `-jsz=all`.
+
+use std::fmt::Write as _;
+use std::path::Path;
+
+use base::report::{
+    ConsumerMetrics, JetStreamReport, LeaderMetrics, ReplicaHealth, SourceMetrics, StoreMetrics,
+    StreamMetrics,
+};
+
+use super::{Text, escape, float};
+use crate::Source;
+use crate::inventory::Inventory;
+
+/// The streams of a server that get series of their own.
+const STREAMS_MAX: usize = 1000;
+
+/// Selects the oldest streams, so that consecutive scrapes have the same series.
+pub(crate) async fn collect(source: &dyn Source) -> Inventory {
+    Inventory::collect(source, STREAMS_MAX, |it| it.group).await
+}
+
+impl Inventory {
+    pub(super) fn write(&self, text: &mut Text, server_id: &str, server_name: &str) {
+        let labels = self.server_labels(server_id, server_name);
+        let disabled = [(labels.clone(), self.totals.is_none())];
+        let row: Row<bool> = ("jetstream_disabled", |it| Some(f64::from(u8::from(*it))));
+        write_rows(text, "jetstream_server", &[row], &disabled);
+        let Some(totals) = &self.totals else { return };
+        write_rows(text, "jetstream_server", &SERVER_ROWS, &[(labels.clone(), totals)]);
+        self.write_accounts(text, &labels, totals);
+        self.write_streams(text, &labels, server_name);
+        self.write_health(text, server_name, totals);
+        self.write_omitted(text, server_name, totals);
+        self.write_stores(text);
+    }
+
+    fn server_labels(&self, server_id: &str, server_name: &str) -> String {
+        let meta = self.totals.as_ref().map(|it| &it.meta_cluster).filter(|it| !it.is_null());
+        let field = |key: &str| meta.and_then(|it| it[key].as_str()).unwrap_or_default();
+        let leads = meta.is_none() || field("leader") == server_name;
+        let labels = [
+            ("server_id", server_id),
+            ("server_name", server_name),
+            ("cluster", field("name")),
+            ("domain", self.totals.as_ref().map_or("", |it| it.domain.as_str())),
+            ("meta_leader", field("leader")),
+            ("is_meta_leader", boolean(leads)),
+        ];
+        extend("", &labels)
+    }
+
+    fn write_accounts(&self, text: &mut Text, server: &str, totals: &JetStreamReport) {
+        let describe = |(name, max_memory, max_storage): &(String, i64, i64)| {
+            let (memory, storage) =
+                totals.details.get(name).map_or((0, 0), |it| (it.memory, it.storage));
+            // The exporter shows an unlimited -1 as `u64::MAX`.
+            let values = [max_memory.cast_unsigned(), max_storage.cast_unsigned(), memory, storage];
+            (account_labels(server, name), values)
+        };
+        let accounts: Vec<_> = self.server.accounts.iter().map(describe).collect();
+        write_rows(text, "jetstream_account", &ACCOUNT_ROWS, &accounts);
+    }
+
+    fn write_streams(&self, text: &mut Text, server: &str, server_name: &str) {
+        let (mut streams, mut leaders, mut consumers) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut sources, mut mirrors) = (Vec::new(), Vec::new());
+        for stream in &self.streams {
+            let labels = stream_labels(server, stream, server_name);
+            streams.push((labels.clone(), stream));
+            let Some(led) = &stream.led else { continue };
+            for consumer in &led.children.consumers {
+                consumers.push((consumer_labels(&labels, consumer, server_name), consumer));
+            }
+            for source in &led.children.sources {
+                let list = if source.is_mirror { &mut mirrors } else { &mut sources };
+                list.push((source_labels(&labels, source), source));
+            }
+            leaders.push((labels, led));
+        }
+        write_rows(text, "jetstream_stream", &STREAM_ROWS, &streams);
+        write_rows(text, "jetstream_stream", &LEADER_ROWS, &leaders);
+        write_rows(text, "jetstream_stream_source", &SOURCE_ROWS, &sources);
+        write_rows(text, "jetstream_stream_mirror", &SOURCE_ROWS, &mirrors);
+        write_rows(text, "jetstream_consumer", &CONSUMER_ROWS, &consumers);
+        self.write_followers(text);
+    }
+
+    fn write_followers(&self, text: &mut Text) {
+        let name = "ringmesh_stream_replica_lag";
+        text.describe(name, "Committed log entries that a follower lacks.", "gauge");
+        for stream in &self.streams {
+            for follower in stream.led.iter().flat_map(|it| &it.followers) {
+                let (account, stream) = (stream.account.as_str(), stream.name.as_str());
+                let labels =
+                    [("account", account), ("stream_name", stream), ("replica", &follower.name)];
+                text.sample(name, &labels, &follower.lag);
+            }
+        }
+    }
+
+    fn write_health(&self, text: &mut Text, server_name: &str, totals: &JetStreamReport) {
+        let ReplicaHealth { leaderless, under_replicated, forced, lost_messages, lag_max } =
+            self.health;
+        let is_current = u64::from(self.server.is_metadata_current);
+        let mut rows = vec![
+            ("jetstream_metadata_current", "Whether it follows a metadata leader.", is_current),
+            ("jetstream_offline_servers", "Silent members.", self.server.offline_servers),
+            ("jetstream_leaderless_streams", "Replicas without a serving leader.", leaderless),
+            (
+                "jetstream_under_replicated_streams",
+                "Led streams that lack a replica.",
+                under_replicated,
+            ),
+            ("jetstream_forced_streams", "Streams recovered without a quorum.", forced),
+            ("jetstream_lost_messages", "Messages lost to corruption.", lost_messages),
+            ("jetstream_replica_lag_max", "The highest lag of a follower, in entries.", lag_max),
+        ];
+        // Shards measure this only while they write.
+        let mut directories = Path::new(&totals.store_dir).ancestors();
+        if let Some(disk) = directories.find_map(|it| rustix::fs::statvfs(it).ok()) {
+            let [free, size] = [disk.f_bavail, disk.f_blocks].map(|it| it * disk.f_frsize);
+            rows.push(("store_free_bytes", "Free space on the store's volume.", free));
+            rows.push(("store_size_bytes", "The size of the store's volume.", size));
+        }
+        for (name, help, value) in rows {
+            let name = format!("ringmesh_{name}");
+            text.describe(&name, help, "gauge");
+            text.sample(&name, &[("server_name", server_name)], &value);
+        }
+    }
+
+    fn write_omitted(&self, text: &mut Text, server_name: &str, totals: &JetStreamReport) {
+        let led = || self.streams.iter().filter_map(|it| Some(&it.led.as_ref()?.children));
+        let name = "ringmesh_jetstream_metrics_omitted";
+        text.describe(name, "Objects whose series are omitted to bound cardinality.", "gauge");
+        for (kind, all, exported) in [
+            ("account", totals.accounts, self.server.accounts.len()),
+            ("stream", totals.streams, self.streams.len()),
+            ("consumer", self.children[0], led().map(|it| it.consumers.len()).sum()),
+            ("source", self.children[1], led().map(|it| it.sources.len()).sum()),
+        ] {
+            let labels = [("server_name", server_name), ("kind", kind)];
+            text.sample(name, &labels, &all.saturating_sub(exported as u64));
+        }
+    }
+
+    fn write_stores(&self, text: &mut Text) {
+        text.describe("ringmesh_store_state", "1 for the state that the store is in.", "gauge");
+        for (shard, store) in &self.stores {
+            for state in StoreMetrics::STATES {
+                let labels = [("shard", shard.as_str()), ("state", state)];
+                text.sample("ringmesh_store_state", &labels, &u8::from(store.state == state));
+            }
+        }
+        for (name, kind, help, of) in STORE_ROWS {
+            text.describe(name, help, kind);
+            for (shard, store) in &self.stores {
+                text.sample(name, &[("shard", shard)], &of(store));
+            }
+        }
+    }
+}
+
+/// The end of a gauge's name, and its value if it has one.
+type Row<T> = (&'static str, fn(&T) -> Option<f64>);
+
+/// Writes each gauge for all `items`, which come with their encoded labels.
+fn write_rows<T>(
+    text: &mut Text,
+    prefix: &str,
+    rows: &[Row<T>],
+    items: &[(String, impl std::borrow::Borrow<T>)],
+) {
+    for (key, of) in rows {
+        let name = format!("{prefix}_{key}");
+        text.describe(&name, key, "gauge");
+        for (labels, item) in items {
+            if let Some(value) = of(item.borrow()) {
+                let _ = writeln!(text.out, "{name}{{{labels}}} {value}");
+            }
+        }
+    }
+}
+
+/// Appends to encoded labels.
+fn extend(encoded: &str, labels: &[(&str, &str)]) -> String {
+    let mut encoded = encoded.to_owned();
+    for (label, value) in labels {
+        let comma = if encoded.is_empty() { "" } else { "," };
+        let _ = write!(encoded, "{comma}{label}=\"{}\"", escape(value));
+    }
+    encoded
+}
+
+fn account_labels(server: &str, name: &str) -> String {
+    extend(server, &[("account", name), ("account_name", name), ("account_id", name)])
+}
+
+fn stream_labels(server: &str, stream: &StreamMetrics, server_name: &str) -> String {
+    let labels = [
+        ("stream_name", stream.name.as_str()),
+        ("stream_leader", &stream.leader),
+        ("is_stream_leader", boolean(stream.leader == server_name)),
+        ("stream_raft_group", &stream.raft_group),
+    ];
+    extend(&account_labels(server, &stream.account), &labels)
+}
+
+fn consumer_labels(stream: &str, consumer: &ConsumerMetrics, server_name: &str) -> String {
+    let labels = [
+        ("consumer_name", consumer.name.as_str()),
+        ("consumer_leader", server_name),
+        ("is_consumer_leader", "true"),
+        ("consumer_desc", &consumer.description),
+    ];
+    extend(stream, &labels)
+}
+
+fn source_labels(stream: &str, source: &SourceMetrics) -> String {
+    let [name, api, deliver] = if source.is_mirror {
+        ["mirror_name", "mirror_api", "mirror_deliver"]
+    } else {
+        ["source_name", "source_api", "source_deliver"]
+    };
+    let values = source.labels.each_ref().map(String::as_str);
+    extend(stream, &[(name, values[0]), (api, values[1]), (deliver, values[2])])
+}
+
+const fn boolean(value: bool) -> &'static str {
+    if value { "true" } else { "false" }
+}
+
+/// A limit, which is -1 if there is none.
+fn limit(value: i64) -> f64 {
+    u64::try_from(value).map_or(-1.0, float)
+}
+
+const SERVER_ROWS: [Row<JetStreamReport>; 6] = [
+    ("total_streams", |it| Some(float(it.streams))),
+    ("total_consumers", |it| Some(float(it.consumers))),
+    ("total_messages", |it| Some(float(it.messages))),
+    ("total_message_bytes", |it| Some(float(it.bytes))),
+    ("max_memory", |it| Some(float(it.max_memory))),
+    ("max_storage", |it| Some(float(it.max_storage))),
+];
+
+const ACCOUNT_ROWS: [Row<[u64; 4]>; 4] = [
+    ("max_memory", |it| Some(float(it[0]))),
+    ("max_storage", |it| Some(float(it[1]))),
+    ("memory_used", |it| Some(float(it[2]))),
+    ("storage_used", |it| Some(float(it[3]))),
+];
+
+const STREAM_ROWS: [Row<StreamMetrics>; 5] = [
+    ("total_messages", |it| Some(float(it.messages))),
+    ("total_bytes", |it| Some(float(it.bytes))),
+    ("first_seq", |it| Some(float(it.first_seq))),
+    ("last_seq", |it| Some(float(it.last_seq))),
+    ("consumer_count", |it| Some(float(it.consumer_count))),
+];
+
+const LEADER_ROWS: [Row<LeaderMetrics>; 3] = [
+    ("subject_count", |it| Some(float(it.subjects))),
+    ("limit_messages", |it| Some(limit(it.max_messages))),
+    ("limit_bytes", |it| Some(limit(it.max_bytes))),
+];
+
+const SOURCE_ROWS: [Row<SourceMetrics>; 2] = [
+    ("lag", |it| Some(float(it.lag))),
+    ("active_duration_ns", |it| Some(it.silence.map_or(-1.0, |it| it.as_secs_f64() * 1e9).round())),
+];
+
+const CONSUMER_ROWS: [Row<ConsumerMetrics>; 10] = [
+    ("delivered_consumer_seq", |it| Some(float(it.delivered.consumer_seq))),
+    ("delivered_stream_seq", |it| Some(float(it.delivered.stream_seq))),
+    ("ack_floor_consumer_seq", |it| Some(float(it.ack_floor.consumer_seq))),
+    ("ack_floor_stream_seq", |it| Some(float(it.ack_floor.stream_seq))),
+    ("last_delivery_seconds", |it| Some(it.delivered.age?.as_secs_f64())),
+    ("last_ack_seconds", |it| Some(it.ack_floor.age?.as_secs_f64())),
+    ("num_ack_pending", |it| Some(float(it.ack_pending))),
+    ("num_redelivered", |it| Some(float(it.redelivered))),
+    ("num_waiting", |it| Some(float(it.waiting))),
+    ("num_pending", |it| Some(float(it.pending))),
+];
+
+/// The name, type, help text and value of a store's metric.
+type StoreRow = (&'static str, &'static str, &'static str, fn(&StoreMetrics) -> f64);
+
+const STORE_ROWS: [StoreRow; 3] = [
+    ("ringmesh_store_wal_bytes", "gauge", "The size of the WAL's files.", |it| float(it.wal_bytes)),
+    ("ringmesh_store_fsync_pending_seconds", "gauge", "Age of the oldest WAL write.", |it| {
+        it.fsync_pending.as_secs_f64()
+    }),
+    ("ringmesh_store_blocking_reads_total", "counter", "Reads that stalled the shard.", |it| {
+        float(it.blocking_reads)
+    }),
+];

@@ -1,0 +1,223 @@
+//! `/routez`: connected and missing routes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::report::{ReportRequest, RouteReport, ShardReport, SubscriptionReport};
+use ring::Time;
+use serde::{Deserialize, Serialize};
+
+use super::format::{Float, duration, ratio, time, uptime};
+use super::mesh::{Member, MeshView, RouteRules};
+use super::query::{Query, Subs};
+use super::subsz::SubscriptionDetail;
+use super::{Source, gather};
+
+/// More than the RTT of any usable network.
+const SILENCE_MIN: Duration = Duration::from_millis(1500);
+
+/// The request options.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Params {
+    subscriptions: bool,
+    subscriptions_detail: bool,
+    ping: bool,
+}
+
+impl Params {
+    /// Parses the HTTP query.
+    ///
+    /// # Errors
+    /// The error text for an invalid parameter.
+    pub(super) fn from_query(query: &Query) -> Result<Self, String> {
+        let subs = query.subs()?;
+        Ok(Self {
+            subscriptions: subs == Subs::Subjects,
+            subscriptions_detail: subs == Subs::Detail,
+            ping: query.boolean("ping")?,
+        })
+    }
+
+    /// Whether the request scans the subscription tables.
+    pub(super) const fn scans(&self) -> bool {
+        self.subscriptions || self.subscriptions_detail
+    }
+}
+
+/// Builds the response.
+pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
+    let mut reports = routes(source, params.ping).await;
+    reports.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
+    let subs = Subs::new(params.subscriptions, params.subscriptions_detail);
+    let mut subscriptions = match subs {
+        Subs::No => BTreeMap::new(),
+        Subs::Subjects | Subs::Detail => {
+            let rids: BTreeSet<_> = reports.iter().map(|report| report.rid).collect();
+            gather::remote_subscriptions(source, |it| rids.contains(&it.cid)).await
+        }
+    };
+    let (info, now, mesh) = (source.details(), source.now(), source.mesh());
+    let rules = |rid| mesh.as_ref().and_then(|mesh| mesh.remote_rules.get(&rid)).cloned();
+    let routes = reports.into_iter().map(|report| {
+        let of_route = subscriptions.remove(&report.rid).unwrap_or_default();
+        Route::new(&report, rules(report.rid).unwrap_or_default(), lists(of_route, subs), now)
+    });
+    let routes: Vec<_> = routes.collect();
+    Routez {
+        server_id: info.server_id.clone(),
+        server_name: info.server_name.clone(),
+        now: time(now),
+        own_rules: mesh.as_ref().map(|mesh| mesh.own_rules.clone()).unwrap_or_default(),
+        num_routes: routes.len(),
+        routes,
+        missing_links: mesh.as_ref().map(MeshView::missing_links),
+        mesh: mesh.map(|mesh| mesh.members),
+    }
+}
+
+/// All routes of all shards.
+async fn routes(source: &dyn Source, probe_routes: bool) -> Vec<RouteReport> {
+    let request = ReportRequest { routes: true, probe_routes, ..ReportRequest::default() };
+    let reports = source.reports(request).await;
+    reports.into_iter().flat_map(|report: ShardReport| report.routes).collect()
+}
+
+/// Orders by server, then pooled routes by index, then dedicated routes by account.
+fn sort_key(route: &RouteReport) -> (&str, bool, Option<u16>, Option<&str>, u64) {
+    let account = route.account.as_deref();
+    (&route.remote_id, account.is_some(), route.pool_index, account, route.rid)
+}
+
+/// Fills the subscription list that `subs` selects.
+pub(super) fn lists(subscriptions: Vec<SubscriptionReport>, subs: Subs) -> Lists {
+    let mut lists = Lists::default();
+    match subs {
+        Subs::No => {}
+        Subs::Subjects => {
+            lists.subjects = subscriptions.into_iter().map(|sub| sub.subject).collect();
+        }
+        Subs::Detail => {
+            let detail = subscriptions.into_iter().map(SubscriptionDetail::without_account);
+            lists.detail = detail.collect();
+        }
+    }
+    lists
+}
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Lists {
+    #[serde(rename = "subscriptions_list", skip_serializing_if = "Vec::is_empty")]
+    subjects: Vec<String>,
+    #[serde(rename = "subscriptions_list_detail", skip_serializing_if = "Vec::is_empty")]
+    detail: Vec<SubscriptionDetail>,
+}
+
+/// The `/routez` response. `mesh` and `missing_links` are Ringmesh extensions.
+#[derive(Debug, Serialize)]
+pub(super) struct Routez {
+    server_id: String,
+    server_name: String,
+    now: String,
+    #[serde(flatten)]
+    own_rules: RouteRules,
+    num_routes: usize,
+    routes: Vec<Route>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mesh: Option<Vec<Member>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    missing_links: Option<usize>,
+}
+
+/// One route. `ringmesh` is an extension.
+#[derive(Debug, Serialize)]
+struct Route {
+    rid: u64,
+    remote_id: String,
+    remote_name: String,
+    did_solicit: bool,
+    is_configured: bool,
+    ip: String,
+    port: u16,
+    start: String,
+    last_activity: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    rtt: String,
+    uptime: String,
+    idle: String,
+    #[serde(flatten)]
+    rules: RouteRules,
+    pending_size: u64,
+    in_msgs: u64,
+    out_msgs: u64,
+    in_bytes: u64,
+    out_bytes: u64,
+    subscriptions: u32,
+    #[serde(flatten)]
+    lists: Lists,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    account: Option<String>,
+    compression: &'static str,
+    ringmesh: RouteExtensions,
+}
+
+/// Route statistics that nats-server does not report.
+#[derive(Debug, Serialize)]
+struct RouteExtensions {
+    /// The pool index; `None` for a dedicated route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pool_index: Option<u16>,
+    /// The outbound compression ratio; 1 for a plain connection.
+    ratio: Float,
+    /// The recent cost of compression and encryption; 0 where there is neither.
+    ns_per_byte: Float,
+    /// The latency added by compression and encryption.
+    added_delay_us: Float,
+    /// How long a PING has been outstanding without any input; absent below [`SILENCE_MIN`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    silence: Option<String>,
+}
+
+impl Route {
+    fn new(report: &RouteReport, rules: RouteRules, lists: Lists, now: Time) -> Self {
+        Self {
+            rid: report.rid,
+            remote_id: report.remote_id.clone(),
+            remote_name: report.remote_name.clone(),
+            did_solicit: report.did_solicit,
+            is_configured: report.is_configured,
+            ip: report.peer.ip().to_canonical().to_string(),
+            port: report.peer.port(),
+            start: time(report.start),
+            last_activity: time(report.last_activity),
+            rtt: if report.rtt.is_zero() { String::new() } else { duration(report.rtt) },
+            uptime: uptime(now.since(report.start)),
+            idle: uptime(now.since(report.last_activity)),
+            rules,
+            pending_size: report.pending_bytes,
+            in_msgs: report.in_msgs,
+            out_msgs: report.out_msgs,
+            in_bytes: report.in_bytes,
+            out_bytes: report.out_bytes,
+            subscriptions: report.subscriptions,
+            lists,
+            account: report.account.clone(),
+            compression: report.compression,
+            ringmesh: RouteExtensions::new(report),
+        }
+    }
+}
+
+impl RouteExtensions {
+    fn new(report: &RouteReport) -> Self {
+        let (wire, sealing) = (&report.wire, &report.sealing);
+        let none = wire.wire_out == 0;
+        Self {
+            pool_index: report.pool_index,
+            ratio: if none { Float(1.0) } else { ratio(wire.plain_out, wire.wire_out).rounded() },
+            ns_per_byte: ratio(sealing.nanos, sealing.bytes).rounded(),
+            added_delay_us: Float(sealing.delay().as_secs_f64() * 1e6).rounded(),
+            silence: (report.silence >= SILENCE_MIN).then(|| duration(report.silence)),
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! `/slowz`: the latest stalls and slow consumers. nats-server has no such endpoint.
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+
+use base::report::{INCIDENTS_MAX, Incident, PendingSubject, ReportRequest};
+use ring::{Bottleneck, TcpStats};
+use serde::Serialize;
+
+use super::Source;
+use super::format::{duration, time};
+
+/// Builds the response.
+pub(super) async fn slowz(source: &dyn Source) -> Slowz {
+    let reports = source.reports(ReportRequest { incidents: true, ..Default::default() }).await;
+    // The sort is stable, so incidents of one turn also end up newest first.
+    let mut all: Vec<_> = reports.iter().flat_map(|it| it.incidents.iter().rev()).collect();
+    all.sort_by_key(|incident| Reverse(incident.at));
+    Slowz {
+        server_id: source.details().server_id.clone(),
+        now: time(source.now()),
+        incidents: all.into_iter().take(INCIDENTS_MAX).map(|it| Entry::new(it)).collect(),
+    }
+}
+
+/// The `/slowz` response.
+#[derive(Debug, Serialize)]
+pub(super) struct Slowz {
+    server_id: String,
+    now: String,
+    /// Newest first.
+    incidents: Vec<Entry>,
+}
+
+#[derive(Debug, Serialize)]
+struct Entry {
+    time: String,
+    r#type: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
+    cid: u64,
+    kind: &'static str,
+    ip: IpAddr,
+    port: u16,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    authorized_user: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    account: String,
+    pending_bytes: usize,
+    subjects: Vec<Subject>,
+    cause: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tcp: Option<Tcp>,
+}
+
+impl Entry {
+    fn new(incident: &Incident) -> Self {
+        Self {
+            time: time(incident.at),
+            r#type: if incident.close_reason.is_some() { "slow_consumer" } else { "stall" },
+            reason: incident.close_reason.map(|reason| reason.as_str()),
+            cid: incident.cid,
+            kind: incident.kind,
+            ip: incident.peer.ip().to_canonical(),
+            port: incident.peer.port(),
+            name: incident.name.clone(),
+            authorized_user: incident.user.clone(),
+            account: incident.account.clone(),
+            pending_bytes: incident.pending_bytes,
+            subjects: incident.subjects.iter().cloned().map(Subject::new).collect(),
+            cause: match incident.tcp.and_then(|tcp| tcp.bottleneck()) {
+                Some(Bottleneck::Receiver) => "receiver",
+                Some(Bottleneck::Network) => "network",
+                None => "unknown",
+            },
+            tcp: incident.tcp.as_ref().map(Tcp::new),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Subject {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    account: Option<String>,
+    subject: String,
+    pending_bytes: usize,
+}
+
+impl Subject {
+    fn new(PendingSubject { account, subject, bytes }: PendingSubject) -> Self {
+        Self { account, subject, pending_bytes: bytes }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Tcp {
+    rtt: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peer_window: Option<u32>,
+    unacked_bytes: u32,
+    unsent_bytes: u32,
+    retransmits: u32,
+    busy: String,
+    window_limited: String,
+}
+
+impl Tcp {
+    fn new(tcp: &TcpStats) -> Self {
+        Self {
+            rtt: duration(tcp.rtt),
+            peer_window: tcp.peer_window,
+            unacked_bytes: tcp.unacked_bytes,
+            unsent_bytes: tcp.unsent_bytes,
+            retransmits: tcp.retransmits,
+            busy: duration(tcp.busy),
+            window_limited: duration(tcp.window_limited),
+        }
+    }
+}

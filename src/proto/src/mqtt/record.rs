@@ -1,0 +1,113 @@
+//! The JSON format of sessions in the `$MQTT_sess` stream, compatible with nats-server.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::subject;
+use serde::{Deserialize, Serialize};
+
+/// A session.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// The node hash of the server that wrote it.
+    pub origin: String,
+    /// The client identifier.
+    pub id: String,
+    /// The Clean Session flag.
+    #[serde(rename = "clean", skip_serializing_if = "is_false")]
+    pub is_clean: bool,
+    /// The QoS of each subscription, by subject.
+    #[serde(rename = "subs", skip_serializing_if = "BTreeMap::is_empty")]
+    pub filters: BTreeMap<String, u8>,
+    /// The consumers of QoS 1 and 2 subscriptions, by subject.
+    #[serde(rename = "cons", skip_serializing_if = "BTreeMap::is_empty")]
+    pub consumers: BTreeMap<String, Consumer>,
+    /// The consumer of PUBREL packets.
+    #[serde(rename = "pubrel", skip_serializing_if = "Option::is_none")]
+    pub releases: Option<Consumer>,
+}
+
+impl Record {
+    /// Drops everything that a server would not have written for the session named `hash`.
+    ///
+    /// A stored session is untrusted: its stream belongs to the tenant, who can restore or
+    /// reconfigure it.
+    pub fn sanitize(&mut self, hash: &str) {
+        let is_id = |id: &str| {
+            (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        };
+        let is_filter =
+            |it: &str| subject::is_valid_filter(it.as_bytes()) && !it.starts_with("$MQTT");
+        self.filters.retain(|filter, _| is_filter(filter));
+        let (name_prefix, mut inboxes) = (format!("{hash}_"), BTreeSet::new());
+        self.consumers.retain(|key, consumer| {
+            let filter = key.strip_suffix(" fwc").unwrap_or(key);
+            is_filter(filter)
+                && consumer.filter_subject.strip_prefix("$MQTT.msgs.") == Some(filter)
+                && consumer.durable_name.strip_prefix(&name_prefix).is_some_and(is_id)
+                && consumer.deliver_subject.strip_prefix("$MQTT.sub.").is_some_and(is_id)
+                && inboxes.insert(consumer.deliver_subject.clone())
+        });
+        self.releases = self.releases.take().filter(|consumer| {
+            consumer.durable_name.strip_prefix("$MQTT_PUBREL_") == Some(hash)
+                && consumer.filter_subject.strip_prefix("$MQTT.out.pubrel.") == Some(hash)
+                && consumer.deliver_subject.strip_prefix("$MQTT.deliver.pubrel.") == Some(hash)
+        });
+    }
+}
+
+/// The settings of a consumer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Consumer {
+    /// Its name.
+    pub durable_name: String,
+    /// `new`.
+    pub deliver_policy: String,
+    /// `explicit`.
+    pub ack_policy: String,
+    /// The redelivery timeout, in nanoseconds.
+    pub ack_wait: u64,
+    /// The filter subject.
+    pub filter_subject: String,
+    /// `instant`.
+    pub replay_policy: String,
+    /// The limit on unacknowledged messages.
+    pub max_ack_pending: u16,
+    /// The delivery subject.
+    pub deliver_subject: String,
+    /// The replica count; 0 inherits the stream's.
+    pub num_replicas: u8,
+    /// Nanoseconds of inactivity after which it is deleted; 0 for never.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub inactive_threshold: u64,
+    /// It is kept in memory.
+    #[serde(rename = "mem_storage", skip_serializing_if = "is_false")]
+    pub is_in_memory: bool,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+const fn is_false(value: &bool) -> bool {
+    !*value
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+const fn is_zero(value: &u64) -> bool {
+    *value == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nats_server_session_round_trips() {
+        let consumer = r#"{"durable_name":"GR5IGR3G_u97","deliver_policy":"new","ack_policy":"explicit","ack_wait":1000000000,"filter_subject":"$MQTT.msgs.x","replay_policy":"instant","max_ack_pending":3,"deliver_subject":"$MQTT.sub.u8L","num_replicas":0}"#;
+        let text = format!(
+            r#"{{"origin":"8upC0l97","id":"a","subs":{{"x.>":1,"y":0}},"cons":{{"x fwc":{consumer}}},"pubrel":{consumer}}}"#
+        );
+        let record: Record = serde_json::from_str(&text).unwrap();
+        assert_eq!((record.filters["x.>"], record.is_clean), (1, false));
+        assert_eq!(serde_json::to_string(&record).unwrap(), text);
+    }
+}

@@ -1,6 +1,0 @@
-//! Subject matching, fan-out, outbound queues and the mailboxes between shards.
-
-pub mod mailbox;
-pub mod outbound;
-pub mod router;
-pub mod sublist;

@@ -1,0 +1,648 @@
+//! Message passing between shards, and from the control thread.
+//!
+//! Each pair of shards has one FIFO queue per direction, shared by interest, messages and barriers.
+//! A turn's messages for a shard are batched into one block. The sender wakes the receiver with its
+//! doorbell. Messages that differ only in their bodies cross as one entry, a [`Run`].
+//!
+//! Above its byte limit a mailbox [is full](Mailboxes::is_full), and the publisher is paused.
+//! Entries that do not fit the queue are buffered by the sender and never dropped.
+
+mod inbound;
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+
+use auth::permissions::Principal;
+use base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
+use base::report::{MessageTrace, Step};
+use base::subject::{NameBuf, Subject, SubjectBuf};
+use ring::spsc::{self, Consumer, Producer};
+use ring::{Doorbell, OwnedSocket, Time, Token};
+
+use crate::router::{
+    Delivered, LostRoute, Message, Origin, Peer, Provenance, RemoteTarget, Requester, Traced,
+    WeightedInterest,
+};
+
+pub use inbound::Inbound;
+
+/// The capacity of a queue, in entries.
+const MESSAGES_MAX: usize = 1024;
+/// Entries buffered by the sender above which interest changes wait. It is below the limit for
+/// messages, so that subscription churn does not pause the publishers of other accounts.
+const BACKLOG_MAX: usize = MESSAGES_MAX / 2;
+/// The [weight](MessageBatch::weight) of a mailbox's batches above which it is full.
+const MAILBOX_BYTES_MAX: usize = 8 << 20;
+/// The weight at which a new batch is started.
+const BATCH_BYTES_MAX: usize = 128 << 10;
+
+/// A message from one shard to another.
+pub enum ShardMessage {
+    /// A connection to serve.
+    Adopt {
+        /// The socket.
+        socket: OwnedSocket,
+        /// The remote address.
+        peer: SocketAddr,
+        /// The listener that accepted it.
+        kind: ListenerKind,
+    },
+    /// An interest update.
+    Interest(Side, WeightedInterest),
+    /// An interest change of one leaf node, route or gateway.
+    PeerInterest {
+        /// Where the subscribers are.
+        side: PeerSide,
+        /// The interest, and the number of subscribers that it gains or loses.
+        interest: WeightedInterest,
+        /// Whether it gains them.
+        is_added: bool,
+    },
+    /// The directory entry of one of the sender's connections; `None` once it closes.
+    Peer(ConnSlot, Option<Peer>),
+    /// Closes a leaf node or MQTT connection that a newer one has replaced.
+    Evict(Token),
+    /// The retained interest of a disconnected route.
+    LostRoute(Arc<LostRoute>),
+    /// Messages for the receiver's clients.
+    Batch(MessageBatch),
+    /// The client of the JetStream API request that begins the next batch, for its advisories.
+    Requester(Box<Requester>),
+    /// A packet for the receiver's JetStream.
+    JetStream(bytes::Bytes),
+    /// The mailbox from the receiver is half empty again, so its publishers may resume.
+    Drained,
+    /// Requests an acknowledgement once all earlier entries are processed.
+    Barrier {
+        /// Identifies the barrier to the sender.
+        token: Token,
+        /// How often it has been relayed after redirected messages.
+        hops: u8,
+    },
+    /// A barrier that also waits for the receiver's routes.
+    RoutesBarrier(Token),
+    /// Acknowledges a barrier.
+    BarrierDone(Token),
+    /// A request from the receiver's client had no responder.
+    UnansweredRequest(UnansweredRequest),
+    /// All of a publisher's recipients on the sending shard are slow.
+    Slow(Token),
+    /// Withdraws `Slow`.
+    CaughtUp(Token),
+    /// A publisher must wait for its account's JetStream queue, or may continue.
+    Throttle {
+        /// A connection of the receiving shard.
+        publisher: Token,
+        /// Whether it must wait.
+        is_throttled: bool,
+    },
+    /// An account has filled a route of the sending shard, or that route has drained.
+    FullRoutes {
+        /// The account with the largest backlog.
+        account: AccountId,
+        /// Whether its producers must wait.
+        is_full: bool,
+    },
+    /// The sender has applied this many option updates. Its later messages may name accounts that
+    /// the latest one added.
+    OptionsApplied(u64),
+    /// Requests for the control plane. They pass through the first shard, which publishes the
+    /// responses, so that the requester's interest arrives there first.
+    ControlDeliveries(Inbound<Delivered>),
+    /// Complete traces, which the first shard passes to the control plane.
+    ControlTraces(Inbound<MessageTrace>),
+    /// Events for a trace that the receiver has open.
+    Traced {
+        /// The receiver's trace id.
+        number: u32,
+        /// The events.
+        steps: Vec<Step>,
+    },
+}
+
+/// Correlates the no-responders reports for one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestId {
+    /// It went to one shard, whose report is final.
+    SingleShard,
+    /// It went to several shards, all of which must report.
+    Tracked(NonZeroU32),
+}
+
+impl RequestId {
+    const fn encode(self) -> u32 {
+        match self {
+            Self::SingleShard => 0,
+            Self::Tracked(id) => id.get(),
+        }
+    }
+
+    fn decode(word: u32) -> Self {
+        NonZeroU32::new(word).map_or(Self::SingleShard, Self::Tracked)
+    }
+}
+
+/// A [tracked](MessageSource::request_id) request that had no responder.
+pub struct UnansweredRequest {
+    /// The client that published it.
+    pub publisher: Token,
+    /// The account that it was published in.
+    pub account: AccountId,
+    /// The subject that it was published to.
+    pub subject: SubjectBuf,
+    /// The reply subject.
+    pub reply: SubjectBuf,
+    /// The request id on the publisher's shard.
+    pub id: RequestId,
+}
+
+/// A listener of the server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum ListenerKind {
+    /// NATS clients.
+    Clients,
+    /// Routes.
+    Routes,
+    /// WebSocket connections.
+    WebSockets,
+    /// Leaf nodes.
+    Leafnodes,
+    /// Gateways.
+    Gateways,
+    /// MQTT clients.
+    Mqtt,
+}
+
+/// The source of a shard's interest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Side {
+    /// Clients and internal subscribers.
+    Clients,
+    /// Routes.
+    Routes,
+}
+
+/// The source of interest that shards do not aggregate, because forwarding rules depend on it.
+#[derive(Clone, Debug)]
+pub enum PeerSide {
+    /// Leaf nodes of this origin cluster, or hubs.
+    Leafs(Option<NameBuf>),
+    /// Leaf nodes of this origin cluster, behind routes.
+    RouteLeafs(NameBuf),
+    /// The outbound gateway in this slot.
+    Gateway(ConnSlot),
+}
+
+/// The queue groups that another shard must serve, separated by spaces.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct GroupLists<'a> {
+    /// By one of its clients, leaf nodes or gateways.
+    pub clients: &'a [u8],
+    /// By one of the servers behind its routes.
+    pub routes: &'a [u8],
+}
+
+impl<'a> GroupLists<'a> {
+    /// The shard and lists for one group's target; `None` for a connection of this shard.
+    #[must_use]
+    pub const fn remote(target: RemoteTarget, group: &'a [u8]) -> Option<(ShardId, Self)> {
+        match target {
+            RemoteTarget::Shard(shard) => Some((shard, Self { clients: group, routes: &[] })),
+            RemoteTarget::ShardRoutes(shard) => Some((shard, Self { clients: &[], routes: group })),
+            RemoteTarget::Route(_) => None,
+        }
+    }
+}
+
+/// Messages serialized into one block.
+#[derive(Default)]
+pub struct MessageBatch {
+    bytes: Vec<u8>,
+    /// The bytes that its messages would take as separate entries. Limits apply to this, because
+    /// each message of a run gets its own control line on delivery.
+    pub weight: usize,
+    /// The number of messages.
+    pub messages: u32,
+    /// The offset of the last entry.
+    last: usize,
+    /// The turn that posted them.
+    pub posted_at: Time,
+    /// The receiver's read offset.
+    pub read: usize,
+    /// The receiver's read offset in the [bodies](Run::bodies) of the entry at `read`.
+    pub bodies_read: usize,
+}
+
+/// The messages of one entry of a batch. Their bodies have the same length.
+#[derive(Clone, Copy)]
+pub struct Run<'a> {
+    /// Equal for entries with the same fields, whoever published them.
+    pub key: &'a [u8],
+    /// The bodies, back to back; at least one.
+    pub bodies: &'a [u8],
+    /// The offset of the next entry.
+    pub next: usize,
+}
+
+/// One message of a batch.
+pub struct BatchedMessage<'a> {
+    /// The publisher, its shard, and how the message got here.
+    pub source: MessageSource,
+    /// The message; its origin names the groups that the receiver must serve.
+    pub message: Message<'a>,
+}
+
+/// The publisher of a posted message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MessageSource {
+    /// The publisher, on its own shard.
+    pub publisher: Token,
+    /// That shard.
+    pub home: ShardId,
+    /// It has disabled echo.
+    pub no_echo: bool,
+    /// The request id, if a lack of responders must be reported.
+    pub request_id: Option<RequestId>,
+    /// The message was redirected, and is only for the named queue groups.
+    pub is_redirected: bool,
+    /// How many shards have redirected it.
+    pub hops: u8,
+}
+
+/// The size of a serialized message's fixed header.
+const HEAD: usize = 4 * 14;
+/// Where the fields after the message count and the publisher begin in that header.
+const KEY_OFFSET: usize = 4 * 3;
+/// Encodes `None` in that header.
+const NONE: u32 = u32::MAX;
+
+impl MessageBatch {
+    fn add(&mut self, source: MessageSource, message: &Message<'_>, groups: GroupLists<'_>) {
+        self.last = self.bytes.len();
+        let MessageSource { publisher, home, no_echo, request_id, is_redirected, hops } = source;
+        let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
+        let flags = [no_echo, is_redirected, is_trace_only];
+        let flags = flags.iter().rev().fold(0, |flags, flag| flags << 1 | u32::from(*flag));
+        let reply = message.reply.map(Subject::as_bytes).unwrap_or_default();
+        let flags = flags | (message.principal as u32) << 4;
+        let (provenance, cluster) = message.origin.provenance().encode();
+        #[expect(clippy::cast_possible_truncation, reason = "a message's parts fit 32 bits")]
+        let head = [
+            1,
+            publisher.index,
+            publisher.generation,
+            u32::from(home.0) << 16 | flags << 8 | u32::from(hops),
+            u32::from(message.account.0),
+            (cluster.len() as u32) << 8 | u32::from(provenance),
+            groups.routes.len() as u32,
+            message.subject.len() as u32,
+            message.reply.map_or(NONE, |reply| reply.len() as u32),
+            groups.clients.len() as u32,
+            message.header_len.unwrap_or(NONE),
+            message.body.len() as u32,
+            request_id.map_or(NONE, RequestId::encode),
+            message.traced.map_or(NONE, |it| it.number),
+        ];
+        self.bytes.extend_from_slice(head.map(u32::to_le_bytes).as_flattened());
+        let subject = message.subject.as_bytes();
+        for part in [cluster, groups.routes, subject, reply, groups.clients, message.body] {
+            self.bytes.extend_from_slice(part);
+        }
+        self.messages += 1;
+        self.weight += self.bytes.len() - self.last;
+    }
+
+    /// Turns the message that was just added into a run, with these further bodies of its length.
+    fn repeat<'a>(&mut self, len: usize, bodies: impl ExactSizeIterator<Item = &'a [u8]>) {
+        let more = bodies.len();
+        let count = u32::try_from(more + 1).expect("a run is no longer than a receive");
+        self.messages += count - 1;
+        self.weight += more * (self.bytes.len() - self.last);
+        self.bytes[self.last..][..4].copy_from_slice(&count.to_le_bytes());
+        self.bytes.reserve(more * len);
+        for body in bodies {
+            debug_assert_eq!(body.len(), len);
+            self.bytes.extend_from_slice(body);
+        }
+    }
+
+    /// Decodes the entry at offset `at` for shard `here`: its first message and its run. Returns
+    /// `None` at the end.
+    #[must_use]
+    #[inline]
+    pub fn message(&self, at: usize, here: ShardId) -> Option<(BatchedMessage<'_>, Run<'_>)> {
+        let (head, mut parts) = self.bytes[at..].split_first_chunk::<HEAD>()?;
+        let mut words = head.as_chunks().0.iter().map(|word| u32::from_le_bytes(*word));
+        let mut word = || words.next().unwrap_or(0);
+        let count = word();
+        let publisher = Token::new(word(), word());
+        let [hops, flags, low, high] = word().to_le_bytes();
+        let home = ShardId(u16::from_le_bytes([low, high]));
+        let [no_echo, is_redirected, is_trace_only] = [1, 2, 4].map(|flag| flags & flag != 0);
+        #[expect(clippy::cast_possible_truncation, reason = "it was written from 16 bits")]
+        let account = AccountId(word() as u16);
+        let (provenance, route_groups) = (word(), word());
+        let except = (no_echo && home == here).then_some(ConnSlot::of(publisher));
+        let [subject, reply, groups, header_len, body, request_id, traced] =
+            std::array::from_fn(|_| word());
+        let request_id = (request_id != NONE).then(|| RequestId::decode(request_id));
+        let source = MessageSource { publisher, home, no_echo, request_id, is_redirected, hops };
+        let mut part = |len: u32| {
+            let (part, rest) = parts.split_at(len as usize);
+            parts = rest;
+            part
+        };
+        let provenance = Provenance::decode(provenance.to_le_bytes()[0], part(provenance >> 8));
+        let route_groups = part(route_groups);
+        let subject = part(subject);
+        let reply = (reply != NONE).then(|| part(reply));
+        let (subject, reply) =
+            Subject::with_reply(subject, reply).expect("a batch holds valid messages");
+        let groups = part(groups);
+        let bodies = &parts[..count as usize * body as usize];
+        let bodies_at = self.bytes.len() - parts.len();
+        let key = &self.bytes[at + KEY_OFFSET..bodies_at];
+        let run = Run { key, bodies, next: bodies_at + bodies.len() };
+        let message = Message {
+            account,
+            subject,
+            reply,
+            origin: Origin::Shard { groups, route_groups, is_redirected, provenance, except },
+            principal: Principal::ALL[usize::from(flags >> 4)],
+            header_len: (header_len != NONE).then_some(header_len),
+            body: &bodies[..body as usize],
+            block: None,
+            traced: (traced != NONE).then_some(Traced { number: traced, is_trace_only }),
+        };
+        Some((BatchedMessage { source, message }, run))
+    }
+
+    /// Whether all messages have been delivered.
+    #[must_use]
+    pub const fn is_read(&self) -> bool {
+        self.read == self.bytes.len()
+    }
+}
+
+/// A shard's queues: to and from each other shard, and from the control thread.
+pub struct Mailboxes<C> {
+    /// This shard's id.
+    pub shard: ShardId,
+    /// When this turn began, for measurements.
+    pub now: Time,
+    outgoing: Vec<Option<Outgoing>>,
+    incoming: Vec<Option<Incoming>>,
+    next_from: usize,
+    control: mpsc::Receiver<C>,
+}
+
+struct Outgoing {
+    queue: Producer<ShardMessage>,
+    /// Shard messages of this turn, and those that found the queue full.
+    waiting: VecDeque<ShardMessage>,
+    open: MessageBatch,
+    /// The weight of the batches that the receiver has not taken yet.
+    bytes: Arc<AtomicUsize>,
+    bell: Option<Doorbell>,
+}
+
+struct Incoming {
+    queue: Consumer<ShardMessage>,
+    bytes: Arc<AtomicUsize>,
+}
+
+/// Creates the mailboxes of all shards, and the control thread's senders.
+#[must_use]
+pub fn connect<C>(shards: u16) -> (Vec<Mailboxes<C>>, Vec<mpsc::Sender<C>>) {
+    let mut controls = Vec::new();
+    let mut all: Vec<Mailboxes<C>> = ShardId::first(shards)
+        .map(|shard| {
+            let (sender, control) = mpsc::channel();
+            controls.push(sender);
+            let none = || std::iter::repeat_with(|| None).take(usize::from(shards)).collect();
+            Mailboxes {
+                shard,
+                now: Time::ZERO,
+                outgoing: none(),
+                incoming: (0..shards).map(|_| None).collect(),
+                next_from: 0,
+                control,
+            }
+        })
+        .collect();
+    for from in 0..usize::from(shards) {
+        for to in (0..usize::from(shards)).filter(|to| *to != from) {
+            let (queue, other_end) = spsc::channel(MESSAGES_MAX);
+            let bytes = Arc::new(AtomicUsize::new(0));
+            let taken = Arc::clone(&bytes);
+            let (waiting, open) = (VecDeque::new(), MessageBatch::default());
+            let outgoing = Outgoing { queue, waiting, open, bytes, bell: None };
+            all[from].outgoing[to] = Some(outgoing);
+            all[to].incoming[from] = Some(Incoming { queue: other_end, bytes: taken });
+        }
+    }
+    (all, controls)
+}
+
+impl<C> Mailboxes<C> {
+    /// The number of shards.
+    #[must_use]
+    pub fn shards(&self) -> usize {
+        self.outgoing.len()
+    }
+
+    /// All other shards.
+    #[must_use]
+    pub fn others(&self) -> ShardSet {
+        (0..).map(ShardId).take(self.shards()).filter(|other| *other != self.shard).collect()
+    }
+
+    /// Sets another shard's doorbell.
+    pub fn set_bell(&mut self, shard: ShardId, bell: Doorbell) {
+        if let Some(outgoing) = &mut self.outgoing[shard.index()] {
+            outgoing.bell = Some(bell);
+        }
+    }
+
+    /// Posts an entry, after everything already posted to that shard.
+    pub fn post(&mut self, shard: ShardId, message: ShardMessage) {
+        if let Some(outgoing) = &mut self.outgoing[shard.index()] {
+            outgoing.close_batch(self.now);
+            outgoing.waiting.push_back(message);
+        }
+    }
+
+    /// Posts a shard message to each of a set of shards.
+    pub fn post_all(&mut self, shards: ShardSet, message: impl Fn() -> ShardMessage) {
+        for shard in shards.iter() {
+            self.post(shard, message());
+        }
+    }
+
+    /// Posts a local publisher's message. See [`MessageSource::request_id`].
+    pub fn post_message(
+        &mut self,
+        shard: ShardId,
+        publisher: Token,
+        request_id: Option<RequestId>,
+        message: &Message<'_>,
+        groups: GroupLists<'_>,
+    ) {
+        let no_echo =
+            matches!(message.origin, Origin::Client { echo: false, .. } | Origin::Leaf { .. });
+        let (home, is_redirected) = (self.shard, message.origin.is_redirected());
+        let source = MessageSource { publisher, home, no_echo, request_id, is_redirected, hops: 0 };
+        self.post_from(shard, source, message, groups);
+    }
+
+    /// Posts `first`, and messages that differ from it only in their bodies, as one [`Run`]. They
+    /// are for plain subscriptions, and a lack of responders is not reported.
+    pub fn post_run<'a>(
+        &mut self,
+        shard: ShardId,
+        publisher: Token,
+        first: &Message<'_>,
+        more: impl ExactSizeIterator<Item = &'a [u8]>,
+    ) {
+        self.post_message(shard, publisher, None, first, GroupLists::default());
+        if let Some(outgoing) = &mut self.outgoing[shard.index()] {
+            outgoing.open.repeat(first.body.len(), more);
+        }
+    }
+
+    /// Redirects another shard's message to a shard that has a member of its queue group.
+    pub fn redirect(
+        &mut self,
+        shard: ShardId,
+        batched: &BatchedMessage<'_>,
+        groups: GroupLists<'_>,
+    ) {
+        let hops = batched.source.hops.saturating_add(1);
+        // A request that went to several shards is no longer tracked once it is redirected.
+        let request_id = batched.source.request_id.filter(|id| *id == RequestId::SingleShard);
+        let source = MessageSource { hops, request_id, is_redirected: true, ..batched.source };
+        self.post_from(shard, source, &batched.message, groups);
+    }
+
+    /// Redirects a route's message to another shard, for these queue groups only.
+    pub fn redirect_routed(
+        &mut self,
+        shard: ShardId,
+        route: Token,
+        message: &Message<'_>,
+        groups: GroupLists<'_>,
+    ) {
+        let (home, request_id) = (self.shard, None);
+        let (no_echo, is_redirected) = (false, true);
+        let source =
+            MessageSource { publisher: route, home, no_echo, request_id, is_redirected, hops: 0 };
+        self.post_from(shard, source, message, groups);
+    }
+
+    fn post_from(
+        &mut self,
+        shard: ShardId,
+        source: MessageSource,
+        message: &Message<'_>,
+        groups: GroupLists<'_>,
+    ) {
+        if let Some(outgoing) = &mut self.outgoing[shard.index()] {
+            if outgoing.open.weight >= BATCH_BYTES_MAX {
+                outgoing.close_batch(self.now);
+            }
+            outgoing.open.add(source, message, groups);
+        }
+    }
+
+    /// Whether the mailbox to a shard exceeds its limits.
+    #[must_use]
+    pub fn is_full(&self, shard: ShardId) -> bool {
+        self.outgoing[shard.index()].as_ref().is_some_and(|outgoing| {
+            // Relaxed: the counter synchronizes nothing.
+            outgoing.bytes.load(Ordering::Relaxed) + outgoing.open.weight > MAILBOX_BYTES_MAX
+                || outgoing.waiting.len() > MESSAGES_MAX
+        })
+    }
+
+    /// Whether any mailbox has too many buffered entries for further interest changes.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        self.outgoing.iter().flatten().any(|outgoing| outgoing.waiting.len() > BACKLOG_MAX)
+    }
+
+    /// Flushes posted entries. Returns whether any remain because a queue is full.
+    pub fn flush(&mut self) -> bool {
+        let mut waiting = false;
+        for outgoing in self.outgoing.iter_mut().flatten() {
+            outgoing.close_batch(self.now);
+            waiting |= outgoing.flush();
+        }
+        waiting
+    }
+
+    /// The next shard message, and who posted it.
+    pub fn next_message(&mut self) -> Option<(ShardId, ShardMessage)> {
+        let shards = self.incoming.len();
+        for step in 0..shards {
+            // Round-robin, so that no sender starves.
+            let from = (self.next_from + step) % shards;
+            let next = self.incoming[from].as_mut().and_then(Incoming::next);
+            if let Some((message, has_drained)) = next {
+                self.next_from = (from + 1) % shards;
+                let from = ShardId(u16::try_from(from).unwrap_or(u16::MAX));
+                if has_drained {
+                    self.post(from, ShardMessage::Drained);
+                }
+                return Some((from, message));
+            }
+        }
+        None
+    }
+
+    /// Returns the next command of the control thread.
+    pub fn next_command(&mut self) -> Option<C> {
+        self.control.try_recv().ok()
+    }
+}
+
+impl Outgoing {
+    fn close_batch(&mut self, now: Time) {
+        if self.open.messages > 0 {
+            let mut batch = std::mem::take(&mut self.open);
+            batch.posted_at = now;
+            self.bytes.fetch_add(batch.weight, Ordering::Relaxed);
+            self.waiting.push_back(ShardMessage::Batch(batch));
+        }
+    }
+
+    fn flush(&mut self) -> bool {
+        // Entries left from earlier turns also need a wake-up, as the receiver may be asleep again.
+        let has_new = !self.waiting.is_empty();
+        while let Some(message) = self.waiting.pop_front() {
+            if let Err(message) = self.queue.push(message) {
+                self.waiting.push_front(message);
+                break;
+            }
+        }
+        if has_new {
+            self.bell.iter().for_each(Doorbell::ring);
+        }
+        !self.waiting.is_empty()
+    }
+}
+
+impl Incoming {
+    /// The next entry, and whether it took the mailbox below half of its limit.
+    fn next(&mut self) -> Option<(ShardMessage, bool)> {
+        let message = self.queue.pop()?;
+        let ShardMessage::Batch(batch) = &message else { return Some((message, false)) };
+        let before = self.bytes.fetch_sub(batch.weight, Ordering::Relaxed);
+        let has_drained = (before - batch.weight..before).contains(&(MAILBOX_BYTES_MAX / 2));
+        Some((message, has_drained))
+    }
+}

@@ -1,0 +1,812 @@
+//! Per-connection socket state and flow control.
+//!
+//! A [`Link`] tracks the operations in flight on a socket, its pending output, and whether the peer
+//! keeps up. A shard's links live in a [`LinkTable`]; slot index and generation form the
+//! connection's token.
+//!
+//! To *seal* output is to pass it through the connection's [`Transport`]: compression, WebSocket
+//! framing and TLS.
+
+use std::time::Duration;
+
+use auth::permissions::Guard;
+use base::ids::{AccountId, ConnSlot};
+use base::subject::{Name, SharedName};
+use ring::{
+    BULK_RECEIVE_BYTES_MAX, Batch, Op, OwnedSocket, RECEIVE_BYTES_MAX, Segment, Socket, Time, Token,
+};
+use transport::Transport;
+
+use super::account_queues::AccountQueues;
+use super::bandwidth::{BandwidthEstimator, LowBandwidth};
+use super::mqtt::MqttLink;
+use super::pool::Pool;
+use super::queue::Queue;
+use super::registered::Eviction;
+
+/// The batch size of a route whose socket is full. Kept small, so that control traffic and other
+/// accounts can get ahead of the backlog.
+const ROUTE_BATCH_BYTES: usize = 256 << 10;
+/// Client output is sealed in batches of this size, in chunks that fit a pool block together with
+/// the transport's overhead.
+const SEALED_BATCH_BYTES: usize = 256 << 10;
+const SEALED_CHUNK_BYTES: usize = 48 << 10;
+const SEALED_EXTRA_BYTES: usize = 1 << 10;
+/// The batch size of a route whose socket keeps up. At least what one turn receives; otherwise the
+/// queue would outgrow the CPU cache despite spare bandwidth.
+const ROUTE_BATCH_BYTES_UNBLOCKED: usize = 1 << 20;
+
+/// Slow consumer limits of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct OutboundLimits {
+    /// Bytes above which the connection is closed as a slow consumer.
+    pub max_pending: usize,
+    /// How long pending output may make no progress.
+    pub write_deadline: Duration,
+}
+
+/// Watermarks on a recipient's pending bytes.
+///
+/// The engine's backpressure policy sets them. They are compared here, once per message.
+#[derive(Clone, Copy, Debug)]
+pub struct PendingWatermarks {
+    /// Above this, a recipient is slow if its socket is full.
+    pub high_water: usize,
+    /// Above this, it is slow regardless of its socket.
+    pub hard_high_water: usize,
+    /// Above this, messages are dropped unless a publisher is paused for the recipient.
+    pub drop: usize,
+    /// Above this, a client is disconnected; on a route, the heaviest publisher is paused.
+    pub max: usize,
+    /// On a low-bandwidth route, the high-water mark is this many milliseconds of traffic.
+    pub low_bandwidth_millis: u64,
+    /// The minimum high-water mark on a low-bandwidth route.
+    pub low_bandwidth_min: usize,
+}
+
+impl PendingWatermarks {
+    /// The high-water mark of a recipient.
+    #[must_use]
+    pub fn high_water_of(&self, link: &Link) -> usize {
+        let bandwidth =
+            link.low_bandwidth().map(|bandwidth| self.low_bandwidth_high_water(bandwidth));
+        bandwidth.map_or(self.high_water, |bandwidth| bandwidth.min(self.high_water))
+    }
+
+    fn hard_high_water_of(&self, link: &Link) -> usize {
+        let bandwidth =
+            link.low_bandwidth().map(|bandwidth| self.low_bandwidth_high_water(bandwidth) * 3);
+        bandwidth.map_or(self.hard_high_water, |bandwidth| bandwidth.min(self.hard_high_water))
+    }
+
+    fn low_bandwidth_high_water(&self, bandwidth: LowBandwidth) -> usize {
+        bandwidth.bytes_in(self.low_bandwidth_millis).max(self.low_bandwidth_min)
+    }
+}
+
+/// The shutdown state of a connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Closing {
+    /// Open.
+    #[default]
+    No,
+    /// Flushing queued output before shutting down the write side.
+    Draining,
+    /// The write side is shut down; further input is read and discarded.
+    Lingering,
+    /// Both sides are shut down; waiting for outstanding completions.
+    Ending,
+    /// The socket is closed; subscriptions are still in the tables.
+    Gone,
+}
+
+/// The state of a connection's receive operation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReceiveState {
+    /// None is in flight.
+    #[default]
+    Idle,
+    /// A multishot receive, active until cancelled.
+    Continuous,
+    /// A one-shot bulk receive.
+    Once,
+    /// Cancelled, but not yet completed.
+    Cancelled,
+}
+
+/// The state of a connection's send operation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SendState {
+    /// None is in flight.
+    #[default]
+    Idle,
+    /// A send or a poll for writability is in flight.
+    InFlight,
+    /// Nothing is in flight, and the socket was reported writable.
+    Writable,
+}
+
+/// How protocol bytes are encoded on the socket.
+#[derive(Default)]
+pub enum Wire {
+    /// Plain TCP.
+    #[default]
+    Plain,
+    /// A transport handshake is expected or in progress, and consumes all input.
+    Handshaking,
+    /// Bytes pass through this transport.
+    Sealed(Box<Transport>),
+}
+
+impl Wire {
+    /// The transport, if there is one.
+    #[must_use]
+    pub fn transport(&self) -> Option<&Transport> {
+        match self {
+            Self::Sealed(transport) => Some(transport),
+            Self::Plain | Self::Handshaking => None,
+        }
+    }
+
+    /// The transport, if there is one.
+    pub fn transport_mut(&mut self) -> Option<&mut Transport> {
+        match self {
+            Self::Sealed(transport) => Some(transport),
+            Self::Plain | Self::Handshaking => None,
+        }
+    }
+
+    /// Installs an empty transport unless there is one already.
+    pub fn add_layers(&mut self) {
+        if self.transport().is_none() {
+            *self = Self::Sealed(Box::default());
+        }
+    }
+}
+
+/// The receive strategy of a connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ReceiveMode {
+    /// A multishot receive into small buffers.
+    #[default]
+    Light,
+    /// One-shot receives of at most this many bytes, sized to the connection's per-turn budget.
+    Bulk(u32),
+    /// Small one-shot receives, for a publisher throttled by a low-bandwidth route. Large reads
+    /// would delay other publishers.
+    LowBandwidth,
+}
+
+impl ReceiveMode {
+    /// Small one-shot receives, which bound the memory of unauthenticated connections.
+    pub const HANDSHAKE: Self = Self::Bulk(HANDSHAKE_RECEIVE_BYTES);
+
+    /// The strategy after receiving `len` bytes.
+    #[must_use]
+    pub fn after(self, len: usize) -> Self {
+        match self {
+            Self::Light if len >= RECEIVE_BYTES_MAX => Self::Bulk(BULK_INITIAL_BYTES),
+            Self::Bulk(_) if len < BULK_EXIT_BYTES => Self::Light,
+            // A short read means that the socket is drained.
+            Self::LowBandwidth if len < RECEIVE_BYTES_MAX => Self::Light,
+            Self::Light | Self::Bulk(_) | Self::LowBandwidth => self,
+        }
+    }
+
+    /// Adapts the bulk size after a receive of `len` bytes, of which `rest` exceeded the budget.
+    #[must_use]
+    pub fn adapted(self, len: usize, rest: usize) -> Self {
+        let Self::Bulk(max) = self else { return self };
+        let next = match len.saturating_sub(rest) {
+            used if rest > 0 => used,
+            used if used >= max as usize => used * 2,
+            _ => return self,
+        };
+        Self::Bulk(
+            u32::try_from(next.clamp(RECEIVE_BYTES_MAX, BULK_RECEIVE_BYTES_MAX)).unwrap_or(max),
+        )
+    }
+
+    /// The next receive operation.
+    #[must_use]
+    pub const fn receive(self, socket: Socket) -> Op {
+        match self {
+            Self::Light => Op::Receive { socket },
+            Self::Bulk(max) => Op::ReceiveOnce { socket, max },
+            Self::LowBandwidth => Op::ReceiveOnce { socket, max: BULK_INITIAL_BYTES },
+        }
+    }
+}
+
+/// The receive size during a handshake; enough for most clients in one read.
+const HANDSHAKE_RECEIVE_BYTES: u32 = 16 << 10;
+/// The initial bulk receive size, also used for throttled publishers.
+const BULK_INITIAL_BYTES: u32 = 64 << 10;
+/// A receive smaller than this ends bulk mode.
+const BULK_EXIT_BYTES: usize = 8 << 10;
+
+/// Link state specific to leaf node connections.
+#[derive(Debug, Default)]
+pub struct LeafLink {
+    /// The id of the remote cluster, used to avoid sending a message back to its origin.
+    pub cluster: u32,
+    /// The remote cluster's name, as sent to other servers; `None` for a hub.
+    pub cluster_name: Option<SharedName>,
+    /// Whether the remote is a hub. Every member of our cluster has its own connection to it.
+    pub is_hub: bool,
+    /// The cluster name that a hub has advertised, if any.
+    pub hub_cluster: Option<SharedName>,
+    /// Subject filters that must not be sent to the remote.
+    pub denied: Vec<String>,
+    /// The remote's `max_payload`, if it advertised one.
+    pub max_payload: Option<u32>,
+    /// The prefix of the replication subjects that cross despite `denied` and `max_payload`. Set
+    /// only in the system account, while the connection extends JetStream.
+    pub replication: Option<Box<str>>,
+}
+
+impl LeafLink {
+    /// Whether the remote is a hub that may be in the hub cluster `name`. A server without a
+    /// cluster name may be in any: nats-server does not advertise a generated one.
+    #[must_use]
+    pub(crate) fn may_belong_to_hub(&self, name: Option<&Name>) -> bool {
+        let names = name.zip(self.hub_cluster.as_deref());
+        self.cluster_name.is_none() && names.is_none_or(|(one, other)| one == other)
+    }
+}
+
+/// The socket, output queues and flow control state of one connection.
+pub struct Link {
+    /// The socket's id.
+    pub socket: Socket,
+    /// The socket itself, until it is closed.
+    owned: Option<OwnedSocket>,
+    /// Pending output. For a route, only the next batch, already sealed.
+    pub queue: Queue,
+    /// A route's pending output, by account.
+    pub account_queues: Option<Box<AccountQueues>>,
+    /// The bandwidth estimator of a route over a real network.
+    pub estimator: Option<Box<BandwidthEstimator>>,
+    /// The transport layers.
+    pub wire: Wire,
+    /// The permissions of a client's user, if it has any.
+    pub guard: Option<Box<Guard>>,
+    /// Rules for the messages that a leaf node gets; `None` for all other connections.
+    pub leaf: Option<Box<LeafLink>>,
+    /// Whether this is a gateway connection.
+    pub is_gateway: bool,
+    /// Whether JetStream's subjects cross this gateway.
+    pub shares_jetstream: bool,
+    /// MQTT state; `None` for all other connections.
+    pub mqtt: Option<Box<MqttLink>>,
+    /// Whether protocol lines to the peer include the account name.
+    pub names_accounts: bool,
+    /// Whether the peer supports messages flagged for queue groups only.
+    pub supports_queues_only: bool,
+    /// Whether the peer supports the fence groups of streams.
+    pub supports_fences: bool,
+    /// Whether the peer supports trace-only messages and does not deliver them.
+    pub supports_trace_only: bool,
+    /// The pending bytes last reported to the server-wide total.
+    pub counted_bytes: usize,
+    /// When pending output last made progress.
+    pub progress_at: Time,
+    /// When the current batch was first submitted.
+    pub batch_at: Time,
+    /// The earliest time at which the data in flight may have been received.
+    pub arrived_at: Time,
+    /// When a message was last sent.
+    pub active_at: Time,
+    /// The earliest time at which another stall is recorded for `/slowz`.
+    pub next_stall_at: Time,
+    /// Messages queued so far.
+    pub out_msgs: u64,
+    /// Header and payload bytes queued so far.
+    pub out_bytes: u64,
+    /// The peer understands message headers.
+    pub headers: bool,
+    /// The shutdown state.
+    pub closing: Closing,
+    /// Whether messages were queued in this turn.
+    pub has_messages: bool,
+    /// Whether the connection is closing and still has subscriptions to remove.
+    pub is_tearing_down: bool,
+    /// The state of the receive operation.
+    pub receive: ReceiveState,
+    /// The receive strategy.
+    pub receive_mode: ReceiveMode,
+    /// The state of the send operation.
+    pub send: SendState,
+    /// Whether the last send was short, or a low-bandwidth route still has a backlog.
+    pub refused: bool,
+    /// Whether a paused connection is waiting for this queue to drain.
+    pub is_awaited: bool,
+    /// Whether the link is on the flush list.
+    pub dirty: bool,
+    /// A write-deadline timer is running.
+    pub timed: bool,
+    /// Whether the peer is remote, so that zero-copy sends may pay off.
+    zero_copy: bool,
+}
+
+impl Link {
+    /// Counts queued messages and their header and payload bytes.
+    pub fn count_out(&mut self, messages: u64, bytes: u64) {
+        self.out_msgs += messages;
+        self.out_bytes += bytes;
+        self.has_messages = true;
+    }
+
+    /// Creates the link of a new connection.
+    #[must_use]
+    pub fn new(socket: OwnedSocket, now: Time, zero_copy: bool) -> Self {
+        Self {
+            socket: socket.id(),
+            owned: Some(socket),
+            queue: Queue::default(),
+            account_queues: None,
+            estimator: None,
+            wire: Wire::Plain,
+            guard: None,
+            leaf: None,
+            is_gateway: false,
+            shares_jetstream: false,
+            mqtt: None,
+            names_accounts: false,
+            supports_queues_only: false,
+            supports_fences: false,
+            supports_trace_only: false,
+            counted_bytes: 0,
+            progress_at: now,
+            batch_at: now,
+            arrived_at: now,
+            active_at: Time::ZERO,
+            next_stall_at: Time::ZERO,
+            out_msgs: 0,
+            out_bytes: 0,
+            headers: false,
+            closing: Closing::No,
+            has_messages: false,
+            is_tearing_down: false,
+            receive: ReceiveState::Idle,
+            receive_mode: ReceiveMode::Light,
+            send: SendState::Idle,
+            refused: false,
+            is_awaited: false,
+            dirty: false,
+            timed: false,
+            zero_copy,
+        }
+    }
+
+    /// Whether a receive is in flight.
+    #[must_use]
+    pub fn is_receiving(&self) -> bool {
+        self.receive != ReceiveState::Idle
+    }
+
+    /// Whether a send or a poll for writability is in flight.
+    #[must_use]
+    pub fn is_sending(&self) -> bool {
+        self.send == SendState::InFlight
+    }
+
+    /// Whether large batches should be sent without copying.
+    #[must_use]
+    pub const fn uses_zero_copy(&self) -> bool {
+        self.zero_copy
+    }
+
+    /// Stops zero-copy sends for good.
+    pub fn disable_zero_copy(&mut self, pool: &mut Pool) {
+        pool.registered.zero_copy_links -= usize::from(std::mem::take(&mut self.zero_copy));
+    }
+
+    /// Takes the socket, to be closed.
+    pub const fn take_socket(&mut self) -> Option<OwnedSocket> {
+        self.owned.take()
+    }
+
+    /// Bytes not yet sent.
+    #[must_use]
+    pub fn pending_bytes(&self) -> usize {
+        self.queue.pending_bytes()
+            + self.account_queues.as_ref().map_or(0, |queues| queues.pending_bytes())
+    }
+
+    /// The number of pending segments. The batch in flight counts as one.
+    #[must_use]
+    pub fn chunks(&self) -> usize {
+        usize::from(self.is_sending()) + self.queue.chunks()
+    }
+
+    /// The queue for an account's messages.
+    pub fn queue_of(&mut self, account: AccountId) -> &mut Queue {
+        let is_low_bandwidth = self.low_bandwidth().is_some();
+        let Some(account_queues) = &mut self.account_queues else { return &mut self.queue };
+        let queue = account_queues.queue(account);
+        queue.is_low_bandwidth = is_low_bandwidth;
+        queue
+    }
+
+    /// The queue for control traffic.
+    pub fn control_queue(&mut self) -> &mut Queue {
+        match &mut self.account_queues {
+            Some(account_queues) => &mut account_queues.control,
+            None => &mut self.queue,
+        }
+    }
+
+    /// Returns the change in unshared pending bytes since the last call.
+    pub fn count_bytes(&mut self) -> isize {
+        let account_queues = self.account_queues.as_ref().map_or(0, |queues| queues.own_bytes());
+        let now = self.queue.own_bytes() + account_queues;
+        let before = std::mem::replace(&mut self.counted_bytes, now);
+        now.cast_signed().wrapping_sub(before.cast_signed())
+    }
+
+    /// Whether the recipient is falling behind on an account's messages.
+    #[must_use]
+    pub fn is_slow(&self, account: AccountId, marks: &PendingWatermarks) -> bool {
+        let pending = self.pending_of(account);
+        pending > marks.high_water_of(self)
+            && (self.refused || pending > marks.hard_high_water_of(self))
+    }
+
+    /// Pending bytes of one account.
+    #[must_use]
+    pub fn pending_of(&self, account: AccountId) -> usize {
+        match &self.account_queues {
+            Some(account_queues) => account_queues.pending_of(account),
+            None => self.queue.pending_bytes(),
+        }
+    }
+
+    /// The route's bandwidth, if it is low.
+    #[must_use]
+    pub fn low_bandwidth(&self) -> Option<LowBandwidth> {
+        self.estimator.as_ref().and_then(|estimator| estimator.low_bandwidth())
+    }
+
+    /// Whether no other account has more pending bytes on this route.
+    #[must_use]
+    pub(crate) fn is_heaviest(&self, account: AccountId) -> bool {
+        self.account_queues.as_ref().is_none_or(|queues| queues.is_heaviest(account))
+    }
+
+    /// Whether to wait for writability before building the next batch. A batch takes long on a
+    /// low-bandwidth route, so building it late lets newer messages get ahead of the backlog.
+    #[must_use]
+    pub fn awaits_writable(&self) -> bool {
+        let may_wait =
+            self.refused && self.send != SendState::Writable && self.low_bandwidth().is_some();
+        may_wait && !self.queue.has_partial_batch() && self.has_work()
+    }
+
+    /// Whether there is output to send.
+    #[must_use]
+    pub fn has_work(&self) -> bool {
+        self.queue.has_work()
+            || self.account_queues.as_ref().is_some_and(|queues| queues.has_work())
+    }
+
+    /// Records a send of `bytes`; `complete` is false for a short write. Returns whether the
+    /// socket's send buffer limit is due for tuning.
+    pub fn record_send(&mut self, now: Time, bytes: usize, complete: bool) -> bool {
+        let Some(mut estimator) = self.estimator.take() else { return false };
+        estimator.record(now, bytes, complete, self.has_work());
+        let is_due = self.refused && estimator.is_tuning_due(now);
+        self.estimator = Some(estimator);
+        is_due
+    }
+
+    /// Prepares the next batch. For a route, moves a bounded amount from the account queues once
+    /// `queue` is empty, so that control traffic keeps its priority. `clock` times the sealing.
+    pub fn refill(&mut self, pool: &mut Pool, clock: &dyn Fn() -> Time) {
+        let bandwidth = self.low_bandwidth();
+        let Some(account_queues) = &mut self.account_queues else {
+            return self.seal_and_measure(pool, clock);
+        };
+        if self.queue.has_work() || !account_queues.has_work() {
+            return;
+        }
+        let mut segments = pool.list();
+        let usual = if self.refused { ROUTE_BATCH_BYTES } else { ROUTE_BATCH_BYTES_UNBLOCKED };
+        let ratio = self.wire.transport().map_or(1, |transport| transport.compression_ratio());
+        let max = bandwidth.map_or(usual, |bandwidth| usual.min(bandwidth.batch_bytes() * ratio));
+        account_queues.take(pool, max, &mut segments);
+        if self.wire.transport().is_none_or(|transport| transport.is_plain()) {
+            return self.append_sealed(pool, segments);
+        }
+        let plain = segments.iter().map(Segment::len).sum();
+        let before = self.wire.transport().map(|transport| transport.counts());
+        let started = clock();
+        self.append_sealed(pool, segments);
+        let ended = clock();
+        if let Some(account_queues) = &mut self.account_queues {
+            account_queues.sealing.note(plain, ended - started);
+        }
+        if let (Some(transport), Some(before)) = (self.wire.transport_mut(), before) {
+            transport.record_compression(ended, before, ended - started);
+        }
+    }
+
+    /// Seals a client's next batch and records the cost of any compression.
+    fn seal_and_measure(&mut self, pool: &mut Pool, clock: &dyn Fn() -> Time) {
+        let counts = |link: &Self| {
+            let transport = link.wire.transport().filter(|it| it.level().is_some());
+            transport.map(Transport::counts)
+        };
+        let Some(before) = counts(self) else { return self.seal_next(pool) };
+        let started = clock();
+        self.seal_next(pool);
+        let ended = clock();
+        if let Some(transport) = self.wire.transport_mut() {
+            transport.record_compression(ended, before, ended - started);
+        }
+    }
+
+    /// Seals pending output with the current layers, before another layer is added.
+    pub fn seal_before_upgrade(&mut self, pool: &mut Pool) {
+        self.wire.add_layers();
+        self.seal_next(pool);
+    }
+
+    /// Seals a client's next batch. The rest of the queue stays in plaintext.
+    fn seal_next(&mut self, pool: &mut Pool) {
+        let Some(transport) = self.wire.transport_mut() else { return };
+        if self.queue.has_partial_batch() {
+            return;
+        }
+        let (mut sealed, mut plain, mut taken) = (pool.list(), pool.list(), 0);
+        while taken < SEALED_BATCH_BYTES && self.queue.has_work() {
+            let chunk = self.queue.drain_to(pool, SEALED_CHUNK_BYTES, &mut plain);
+            let mut block = pool.block(chunk + SEALED_EXTRA_BYTES);
+            let slices = plain.iter().map(Segment::as_slice);
+            // Fails only if the TLS keys are exhausted; then nothing more is sent.
+            let _ = transport.seal(&mut pool.scratch, slices, &mut block);
+            let next = pool.list();
+            pool.recycle(Batch::new(std::mem::replace(&mut plain, next)));
+            sealed.push(Segment::Own(block));
+            taken += chunk;
+        }
+        let is_last = self.closing != Closing::No && !self.queue.has_work();
+        if is_last || transport.wants_write() {
+            let mut block = pool.block(0);
+            if is_last {
+                transport.close(&mut block);
+            } else {
+                transport.take_output(&mut block);
+            }
+            sealed.push(Segment::Own(block));
+        }
+        pool.recycle(Batch::new(plain));
+        self.queue.prepend(pool, sealed);
+    }
+
+    /// Moves the control queue to `queue` with the current layers, before compression is enabled.
+    pub fn release_control(&mut self, pool: &mut Pool) {
+        if let Some(account_queues) = &mut self.account_queues {
+            let mut segments = pool.list();
+            account_queues.control.drain_to(pool, usize::MAX, &mut segments);
+            self.append_sealed(pool, segments);
+        }
+    }
+
+    /// Queues the transport's own output, such as TLS handshake records.
+    pub fn queue_transport_output(&mut self, pool: &mut Pool) {
+        if let Some(transport) = self.wire.transport_mut()
+            && transport.wants_write()
+        {
+            let mut block = pool.block(0);
+            transport.take_output(&mut block);
+            self.queue.append_block(pool, block);
+        }
+    }
+
+    /// Seals `segments` and queues the result.
+    fn append_sealed(&mut self, pool: &mut Pool, mut segments: Vec<Segment>) {
+        match self.wire.transport_mut() {
+            Some(transport) if !transport.is_plain() => {
+                let plain = segments.iter().map(Segment::len).sum::<usize>();
+                let mut block = pool.block(plain);
+                let slices = segments.iter().map(Segment::as_slice);
+                // If the handshake buffer overflows, the handshake timeout closes the connection.
+                let sealed = transport.seal(&mut pool.scratch, slices, &mut block);
+                debug_assert!(sealed.is_ok() || transport.is_handshaking(), "TLS takes its input");
+                self.queue.append_block(pool, block);
+            }
+            Some(_) | None => self.queue.append_all(pool, &mut segments),
+        }
+        pool.recycle(Batch::new(segments));
+    }
+
+    /// Drops everything that is not in flight.
+    pub fn discard(&mut self, pool: &mut Pool) {
+        self.queue.discard(pool);
+        if let Some(account_queues) = &mut self.account_queues {
+            account_queues.discard(pool);
+        }
+    }
+
+    /// Whether output is pending and has made progress in the last `within`.
+    #[must_use]
+    pub fn drains(&self, now: Time, within: Duration) -> bool {
+        self.pending_bytes() > 0 && now - self.progress_at < within
+    }
+
+    /// How long the socket has been blocked without progress.
+    #[must_use]
+    pub fn stuck_for(&self, now: Time) -> Duration {
+        let is_stuck = self.refused || self.is_sending();
+        if is_stuck { now - self.progress_at } else { Duration::ZERO }
+    }
+}
+
+/// The links of one shard.
+#[derive(Default)]
+pub struct LinkTable {
+    entries: Vec<Entry>,
+    free: Vec<ConnSlot>,
+    dirty: Vec<ConnSlot>,
+    /// Links that are still dirty after a flush.
+    postponed: Vec<ConnSlot>,
+    /// The buffer pool shared by all queues.
+    pub pool: Pool,
+}
+
+#[derive(Default)]
+struct Entry {
+    generation: u32,
+    link: Option<Box<Link>>,
+}
+
+impl LinkTable {
+    /// Puts a link into a free slot.
+    pub fn insert(&mut self, link: Link) -> Token {
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.entries.push(Entry::default());
+            ConnSlot::at(self.entries.len() - 1)
+        });
+        self.pool.registered.zero_copy_links += usize::from(link.zero_copy);
+        let entry = &mut self.entries[slot.index()];
+        entry.link = Some(Box::new(link));
+        slot.token(entry.generation)
+    }
+
+    /// Removes a link and invalidates its token.
+    pub fn remove(&mut self, slot: ConnSlot) -> Option<Box<Link>> {
+        let entry = self.entries.get_mut(slot.index())?;
+        let link = entry.link.take()?;
+        self.pool.registered.zero_copy_links -= usize::from(link.zero_copy);
+        entry.generation = (entry.generation + 1) & 0x00ff_ffff;
+        self.free.push(slot);
+        Some(link)
+    }
+
+    /// The link in a slot.
+    #[must_use]
+    pub fn at(&self, slot: ConnSlot) -> Option<&Link> {
+        self.entries.get(slot.index())?.link.as_deref()
+    }
+
+    /// The link in a slot.
+    pub fn at_mut(&mut self, slot: ConnSlot) -> Option<&mut Link> {
+        self.entries.get_mut(slot.index())?.link.as_deref_mut()
+    }
+
+    /// The link for `token`, unless the token is stale.
+    pub fn get_mut(&mut self, token: Token) -> Option<&mut Link> {
+        let entry = self.entries.get_mut(ConnSlot::of(token).index())?;
+        (entry.generation == token.generation).then_some(entry.link.as_deref_mut()).flatten()
+    }
+
+    /// Whether `token` refers to a live link.
+    #[must_use]
+    pub fn is_live(&self, token: Token) -> bool {
+        self.entries
+            .get(ConnSlot::of(token).index())
+            .is_some_and(|entry| entry.generation == token.generation && entry.link.is_some())
+    }
+
+    /// The token of the link in a slot.
+    #[must_use]
+    pub fn token(&self, slot: ConnSlot) -> Token {
+        slot.token(self.entries.get(slot.index()).map_or(0, |entry| entry.generation))
+    }
+
+    /// Whether there is a link in a slot, and it is not being closed.
+    #[must_use]
+    pub fn is_open(&self, slot: ConnSlot) -> bool {
+        self.at(slot).is_some_and(|link| link.closing == Closing::No)
+    }
+
+    /// Borrows a link and the pool for writing, and schedules a flush at the end of the turn.
+    /// Returns `None` if the link is closing or gone.
+    pub fn writer(&mut self, slot: ConnSlot) -> Option<(&mut Link, &mut Pool)> {
+        let link = self.entries.get_mut(slot.index())?.link.as_deref_mut()?;
+        if link.closing != Closing::No {
+            return None;
+        }
+        if !link.dirty {
+            link.dirty = true;
+            self.dirty.push(slot);
+        }
+        Some((link, &mut self.pool))
+    }
+
+    /// Borrows a link and the pool.
+    pub fn with_pool(&mut self, slot: ConnSlot) -> Option<(&mut Link, &mut Pool)> {
+        let link = self.entries.get_mut(slot.index())?.link.as_deref_mut()?;
+        Some((link, &mut self.pool))
+    }
+
+    /// Adds a link to the flush list.
+    pub fn touch(&mut self, slot: ConnSlot) {
+        if let Some(link) = self.entries.get_mut(slot.index()).and_then(|entry| entry.link.as_mut())
+            && !link.dirty
+        {
+            link.dirty = true;
+            self.dirty.push(slot);
+        }
+    }
+
+    /// Defers a link taken from the flush list to the next turn.
+    pub fn postpone_flush(&mut self, slot: ConnSlot) {
+        self.postponed.push(slot);
+    }
+
+    /// The links to flush; give the list back with [`restore_dirty`](Self::restore_dirty).
+    pub fn take_dirty(&mut self) -> Vec<ConnSlot> {
+        std::mem::take(&mut self.dirty)
+    }
+
+    /// Returns the list for reuse. Links that became dirty in the meantime stay on it.
+    pub fn restore_dirty(&mut self, mut list: Vec<ConnSlot>) {
+        list.clear();
+        list.append(&mut self.postponed);
+        list.append(&mut self.dirty);
+        self.dirty = list;
+    }
+
+    /// Whether any link must be flushed.
+    #[must_use]
+    pub fn has_dirty(&self) -> bool {
+        !self.dirty.is_empty()
+    }
+
+    /// The number of links that must be flushed.
+    #[must_use]
+    pub const fn dirty_count(&self) -> usize {
+        self.dirty.len()
+    }
+
+    /// Moves all queued payloads out of registered memory. Recipients still share them.
+    pub fn evict(&mut self) {
+        let mut eviction = Eviction::default();
+        for link in self.entries.iter_mut().filter_map(|entry| entry.link.as_deref_mut()) {
+            link.queue.evict(&mut self.pool, &mut eviction);
+            if let Some(account_queues) = &mut link.account_queues {
+                account_queues.evict(&mut self.pool, &mut eviction);
+            }
+        }
+    }
+
+    /// Iterates over all links and their slots.
+    pub fn iter(&self) -> impl Iterator<Item = (ConnSlot, &Link)> {
+        let entries = self.entries.iter().enumerate();
+        entries.filter_map(|(index, entry)| Some((ConnSlot::at(index), entry.link.as_deref()?)))
+    }
+
+    /// The number of links.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.entries.len() - self.free.len()
+    }
+
+    /// Whether the table is empty.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+}

@@ -1,0 +1,165 @@
+//! The buffer pool for outbound data.
+//!
+//! Blocks are recycled once sent, and reused in LIFO order while they are still in the CPU cache.
+//! The free lists are bounded; surplus blocks are deallocated.
+
+use std::sync::Arc;
+
+use ring::{Batch, Block, Segment};
+use transport::Scratch;
+
+use super::registered::RegisteredBlocks;
+
+/// Capacity of a block for a few small messages.
+pub(super) const SMALL_BYTES: usize = 2 << 10;
+/// Capacity of a block for bulk data on a low-bandwidth route.
+pub(super) const MEDIUM_BYTES: usize = 8 << 10;
+/// Capacity of a block for bulk.
+pub(super) const LARGE_BYTES: usize = 64 << 10;
+/// Shared blocks larger than this are not kept.
+const KEPT_BYTES_MAX: usize = 2 << 20;
+
+const SMALL_FREE_MAX: usize = 512;
+const MEDIUM_FREE_MAX: usize = 256;
+const LARGE_FREE_MAX: usize = 64;
+const SHARED_FREE_MAX: usize = 32;
+const LIST_FREE_MAX: usize = 256;
+
+/// Free lists of blocks and segment vectors.
+#[derive(Default)]
+pub struct Pool {
+    small: Vec<Vec<u8>>,
+    medium: Vec<Vec<u8>>,
+    large: Vec<Vec<u8>>,
+    shared: Vec<Arc<Block>>,
+    lists: Vec<Vec<Segment>>,
+    /// The total capacity of the shared blocks in use.
+    shared_bytes_in_use: usize,
+    /// The source of blocks for large payloads.
+    pub registered: RegisteredBlocks,
+    /// Scratch buffers for compression and encryption.
+    pub scratch: Scratch,
+}
+
+impl Pool {
+    /// An empty block with a capacity of at least `len` bytes.
+    #[must_use]
+    pub fn block(&mut self, len: usize) -> Vec<u8> {
+        let (free_list, capacity) = if len <= SMALL_BYTES {
+            (&mut self.small, SMALL_BYTES)
+        } else if len <= MEDIUM_BYTES {
+            (&mut self.medium, MEDIUM_BYTES)
+        } else if len <= LARGE_BYTES {
+            (&mut self.large, LARGE_BYTES)
+        } else {
+            return Vec::with_capacity(len);
+        };
+        free_list.pop().unwrap_or_else(|| Vec::with_capacity(capacity))
+    }
+
+    /// Like [`shared`](Self::shared), for a payload of `len` bytes: in registered memory if a
+    /// recipient could benefit and there is space.
+    #[must_use]
+    pub fn payload(&mut self, len: usize) -> Arc<Block> {
+        let Some(block) = self.registered.allocate(len) else { return self.shared(len) };
+        self.count(&block);
+        block
+    }
+
+    /// Replaces a registered block with a copy on the heap, of at least the same capacity.
+    pub fn move_to_heap(&mut self, block: &mut Arc<Block>) {
+        let mut copy = self.shared(block.capacity());
+        Arc::get_mut(&mut copy).expect("a new block is unique").extend_from_slice(block);
+        self.registered.counters.evictions += 1;
+        self.recycle_shared(std::mem::replace(block, copy));
+    }
+
+    /// An empty, uniquely owned heap block for sharing, with a capacity of at least `len` bytes.
+    #[must_use]
+    pub fn shared(&mut self, len: usize) -> Arc<Block> {
+        let fits = |block: &Arc<Block>| {
+            // Limit the waste to a factor of two.
+            block.capacity() >= len && block.capacity() <= (len * 2).max(LARGE_BYTES)
+        };
+        let block = match self.shared.iter().rposition(fits) {
+            Some(at) => self.shared.swap_remove(at),
+            // Round up, so that the block can be reused for similar sizes.
+            None => {
+                Arc::new(Block::Heap(Vec::with_capacity(len.next_power_of_two().max(LARGE_BYTES))))
+            }
+        };
+        self.shared_bytes_in_use += block.capacity();
+        block
+    }
+
+    /// Excludes a block from memory accounting until [`count`](Self::count) is called.
+    pub fn set_aside(&mut self, block: &Arc<Block>) {
+        self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(block.capacity());
+    }
+
+    /// Reverses [`set_aside`](Self::set_aside).
+    pub fn count(&mut self, block: &Arc<Block>) {
+        self.shared_bytes_in_use += block.capacity();
+    }
+
+    /// Memory of the blocks that queues share, each counted once.
+    #[must_use]
+    pub const fn shared_bytes_in_use(&self) -> usize {
+        self.shared_bytes_in_use
+    }
+
+    /// An empty segment vector.
+    #[must_use]
+    pub fn list(&mut self) -> Vec<Segment> {
+        self.lists.pop().unwrap_or_default()
+    }
+
+    /// Recycles a batch's buffers. Returns how many of its bytes were in shared segments.
+    pub(crate) fn recycle(&mut self, batch: Batch) -> usize {
+        let mut shared = 0;
+        let mut segments = batch.into_segments();
+        for segment in segments.drain(..) {
+            match segment {
+                Segment::Static(_) => {}
+                Segment::Own(block) => self.recycle_block(block),
+                Segment::Shared { block, start, end } => {
+                    shared += (end - start) as usize;
+                    self.recycle_shared(block);
+                }
+            }
+        }
+        if self.lists.len() < LIST_FREE_MAX && segments.capacity() > 0 {
+            self.lists.push(segments);
+        }
+        shared
+    }
+
+    /// Recycles a block.
+    pub fn recycle_block(&mut self, mut block: Vec<u8>) {
+        let (free_list, max) = match block.capacity() {
+            SMALL_BYTES => (&mut self.small, SMALL_FREE_MAX),
+            MEDIUM_BYTES => (&mut self.medium, MEDIUM_FREE_MAX),
+            LARGE_BYTES => (&mut self.large, LARGE_FREE_MAX),
+            _ => return,
+        };
+        if free_list.len() < max {
+            block.clear();
+            free_list.push(block);
+        }
+    }
+
+    /// Drops a reference to a shared block, and recycles the block if it was the last.
+    pub fn recycle_shared(&mut self, mut block: Arc<Block>) {
+        let Some(unique) = Arc::get_mut(&mut block) else { return };
+        self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(unique.capacity());
+        let Block::Heap(bytes) = unique else { return self.registered.recycle(block) };
+        if bytes.capacity() <= KEPT_BYTES_MAX {
+            bytes.clear();
+            if self.shared.len() == SHARED_FREE_MAX {
+                // Evict an old block.
+                self.shared.swap_remove(0);
+            }
+            self.shared.push(block);
+        }
+    }
+}

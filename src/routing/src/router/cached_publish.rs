@@ -1,0 +1,103 @@
+//! A publisher's last control line and its recipients.
+//!
+//! Consecutive messages usually repeat their control line exactly, so one comparison replaces
+//! parsing and matching.
+
+use std::ops::Range;
+
+use base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
+
+/// A cached control line and its recipients.
+#[derive(Default)]
+pub struct CachedPublish {
+    /// The raw line, including its terminator; empty if nothing is cached.
+    pub(crate) bytes: Vec<u8>,
+    /// The payload size.
+    pub size: u32,
+    /// The account in which its messages are published.
+    pub account: AccountId,
+    /// The sublist generation for which the fields below are valid; `None` until computed.
+    pub generation: Option<u64>,
+    /// Whether the fast path applies.
+    pub simple: bool,
+    /// The cost of one of its messages, in the unit of [`work`](base::work).
+    pub work: u64,
+    /// The encoded outbound control lines, one per group.
+    pub(crate) heads: Vec<u8>,
+    pub(crate) groups: Vec<RecipientGroup>,
+    pub members: Vec<Recipient>,
+    /// The other shards that have recipients.
+    pub shards: ShardSet,
+}
+
+/// Recipients that get the same bytes.
+pub(crate) struct RecipientGroup {
+    /// Its range in `heads`.
+    pub(crate) head: Range<usize>,
+    /// Its range in `members`.
+    pub(crate) members: Range<usize>,
+}
+
+/// A subscription of a client or a route of this shard.
+#[derive(Clone, Copy)]
+pub struct Recipient {
+    /// Its link.
+    pub(crate) slot: ConnSlot,
+    /// The subscription.
+    pub(crate) subscription: SubscriptionId,
+    /// It is a route or a gateway.
+    pub(crate) is_route: bool,
+}
+
+impl CachedPublish {
+    /// Counts up to `limit` complete messages with this line at the start of `bytes`. Returns the
+    /// count and the length of one message.
+    #[must_use]
+    pub fn count(&self, bytes: &[u8], limit: usize) -> (usize, usize) {
+        let (line, size) = (&self.bytes[..], self.size as usize);
+        let stride = line.len() + size + 2;
+        let mut count = 0;
+        let mut rest = bytes;
+        while count < limit
+            && rest.len() >= stride
+            && rest.starts_with(line)
+            && rest[stride - 2] == b'\r'
+            && rest[stride - 1] == b'\n'
+        {
+            count += 1;
+            rest = &rest[stride..];
+        }
+        (count, stride)
+    }
+
+    /// Whether `bytes` starts with the cached line.
+    #[must_use]
+    pub fn begins(&self, bytes: &[u8]) -> bool {
+        bytes.starts_with(&self.bytes)
+    }
+
+    /// Whether `line` is the cached line.
+    #[must_use]
+    pub fn is(&self, line: &[u8]) -> bool {
+        self.bytes == line
+    }
+
+    /// Whether a line is cached.
+    #[must_use]
+    pub const fn is_set(&self) -> bool {
+        !self.bytes.is_empty()
+    }
+
+    /// Caches a line. Its recipients are computed when it repeats.
+    pub fn remember(&mut self, line: &[u8], size: u32, account: AccountId) {
+        self.bytes.clear();
+        self.bytes.extend_from_slice(line);
+        (self.size, self.account) = (size, account);
+        self.generation = None;
+    }
+
+    /// Clears the cache.
+    pub fn forget(&mut self) {
+        self.bytes.clear();
+    }
+}

@@ -1,0 +1,125 @@
+//! The routes and outbound gateways of all shards.
+//!
+//! Gateway replies name a cluster and a server, and queue groups prefer the nearest cluster. Each
+//! shard therefore keeps a replica of this directory, which the others update through its mailbox.
+//! It is empty on a server without gateways.
+
+use std::time::Duration;
+
+use base::ids::{ConnSlot, ShardId};
+
+use crate::sublist::Owner;
+
+/// A connection to another server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Peer {
+    /// A registered route.
+    Route {
+        /// The hash of the server's id in reply prefixes.
+        hash: Box<str>,
+        /// The server's name.
+        name: Box<str>,
+    },
+    /// A registered outbound gateway.
+    Gateway {
+        /// The hash of the cluster's name in reply prefixes.
+        hash: Box<str>,
+        /// The round-trip time; [`Duration::MAX`] until it is measured.
+        rtt: Duration,
+    },
+}
+
+/// A shard's replica of the directory.
+#[derive(Default)]
+pub struct Directory {
+    routes: Vec<RouteEntry>,
+    /// The nearest first.
+    gateways: Vec<GatewayEntry>,
+}
+
+struct RouteEntry {
+    shard: ShardId,
+    slot: ConnSlot,
+    hash: Box<str>,
+    name: Box<str>,
+}
+
+struct GatewayEntry {
+    /// The owner of its interest on this shard.
+    owner: Owner,
+    hash: Box<str>,
+    rtt: Duration,
+}
+
+impl Directory {
+    /// Sets or removes the entry of a connection of `shard`, in the replica of shard `here`.
+    /// Returns whether the connection had or has one.
+    pub fn set(
+        &mut self,
+        here: ShardId,
+        (shard, slot): (ShardId, ConnSlot),
+        peer: Option<Peer>,
+    ) -> bool {
+        let owner =
+            if shard == here { Owner::Gateway(slot) } else { Owner::ShardGateway(shard, slot) };
+        let before = self.routes.len() + self.gateways.len();
+        self.routes.retain(|it| (it.shard, it.slot) != (shard, slot));
+        self.gateways.retain(|it| it.owner != owner);
+        match peer {
+            Some(Peer::Route { hash, name }) => {
+                self.routes.push(RouteEntry { shard, slot, hash, name });
+            }
+            Some(Peer::Gateway { hash, rtt }) => {
+                let index = self.gateways.partition_point(|it| it.rtt <= rtt);
+                self.gateways.insert(index, GatewayEntry { owner, hash, rtt });
+            }
+            None => return self.routes.len() + self.gateways.len() < before,
+        }
+        true
+    }
+
+    /// The routes to the server with this id hash.
+    pub fn routes_to(&self, hash: &[u8]) -> impl Iterator<Item = (ShardId, ConnSlot)> {
+        let routes = self.routes.iter().filter(move |it| it.hash.as_bytes() == hash);
+        routes.map(|it| (it.shard, it.slot))
+    }
+
+    /// Whether another member of this cluster has this name.
+    #[must_use]
+    pub fn has_member(&self, name: &str) -> bool {
+        self.routes.iter().any(|it| *it.name == *name)
+    }
+
+    /// The outbound gateways, the nearest first.
+    pub(super) fn gateways(&self) -> impl Iterator<Item = Owner> {
+        self.gateways.iter().map(|it| it.owner)
+    }
+
+    /// The outbound gateway to the cluster with this name hash.
+    pub(super) fn gateway_to(&self, hash: &[u8]) -> Option<Owner> {
+        self.gateways.iter().find(|it| it.hash.as_bytes() == hash).map(|it| it.owner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gateways_of_all_shards_are_ordered_by_their_latest_rtt() {
+        let (here, there, slot) = (ShardId(0), ShardId(1), ConnSlot::at(7));
+        let (local, remote) = (Owner::Gateway(slot), Owner::ShardGateway(there, slot));
+        let gateway = |hash: &str, millis| {
+            Some(Peer::Gateway { hash: hash.into(), rtt: Duration::from_millis(millis) })
+        };
+        let mut directory = Directory::default();
+        directory.set(here, (here, slot), gateway("A", 20));
+        directory.set(here, (there, slot), gateway("B", 10));
+        assert_eq!(directory.gateways().collect::<Vec<_>>(), [remote, local]);
+        directory.set(here, (there, slot), gateway("B", 30));
+        assert_eq!(directory.gateways().collect::<Vec<_>>(), [local, remote]);
+        assert!(directory.set(here, (here, slot), None));
+        assert!(!directory.set(here, (here, slot), None));
+        assert_eq!((directory.gateway_to(b"A"), directory.gateway_to(b"B")), (None, Some(remote)));
+    }
+}

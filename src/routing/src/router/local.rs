@@ -1,0 +1,209 @@
+//! Aggregated interest: subscriber counts per [`InterestKey`].
+//!
+//! Other shards and servers only learn whether a subject has subscribers, and how many members a
+//! queue group has.
+//!
+//! Invariant: an entry exists exactly while its count is non-zero.
+
+use std::ops::Range;
+
+use base::ids::{AccountId, InterestSlot};
+use base::slot_index::{SlotIndex, hash_of};
+use base::subject::{FilterBuf, NameBuf};
+use foldhash::quality::FixedState;
+
+use super::InterestKey;
+
+/// A table of subscriber counts.
+pub struct LocalInterest {
+    /// Entries by their keys.
+    table: SlotIndex<InterestSlot>,
+    /// Indices are stable, so that iteration can resume in a later turn.
+    entries: Vec<Option<Entry>>,
+    free: Vec<InterestSlot>,
+    hasher: FixedState,
+}
+
+struct Entry {
+    account: AccountId,
+    subject: FilterBuf,
+    queue: Option<NameBuf>,
+    sum: Sum,
+}
+
+/// The subscriber counts of one key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sum {
+    /// On this shard.
+    pub own: u32,
+    /// On other shards.
+    pub others: u32,
+}
+
+/// Which part of a sum changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// This shard's.
+    Own,
+    /// The other shards'.
+    Others,
+}
+
+impl Sum {
+    /// The total of both parts.
+    #[must_use]
+    pub const fn all(self) -> u32 {
+        self.own.saturating_add(self.others)
+    }
+}
+
+impl Entry {
+    fn key(&self) -> InterestKey<'_> {
+        InterestKey { account: self.account, subject: &self.subject, queue: self.queue.as_deref() }
+    }
+}
+
+impl LocalInterest {
+    /// An empty table.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        let (table, entries, free) = (SlotIndex::default(), Vec::new(), Vec::new());
+        Self { table, entries, free, hasher: FixedState::with_seed(seed) }
+    }
+
+    /// Adds `change` subscribers, or removes them if it is negative. Returns the sums before and
+    /// after.
+    pub fn change(&mut self, part: Part, key: InterestKey<'_>, change: i32) -> (Sum, Sum) {
+        let slot = self.slot(key);
+        let entry = self.entries[slot.index()].as_mut().expect("the slot is occupied");
+        let sum = &mut entry.sum;
+        let before = *sum;
+        let changed = match part {
+            Part::Own => &mut sum.own,
+            Part::Others => &mut sum.others,
+        };
+        *changed = changed.saturating_add_signed(change);
+        let after = *sum;
+        if after == Sum::default() {
+            self.remove(slot);
+        }
+        (before, after)
+    }
+
+    /// The current counts of a key.
+    #[must_use]
+    pub fn sum(&self, key: InterestKey<'_>) -> Sum {
+        let found = self.find(self.hash(key), key);
+        found
+            .and_then(|slot| self.entries[slot.index()].as_ref())
+            .map_or_else(Sum::default, |it| it.sum)
+    }
+
+    fn find(&self, hash: u32, key: InterestKey<'_>) -> Option<InterestSlot> {
+        let entry = |slot: InterestSlot| self.entries[slot.index()].as_ref();
+        self.table.find(hash, |slot| entry(slot).is_some_and(|entry| entry.key() == key))
+    }
+
+    /// The slot of an entry, which is inserted if missing.
+    fn slot(&mut self, key: InterestKey<'_>) -> InterestSlot {
+        let hash = self.hash(key);
+        if let Some(slot) = self.find(hash, key) {
+            return slot;
+        }
+        let slot = self.free.pop().unwrap_or_else(|| InterestSlot::at(self.entries.len()));
+        self.table.insert(hash, slot);
+        let entry = Some(Entry {
+            account: key.account,
+            subject: key.subject.into(),
+            queue: key.queue.map(Into::into),
+            sum: Sum::default(),
+        });
+        match self.entries.get_mut(slot.index()) {
+            Some(vacant) => *vacant = entry,
+            None => self.entries.push(entry),
+        }
+        slot
+    }
+
+    fn hash(&self, key: InterestKey<'_>) -> u32 {
+        hash_of(&self.hasher, key)
+    }
+
+    fn remove(&mut self, slot: InterestSlot) {
+        let Some(entry) = self.entries[slot.index()].take() else { return };
+        self.table.remove(self.hash(entry.key()), slot);
+        self.free.push(slot);
+        if self.table.is_empty() {
+            // Release the capacity.
+            (self.table, self.entries, self.free) = Default::default();
+        }
+    }
+
+    /// The number of slots, including vacant ones.
+    #[must_use]
+    pub const fn slots(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// The entries in a range of slots.
+    pub fn range(&self, slots: Range<usize>) -> impl Iterator<Item = (InterestKey<'_>, Sum)> {
+        let entries = self.entries.get(slots).unwrap_or_default().iter().flatten();
+        entries.map(|entry| (entry.key(), entry.sum))
+    }
+
+    /// All entries.
+    pub fn iter(&self) -> impl Iterator<Item = (InterestKey<'_>, Sum)> {
+        self.range(0..self.slots())
+    }
+
+    /// The number of entries.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    /// Whether there is no interest.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.table.is_empty()
+    }
+}
+
+/// Whether a change must be propagated: any change for a queue group, otherwise only to or from
+/// zero.
+#[must_use]
+pub const fn must_announce(key: &InterestKey<'_>, before: u32, after: u32) -> bool {
+    if key.queue.is_some() { before != after } else { (before == 0) != (after == 0) }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::subject::valid;
+
+    use super::*;
+
+    #[test]
+    fn counts_accumulate_and_empty_entries_are_removed() {
+        let mut table = LocalInterest::new(7);
+        let key =
+            InterestKey { account: AccountId::GLOBAL, subject: valid::filter(b"a"), queue: None };
+        let sum = |own, others| Sum { own, others };
+        assert_eq!(table.change(Part::Own, key, 1), (sum(0, 0), sum(1, 0)));
+        assert_eq!(table.change(Part::Others, key, 2), (sum(1, 0), sum(1, 2)));
+        assert_eq!(table.iter().map(|(_, sum)| sum.all()).collect::<Vec<_>>(), [3]);
+        assert_eq!(table.change(Part::Own, key, -1), (sum(1, 2), sum(0, 2)));
+        assert_eq!(table.change(Part::Others, key, -2), (sum(0, 2), sum(0, 0)));
+        assert!(table.is_empty());
+    }
+
+    #[test]
+    fn plain_interest_is_announced_once_and_queue_weights_on_every_change() {
+        let key =
+            |queue| InterestKey { account: AccountId::GLOBAL, subject: valid::filter(b"a"), queue };
+        assert!(must_announce(&key(None), 0, 1) && !must_announce(&key(None), 1, 2));
+        assert!(
+            must_announce(&key(Some(valid::name(b"q"))), 1, 2)
+                && !must_announce(&key(Some(valid::name(b"q"))), 2, 2)
+        );
+    }
+}

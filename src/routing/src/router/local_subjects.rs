@@ -1,0 +1,80 @@
+//! JetStream and MQTT subjects that do not leave their domain through leaf node connections or
+//! gateways.
+
+use base::ids::{AccountId, ConnSlot};
+use base::subject;
+
+use crate::outbound::LinkTable;
+use crate::sublist::{Owner, Subscription};
+
+/// Remote JetStream is addressed by its domain prefix instead.
+const STREAMS: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
+/// Replication traffic in the system account.
+const REPLICATION: [&str; 3] = ["$JSC.>", "$NRG.>", "$RM.>"];
+
+/// MQTT session state, which is per domain because client ids may collide.
+pub const SESSIONS: [&str; 4] = ["$MQTT.sess.>", "$MQTT.qos2.>", "$MQTT.out.>", "$MQTT.JSA.>"];
+
+/// The prefix of object store chunks, which is the same for all domains.
+const OBJECTS: &[u8] = b"$O.";
+
+/// Whether a subject, or any that a filter matches, may cross the gateway in `slot`.
+#[must_use]
+pub fn crosses_gateway(
+    links: &LinkTable,
+    slot: ConnSlot,
+    account: AccountId,
+    subject: &[u8],
+) -> bool {
+    let stays_in_domain = is_jetstream_subject(account, subject)
+        || is_mqtt_session_subject(subject)
+        || subject.starts_with(OBJECTS);
+    !stays_in_domain || links.at(slot).is_some_and(|link| link.shares_jetstream)
+}
+
+/// Whether a subject or filter lies within the MQTT session subjects.
+#[must_use]
+pub fn is_mqtt_session_subject(subject: &[u8]) -> bool {
+    subject.first() == Some(&b'$')
+        && SESSIONS.iter().any(|filter| subject::covers(filter.as_bytes(), subject))
+}
+
+/// Whether a message is an object chunk that this cluster stores. It is withheld from leaf nodes
+/// and hubs, which may have a bucket of the same name.
+pub(super) fn is_stored_here<'a>(
+    subject: &[u8],
+    mut subscribers: impl Iterator<Item = &'a Subscription>,
+) -> bool {
+    let is_stream = |it: &Subscription| {
+        let may_be_stream = match it.owner {
+            Owner::Internal(_) => true,
+            // Remote interest does not distinguish a stream from a client, except by its subjects.
+            Owner::Route(_) | Owner::ShardRoutes(_) | Owner::Shard(_) => {
+                it.subject.ends_with(b".C.>") || it.subject.ends_with(b".M.>")
+            }
+            Owner::Client(_)
+            | Owner::Import(_)
+            | Owner::RouteLeafs(..)
+            | Owner::Leaf(_)
+            | Owner::Gateway(_)
+            | Owner::ShardRouteLeafs(..)
+            | Owner::ShardLeafs(..)
+            | Owner::ShardGateway(..) => false,
+        };
+        may_be_stream && it.subject.starts_with(OBJECTS)
+    };
+    subject.starts_with(OBJECTS) && subscribers.any(is_stream)
+}
+
+/// The JetStream filters that are local to a domain.
+pub fn jetstream_subjects(account: AccountId) -> impl Iterator<Item = &'static str> {
+    let replication = if account == AccountId::SYSTEM { &REPLICATION[..] } else { &[] };
+    STREAMS.iter().chain(replication).copied()
+}
+
+/// Whether a subject or filter lies within those filters.
+#[must_use]
+pub fn is_jetstream_subject(account: AccountId, subject: &[u8]) -> bool {
+    subject.first() == Some(&b'$')
+        && jetstream_subjects(account).any(|filter| subject::covers(filter.as_bytes(), subject))
+}

@@ -1,0 +1,672 @@
+//! Subject matching and fan-out.
+//!
+//! The router knows subscriptions and links, but no sessions and no I/O. It has two equivalent
+//! paths: [`publish`](Router::publish) for one message, and [`repeat`] for messages that repeat a
+//! control line.
+//!
+//! A message takes one hop in a cluster: one from a route is not forwarded to other routes.
+//!
+//! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`.
+
+mod cached_publish;
+mod directory;
+pub mod fence;
+mod interest;
+mod local;
+mod local_subjects;
+pub mod mqtt;
+mod origin;
+mod permission_cache;
+mod publish;
+mod queue_group;
+pub mod repeat;
+mod replies;
+mod retained;
+mod shadows;
+#[cfg(test)]
+mod tests;
+mod traced;
+
+use std::sync::Arc;
+
+use auth::account::Accounts;
+use auth::permissions::{Permissions, Principal};
+use base::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
+use base::slot_index::SlotIndex;
+use base::subject::{self, Name, SharedName, Subject};
+use foldhash::quality::FixedState;
+use proto::headers;
+use ring::Block;
+use slab::Slab;
+
+use crate::outbound::{Link, PendingWatermarks};
+use crate::sublist::{Chosen, Sublist, SublistStats, Subscription};
+
+pub use cached_publish::CachedPublish;
+pub use directory::{Directory, Peer};
+pub use interest::{InterestKey, WeightedInterest};
+pub use local::{LocalInterest, Part, Sum, must_announce};
+pub use local_subjects::{
+    SESSIONS, crosses_gateway, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
+};
+pub use origin::{Cluster, OriginClusters, Provenance, UNNAMED};
+pub use publish::Delivery;
+pub use replies::Replies;
+pub use retained::{LostRoute, RETAINED_FOR, RetainedInterest, RouteLane};
+pub use shadows::ImportingStream;
+pub use traced::{Hop, Hops, Offer, Refusal, Traced};
+
+/// A message that is being published.
+#[derive(Clone, Copy)]
+pub struct Message<'a> {
+    /// The account in which it was published.
+    pub account: AccountId,
+    /// The subject.
+    pub subject: &'a Subject,
+    /// The reply subject.
+    pub reply: Option<&'a Subject>,
+    /// The length of the header block; `None` without headers.
+    pub header_len: Option<u32>,
+    /// Headers, payload and CRLF.
+    pub body: &'a [u8],
+    /// The shared block that starts with the body, if it has one.
+    pub block: Option<&'a Arc<Block>>,
+    /// Where it came from.
+    pub origin: Origin<'a>,
+    /// On whose authority it is published.
+    pub principal: Principal,
+    /// Its trace, if it is traced.
+    pub traced: Option<Traced>,
+}
+
+impl<'a> Message<'a> {
+    /// The header block; empty for a message without headers.
+    #[must_use]
+    pub fn headers(&self) -> &'a [u8] {
+        &self.body[..self.header_len.unwrap_or(0) as usize]
+    }
+
+    /// The same message with another principal.
+    #[must_use]
+    pub const fn sent_by(self, principal: Principal) -> Self {
+        Self { principal, ..self }
+    }
+
+    /// The header length and body with tracing disabled, so that later servers do not trace it.
+    #[must_use]
+    pub fn untraced_body(&self) -> (u32, Vec<u8>) {
+        let header_len = self.header_len.unwrap_or(0);
+        headers::with(self.body, header_len, headers::TRACE_DEST, headers::TRACE_DISABLED)
+    }
+
+    /// The same message with another header length and body, if it has been rewritten.
+    #[must_use]
+    pub fn with_body(&self, rewritten: Option<&'a (u32, Vec<u8>)>) -> Self {
+        let Some((header_len, body)) = rewritten else { return *self };
+        Self { header_len: Some(*header_len).filter(|len| *len > 0), body, block: None, ..*self }
+    }
+}
+
+/// Where a message came from.
+#[derive(Clone, Copy, Debug)]
+pub enum Origin<'a> {
+    /// A client of this shard, by its link's slot.
+    Client {
+        /// The slot.
+        slot: ConnSlot,
+        /// Whether it receives its own messages.
+        echo: bool,
+    },
+    /// A route of this shard.
+    Route {
+        /// The queue groups to serve, separated by spaces.
+        groups: &'a [u8],
+        /// It was redirected, so only these groups receive it.
+        is_redirected: bool,
+        /// The origin cluster, if it came from a leaf node.
+        leaf_cluster: Option<&'a Name>,
+        /// The peer knows of [`fence`] groups, and has named those that the message is for.
+        names_fences: bool,
+    },
+    /// A leaf node of this shard.
+    Leaf {
+        /// Its link's slot.
+        slot: ConnSlot,
+        /// Its origin cluster; `None` for a hub.
+        cluster: Option<&'a Name>,
+        /// The queue groups to serve, separated by spaces; `None` for all.
+        groups: Option<&'a [u8]>,
+    },
+    /// A hub of this shard, whose request a service import has republished in another account.
+    HubRequest {
+        /// Its link's slot.
+        slot: ConnSlot,
+        /// The name of its cluster, if it has one.
+        hub: Option<&'a Name>,
+    },
+    /// A gateway. The message is not forwarded to other gateways.
+    Gateway {
+        /// The queue groups to serve, separated by spaces.
+        groups: &'a [u8],
+    },
+    /// Another shard. The message is not forwarded to further shards.
+    Shard {
+        /// The queue groups for this shard's clients, leaf nodes or gateways, separated by spaces.
+        groups: &'a [u8],
+        /// The queue groups for this shard's routes, separated by spaces.
+        route_groups: &'a [u8],
+        /// It was redirected, so only these groups receive it.
+        is_redirected: bool,
+        /// How it entered the server.
+        provenance: Provenance<'a>,
+        /// The publisher, if it is on this shard and has disabled echo.
+        except: Option<ConnSlot>,
+    },
+    /// The server itself.
+    Internal,
+}
+
+/// Whether a list of queue groups contains `group`.
+fn is_named(groups: &[u8], group: &[u8]) -> bool {
+    words(groups).any(|name| name == group)
+}
+
+/// The names in a list of queue groups. Invalid ones are skipped: no such group has a member.
+pub fn names(groups: &[u8]) -> impl Iterator<Item = &Name> {
+    words(groups).filter_map(|name| Name::new(name).ok())
+}
+
+fn words(groups: &[u8]) -> impl Iterator<Item = &[u8]> {
+    groups.split(|byte| matches!(byte, b' ' | b'\t')).filter(|name| !name.is_empty())
+}
+
+impl<'a> Origin<'a> {
+    /// How the message entered the server.
+    #[must_use]
+    #[inline]
+    pub const fn provenance(&self) -> Provenance<'a> {
+        match *self {
+            Self::Client { .. } | Self::Internal => Provenance::Local,
+            Self::Route { leaf_cluster, .. } => Provenance::Route(leaf_cluster),
+            Self::Leaf { cluster: Some(cluster), .. } => Provenance::Leaf(cluster),
+            Self::Leaf { cluster: None, .. } => Provenance::Hub,
+            Self::HubRequest { hub, .. } => Provenance::HubRequest(hub),
+            Self::Gateway { .. } => Provenance::Gateway,
+            Self::Shard { provenance, .. } => provenance,
+        }
+    }
+
+    /// The origin after a mapping has changed the subject. A leaf node has chosen its queue groups
+    /// for the old subject, and has served none of the new one.
+    #[must_use]
+    pub const fn after_mapping(mut self) -> Self {
+        if let Self::Leaf { groups, .. } = &mut self {
+            *groups = None;
+        }
+        self
+    }
+
+    /// Whether plain subscriptions get the message, too.
+    const fn is_for_plain(&self) -> bool {
+        !self.is_redirected()
+    }
+
+    /// Whether the message was redirected, and is only for the queue groups that it names.
+    #[must_use]
+    pub const fn is_redirected(&self) -> bool {
+        match self {
+            Self::Route { is_redirected, .. } | Self::Shard { is_redirected, .. } => *is_redirected,
+            Self::Client { .. }
+            | Self::Leaf { .. }
+            | Self::HubRequest { .. }
+            | Self::Gateway { .. }
+            | Self::Internal => false,
+        }
+    }
+
+    /// Whether the message came from another server and has already been redirected.
+    const fn was_redirected_remotely(&self) -> bool {
+        self.is_redirected() && self.provenance().is_multiplexed()
+    }
+
+    /// Whether the message may go to other servers of the cluster. A redirected queue message may
+    /// do so regardless.
+    const fn may_leave(&self) -> bool {
+        !matches!(
+            self.provenance(),
+            Provenance::Route(_) | Provenance::Hub | Provenance::HubRequest(_)
+        )
+    }
+
+    /// Whether the message may go to other clusters. A gateway cannot restrict a message to queue
+    /// groups, so a redirected one would reach plain subscribers twice.
+    const fn may_leave_cluster(&self) -> bool {
+        matches!(self.provenance(), Provenance::Local | Provenance::Leaf(_))
+            && !self.is_redirected()
+    }
+
+    /// Whether the message may go to other shards.
+    const fn may_cross_shards(&self) -> bool {
+        !matches!(self, Self::Shard { .. })
+    }
+
+    /// The client or the leaf node of this shard that is the publisher.
+    #[must_use]
+    pub const fn client(&self) -> Option<ConnSlot> {
+        match self {
+            Self::Client { slot, .. } | Self::Leaf { slot, .. } | Self::HubRequest { slot, .. } => {
+                Some(*slot)
+            }
+            Self::Route { .. } | Self::Gateway { .. } | Self::Shard { .. } | Self::Internal => None,
+        }
+    }
+
+    /// The connection that must not receive the message: a publisher without echo.
+    fn excluded(&self) -> Option<ConnSlot> {
+        match *self {
+            Self::Client { slot, echo } => (!echo).then_some(slot),
+            Self::Leaf { slot, .. } => Some(slot),
+            Self::Shard { except, .. } => except,
+            Self::Route { .. }
+            | Self::HubRequest { .. }
+            | Self::Gateway { .. }
+            | Self::Internal => None,
+        }
+    }
+}
+
+/// The state of the recipients that the current publisher has reached in this turn.
+#[derive(Debug, Default)]
+pub struct RecipientLoad {
+    /// At least one keeps up.
+    pub has_fast: bool,
+    /// The slow ones.
+    pub slow: Vec<ConnSlot>,
+    /// At least one has a full socket, so its messages stay in memory.
+    pub refused: bool,
+    /// Routes above `max_pending` on which the publisher's account has the largest backlog.
+    pub over: Vec<ConnSlot>,
+    /// An account whose JetStream queue they filled beyond its high-water mark.
+    pub congested: Option<AccountId>,
+    /// The [`work`](base::work) by which matching the last message exceeded its deliveries.
+    pub excess_work: u64,
+}
+
+/// The maximum number of slow recipients tracked per publisher.
+const LOAD_SLOW_MAX: usize = 64;
+
+impl RecipientLoad {
+    /// Resets the state.
+    pub fn clear(&mut self) {
+        (self.has_fast, self.refused) = (false, false);
+        self.slow.clear();
+        self.over.clear();
+        self.congested = None;
+        self.excess_work = 0;
+    }
+
+    fn note(&mut self, slot: ConnSlot, link: &Link, slow: bool) {
+        self.refused |= link.refused;
+        if !slow {
+            self.has_fast = true;
+        } else if self.slow.last() != Some(&slot) && self.slow.len() < LOAD_SLOW_MAX {
+            self.slow.push(slot);
+        }
+    }
+
+    /// Records a route's backlog for an account.
+    fn note_route(
+        &mut self,
+        slot: ConnSlot,
+        link: &Link,
+        account: AccountId,
+        marks: &PendingWatermarks,
+    ) {
+        self.note(slot, link, link.is_slow(account, marks));
+        let is_over = link.pending_bytes() > marks.max && link.is_heaviest(account);
+        if is_over && !self.over.contains(&slot) {
+            self.over.push(slot);
+        }
+    }
+
+    /// Whether one recipient at least keeps up, and no limit is near: the publisher need not wait.
+    #[must_use]
+    pub const fn is_light(&self) -> bool {
+        self.has_fast && !self.refused && self.over.is_empty() && self.congested.is_none()
+    }
+
+    /// Whether there were recipients, and all of them are slow.
+    #[must_use]
+    pub fn all_slow(&self) -> bool {
+        !self.has_fast && !self.slow.is_empty()
+    }
+}
+
+/// The remote destinations of the last message.
+#[derive(Debug, Default)]
+pub struct RemoteTargets {
+    /// Other shards with plain interest.
+    pub shards: ShardSet,
+    /// This shard's routes, leaf nodes and gateways with plain interest.
+    pub routes: Vec<ConnSlot>,
+    /// Queue groups that are served elsewhere.
+    pub groups: Vec<(RemoteTarget, SharedName)>,
+    /// The queue groups named by the message for which a member was found.
+    pub served: Vec<SharedName>,
+    /// Streams of other accounts that import it, for the caller to deliver to.
+    pub importing_streams: Vec<ImportingStream>,
+    /// This shard's leaf nodes in other accounts that import it.
+    importing_leafs: Vec<shadows::ImportingLeaf>,
+}
+
+/// A remote destination for a queue group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RemoteTarget {
+    /// A client, leaf node or gateway of another shard.
+    Shard(ShardId),
+    /// A server behind a route of another shard.
+    ShardRoutes(ShardId),
+    /// A route, gateway or leaf node of this shard.
+    Route(ConnSlot),
+}
+
+impl RemoteTargets {
+    fn clear(&mut self) {
+        self.shards = ShardSet::NONE;
+        self.routes.clear();
+        self.groups.clear();
+        self.served.clear();
+        self.importing_streams.clear();
+        self.importing_leafs.clear();
+    }
+
+    /// Whether a member was found for a queue group that the message named.
+    #[must_use]
+    pub fn is_served(&self, group: &[u8]) -> bool {
+        self.served.iter().any(|name| **name == *group)
+    }
+
+    /// All other shards that get the message.
+    #[must_use]
+    pub fn all_shards(&self) -> ShardSet {
+        self.groups.iter().fold(self.shards, |set, (target, _)| match target {
+            RemoteTarget::Shard(shard) | RemoteTarget::ShardRoutes(shard) => {
+                set | ShardSet::of(*shard)
+            }
+            RemoteTarget::Route(_) => set,
+        })
+    }
+}
+
+/// Internal subscriptions with this id or above receive bodies with their CRLF.
+pub const WITH_CRLF: u32 = 1 << 31;
+
+/// A message for an internal subscription.
+#[derive(Clone, Debug)]
+pub struct Delivered {
+    /// The internal subscription id.
+    pub subscription: u32,
+    /// The account.
+    pub account: AccountId,
+    /// The subject.
+    pub subject: Box<[u8]>,
+    /// The reply subject.
+    pub reply: Option<Box<[u8]>>,
+    /// The length of the header block in `body`.
+    pub header_len: u32,
+    /// Headers and payload.
+    pub body: Box<[u8]>,
+    /// The publisher, if it is a client of this shard.
+    pub requester: Option<Box<Requester>>,
+    /// On whose authority it was published.
+    pub principal: Principal,
+    /// Its trace, if it is traced.
+    pub traced: Option<Traced>,
+}
+
+impl Delivered {
+    /// The bytes that it occupies while queued.
+    #[must_use]
+    pub fn memory_size(&self) -> usize {
+        let reply = self.reply.as_ref().map_or(0, |reply| reply.len());
+        size_of::<Self>() + self.subject.len() + reply + self.body.len()
+    }
+}
+
+/// The client that sent a request to an internal subscription.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Requester {
+    /// The connection id.
+    pub cid: u64,
+    /// The user name; empty if anonymous.
+    pub user: Box<str>,
+    /// The name in its JWT; empty without one.
+    pub display_name: Box<str>,
+    /// When its user expires.
+    pub expires_at: Option<ring::Time>,
+    /// The permissions of its user, if it has any.
+    pub permissions: Option<Arc<Permissions>>,
+    /// How advisories describe it.
+    pub details: ClientDetails,
+}
+
+/// The address of a client and the fields of its CONNECT, as named in advisories.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct ClientDetails {
+    /// Its IP address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<std::net::IpAddr>,
+    /// `name` of CONNECT.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub name: Box<str>,
+    /// `lang` of CONNECT.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub lang: Box<str>,
+    /// `version` of CONNECT.
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub ver: Box<str>,
+}
+
+/// The subscriptions of a shard, and the state of the current delivery.
+pub struct Router {
+    /// One sublist per account.
+    sublists: Vec<Sublist>,
+    /// The accounts, for their names.
+    accounts: Arc<Accounts>,
+    /// All subscriptions; the sublists' members are slots of this.
+    pub subscriptions: Slab<Subscription>,
+    /// An index of remote subscriptions by owner and key.
+    remote_index: SlotIndex<SubscriptionId>,
+    hasher: FixedState,
+    /// Shadow subscriptions for stream imports.
+    shadows: shadows::Shadows,
+    /// The watermarks of clients and leaf nodes.
+    pub marks: PendingWatermarks,
+    /// The watermarks of routes and gateways.
+    pub route_marks: PendingWatermarks,
+    /// The recipients that the current publisher reached.
+    pub load: RecipientLoad,
+    /// The cost of deliveries since this was last taken, in the unit of
+    /// [`work`](base::work).
+    pub work: u64,
+    /// Links that have exceeded `max_pending`, for the caller to close.
+    pub overflowed: Vec<ConnSlot>,
+    /// Subscriptions at their auto-unsubscribe limit, for the caller to remove.
+    pub exhausted: Vec<SubscriptionId>,
+    /// Ack subjects of stored messages withheld from MQTT clients, for the caller to acknowledge.
+    pub settled: Vec<(AccountId, Box<[u8]>)>,
+    /// The remote destinations of the last message.
+    pub targets: RemoteTargets,
+    /// Messages for internal subscriptions.
+    pub inbox: Vec<Delivered>,
+    /// When this turn began.
+    pub now: ring::Time,
+    /// Record deliveries for protocol tracing.
+    pub trace: bool,
+    /// The delivery attempts of the last message, if it is traced.
+    pub offers: Vec<Offer>,
+    /// The hops of the last traced message.
+    pub hops: Hops,
+    /// Drop messages for slow recipients (`no_fast_producer_stall`).
+    pub drop_for_slow: bool,
+    /// Deliveries dropped by [`drop_for_slow`](Self::drop_for_slow).
+    pub dropped: u64,
+    /// The origin clusters of leaf nodes.
+    pub origins: OriginClusters,
+    /// The routes and outbound gateways of all shards.
+    pub directory: Directory,
+    /// Gateways are configured.
+    pub has_gateways: bool,
+    /// Gateway reply mappings.
+    pub replies: Replies,
+    /// Subscriptions added since [`take_new_interest`](Self::take_new_interest), once it is used.
+    new_interest: Option<Vec<SubscriptionId>>,
+    /// Filters that route permissions deny for export.
+    export_deny: Vec<String>,
+    /// For picking members of queue groups.
+    random: fastrand::Rng,
+    /// Queue members that have rejected the current message.
+    refused: Vec<Chosen>,
+    /// A buffer for repeated messages that are copied to several recipients.
+    scratch: Vec<u8>,
+    seed: u64,
+    is_cached: bool,
+}
+
+impl Router {
+    /// A router without subscriptions; `seed` decides which queue members it picks.
+    #[must_use]
+    pub fn new(marks: PendingWatermarks, accounts: Arc<Accounts>, seed: u64) -> Self {
+        let mut router = Self {
+            sublists: Vec::new(),
+            accounts: Arc::default(),
+            subscriptions: Slab::new(),
+            remote_index: SlotIndex::default(),
+            hasher: FixedState::with_seed(seed),
+            shadows: shadows::Shadows::new(seed),
+            marks,
+            route_marks: marks,
+            load: RecipientLoad::default(),
+            work: 0,
+            overflowed: Vec::new(),
+            exhausted: Vec::new(),
+            settled: Vec::new(),
+            targets: RemoteTargets::default(),
+            inbox: Vec::new(),
+            now: ring::Time::ZERO,
+            trace: false,
+            offers: Vec::new(),
+            hops: Hops::default(),
+            drop_for_slow: false,
+            dropped: 0,
+            origins: OriginClusters::new(seed),
+            directory: Directory::default(),
+            has_gateways: false,
+            replies: Replies::new(seed),
+            new_interest: None,
+            export_deny: Vec::new(),
+            random: fastrand::Rng::with_seed(seed),
+            refused: Vec::new(),
+            scratch: Vec::new(),
+            seed,
+            is_cached: true,
+        };
+        router.set_accounts(accounts);
+        router
+    }
+
+    /// Updates the accounts. Existing ids are stable.
+    pub fn set_accounts(&mut self, accounts: Arc<Accounts>) {
+        let (seed, is_cached) = (self.seed, self.is_cached);
+        self.sublists.resize_with(accounts.len(), || {
+            let mut sublist = Sublist::new(seed);
+            sublist.set_cached(is_cached);
+            sublist
+        });
+        self.accounts = accounts;
+    }
+
+    /// Sets the export deny list. It is checked per message, because wildcard interest can overlap
+    /// it.
+    pub fn set_export_deny(&mut self, filters: &[String]) {
+        if self.export_deny != filters {
+            self.export_deny = filters.to_vec();
+            // Cached recipients reflect the old filters.
+            self.sublists.iter_mut().for_each(Sublist::invalidate);
+        }
+    }
+
+    /// Whether a subject is denied for export to routes.
+    fn skips_routes(&self, subject: &[u8]) -> bool {
+        self.export_deny.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
+    }
+
+    /// The accounts.
+    #[must_use]
+    pub fn accounts(&self) -> &Accounts {
+        &self.accounts
+    }
+
+    /// Enables or disables the match cache.
+    pub fn set_cached(&mut self, is_cached: bool) {
+        self.is_cached = is_cached;
+        self.sublists.iter_mut().for_each(|sublist| sublist.set_cached(is_cached));
+    }
+
+    /// The generation of an account's sublist, which changes with its interest.
+    #[must_use]
+    pub fn generation(&self, account: AccountId) -> u64 {
+        self.sublists[account.index()].generation()
+    }
+
+    /// Invalidates an account's cached matches.
+    pub fn invalidate(&mut self, account: AccountId) {
+        self.sublists[account.index()].invalidate();
+    }
+
+    /// Whether any local or remote subscription matches a subject.
+    pub fn has_interest(&mut self, account: AccountId, subject: &[u8]) -> bool {
+        let matches = self.sublists[account.index()].matches(subject);
+        !matches.plain.is_empty() || !matches.queues.is_empty()
+    }
+
+    /// Like [`has_interest`](Self::has_interest), optionally restricted to a queue group.
+    pub fn has_interest_in(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+    ) -> bool {
+        let matches = self.sublists[account.index()].matches(subject);
+        match queue {
+            None => !matches.is_empty(),
+            Some(name) => matches.queues.iter().any(|queue| *queue.name == *name),
+        }
+    }
+
+    /// Whether a subscription has exactly this subject and queue group.
+    #[must_use]
+    pub fn has_subscription_to(
+        &self,
+        account: AccountId,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+    ) -> bool {
+        let sublist = &self.sublists[account.index()];
+        queue.map_or_else(|| sublist.has_filter(subject), |name| sublist.has_group(subject, name))
+    }
+
+    /// Sublist statistics, ordered by account id.
+    pub fn account_stats(&self) -> impl Iterator<Item = SublistStats> {
+        self.sublists.iter().map(Sublist::stats)
+    }
+
+    /// Sublist statistics, summed over accounts.
+    #[must_use]
+    pub fn sublist_stats(&self) -> SublistStats {
+        let mut all = SublistStats::default();
+        self.sublists.iter().for_each(|sublist| all.merge(&sublist.stats()));
+        all
+    }
+}

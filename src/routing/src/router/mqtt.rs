@@ -1,0 +1,210 @@
+//! Delivery to MQTT clients.
+//!
+//! A session has three kinds of subscriptions: for QoS 0 messages directly from publishers, for QoS
+//! 1 and 2 messages from a stream, and for PUBREL packets from another stream. The server generates
+//! the sid, which encodes the kind.
+
+use base::ids::{ConnSlot, SubscriptionId};
+use base::subject::Subject;
+use proto::encode::CRLF;
+use proto::headers;
+use proto::mqtt::{self, AckKind, PublishHead, Qos, sparkplug, topic};
+
+use super::Message;
+use super::publish::FanOut;
+use crate::outbound::{Link, SHARE_BYTES_MIN};
+
+/// The header with the QoS of a message.
+pub const QOS_HEADER: &str = "Nmqtt-Pub";
+/// The header with the QoS and flags of a retained message.
+pub const FLAGS_HEADER: &str = "Nmqtt-RFlags";
+/// The header with the packet id of a PUBREL.
+pub const RELEASE_HEADER: &str = "Nmqtt-PubRel";
+/// The subject prefix of stored QoS 1 and 2 messages.
+pub const STORED: &str = "$MQTT.msgs.";
+/// The subject prefix of retained messages.
+pub const RETAINED: &str = "$MQTT.rmsgs.";
+
+/// Where the messages of a subscription come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// From their publishers.
+    Publishers,
+    /// From the stream of QoS 1 and 2 messages.
+    Stream,
+    /// From that stream, for a filter that starts with a wildcard.
+    WideStream,
+    /// From the stream of PUBREL packets.
+    Releases,
+}
+
+impl Source {
+    const fn tag(self) -> u8 {
+        match self {
+            Self::Publishers => b'p',
+            Self::Stream => b's',
+            Self::WideStream => b'w',
+            Self::Releases => b'x',
+        }
+    }
+
+    /// The sid of a subscription.
+    #[must_use]
+    pub fn sid(self, qos: Qos, subject: &str) -> Vec<u8> {
+        [&[self.tag(), b'0' + qos.bits()], subject.as_bytes()].concat()
+    }
+
+    fn of(sid: &[u8]) -> Option<(Self, Qos)> {
+        let all = [Self::Publishers, Self::Stream, Self::WideStream, Self::Releases];
+        let source = all.into_iter().find(|source| Some(&source.tag()) == sid.first())?;
+        Some((source, Qos::from_bits(sid.get(1)?.checked_sub(b'0')?)?))
+    }
+}
+
+/// Whether a filter starts with a wildcard. It then matches no topic that starts with `$`.
+#[must_use]
+pub const fn is_wide(filter: &[u8]) -> bool {
+    matches!(filter, [b'*' | b'>'] | [b'*', b'.', ..])
+}
+
+/// The QoS with which a message was published; 0 unless it came from an MQTT client.
+#[must_use]
+pub fn published_qos(message: &Message<'_>) -> Qos {
+    level(number(message.headers(), QOS_HEADER))
+}
+
+/// Parses a numeric header.
+fn number(block: &[u8], header: &str) -> Option<u16> {
+    std::str::from_utf8(headers::value(block, header.as_bytes())?).ok()?.parse().ok()
+}
+
+/// The QoS for a header value; 0 if it is missing or invalid.
+fn level(bits: Option<u16>) -> Qos {
+    let bits = bits.and_then(|bits| u8::try_from(bits).ok());
+    bits.and_then(Qos::from_bits).unwrap_or_default()
+}
+
+impl FanOut<'_> {
+    /// Delivers a message to an MQTT client. Returns whether it did; a stored message counts even
+    /// if it is withheld.
+    pub(super) fn publish_to_mqtt(
+        &mut self,
+        id: SubscriptionId,
+        slot: ConnSlot,
+        message: &Message<'_>,
+    ) -> bool {
+        let (subject, ack) = self.renamed.unwrap_or((message.subject, message.reply));
+        let ack = ack.map(Subject::as_bytes);
+        let subscription = &self.subscriptions[id.index()];
+        let Some((source, wanted)) = Source::of(&subscription.sid) else { return false };
+        let is_wide = source == Source::WideStream || is_wide(&subscription.subject);
+        // A message from a stream import is stored in the exporting account only.
+        let is_imported = subscription.account != message.account;
+        let block = &message.body[..message.header_len.unwrap_or(0) as usize];
+        let published = || published_qos(message);
+        let (prefix, qos) = match source {
+            Source::Releases => return self.release(slot, number(block, RELEASE_HEADER), ack),
+            Source::Publishers if is_wide && subject.first() == Some(&b'$') => return false,
+            // It will be delivered from the stream.
+            Source::Publishers
+                if !is_imported && wanted > Qos::AtMostOnce && published() > Qos::AtMostOnce =>
+            {
+                return false;
+            }
+            Source::Publishers => ("", Qos::AtMostOnce),
+            Source::Stream | Source::WideStream => (STORED, published().min(wanted)),
+        };
+        let subject = subject.strip_prefix(prefix.as_bytes()).unwrap_or(subject);
+        // Only stored messages are acknowledged.
+        let ack = ack.filter(|_| source != Source::Publishers);
+        // A consumer's filter is tenant-controlled state, so each delivery is authorized.
+        let guard = self.links.at(slot).and_then(|link| link.guard.as_ref());
+        let is_allowed = source == Source::Publishers
+            || guard.is_none_or(|guard| guard.permissions().may_subscribe(subject, None));
+        let is_match = !(is_wide && subject.first() == Some(&b'$'));
+        let is_taken =
+            is_match && is_allowed && self.write_mqtt(id, slot, message, subject, qos, ack);
+        if let (Some(ack), false) = (ack, is_taken) {
+            self.settled.push((message.account, ack.into()));
+        }
+        is_taken || ack.is_some()
+    }
+
+    /// Queues a PUBLISH packet, subject to permissions and pending limits.
+    fn write_mqtt(
+        &mut self,
+        id: SubscriptionId,
+        slot: ConnSlot,
+        message: &Message<'_>,
+        subject: &[u8],
+        qos: Qos,
+        ack: Option<&[u8]>,
+    ) -> bool {
+        let Some((link, pool)) = self.links.writer(slot) else { return false };
+        if link.guard.as_ref().is_some_and(|guard| guard.withholds(subject, None)) {
+            return false;
+        }
+        let slow = link.is_slow(message.account, self.marks);
+        let pending = link.queue.pending_bytes();
+        if self.drop_for_slow && pending > self.marks.drop && ack.is_none() {
+            *self.dropped += 1;
+            return false;
+        }
+        if pending + message.body.len() > self.marks.max {
+            self.overflowed.push(slot);
+            return ack.is_some();
+        }
+        self.load.note(slot, link, slow && !self.drop_for_slow);
+        let Some(mqtt) = &mut link.mqtt else { return false };
+        if !topic::write(subject, &mut mqtt.topic) {
+            return false;
+        }
+        let (packet, is_duplicate) = match qos {
+            Qos::AtMostOnce => (0, false),
+            // If no packet id is free, the consumer redelivers later.
+            _ => match mqtt.number(ack.unwrap_or_default()) {
+                Some(number) => number,
+                None => return ack.is_some(),
+            },
+        };
+        let topic = std::mem::take(&mut mqtt.topic);
+        let from = message.header_len.unwrap_or(0);
+        let payload = &message.body[from as usize..message.body.len() - CRLF.len()];
+        let size = payload.len();
+        // Sparkplug requires the flag on certificates even for existing subscriptions.
+        let is_retained = qos == Qos::AtMostOnce && sparkplug::birth_of(subject).is_some();
+        let head = PublishHead { topic: &topic, qos, is_retained, is_duplicate, id: packet, size };
+        let shared = message.block.filter(|_| size >= SHARE_BYTES_MIN);
+        let copied = if shared.is_some() { 0 } else { size };
+        link.queue.write(pool, head.len_max() + copied, |out| {
+            head.encode(out);
+            out.extend_from_slice(&payload[..copied]);
+        });
+        if let Some(block) = shared {
+            #[expect(clippy::cast_possible_truncation, reason = "a message's size fits 32 bits")]
+            link.queue.share(pool, block, from, from + size as u32);
+        }
+        link.count_out(1, size as u64);
+        if let Some(mqtt) = &mut link.mqtt {
+            mqtt.topic = topic;
+        }
+        self.subscriptions[id.index()].delivered += 1;
+        self.bytes += size as u64;
+        self.note_offer(id)
+    }
+
+    /// Sends PUBREL.
+    fn release(&mut self, slot: ConnSlot, packet: Option<u16>, ack: Option<&[u8]>) -> bool {
+        let (Some(packet), Some(ack)) = (packet, ack) else { return false };
+        let Some((link, pool)) = self.links.writer(slot) else { return false };
+        if let Some(mqtt) = &mut link.mqtt {
+            mqtt.take(packet, ack);
+        }
+        write_ack(link, pool, AckKind::Released, packet);
+        true
+    }
+}
+
+fn write_ack(link: &mut Link, pool: &mut crate::outbound::Pool, ack: AckKind, packet: u16) {
+    link.queue.write(pool, 4, |out| mqtt::acknowledge(out, ack, packet));
+}

@@ -1,0 +1,238 @@
+//! The provenance of messages, and the origin clusters of leaf nodes.
+//!
+//! The leaf nodes of one cluster reach each other over their own routes, so neither interest nor
+//! messages may return to the cluster that they came from.
+//!
+//! Cluster ids are local to a shard. Messages and interest cross shards with the cluster's name.
+
+use std::collections::BTreeMap;
+
+use base::subject::{Name, SharedName};
+use slab::Slab;
+
+use super::LocalInterest;
+
+/// The reserved origin cluster of leaf nodes without a cluster name.
+pub const UNNAMED: &Name = Name::from_static("_");
+
+/// The id of the pseudo-cluster of all hubs. Sharing it keeps this server from bridging them.
+const HUBS: u32 = 0;
+/// The id of the pseudo-cluster of leaf nodes in the accounts that they import streams from. A leaf
+/// cluster routes messages only within an account, so an import may lead back to it.
+const IMPORTERS: u32 = 1;
+/// The name under which other shards and servers know [`IMPORTERS`].
+const IMPORTERS_NAME: &Name = Name::from_static("_I_");
+
+/// How a message entered this server. It crosses shards with the message, and all forwarding rules
+/// derive from it, so they hold whichever shards the connections are on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Provenance<'a> {
+    /// From a client or the server itself.
+    Local,
+    /// Over a route, with the origin cluster if it came from a leaf node of that server.
+    Route(Option<&'a Name>),
+    /// From a leaf node of this origin cluster.
+    Leaf(&'a Name),
+    /// From a hub, which sends it to each member of this server's cluster.
+    Hub,
+    /// From a hub, through a service import. Each member imports it for its own subscribers. It has
+    /// the name of the hub's cluster, if that is known.
+    HubRequest(Option<&'a Name>),
+    /// Over a gateway.
+    Gateway,
+}
+
+impl<'a> Provenance<'a> {
+    /// The origin cluster that routes name with the message.
+    #[must_use]
+    pub const fn leaf_cluster(self) -> Option<&'a Name> {
+        match self {
+            Self::Route(cluster) => cluster,
+            Self::Leaf(cluster) => Some(cluster),
+            Self::Local | Self::Hub | Self::HubRequest(_) | Self::Gateway => None,
+        }
+    }
+
+    /// Whether the message came over a connection that accounts share.
+    #[must_use]
+    pub const fn is_multiplexed(self) -> bool {
+        matches!(self, Self::Route(_) | Self::Gateway)
+    }
+
+    /// A tag and a cluster name, possibly empty, for a mailbox.
+    #[must_use]
+    pub fn encode(self) -> (u8, &'a [u8]) {
+        let (tag, cluster) = match self {
+            Self::Local => (0, None),
+            Self::Route(cluster) => (1, cluster),
+            Self::Leaf(cluster) => (2, Some(cluster)),
+            Self::Hub => (3, None),
+            Self::Gateway => (4, None),
+            Self::HubRequest(hub) => (5, hub),
+        };
+        (tag, cluster.map(Name::as_bytes).unwrap_or_default())
+    }
+
+    /// The inverse of [`encode`](Self::encode).
+    ///
+    /// # Panics
+    /// If `encode` did not produce the arguments.
+    #[must_use]
+    #[inline]
+    pub fn decode(tag: u8, cluster: &'a [u8]) -> Self {
+        let name = || Name::new(cluster).expect("the name was valid when it was encoded");
+        match tag {
+            0 => Self::Local,
+            1 => Self::Route((!cluster.is_empty()).then(name)),
+            2 => Self::Leaf(name()),
+            3 => Self::Hub,
+            4 => Self::Gateway,
+            5 => Self::HubRequest((!cluster.is_empty()).then(name)),
+            _ => unreachable!("{tag} is not a provenance"),
+        }
+    }
+}
+
+/// The origin clusters whose leaf nodes must not receive a message.
+#[derive(Clone, Copy)]
+pub(super) struct Excluded {
+    origin: Option<u32>,
+    hubs: bool,
+}
+
+impl Excluded {
+    pub(super) fn contains(self, cluster: u32) -> bool {
+        self.origin == Some(cluster) || (self.hubs && cluster == HUBS)
+    }
+
+    /// The exclusions in an account that imports the message. Hubs stay excluded, which ends a cycle
+    /// of imports between a hub and its leaf node.
+    pub(super) const fn after_import(self) -> Self {
+        Self { origin: None, ..self }
+    }
+}
+
+/// An origin cluster. Interest is not propagated between its leaf nodes.
+pub struct Cluster {
+    /// `None` for the hubs of this server, which count as one cluster and are never announced.
+    pub name: Option<SharedName>,
+    /// The reference count: local connections, plus subscriptions of routes and other shards.
+    references: usize,
+    /// The interest of its leaf nodes, on any shard of this server (`own`) and behind routes.
+    pub interest: LocalInterest,
+}
+
+impl Cluster {
+    /// Whether it is the pseudo-cluster of all hubs.
+    #[must_use]
+    pub const fn is_hub(&self) -> bool {
+        self.name.is_none()
+    }
+
+    fn new(name: Option<&Name>, seed: u64) -> Self {
+        Self { name: name.map(Into::into), references: 0, interest: LocalInterest::new(seed) }
+    }
+}
+
+/// The reference-counted origin clusters of a shard.
+pub struct OriginClusters {
+    clusters: Slab<Cluster>,
+    /// Cluster ids by name.
+    ids: BTreeMap<Box<[u8]>, u32>,
+    seed: u64,
+}
+
+impl OriginClusters {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut clusters = Slab::new();
+        // This reference is never released.
+        let hubs = clusters.insert(Cluster { references: 1, ..Cluster::new(None, seed) });
+        assert_eq!(hubs, HUBS as usize);
+        let mut origins = Self { clusters, ids: BTreeMap::new(), seed };
+        // Nor is this one.
+        assert_eq!(origins.acquire(Some(IMPORTERS_NAME)), IMPORTERS);
+        origins
+    }
+
+    /// The origin of a cluster's interest in the accounts that it imports streams from.
+    #[must_use]
+    pub const fn of_shadows(cluster: u32) -> u32 {
+        if cluster == HUBS { HUBS } else { IMPORTERS }
+    }
+
+    /// The clusters that a message of this provenance must not reach.
+    #[inline]
+    pub(super) fn excluded(&self, provenance: Provenance<'_>) -> Excluded {
+        let origin = provenance.leaf_cluster().and_then(|name| self.id_of(name));
+        // Each member of this server's cluster has its own connection to the hub.
+        Excluded { origin, hubs: matches!(provenance, Provenance::Hub | Provenance::Route(_)) }
+    }
+
+    /// The cluster with this id. Panics unless the caller holds a reference to it.
+    #[must_use]
+    pub fn get(&self, id: u32) -> &Cluster {
+        &self.clusters[id as usize]
+    }
+
+    /// The cluster with this id, if it still exists.
+    pub fn get_mut(&mut self, id: u32) -> Option<&mut Cluster> {
+        self.clusters.get_mut(id as usize)
+    }
+
+    /// Adds a reference to an origin cluster, or to that of all hubs, and returns its id.
+    pub fn acquire(&mut self, name: Option<&Name>) -> u32 {
+        let id = name.map_or(HUBS, |name| self.id_of(name).unwrap_or_else(|| self.insert(name)));
+        self.clusters[id as usize].references += 1;
+        id
+    }
+
+    fn insert(&mut self, name: &Name) -> u32 {
+        let id = u32::try_from(self.clusters.insert(Cluster::new(Some(name), self.seed)));
+        let id = id.expect("there are fewer clusters than connections and subjects");
+        self.ids.insert(name.as_bytes().into(), id);
+        id
+    }
+
+    /// Makes a subscription hold a reference exactly while its weight is not zero.
+    pub fn track(&mut self, id: u32, before: u32, after: u32) {
+        match (before > 0, after > 0) {
+            (false, true) => self.clusters[id as usize].references += 1,
+            (true, false) => self.release(id),
+            (true, true) | (false, false) => {}
+        }
+    }
+
+    /// Drops a reference to an origin cluster, and removes the cluster with the last one.
+    ///
+    /// # Panics
+    /// If the hubs are released more often than they were acquired.
+    pub fn release(&mut self, id: u32) {
+        let Some(cluster) = self.clusters.get_mut(id as usize) else { return };
+        cluster.references -= 1;
+        if cluster.references == 0 {
+            let name = self.clusters.remove(id as usize).name;
+            self.ids.remove(name.expect("the cluster of the hubs is permanent").as_bytes());
+        }
+    }
+
+    fn id_of(&self, name: &[u8]) -> Option<u32> {
+        self.ids.get(name).copied()
+    }
+
+    /// The name of a cluster; `None` for hubs.
+    #[must_use]
+    pub fn cluster_name(&self, id: u32) -> Option<SharedName> {
+        self.clusters.get(id as usize)?.name.clone()
+    }
+
+    /// The name and interest of an origin cluster; `None` for hubs.
+    #[must_use]
+    pub fn interest_of(&self, id: u32) -> Option<(&Name, &LocalInterest)> {
+        self.clusters.get(id as usize).and_then(|it| Some((it.name.as_deref()?, &it.interest)))
+    }
+
+    /// The ids of the origin clusters that are advertised over routes.
+    pub fn clusters(&self) -> impl Iterator<Item = u32> {
+        self.ids.values().copied()
+    }
+}

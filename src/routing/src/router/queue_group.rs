@@ -1,0 +1,240 @@
+//! Queue group member selection.
+//!
+//! Selection is weighted random among eligible members. Skipping ineligible ones after the draw
+//! would bias it towards their neighbours.
+
+use base::subject::API_QUEUE;
+
+use super::publish::{FanOut, may_go_to_leaf};
+use super::{Message, Origin, RemoteTarget, fence, is_named};
+use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
+
+/// How many slow or unauthorized members are tried before a message is dropped.
+const REFUSALS_MAX: usize = 1024;
+
+/// The members that are eligible, given the message's origin.
+#[derive(Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "each kind of member is tested independently")]
+struct Allowed {
+    /// Those of this shard: clients and the server itself.
+    here: bool,
+    /// Those of other shards.
+    shards: bool,
+    /// Servers behind routes of this shard.
+    routes: bool,
+    /// Servers behind routes of other shards.
+    shard_routes: bool,
+    /// The tier that is being tried.
+    rank: Rank,
+}
+
+/// Member tiers, in order of preference. A tier is used only if the earlier ones have no member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rank {
+    /// This server itself, for the JetStream API only. That keeps a client's requests in order.
+    Server,
+    /// Clients of this cluster, and its servers themselves.
+    Clients,
+    /// Its leaf nodes.
+    Leafs,
+    /// The cluster behind this gateway, which may be on another shard.
+    Gateway(Owner),
+}
+
+impl Allowed {
+    fn of(origin: &Origin<'_>, name: &[u8], skips_routes: bool) -> Self {
+        let leaves = !skips_routes && (origin.may_leave() || origin.is_redirected());
+        // Only Ringmesh servers of this cluster can name fence groups. Other peers match them all.
+        let is_fence = fence::is_group(name);
+        let (here, shards, routes, shard_routes) = match *origin {
+            Origin::Client { .. }
+            | Origin::Leaf { groups: None, .. }
+            | Origin::HubRequest { .. }
+            | Origin::Internal => (true, true, leaves, leaves),
+            Origin::Leaf { groups: Some(groups), .. } | Origin::Gateway { groups } => {
+                let named = is_fence || is_named(groups, name);
+                (named, named, named && leaves, named && leaves)
+            }
+            Origin::Route { groups, names_fences, .. } => {
+                let named = (is_fence && !names_fences) || is_named(groups, name);
+                (named, named, false, false)
+            }
+            Origin::Shard { groups, route_groups, .. } => {
+                (is_named(groups, name), false, leaves && is_named(route_groups, name), false)
+            }
+        };
+        Self { here, shards, routes, shard_routes, rank: Rank::Clients }
+    }
+
+    /// Whether no member is eligible, because the message names other groups.
+    const fn none(self) -> bool {
+        !(self.here || self.shards || self.routes || self.shard_routes)
+    }
+}
+
+impl FanOut<'_> {
+    /// Delivers to one member of a group. Returns whether that member is on this shard.
+    pub(super) fn publish_to_one(
+        &mut self,
+        groups: &mut Groups,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+        random: u64,
+    ) -> bool {
+        let allowed = Allowed::of(&message.origin, &queue.name, self.skips_routes);
+        if allowed.none() {
+            return false;
+        }
+        let leafs = Allowed { rank: Rank::Leafs, ..allowed };
+        let server = Allowed { rank: Rank::Server, ..allowed };
+        let is_api = *queue.name == *API_QUEUE;
+        let taken = is_api.then(|| self.draw(groups, queue, message, server, random)).flatten();
+        let taken = taken.or_else(|| self.draw(groups, queue, message, allowed, random));
+        let taken = taken.or_else(|| self.draw(groups, queue, message, leafs, random));
+        let taken = taken.or_else(|| self.draw_cluster(groups, queue, message, allowed, random));
+        let Some(selected) = taken else { return false };
+        if !matches!(message.origin, Origin::Client { .. } | Origin::Internal) {
+            self.targets.served.push(queue.name.clone());
+        }
+        if let Selected::Remote(target) = selected {
+            self.targets.groups.push((target, queue.name.clone()));
+        }
+        selected == Selected::Here
+    }
+
+    /// Finds the nearest other cluster that has a member.
+    fn draw_cluster(
+        &mut self,
+        groups: &mut Groups,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+        allowed: Allowed,
+        random: u64,
+    ) -> Option<Selected> {
+        let directory =
+            self.gateways.filter(|_| allowed.here && message.origin.may_leave_cluster())?;
+        directory.gateways().find_map(|gateway| {
+            let allowed = Allowed { rank: Rank::Gateway(gateway), ..allowed };
+            self.draw(groups, queue, message, allowed, random)
+        })
+    }
+
+    /// Draws members until one takes the message.
+    fn draw(
+        &mut self,
+        groups: &mut Groups,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+        allowed: Allowed,
+        mut random: u64,
+    ) -> Option<Selected> {
+        let mut taken = None;
+        while self.refused.len() < REFUSALS_MAX {
+            let except = message.origin.excluded();
+            let others = |member| self.is_eligible(member, allowed, queue, message);
+            let clients = allowed.here && allowed.rank == Rank::Clients;
+            let eligible = Eligible { clients, except, others };
+            let Some(chosen) = groups.choose(queue, &eligible, random) else { break };
+            taken = self.offer(&chosen, queue.is_permitted(), message);
+            if taken.is_some() {
+                break;
+            }
+            // A closing client stays excluded. Others are restored after this message.
+            let Some(client) = chosen.client else { break };
+            groups.set_selectable(&chosen, false);
+            if self.links.is_open(client) {
+                self.refused.push(chosen);
+            }
+            random = fastrand::Rng::with_seed(random).u64(..);
+        }
+        for chosen in self.refused.drain(..) {
+            groups.set_selectable(&chosen, true);
+        }
+        taken
+    }
+
+    /// Whether a member that is not a client is eligible.
+    fn is_eligible(
+        &self,
+        member: Member,
+        allowed: Allowed,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+    ) -> bool {
+        let Some(owner) = self.owner(member) else { return false };
+        let rank = match owner {
+            Owner::Gateway(_) | Owner::ShardGateway(..) => Rank::Gateway(owner),
+            Owner::Internal(_) | Owner::Shard(_) if allowed.rank == Rank::Server => Rank::Server,
+            Owner::Import(Importer::Leaf(..)) => Rank::Leafs,
+            _ if owner.is_leaf() => Rank::Leafs,
+            _ => Rank::Clients,
+        };
+        if rank != allowed.rank || owner.leaf_cluster().is_some_and(|it| self.excluded.contains(it))
+        {
+            return false;
+        }
+        match owner {
+            Owner::Internal(_) => allowed.here && self.has_capacity(),
+            Owner::Leaf(slot) => {
+                allowed.here
+                    && may_go_to_leaf(self.links, slot, message, self.excluded, Some(&queue.name))
+            }
+            Owner::Gateway(slot) => self.may_cross(slot, message),
+            // The teardown of a closed connection may be incomplete.
+            Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
+                allowed.routes && self.links.is_open(slot)
+            }
+            Owner::Import(Importer::Leaf(slot, _)) => {
+                let (shadow, group) = ((member.id, slot), Some(&*queue.name));
+                allowed.here && self.rename_for_leaf(shadow, message, group).is_some()
+            }
+            Owner::Shard(_) | Owner::ShardLeafs(..) | Owner::ShardGateway(..) => allowed.shards,
+            Owner::ShardRoutes(_) | Owner::ShardRouteLeafs(..) => allowed.shard_routes,
+            Owner::Import(Importer::Stream(_)) => allowed.here,
+            Owner::Client(_) | Owner::Import(Importer::Client(_)) => false,
+        }
+    }
+
+    /// Tries to deliver to a member.
+    fn offer(
+        &mut self,
+        chosen: &Chosen,
+        is_permitted: bool,
+        message: &Message<'_>,
+    ) -> Option<Selected> {
+        let member = chosen.member;
+        let is_delivered = match self.owner(member)? {
+            Owner::Client(slot) => self.publish_to_client(member.id, slot, message, is_permitted),
+            Owner::Import(importer @ Importer::Client(_)) => {
+                self.publish_to_importer(member.id, importer, message)
+            }
+            Owner::Import(importer @ (Importer::Leaf(..) | Importer::Stream(_))) => {
+                let is_selected = self.publish_to_importer(member.id, importer, message);
+                return is_selected.then_some(Selected::Importer);
+            }
+            Owner::Internal(number) => self.publish_to_server(number, message),
+            Owner::Shard(shard) | Owner::ShardLeafs(shard, _) | Owner::ShardGateway(shard, _) => {
+                return Some(Selected::Remote(RemoteTarget::Shard(shard)));
+            }
+            Owner::ShardRoutes(shard) | Owner::ShardRouteLeafs(shard, _) => {
+                return Some(Selected::Remote(RemoteTarget::ShardRoutes(shard)));
+            }
+            Owner::Route(slot)
+            | Owner::RouteLeafs(slot, _)
+            | Owner::Leaf(slot)
+            | Owner::Gateway(slot) => {
+                return Some(Selected::Remote(RemoteTarget::Route(slot)));
+            }
+        };
+        is_delivered.then_some(Selected::Here)
+    }
+}
+
+/// The location of the selected member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Selected {
+    Here,
+    /// In another account, and already recorded in the targets.
+    Importer,
+    Remote(RemoteTarget),
+}

@@ -1,0 +1,365 @@
+//! The fast path for consecutive messages with the same control line.
+//!
+//! The recipients and their outbound control lines (*heads*) are cached until interest changes. A
+//! run of messages is encoded once per distinct head and shared among its recipients. It crosses to
+//! another shard whole, and takes the same path there.
+
+use std::sync::Arc;
+
+use base::ids::{AccountId, ShardSet};
+use base::subject::Subject;
+use base::work;
+use proto::encode::{CRLF, MsgHead};
+use proto::route::RoutedHead;
+use ring::Block;
+
+use super::cached_publish::{CachedPublish, Recipient, RecipientGroup};
+use super::{Origin, Router, crosses_gateway, fence};
+use crate::outbound::{Closing, LinkTable, SHARE_BYTES_MIN};
+use crate::sublist::Owner;
+
+/// The maximum number of distinct heads. Beyond it the fast path is disabled.
+const GROUPS_MAX: usize = 256;
+
+/// Messages to deliver: `count` of `stride` bytes each, from the beginning of `bytes`.
+#[derive(Clone, Copy)]
+pub struct Repeated<'a> {
+    /// The control line that all of them have, and its recipients.
+    pub last: &'a CachedPublish,
+    /// The raw messages.
+    pub bytes: &'a [u8],
+    /// The number of messages.
+    pub count: usize,
+    /// Bytes of each. They end with the payload and CRLF.
+    pub stride: usize,
+}
+
+impl<'a> Repeated<'a> {
+    /// The payloads, each with its CRLF.
+    pub fn bodies(&self) -> impl ExactSizeIterator<Item = &'a [u8]> + use<'a> {
+        let from = self.stride - (self.last.size as usize + CRLF.len());
+        self.bytes[..self.count * self.stride].chunks_exact(self.stride).map(move |it| &it[from..])
+    }
+
+    /// Appends the messages as recipients with this head get them.
+    fn encode(&self, head: &[u8], out: &mut Vec<u8>) {
+        for body in self.bodies() {
+            out.extend_from_slice(head);
+            out.extend_from_slice(body);
+        }
+    }
+}
+
+/// The number of messages that were delivered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RepeatedDelivery {
+    /// To clients.
+    pub clients: u64,
+    /// To other servers.
+    pub routes: u64,
+    /// The part of `routes` that went to gateways.
+    pub gateways: u64,
+}
+
+/// The common parts of a line's messages.
+#[derive(Clone, Copy)]
+pub struct PublishTemplate<'a> {
+    /// The account in which they are published.
+    pub account: AccountId,
+    /// The subject.
+    pub subject: &'a Subject,
+    /// The reply subject.
+    pub reply: Option<&'a Subject>,
+    /// A client, or a route or another shard that names no queue group.
+    pub origin: Origin<'a>,
+}
+
+impl Router {
+    /// Whether the cached subject has a gateway reply mapping.
+    pub fn has_reply_mapping(&mut self, last: &CachedPublish) -> bool {
+        let mut words = last.bytes.split(|byte| matches!(byte, b' ' | b'\t' | b'\r'));
+        let subject = words.by_ref().filter(|word| !word.is_empty()).nth(1);
+        subject
+            .is_some_and(|it| self.replies.prefixed_subject(last.account, it, self.now).is_some())
+    }
+
+    /// Computes the recipients of a line. The fast path applies if all are plain subscriptions of
+    /// this shard's clients, routes or gateways, without an auto-unsubscribe limit, or of other
+    /// shards.
+    pub fn prepare_repeated(
+        &mut self,
+        links: &LinkTable,
+        last: &mut CachedPublish,
+        template: &PublishTemplate<'_>,
+    ) {
+        last.generation = Some(self.generation(template.account));
+        last.account = template.account;
+        last.heads.clear();
+        last.groups.clear();
+        last.members.clear();
+        last.shards = ShardSet::NONE;
+        let each =
+            work::REPEATED_MESSAGE + work::bytes(last.bytes.len() as u64 + u64::from(last.size));
+        last.work = each;
+        last.simple = self.collect(links, last, template) && self.group(links, last, template);
+        last.work += each * u64::from(last.shards.len());
+    }
+
+    /// Collects the recipients. Returns whether all qualify.
+    fn collect(
+        &mut self,
+        links: &LinkTable,
+        last: &mut CachedPublish,
+        template: &PublishTemplate<'_>,
+    ) -> bool {
+        let (subject, reply) = template.subject.delivered_as(template.reply);
+        let origin = template.origin;
+        let skips_routes = !origin.may_leave() || self.skips_routes(template.subject);
+        let crosses = |slot| crosses_gateway(links, slot, template.account, template.subject);
+        let matches = self.sublists[template.account.index()].matches(template.subject);
+        // A message from another server may be for a fence group that it does not name.
+        if matches.queues.iter().any(|it| origin.client().is_some() || fence::is_group(&it.name)) {
+            return false;
+        }
+        for member in &matches.plain {
+            let Some(subscription) = self.subscriptions.get(member.id.index()) else {
+                return false;
+            };
+            let (slot, is_route) = match subscription.owner {
+                Owner::Client(slot) if origin.excluded() == Some(slot) => continue,
+                Owner::Client(slot) => (slot, false),
+                owner if skips_routes && owner.is_routed() => continue,
+                Owner::Gateway(_) | Owner::ShardGateway(..) if !origin.may_leave_cluster() => {
+                    continue;
+                }
+                Owner::Gateway(slot) if !crosses(slot) => continue,
+                // A reply subject may need a gateway prefix.
+                Owner::Gateway(slot) if template.reply.is_none() => (slot, true),
+                Owner::Route(slot) | Owner::RouteLeafs(slot, _) => (slot, true),
+                Owner::Shard(shard)
+                | Owner::ShardRoutes(shard)
+                | Owner::ShardRouteLeafs(shard, _)
+                | Owner::ShardLeafs(shard, _)
+                | Owner::ShardGateway(shard, _) => {
+                    if origin.may_cross_shards() {
+                        last.shards.insert(shard);
+                    }
+                    continue;
+                }
+                Owner::Import(_) | Owner::Internal(_) | Owner::Leaf(_) | Owner::Gateway(_) => {
+                    return false;
+                }
+            };
+            if subscription.max > 0 {
+                return false;
+            }
+            let link = if is_route { None } else { links.at(slot) };
+            if link.is_some_and(|link| link.mqtt.is_some()) {
+                return false;
+            }
+            if let Some(guard) = link.and_then(|link| link.guard.as_ref()) {
+                if guard.withholds(subject, None) {
+                    continue;
+                }
+                if reply.is_some_and(|reply| guard.tracks_reply(reply)) {
+                    return false;
+                }
+            }
+            let known = |to: &Recipient| to.is_route && to.slot == slot;
+            if !is_route || !last.members.iter().any(known) {
+                last.members.push(Recipient { slot, subscription: member.id, is_route });
+            }
+        }
+        // A request without a recipient here may need status 503.
+        !last.members.is_empty() || template.reply.is_none() || origin.client().is_none()
+    }
+
+    /// Sorts the recipients into groups that get the same head, and encodes the heads.
+    fn group(
+        &self,
+        links: &LinkTable,
+        last: &mut CachedPublish,
+        template: &PublishTemplate<'_>,
+    ) -> bool {
+        let subscriptions = &self.subscriptions;
+        let names = |to: &Recipient| links.at(to.slot).is_some_and(|link| link.names_accounts);
+        let key = |to: &Recipient| {
+            (to.is_route, to.is_route && names(to), &*subscriptions[to.subscription.index()].sid)
+        };
+        last.members.sort_by(|a, b| key(a).cmp(&key(b)));
+        let mut from = 0;
+        for chunk in last.members.chunk_by(|a, b| key(a) == key(b)) {
+            let head = last.heads.len();
+            let (is_route, names_account, sid) = key(&chunk[0]);
+            let size = last.size;
+            if is_route {
+                let account = names_account.then(|| self.accounts.wire_name(template.account));
+                let (subject, reply) = (template.subject, template.reply);
+                let queues = std::iter::empty();
+                let (queues_only, header_len) = (false, None);
+                RoutedHead {
+                    origin: None,
+                    account,
+                    subject,
+                    reply,
+                    queues,
+                    queues_only,
+                    header_len,
+                    size,
+                }
+                .encode(&mut last.heads);
+            } else {
+                let (subject, reply) = template.subject.delivered_as(template.reply);
+                MsgHead { subject, sid, reply, header_len: 0, size }.encode(&mut last.heads);
+            }
+            let members = from..from + chunk.len();
+            from = members.end;
+            let bytes = (last.heads.len() - head + last.size as usize) * chunk.len();
+            last.work += work::bytes(bytes as u64);
+            last.groups.push(RecipientGroup { head: head..last.heads.len(), members });
+        }
+        last.groups.len() <= GROUPS_MAX
+    }
+
+    /// Delivers messages whose line was [prepared](Self::prepare_repeated).
+    pub fn publish_repeated(
+        &mut self,
+        links: &mut LinkTable,
+        repeated: &Repeated<'_>,
+    ) -> RepeatedDelivery {
+        let mut delivered = RepeatedDelivery::default();
+        let last = repeated.last;
+        for group in &last.groups {
+            let head = &last.heads[group.head.clone()];
+            let members = &last.members[group.members.clone()];
+            let count = match members {
+                [one] => self.repeat_to_one(links, repeated, head, *one),
+                many => self.repeat_to_many(links, repeated, head, many),
+            };
+            if members.first().is_some_and(|member| member.is_route) {
+                let is_gateway =
+                    |to: &&Recipient| links.at(to.slot).is_some_and(|it| it.is_gateway);
+                let gateways = members.iter().filter(is_gateway).count() * repeated.count;
+                delivered.routes += count;
+                delivered.gateways += count.min(gateways as u64);
+            } else {
+                delivered.clients += count;
+            }
+        }
+        delivered
+    }
+
+    fn repeat_to_one(
+        &mut self,
+        links: &mut LinkTable,
+        repeated: &Repeated<'_>,
+        head: &[u8],
+        to: Recipient,
+    ) -> u64 {
+        let Repeated { last, count, .. } = *repeated;
+        let each = head.len() + last.size as usize + 2;
+        if !self.admit(links, to, repeated, each * count) {
+            return 0;
+        }
+        let Some((link, pool)) = links.writer(to.slot) else { return 0 };
+        let mut bodies = repeated.bodies();
+        let mut left = count;
+        while left > 0 {
+            // As many as fit in one block.
+            let queue = link.queue_of(last.account);
+            let some = left.min((queue.block_bytes() / each).max(1));
+            queue.write(pool, some * each, |out| {
+                for body in bodies.by_ref().take(some) {
+                    out.extend_from_slice(head);
+                    out.extend_from_slice(body);
+                }
+            });
+            left -= some;
+        }
+        count as u64
+    }
+
+    fn repeat_to_many(
+        &mut self,
+        links: &mut LinkTable,
+        repeated: &Repeated<'_>,
+        head: &[u8],
+        to: &[Recipient],
+    ) -> u64 {
+        let bytes = (head.len() + repeated.last.size as usize + 2) * repeated.count;
+        let mut delivered = 0;
+        if bytes < SHARE_BYTES_MIN {
+            let mut scratch = std::mem::take(&mut self.scratch);
+            scratch.clear();
+            repeated.encode(head, &mut scratch);
+            for recipient in to {
+                delivered += self.repeat_encoded(links, *recipient, repeated, &scratch, None);
+            }
+            self.scratch = scratch;
+            return delivered;
+        }
+        let mut block = links.pool.shared(bytes);
+        if let Some(Block::Heap(bytes)) = Arc::get_mut(&mut block) {
+            repeated.encode(head, bytes);
+        }
+        for recipient in to {
+            delivered += self.repeat_encoded(links, *recipient, repeated, &block, Some(&block));
+        }
+        links.pool.recycle_shared(block);
+        delivered
+    }
+
+    /// Queues encoded messages for one recipient. A blocked recipient gets a copy unless the block
+    /// is at least half full, so that it pins no mostly empty blocks.
+    fn repeat_encoded(
+        &mut self,
+        links: &mut LinkTable,
+        to: Recipient,
+        repeated: &Repeated<'_>,
+        bytes: &[u8],
+        block: Option<&Arc<Block>>,
+    ) -> u64 {
+        if !self.admit(links, to, repeated, bytes.len()) {
+            return 0;
+        }
+        let Some((link, pool)) = links.writer(to.slot) else { return 0 };
+        match block {
+            Some(block)
+                if !to.is_route && (!link.refused || bytes.len() * 2 >= block.capacity()) =>
+            {
+                #[expect(clippy::cast_possible_truncation, reason = "no more than a receive")]
+                link.queue.share(pool, block, 0, bytes.len() as u32);
+            }
+            Some(_) | None => link.queue_of(repeated.last.account).copy(pool, bytes),
+        }
+        repeated.count as u64
+    }
+
+    /// Checks a recipient's limits and counts the delivery.
+    fn admit(
+        &mut self,
+        links: &mut LinkTable,
+        to: Recipient,
+        repeated: &Repeated<'_>,
+        bytes: usize,
+    ) -> bool {
+        let CachedPublish { account, size, .. } = *repeated.last;
+        let count = repeated.count as u64;
+        let Some(link) = links.at_mut(to.slot).filter(|link| link.closing == Closing::No) else {
+            return false;
+        };
+        if to.is_route {
+            self.load.note_route(to.slot, link, account, &self.route_marks);
+        } else {
+            let slow = link.is_slow(account, &self.marks);
+            if link.queue.pending_bytes() + bytes > self.marks.max {
+                self.overflowed.push(to.slot);
+                return false;
+            }
+            self.load.note(to.slot, link, slow);
+        }
+        link.count_out(count, count * u64::from(size));
+        self.subscriptions[to.subscription.index()].delivered += count;
+        true
+    }
+}

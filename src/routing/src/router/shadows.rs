@@ -1,0 +1,224 @@
+//! Shadow subscriptions, which implement stream imports.
+//!
+//! A subscription of a client, leaf node or stream has a shadow in the exporting account of each
+//! import that it overlaps. A message that matches the shadow is delivered on the original
+//! subscription, under the local subject, and counts towards its auto-unsubscribe limit.
+//!
+//! Invariant: an imported message reaches a stream or a leaf node only on an application subject,
+//! so an exporter cannot call the importer's APIs or write its MQTT state.
+
+use std::sync::Arc;
+
+use auth::account::imports::StreamImport;
+use auth::permissions::namespace::Namespace;
+use base::ids::{AccountId, ConnSlot, SubscriptionId};
+use base::subject::{Name, NameBuf, SubjectBuf};
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+
+use super::publish::{FanOut, may_go_to_leaf};
+use super::{Message, Router, WeightedInterest, fence};
+use crate::sublist::{Importer, Owner, Subscription};
+
+/// The links between subscriptions and their shadows.
+pub(super) struct Shadows {
+    by_id: HashMap<SubscriptionId, Shadow, FixedState>,
+    /// The shadows of each subscription that has some.
+    of: HashMap<SubscriptionId, Vec<SubscriptionId>, FixedState>,
+}
+
+struct Shadow {
+    /// The importer's own subscription.
+    of: SubscriptionId,
+    /// The importing account.
+    account: AccountId,
+    import: Arc<StreamImport>,
+}
+
+/// A stream in another account that imports the message being routed.
+#[derive(Debug)]
+pub struct ImportingStream {
+    /// Its internal subscription id.
+    pub subscription: u32,
+    /// The importing account.
+    pub account: AccountId,
+    /// The subject in that account.
+    pub subject: SubjectBuf,
+    /// The import that matched.
+    pub import: Arc<StreamImport>,
+}
+
+/// A leaf node in another account that imports the message being routed. It gets one copy per
+/// local subject, however many of its subscriptions match.
+#[derive(Debug)]
+pub(super) struct ImportingLeaf {
+    pub(super) slot: ConnSlot,
+    pub(super) account: AccountId,
+    pub(super) subject: SubjectBuf,
+    /// The queue groups that it must serve.
+    pub(super) groups: Vec<NameBuf>,
+    pub(super) has_plain: bool,
+}
+
+impl Shadows {
+    pub(super) fn new(seed: u64) -> Self {
+        let hasher = FixedState::with_seed(seed);
+        Self { by_id: HashMap::with_hasher(hasher.clone()), of: HashMap::with_hasher(hasher) }
+    }
+
+    /// A shadow, and the subject of a message in its account. `None` if it is not imported.
+    fn rename(&self, id: SubscriptionId, message: &Message<'_>) -> Option<(&Shadow, SubjectBuf)> {
+        // Imported service requests, recognized by their reply subject, are not exported again.
+        if message.reply.is_some_and(|reply| reply.starts_with(b"_R_.")) {
+            return None;
+        }
+        let shadow = self.by_id.get(&id)?;
+        Some((shadow, shadow.import.rename(message.subject)?))
+    }
+
+    /// Like [`rename`](Self::rename), for a stream or leaf node. Excludes trace-only messages and
+    /// reserved subjects.
+    fn rename_for_server(
+        &self,
+        id: SubscriptionId,
+        message: &Message<'_>,
+    ) -> Option<(&Shadow, SubjectBuf)> {
+        let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
+        self.rename(id, message).filter(|(shadow, subject)| {
+            !is_trace_only && Namespace::of(shadow.account, subject) == Namespace::Application
+        })
+    }
+}
+
+impl Router {
+    /// Adds a shadow if a subscription overlaps an import. Returns the new interest in the
+    /// exporting account.
+    pub fn subscribe_shadow(
+        &mut self,
+        of: SubscriptionId,
+        importer: Importer,
+        import: &Arc<StreamImport>,
+    ) -> Option<WeightedInterest> {
+        let own = self.subscriptions.get(of.index())?;
+        let subject = import.wanted_by(&own.subject)?;
+        let account = self.accounts.find(import.exporter.as_bytes())?;
+        let queue = own.queue.as_deref().map(|name| match importer {
+            Importer::Stream(_) => fence::imported_group(name, import),
+            Importer::Client(_) | Importer::Leaf(..) => name.into(),
+        });
+        let interest = WeightedInterest { account, subject, queue, weight: own.weight };
+        let shadow = Shadow { of, account: own.account, import: Arc::clone(import) };
+        let id = self.subscribe(Subscription {
+            owner: Owner::Import(importer),
+            account,
+            weight: interest.weight,
+            sid: Box::default(),
+            subject: interest.subject.clone(),
+            queue: interest.queue.clone(),
+            max: 0,
+            delivered: 0,
+        });
+        self.shadows.by_id.insert(id, shadow);
+        self.shadows.of.entry(of).or_default().push(id);
+        Some(interest)
+    }
+
+    /// Whether a shadow's import has `allow_trace`.
+    #[must_use]
+    pub fn allows_trace(&self, shadow: SubscriptionId) -> bool {
+        self.shadows.by_id.get(&shadow).is_some_and(|shadow| shadow.import.allow_trace)
+    }
+
+    /// Detaches a subscription's shadows. They match until they are [removed](Self::end_shadows).
+    pub fn take_shadows(&mut self, of: SubscriptionId) -> Vec<SubscriptionId> {
+        self.shadows.of.remove(&of).unwrap_or_default()
+    }
+
+    /// Removes shadows, and returns them.
+    pub fn end_shadows(&mut self, ids: Vec<SubscriptionId>) -> Vec<Subscription> {
+        ids.into_iter()
+            .filter_map(|id| {
+                self.shadows.by_id.remove(&id);
+                self.unsubscribe(id)
+            })
+            .collect()
+    }
+}
+
+impl FanOut<'_> {
+    /// Handles a message that matched a shadow. Returns whether the importer takes it. A client
+    /// gets it immediately; streams and leaf nodes are recorded in the targets.
+    pub(super) fn publish_to_importer(
+        &mut self,
+        id: SubscriptionId,
+        importer: Importer,
+        message: &Message<'_>,
+    ) -> bool {
+        match importer {
+            Importer::Client(slot) => self.publish_to_importing_client(id, slot, message),
+            Importer::Leaf(slot, _) => self.select_importing_leaf(id, slot, message),
+            Importer::Stream(fence::INTEREST_ONLY) => false,
+            Importer::Stream(subscription) => {
+                let Some((shadow, subject)) = self.shadows.rename_for_server(id, message) else {
+                    return false;
+                };
+                let (account, import) = (shadow.account, Arc::clone(&shadow.import));
+                let stream = ImportingStream { subscription, account, subject, import };
+                self.targets.importing_streams.push(stream);
+                true
+            }
+        }
+    }
+
+    fn publish_to_importing_client(
+        &mut self,
+        id: SubscriptionId,
+        slot: ConnSlot,
+        message: &Message<'_>,
+    ) -> bool {
+        let Some((shadow, subject)) = self.shadows.rename(id, message) else { return false };
+        let message = Message { subject: &subject, ..*message };
+        let is_delivered = self.publish_to_client(shadow.of, slot, &message, false);
+        if message.traced.is_some()
+            && let Some(offer) = self.offers.as_mut().and_then(|offers| offers.last_mut())
+        {
+            (offer.subscription, offer.imported_as) = (id, Some(subject.as_bytes().into()));
+        }
+        is_delivered
+    }
+
+    /// The account and subject under which a leaf node gets a message through a shadow, if it may.
+    pub(super) fn rename_for_leaf(
+        &self,
+        (id, slot): (SubscriptionId, ConnSlot),
+        message: &Message<'_>,
+        queue: Option<&Name>,
+    ) -> Option<(AccountId, SubjectBuf)> {
+        let (shadow, subject) = self.shadows.rename_for_server(id, message)?;
+        let imported = Message { account: shadow.account, subject: &subject, ..*message };
+        let excluded = self.excluded.after_import();
+        may_go_to_leaf(self.links, slot, &imported, excluded, queue.map(Name::as_bytes))
+            .then_some((shadow.account, subject))
+    }
+
+    fn select_importing_leaf(
+        &mut self,
+        id: SubscriptionId,
+        slot: ConnSlot,
+        message: &Message<'_>,
+    ) -> bool {
+        let queue = self.subscriptions[id.index()].queue.as_deref();
+        let renamed = self.rename_for_leaf((id, slot), message, queue);
+        let Some((account, subject)) = renamed else { return false };
+        let leafs = &mut self.targets.importing_leafs;
+        let known = leafs.iter().position(|it| it.slot == slot && it.subject == subject);
+        let index = known.unwrap_or_else(|| {
+            let groups = Vec::new();
+            leafs.push(ImportingLeaf { slot, account, subject, groups, has_plain: false });
+            leafs.len() - 1
+        });
+        leafs[index].has_plain |= queue.is_none();
+        leafs[index].groups.extend(queue.map(NameBuf::from));
+        true
+    }
+}

@@ -1,0 +1,538 @@
+//! Router tests, with messages passed between shards by hand.
+
+mod permitted;
+
+use auth::permissions::{Guard, Lists, Permissions, Publishing, Responses, Rules};
+use base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
+use base::subject::valid;
+use ring::{OwnedSocket, Time, Token};
+
+use super::{InterestKey, Message, Origin, Provenance, RemoteTarget, Router, fence};
+use crate::outbound::{Closing, LeafLink, Link, LinkTable, PendingWatermarks};
+use crate::sublist::{Owner, Subscription};
+
+/// Unreachable watermarks.
+pub(super) const UNLIMITED: PendingWatermarks = PendingWatermarks {
+    high_water: usize::MAX,
+    hard_high_water: usize::MAX,
+    drop: usize::MAX,
+    max: usize::MAX,
+    low_bandwidth_millis: u64::MAX,
+    low_bandwidth_min: usize::MAX,
+};
+
+/// The slot of no client.
+const NOBODY: ConnSlot = ConnSlot::of(Token::new(u32::MAX, 0));
+
+/// One shard's router, and its clients' links.
+struct Shard {
+    router: Router,
+    links: LinkTable,
+}
+
+impl Shard {
+    fn new(seed: u64) -> Self {
+        Self {
+            router: Router::new(UNLIMITED, std::sync::Arc::default(), seed),
+            links: LinkTable::default(),
+        }
+    }
+
+    /// Adds a client with one member of the group; returns its link's slot.
+    fn join(&mut self) -> ConnSlot {
+        self.subscribe(Some(GROUP))
+    }
+
+    fn subscribe(&mut self, queue: Option<&[u8]>) -> ConnSlot {
+        self.subscribe_by(Link::new(OwnedSocket::simulated(0), Time::ZERO, false), queue)
+    }
+
+    fn subscribe_by(&mut self, link: Link, queue: Option<&[u8]>) -> ConnSlot {
+        let client = ConnSlot::of(self.links.insert(link));
+        self.add(client, SUBJECT, queue);
+        client
+    }
+
+    fn add(&mut self, client: ConnSlot, subject: &[u8], queue: Option<&[u8]>) -> SubscriptionId {
+        self.router.subscribe(Subscription {
+            owner: Owner::Client(client),
+            account: AccountId::GLOBAL,
+            weight: 1,
+            sid: (*b"1").into(),
+            subject: valid::filter(subject).into(),
+            queue: queue.map(|queue| valid::name(queue).into()),
+            max: 0,
+            delivered: 0,
+        })
+    }
+
+    /// Sets the queue weight of another shard.
+    fn learn(&mut self, shard: ShardId, members: u32) {
+        let key = InterestKey {
+            account: AccountId::GLOBAL,
+            subject: valid::filter(SUBJECT),
+            queue: Some(valid::name(GROUP)),
+        };
+        self.router.set_interest(Owner::Shard(shard), key, members);
+    }
+
+    fn deliver(&mut self, origin: Origin<'_>) -> u32 {
+        self.router.publish(&mut self.links, &message(origin)).local
+    }
+
+    fn received(&self) -> impl Iterator<Item = u64> {
+        self.links.iter().map(|(_, link)| link.out_msgs)
+    }
+}
+
+fn message(origin: Origin<'_>) -> Message<'_> {
+    Message {
+        account: AccountId::GLOBAL,
+        subject: valid::subject(SUBJECT),
+        reply: None,
+        header_len: None,
+        body: b"x\r\n",
+        block: None,
+        origin,
+        principal: auth::permissions::Principal::User,
+        traced: None,
+    }
+}
+
+const SUBJECT: &[u8] = b"q.share";
+const GROUP: &[u8] = b"g";
+const MESSAGES: u32 = 6000;
+
+/// Shards with these member counts, subscribed in a random order.
+fn shards(members: &[u32], seed: u64) -> Vec<Shard> {
+    let mut random = fastrand::Rng::with_seed(seed);
+    let mut shards: Vec<Shard> = members.iter().map(|_| Shard::new(random.u64(..))).collect();
+    for (here, shard) in shards.iter_mut().enumerate() {
+        let mut joining: Vec<usize> = (0..members[here]).map(|_| here).collect();
+        joining.extend((0..members.len()).filter(|other| *other != here && members[*other] > 0));
+        random.shuffle(&mut joining);
+        for who in joining {
+            if who == here {
+                shard.join();
+            } else {
+                shard.learn(ShardId(u16::try_from(who).unwrap()), members[who]);
+            }
+        }
+    }
+    shards
+}
+
+/// Publishes on one shard, forwards to the others, and checks each member's share.
+#[track_caller]
+fn check_shares(members: &[u32], publisher: usize, seed: u64) {
+    let mut shards = shards(members, seed);
+    for _ in 0..MESSAGES {
+        let mut taken = shards[publisher].deliver(Origin::Client { slot: NOBODY, echo: true });
+        for (target, name) in std::mem::take(&mut shards[publisher].router.targets.groups) {
+            let RemoteTarget::Shard(shard) = target else {
+                panic!("{target:?}: there are only shards")
+            };
+            let origin = Origin::Shard {
+                groups: &name,
+                route_groups: b"",
+                is_redirected: false,
+                provenance: Provenance::Local,
+                except: None,
+            };
+            taken += shards[shard.index()].deliver(origin);
+        }
+        assert_eq!(taken, 1, "a message goes to one member");
+    }
+    let all = f64::from(members.iter().sum::<u32>());
+    let expected = f64::from(MESSAGES) / all;
+    // Five standard deviations: no seed here comes near, and a neighbour's share is far beyond.
+    let slack = 5.0 * (expected * (1.0 - 1.0 / all)).sqrt();
+    for received in shards.iter().flat_map(Shard::received) {
+        let off = f64::from(u32::try_from(received).unwrap()) - expected;
+        assert!(
+            off.abs() <= slack,
+            "{received} instead of {expected} +- {slack}: {members:?}, seed {seed}, {:?}",
+            shards.iter().map(|shard| shard.received().collect::<Vec<_>>()).collect::<Vec<_>>(),
+        );
+    }
+}
+
+#[test]
+fn queue_distribution_is_uniform_across_shards() {
+    let groups: [&[u32]; 6] = [&[4], &[2, 2], &[1, 5], &[1, 1, 1, 1], &[3, 0, 1, 2], &[5, 2, 7, 1]];
+    for members in groups {
+        for publisher in 0..members.len() {
+            for seed in 0..8 {
+                check_shares(members, publisher, seed);
+            }
+        }
+    }
+}
+
+#[test]
+fn no_echo_publisher_is_excluded_without_bias() {
+    let mut shard = Shard::new(7);
+    for _ in 0..5 {
+        shard.join();
+    }
+    for _ in 0..MESSAGES {
+        assert_eq!(shard.deliver(Origin::Client { slot: ConnSlot::at(2), echo: false }), 1);
+    }
+    let received: Vec<u64> = shard.received().collect();
+    let expected = u64::from(MESSAGES / 4);
+    let is_fair = |count: u64| count.abs_diff(expected) < 170;
+    assert_eq!(received[2], 0);
+    assert!((0..5).filter(|at| *at != 2).all(|at| is_fair(received[at])), "{received:?}");
+}
+
+#[test]
+fn redirected_message_reaches_only_its_queue_group() {
+    let mut shard = Shard::new(7);
+    shard.subscribe(None);
+    shard.join();
+    let routed = |is_redirected| Origin::Route {
+        groups: GROUP,
+        is_redirected,
+        leaf_cluster: None,
+        names_fences: true,
+    };
+    assert_eq!(shard.deliver(routed(true)), 1);
+    assert_eq!(shard.received().collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(shard.deliver(routed(false)), 2);
+    assert_eq!(shard.received().collect::<Vec<_>>(), [1, 2]);
+}
+
+#[test]
+fn a_fence_group_must_be_named_only_by_ringmesh_routes() {
+    let (current, earlier) = (fence::group(2), fence::group(1));
+    let mut shard = Shard::new(7);
+    for (id, queue) in [(1, Some(current.clone())), (fence::INTEREST_ONLY, None)] {
+        shard.router.subscribe(Subscription {
+            owner: Owner::Internal(id),
+            account: AccountId::GLOBAL,
+            weight: 1,
+            sid: Box::default(),
+            subject: valid::filter(SUBJECT).into(),
+            queue,
+            max: 0,
+            delivered: 0,
+        });
+    }
+    let route = |groups, names_fences| Origin::Route {
+        groups,
+        is_redirected: false,
+        leaf_cluster: None,
+        names_fences,
+    };
+    for (origin, deliveries) in [
+        (route(current.as_bytes(), true), 1),
+        (route(earlier.as_bytes(), true), 0),
+        (route(b"", true), 0),
+        (route(b"", false), 1),
+        (Origin::Gateway { groups: b"" }, 1),
+        (Origin::Leaf { slot: NOBODY, cluster: None, groups: Some(b"") }, 1),
+        (Origin::Internal, 1),
+    ] {
+        let delivery = shard.router.publish(&mut shard.links, &message(origin));
+        assert_eq!(delivery.own, deliveries, "{origin:?}");
+    }
+}
+
+/// Checks the control line of a redirected message.
+#[track_caller]
+fn check_redirected(supports_queues_only: bool, expected: &str) {
+    let mut shard = Shard::new(7);
+    let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+    (link.names_accounts, link.supports_queues_only) = (true, supports_queues_only);
+    let route = shard.links.insert(link);
+    for queue in [None, Some(GROUP)] {
+        let key = InterestKey {
+            account: AccountId::GLOBAL,
+            subject: valid::filter(SUBJECT),
+            queue: queue.map(valid::name),
+        };
+        shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
+    }
+    let origin = Origin::Route {
+        groups: GROUP,
+        is_redirected: false,
+        leaf_cluster: None,
+        names_fences: true,
+    };
+    assert_eq!(shard.deliver(origin), 0);
+    let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+    assert_eq!(target, Some(RemoteTarget::Route(ConnSlot::of(route))));
+    let (link, pool) = shard.links.writer(ConnSlot::of(route)).unwrap();
+    let batch = link.queue.take(pool).unwrap();
+    assert_eq!(batch.slices().collect::<Vec<_>>().concat(), expected.as_bytes());
+}
+
+#[test]
+fn redirect_is_marked_queues_only_if_the_peer_supports_it() {
+    check_redirected(true, "RMSG $G q.share || g 1\r\nx\r\n");
+    check_redirected(false, "RMSG $G q.share | g 1\r\nx\r\n");
+}
+
+/// A client link with a subscribe deny rule.
+fn denied(subject: &str) -> Link {
+    let subscribe = Lists { deny: vec![subject.to_owned()], ..Lists::default() };
+    let permissions = Permissions::new(Rules { subscribe, ..Rules::default() });
+    let mut guard = Guard::new(permissions.into(), 1);
+    assert!(guard.subscribe(b">", None));
+    let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+    link.guard = Some(Box::new(guard));
+    link
+}
+
+#[test]
+fn denied_queue_message_is_redirected_to_one_server_at_most() {
+    let mut shard = Shard::new(7);
+    shard.subscribe_by(denied("q.*"), Some(GROUP));
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
+    shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
+    let shards = |is_redirected| Origin::Shard {
+        groups: GROUP,
+        route_groups: b"",
+        is_redirected,
+        provenance: Provenance::Route(None),
+        except: None,
+    };
+    let route = |is_redirected| Origin::Route {
+        groups: GROUP,
+        is_redirected,
+        leaf_cluster: None,
+        names_fences: true,
+    };
+    for (origin, has_more) in
+        [(route(false), true), (shards(false), true), (route(true), false), (shards(true), false)]
+    {
+        assert_eq!(shard.deliver(origin), 0, "{origin:?}");
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+        assert_eq!(target.is_some(), has_more, "{origin:?}");
+    }
+}
+
+/// A leaf node link with these permissions.
+fn leaf(rules: Rules) -> Link {
+    let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+    link.leaf = Some(Box::new(LeafLink::default()));
+    link.guard = Some(Box::new(Guard::new(Permissions::new(rules).into(), 1)));
+    link
+}
+
+#[test]
+fn leaf_permissions_apply_to_the_last_queue_member() {
+    let deny = |subject: &str| Rules {
+        subscribe: Lists { deny: vec![subject.to_owned()], ..Lists::default() },
+        ..Rules::default()
+    };
+    for (rules, gets_it) in [(deny("q.share"), false), (deny("q.other"), true)] {
+        let mut shard = Shard::new(7);
+        let slot = ConnSlot::of(shard.links.insert(leaf(rules)));
+        let key = InterestKey {
+            account: AccountId::GLOBAL,
+            subject: valid::filter(b">"),
+            queue: Some(valid::name(GROUP)),
+        };
+        shard.router.set_interest(Owner::Leaf(slot), key, 1);
+        // Another shard has selected this one for the group.
+        let origin = Origin::Shard {
+            groups: GROUP,
+            route_groups: b"",
+            is_redirected: false,
+            provenance: Provenance::Local,
+            except: None,
+        };
+        assert_eq!(shard.deliver(origin), 0);
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+        assert_eq!(target.is_some(), gets_it);
+    }
+}
+
+#[test]
+fn leaf_with_response_permission_can_acknowledge() {
+    let mut shard = Shard::new(7);
+    let responses = Some(Responses { max: 1, expires_nanos: -1 });
+    let publish = Lists { deny: vec![">".to_owned()], ..Lists::default() };
+    let rules = Rules { publish, responses, ..Rules::default() };
+    let slot = ConnSlot::of(shard.links.insert(leaf(rules)));
+    let key =
+        InterestKey { account: AccountId::GLOBAL, subject: valid::filter(SUBJECT), queue: None };
+    shard.router.set_interest(Owner::Leaf(slot), key, 1);
+    let reply = &b"$JS.ACK.S.C.1.1.1.1.0@stored"[..];
+    let message = Message { reply: Some(valid::subject(reply)), ..message(Origin::Internal) };
+    assert_eq!(shard.router.publish(&mut shard.links, &message).routes, 1);
+    let guard = shard.links.at_mut(slot).unwrap().guard.as_mut().unwrap();
+    assert_eq!(guard.publish(b"$JS.ACK.S.C.1.1.1.1.0", Time::ZERO), Publishing::Response);
+}
+
+#[test]
+fn denied_member_is_excluded_without_bias() {
+    let mut shard = Shard::new(7);
+    shard.join();
+    shard.subscribe_by(denied("q.*"), Some(GROUP));
+    shard.join();
+    for _ in 0..MESSAGES {
+        assert_eq!(shard.deliver(Origin::Internal), 1);
+    }
+    let received: Vec<u64> = shard.received().collect();
+    let half = u64::from(MESSAGES) / 2;
+    assert_eq!(received[1], 0);
+    assert!(received[0].abs_diff(half) < half / 10, "{received:?}");
+}
+
+#[test]
+fn export_denied_subject_reaches_no_route() {
+    let mut shard = Shard::new(7);
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let account = AccountId::GLOBAL;
+    for owner in [Owner::Route(ConnSlot::of(route)), Owner::ShardRoutes(ShardId(1))] {
+        for queue in [None, Some(GROUP)] {
+            shard.router.set_interest(
+                owner,
+                InterestKey {
+                    account,
+                    subject: valid::filter(b"q.*"),
+                    queue: queue.map(valid::name),
+                },
+                5,
+            );
+        }
+    }
+    let origin = Origin::Client { slot: NOBODY, echo: true };
+    let deliver = |shard: &mut Shard| shard.router.publish(&mut shard.links, &message(origin));
+    let generation = shard.router.generation(account);
+    shard.router.set_export_deny(&["q.share".to_owned()]);
+    assert_ne!(shard.router.generation(account), generation, "kept lines are of no use any more");
+    assert!(deliver(&mut shard).has_no_recipient());
+    let redirected = Origin::Route {
+        groups: GROUP,
+        is_redirected: false,
+        leaf_cluster: None,
+        names_fences: true,
+    };
+    assert_eq!(
+        shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
+        None
+    );
+
+    shard.join();
+    for _ in 0..100 {
+        assert_eq!((deliver(&mut shard).local, deliver(&mut shard).routes), (1, 0));
+    }
+    shard.router.set_export_deny(&[]);
+    let delivery = deliver(&mut shard);
+    assert!(delivery.routes == 1 && !delivery.shards.is_empty(), "{delivery:?}");
+}
+
+#[test]
+fn export_deny_applies_to_repeated_messages() {
+    let mut shard = Shard::new(7);
+    shard.subscribe(None);
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let account = AccountId::GLOBAL;
+    let key = InterestKey { account, subject: valid::filter(b">"), queue: None };
+    shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
+    let mut recipients = |kept: &[String]| {
+        shard.router.set_export_deny(kept);
+        let mut last = crate::router::CachedPublish::default();
+        let template = super::repeat::PublishTemplate {
+            account,
+            subject: valid::subject(SUBJECT),
+            reply: None,
+            origin: Origin::Client { slot: ConnSlot::at(0), echo: true },
+        };
+        shard.router.prepare_repeated(&shard.links, &mut last, &template);
+        assert!(last.simple);
+        last.members.len()
+    };
+    assert_eq!(recipients(&["*.share".to_owned()]), 1);
+    assert_eq!(recipients(&["*.other".to_owned()]), 2);
+}
+
+#[test]
+fn queue_selection_skips_closing_connections() {
+    let mut shard = Shard::new(7);
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let route = ConnSlot::of(route);
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
+    shard.router.set_interest(Owner::Route(route), key, 5);
+    for _ in 0..3 {
+        shard.join();
+    }
+    for leaving in [route, ConnSlot::at(route.index() + 1)] {
+        shard.links.at_mut(leaving).unwrap().closing = Closing::Ending;
+    }
+    for _ in 0..1_000 {
+        assert_eq!(shard.deliver(Origin::Client { slot: NOBODY, echo: true }), 1);
+    }
+    let received: Vec<u64> = shard.received().collect();
+    assert_eq!(received[..2], [0, 0]);
+    assert!(received[2..].iter().all(|share| (400..600).contains(share)), "{received:?}");
+    let redirected = Origin::Route {
+        groups: GROUP,
+        is_redirected: false,
+        leaf_cluster: None,
+        names_fences: true,
+    };
+    assert_eq!(
+        shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
+        None
+    );
+}
+
+#[test]
+fn few_eligible_members_of_a_large_group_share_evenly() {
+    for seed in 0..20 {
+        let mut shard = Shard::new(seed);
+        // The publisher owns most members, and most other clients are closing.
+        let publisher = shard.join();
+        for _ in 0..1000 {
+            shard.add(publisher, SUBJECT, Some(GROUP));
+        }
+        let others: Vec<ConnSlot> = (0..1000).map(|_| shard.join()).collect();
+        let (staying, leaving) = others.split_at(4);
+        for slot in leaving {
+            shard.links.at_mut(*slot).unwrap().closing = Closing::Draining;
+        }
+        // The same group under another filter, which gives this client an extra share.
+        shard.add(staying[0], b"q.*", Some(GROUP));
+        for _ in 0..MESSAGES {
+            assert_eq!(shard.deliver(Origin::Client { slot: publisher, echo: false }), 1);
+        }
+        let count = |slot: &ConnSlot| shard.links.at(*slot).unwrap().out_msgs;
+        let received: Vec<u64> = staying.iter().map(count).collect();
+        // Six standard deviations.
+        let is_fair = |count: u64, weight: u64| count.abs_diff(weight * 1200) < 190;
+        assert!(is_fair(received[0], 2), "{received:?}, seed {seed}");
+        assert!(received[1..].iter().all(|count| is_fair(*count, 1)), "{received:?}, seed {seed}");
+    }
+}
+
+#[test]
+fn queue_selection_skips_a_full_member() {
+    let mut shard = Shard::new(7);
+    let full: Vec<ConnSlot> = (0..100).map(|_| shard.join()).collect();
+    let empty = shard.join();
+    shard.router.drop_for_slow = true;
+    shard.router.marks.drop = 750;
+    for slot in full {
+        let (link, pool) = shard.links.writer(slot).unwrap();
+        link.queue.copy(pool, &[b'x'; 900]);
+    }
+    for _ in 0..50 {
+        assert_eq!(shard.deliver(Origin::Client { slot: NOBODY, echo: true }), 1);
+        let (link, pool) = shard.links.writer(empty).unwrap();
+        link.queue.discard(pool);
+    }
+    assert_eq!(shard.links.at(empty).unwrap().out_msgs, 50);
+}

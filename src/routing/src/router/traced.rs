@@ -1,0 +1,126 @@
+//! The router's part of message tracing (`Nats-Trace-Dest`).
+//!
+//! It records each delivery attempt and why it failed. A trace-only message is matched but not
+//! delivered.
+
+use base::ids::{ConnSlot, SubscriptionId};
+use proto::headers;
+
+use super::Message;
+use super::publish::FanOut;
+use crate::outbound::Link;
+
+/// The trace context of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Traced {
+    /// The trace id on this shard; 0 if the trace is not reported.
+    pub number: u32,
+    /// `Nats-Trace-Only` is set.
+    pub is_trace_only: bool,
+}
+
+/// A delivery attempt.
+#[derive(Debug)]
+pub struct Offer {
+    /// The subscription.
+    pub subscription: SubscriptionId,
+    /// Why its client did not get the message.
+    pub refusal: Option<Refusal>,
+    /// The subject in the importing account, for a stream import.
+    pub imported_as: Option<Box<[u8]>>,
+}
+
+/// Why a client did not get a message that it subscribed to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// It is the publisher and has disabled echo.
+    NoEcho,
+    /// The subscription has reached its auto-unsubscribe limit.
+    Exceeded,
+    /// Its connection is closing.
+    Closed,
+    /// Its permissions deny the subject.
+    Denied,
+    /// It is a slow consumer.
+    Slow,
+}
+
+impl Refusal {
+    /// The reason in nats-server's words.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::NoEcho => "Not delivered because of no echo",
+            Self::Exceeded => "Not delivered because auto-unsubscribe exceeded",
+            Self::Closed => "Not delivered because client is closed",
+            Self::Denied => "Not delivered because subscription denies this subject",
+            Self::Slow => "Not delivered because fast producer not stalled and consumer is slow",
+        }
+    }
+}
+
+/// The servers to which a traced message is forwarded.
+#[derive(Debug, Default)]
+pub struct Hops {
+    /// The id of the incoming hop; empty on the first server.
+    pub from: String,
+    /// The number of outgoing hops so far.
+    pub count: u32,
+    /// The servers that it went to.
+    pub sent: Vec<Hop>,
+}
+
+/// One outgoing hop.
+#[derive(Debug)]
+pub struct Hop {
+    /// Its link's slot.
+    pub slot: ConnSlot,
+    /// The hop id.
+    pub name: String,
+    /// The message is trace-only and was withheld, because the peer would deliver it.
+    pub is_withheld: bool,
+}
+
+impl Hops {
+    /// Starts numbering outgoing hops under the incoming hop id.
+    pub fn begin(&mut self, from: String) {
+        (self.from, self.count) = (from, 0);
+    }
+
+    /// Records a hop. Returns the header length and body with `Nats-Trace-Hop` set, or `None` if
+    /// the message is withheld.
+    pub(super) fn add_hop(
+        &mut self,
+        slot: ConnSlot,
+        link: Option<&Link>,
+        message: &Message<'_>,
+    ) -> Option<(u32, Vec<u8>)> {
+        self.count += 1;
+        let dot = if self.from.is_empty() { "" } else { "." };
+        let name = format!("{}{dot}{}", self.from, self.count);
+        let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
+        let is_withheld = is_trace_only && link.is_none_or(|link| !link.supports_trace_only);
+        let header_len = message.header_len.unwrap_or(0);
+        let hop_body = headers::with(message.body, header_len, headers::TRACE_HOP, name.as_bytes());
+        self.sent.push(Hop { slot, name, is_withheld });
+        (!is_withheld).then_some(hop_body)
+    }
+}
+
+impl FanOut<'_> {
+    /// Records a delivery and returns true.
+    pub(super) fn note_offer(&mut self, subscription: SubscriptionId) -> bool {
+        if let Some(offers) = &mut self.offers {
+            offers.push(Offer { subscription, refusal: None, imported_as: None });
+        }
+        true
+    }
+
+    /// Records a failed delivery and returns false.
+    pub(super) fn refuse(&mut self, subscription: SubscriptionId, refusal: Refusal) -> bool {
+        if let Some(offers) = &mut self.offers {
+            offers.push(Offer { subscription, refusal: Some(refusal), imported_as: None });
+        }
+        false
+    }
+}

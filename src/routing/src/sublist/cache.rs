@@ -1,0 +1,244 @@
+//! The match cache.
+//!
+//! The cache is four-way set-associative. A subject is admitted only on its second lookup, tracked
+//! by ghost entries, so one-off subjects such as inboxes evict nothing. Slots keep their buffers
+//! across evictions, so a warm cache does not allocate. Stale slots are evicted first.
+//!
+//! A slot also caches which users may publish to its subject. That is independent of subscriptions,
+//! so it survives invalidation.
+//!
+//! Invariant: the slots' buffers together hold at most [`BYTES_MAX`] (and the last one stored).
+
+use base::ids::PermissionsId;
+
+use super::Matches;
+
+/// The match cache of one sublist. Allocated on first use.
+#[derive(Debug, Default)]
+pub(super) struct Cache {
+    sets: Box<[Set]>,
+    slots: Vec<Slot>,
+    heap_bytes: usize,
+    /// The clock hand for evictions that enforce [`BYTES_MAX`].
+    hand: usize,
+    /// Counts evictions, to spread them over the ways.
+    evictions: usize,
+}
+
+/// The result of a cache lookup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Probe {
+    /// The result in this slot is valid.
+    Hit(usize),
+    /// The result in this slot is out of date.
+    Stale(usize),
+    /// A miss with a ghost entry, so the subject is admitted.
+    Seen,
+    /// A first miss.
+    New,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Set {
+    /// Hashes of the subjects in `slots`; 0 for none.
+    tags: [u32; WAYS],
+    /// Hashes of recent first misses, newest first.
+    ghosts: [u32; WAYS],
+    slots: [u16; WAYS],
+}
+
+#[derive(Debug, Default)]
+struct Slot {
+    /// The generation of the result; 0 is older than all.
+    generation: u64,
+    subject: Vec<u8>,
+    matches: Matches,
+    publishers: Publishers,
+}
+
+/// The permission sets most recently authorized to publish to a subject.
+#[derive(Debug, Default)]
+pub struct Publishers([Option<PermissionsId>; PUBLISHERS]);
+
+impl Publishers {
+    /// Whether `user` is cached as authorized.
+    #[must_use]
+    pub fn contains(&self, user: PermissionsId) -> bool {
+        self.0.contains(&Some(user))
+    }
+
+    /// Adds `user`, evicting the oldest entry.
+    pub fn add(&mut self, user: PermissionsId) {
+        self.0.rotate_right(1);
+        self.0[0] = Some(user);
+    }
+}
+
+impl Cache {
+    /// Looks up a subject, and records a ghost entry on a first miss.
+    pub(super) fn probe(&mut self, hash: u64, subject: &[u8], generation: u64) -> Probe {
+        if self.sets.is_empty() {
+            self.sets = vec![Set::default(); SETS].into_boxed_slice();
+        }
+        let tag = tag(hash);
+        let set = &mut self.sets[set_index(hash)];
+        for way in 0..WAYS {
+            if set.tags[way] == tag {
+                let index = usize::from(set.slots[way]);
+                let slot = &self.slots[index];
+                if slot.subject == subject {
+                    let is_valid = slot.generation == generation;
+                    return if is_valid { Probe::Hit(index) } else { Probe::Stale(index) };
+                }
+            }
+        }
+        if set.ghosts.contains(&tag) {
+            return Probe::Seen;
+        }
+        set.ghosts.copy_within(..WAYS - 1, 1);
+        set.ghosts[0] = tag;
+        Probe::New
+    }
+
+    /// The slot of a subject, even if stale. Does not record a ghost entry.
+    pub(super) fn find(&self, hash: u64, subject: &[u8]) -> Option<usize> {
+        let (set, tag) = (self.sets.get(set_index(hash))?, tag(hash));
+        (0..WAYS)
+            .filter(|way| set.tags[*way] == tag)
+            .map(|way| usize::from(set.slots[way]))
+            .find(|index| self.slots[*index].subject == subject)
+    }
+
+    /// Whether a slot has a valid result of that subject.
+    pub(super) fn is_hit(&self, slot: usize, subject: &[u8], generation: u64) -> bool {
+        let slot = self.slots.get(slot);
+        slot.is_some_and(|slot| slot.generation == generation && slot.subject == subject)
+    }
+
+    pub(super) fn matches(&self, slot: usize) -> &Matches {
+        &self.slots[slot].matches
+    }
+
+    pub(super) fn matches_mut(&mut self, slot: usize) -> &mut Matches {
+        &mut self.slots[slot].matches
+    }
+
+    pub(super) fn publishers(&mut self, slot: usize) -> &mut Publishers {
+        &mut self.slots[slot].publishers
+    }
+
+    /// Stores a result, if `probe` admits the subject and it is within the size limits.
+    pub(super) fn store(
+        &mut self,
+        probe: Probe,
+        (hash, subject): (u64, &[u8]),
+        generation: u64,
+        found: &Matches,
+    ) {
+        if found.len() > MEMBERS_MAX || subject.len() > SUBJECT_MAX {
+            return;
+        }
+        let index = match probe {
+            Probe::Hit(_) | Probe::New => return,
+            Probe::Stale(index) => index,
+            Probe::Seen => self.allocate(hash, generation),
+        };
+        let slot = &mut self.slots[index];
+        let before = slot.heap_bytes();
+        slot.generation = generation;
+        if slot.subject != subject {
+            slot.subject.clear();
+            slot.subject.extend_from_slice(subject);
+            slot.publishers = Publishers::default();
+        }
+        slot.matches.copy_from(found);
+        self.heap_bytes = self.heap_bytes - before + slot.heap_bytes();
+        self.shrink(index);
+    }
+
+    /// The bytes that the slots' buffers take.
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.heap_bytes
+    }
+
+    #[cfg(test)]
+    pub(super) fn check(&self) {
+        let counted: usize = self.slots.iter().map(Slot::heap_bytes).sum();
+        assert_eq!(counted, self.heap_bytes);
+        assert!(counted <= BYTES_MAX);
+    }
+
+    /// The fan-out of each valid result.
+    pub(super) fn fanouts(&self, generation: u64) -> impl Iterator<Item = u64> {
+        self.slots
+            .iter()
+            .filter(move |slot| slot.generation == generation)
+            .map(|slot| slot.matches.fanout())
+    }
+
+    /// Allocates a way in the subject's set, preferring empty and then stale ones.
+    fn allocate(&mut self, hash: u64, generation: u64) -> usize {
+        let set = &mut self.sets[set_index(hash)];
+        if let Some(way) = set.tags.iter().position(|&tag| tag == 0) {
+            let index = self.slots.len();
+            self.slots.push(Slot::default());
+            set.tags[way] = tag(hash);
+            set.slots[way] = u16::try_from(index).expect("slot indexes fit in u16");
+            return index;
+        }
+        let is_outdated = |&index: &u16| self.slots[usize::from(index)].generation != generation;
+        let way = set.slots.iter().position(is_outdated).unwrap_or(self.evictions % WAYS);
+        self.evictions = self.evictions.wrapping_add(1);
+        set.tags[way] = tag(hash);
+        usize::from(set.slots[way])
+    }
+
+    /// Frees slots other than `except`, round-robin, until the cache is within [`BYTES_MAX`].
+    fn shrink(&mut self, except: usize) {
+        let mut tries = self.slots.len();
+        while self.heap_bytes > BYTES_MAX && tries > 0 {
+            tries -= 1;
+            self.hand = (self.hand + 1) % self.slots.len();
+            if self.hand != except {
+                let slot = std::mem::take(&mut self.slots[self.hand]);
+                self.heap_bytes -= slot.heap_bytes();
+            }
+        }
+    }
+}
+
+impl Slot {
+    fn heap_bytes(&self) -> usize {
+        self.subject.capacity() + self.matches.heap_bytes()
+    }
+}
+
+/// Never 0, which marks an empty way.
+fn tag(hash: u64) -> u32 {
+    ((hash >> 32) as u32).max(1)
+}
+
+fn set_index(hash: u64) -> usize {
+    (hash & SETS_MASK) as usize
+}
+
+const WAYS: usize = 4;
+
+/// Permission sets cached per subject.
+const PUBLISHERS: usize = 4;
+
+/// A thousand subjects fill an eighth of the ways: hardly ever do five of them share a set.
+const SETS: usize = 2048;
+const SETS_MASK: u64 = 0x7ff;
+
+/// The heap memory of all slots together. The slots themselves take 1.25 MiB more at most.
+const BYTES_MAX: usize = 8 << 20;
+
+/// Larger results are not cached: delivery costs far more than matching them.
+const MEMBERS_MAX: usize = 32 << 10;
+
+/// The longest subject that is stored, in bytes.
+const SUBJECT_MAX: usize = 1024;
+
+const _: () = assert!(SETS_MASK == SETS as u64 - 1 && SETS * WAYS <= 1 << 16);
+const _: () = assert!(size_of::<Slot>() * SETS * WAYS <= 5 << 18);

@@ -1,0 +1,281 @@
+//! Queue groups: the members that share one filter and one queue name.
+//!
+//! The groups of one filter form a linked list from its trie node, and are also indexed by node and
+//! name. Names are interned, so a match can merge same-named groups from different filters by
+//! stamping the name instead of searching the result.
+
+use base::ids::{ConnSlot, SubscriptionId};
+use base::slot_index::SlotIndex;
+use base::subject::{self, SharedName};
+use slab::Slab;
+
+use super::hashing::{self, Hashing, NIL, slot};
+use super::weighted::WeightedMembers;
+use super::{Matches, Member, QueueMatch, QueueMembership};
+
+/// All queue groups of a table.
+#[derive(Debug, Default)]
+pub struct Groups {
+    groups: Slab<Group>,
+    by_filter: SlotIndex<u32>,
+    names: Slab<Name>,
+    by_name: SlotIndex<u32>,
+}
+
+#[derive(Debug)]
+struct Group {
+    members: WeightedMembers,
+    name: u32,
+    node: u32,
+    next: u32,
+    previous: u32,
+}
+
+#[derive(Debug)]
+struct Name {
+    text: SharedName,
+    groups: u32,
+    /// The stamp of the last match that saw this name, and the name's index in that result.
+    stamp: u64,
+    result_index: usize,
+}
+
+/// A node of the trie, and its head of the list of groups.
+type Head<'a> = (u32, &'a mut u32);
+
+/// Restricts which queue group members may be selected.
+#[derive(Clone, Copy, Debug)]
+pub struct Eligible<F> {
+    /// Whether local clients are eligible.
+    pub clients: bool,
+    /// A client to exclude.
+    pub except: Option<ConnSlot>,
+    /// A predicate for the non-client members.
+    pub others: F,
+}
+
+/// A member that was chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Chosen {
+    /// The member.
+    pub member: Member,
+    /// The owning client, if it is a local client's subscription.
+    pub client: Option<ConnSlot>,
+    /// The per-filter group that contains it.
+    group: u32,
+}
+
+impl Groups {
+    /// Adds a member or updates its weight. Returns whether it is new.
+    pub(super) fn insert(
+        &mut self,
+        hashing: &Hashing,
+        (node, first): Head<'_>,
+        membership: QueueMembership<'_>,
+        member: Member,
+    ) -> bool {
+        let name = self.name_or_add(hashing, membership.group);
+        let group = match self.group(node, name) {
+            Some(group) => group,
+            None => self.add(node, first, name),
+        };
+        self.groups[group as usize].members.insert(membership.client, member)
+    }
+
+    /// Removes a member, and its group with the last one; false when it is not there.
+    pub(super) fn remove(
+        &mut self,
+        hashing: &Hashing,
+        (node, first): Head<'_>,
+        membership: QueueMembership<'_>,
+        id: SubscriptionId,
+    ) -> bool {
+        let Some(name) = self.name(hashing, membership.group) else { return false };
+        let Some(group) = self.group(node, name) else { return false };
+        let members = &mut self.groups[group as usize].members;
+        let is_removed = members.remove(membership.client, id);
+        if members.is_empty() {
+            self.free(hashing, first, group);
+        }
+        is_removed
+    }
+
+    pub(super) fn contains(&self, hashing: &Hashing, node: u32, name: &[u8]) -> bool {
+        self.name(hashing, name).is_some_and(|name| self.group(node, name).is_some())
+    }
+
+    pub(super) fn members_mut(
+        &mut self,
+        hashing: &Hashing,
+        node: u32,
+        name: &[u8],
+    ) -> Option<&mut WeightedMembers> {
+        let group = self.group(node, self.name(hashing, name)?)?;
+        Some(&mut self.groups[group as usize].members)
+    }
+
+    /// Adds the list of groups starting at `first` to a result, oldest first as in nats-server.
+    /// `stamp` must be unique per result.
+    pub(super) fn collect(&mut self, first: u32, stamp: u64, found: &mut Matches) {
+        let mut next = first;
+        while next != NIL && self.groups[next as usize].next != NIL {
+            next = self.groups[next as usize].next;
+        }
+        while next != NIL {
+            let group = &self.groups[next as usize];
+            let name = &mut self.names[group.name as usize];
+            if name.stamp != stamp {
+                name.stamp = stamp;
+                name.result_index = found.open_queue(&name.text);
+            }
+            found.queues[name.result_index].groups.push(next);
+            next = group.previous;
+        }
+    }
+
+    /// Selects an eligible member at random, in proportion to its weight. `random` must be a fresh
+    /// random number.
+    ///
+    /// The cost is linear in the filters and non-client members, which are few, and logarithmic in
+    /// the clients.
+    pub fn choose(
+        &self,
+        queue: &QueueMatch,
+        eligible: &Eligible<impl Fn(Member) -> bool>,
+        random: u64,
+    ) -> Option<Chosen> {
+        let client_weight = |group: &Group| match eligible.clients {
+            true => u64::from(group.members.client_weight(eligible.except)),
+            false => 0,
+        };
+        let others = |group: u32| {
+            let others = self.groups[group as usize].members.others().iter();
+            others.copied().filter(|member| (eligible.others)(*member))
+        };
+        let total_weight = |group: u32| {
+            let weights: u64 = others(group).map(|member| u64::from(member.weight)).sum();
+            client_weight(&self.groups[group as usize]) + weights
+        };
+        let all: u64 = queue.groups.iter().map(|group| total_weight(*group)).sum();
+        let mut at = random.checked_rem(all)?;
+        for &group in &queue.groups {
+            let members = &self.groups[group as usize].members;
+            let clients = client_weight(&self.groups[group as usize]);
+            if at < clients {
+                let (client, member) =
+                    members.client_at(eligible.except, u32::try_from(at).ok()?)?;
+                return Some(Chosen { member, client: Some(client), group });
+            }
+            at -= clients;
+            for member in others(group) {
+                if at < u64::from(member.weight) {
+                    return Some(Chosen { member, client: None, group });
+                }
+                at -= u64::from(member.weight);
+            }
+        }
+        None
+    }
+
+    /// Excludes the chosen member's client from selection in its group, or includes it again.
+    pub fn set_selectable(&mut self, chosen: &Chosen, is_counted: bool) {
+        if let (Some(client), Some(group)) =
+            (chosen.client, self.groups.get_mut(chosen.group as usize))
+        {
+            group.members.set_selectable(client, is_counted);
+        }
+    }
+
+    /// Whether a queue group has local client members.
+    #[must_use]
+    pub(crate) fn has_clients(&self, queue: &QueueMatch) -> bool {
+        queue.groups.iter().any(|group| self.groups[*group as usize].members.has_clients())
+    }
+
+    /// All members of a queue group, in no order.
+    pub fn members(&self, queue: &QueueMatch) -> impl Iterator<Item = Member> {
+        queue.groups.iter().flat_map(|group| self.groups[*group as usize].members.iter())
+    }
+
+    /// The members of a queue group that are not local clients, in no order.
+    pub fn others(&self, queue: &QueueMatch) -> impl Iterator<Item = Member> {
+        queue.groups.iter().flat_map(|group| self.groups[*group as usize].members.others()).copied()
+    }
+
+    /// How many groups and names there are.
+    #[cfg(test)]
+    pub(super) fn len(&self) -> (usize, usize) {
+        assert_eq!(self.groups.len(), self.by_filter.len());
+        assert_eq!(self.names.len(), self.by_name.len());
+        (self.groups.len(), self.names.len())
+    }
+
+    fn name(&self, hashing: &Hashing, text: &[u8]) -> Option<u32> {
+        let is_target = |name: u32| *self.names[name as usize].text == *text;
+        self.by_name.find(name_hash(hashing, text), is_target)
+    }
+
+    fn name_or_add(&mut self, hashing: &Hashing, text: &subject::Name) -> u32 {
+        if let Some(name) = self.name(hashing, text) {
+            return name;
+        }
+        let name = Name { text: text.into(), groups: 0, stamp: 0, result_index: 0 };
+        let slot = slot(self.names.insert(name));
+        self.by_name.insert(name_hash(hashing, text), slot);
+        slot
+    }
+
+    fn group(&self, node: u32, name: u32) -> Option<u32> {
+        self.by_filter.find(hashing::owned(node, name.into()), |slot| {
+            let group = &self.groups[slot as usize];
+            group.node == node && group.name == name
+        })
+    }
+
+    fn add(&mut self, node: u32, first: &mut u32, name: u32) -> u32 {
+        let members = WeightedMembers::None;
+        let group = Group { members, name, node, next: *first, previous: NIL };
+        let slot = slot(self.groups.insert(group));
+        if *first != NIL {
+            self.groups[*first as usize].previous = slot;
+        }
+        *first = slot;
+        self.by_filter.insert(hashing::owned(node, name.into()), slot);
+        self.names[name as usize].groups += 1;
+        slot
+    }
+
+    fn free(&mut self, hashing: &Hashing, first: &mut u32, slot: u32) {
+        let group = self.groups.remove(slot as usize);
+        match group.previous {
+            NIL => *first = group.next,
+            previous => self.groups[previous as usize].next = group.next,
+        }
+        if group.next != NIL {
+            self.groups[group.next as usize].previous = group.previous;
+        }
+        let was_there = self.by_filter.remove(hashing::owned(group.node, group.name.into()), slot);
+        debug_assert!(was_there, "the index holds every group");
+        self.release(hashing, group.name);
+        if self.groups.is_empty() && self.groups.capacity() > GROUPS_KEPT {
+            *self = Self::default();
+        }
+    }
+
+    fn release(&mut self, hashing: &Hashing, slot: u32) {
+        let name = &mut self.names[slot as usize];
+        name.groups -= 1;
+        if name.groups == 0 {
+            let name = self.names.remove(slot as usize);
+            let was_there = self.by_name.remove(name_hash(hashing, &name.text), slot);
+            debug_assert!(was_there, "the index holds every name");
+        }
+    }
+}
+
+fn name_hash(hashing: &Hashing, text: &[u8]) -> u32 {
+    hashing::owned(NIL, hashing.bytes(text))
+}
+
+/// An empty table releases its storage only above this capacity.
+const GROUPS_KEPT: usize = 1024;

@@ -1,0 +1,468 @@
+//! The sublist: subject matching for the subscriptions of one account on one shard.
+//!
+//! A [`Sublist`] is a trie of filter tokens behind a bounded match cache. It stores only
+//! subscription [ids](SubscriptionId); the caller maps them to clients, shards and servers. It also
+//! selects queue group members by weight.
+//!
+//! Invariant: a cached result is served only if its generation is current. Every insertion, removal
+//! and weight change advances the generation.
+
+mod cache;
+mod groups;
+mod hashing;
+mod members;
+mod subscription;
+#[cfg(test)]
+mod tests;
+mod trie;
+mod weighted;
+
+pub use cache::Publishers;
+pub use groups::{Chosen, Eligible, Groups};
+pub use subscription::{Importer, Owner, Subscription};
+
+use base::ids::{ConnSlot, SubscriptionId};
+use base::subject::{Filter, Name, SharedName};
+use base::work;
+
+use cache::{Cache, Probe};
+use hashing::Hashing;
+use trie::{Trie, Walk};
+
+/// A subscription as stored in a sublist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// The subscription; unique within one filter and queue group.
+    pub id: SubscriptionId,
+    /// The queue weight: how many subscribers it represents. 1 for a local client.
+    pub weight: u32,
+}
+
+/// A subscription's queue group membership.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QueueMembership<'a> {
+    /// The group's name.
+    pub group: &'a Name,
+    /// The owning local client, if any. Client members have weight 1.
+    pub client: Option<ConnSlot>,
+}
+
+/// The subscriptions that match a subject, in no particular order.
+#[derive(Debug, Default)]
+pub struct Matches {
+    /// Subscriptions without a queue group. Each receives the message.
+    pub plain: Vec<Member>,
+    /// How many leading entries of `plain` are [known](Sublist::cache_permissions) to be permitted.
+    permitted: Option<u32>,
+    /// Queue groups. One member of each receives the message.
+    pub queues: Vec<QueueMatch>,
+    /// The cost of the match in [`work`] units; zero for a cached result.
+    pub work: u64,
+    /// Emptied lists of groups, kept for their capacity.
+    spare: Vec<Vec<u32>>,
+}
+
+/// A matching queue group, merged across filters. Its members are in [`Groups`].
+#[derive(Debug)]
+pub struct QueueMatch {
+    /// The queue group's name; unique within one [`Matches`].
+    pub name: SharedName,
+    /// The per-filter groups; never empty.
+    groups: Vec<u32>,
+    /// Whether all members are [known](Sublist::cache_permissions) to be permitted.
+    is_permitted: bool,
+}
+
+/// Sublist statistics for `/subsz`. Combine several with [`merge`](Self::merge).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SublistStats {
+    /// Members that are in the table.
+    pub num_subscriptions: u64,
+    /// Results in the cache that are still valid.
+    pub num_cache: u64,
+    /// Members inserted since the beginning.
+    pub num_inserts: u64,
+    /// Members removed since the beginning.
+    pub num_removes: u64,
+    /// Calls of [`Sublist::matches`] since the beginning.
+    pub num_matches: u64,
+    /// Matches served from the cache.
+    pub cache_hits: u64,
+    /// The most plain members and queue groups that one valid cached result holds.
+    pub max_fanout: u64,
+    /// Plain members and queue groups of all valid cached results together.
+    pub total_fanout: u64,
+}
+
+/// The subscription table of one account on one shard.
+#[derive(Debug)]
+pub struct Sublist {
+    hashing: Hashing,
+    trie: Trie,
+    groups: Groups,
+    cache: Cache,
+    /// The cache slot found by the last call of `publishers`.
+    publishers_of: Option<usize>,
+    /// The cache slot of the last search, if it was a hit.
+    latest: Option<usize>,
+    walk: Walk,
+    found: Matches,
+    generation: u64,
+    stats: SublistStats,
+    /// Whether the cache is enabled (see `disable_sublist_cache`).
+    is_cached: bool,
+}
+
+impl Sublist {
+    /// An empty table. `seed` keeps peers from choosing names whose hashes collide.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self {
+            hashing: Hashing::new(seed),
+            trie: Trie::new(),
+            groups: Groups::default(),
+            cache: Cache::default(),
+            publishers_of: None,
+            latest: None,
+            walk: Walk::default(),
+            found: Matches::default(),
+            generation: 1,
+            stats: SublistStats::default(),
+            is_cached: true,
+        }
+    }
+
+    /// Adds a plain or queue subscription under `filter`, or updates the weight of an existing one.
+    pub fn insert(&mut self, filter: &Filter, queue: Option<QueueMembership<'_>>, member: Member) {
+        let node = self.trie.find_or_add(&self.hashing, filter);
+        let is_new = match queue {
+            None => self.trie.node_mut(node).plain.insert(member),
+            Some(membership) => {
+                let first = &mut self.trie.node_mut(node).first_group;
+                self.groups.insert(&self.hashing, (node, first), membership, member)
+            }
+        };
+        self.generation += 1;
+        self.stats.num_inserts += 1;
+        self.stats.num_subscriptions += u64::from(is_new);
+    }
+
+    /// Removes a subscription. Returns whether it was present.
+    pub fn remove(
+        &mut self,
+        filter: &[u8],
+        queue: Option<QueueMembership<'_>>,
+        id: SubscriptionId,
+    ) -> bool {
+        let Some(node) = self.trie.find(&self.hashing, filter) else { return false };
+        let is_removed = match queue {
+            None => self.trie.node_mut(node).plain.remove(id),
+            Some(membership) => {
+                let first = &mut self.trie.node_mut(node).first_group;
+                self.groups.remove(&self.hashing, (node, first), membership, id)
+            }
+        };
+        if is_removed {
+            self.trie.prune(&self.hashing, node);
+            self.generation += 1;
+            self.stats.num_removes += 1;
+            self.stats.num_subscriptions -= 1;
+            self.release();
+        }
+        is_removed
+    }
+
+    /// Sets the weight of a non-client queue member. Returns whether it was present.
+    pub fn set_weight(
+        &mut self,
+        filter: &[u8],
+        queue: &[u8],
+        id: SubscriptionId,
+        weight: u32,
+    ) -> bool {
+        let is_set = self
+            .trie
+            .find(&self.hashing, filter)
+            .and_then(|node| self.groups.members_mut(&self.hashing, node, queue))
+            .is_some_and(|members| members.set_weight(id, weight));
+        self.generation += u64::from(is_set);
+        is_set
+    }
+
+    /// The subscriptions that match `subject`.
+    ///
+    /// All tokens of `subject` are literal, including `*` and `>`. A subject with an empty token
+    /// matches nothing. Does not allocate once the buffers have grown.
+    pub fn matches(&mut self, subject: &[u8]) -> &Matches {
+        self.search(subject).0
+    }
+
+    /// Like [`matches`](Self::matches), but also returns the groups for queue member selection.
+    pub fn search(&mut self, subject: &[u8]) -> (&Matches, &mut Groups) {
+        self.stats.num_matches += 1;
+        let known = self.publishers_of.take();
+        self.latest = None;
+        if self.is_empty() {
+            self.found.clear();
+            return (&self.found, &mut self.groups);
+        }
+        if !self.is_cached {
+            self.compute(subject);
+            return (&self.found, &mut self.groups);
+        }
+        if let Some(slot) = known
+            && self.cache.is_hit(slot, subject, self.generation)
+        {
+            return self.hit(slot);
+        }
+        let hash = self.hashing.bytes(subject);
+        let probe = self.cache.probe(hash, subject, self.generation);
+        if let Probe::Hit(slot) = probe {
+            return self.hit(slot);
+        }
+        self.compute(subject);
+        self.cache.store(probe, (hash, subject), self.generation, &self.found);
+        (&self.found, &mut self.groups)
+    }
+
+    fn hit(&mut self, slot: usize) -> (&Matches, &mut Groups) {
+        self.latest = Some(slot);
+        self.stats.cache_hits += 1;
+        (self.cache.matches(slot), &mut self.groups)
+    }
+
+    /// The cached publish authorizations for `subject`, if it is in the cache. An immediately
+    /// following search for the same subject skips the lookup.
+    pub fn publishers(&mut self, subject: &[u8]) -> Option<&mut Publishers> {
+        if !self.is_cached {
+            return None;
+        }
+        let hash = self.hashing.bytes(subject);
+        self.publishers_of = self.cache.find(hash, subject);
+        if self.publishers_of.is_none() && self.is_empty() {
+            // Searches of an empty sublist bypass the cache, so admit the subject here.
+            self.found.clear();
+            let probe = self.cache.probe(hash, subject, self.generation);
+            self.cache.store(probe, (hash, subject), self.generation, &self.found);
+        }
+        self.publishers_of.map(|slot| self.cache.publishers(slot))
+    }
+
+    /// Caches which members of the last search result may receive its subject, if that search was a
+    /// cache hit. `is_permitted` gets each member and its queue name.
+    pub(crate) fn cache_permissions(
+        &mut self,
+        is_permitted: impl FnMut(Member, Option<&[u8]>) -> bool,
+    ) {
+        if let Some(slot) = self.latest {
+            self.cache.matches_mut(slot).cache_permissions(&self.groups, is_permitted);
+        }
+    }
+
+    /// Enables or disables the cache.
+    pub fn set_cached(&mut self, is_cached: bool) {
+        self.is_cached = is_cached;
+    }
+
+    /// Invalidates all cached results.
+    pub fn invalidate(&mut self) {
+        self.generation += 1;
+    }
+
+    /// Changes with every insertion, removal and change of a weight, and never repeats.
+    #[must_use]
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// The current statistics. Scans the whole cache.
+    #[must_use]
+    pub fn stats(&self) -> SublistStats {
+        let mut stats = self.stats;
+        for fanout in self.cache.fanouts(self.generation) {
+            stats.num_cache += 1;
+            stats.total_fanout += fanout;
+            stats.max_fanout = stats.max_fanout.max(fanout);
+        }
+        stats
+    }
+
+    /// Whether there is a plain subscription with exactly this filter.
+    #[must_use]
+    pub fn has_filter(&self, filter: &[u8]) -> bool {
+        let node = self.trie.find(&self.hashing, filter);
+        node.is_some_and(|node| !self.trie.node(node).plain.as_slice().is_empty())
+    }
+
+    /// Whether a queue group has a member with exactly this filter.
+    #[must_use]
+    pub(crate) fn has_group(&self, filter: &[u8], name: &[u8]) -> bool {
+        let node = self.trie.find(&self.hashing, filter);
+        node.is_some_and(|node| self.groups.contains(&self.hashing, node, name))
+    }
+
+    /// How many members are in the table.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        usize::try_from(self.stats.num_subscriptions).unwrap_or(usize::MAX)
+    }
+
+    /// Whether the table has no member.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.stats.num_subscriptions == 0
+    }
+
+    /// Releases large result buffers once the sublist is empty.
+    fn release(&mut self) {
+        if self.is_empty() && self.cache.heap_bytes() + self.found.heap_bytes() > RESULT_BYTES_KEPT
+        {
+            self.cache = Cache::default();
+            self.found = Matches::default();
+        }
+    }
+
+    fn compute(&mut self, subject: &[u8]) {
+        let Self { hashing, trie, groups, walk, found, stats, .. } = self;
+        found.clear();
+        walk.run(trie, hashing, subject, |node| {
+            found.plain.extend_from_slice(node.plain.as_slice());
+            groups.collect(node.first_group, stats.num_matches, found);
+        });
+        found.work = walk.visited * work::NODE + found.len() as u64 * work::MEMBER;
+    }
+}
+
+impl Matches {
+    /// How many leading entries of `plain` need no permission check.
+    #[must_use]
+    pub fn free(&self) -> usize {
+        self.permitted.unwrap_or(0) as usize
+    }
+
+    /// Moves the permitted plain members to the front, and marks fully permitted queue groups. Runs
+    /// once per result.
+    fn cache_permissions(
+        &mut self,
+        groups: &Groups,
+        mut is_permitted: impl FnMut(Member, Option<&[u8]>) -> bool,
+    ) {
+        if self.permitted.is_some() {
+            return;
+        }
+        let mut permitted = 0;
+        for at in 0..self.plain.len() {
+            if is_permitted(self.plain[at], None) {
+                self.plain.swap(permitted, at);
+                permitted += 1;
+            }
+        }
+        self.permitted = u32::try_from(permitted).ok();
+        for queue in &mut self.queues {
+            let name = Some(queue.name.as_bytes());
+            let mut members = groups.members(queue);
+            let sample_is_permitted = members
+                .by_ref()
+                .take(PRECHECKED_MEMBERS_MAX)
+                .all(|member| is_permitted(member, name));
+            let is_permitted = sample_is_permitted && members.next().is_none();
+            drop(members);
+            queue.is_permitted = is_permitted;
+        }
+    }
+
+    /// Whether nothing matched.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.plain.is_empty() && self.queues.is_empty()
+    }
+
+    fn clear(&mut self) {
+        self.work = 0;
+        self.permitted = None;
+        self.plain.clear();
+        // Backwards, so that the same result finds the same capacities again.
+        for mut queue in self.queues.drain(..).rev() {
+            queue.groups.clear();
+            self.spare.push(queue.groups);
+        }
+    }
+
+    /// Adds a queue group and returns its index in `queues`.
+    fn open_queue(&mut self, name: &SharedName) -> usize {
+        let groups = self.spare.pop().unwrap_or_default();
+        self.queues.push(QueueMatch { name: SharedName::clone(name), groups, is_permitted: false });
+        self.queues.len() - 1
+    }
+
+    fn copy_from(&mut self, other: &Self) {
+        self.clear();
+        self.plain.extend_from_slice(&other.plain);
+        for queue in &other.queues {
+            let index = self.open_queue(&queue.name);
+            self.queues[index].groups.extend_from_slice(&queue.groups);
+        }
+    }
+
+    /// How many plain members and groups it holds, in all lists.
+    fn len(&self) -> usize {
+        self.plain.len() + self.queues.iter().map(|queue| queue.groups.len()).sum::<usize>()
+    }
+
+    fn fanout(&self) -> u64 {
+        (self.plain.len() + self.queues.len()) as u64
+    }
+
+    fn heap_bytes(&self) -> usize {
+        let queued = self.queues.iter().map(|queue| queue.groups.capacity());
+        let spare = self.spare.iter().map(Vec::capacity);
+        self.plain.capacity() * size_of::<Member>()
+            + queued.chain(spare).sum::<usize>() * size_of::<u32>()
+            + self.queues.capacity() * size_of::<QueueMatch>()
+            + self.spare.capacity() * size_of::<Vec<u32>>()
+    }
+}
+
+impl QueueMatch {
+    /// Whether no member needs a permission check.
+    #[must_use]
+    pub const fn is_permitted(&self) -> bool {
+        self.is_permitted
+    }
+}
+
+impl SublistStats {
+    /// The cache hit rate, from 0 to 1.
+    #[must_use]
+    pub(crate) fn cache_hit_rate(&self) -> f64 {
+        ratio(self.cache_hits, self.num_matches)
+    }
+
+    /// The mean fan-out of the valid cached results.
+    #[must_use]
+    pub(crate) fn avg_fanout(&self) -> f64 {
+        ratio(self.total_fanout, self.num_cache)
+    }
+
+    /// Adds another table's counters.
+    pub fn merge(&mut self, other: &Self) {
+        self.num_subscriptions += other.num_subscriptions;
+        self.num_cache += other.num_cache;
+        self.num_inserts += other.num_inserts;
+        self.num_removes += other.num_removes;
+        self.num_matches += other.num_matches;
+        self.cache_hits += other.cache_hits;
+        self.max_fanout = self.max_fanout.max(other.max_fanout);
+        self.total_fanout += other.total_fanout;
+    }
+}
+
+/// Larger queue groups are not checked in advance, since only one member receives each message.
+const PRECHECKED_MEMBERS_MAX: usize = 64;
+
+/// An empty table keeps at most this many bytes of old results for their capacity.
+const RESULT_BYTES_KEPT: usize = 256 << 10;
+
+fn ratio(part: u64, whole: u64) -> f64 {
+    if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
+}

@@ -1,0 +1,292 @@
+//! The subject trie.
+//!
+//! Nodes live in one slab, and all edges in one hash table keyed by parent and token. A node's size
+//! is therefore independent of its fan-out, and a leaf is one cache line. The `*` and `>` children
+//! have dedicated fields, so literal lookups never find them.
+//!
+//! Invariant: every node but the root has a member, a queue group or a child below it.
+
+use base::slot_index::SlotIndex;
+use slab::Slab;
+
+use super::hashing::{self, Hashing, NIL, slot};
+use super::members::Members;
+
+/// A trie of filter tokens.
+#[derive(Debug)]
+pub(super) struct Trie {
+    nodes: Slab<Node>,
+    edges: SlotIndex<u32>,
+}
+
+/// One token of one or more filters.
+#[derive(Debug)]
+pub(super) struct Node {
+    token: Token,
+    /// The plain subscriptions whose filter ends here.
+    pub(super) plain: Members,
+    /// The first of the queue groups of the filter that ends here.
+    pub(super) first_group: u32,
+    parent: u32,
+    literals: u32,
+    any_one: u32,
+    any_rest: u32,
+}
+
+/// Reusable buffers for a trie traversal.
+#[derive(Debug, Default)]
+pub(super) struct Walk {
+    spans: Vec<TokenSpan>,
+    /// The nodes still to visit, with their depth.
+    stack: Vec<(u32, u32)>,
+    /// Nodes that the last walk has visited.
+    pub(super) visited: u64,
+}
+
+/// A token of the subject.
+#[derive(Debug)]
+struct TokenSpan {
+    hash: u64,
+    start: u32,
+    end: u32,
+}
+
+/// A token's text. Short tokens, including 22-character inbox ids, are stored inline.
+#[derive(Debug)]
+enum Token {
+    Short { len: u8, bytes: [u8; TOKEN_INLINE] },
+    Long(Box<[u8]>),
+}
+
+impl Trie {
+    pub(super) fn new() -> Self {
+        let mut nodes = Slab::new();
+        let root = nodes.insert(Node::new(NIL, b""));
+        debug_assert_eq!(slot(root), ROOT);
+        Self { nodes, edges: SlotIndex::default() }
+    }
+
+    pub(super) fn find(&self, hashing: &Hashing, filter: &[u8]) -> Option<u32> {
+        let mut node = ROOT;
+        for token in tokens(filter) {
+            node = self.step(hashing, node, token)?;
+        }
+        Some(node)
+    }
+
+    pub(super) fn find_or_add(&mut self, hashing: &Hashing, filter: &[u8]) -> u32 {
+        let mut node = ROOT;
+        for token in tokens(filter) {
+            node = match self.step(hashing, node, token) {
+                Some(child) => child,
+                None => self.add(hashing, node, token),
+            };
+        }
+        node
+    }
+
+    /// Frees `node` and its ancestors while they are empty.
+    pub(super) fn prune(&mut self, hashing: &Hashing, mut node: u32) {
+        while node != ROOT && self.node(node).is_empty() {
+            let parent = self.node(node).parent;
+            self.unlink(hashing, parent, node);
+            self.nodes.remove(node as usize);
+            node = parent;
+        }
+        self.shrink();
+    }
+
+    pub(super) fn node_mut(&mut self, node: u32) -> &mut Node {
+        &mut self.nodes[node as usize]
+    }
+
+    /// How many nodes there are, not counting the root.
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        assert!(self.edges.len() < self.nodes.len(), "each node but the root has at most one edge");
+        self.nodes.len() - 1
+    }
+
+    /// The memory of the nodes and edges, excluding long tokens and member lists.
+    #[cfg(test)]
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.nodes.capacity() * size_of::<Option<Node>>() + self.edges.heap_bytes()
+    }
+
+    pub(super) fn node(&self, node: u32) -> &Node {
+        &self.nodes[node as usize]
+    }
+
+    fn step(&self, hashing: &Hashing, node: u32, token: &[u8]) -> Option<u32> {
+        let child = match token {
+            b"*" => self.node(node).any_one,
+            b">" => self.node(node).any_rest,
+            literal => return self.literal(node, literal, hashing.bytes(literal)),
+        };
+        (child != NIL).then_some(child)
+    }
+
+    fn literal(&self, parent: u32, token: &[u8], token_hash: u64) -> Option<u32> {
+        let hash = hashing::owned(parent, token_hash);
+        self.edges.find(hash, |child| {
+            let child = self.node(child);
+            child.parent == parent && child.token.as_slice() == token
+        })
+    }
+
+    fn add(&mut self, hashing: &Hashing, parent: u32, token: &[u8]) -> u32 {
+        // Every account has a small trie, so doubling would waste kilobytes per account.
+        if self.nodes.len() == self.nodes.capacity() && self.nodes.len() < NODES_KEPT {
+            self.nodes.reserve_exact(4 + self.nodes.len() / 8);
+        }
+        let child = slot(self.nodes.insert(Node::new(parent, token)));
+        match token {
+            b"*" => self.node_mut(parent).any_one = child,
+            b">" => self.node_mut(parent).any_rest = child,
+            literal => {
+                let hash = hashing::owned(parent, hashing.bytes(literal));
+                self.edges.insert(hash, child);
+                self.node_mut(parent).literals += 1;
+            }
+        }
+        child
+    }
+
+    fn unlink(&mut self, hashing: &Hashing, parent: u32, child: u32) {
+        match self.node(child).token.as_slice() {
+            b"*" => self.node_mut(parent).any_one = NIL,
+            b">" => self.node_mut(parent).any_rest = NIL,
+            literal => {
+                let hash = hashing::owned(parent, hashing.bytes(literal));
+                let had_edge = self.edges.remove(hash, child);
+                debug_assert!(had_edge, "every literal node has an edge");
+                self.node_mut(parent).literals -= 1;
+            }
+        }
+    }
+
+    /// Releases the storage of a large trie that has become empty.
+    fn shrink(&mut self) {
+        if self.nodes.len() == 1 && self.nodes.capacity() > NODES_KEPT {
+            *self = Self::new();
+        }
+    }
+}
+
+impl Node {
+    fn new(parent: u32, token: &[u8]) -> Self {
+        Self {
+            token: Token::new(token),
+            plain: Members::None,
+            first_group: NIL,
+            parent,
+            literals: 0,
+            any_one: NIL,
+            any_rest: NIL,
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.plain.as_slice().is_empty()
+            && self.first_group == NIL
+            && self.literals == 0
+            && self.any_one == NIL
+            && self.any_rest == NIL
+    }
+}
+
+impl Walk {
+    /// Visits each node whose filter matches `subject`, exactly once.
+    ///
+    /// Time is bounded by the number of nodes. The stack is bounded by the number of tokens, since
+    /// each level defers at most one node.
+    pub(super) fn run(
+        &mut self,
+        trie: &Trie,
+        hashing: &Hashing,
+        subject: &[u8],
+        mut visit: impl FnMut(&Node),
+    ) {
+        self.visited = 0;
+        if !self.split(hashing, subject) {
+            return;
+        }
+        self.stack.clear();
+        self.stack.push((ROOT, 0));
+        while let Some((at, depth)) = self.stack.pop() {
+            self.visited += 1;
+            let node = trie.node(at);
+            let Some(span) = self.spans.get(depth as usize) else {
+                visit(node);
+                continue;
+            };
+            if node.any_rest != NIL {
+                visit(trie.node(node.any_rest));
+            }
+            if node.any_one != NIL {
+                self.stack.push((node.any_one, depth + 1));
+            }
+            if node.literals > 0 {
+                let token = &subject[span.start as usize..span.end as usize];
+                if let Some(child) = trie.literal(at, token, span.hash) {
+                    self.stack.push((child, depth + 1));
+                }
+            }
+        }
+    }
+
+    /// Tokenizes the subject. Returns `false` if a token is empty.
+    fn split(&mut self, hashing: &Hashing, subject: &[u8]) -> bool {
+        self.spans.clear();
+        let mut start = 0;
+        loop {
+            let rest = &subject[start..];
+            let len = rest.iter().position(|&byte| byte == b'.').unwrap_or(rest.len());
+            if len == 0 {
+                return false;
+            }
+            let end = start + len;
+            let hash = hashing.bytes(&subject[start..end]);
+            self.spans.push(TokenSpan { hash, start: slot(start), end: slot(end) });
+            if end == subject.len() {
+                return true;
+            }
+            start = end + 1;
+        }
+    }
+}
+
+impl Token {
+    fn new(text: &[u8]) -> Self {
+        let mut bytes = [0; TOKEN_INLINE];
+        match u8::try_from(text.len()) {
+            Ok(len) if text.len() <= TOKEN_INLINE => {
+                bytes[..text.len()].copy_from_slice(text);
+                Self::Short { len, bytes }
+            }
+            Ok(_) | Err(_) => Self::Long(text.into()),
+        }
+    }
+
+    fn as_slice(&self) -> &[u8] {
+        match self {
+            Self::Short { len, bytes } => &bytes[..usize::from(*len)],
+            Self::Long(text) => text,
+        }
+    }
+}
+
+fn tokens(filter: &[u8]) -> impl Iterator<Item = &[u8]> {
+    filter.split(|&byte| byte == b'.')
+}
+
+/// The root is the first node ever, and never freed.
+const ROOT: u32 = 0;
+
+/// The longest inline token.
+const TOKEN_INLINE: usize = 22;
+
+/// An empty trie releases its storage only above this capacity.
+const NODES_KEPT: usize = 1024;
+
+const _: () = assert!(size_of::<Option<Node>>() <= 64, "an idle subscription is one cache line");

@@ -1,0 +1,233 @@
+//! Loads accounts on demand, from an account server or from full resolvers.
+//!
+//! An account takes effect together with the exporters of its imports, so that its first client
+//! already has them. Unauthenticated peers can cause lookups, so concurrent ones for an account are
+//! shared and their number is bounded.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::rc::Rc;
+
+use auth::account::Discovery;
+use auth::jwt::{self, Jwt};
+use auth::permissions::Principal;
+use base::ids::AccountId;
+use base::system::Scope;
+use config::{OperatorOptions, Options, Resolver, RouteUrl};
+use proto::headers;
+use routing::router::Delivered;
+use shard::{AccountRequest, InternalCommand, LOOKUP_RESPONSES, ShardCommand};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinSet, spawn_local};
+use tokio::time::timeout;
+use transport::tls::TlsConnector;
+
+use super::account_server;
+use super::control::Control;
+
+/// Accounts that are being loaded. Logins to further ones fail.
+const LOADS_MAX: usize = 256;
+/// Logins that wait for one account.
+const WAITERS_MAX: usize = 16_384;
+/// Exporters that are looked up at once for one account.
+const PARALLEL_MAX: usize = 16;
+
+/// An account JWT from a trusted operator, decoded and as text.
+type Fetched = (Jwt<jwt::Account>, String);
+
+/// The lookups in progress.
+pub(super) struct Lookups {
+    /// By account. Dropping the sender wakes the waiters.
+    loads: RefCell<BTreeMap<Box<str>, watch::Sender<()>>>,
+    /// The prefix of reply subjects, which end in the number of the request.
+    inbox: String,
+    requests: RefCell<BTreeMap<u64, mpsc::Sender<String>>>,
+    last_request: Cell<u64>,
+}
+
+impl Lookups {
+    pub(super) fn new(server_id: &str) -> Self {
+        let (loads, requests, last_request) = Default::default();
+        Self { loads, inbox: format!("$SYS._INBOX.{server_id}.lookup."), requests, last_request }
+    }
+
+    /// Removes the responses of full resolvers from `messages`. One without the account sends an
+    /// empty response, while another may have it.
+    pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
+        for response in messages.extract_if(.., |it| it.subscription == LOOKUP_RESPONSES) {
+            let payload = headers::strip(&response.body, response.header_len);
+            let number = String::from_utf8_lossy(&response.subject);
+            let number = number.strip_prefix(&*self.inbox).and_then(|it| it.parse().ok());
+            let requests = self.requests.borrow();
+            if let Some(sender) = number.and_then(|it| requests.get(&it))
+                && !payload.is_empty()
+            {
+                // The first response wins.
+                let _ = sender.try_send(String::from_utf8_lossy(payload).into_owned());
+            }
+        }
+    }
+
+    /// Completes when the account is loaded or its lookup has failed; at once without an
+    /// on-demand resolver.
+    pub(super) async fn load(control: &Rc<Control>, account: &str) {
+        completion(Self::start(control, account)).await;
+    }
+
+    /// Like [`load`](Self::load), unless the account is loaded already.
+    pub(super) async fn load_missing(control: &Rc<Control>, account: &str) {
+        if !control.has_account_jwt(account) {
+            Self::load(control, account).await;
+        }
+    }
+
+    /// Starts to load an account with an on-demand resolver, or joins the load in progress.
+    pub(super) fn start(control: &Rc<Control>, account: &str) -> Option<watch::Receiver<()>> {
+        control.options().operator.as_ref().filter(|it| it.resolver.is_on_demand())?;
+        Self::start_or_join(control, account)
+    }
+
+    fn start_or_join(control: &Rc<Control>, account: &str) -> Option<watch::Receiver<()>> {
+        let mut loads = control.lookups.loads.borrow_mut();
+        if let Some(load) = loads.get(account) {
+            return (load.receiver_count() < WAITERS_MAX).then(|| load.subscribe());
+        }
+        if loads.len() >= LOADS_MAX || !jwt::is_public_key(account, &['A']) {
+            return None;
+        }
+        let (sender, receiver) = watch::channel(());
+        loads.insert(account.into(), sender);
+        let (control, account) = (Rc::clone(control), Box::<str>::from(account));
+        spawn_local(async move {
+            let fetched = fetch_with_exporters(&control, &account).await;
+            control.add_fetched_accounts(fetched);
+            control.lookups.loads.borrow_mut().remove(&account);
+        });
+        Some(receiver)
+    }
+
+    /// Serves a shard's request, and then lets its connection continue.
+    pub(super) fn on_request(control: &Rc<Control>, request: AccountRequest) {
+        let AccountRequest { shard, token, account, needs_jwt } = request;
+        if !needs_jwt {
+            control.reserve_account(&account);
+            return control.send_to(shard, ShardCommand::AccountResolved(token));
+        }
+        let control = Rc::clone(control);
+        spawn_local(async move {
+            completion(Self::start_or_join(&control, &account)).await;
+            control.send_to(shard, ShardCommand::AccountResolved(token));
+        });
+    }
+
+    /// Subscribes to the responses of full resolvers, if this server looks accounts up there.
+    pub(super) fn subscribe(&self, control: &Control) {
+        let is_cache = |it: &OperatorOptions| matches!(it.resolver, Resolver::Cache(_));
+        let is_shared = control.derived().accounts.discovery == Discovery::Shared;
+        if is_shared || control.options().operator.as_ref().is_some_and(is_cache) {
+            control.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
+                id: LOOKUP_RESPONSES,
+                account: AccountId::SYSTEM,
+                subject: format!("{}*", self.inbox).into_bytes().into(),
+                queue: None,
+                scope: Scope::Cluster,
+            }));
+        }
+    }
+
+    /// Requests an account's JWT from the full resolvers.
+    async fn request(&self, control: &Control, account: &str) -> Result<String, String> {
+        let Some(limit) = control.options().operator.as_ref().map(|it| it.resolver.timeout())
+        else {
+            return Err("there is no operator".into());
+        };
+        let number = self.last_request.replace(self.last_request.get() + 1);
+        let (sender, mut receiver) = mpsc::channel(1);
+        self.requests.borrow_mut().insert(number, sender);
+        control.send_to_first(ShardCommand::Internal(InternalCommand::Publish {
+            principal: Principal::Server,
+            account: AccountId::SYSTEM,
+            subject: format!("$SYS.REQ.ACCOUNT.{account}.CLAIMS.LOOKUP").into_bytes(),
+            reply: Some(format!("{}{number}", self.inbox).into_bytes()),
+            header_len: 0,
+            body: b"\r\n".to_vec(),
+        }));
+        let response = timeout(limit, receiver.recv()).await;
+        self.requests.borrow_mut().remove(&number);
+        response.ok().flatten().ok_or_else(|| format!("fetching jwt of {account} timed out"))
+    }
+}
+
+/// Waits for the end of a load, if one was started or joined.
+async fn completion(load: Option<watch::Receiver<()>>) {
+    if let Some(mut load) = load {
+        // No value is ever sent.
+        let _ = load.changed().await;
+    }
+}
+
+/// Fetches an account and, transitively, its exporters that are not loaded.
+async fn fetch_with_exporters(control: &Rc<Control>, account: &str) -> Vec<Fetched> {
+    let (mut wanted, mut seen) = (vec![account.to_owned()], BTreeSet::from([account.to_owned()]));
+    let (mut running, mut fetched) = (JoinSet::new(), Vec::new());
+    loop {
+        while running.len() < PARALLEL_MAX
+            && let Some(account) = wanted.pop()
+        {
+            running.spawn_local(fetch(Rc::clone(control), account));
+        }
+        match running.join_next().await {
+            None => return fetched,
+            Some(Ok(Ok((jwt, text)))) => {
+                let exporters = jwt.claims.imports.iter().map(|import| import.account.clone());
+                let missing = exporters.filter(|it| !control.has_account_jwt(it));
+                let missing = missing.filter(|it| jwt::is_public_key(it, &['A']));
+                wanted.extend(missing.filter(|it| seen.insert(it.clone())));
+                fetched.push((jwt, text));
+            }
+            Some(Ok(Err(reason))) => tracing::warn!("Account fetch failed: {reason}"),
+            Some(Err(error)) => tracing::error!("Account fetch failed: {error}"),
+        }
+    }
+}
+
+async fn fetch(control: Rc<Control>, account: String) -> Result<Fetched, String> {
+    let resolver = control.options().operator.as_ref().map(|it| it.resolver.clone());
+    let text = match &resolver {
+        Some(resolver @ Resolver::Url(url)) => {
+            let tls = control.derived().tls.resolver.clone();
+            get(resolver, url, &account, tls.as_ref()).await?
+        }
+        Some(Resolver::Memory | Resolver::Full(_) | Resolver::Cache(_)) | None => {
+            control.lookups.request(&control, &account).await?
+        }
+    };
+    let failed = |reason: String| format!("JWT of {account}: {reason}");
+    let jwt = Jwt::<jwt::Account>::decode(&text).map_err(|error| failed(error.to_string()))?;
+    if *jwt.subject != *account {
+        return Err(failed(format!("its subject is {}", jwt.subject)));
+    }
+    // Before its imports cause further lookups.
+    control.options().operator.as_ref().map(|it| it.check(&jwt)).transpose().map_err(failed)?;
+    Ok((jwt, text))
+}
+
+async fn get(
+    resolver: &Resolver,
+    url: &RouteUrl,
+    account: &str,
+    tls: Option<&TlsConnector>,
+) -> Result<String, String> {
+    let response = timeout(resolver.timeout(), account_server::get(url, account, tls)).await;
+    let response = response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    response.map_err(|error| format!("could not fetch <\"{url}{}{account}\">: {error}", url.path))
+}
+
+/// Checks that the account server, if there is one, responds. Otherwise nobody could log in.
+pub(super) async fn probe(options: &Options, tls: Option<&TlsConnector>) -> Result<(), String> {
+    match options.operator.as_ref().map(|it| &it.resolver) {
+        Some(resolver @ Resolver::Url(url)) => get(resolver, url, "", tls).await.map(drop),
+        Some(Resolver::Memory | Resolver::Full(_) | Resolver::Cache(_)) | None => Ok(()),
+    }
+}

@@ -1,0 +1,635 @@
+//! The account JWTs of the full, cache and URL resolvers, which change at runtime.
+//!
+//! A directory has each account as `<public key>.jwt`. The most recently issued JWT wins. An
+//! account stays loaded when a cache evicts its file.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use auth::jwt::{self, Jwt};
+use base::files;
+use config::{
+    AccountDeletion, AccountDirectory, CheckedAccount, OperatorOptions, Options, ResolvedAccounts,
+    Resolver,
+};
+use ring::file::{Disk as _, FileOp, FileOutcome, LocalDisk};
+use sha2::{Digest as _, Sha256};
+use system_account::{ClaimsRequest, ClaimsResponse, ResolverApi, ResolverSyncOptions};
+
+use super::control::wall_clock;
+
+/// The extension of an account's file.
+const EXTENSION: &str = "jwt";
+/// The extension after a soft delete.
+const DELETED: &str = "jwt.deleted";
+
+/// The loaded account JWTs, and their directory.
+#[derive(Debug, Default)]
+pub(super) struct AccountStore {
+    resolver: Resolver,
+    /// By public key.
+    accounts: BTreeMap<Box<str>, Stored>,
+    /// Tombstones with the issue time of each deleted JWT, so that a sync cannot restore it.
+    deleted: BTreeMap<Box<str>, i64>,
+    /// The signature of each JWT that was deleted since startup. Pushing it again, as a script that
+    /// pushes all accounts does, must not undo the deletion.
+    withdrawn: BTreeMap<Box<str>, Box<[u8]>>,
+    /// Accounts deleted since startup, kept as expired JWTs so that their clients get an expiry
+    /// error.
+    expired: BTreeMap<Box<str>, CheckedAccount>,
+    /// The log lines of the last resolution, which the next one does not repeat.
+    notices: BTreeSet<String>,
+    /// The accounts that import from each account.
+    importers: BTreeMap<Box<str>, BTreeSet<Box<str>>>,
+    /// Accounts that have changed since the last resolution.
+    changed: BTreeSet<Box<str>>,
+    /// The index of each account in the options.
+    positions: BTreeMap<String, usize>,
+    /// The files of a cache with their Unix write times, oldest first.
+    cached: VecDeque<(i64, Box<str>)>,
+}
+
+/// An account JWT: encoded, decoded and checked.
+#[derive(Debug)]
+struct Stored {
+    text: Box<str>,
+    jwt: Jwt<jwt::Account>,
+    checked: CheckedAccount,
+}
+
+impl Stored {
+    fn new(operator: &OperatorOptions, jwt: Jwt<jwt::Account>, text: &str) -> Self {
+        Self { text: text.trim().into(), checked: operator.check_account(&jwt), jwt }
+    }
+}
+
+impl AccountStore {
+    /// Loads the directory and adds `resolver_preload` to it. Invalid files are logged and skipped.
+    ///
+    /// # Errors
+    /// The directory cannot be read or written.
+    fn open(operator: &OperatorOptions) -> Result<Option<Self>, String> {
+        if operator.resolver == Resolver::Memory {
+            return Ok(None);
+        }
+        let mut store = Self { resolver: operator.resolver.clone(), ..Self::default() };
+        if let Some(AccountDirectory { path, .. }) = operator.resolver.directory() {
+            store.load(operator, path).map_err(|error| files::open_error(path, &error))?;
+        }
+        for text in &operator.preload {
+            store.preload(operator, text)?;
+        }
+        Ok(Some(store))
+    }
+
+    fn load(&mut self, operator: &OperatorOptions, directory: &Path) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        let is_cache = self.resolver.is_on_demand();
+        let which = if is_cache { "some" } else { "all" };
+        tracing::info!("Managing {which} jwt in exclusive directory {}", directory.display());
+        for entry in fs::read_dir(directory)? {
+            let path = entry?.path();
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let Some((account, extension @ (EXTENSION | DELETED))) = name.split_once('.') else {
+                continue;
+            };
+            match read(operator, &path, account) {
+                Ok(stored) if extension == DELETED => {
+                    self.deleted.insert(account.into(), stored.jwt.issued_at);
+                }
+                Ok(stored) => {
+                    self.cached.extend(is_cache.then(|| (modified_at(&path), account.into())));
+                    self.insert(stored);
+                }
+                Err(reason) => tracing::error!("{} is not used: {reason}", path.display()),
+            }
+        }
+        self.cached.make_contiguous().sort();
+        for account in self.evict() {
+            self.accounts.remove(&account);
+        }
+        Ok(())
+    }
+
+    /// Removes the files of a cache that are beyond its `limit` or `ttl`. Returns their accounts.
+    fn evict(&mut self) -> Vec<Box<str>> {
+        let Resolver::Cache(directory) = &self.resolver else { return Vec::new() };
+        let age = |at: i64| Duration::from_secs(u64::try_from(unix_now() - at).unwrap_or(0));
+        let is_stale = |(at, _): &&(i64, _)| directory.ttl.is_some_and(|ttl| age(*at) > ttl);
+        let excess = directory.accounts_max.map_or(0, |max| self.cached.len().saturating_sub(max));
+        let count = self.cached.iter().take_while(is_stale).count().max(excess);
+        let evicted: Vec<_> = self.cached.drain(..count).map(|(_, account)| account).collect();
+        for path in evicted.iter().filter_map(|account| self.path(account)) {
+            remove(&path).unwrap_or_else(|error| tracing::warn!("{error}"));
+        }
+        evicted
+    }
+
+    fn insert(&mut self, stored: Stored) {
+        let account = stored.jwt.subject.clone();
+        let earlier = self.accounts.get(&account).into_iter();
+        for exporter in earlier.flat_map(|it| it.checked.exporters()) {
+            if self
+                .importers
+                .get_mut(exporter)
+                .is_some_and(|it| it.remove(&account) && it.is_empty())
+            {
+                self.importers.remove(exporter);
+            }
+        }
+        for exporter in stored.checked.exporters() {
+            self.importers.entry(exporter.into()).or_default().insert(account.clone());
+        }
+        self.expired.remove(&account);
+        self.withdrawn.remove(&account);
+        self.changed.insert(account.clone());
+        self.accounts.insert(account, stored);
+    }
+
+    /// Whether the JWT of an account is loaded.
+    pub(super) fn contains(&self, account: &str) -> bool {
+        self.accounts.contains_key(account)
+    }
+
+    /// The encoded JWT of an account.
+    pub(super) fn token(&self, account: &str) -> Option<String> {
+        self.accounts.get(account).map(|stored| jwt::undecorated(&stored.text).to_owned())
+    }
+
+    /// Stores a JWT that a lookup has returned, unless a newer one is loaded or was deleted.
+    ///
+    /// # Errors
+    /// The JWT is invalid, or the write failed.
+    pub(super) fn add_fetched(
+        &mut self,
+        operator: &OperatorOptions,
+        jwt: Jwt<jwt::Account>,
+        text: &str,
+    ) -> Result<(), String> {
+        if self.is_deleted(&jwt) { Ok(()) } else { self.save(operator, jwt, text).map(drop) }
+    }
+
+    /// Stores a JWT of `resolver_preload`, unless it was deleted since. Invalid claims of one
+    /// account do not keep the server from serving the others.
+    fn preload(&mut self, operator: &OperatorOptions, text: &str) -> Result<(), String> {
+        let jwt = Jwt::<jwt::Account>::decode(text).map_err(|error| error.to_string())?;
+        if let Err(reason) = operator.check(&jwt) {
+            tracing::error!("Account {} is not preloaded: {reason}", jwt.subject);
+        } else if !self.is_deleted(&jwt) {
+            self.save(operator, jwt, text)?;
+        }
+        Ok(())
+    }
+
+    fn is_deleted(&self, jwt: &Jwt<jwt::Account>) -> bool {
+        self.deleted.get(&jwt.subject).is_some_and(|at| *at >= jwt.issued_at)
+    }
+
+    /// Handles a request. Changes take effect with [`define_changed`](Self::define_changed).
+    pub(super) fn handle(
+        &mut self,
+        operator: &OperatorOptions,
+        system_account: &str,
+        request: ClaimsRequest,
+    ) -> ClaimsResponse {
+        match request {
+            ClaimsRequest::Lookup { account } => {
+                let text = self.accounts.get(&*account).map(|it| it.text.as_bytes().to_vec());
+                ClaimsResponse::Payloads(vec![text.unwrap_or_default()])
+            }
+            ClaimsRequest::List => {
+                ClaimsResponse::Accounts(self.accounts.keys().map(ToString::to_string).collect())
+            }
+            ClaimsRequest::Pack { digest } => {
+                let line =
+                    |(account, it): (_, &Stored)| format!("{account}|{}", it.text).into_bytes();
+                let has_all = digest == self.digest();
+                let missing = self.accounts.iter().filter(|_| !has_all).map(line);
+                // An empty message terminates the pack.
+                ClaimsResponse::Payloads(missing.chain([Vec::new()]).collect())
+            }
+            ClaimsRequest::Delete { jwt } => {
+                ClaimsResponse::Deleted(self.delete(operator, system_account, &jwt))
+            }
+            ClaimsRequest::Digest => ClaimsResponse::Payloads(vec![self.digest().to_vec()]),
+            ClaimsRequest::Merge { accounts } => {
+                for packed in &accounts {
+                    if let Err(reason) = self.merge(operator, packed) {
+                        tracing::warn!("Cannot store a synchronized account JWT: {reason}");
+                    }
+                }
+                ClaimsResponse::Payloads(Vec::new())
+            }
+            ClaimsRequest::Update { account, jwt } => {
+                let (subject, result) = self.update(operator, account.as_deref(), &jwt);
+                let is_loaded = subject.as_ref().is_some_and(|it| self.contains(it));
+                let is_cache = matches!(self.resolver, Resolver::Cache(_));
+                let result = result.map(|_| match (is_loaded, is_cache) {
+                    (true, false) => "jwt updated",
+                    (true, true) => "jwt updated cache",
+                    (false, false) => "jwt update skipped",
+                    (false, true) => "jwt update cache skipped",
+                });
+                let account = subject.map_or_else(|| "n/a".to_owned(), String::from);
+                ClaimsResponse::Updated { account, result }
+            }
+        }
+    }
+
+    /// Stores a pushed JWT. Returns its subject and whether it changed the store.
+    fn update(
+        &mut self,
+        operator: &OperatorOptions,
+        named: Option<&str>,
+        text: &str,
+    ) -> (Option<Box<str>>, Result<bool, String>) {
+        let jwt = match Jwt::<jwt::Account>::decode(text) {
+            Ok(jwt) => jwt,
+            Err(error) => return (None, Err(error.to_string())),
+        };
+        let account = jwt.subject.clone();
+        if named.is_some_and(|named| named != &*account) {
+            return (Some(account), Err("subject does not match jwt content".into()));
+        }
+        let is_in_use = self.contains(&account) || self.expired.contains_key(&account);
+        let is_withdrawn = self.withdrawn.get(&account) == Some(&jwt.signature);
+        if is_withdrawn || (self.resolver.is_on_demand() && !is_in_use) {
+            return (Some(account), Ok(false));
+        }
+        (Some(account), self.save(operator, jwt, text))
+    }
+
+    /// Stores a JWT from another server if it is newer.
+    fn merge(&mut self, operator: &OperatorOptions, packed: &str) -> Result<bool, String> {
+        let (account, text) = packed.split_once('|').ok_or("its name is missing")?;
+        let jwt = Jwt::<jwt::Account>::decode(text).map_err(|error| error.to_string())?;
+        if *account != *jwt.subject {
+            return Err("subject does not match jwt content".into());
+        }
+        // Break ties in issue time by content, so that all servers converge.
+        let is_known = |it: &Stored| (it.jwt.issued_at, &*it.text) >= (jwt.issued_at, text.trim());
+        if self.is_deleted(&jwt) || self.accounts.get(account).is_some_and(is_known) {
+            return Ok(false);
+        }
+        self.save(operator, jwt, text)
+    }
+
+    /// Deletes the accounts listed in an operator-signed request. Returns how many it lists, so
+    /// that a repeated request gets the same response.
+    fn delete(
+        &mut self,
+        operator: &OperatorOptions,
+        system_account: &str,
+        text: &str,
+    ) -> Result<usize, String> {
+        let jwt = Jwt::<jwt::Deletion>::decode(text);
+        let by = jwt.as_ref().map_or("", |jwt| &*jwt.subject).to_owned();
+        let failed = |why: &str| format!("delete accounts request by {by} failed - {why}");
+        let jwt = jwt.map_err(|error| failed(&error.to_string()))?;
+        if self.deletion() == AccountDeletion::Refused {
+            return Err(failed("delete must be enabled in server config"));
+        }
+        let now = unix_now();
+        jwt.validate(now).map_err(|error| failed(error.as_str()))?;
+        if operator.signers.get(&jwt.issuer).is_none_or(|validity| validity.check(now).is_err()) {
+            return Err(failed("not trusted"));
+        }
+        let named = jwt.claims.accounts.ok_or_else(|| failed("malformed request"))?;
+        if !named.iter().all(|account| jwt::is_public_key(account, &['A'])) {
+            return Err(failed("malformed request"));
+        }
+        if named.iter().any(|account| **account == *system_account) {
+            return Err(failed("not allowed to delete system account"));
+        }
+        named.iter().try_for_each(|account| self.delete_one(operator, account))?;
+        Ok(named.len())
+    }
+
+    fn delete_one(&mut self, operator: &OperatorOptions, account: &str) -> Result<(), String> {
+        let Some(stored) = self.accounts.get(account) else { return Ok(()) };
+        if let Some(path) = self.path(account) {
+            if self.deletion() == AccountDeletion::Soft {
+                write(&path.with_extension(DELETED), &stored.text)?;
+            }
+            remove(&path)?;
+        }
+        self.cached.retain(|(_, cached)| **cached != *account);
+        if let Some((account, Stored { mut jwt, .. })) = self.accounts.remove_entry(account) {
+            self.deleted.insert(account.clone(), jwt.issued_at);
+            // Clear the signature so that shards see the JWT as changed.
+            self.withdrawn.insert(account.clone(), std::mem::take(&mut jwt.signature));
+            jwt.validity.expires_at = Some(1);
+            self.changed.insert(account.clone());
+            self.expired.insert(account, operator.check_account(&jwt));
+        }
+        Ok(())
+    }
+
+    fn deletion(&self) -> AccountDeletion {
+        self.resolver.directory().map_or(AccountDeletion::Refused, |it| it.deletion)
+    }
+
+    /// The system requests that the resolver serves.
+    pub(super) const fn api(&self) -> ResolverApi {
+        match self.resolver {
+            Resolver::Full(AccountDirectory { interval, timeout, .. }) => {
+                ResolverApi::Full(ResolverSyncOptions { interval, timeout })
+            }
+            Resolver::Cache(_) => ResolverApi::Cache,
+            Resolver::Memory | Resolver::Url(_) => ResolverApi::Updates,
+        }
+    }
+
+    /// Opens the configured resolver, unless it is the memory resolver, and loads its accounts into
+    /// `options`. Accounts that an `earlier` store has looked up stay loaded.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub(super) fn apply(
+        options: &mut Options,
+        earlier: Option<&Self>,
+    ) -> Result<Option<Self>, String> {
+        let Some(operator) = &options.operator else { return Ok(None) };
+        let Some(mut store) = Self::open(operator)? else { return Ok(None) };
+        store.withdrawn = earlier.map(|it| it.withdrawn.clone()).unwrap_or_default();
+        if let Some(earlier) = earlier.filter(|it| it.resolver.is_on_demand()) {
+            store.deleted.clone_from(&earlier.deleted);
+            for (account, Stored { jwt, text, .. }) in &earlier.accounts {
+                if store.accounts.get(account).is_none_or(|it| it.jwt.issued_at < jwt.issued_at) {
+                    store.insert(Stored::new(operator, jwt.clone(), text));
+                }
+            }
+        }
+        store.define_accounts(options);
+        Ok(Some(store))
+    }
+
+    /// Resolves the accounts that have changed, and those that import from them, in `options`.
+    /// Returns their indices.
+    pub(super) fn define_changed(&mut self, options: &mut Options) -> Vec<usize> {
+        let Some(operator) = &mut options.operator else { return Vec::new() };
+        let changed = std::mem::take(&mut self.changed);
+        let importers = changed.iter().filter_map(|it| self.importers.get(it)).flatten();
+        let importers: BTreeSet<_> = importers.filter(|it| !changed.contains(*it)).collect();
+        // Importers come first, so that a cycle costs the account that has closed it its import.
+        let checked = importers.into_iter().chain(&changed).filter_map(|account| {
+            self.accounts.get(account).map(|it| &it.checked).or_else(|| self.expired.get(account))
+        });
+        let checked: Vec<_> = checked.collect();
+        let mut resolved = ResolvedAccounts {
+            accounts: std::mem::take(&mut options.accounts),
+            positions: std::mem::take(&mut self.positions),
+            outdated_at: operator.outdated_at,
+            notices: Vec::new(),
+        };
+        let system = &options.system_account;
+        let indices = operator.update(&mut resolved, checked.into_iter(), system, unix_now());
+        resolved.notices.iter().for_each(|notice| tracing::warn!("{notice}"));
+        (options.accounts, operator.outdated_at) = (resolved.accounts, resolved.outdated_at);
+        self.positions = resolved.positions;
+        indices
+    }
+
+    /// Replaces the accounts in `options` with the stored ones, and logs those that are invalid.
+    pub(super) fn define_accounts(&mut self, options: &mut Options) {
+        let system = &*options.system_account;
+        // An unreadable file may hold revocations, so only a missing one is substituted.
+        let has_file = self.path(system).is_some_and(|path| path.exists());
+        let is_missing = !self.resolver.is_on_demand() && !self.contains(system) && !has_file;
+        let operator = options.operator.as_ref().filter(|_| is_missing);
+        let bootstrap = operator.and_then(|operator| operator.bootstrap_account(system));
+        let stored = self.accounts.values().map(|it| &it.checked);
+        let (notices, positions) =
+            define(options, stored.chain(self.expired.values()).chain(&bootstrap));
+        for notice in notices.iter().filter(|notice| !self.notices.contains(*notice)) {
+            tracing::warn!("{notice}");
+        }
+        (self.notices, self.positions) = (notices.into_iter().collect(), positions);
+        self.changed.clear();
+    }
+
+    /// Persists a JWT and then caches it, unless it is stale. Returns whether it was stored.
+    ///
+    /// # Errors
+    /// The JWT is invalid, the store is full, or the write failed.
+    fn save(
+        &mut self,
+        operator: &OperatorOptions,
+        jwt: Jwt<jwt::Account>,
+        text: &str,
+    ) -> Result<bool, String> {
+        operator.check(&jwt)?;
+        let before = self.accounts.get(&jwt.subject);
+        let is_known = |before: &Stored| {
+            before.jwt.issued_at > jwt.issued_at || before.jwt.signature == jwt.signature
+        };
+        if before.is_some_and(is_known) {
+            return Ok(false);
+        }
+        if let Resolver::Full(AccountDirectory { accounts_max: Some(max), .. }) = self.resolver
+            && before.is_none()
+            && self.accounts.len() >= max
+        {
+            return Err("jwt store is full".into());
+        }
+        let text = text.trim();
+        if let Some(path) = self.path(&jwt.subject) {
+            write(&path, text)?;
+        }
+        if matches!(self.resolver, Resolver::Cache(_)) {
+            self.cached.retain(|(_, account)| *account != jwt.subject);
+            self.cached.push_back((unix_now(), jwt.subject.clone()));
+            self.evict();
+        }
+        self.insert(Stored::new(operator, jwt, text));
+        Ok(true)
+    }
+
+    fn path(&self, account: &str) -> Option<PathBuf> {
+        Some(self.resolver.directory()?.path.join(account).with_extension(EXTENSION))
+    }
+
+    /// An order-independent hash of all JWTs.
+    fn digest(&self) -> [u8; 32] {
+        let mut all = [0; 32];
+        for stored in self.accounts.values() {
+            let one = Sha256::digest(stored.text.as_bytes());
+            all.iter_mut().zip(one).for_each(|(all, one)| *all ^= one);
+        }
+        all
+    }
+}
+
+/// Resolves the accounts of the memory resolver again.
+pub(super) fn define_preloaded_accounts(options: &mut Options) {
+    let Some(operator) = &options.operator else { return };
+    let jwts = operator.preload.iter().filter_map(|text| Jwt::decode_again(text).ok());
+    let checked: Vec<_> = jwts.map(|jwt| operator.check_account(&jwt)).collect();
+    for notice in define(options, checked.iter()).0 {
+        tracing::warn!("{notice}");
+    }
+}
+
+/// Completes once the wall clock has reached a Unix second; never for `None`.
+pub(super) async fn outdated(at: Option<i64>) {
+    let Some(at) = at else { return std::future::pending().await };
+    // Timers are monotonic, whereas the wall clock may be set.
+    while unix_now() < at {
+        let elapsed = Duration::from_nanos(wall_clock().nanos() % 1_000_000_000);
+        tokio::time::sleep(Duration::from_secs(1).saturating_sub(elapsed)).await;
+    }
+}
+
+/// Replaces the accounts in `options`. Returns log lines about invalid accounts and imports, and
+/// the index of each account.
+fn define<'a>(
+    options: &mut Options,
+    checked: impl Iterator<Item = &'a CheckedAccount> + Clone,
+) -> (Vec<String>, BTreeMap<String, usize>) {
+    let Some(operator) = &mut options.operator else { return Default::default() };
+    let resolved = operator.accounts(checked, &options.system_account, unix_now());
+    (options.accounts, operator.outdated_at) = (resolved.accounts, resolved.outdated_at);
+    (resolved.notices, resolved.positions)
+}
+
+fn unix_now() -> i64 {
+    (wall_clock().nanos() / 1_000_000_000).cast_signed()
+}
+
+fn write(path: &Path, text: &str) -> Result<(), String> {
+    match LocalDisk.run(FileOp::Replace { path: path.into(), bytes: text.into() }) {
+        FileOutcome::Done { result: Err(error) } => {
+            Err(format!("open {}: {error}", path.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// A cache may have evicted the file already.
+fn remove(path: &Path) -> Result<(), String> {
+    match LocalDisk.run(FileOp::Remove { path: path.into() }) {
+        FileOutcome::Done { result: Err(error) } if path.exists() => {
+            Err(format!("remove {}: {error}", path.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The Unix second of a file's last write; 0 if it is unknown.
+fn modified_at(path: &Path) -> i64 {
+    let time = fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
+    time.and_then(|it| it.duration_since(UNIX_EPOCH).ok())
+        .map_or(0, |it| it.as_secs().cast_signed())
+}
+
+/// Reads the JWT of an account.
+fn read(operator: &OperatorOptions, path: &Path, account: &str) -> Result<Stored, String> {
+    let text = fs::read_to_string(path).map_err(|error| files::os_error(&error))?;
+    let jwt = Jwt::<jwt::Account>::decode(&text).map_err(|error| error.to_string())?;
+    if *account == *jwt.subject {
+        Ok(Stored::new(operator, jwt, &text))
+    } else {
+        Err(format!("its subject is {}", jwt.subject))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nkeys::{KeyPair, KeyPairType};
+    use serde_json::json;
+    use support::jwt::sign;
+
+    use super::*;
+
+    fn key(kind: KeyPairType, number: u8) -> KeyPair {
+        KeyPair::new_from_raw(kind, [number; 32]).unwrap()
+    }
+
+    /// The JWT of an account that this operator has signed at this time.
+    fn account(number: u8, operator: &KeyPair, time: i64) -> String {
+        let subject = key(KeyPairType::Account, number).public_key();
+        let claims = json!({"type": "account", "version": 2});
+        let iss = operator.public_key();
+        sign(operator, &json!({"iss": iss, "sub": subject, "iat": time, "nats": claims}))
+    }
+
+    #[test]
+    fn a_push_resolves_only_its_account_and_the_importers() {
+        let home = tempfile::tempdir().unwrap();
+        let signer = key(KeyPairType::Operator, 1);
+        let exporter = key(KeyPairType::Account, 1).public_key();
+        let with = |number, time, field: &str, entry| {
+            let subject = key(KeyPairType::Account, number).public_key();
+            let limits = json!({"imports": -1, "exports": -1});
+            let claims = json!({"type": "account", "version": 2, "limits": limits, field: [entry]});
+            let iss = signer.public_key();
+            sign(&signer, &json!({"iss": iss, "sub": subject, "iat": time, "nats": claims}))
+        };
+        let import = json!({"type": "stream", "subject": "news", "account": exporter});
+        let mut preload: Vec<_> = (3..50).map(|number| account(number, &signer, 1)).collect();
+        preload.push(with(2, 1, "imports", import));
+        let operator = OperatorOptions {
+            signers: [(signer.public_key().into(), jwt::Validity::default())].into(),
+            resolver: Resolver::Full(AccountDirectory {
+                path: home.path().into(),
+                ..AccountDirectory::default()
+            }),
+            preload,
+            ..OperatorOptions::default()
+        };
+        let mut options = Options { operator: Some(operator.clone()), ..Options::default() };
+        let mut store = AccountStore::apply(&mut options, None).unwrap().unwrap();
+        let exporting = with(1, 1, "exports", json!({"type": "stream", "subject": "news"}));
+        for (text, resolved, imports) in
+            [(exporting, 2, 1), (account(7, &signer, 2), 1, 1), (account(1, &signer, 2), 2, 0)]
+        {
+            assert_eq!(store.update(&operator, None, &text).1, Ok(true));
+            assert_eq!(store.define_changed(&mut options).len(), resolved);
+            assert_eq!(options.accounts.iter().flat_map(|it| &it.streams).count(), imports);
+            let mut all = options.clone();
+            AccountStore::apply(&mut all, None).unwrap();
+            assert!(all.accounts.iter().all(|it| options.accounts.contains(it)));
+            assert_eq!(all.accounts.len(), options.accounts.len());
+        }
+    }
+
+    #[test]
+    fn persists_only_accounts_of_the_trusted_operator() {
+        let home = tempfile::tempdir().unwrap();
+        let [ours, theirs] = [1, 2].map(|number| key(KeyPairType::Operator, number));
+        let directory = AccountDirectory {
+            path: home.path().join("a/jwt"),
+            accounts_max: Some(2),
+            ..AccountDirectory::default()
+        };
+        let options = OperatorOptions {
+            signers: [(ours.public_key().into(), jwt::Validity::default())].into(),
+            resolver: Resolver::Full(directory.clone()),
+            preload: vec![account(1, &ours, 5)],
+            ..OperatorOptions::default()
+        };
+        let mut store = AccountStore::open(&options).unwrap().unwrap();
+        let mut update = |text: &str| store.update(&options, None, text).1;
+        assert_eq!(update(&account(2, &ours, 5)), Ok(true));
+        assert_eq!(update(&account(2, &ours, 5)), Ok(false), "it is there");
+        assert_eq!(update(&account(2, &ours, 4)), Ok(false), "it is older");
+        assert_eq!(update(&account(3, &ours, 5)), Err("jwt store is full".into()));
+        let foreign = update(&account(2, &theirs, 9)).unwrap_err();
+        assert_eq!(foreign, "Account JWT not signed by trusted operator");
+
+        fs::write(directory.path.join("AB.jwt"), account(3, &ours, 5)).unwrap();
+        fs::write(directory.path.join("notes.txt"), "x").unwrap();
+        let mut again = AccountStore::open(&options).unwrap().unwrap();
+        assert_eq!(again.digest(), store.digest());
+        let (mut options, mut names) =
+            (Options { operator: Some(options), ..Options::default() }, Vec::new());
+        again.define_accounts(&mut options);
+        names.extend(options.accounts.iter().map(|account| account.name.clone()));
+        assert_eq!(names, again.accounts.keys().map(ToString::to_string).collect::<Vec<_>>());
+        assert_eq!(names.len(), 2);
+    }
+}

@@ -1,0 +1,165 @@
+//! Builds the authenticator for each listener of clients and leaf nodes.
+
+use std::sync::Arc;
+
+use auth::account::Accounts;
+use auth::callout::Delegation;
+use auth::{
+    AuthConfig, AuthMethod, Authenticator, CertificatePolicy, ConnectionTypes, Trust, User,
+};
+use base::ids::AccountId;
+use config::{GLOBAL_ACCOUNT, LeafnodeOptions, ListenerAuth, ListenerCredentials, Options};
+
+/// The authenticator for one connection type.
+pub(super) fn authenticator(
+    options: &Options,
+    accounts: &Arc<Accounts>,
+    connection: ConnectionTypes,
+) -> Authenticator {
+    use ConnectionTypes as C;
+    let websocket = options.websocket.as_ref().map(|websocket| &websocket.auth);
+    let mqtt = options.mqtt.as_ref().filter(|_| matches!(connection, C::MQTT | C::MQTT_WS));
+    let leafnodes =
+        options.leafnodes.as_ref().filter(|_| matches!(connection, C::LEAFNODE | C::LEAFNODE_WS));
+    let (auth, tls) = if let Some(mqtt) = mqtt {
+        (for_clients(options, accounts, Some(&mqtt.auth)), mqtt.tls.as_ref())
+    } else if let Some(leafnodes) = leafnodes {
+        let tunnel = websocket.filter(|_| connection == C::LEAFNODE_WS);
+        (for_leafnodes(options, accounts, leafnodes, tunnel), leafnodes.tls.as_ref())
+    } else {
+        (for_clients(options, accounts, websocket.filter(|_| connection == C::WEBSOCKET)), None)
+    };
+    // A tunnel must bypass neither the credentials of the WebSocket listener nor the mutual TLS of
+    // the protocol's own listener.
+    let is_tunnelled = matches!(connection, C::MQTT_WS | C::LEAFNODE_WS);
+    let auth = if is_tunnelled && !auth.required() {
+        for_clients(options, accounts, websocket)
+    } else {
+        auth
+    };
+    auth.with_certificates(CertificatePolicy {
+        is_required: is_tunnelled && tls.is_some_and(|tls| tls.verify),
+        maps_users: options.mapped_connection_types().allow(connection),
+    })
+}
+
+/// Leaf nodes log in as the users of their block or, if it has none, like clients.
+fn for_leafnodes(
+    options: &Options,
+    accounts: &Arc<Accounts>,
+    leafnodes: &LeafnodeOptions,
+    tunnel: Option<&ListenerAuth>,
+) -> Authenticator {
+    let timeout = leafnodes.auth_timeout;
+    if leafnodes.users.is_empty() {
+        let no_auth_user = tunnel.and_then(|it| it.no_auth_user.clone());
+        return for_clients(
+            options,
+            accounts,
+            Some(&ListenerAuth { timeout, no_auth_user, ..ListenerAuth::default() }),
+        );
+    }
+    let users = leafnodes.users.iter().map(|user| User {
+        name: user.name.clone(),
+        has_nkey: user.has_nkey,
+        password: user.password.clone(),
+        account: accounts.find(user.account.as_bytes()).unwrap_or_default(),
+        ..User::default()
+    });
+    Authenticator::new(AuthConfig {
+        method: AuthMethod::Users(users.collect()),
+        no_auth_user: None,
+        allows_anonymous: false,
+        permissions: None,
+        timeout: timeout.unwrap_or(options.authorization.timeout),
+    })
+}
+
+/// The server's users apply to every listener. Without any, a listener may have its `own`
+/// credentials.
+fn for_clients(
+    options: &Options,
+    accounts: &Arc<Accounts>,
+    own: Option<&ListenerAuth>,
+) -> Authenticator {
+    let authorization = &options.authorization;
+    let no_auth_user = own.and_then(|own| own.no_auth_user.clone());
+    let no_auth_user = no_auth_user.or_else(|| options.no_auth_user.clone());
+    let users = users(options, accounts, no_auth_user.as_deref());
+    let method = match own.and_then(|own| own.credentials.as_ref()) {
+        _ if options.operator.is_some() => AuthMethod::Jwts(trust(options, accounts)),
+        _ if !users.is_empty() => AuthMethod::Users(users),
+        Some(ListenerCredentials::Token(token)) => AuthMethod::Token(token.clone()),
+        Some(ListenerCredentials::User(name, password)) => only_user(name, Some(password)),
+        None => match (&authorization.token, &authorization.user) {
+            (Some(token), _) => AuthMethod::Token(token.clone()),
+            (None, Some(name)) => only_user(name, authorization.password.as_ref()),
+            (None, None) => AuthMethod::None,
+        },
+    };
+    let timeout = own.and_then(|own| own.timeout);
+    let delegation = delegation(options, accounts);
+    let permissions = authorization.permissions.clone();
+    let permissions = match &delegation {
+        Some(delegation) => delegation.limit(AccountId::GLOBAL, permissions),
+        None => permissions,
+    };
+    let auth = Authenticator::new(AuthConfig {
+        method,
+        no_auth_user,
+        allows_anonymous: options.allows_anonymous(),
+        permissions,
+        timeout: timeout.unwrap_or(authorization.timeout),
+    });
+    auth.delegating(delegation)
+}
+
+/// The auth callout scope, if a callout is configured.
+fn delegation(options: &Options, accounts: &Accounts) -> Option<Delegation> {
+    let callout = options.authorization.callout.as_ref()?;
+    let find = |name: &str| accounts.find(name.as_bytes());
+    let system = options.has_system_account().then_some(options.system_account.as_str());
+    let all = options.accounts.iter().map(|account| &*account.name);
+    Some(Delegation {
+        // If the account is missing, no service receives the requests and clients are rejected.
+        account: find(&callout.account).unwrap_or_default(),
+        exempt: callout.users.iter().map(|name| (**name).into()).collect(),
+        accounts: callout.accounts.iter().filter_map(|name| find(name)).collect(),
+        target_accounts: all.chain(system).chain([GLOBAL_ACCOUNT]).filter_map(find).collect(),
+    })
+}
+
+/// The accounts whose users log in by JWT.
+fn trust(options: &Options, accounts: &Arc<Accounts>) -> Trust {
+    let Some(operator) = &options.operator else { return Trust::default() };
+    Trust::new(Arc::clone(accounts), operator.is_strict)
+        .with_pinned_accounts(operator.pinned_accounts.clone())
+        .with_sentinel(operator.sentinel.clone())
+}
+
+fn only_user(name: &str, password: Option<&String>) -> AuthMethod {
+    let password = password.cloned().unwrap_or_default();
+    AuthMethod::User(User { name: name.to_owned(), password, ..User::default() })
+}
+
+fn users(options: &Options, accounts: &Accounts, no_auth_user: Option<&str>) -> Vec<User> {
+    let delegation = delegation(options, accounts);
+    let permissions = |account, user: &config::User| match &delegation {
+        Some(delegation) => delegation.limit(account, user.permissions.clone()),
+        None => user.permissions.clone(),
+    };
+    let number = |account: &str| accounts.find(account.as_bytes()).unwrap_or_default();
+    let all = options.users().map(|(account, user)| User {
+        name: user.user.clone(),
+        password: user.password.clone(),
+        account: number(account),
+        permissions: permissions(number(account), user),
+        has_nkey: user.has_nkey,
+        connection_types: user.connection_types,
+        needs_certificate: !user.has_nkey
+            && user.password.is_empty()
+            && no_auth_user != Some(&user.user)
+            && options.maps_certificates_to(user),
+    });
+    all.collect()
+}

@@ -1,0 +1,237 @@
+//! Runs auth callout requests and returns the results to the clients' shards.
+//!
+//! Requests are published through the first shard, and responses arrive on an inbox in the
+//! service's account. Signing and verification run on blocking threads with bounded concurrency.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use auth::callout::{Admission, Callout, SUBJECT, ServerDetails};
+use auth::permissions::Principal;
+use base::ids::AccountId;
+use base::system::{CalloutRefusal, Scope};
+use config::{GLOBAL_ACCOUNT, Options};
+use monitor::Source;
+use proto::headers;
+use routing::router::Delivered;
+use shard::{CALLOUT_RESPONSES, CalloutOutcome, CalloutRequest, InternalCommand, ShardCommand};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::account_lookup::Lookups;
+use super::control::{Control, wall_clock};
+
+/// Maximum concurrent signing and verification tasks.
+const CRYPTO_TASKS_MAX: usize = 2;
+
+/// The reason for a rejection that is not the service's.
+const FAILED: &str = "Authorization callout failed";
+
+/// A client's account and grant, or the reason for its rejection.
+type Verdict = Result<(AccountId, Admission), String>;
+
+/// Pending callout requests.
+pub(super) struct Callouts {
+    /// The inbox prefix, to which the request id is appended.
+    inbox: String,
+    waiting: RefCell<BTreeMap<String, oneshot::Sender<Box<[u8]>>>>,
+    /// Accounts in which the inbox is subscribed.
+    subscribed: RefCell<BTreeSet<AccountId>>,
+    work: Arc<Semaphore>,
+}
+
+impl Callouts {
+    pub(super) fn new(random: &mut fastrand::Rng) -> Self {
+        Self {
+            inbox: format!("$SYS._INBOX.{}.", name(random)),
+            waiting: RefCell::default(),
+            subscribed: RefCell::default(),
+            work: Arc::new(Semaphore::new(CRYPTO_TASKS_MAX)),
+        }
+    }
+
+    /// Removes callout responses from `messages` and completes their requests.
+    pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
+        for response in messages.extract_if(.., |it| it.subscription == CALLOUT_RESPONSES) {
+            let request = std::str::from_utf8(&response.subject).ok();
+            let request = request.and_then(|subject| subject.strip_prefix(&*self.inbox));
+            let waiting = request.and_then(|name| self.waiting.borrow_mut().remove(name));
+            if let Some(waiting) = waiting {
+                let payload = headers::strip(&response.body, response.header_len);
+                // The request may have timed out.
+                let _ = waiting.send(payload.into());
+            }
+        }
+    }
+}
+
+/// A random subject token.
+fn name(random: &mut fastrand::Rng) -> String {
+    const LEN: usize = 8;
+    (0..LEN).map(|_| random.alphanumeric()).collect()
+}
+
+/// Logs callout accounts and users that do not exist.
+pub(super) fn warn(options: &Options) {
+    let Some(callout) = &options.authorization.callout else { return };
+    if !has_account(options, &callout.account) {
+        tracing::error!("Authorization callout account {:?} not valid", callout.account);
+    }
+    for name in &callout.users {
+        let is_only = options.authorization.user.as_ref() == Some(name);
+        if !is_only && !options.users().any(|(_, user)| user.user == *name) {
+            tracing::error!("Authorization callout user {name:?} not valid: there is no such user");
+        }
+    }
+}
+
+fn has_account(options: &Options, name: &str) -> bool {
+    name == GLOBAL_ACCOUNT
+        || (options.has_system_account() && name == options.system_account)
+        || options.accounts.iter().any(|account| account.name == name)
+}
+
+impl Control {
+    /// Subscribes to the inbox in `account`, once.
+    fn subscribe_inbox(&self, account: AccountId) {
+        if !self.callouts.subscribed.borrow_mut().insert(account) {
+            return;
+        }
+        self.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
+            id: CALLOUT_RESPONSES,
+            account,
+            subject: format!("{}*", self.callouts.inbox).into_bytes().into(),
+            queue: None,
+            scope: Scope::Cluster,
+        }));
+    }
+
+    /// Spawns the callout for a client.
+    pub(super) fn call_out(self: &Rc<Self>, request: CalloutRequest) {
+        let control = Rc::clone(self);
+        tokio::task::spawn_local(async move {
+            let (shard, token, service) = (request.shard, request.token, request.account);
+            let admission = control.authorize(request).await;
+            let admission = admission.map_err(|reason| CalloutRefusal { account: service, reason });
+            let outcome = Box::new(CalloutOutcome { service, token, admission });
+            control.send_to(shard, ShardCommand::Callout(outcome));
+        });
+    }
+
+    /// Returns the client's account and grant, or the reason for a denial or timeout.
+    async fn authorize(self: &Rc<Self>, request: CalloutRequest) -> Verdict {
+        let callout = self.service(request.account).ok_or(FAILED)?;
+        let account = callout.account.clone();
+        self.subscribe_inbox(request.account);
+        let (name, auth_timeout) = (name(&mut self.random()), self.options().authorization.timeout);
+        let result = timeout(auth_timeout, self.call_service(callout, &name, request)).await;
+        self.callouts.waiting.borrow_mut().remove(&name);
+        result.unwrap_or_else(|_| {
+            let reason = format!(
+                "Authorization callout response not received in time on account {account:?}"
+            );
+            tracing::debug!("{reason}");
+            Err(reason)
+        })
+    }
+
+    /// The callout configuration of an account.
+    fn service(self: &Rc<Self>, account: AccountId) -> Option<Callout> {
+        let (options, derived) = (self.options(), self.derived());
+        let details = self.details();
+        let server = ServerDetails {
+            name: details.server_name.clone(),
+            host: details.host.clone(),
+            version: details.version.clone(),
+            cluster: derived.cluster.name.clone(),
+            tags: details.tags.clone(),
+        };
+        let (name, keys) = (derived.accounts.name(account), self.keys());
+        if let Some(callout) = &options.authorization.callout {
+            return Some(Callout {
+                account: callout.account.clone(),
+                signers: vec![callout.issuer.clone()],
+                target_accounts: None,
+                xkey: callout.xkey.clone(),
+                keys,
+                server,
+            });
+        }
+        let jwt = options.accounts.iter().find(|it| it.name == name)?.jwt.as_ref()?;
+        let claims = &jwt.jwt.claims;
+        let signing = claims.signing_keys.iter().map(|key| key.key().to_owned());
+        let target_accounts = claims.authorization.allowed_accounts.iter().cloned();
+        let xkey = Some(&claims.authorization.xkey).filter(|key| !key.is_empty());
+        Some(Callout {
+            account: name.to_owned(),
+            signers: [name.to_owned()].into_iter().chain(signing).collect(),
+            target_accounts: Some(target_accounts.chain([name.into()]).collect()),
+            xkey: xkey.map(|key| key.to_string()),
+            keys,
+            server,
+        })
+    }
+
+    async fn call_service(
+        self: &Rc<Self>,
+        callout: Callout,
+        name: &str,
+        request: CalloutRequest,
+    ) -> Verdict {
+        let CalloutRequest { account, callout_client, .. } = request;
+        let service = callout.account.clone();
+        let auth_timeout = self.options().authorization.timeout;
+        let work = Arc::clone(&self.callouts.work).acquire_owned().await.map_err(|_| FAILED)?;
+        let signed = spawn_blocking(move || {
+            let pending = callout.build_request(&callout_client, wall_clock(), auth_timeout);
+            drop(work);
+            (callout, callout_client, pending)
+        });
+        let (callout, callout_client, pending) = signed.await.map_err(|_| FAILED)?;
+        let mut pending = pending
+            .inspect_err(|error| tracing::error!("Cannot create auth callout request: {error}"))
+            .map_err(|_| FAILED)?;
+        let (sender, receiver) = oneshot::channel();
+        self.callouts.waiting.borrow_mut().insert(name.to_owned(), sender);
+        let mut body = std::mem::take(&mut pending.body);
+        body.extend_from_slice(b"\r\n");
+        self.send_to_first(ShardCommand::Internal(InternalCommand::Publish {
+            principal: Principal::Server,
+            account,
+            subject: SUBJECT.into(),
+            reply: Some(format!("{}{name}", self.callouts.inbox).into_bytes()),
+            header_len: pending.header_len,
+            body,
+        }));
+        let response = receiver.await.map_err(|_| FAILED)?;
+        let work = Arc::clone(&self.callouts.work).acquire_owned().await.map_err(|_| FAILED)?;
+        let verified = spawn_blocking(move || {
+            let verified =
+                callout.verify_response(&pending, &callout_client, &response, wall_clock());
+            drop(work);
+            verified.map_err(|denial| callout.explain(&denial))
+        });
+        let verified = verified.await.map_err(|_| FAILED)?;
+        if let Ok(admission) = &verified {
+            Lookups::load_missing(self, &admission.account).await;
+        }
+        let verdict = verified.and_then(|admission| self.assigned_account(&service, admission));
+        verdict.inspect_err(|reason| tracing::warn!("{reason}"))
+    }
+
+    /// Looks up the account that the service assigned.
+    fn assigned_account(&self, service: &str, admission: Admission) -> Verdict {
+        let (options, derived) = (self.options(), self.derived());
+        let name = &*admission.account;
+        let found = derived.accounts.find(name.as_bytes()).filter(|_| has_account(&options, name));
+        let Some(account) = found else {
+            return Err(format!(
+                "No valid account {name:?} for auth callout response on account {service:?}: account missing"
+            ));
+        };
+        Ok((account, admission))
+    }
+}

@@ -1,0 +1,361 @@
+//! Drives the sans-io [`Mesh`]: feeds it route events and timeouts, forwards its commands to
+//! shards, and runs its DNS lookups and password checks.
+
+use std::cell::RefCell;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use auth::HashJob;
+use base::files;
+use base::ids::{ConnId, ShardId};
+use config::{Advertise, ClusterOptions, GatewayOptions, Options};
+use mesh::{Action, ClientUrls, Event, Mesh, MeshOptions, Task};
+use monitor::{Member, MeshView, RouteRules};
+use proto::info::COMPATIBLE_VERSION;
+use proto::route_info;
+use ring::Time;
+use shard::ShardCommand;
+use tokio::sync::mpsc;
+
+use super::derived::Identity;
+use super::listener::address;
+
+/// Cluster information advertised to clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct ClusterInfo {
+    /// Its name; empty where there is none.
+    pub(super) name: String,
+    /// Where its servers can be reached, this one first.
+    pub(super) urls: ClientUrls,
+}
+
+/// Work that the mesh delegates to the control loop.
+pub(super) enum Outcome {
+    /// Send a command to a shard.
+    Send(ShardId, ShardCommand),
+    /// The cluster name or URLs changed.
+    InfoChanged,
+    /// Another server is connected now.
+    Joined,
+    /// The last connection to a server is gone.
+    Left(String),
+    /// A member gossiped a remote gateway's name and URLs.
+    Gateway(String, Vec<String>),
+    /// The JetStream servers of the cluster changed.
+    JetStreamPeers(base::jetstream::Peers),
+}
+
+/// The mesh and its driver state.
+pub(super) struct Cluster {
+    mesh: RefCell<Mesh>,
+    /// Results of DNS lookups and password checks.
+    results: mpsc::UnboundedSender<Event>,
+    info: RefCell<ClusterInfo>,
+    thresholds: RefCell<Vec<Duration>>,
+    shards: u16,
+    /// The last verified password.
+    verified: Arc<Mutex<Option<HashJob>>>,
+}
+
+impl Cluster {
+    /// Creates a single-server mesh and the receiver for its asynchronous results.
+    pub(super) fn new(
+        options: &Options,
+        cluster: &ClusterOptions,
+        identity: &Identity,
+        shards: u16,
+        now: Time,
+    ) -> (Self, mpsc::UnboundedReceiver<Event>) {
+        let (results, receiver) = mpsc::unbounded_channel();
+        let mesh = Mesh::new(mesh_options(options, cluster, identity), now.nanos(), now);
+        let name = mesh.cluster_name().to_owned();
+        let info = ClusterInfo { name, ..ClusterInfo::default() };
+        let cluster = Self {
+            mesh: RefCell::new(mesh),
+            results,
+            info: RefCell::new(info),
+            thresholds: RefCell::new(cluster.rtt_thresholds.clone()),
+            shards,
+            verified: Arc::default(),
+        };
+        (cluster, receiver)
+    }
+
+    /// Cluster information advertised to clients.
+    pub(super) fn info(&self) -> ClusterInfo {
+        self.info.borrow().clone()
+    }
+
+    /// The cluster as this server sees it.
+    pub(super) fn view(&self, options: &Options) -> MeshView {
+        let links = self.mesh.borrow().links();
+        let conns = links.iter().flat_map(|link| &link.conns);
+        let rules = |conn: &mesh::LinkConn| RouteRules {
+            import: conn.import.clone(),
+            export: conn.export.clone(),
+        };
+        MeshView {
+            own_rules: options.cluster.as_ref().map(own_rules).unwrap_or_default(),
+            remote_rules: conns.map(|conn| (conn.rid, rules(conn))).collect(),
+            members: links
+                .into_iter()
+                .map(|link| Member {
+                    expected: link.expected(),
+                    actual: link.conns.len(),
+                    missing: link.missing(),
+                    id: link.id,
+                    name: link.name,
+                    ringmesh: link.ringmesh,
+                    lame_duck: link.lame_duck,
+                    url: link.url,
+                })
+                .collect(),
+        }
+    }
+
+    /// The mesh's next timer deadline.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        self.mesh.borrow().deadline()
+    }
+
+    /// Handles an event, or a timeout for `None`.
+    pub(super) fn handle(&self, now: Time, event: Option<Event>) -> Vec<Outcome> {
+        let actions = self.mesh.borrow_mut().step(now, event);
+        actions.into_iter().filter_map(|action| self.execute(action)).collect()
+    }
+
+    /// Applies reloaded options.
+    pub(super) fn reload(&self, now: Time, options: &Options, identity: &Identity) -> Vec<Outcome> {
+        let Some(cluster) = &options.cluster else { return Vec::new() };
+        self.thresholds.borrow_mut().clone_from(&cluster.rtt_thresholds);
+        let options = mesh_options(options, cluster, identity);
+        self.handle(now, Some(Event::Options(Box::new(options))))
+    }
+
+    fn execute(&self, action: Action) -> Option<Outcome> {
+        match action.task(self.shards, &self.thresholds.borrow())? {
+            Task::Command(shard, command) => {
+                Some(Outcome::Send(shard, ShardCommand::Route(command)))
+            }
+            Task::Resolve { lookup, host, port } => {
+                self.resolve(lookup, host, port);
+                None
+            }
+            Task::CheckPassword { conn, job } => {
+                self.check_password(conn, job);
+                None
+            }
+            Task::ClientUrls(urls) => {
+                self.info.borrow_mut().urls = urls;
+                Some(Outcome::InfoChanged)
+            }
+            Task::ClusterName(name) => {
+                self.info.borrow_mut().name = name;
+                Some(Outcome::InfoChanged)
+            }
+            Task::Joined => Some(Outcome::Joined),
+            Task::Left(id) => Some(Outcome::Left(id)),
+            Task::Gateway(name, urls) => Some(Outcome::Gateway(name, urls)),
+            Task::JetStreamPeers(peers) => Some(Outcome::JetStreamPeers(peers)),
+        }
+    }
+
+    /// Runs bcrypt on a blocking thread. The last success is cached, because all routes of a pool
+    /// present the same password.
+    fn check_password(&self, conn: ConnId, job: HashJob) {
+        let (results, verified) = (self.results.clone(), Arc::clone(&self.verified));
+        tokio::task::spawn_blocking(move || {
+            // Serialize the checks, so that later ones hit the cache.
+            let mut verified = verified.lock().unwrap_or_else(PoisonError::into_inner);
+            let accepted = verified.as_ref().is_some_and(|known| job.is_same(known)) || {
+                let is_right = job.is_right();
+                *verified = is_right.then_some(job).or_else(|| verified.take());
+                is_right
+            };
+            // The server may have shut down.
+            let _ = results.send(Event::Verdict { conn, accepted });
+        });
+    }
+
+    /// Starts a DNS lookup.
+    fn resolve(&self, lookup: u64, host: String, port: u16) {
+        let results = self.results.clone();
+        tokio::task::spawn_local(async move {
+            let found = tokio::net::lookup_host((host.as_str(), port)).await;
+            let addresses = match found {
+                Ok(addresses) => Ok(addresses.collect::<Vec<SocketAddr>>()),
+                Err(error) => Err(format!("lookup {host}: {error}")),
+            };
+            // The server may have shut down.
+            let _ = results.send(Event::Resolved { lookup, addresses });
+        });
+    }
+}
+
+/// Derives the mesh options.
+pub(super) fn mesh_options(
+    options: &Options,
+    cluster: &ClusterOptions,
+    identity: &Identity,
+) -> MeshOptions {
+    let auth = |user: &str, password: &str| mesh::RouteAuth {
+        user: user.to_owned(),
+        password: password.to_owned(),
+    };
+    let RouteRules { import, export } = own_rules(cluster);
+    let port = cluster.port.unwrap_or(0);
+    let known = [auth::account::GLOBAL.to_owned(), options.system_account.clone()];
+    MeshOptions {
+        server_id: identity.info.server_id.clone(),
+        server_name: identity.info.server_name.clone(),
+        version: COMPATIBLE_VERSION.to_owned(),
+        cluster: cluster.name.clone(),
+        host: cluster.host.clone(),
+        port,
+        interfaces: files::local_addresses(),
+        advertise: cluster
+            .advertise
+            .as_ref()
+            .map(|advertise| (advertise.host.clone(), advertise.port.unwrap_or(port))),
+        no_advertise: cluster.no_advertise,
+        routes: cluster
+            .routes
+            .iter()
+            .map(|url| mesh::RouteUrl {
+                host: url.host.clone(),
+                port: url.port,
+                auth: url
+                    .user
+                    .as_ref()
+                    .map(|user| auth(user, url.password.as_deref().unwrap_or_default())),
+            })
+            .collect(),
+        // The shard checks certificates, before it passes CONNECT on.
+        auth: (cluster.authorization.as_ref().filter(|_| !cluster.maps_certificates()))
+            .map(|route| auth(&route.user, &route.password)),
+        connect_retries: cluster.connect_retries,
+        connect_backoff: cluster.connect_backoff,
+        pool_size: cluster.pool_size,
+        accounts: cluster.accounts.iter().cloned().collect(),
+        accounts_known: options
+            .accounts
+            .iter()
+            .map(|account| account.name.clone())
+            .chain(known)
+            .collect(),
+        connect_error_reports: reports(options.connect_error_reports),
+        reconnect_error_reports: reports(options.reconnect_error_reports),
+        compression: Some(cluster.compression),
+        tls: cluster.tls.is_some(),
+        import,
+        export,
+        client_urls: client_urls(options),
+        headers: !options.no_header_support,
+        max_payload: options.max_payload,
+        has_jetstream: options.jetstream.is_some(),
+        domain: options.jetstream.as_ref().map(|it| it.domain.clone()).unwrap_or_default(),
+    }
+}
+
+/// The locally configured route permissions.
+fn own_rules(cluster: &ClusterOptions) -> RouteRules {
+    let rules = |rules: &config::SubjectRules| route_info::SubjectRules {
+        allow: rules.allow.clone(),
+        deny: rules.deny.clone(),
+    };
+    let permissions = cluster.permissions.as_ref();
+    RouteRules {
+        import: permissions.and_then(|permissions| permissions.import.as_ref()).map(rules),
+        export: permissions.and_then(|permissions| permissions.export.as_ref()).map(rules),
+    }
+}
+
+/// One failure in `every` is logged; an out-of-range value logs all.
+fn reports(every: i64) -> u32 {
+    u32::try_from(every).unwrap_or(1)
+}
+
+/// Where clients and leaf nodes reach this server.
+pub(super) fn client_urls(options: &Options) -> ClientUrls {
+    let websocket = options.websocket.as_ref();
+    ClientUrls {
+        plain: advertised_addresses(options.client_advertise.as_ref(), &options.host, options.port),
+        websocket: websocket
+            .map(|it| advertised_addresses(it.advertise.as_ref(), &it.host, it.port))
+            .unwrap_or_default(),
+        leafnodes: options
+            .leafnodes
+            .as_ref()
+            .filter(|leafnodes| !leafnodes.no_advertise)
+            .map(|it| advertised_addresses(it.advertise.as_ref(), &it.host, it.port))
+            .unwrap_or_default(),
+        gateways: options.gateway.as_ref().map(gateway_urls).unwrap_or_default(),
+    }
+}
+
+/// A cluster that gets no URL cannot connect back, so a host with only a loopback interface
+/// advertises its wildcard address, as nats-server does.
+fn gateway_urls(gateway: &GatewayOptions) -> Vec<String> {
+    let urls = advertised_addresses(gateway.advertise.as_ref(), &gateway.host, gateway.port);
+    if urls.is_empty() { vec![address(&gateway.host, gateway.port)] } else { urls }
+}
+
+/// The advertised addresses of a listener.
+pub(super) fn advertised_addresses(
+    advertise: Option<&Advertise>,
+    host: &str,
+    port: u16,
+) -> Vec<String> {
+    if let Some(advertise) = advertise {
+        return vec![address(&advertise.host, advertise.port.unwrap_or(port))];
+    }
+    if !host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
+        return vec![address(host, port)];
+    }
+    // Expand a wildcard to all routable IPv4 and IPv6 addresses.
+    files::local_addresses()
+        .into_iter()
+        .filter(|ip| is_reachable(*ip))
+        .map(|ip| SocketAddr::new(ip, port).to_string())
+        .collect()
+}
+
+/// Excludes loopback addresses, and link-local ones, whose zone differs between hosts.
+fn is_reachable(ip: IpAddr) -> bool {
+    let is_link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    !ip.is_loopback() && !is_link_local
+}
+
+/// Receives shard events in the control loop.
+pub(super) type ShardEvents = mpsc::UnboundedReceiver<shard::ShardEvent>;
+
+/// Creates the shard event channel.
+pub(super) fn shard_events() -> (mpsc::UnboundedSender<shard::ShardEvent>, ShardEvents) {
+    mpsc::unbounded_channel()
+}
+
+/// Sleeps until the mesh's deadline; forever if there is none.
+pub(super) async fn due(cluster: Option<&Rc<Cluster>>, now: impl Fn() -> Time) {
+    match cluster.and_then(|cluster| cluster.deadline()) {
+        Some(at) => tokio::time::sleep(at - now()).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// The cluster, if routes are enabled.
+pub(super) type Handle = Option<Rc<Cluster>>;
+
+/// The current cluster information. Without routes there is only the configured name. A standalone
+/// leaf node uses its server name, so that hubs can distinguish it.
+pub(super) fn info_of(cluster: &Handle, options: &Options, server_name: &str) -> ClusterInfo {
+    let configured = || options.cluster.as_ref().and_then(|cluster| cluster.name.clone());
+    let own = || (!options.leaf_remotes.is_empty()).then(|| server_name.to_owned());
+    let name = || configured().or_else(own).unwrap_or_default();
+    let alone = || ClusterInfo { name: name(), ..ClusterInfo::default() };
+    cluster.as_ref().map_or_else(alone, |cluster| cluster.info())
+}

@@ -1,0 +1,768 @@
+//! The control loop: signals, reloads, lame duck mode and monitoring queries.
+
+use std::cell::{Cell, OnceCell, Ref, RefCell};
+use std::path::Path;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use auth::account::Accounts;
+use auth::callout::ServerKeys;
+use auth::jwt::{self, Jwt};
+use base::close::CloseReason;
+use base::files::{self, Ports, PortsFile};
+use base::ids::ShardId;
+use base::report::{ReportRequest, ServerDetails, ShardReport};
+use config::{AccountOptions, ChangedOption, LeafRemote, Loaded, Options, Reloaded};
+use mesh::Event;
+use monitor::{MeshView, Monitor, Reports, Source};
+use proto::info::ServerInfo;
+use ring::Time;
+use shard::{ShardCommand, ShardEvent};
+use system_account::{ClaimsRequest, QueryResult, ResolverApi};
+use tokio::sync::{mpsc, oneshot};
+use transport::tls::TlsAcceptor;
+
+use super::Shared;
+use super::account_lookup::Lookups;
+use super::account_store::{self, AccountStore};
+use super::callout::Callouts;
+use super::certificate_watch::CertificateWatch;
+use super::cluster::{self, ClusterInfo, Outcome};
+use super::derived::{self, DerivedOptions, Identity};
+use super::gateways::Gateways;
+use super::leaf_remotes::LeafRemotes;
+use super::shards::Shards;
+use super::streams::StoreDir;
+use super::system::{self, QueryMessage, SystemEvents};
+use super::tls::Certificates;
+use crate::logging::Logging;
+use crate::signals::Signal;
+
+/// The state of the control plane.
+pub(super) struct Control {
+    loaded: RefCell<Loaded>,
+    identity: Identity,
+    derived: RefCell<DerivedOptions>,
+    cluster: cluster::Handle,
+    accounts: RefCell<Option<AccountStore>>,
+    /// System events; `None` without a system account.
+    pub(super) system: Option<SystemEvents>,
+    hubs: LeafRemotes,
+    pub(super) gateways: Gateways,
+    pub(super) callouts: Callouts,
+    pub(super) lookups: Lookups,
+    monitor: OnceCell<Weak<Monitor>>,
+    shards: RefCell<Shards>,
+    files: Files,
+    details: Shared<ServerDetails>,
+    lame_duck: Cell<bool>,
+    /// The shard of the latest outbound leaf node or gateway.
+    last_assigned: Cell<ShardId>,
+    random: RefCell<fastrand::Rng>,
+}
+
+/// Channels that the control loop listens to.
+pub(super) struct Channels {
+    /// Signals of this process.
+    pub(super) signals: mpsc::UnboundedReceiver<Signal>,
+    /// Requests to shut down, from the program that embeds the server.
+    pub(super) stop: mpsc::UnboundedReceiver<()>,
+    /// Events from the shards.
+    pub(super) shard_events: cluster::ShardEvents,
+    /// Asynchronous results for the mesh.
+    pub(super) mesh_results: mpsc::UnboundedReceiver<Event>,
+    /// Messages from system query tasks.
+    pub(super) queries: mpsc::UnboundedReceiver<QueryMessage>,
+}
+
+/// Owns the ports file.
+pub(super) struct Files {
+    program: String,
+    ports: Ports,
+    ports_file: RefCell<Option<PortsFile>>,
+}
+
+impl Files {
+    pub(super) fn new(program: String, ports: Ports) -> Self {
+        Self { program, ports, ports_file: RefCell::default() }
+    }
+
+    /// Replaces the ports file, if one is configured. Failure is not fatal.
+    pub(super) fn write_ports(&self, options: &Options) {
+        *self.ports_file.borrow_mut() = None;
+        let Some(directory) = &options.ports_file_dir else { return };
+        match PortsFile::write(Path::new(directory), &self.program, &self.ports) {
+            Ok(file) => *self.ports_file.borrow_mut() = Some(file),
+            Err(error) => tracing::error!("{error}"),
+        }
+    }
+}
+
+/// Whether the control loop continues.
+pub(super) enum Next {
+    /// Wait for the next event.
+    Wait,
+    /// Shut down.
+    End,
+}
+
+impl Control {
+    pub(super) fn new(
+        loaded: Loaded,
+        identity: Identity,
+        derived: DerivedOptions,
+        cluster: cluster::Handle,
+        accounts: Option<AccountStore>,
+        shards: Shards,
+        files: Files,
+    ) -> (Self, mpsc::UnboundedReceiver<QueryMessage>) {
+        let now = wall_clock();
+        let details = ServerDetails {
+            start: now,
+            config_load_time: now,
+            ..derived::monitoring(&loaded, &identity, &derived, shards.count())
+        };
+        let (system, queries) =
+            SystemEvents::new(&loaded.options, &details, &derived.cluster.name, &derived.accounts);
+        let mut random = fastrand::Rng::with_seed(now.nanos());
+        let control = Self {
+            lookups: Lookups::new(&identity.info.server_id),
+            loaded: RefCell::new(loaded),
+            identity,
+            derived: RefCell::new(derived),
+            cluster,
+            accounts: RefCell::new(accounts),
+            system,
+            hubs: LeafRemotes::default(),
+            gateways: Gateways::default(),
+            callouts: Callouts::new(&mut random),
+            monitor: OnceCell::new(),
+            shards: RefCell::new(shards),
+            files,
+            details: RefCell::new(Arc::new(details)),
+            lame_duck: Cell::new(false),
+            last_assigned: Cell::default(),
+            random: RefCell::new(random),
+        };
+        (control, queries)
+    }
+
+    /// Sets the monitor, which also serves system requests.
+    pub(super) fn set_monitor(&self, monitor: &Rc<Monitor>) {
+        self.monitor.get_or_init(|| Rc::downgrade(monitor));
+    }
+
+    pub(super) fn monitor(&self) -> Option<Rc<Monitor>> {
+        self.monitor.get()?.upgrade()
+    }
+
+    /// Sends a command to the first shard, which publishes the server's own messages.
+    pub(super) fn send_to_first(&self, command: ShardCommand) {
+        self.send_to(ShardId::FIRST, command);
+    }
+
+    /// Assigns an outbound leaf node or gateway connection to a shard, round-robin. It keeps that
+    /// shard across reconnects. The first shard, which runs the JetStream API, comes last.
+    pub(super) fn assign_shard(&self) -> ShardId {
+        let shard = (self.last_assigned.get().0 + 1) % self.shards.borrow().count();
+        self.last_assigned.set(ShardId(shard));
+        ShardId(shard)
+    }
+
+    /// Sends a command to one shard.
+    pub(super) fn send_to(&self, shard: ShardId, command: ShardCommand) {
+        self.shards.borrow().send_to(shard, command);
+    }
+
+    /// Sends a command to every shard, in id order.
+    pub(super) fn send_to_each(&self, mut command: impl FnMut() -> ShardCommand) {
+        let shards = self.shards.borrow();
+        for shard in ShardId::first(shards.count()) {
+            shards.send_to(shard, command());
+        }
+    }
+
+    /// Whether the server is in lame duck mode.
+    pub(super) fn is_lame_duck(&self) -> bool {
+        self.lame_duck.get()
+    }
+
+    /// The current options.
+    pub(super) fn options(&self) -> Ref<'_, Options> {
+        Ref::map(self.loaded.borrow(), |loaded| &loaded.options)
+    }
+
+    /// Forks an RNG for a task.
+    pub(super) fn random(&self) -> fastrand::Rng {
+        self.random.borrow_mut().fork()
+    }
+
+    /// Runtime state derived from the options.
+    pub(super) fn derived(&self) -> Ref<'_, DerivedOptions> {
+        self.derived.borrow()
+    }
+
+    /// Fields of INFO that never change.
+    pub(super) const fn info(&self) -> &ServerInfo {
+        &self.identity.info
+    }
+
+    /// The server's nkey and xkey.
+    pub(super) fn keys(&self) -> Arc<ServerKeys> {
+        Arc::clone(&self.identity.keys)
+    }
+
+    /// Rebuilds the server details for monitoring.
+    fn refresh_details(&self, config_load_time: Time) {
+        let before = Arc::clone(&self.details.borrow());
+        let (loaded, derived) = (self.loaded.borrow(), self.derived.borrow());
+        let details = ServerDetails {
+            start: before.start,
+            http_port: before.http_port,
+            https_port: before.https_port,
+            config_load_time,
+            ..derived::monitoring(&loaded, &self.identity, &derived, before.shards)
+        };
+        *self.details.borrow_mut() = Arc::new(details);
+        self.refresh_gateway_urls();
+    }
+
+    /// Updates the URLs of remote gateways in the server details.
+    pub(super) fn refresh_gateway_urls(&self) {
+        if let Some(settings) = &mut Arc::make_mut(&mut self.details.borrow_mut()).gateway {
+            self.gateways.report_urls(settings);
+        }
+    }
+
+    /// Records the bound monitoring port.
+    pub(super) fn set_monitor_port(&self, port: u16) {
+        let mut details = (**self.details.borrow()).clone();
+        let is_secure = self.loaded.borrow().options.https_port.is_some();
+        *(if is_secure { &mut details.https_port } else { &mut details.http_port }) = port;
+        *self.details.borrow_mut() = Arc::new(details);
+    }
+
+    /// Runs until shutdown. Calls `on_ready` once, when the server accepts clients and serves
+    /// system requests. An embedded server has no `logging` of its own.
+    pub(super) async fn run(
+        self: &Rc<Self>,
+        mut channels: Channels,
+        logging: Option<&Logging>,
+        on_ready: impl FnOnce(),
+    ) {
+        let (done, mut lame_duck_done) = mpsc::unbounded_channel();
+        self.step_mesh(None);
+        self.lookups.subscribe(self);
+        self.start_system_events().await;
+        tracing::info!("Server is ready");
+        on_ready();
+        self.save_bindings();
+        self.hubs.reconcile(self);
+        self.dial_gateways();
+        let mut certificates = CertificateWatch::new();
+        loop {
+            let has_tls_files = self.derived().tls.fingerprint.is_some();
+            let outdated_at = self.options().operator.as_ref().and_then(|it| it.outdated_at);
+            let next = tokio::select! {
+                Some(signal) = channels.signals.recv() => self.on_signal(signal, logging, &done),
+                Some(notice) = channels.shard_events.recv() => self.on_shard_event(notice),
+                Some(event) = channels.mesh_results.recv() => self.step_mesh(Some(event)),
+                Some(message) = channels.queries.recv() => self.on_query_message(message, logging),
+                () = cluster::due(self.cluster.as_ref(), wall_clock) => self.step_mesh(None),
+                () = SystemEvents::due(self.system.as_ref()) => self.step_events(None),
+                () = account_store::outdated(outdated_at) => {
+                    self.resolve_accounts();
+                    Next::Wait
+                }
+                () = certificates.due(), if has_tls_files => self.poll_certificates(&mut certificates),
+                Some(()) = lame_duck_done.recv() => Next::End,
+                Some(()) = channels.stop.recv() => Next::End,
+                else => Next::End,
+            };
+            if matches!(next, Next::End) {
+                break;
+            }
+        }
+        tracing::info!("Initiating Shutdown...");
+        self.publish_shutdown().await;
+        self.shards.borrow_mut().end();
+        *self.files.ports_file.borrow_mut() = None;
+    }
+
+    /// Dispatches a shard event.
+    fn on_shard_event(self: &Rc<Self>, notice: ShardEvent) -> Next {
+        let event = match notice {
+            ShardEvent::Route(seen) => return self.step_mesh(Some(seen.into())),
+            ShardEvent::Hub { index, event } => {
+                self.hubs.on_event(index, event);
+                return Next::Wait;
+            }
+            ShardEvent::Gateway(event) => {
+                self.on_gateway(event);
+                return Next::Wait;
+            }
+            ShardEvent::Callout(request) => {
+                self.call_out(*request);
+                return Next::Wait;
+            }
+            ShardEvent::Account(request) => {
+                Lookups::on_request(self, *request);
+                return Next::Wait;
+            }
+            ShardEvent::MissingAccount(account) => {
+                Lookups::start(self, &account);
+                return Next::Wait;
+            }
+            ShardEvent::Deliveries(deliveries) => {
+                let mut deliveries = deliveries.take();
+                self.callouts.take_responses(&mut deliveries);
+                self.lookups.take_responses(&mut deliveries);
+                system_account::Event::Deliveries(deliveries)
+            }
+            ShardEvent::Accounts(accounts) => system_account::Event::Changed(accounts),
+            ShardEvent::Clients(batch) => system_account::Event::Clients(batch.take()),
+            ShardEvent::Traces(traces) => system_account::Event::Traces(traces.take()),
+        };
+        self.step_events(Some(event))
+    }
+
+    /// Completes a system query.
+    fn on_query_message(self: &Rc<Self>, message: QueryMessage, logging: Option<&Logging>) -> Next {
+        let accounts = Arc::clone(&self.derived().accounts);
+        let (query_id, response) = match message {
+            QueryMessage::QueryResult(query_id, response) => (query_id, response),
+            QueryMessage::Reload(query_id) => (query_id, QueryResult::Done(self.reload(logging))),
+            QueryMessage::Claims(query_id, request) => (query_id, self.handle_claims(request)),
+        };
+        if !Arc::ptr_eq(&accounts, &self.derived().accounts) {
+            self.complete_when_applied(query_id, response);
+            return Next::Wait;
+        }
+        self.step_events(Some(system_account::Event::QueryResult { query_id, response }))
+    }
+
+    /// Updates the server metadata in system events.
+    fn update_event_metadata(self: &Rc<Self>) {
+        let details = system::metadata_of(&self.details(), &self.derived.borrow().cluster.name);
+        self.step_events(Some(system_account::Event::ServerMetadata(Box::new(details))));
+    }
+
+    /// Passes an event, or a timeout for `None`, to the mesh and executes its actions.
+    pub(super) fn step_mesh(self: &Rc<Self>, event: Option<Event>) -> Next {
+        if let Some(cluster) = &self.cluster {
+            let outcomes = cluster.handle(wall_clock(), event);
+            self.execute(outcomes);
+        }
+        Next::Wait
+    }
+
+    fn execute(self: &Rc<Self>, outcomes: Vec<Outcome>) {
+        for outcome in outcomes {
+            match outcome {
+                Outcome::Send(shard, command) => self.shards.borrow().send_to(shard, command),
+                Outcome::InfoChanged => {
+                    let details = self.cluster_info(&self.loaded.borrow().options);
+                    self.derived.borrow_mut().cluster = details;
+                    let loaded_at = self.details.borrow().config_load_time;
+                    self.refresh_details(loaded_at);
+                    self.broadcast_options(false, true);
+                    self.update_event_metadata();
+                }
+                Outcome::Joined => drop(self.step_events(Some(system_account::Event::Joined))),
+                Outcome::Left(id) => {
+                    drop(self.step_events(Some(system_account::Event::Left { id })))
+                }
+                Outcome::Gateway(name, urls) => self.on_gateway_gossip(&name, &urls, false),
+                Outcome::JetStreamPeers(peers) => self.on_jetstream_peers(peers),
+            }
+        }
+    }
+
+    fn cluster_info(&self, options: &Options) -> ClusterInfo {
+        cluster::info_of(&self.cluster, options, &self.info().server_name)
+    }
+
+    fn on_signal(
+        self: &Rc<Self>,
+        signal: Signal,
+        logging: Option<&Logging>,
+        done: &mpsc::UnboundedSender<()>,
+    ) -> Next {
+        tracing::info!("Trapped \"{}\" signal", signal.name());
+        match signal {
+            Signal::Interrupt => return Next::End,
+            Signal::Terminate if !self.lame_duck.get() => return Next::End,
+            Signal::Terminate => {}
+            // Errors are already logged.
+            Signal::Reload => drop(self.reload(logging)),
+            Signal::ReopenLog => logging.into_iter().for_each(Logging::reopen),
+            Signal::LameDuck if !self.lame_duck.replace(true) => {
+                let (control, done) = (Rc::clone(self), done.clone());
+                tokio::task::spawn_local(async move {
+                    control.run_lame_duck().await;
+                    // The loop may have ended before.
+                    let _ = done.send(());
+                });
+            }
+            Signal::LameDuck => {}
+        }
+        Next::Wait
+    }
+
+    /// Lame duck mode: stops accepting, notifies clients, then disconnects them gradually.
+    async fn run_lame_duck(self: &Rc<Self>) {
+        let (closed, listener_is_closed) = oneshot::channel();
+        // The receiver may be gone by then.
+        let on_closed = Box::new(|| closed.send(()).unwrap_or_default());
+        self.shards.borrow().send_to(ShardId::FIRST, ShardCommand::StopAccepting(on_closed));
+        // An error means that the shard has ended, and the listener with it.
+        let _ = listener_is_closed.await;
+        tracing::info!("Entering lame duck mode, stop accepting new clients");
+        self.send_to_each(|| ShardCommand::ResignJetStream);
+        self.step_mesh(Some(Event::LameDuck));
+        self.step_events(Some(system_account::Event::LameDuck));
+        let (duration, grace) = {
+            let loaded = self.loaded.borrow();
+            (loaded.options.lame_duck_duration, loaded.options.lame_duck_grace_period)
+        };
+        if self.shards.borrow().clients() == 0 {
+            return;
+        }
+        self.broadcast_options(false, true);
+        tokio::time::sleep(grace).await;
+        let clients = self.shards.borrow().clients();
+        tracing::info!("Closing existing clients");
+        /// Keeps a server with few clients from waiting for the whole duration.
+        const GAP_MAX: Duration = Duration::from_secs(1);
+        /// The timer resolution. Below it, clients are closed in batches.
+        const GAP_MIN: Duration = Duration::from_millis(1);
+        let every = (duration.saturating_sub(grace) / count(clients)).min(GAP_MAX);
+        let batch_size =
+            if every < GAP_MIN { GAP_MIN.as_nanos() / every.as_nanos().max(1) } else { 1 };
+        let batch_size = usize::try_from(batch_size).unwrap_or(1);
+        while self.shards.borrow().clients() > 0 {
+            self.close_some(batch_size, CloseReason::ServerShutdown);
+            let jitter = 0.5 + self.random.borrow_mut().f64() / 2.0;
+            tokio::time::sleep(every.max(GAP_MIN).mul_f64(jitter)).await;
+        }
+    }
+
+    /// Closes `count` clients across all shards.
+    fn close_some(&self, count: usize, reason: CloseReason) {
+        let left = Arc::new(AtomicUsize::new(count));
+        self.shards
+            .borrow()
+            .broadcast(|| ShardCommand::CloseSome { left: Arc::clone(&left), reason });
+    }
+
+    /// Records whether the extended hub binds a remote to its account of the same name.
+    pub(super) fn record_binding(self: &Rc<Self>, remote: &LeafRemote, is_confirmed: bool) {
+        let has_changed = self.derived.borrow_mut().bindings.record(remote, is_confirmed);
+        if has_changed {
+            self.save_bindings();
+            self.broadcast_options(false, false);
+        }
+    }
+
+    /// Persists the confirmations of the configured remotes, and retries until that succeeds.
+    fn save_bindings(self: &Rc<Self>) {
+        let bindings = &mut self.derived.borrow_mut().bindings;
+        let is_retrying = bindings.is_unsaved();
+        let options = self.options();
+        bindings.retain(&[&options.leaf_remotes[..], &options.disabled_leaf_remotes[..]].concat());
+        bindings.save();
+        if bindings.is_unsaved() && !is_retrying {
+            let control = Rc::clone(self);
+            tokio::task::spawn_local(async move {
+                while control.derived().bindings.is_unsaved() {
+                    tokio::time::sleep(super::leaf_bindings::RETRY_INTERVAL).await;
+                    control.derived.borrow_mut().bindings.save();
+                }
+            });
+        }
+    }
+
+    fn broadcast_options(&self, recheck: bool, announce: bool) {
+        let engine = derived::engine(
+            &self.loaded.borrow().options,
+            &self.identity,
+            &self.derived.borrow(),
+            self.lame_duck.get(),
+        );
+        let options = Arc::new(engine);
+        self.shards.borrow().broadcast(|| ShardCommand::Options {
+            options: Arc::clone(&options),
+            recheck,
+            announce,
+        });
+    }
+
+    /// The requests that the resolver serves; `None` for the memory resolver.
+    pub(super) fn resolver_api(&self) -> Option<ResolverApi> {
+        self.accounts.borrow().as_ref().map(AccountStore::api)
+    }
+
+    /// Whether the resolver has loaded an account.
+    pub(super) fn has_account_jwt(&self, account: &str) -> bool {
+        self.accounts.borrow().as_ref().is_some_and(|store| store.contains(account))
+    }
+
+    /// Handles a resolver request. Changes take effect immediately.
+    fn handle_claims(self: &Rc<Self>, request: ClaimsRequest) -> QueryResult {
+        let response = {
+            let (mut store, loaded) = (self.accounts.borrow_mut(), self.loaded.borrow());
+            let (Some(store), Some(operator)) = (&mut *store, &loaded.options.operator) else {
+                return QueryResult::Nothing;
+            };
+            store.handle(operator, &loaded.options.system_account, request)
+        };
+        let changed = self.resolve_changed_accounts();
+        let options = self.options();
+        let failed = changed.iter().flat_map(|index| &options.accounts[*index].imports);
+        for import in failed.filter(|import| !self.has_account_jwt(&import.account)) {
+            Lookups::start(self, &import.account);
+        }
+        QueryResult::Claims(response)
+    }
+
+    /// Stores accounts that were looked up, and puts them into effect.
+    pub(super) fn add_fetched_accounts(self: &Rc<Self>, fetched: Vec<(Jwt<jwt::Account>, String)>) {
+        if let (Some(store), Some(operator)) =
+            (&mut *self.accounts.borrow_mut(), &self.options().operator)
+        {
+            for (jwt, text) in fetched {
+                let added = store.add_fetched(operator, jwt, &text);
+                added.unwrap_or_else(|reason| tracing::warn!("Account fetch failed: {reason}"));
+            }
+        }
+        self.resolve_changed_accounts();
+    }
+
+    /// Gives an id to an account that another server uses, so that its interest can be kept until
+    /// the account is loaded.
+    pub(super) fn reserve_account(self: &Rc<Self>, name: &str) {
+        if self.derived().accounts.may_discover(name.as_bytes()) {
+            let mut accounts = Accounts::clone(&self.derived().accounts);
+            accounts.add(name, false);
+            self.apply_accounts(accounts, false);
+        }
+    }
+
+    /// Resolves the accounts whose JWTs have changed, and their importers. Returns their indices in
+    /// the options.
+    fn resolve_changed_accounts(self: &Rc<Self>) -> Vec<usize> {
+        let known = self.options().accounts.len();
+        let changed = match &mut *self.accounts.borrow_mut() {
+            Some(store) => store.define_changed(&mut self.loaded.borrow_mut().options),
+            None => Vec::new(),
+        };
+        if changed.is_empty() {
+            return changed;
+        }
+        let options = self.options();
+        let added = options.accounts[known..].iter().map(|account| account.name.clone());
+        let added = added.filter(|name| *name != options.system_account);
+        Arc::make_mut(&mut self.details.borrow_mut()).accounts.extend(added);
+        let accounts = derived::accounts_with(&options, &self.derived().accounts, &changed);
+        match accounts {
+            Ok(accounts) => self.apply_accounts(accounts, true),
+            Err(reason) => tracing::error!("Cannot update accounts: {reason}"),
+        }
+        changed
+    }
+
+    /// Rebuilds the accounts because a JWT has expired or become valid.
+    fn resolve_accounts(self: &Rc<Self>) {
+        match &mut *self.accounts.borrow_mut() {
+            Some(store) => store.define_accounts(&mut self.loaded.borrow_mut().options),
+            None => account_store::define_preloaded_accounts(&mut self.loaded.borrow_mut().options),
+        }
+        let accounts = derived::accounts_after(&self.options(), &self.derived.borrow().accounts);
+        match accounts {
+            Ok(accounts) => self.apply_accounts(accounts, true),
+            Err(reason) => tracing::error!("Cannot update accounts: {reason}"),
+        }
+    }
+
+    /// Distributes the new accounts, and reauthenticates clients if `recheck` is set.
+    fn apply_accounts(self: &Rc<Self>, accounts: Accounts, recheck: bool) {
+        let accounts = Arc::new(accounts);
+        self.derived.borrow_mut().accounts = Arc::clone(&accounts);
+        self.broadcast_options(recheck, false);
+        self.step_events(Some(system_account::Event::Accounts(accounts)));
+    }
+
+    /// Switches new connections to certificates whose files have changed.
+    fn poll_certificates(&self, watch: &mut CertificateWatch) -> Next {
+        let renewed = watch.poll(&self.options(), &self.derived().tls, wall_clock());
+        if let Some(tls) = renewed {
+            self.derived.borrow_mut().tls = tls;
+            let loaded_at = self.details.borrow().config_load_time;
+            self.refresh_details(loaded_at);
+            self.broadcast_options(false, false);
+            tracing::info!("Reloaded TLS certificates, because their files changed");
+        }
+        Next::Wait
+    }
+
+    /// Reloads the configuration.
+    ///
+    /// # Errors
+    /// The new configuration is rejected, and the old one stays in effect.
+    fn reload(self: &Rc<Self>, logging: Option<&Logging>) -> Result<(), String> {
+        let reloaded = config::reload(&self.loaded.borrow()).and_then(|mut reloaded| {
+            let options = &mut reloaded.loaded.options;
+            if logging.is_none() {
+                super::embedded::check(options)?;
+            }
+            let tls = self.derived().tls.renew(options, wall_clock()).map_err(|it| it.reason)?;
+            let store = AccountStore::apply(options, self.accounts.borrow().as_ref())?;
+            let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
+            let store_dir = self.open_store_if_enabled(options)?;
+            // Last, because the store has checked its JWTs against the new operators.
+            if store.is_some() {
+                *self.accounts.borrow_mut() = store;
+            }
+            Ok((reloaded, tls, accounts, store_dir))
+        });
+        let (reloaded, tls, accounts, store_dir) = reloaded.inspect_err(|text| {
+            tracing::error!("Failed to reload server configuration: {text}");
+        })?;
+        self.apply_reload(reloaded, tls, accounts, store_dir, logging);
+        Ok(())
+    }
+
+    /// Opens the JetStream store if the new options enable JetStream.
+    fn open_store_if_enabled(&self, new: &Options) -> Result<Option<StoreDir>, String> {
+        if self.options().jetstream.is_some() {
+            return Ok(None);
+        }
+        let shards = self.shards.borrow().count();
+        let options = derived::jetstream(new, &self.identity, &self.derived().bindings);
+        let store_dir = StoreDir::open(options, new.encryption(), shards)?;
+        store_dir.iter().try_for_each(|it| it.check(shards, wall_clock()))?;
+        Ok(store_dir)
+    }
+
+    /// Applies a validated reload.
+    fn apply_reload(
+        self: &Rc<Self>,
+        reloaded: Reloaded,
+        tls: Certificates,
+        accounts: Accounts,
+        store_dir: Option<StoreDir>,
+        logging: Option<&Logging>,
+    ) {
+        *self.loaded.borrow_mut() = reloaded.loaded;
+        let changed = |option| reloaded.changes.iter().any(|change| change.option == option);
+        for line in reloaded.changes.iter().filter_map(|change| change.line.as_ref()) {
+            tracing::info!("{line}");
+        }
+        let loaded = self.loaded.borrow();
+        super::warn_of_insecure_tls(&loaded.options);
+        self.derived.borrow_mut().accounts = Arc::new(accounts);
+        self.derived.borrow_mut().tls = tls;
+        self.derived.borrow_mut().cluster = self.cluster_info(&loaded.options);
+        if let Some(logging) = logging {
+            logging.reconfigure(super::log_options(&loaded.options));
+        }
+        if changed(ChangedOption::PidFile)
+            && let Some(path) = &loaded.options.pid_file
+            && let Err(error) = files::write_pid_file(Path::new(path))
+        {
+            tracing::error!("Failed to write pidfile: {error}");
+        }
+        if changed(ChangedOption::PortsFileDir) {
+            self.files.write_ports(&loaded.options);
+        }
+        self.refresh_details(wall_clock());
+        let changes_info = changed(ChangedOption::ClientAdvertise) || store_dir.is_some();
+        self.broadcast_options(true, changes_info);
+        if let Some(store_dir) = store_dir {
+            self.shards.borrow_mut().start_jetstream(store_dir);
+        }
+        self.close_excess(&loaded.options);
+        self.save_bindings();
+        self.hubs.reconcile(self);
+        if let Some(cluster) = &self.cluster {
+            self.execute(cluster.reload(wall_clock(), &loaded.options, &self.identity));
+        }
+        let accounts = Arc::clone(&self.derived.borrow().accounts);
+        self.step_events(Some(system_account::Event::Accounts(accounts)));
+        self.update_event_metadata();
+        let digest = loaded.digest.as_deref().unwrap_or_default();
+        tracing::info!("Reloaded server configuration ({digest})");
+    }
+
+    /// More clients may be connected than the new limit allows.
+    fn close_excess(&self, options: &Options) {
+        let max = usize::try_from(options.max_connections).unwrap_or(usize::MAX);
+        let excess = self.shards.borrow().clients().saturating_sub(max);
+        if excess > 0 {
+            tracing::info!("Closed {excess} connections to fall within max_connections");
+            self.close_some(excess, CloseReason::MaxConnectionsExceeded);
+        }
+    }
+}
+
+impl Source for Control {
+    fn now(&self) -> Time {
+        wall_clock()
+    }
+
+    fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
+        self.derived.borrow().tls.monitor.as_ref().map(TlsAcceptor::config)
+    }
+
+    fn details(&self) -> Arc<ServerDetails> {
+        Arc::clone(&self.details.borrow())
+    }
+
+    fn readiness_error(&self) -> Option<String> {
+        // nats-server's message for a closed listener.
+        let text = "failed to be ready for connections after 1ms: server";
+        self.lame_duck.get().then(|| text.to_owned())
+    }
+
+    fn accounts(&self) -> Arc<Accounts> {
+        Arc::clone(&self.derived.borrow().accounts)
+    }
+
+    fn account(&self, name: &str) -> Option<(AccountOptions, Option<String>)> {
+        let options = self.options();
+        let account = options.accounts.iter().find(|account| account.name == name)?.clone();
+        let token = match &*self.accounts.borrow() {
+            Some(store) => store.token(name),
+            None => options.operator.as_ref().and_then(|operator| {
+                let is_its = |text: &&String| {
+                    Jwt::<jwt::Account>::decode_again(text).is_ok_and(|it| *it.subject == *name)
+                };
+                operator.preload.iter().find(is_its).map(|text| jwt::undecorated(text).to_owned())
+            }),
+        };
+        Some((account, token))
+    }
+
+    fn mesh(&self) -> Option<MeshView> {
+        let options = &self.loaded.borrow().options;
+        self.cluster.as_ref().map(|cluster| cluster.view(options))
+    }
+
+    fn reports(&self, request: ReportRequest) -> Reports<'_> {
+        Box::pin(async move {
+            let report = |respond| ShardCommand::Report { request: request.clone(), respond };
+            self.query_shards(report).await
+        })
+    }
+}
+
+fn count(clients: usize) -> u32 {
+    u32::try_from(clients).unwrap_or(u32::MAX).max(1)
+}
+
+#[expect(clippy::disallowed_methods, reason = "the control plane is not simulated")]
+pub(super) fn wall_clock() -> Time {
+    Time::ZERO + SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}

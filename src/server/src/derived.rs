@@ -1,0 +1,534 @@
+//! Derives the options of shards, JetStream and monitoring from the server options.
+
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
+use auth::ConnectionTypes;
+use auth::account::mapping::Mapping;
+use auth::account::{self, Accounts, Discovery, StorageLimits};
+use auth::callout::ServerKeys;
+use auth::jwt;
+use base::ids::AccountId;
+use base::jetstream::{ConsumerLimits, JetStreamOptions};
+use base::report::{ClusterSettings, HubSettings, ServerDetails};
+use config::{
+    AccountOptions, Advertise, ClusterOptions, HandshakeFirst, LeafRemote, Loaded, Options,
+    Resolver, RoutePermissions, RouteUrl, SubBarrier, SubjectRules, TlsOptions, WriteTimeout,
+    domain_mappings,
+};
+use conn::route::{RouteOptions, RouteTls, SubjectRule};
+use conn::{ClientLimits, EngineOptions, TraceOptions};
+use jetstream::import;
+use mesh::ClientUrls;
+use proto::info::{
+    COMPATIBLE_VERSION, GIT_COMMIT, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo,
+};
+use routing::outbound::OutboundLimits;
+use rustix::fs::statvfs;
+
+use super::authenticators::authenticator;
+use super::cluster::{ClusterInfo, client_urls};
+use super::gateways;
+use super::io::IoChoice;
+use super::leaf_bindings::Bindings;
+use super::leafnodes;
+use super::mqtt;
+use super::shards::shard_count;
+use super::tls::Certificates;
+use super::websocket;
+
+/// The work budget of an event loop turn: about 1 ms, plus about as much for its I/O.
+const TURN_BUDGET: u64 = 1_000_000;
+
+/// The identity of this server, for as long as it runs.
+#[derive(Clone, Debug)]
+pub(super) struct Identity {
+    /// The fields of INFO that never change.
+    pub(super) info: ServerInfo,
+    /// The key pairs behind the server id.
+    pub(super) keys: Arc<ServerKeys>,
+    /// The I/O backend.
+    pub(super) io: IoChoice,
+    /// The default of `max_file_store`, from the free space at startup.
+    default_max_storage: OnceLock<u64>,
+}
+
+impl Identity {
+    /// A new identity; the name is the id where none is configured.
+    pub(super) fn new(name: Option<String>) -> Self {
+        let keys = Arc::new(ServerKeys::default());
+        let server_id = keys.id();
+        let server_name = name.unwrap_or_else(|| server_id.clone());
+        Self {
+            info: ServerInfo { server_id, server_name, ..ServerInfo::default() },
+            keys,
+            io: IoChoice::default(),
+            default_max_storage: OnceLock::new(),
+        }
+    }
+
+    /// The INFO that clients are sent under these options.
+    fn server_info(
+        &self,
+        options: &Options,
+        cluster: &ClusterInfo,
+        auth_required: bool,
+        lame_duck: bool,
+    ) -> ServerInfo {
+        let (host, port) =
+            advertised(options.client_advertise.as_ref(), &options.host, options.port);
+        // A server in lame duck mode does not advertise itself.
+        let own = if lame_duck { client_urls(options) } else { ClientUrls::default() };
+        ServerInfo {
+            host,
+            port,
+            headers: !options.no_header_support,
+            auth_required,
+            tls_required: options.tls.is_some() && !is_tls_optional(options),
+            tls_verify: options.tls.as_ref().is_some_and(|tls| tls.verify),
+            tls_available: options.tls.is_some() && options.allow_non_tls,
+            max_payload: options.max_payload,
+            jetstream: options.jetstream.is_some(),
+            cluster: cluster.name.clone(),
+            connect_urls: without(&cluster.urls.plain, &own.plain),
+            lame_duck,
+            ..self.info.clone()
+        }
+    }
+}
+
+/// `urls` without those in `own`.
+pub(super) fn without(urls: &[String], own: &[String]) -> Vec<String> {
+    urls.iter().filter(|url| !own.contains(url)).cloned().collect()
+}
+
+/// Whether INFO advertises TLS as optional. With `handshake_first` clients have no choice.
+fn is_tls_optional(options: &Options) -> bool {
+    let is_handshake_first = |tls: &TlsOptions| tls.handshake_first == HandshakeFirst::Yes;
+    options.allow_non_tls && !options.tls.as_ref().is_some_and(is_handshake_first)
+}
+
+/// The advertised host and port of a listener.
+pub(super) fn advertised(advertise: Option<&Advertise>, host: &str, port: u16) -> (String, u16) {
+    match advertise {
+        Some(advertise) => (advertise.host.clone(), advertise.port.unwrap_or(port)),
+        None => (host.to_owned(), port),
+    }
+}
+
+/// Builds the account table. Accounts in `before` keep their ids.
+pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts {
+    let mut accounts = before.map_or_else(|| Accounts::new(&options.system_account), Clone::clone);
+    // A removed account keeps its id, but its mirrors, sources and schedules must stop.
+    let derived = before.into_iter().flat_map(Accounts::iter);
+    for (id, account) in derived.filter(|(id, _)| *id != AccountId::GLOBAL) {
+        accounts.add(&account.name, false);
+        accounts.set_jwt(id, None);
+    }
+    accounts.discovery = match options.operator.as_ref().map(|it| &it.resolver) {
+        None | Some(Resolver::Memory) => Discovery::Configured,
+        Some(Resolver::Full(_)) if options.has_routes() || options.gateway.is_some() => {
+            Discovery::Shared
+        }
+        Some(Resolver::Full(_)) => Discovery::Pushed,
+        Some(Resolver::Cache(_) | Resolver::Url(_)) => Discovery::OnDemand,
+    };
+    for account in &options.accounts {
+        define_account(&mut accounts, options, account, before);
+    }
+    // The control lines of a dedicated route do not name the account.
+    for name in options.cluster.iter().flat_map(|cluster| &cluster.accounts) {
+        if accounts.may_discover(name.as_bytes()) {
+            accounts.add(name, false);
+        }
+    }
+    set_mappings(&mut accounts, options, AccountId::GLOBAL, &options.mappings);
+    // Without configured accounts, JetStream is enabled for the global account.
+    let only_global = options.accounts.iter().all(|account| account.name == options.system_account);
+    let named = options.accounts.iter().any(|account| account.name == account::GLOBAL);
+    if only_global && !named && options.operator.is_none() {
+        accounts.add(account::GLOBAL, true);
+    }
+    accounts
+}
+
+fn define_account(
+    accounts: &mut Accounts,
+    options: &Options,
+    account: &AccountOptions,
+    before: Option<&Accounts>,
+) {
+    let id = accounts.add(&account.name, account.jetstream);
+    accounts.limit(id, account.storage, account.tiers.clone());
+    if let Some(key) = exceeded_server_limit(options, account) {
+        let earlier = before.and_then(|it| Some(it.get(it.find(account.name.as_bytes())?)));
+        let earlier = earlier.filter(|it| it.jetstream);
+        let effect = if earlier.is_some() { "the previous ones stay" } else { "it is disabled" };
+        tracing::error!("JetStream limits of account {} exceed {key}: {effect}", account.name);
+        match earlier {
+            Some(earlier) => accounts.limit(id, earlier.storage, earlier.tiers.clone()),
+            None => accounts.refuse_jetstream(id),
+        }
+    }
+    accounts.set_jwt(id, account.jwt.clone());
+    accounts.set_limits(id, account.limits);
+    set_mappings(accounts, options, id, &account.mappings);
+    accounts.trace(id, account.msg_trace.clone());
+    accounts.import(id, account.streams.clone(), account.services.clone());
+}
+
+/// The limit of a standalone server that the JetStream limits in an account's JWT exceed. The
+/// default of `max_file_store` follows the free space, so it must not decide whether streams open.
+fn exceeded_server_limit(options: &Options, account: &AccountOptions) -> Option<&'static str> {
+    let is_checked =
+        account.jetstream && account.jwt.is_some() && !options.has_replicated_jetstream();
+    let server = options.jetstream.as_ref().filter(|_| is_checked)?;
+    let total = |bytes: fn(&StorageLimits) -> i64| {
+        let limits = account.tiers.values().chain([&account.storage]);
+        limits.map(|it| u64::try_from(bytes(it)).unwrap_or(0)).fold(0, u64::saturating_add)
+    };
+    if total(|it| it.max_memory) > server.max_memory {
+        return Some("max_memory_store");
+    }
+    server.max_storage.filter(|max| total(|it| it.max_storage) > *max).map(|_| "max_file_store")
+}
+
+/// Sets an account's own mappings and, unless it has JetStream, those of its default domain.
+fn set_mappings(accounts: &mut Accounts, options: &Options, id: AccountId, own: &[Mapping]) {
+    let domain = options.default_js_domain.get(accounts.name(id)).map(String::as_str);
+    let has_own = id != AccountId::GLOBAL && accounts.get(id).jetstream;
+    let domain = domain.filter(|it| it.is_empty() || !has_own);
+    let implied = domain.filter(|it| !it.is_empty()).map(domain_mappings).unwrap_or_default();
+    accounts.set_default_js_domain(id, domain);
+    accounts.map(id, [own, &implied].concat());
+}
+
+/// The accounts after a reload.
+///
+/// # Errors
+/// There are too many new ones.
+pub(super) fn accounts_after(options: &Options, before: &Accounts) -> Result<Accounts, String> {
+    check_capacity(before, options.accounts.iter())?;
+    Ok(accounts(options, Some(before)))
+}
+
+/// The accounts after those at some indices of the options have changed.
+///
+/// # Errors
+/// There are too many new ones.
+pub(super) fn accounts_with(
+    options: &Options,
+    before: &Accounts,
+    indices: &[usize],
+) -> Result<Accounts, String> {
+    let changed = indices.iter().map(|index| &options.accounts[*index]);
+    check_capacity(before, changed.clone())?;
+    let mut accounts = before.clone();
+    changed.for_each(|account| define_account(&mut accounts, options, account, Some(before)));
+    Ok(accounts)
+}
+
+fn check_capacity<'a>(
+    accounts: &Accounts,
+    added: impl Iterator<Item = &'a AccountOptions>,
+) -> Result<(), String> {
+    if accounts.has_capacity_for(added.map(|account| &*account.name)) {
+        return Ok(());
+    }
+    let max = account::IDS_MAX;
+    Err(format!(
+        "more than {max} accounts since the server started: restart it to release the ids of removed accounts"
+    ))
+}
+
+/// Runtime state derived from the options.
+#[derive(Clone, Default)]
+pub(super) struct DerivedOptions {
+    /// The accounts.
+    pub(super) accounts: Arc<Accounts>,
+    /// Cluster information advertised to clients.
+    pub(super) cluster: ClusterInfo,
+    /// Certificates, by kind of connection.
+    pub(super) tls: Certificates,
+    /// The remotes that the extended hub has confirmed.
+    pub(super) bindings: Bindings,
+}
+
+/// Derives the shard options.
+pub(super) fn engine(
+    options: &Options,
+    identity: &Identity,
+    derived: &DerivedOptions,
+    lame_duck: bool,
+) -> EngineOptions {
+    let DerivedOptions { accounts, cluster, tls, bindings } = derived;
+    let bytes = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
+    let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
+    let auth = Arc::new(authenticator(options, accounts, ConnectionTypes::STANDARD));
+    let info = identity.server_info(options, cluster, auth.connect_required(), lame_duck);
+    EngineOptions {
+        limits: ClientLimits {
+            max_payload: options.max_payload,
+            max_control_line: count(options.max_control_line),
+            max_connections: count(options.max_connections),
+            max_subscriptions: options.max_subscriptions.map_or(0, count),
+            max_sub_tokens: options.max_sub_tokens.map_or(0, usize::from),
+        },
+        outbound: OutboundLimits {
+            max_pending: bytes(options.max_pending),
+            write_deadline: options.write_deadline,
+        },
+        max_pending_total: bytes(options.max_pending_total),
+        ping_interval: options.ping_interval,
+        ping_max: options.ping_max,
+        auth: Arc::clone(&auth),
+        headers: !options.no_header_support,
+        accepts_proxy_protocol: options.proxy_protocol,
+        work_per_turn: TURN_BUDGET,
+        info: InfoTemplate::new(&info),
+        drop_for_slow: options.no_fast_producer_stall,
+        // The limit is divided among the shards.
+        max_closed: count(options.max_closed_clients)
+            .div_ceil(usize::from(shard_count(options.shards))),
+        trace: options.trace.then(|| TraceOptions {
+            payload_bytes_max: options.max_traced_msg_len.map_or(0, count),
+            headers_only: options.trace_headers,
+            verbose: options.trace_verbose,
+        }),
+        closes_on_deadline: options.write_timeout == WriteTimeout::Close,
+        sublist_cache: !options.disable_sublist_cache,
+        server_id: identity.info.server_id.as_str().into(),
+        server_name: identity.info.server_name.as_str().into(),
+        cluster_name: cluster.name.as_str().into(),
+        accounts: Arc::clone(accounts),
+        tls: tls.clients.clone(),
+        websocket: websocket::rules(options, &info, derived),
+        mqtt: mqtt::rules(options, derived),
+        leafnodes: leafnodes::rules(options, &info, derived),
+        leaf_write_limit: leafnodes::write_limit(options),
+        gateways: gateways::rules(options, &info, derived),
+        has_hubs: !options.leaf_remotes.is_empty(),
+        routes: routes(options, tls.routes.clone()),
+        jetstream: jetstream(options, identity, bindings),
+    }
+}
+
+/// Derives the JetStream options.
+pub(super) fn jetstream(
+    options: &Options,
+    identity: &Identity,
+    bindings: &Bindings,
+) -> Option<Arc<JetStreamOptions>> {
+    let config = options.jetstream.as_ref()?;
+    Some(Arc::new(JetStreamOptions {
+        inbox_limits: config.inbox_limits,
+        max_memory: config.max_memory,
+        max_storage: config.max_storage.unwrap_or_else(|| {
+            *identity.default_max_storage.get_or_init(|| default_max_storage(&config.store_dir))
+        }),
+        store_dir: config.store_dir.as_str().into(),
+        domain: config.domain.clone(),
+        consumer_limits: ConsumerLimits {
+            max_ack_pending: config.max_ack_pending,
+            max_request_batch: config.max_request_batch,
+        },
+        stream_limits: config.stream_limits,
+        requires_domain_prefix: false,
+        is_replicated: options.has_replicated_jetstream(),
+        extends_hub: options.extends_jetstream(),
+        unconfirmed_accounts: bindings.unconfirmed_accounts(options),
+        server_name: identity.info.server_name.clone(),
+        server_id: identity.info.server_id.clone(),
+        tags: options.server_tags.clone(),
+        unique_tag: config.unique_tag.clone(),
+        max_ha_assets: config.max_ha_assets,
+        max_outstanding_catchup: config.max_outstanding_catchup,
+        is_encrypted: config.encryption.is_some(),
+    }))
+}
+
+/// The default storage limit: 75 % of free space plus the store's current size.
+fn default_max_storage(store_dir: &str) -> u64 {
+    let path = Path::new(store_dir).ancestors().find(|path| path.exists());
+    let free = path.and_then(|path| statvfs(path).ok()).map(|disk| disk.f_bavail * disk.f_frsize);
+    let used = import::disk_usage(&import::home(Path::new(store_dir)));
+    free.map_or(u64::MAX, |free| (free + used) / 4 * 3)
+}
+
+/// Derives the route options of the shards.
+fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
+    // Gateways have the same limits, also where there is no cluster.
+    let none =
+        ClusterOptions { write_deadline: options.write_deadline, ..ClusterOptions::default() };
+    let cluster = options.cluster.as_ref().unwrap_or(&none);
+    let rule = |side: fn(&RoutePermissions) -> Option<&SubjectRules>| {
+        let rules = cluster.permissions.as_ref().and_then(side);
+        rules.map_or_else(SubjectRule::default, |rules| SubjectRule {
+            allow: Some(rules.allow.clone()).filter(|allow| !allow.is_empty()),
+            deny: rules.deny.clone(),
+        })
+    };
+    RouteOptions {
+        enabled: options.has_routes(),
+        outbound: OutboundLimits {
+            max_pending: usize::try_from(cluster.max_pending).unwrap_or(usize::MAX),
+            write_deadline: cluster.write_deadline,
+        },
+        closes_on_deadline: cluster.write_timeout == WriteTimeout::Close,
+        auth_timeout: (cluster.authorization.is_some() || cluster.maps_certificates())
+            .then_some(cluster.auth_timeout),
+        ping_interval: cluster.ping_interval,
+        ping_max: cluster.ping_max,
+        pool_size: cluster.pool_size.unwrap_or(1),
+        import: rule(|permissions| permissions.import.as_ref()),
+        export: rule(|permissions| permissions.export.as_ref()),
+        compression: cluster.compression,
+        thresholds: cluster.rtt_thresholds.clone(),
+        barrier: options.sub_barrier == SubBarrier::Cluster,
+        tls,
+    }
+}
+
+/// Builds the server details for monitoring.
+pub(super) fn monitoring(
+    loaded: &Loaded,
+    identity: &Identity,
+    derived: &DerivedOptions,
+    shards: u16,
+) -> ServerDetails {
+    let options = &loaded.options;
+    let (host, port) = advertised(options.client_advertise.as_ref(), &options.host, options.port);
+    ServerDetails {
+        server_id: identity.info.server_id.clone(),
+        server_name: identity.info.server_name.clone(),
+        version: COMPATIBLE_VERSION.to_owned(),
+        ringmesh: OWN_VERSION.to_owned(),
+        io: identity.io.name().to_owned(),
+        io_reason: identity.io.reason.clone(),
+        runtime: LANGUAGE.to_owned(),
+        git_commit: GIT_COMMIT.to_owned(),
+        host,
+        port,
+        auth_required: authenticator(options, &derived.accounts, ConnectionTypes::STANDARD)
+            .required(),
+        connect_urls: derived.cluster.urls.plain.clone(),
+        ws_connect_urls: derived.cluster.urls.websocket.clone(),
+        max_connections: i64::from(options.max_connections),
+        max_subscriptions: options.max_subscriptions.map_or(0, u64::from),
+        ping_interval: options.ping_interval,
+        ping_max: i64::from(options.ping_max),
+        http_host: options.http_host.clone(),
+        http_port: options.http_port.unwrap_or(0),
+        http_base_path: options.http_base_path.trim_end_matches('/').to_owned(),
+        auth_timeout: options.authorization.timeout.as_secs_f64(),
+        max_control_line: i64::from(options.max_control_line),
+        max_payload: i64::from(options.max_payload),
+        max_pending: i64::try_from(options.max_pending).unwrap_or(i64::MAX),
+        cluster: options
+            .cluster
+            .as_ref()
+            .map(|cluster| cluster_settings(options, cluster, derived)),
+        jetstream: options.jetstream.is_some(),
+        websocket: options.websocket.as_ref().map(|it| websocket::settings(it, derived)),
+        mqtt: options.mqtt.as_ref().map(|it| mqtt::settings(it, derived)),
+        leafnodes: options.leafnodes.as_ref().map(|it| leafnodes::settings(it, derived)),
+        gateway: options.gateway.as_ref().map(|it| gateways::settings(it, derived)),
+        hubs: options.leaf_remotes.iter().map(hub_settings).collect(),
+        tls_cert_not_after: derived.tls.clients.as_ref().and_then(|tls| tls.not_after),
+        tls_required: options.tls.is_some() && !is_tls_optional(options),
+        tls_verify: options.tls.as_ref().is_some_and(|tls| tls.verify),
+        tls_timeout: options
+            .tls
+            .as_ref()
+            .map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64()),
+        write_deadline: options.write_deadline,
+        shards,
+        config_digest: loaded.digest.clone().unwrap_or_default(),
+        tags: options.server_tags.clone(),
+        metadata: options.server_metadata.clone(),
+        system_account: if options.has_system_account() {
+            options.system_account.clone()
+        } else {
+            String::new()
+        },
+        accounts: account_names(options),
+        operators: (options.operator.iter().flat_map(|it| &it.operators))
+            .map(|text| (text.clone(), jwt::raw_claims(text).unwrap_or_default()))
+            .collect(),
+        write_timeout: options.write_timeout.to_string(),
+        domain: options.jetstream.as_ref().map(|it| it.domain.clone()).unwrap_or_default(),
+        ..ServerDetails::default()
+    }
+}
+
+/// The names of the accounts that exist. The account table also keeps removed ones.
+fn account_names(options: &Options) -> Vec<String> {
+    let system = &options.system_account;
+    let others = options.accounts.iter().map(|it| &it.name).filter(|name| *name != system);
+    let named = options.has_system_account().then_some(system).into_iter().chain(others);
+    [account::GLOBAL.to_owned()].into_iter().chain(named.cloned()).collect()
+}
+
+/// Cluster settings for /varz; only the name if routes are disabled.
+fn cluster_settings(
+    options: &Options,
+    cluster: &ClusterOptions,
+    derived: &DerivedOptions,
+) -> ClusterSettings {
+    let own_name = cluster.name.clone().unwrap_or_default();
+    let name = Some(derived.cluster.name.clone()).filter(|name| !name.is_empty());
+    let settings = ClusterSettings { name: name.unwrap_or(own_name), ..ClusterSettings::default() };
+    let Some(port) = cluster.port else { return settings };
+    let tls = cluster.tls.as_ref();
+    ClusterSettings {
+        addr: cluster.host.clone(),
+        cluster_port: port,
+        auth_timeout: cluster.auth_timeout.as_secs_f64(),
+        urls: cluster.routes.iter().map(RouteUrl::address).collect(),
+        tls_timeout: tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64()),
+        tls_required: tls.is_some(),
+        tls_verify: tls.is_some(),
+        tls_cert_not_after: derived.tls.routes.as_ref().and_then(|tls| tls.not_after),
+        pool_size: cluster.pool_size.map_or(-1, i64::from),
+        write_deadline: Some(cluster.write_deadline)
+            .filter(|deadline| *deadline != options.write_deadline)
+            .unwrap_or_default(),
+        write_timeout: match cluster.write_timeout {
+            WriteTimeout::Default => String::new(),
+            given @ (WriteTimeout::Close | WriteTimeout::Retry) => given.to_string(),
+        },
+        ..settings
+    }
+}
+
+fn hub_settings(remote: &LeafRemote) -> HubSettings {
+    let urls = remote.urls.iter().map(RouteUrl::address).collect();
+    HubSettings {
+        account: remote.account.clone(),
+        urls,
+        deny_exports: remote.deny_exports.clone(),
+        deny_imports: remote.deny_imports.clone(),
+        tls_timeout: remote.tls.as_ref().map_or(0.0, |tls| tls.timeout.as_secs_f64()),
+    }
+}
+
+/// Seconds that a TLS handshake may take unless configured otherwise.
+pub(super) const TLS_TIMEOUT_DEFAULT: f64 = 2.0;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reload_fails_when_account_ids_are_exhausted() {
+        let named = |prefix: &str| {
+            let account =
+                |number| AccountOptions { name: format!("{prefix}{number}"), ..Default::default() };
+            Options { accounts: (0..40_000).map(account).collect(), ..Options::default() }
+        };
+        let before = accounts(&named("A"), None);
+        assert_eq!(accounts_after(&named("A"), &before).as_ref(), Ok(&before));
+        let error = accounts_after(&named("B"), &before).unwrap_err();
+        assert!(error.starts_with("more than 65000 accounts"), "{error}");
+    }
+}

@@ -1,0 +1,85 @@
+//! A server on threads of its own, inside another program.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::mpsc as blocking;
+use std::thread::{self, JoinHandle};
+
+use config::{Loaded, Options};
+use tokio::sync::mpsc;
+
+use crate::{Host, serve};
+
+/// A running server. Dropping it shuts the server down and waits until it has stopped.
+#[derive(Debug)]
+pub struct Embedded {
+    url: String,
+    stop: mpsc::UnboundedSender<()>,
+    /// The control thread. `None` once it has been joined.
+    control: Option<JoinHandle<Result<(), String>>>,
+}
+
+impl Embedded {
+    /// Starts a server, and blocks until it accepts clients.
+    ///
+    /// # Errors
+    /// The text that the executable would log as fatal, such as a port or a store that is in use.
+    pub fn start(loaded: Loaded) -> Result<Self, String> {
+        check(&loaded.options)?;
+        for warning in &loaded.warnings {
+            tracing::warn!("{warning}");
+        }
+        let (stop, stop_requests) = mpsc::unbounded_channel();
+        let (ready, when_ready) = blocking::channel();
+        let control = thread::Builder::new()
+            .name("control".into())
+            .spawn(move || serve(loaded, Host::Embedded { stop: stop_requests, ready }))
+            .map_err(|error| format!("The control thread cannot start: {error}"))?;
+        match when_ready.recv() {
+            Ok(url) => Ok(Self { url, stop, control: Some(control) }),
+            // `serve` has dropped the sender, so it has failed.
+            Err(blocking::RecvError) => match control.join() {
+                Ok(ended) => Err(ended.expect_err("only a ready server can be stopped")),
+                Err(panic) => std::panic::resume_unwind(panic),
+            },
+        }
+    }
+
+    /// The URL at which clients on this host reach the server.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+}
+
+impl Drop for Embedded {
+    fn drop(&mut self) {
+        // Sending fails only if the control thread has already ended.
+        let _ = self.stop.send(());
+        if let Some(control) = self.control.take() {
+            // A panic of that thread was reported when it happened.
+            let _ = control.join();
+        }
+    }
+}
+
+/// Rejects the options that cannot take effect, because the log belongs to the embedding program.
+pub(crate) fn check(options: &Options) -> Result<(), String> {
+    if options.log_file.is_some() {
+        return Err("an embedded server logs through `tracing`: remove `log_file`, and install a \
+                    subscriber that writes to the file"
+            .to_owned());
+    }
+    Ok(())
+}
+
+/// The URL of the client listener at `bound`. A wildcard address is replaced by loopback.
+pub(crate) fn client_url(options: &Options, bound: SocketAddr) -> String {
+    let scheme = if options.tls.is_some() { "tls" } else { "nats" };
+    let address = if bound.ip().is_unspecified() {
+        SocketAddr::from((Ipv4Addr::LOCALHOST, bound.port())).to_string()
+    } else {
+        // The configured name, because a certificate may be valid for it and not for the address.
+        crate::listener::address(&options.host, bound.port())
+    };
+    format!("{scheme}://{address}")
+}

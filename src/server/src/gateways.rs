@@ -1,0 +1,501 @@
+//! Gateway discovery and outbound connections.
+//!
+//! One task per remote cluster resolves an address, has a shard connect to it, and
+//! reconnects when the connection closes. Explicit gateways are configured; implicit ones are
+//! discovered by gossip.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::{AuthConfig, AuthMethod, Authenticator, User};
+use base::ids::ShardId;
+use base::jetstream::Peers;
+use base::report::GatewaySettings;
+use config::{GatewayOptions, Options, RouteUrl, TlsOptions};
+use conn::gateway::{GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster};
+use conn::peer::OutboundTls;
+use conn::route::RouteCommand;
+use mesh::{Event, RemoteGateways};
+use proto::gateway_handshake::{GatewayInfo, JetStreamRole};
+use proto::info::ServerInfo;
+use proto::route_info::RouteConnect;
+use shard::ShardCommand;
+use tokio::sync::mpsc;
+
+use super::cluster::client_urls;
+use super::control::Control;
+use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
+use super::leaf_remotes::{is_reported, resolve};
+use super::listener::address;
+use super::tls::server_names;
+use super::tls_names::TlsNames;
+
+/// Delays the first connection so that the local cluster can form.
+const FIRST_DIAL_AFTER: Duration = Duration::from_secs(1);
+/// The reconnect delay.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// The maximum delay with `connect_backoff`.
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Maximum jitter, which prevents synchronized reconnects.
+const JITTER: Duration = Duration::from_millis(100);
+/// Maximum implicit gateways.
+const IMPLICIT_MAX: usize = 64;
+/// Maximum discovered URLs per cluster.
+const URLS_MAX: usize = 128;
+
+/// Remote clusters by name.
+#[derive(Default)]
+pub(super) struct Gateways {
+    known: RefCell<BTreeMap<String, Remote>>,
+    /// Inbound connections per cluster.
+    inbound: RefCell<BTreeMap<String, usize>>,
+    dials: Cell<u64>,
+    /// The mesh's last view of the JetStream servers, to which the remote clusters are added.
+    local_peers: RefCell<Option<Peers>>,
+}
+
+struct Remote {
+    /// Configured URLs; empty for an implicit gateway.
+    configured: Vec<RouteUrl>,
+    /// URLs discovered by gossip.
+    discovered: Vec<RouteUrl>,
+    reports: mpsc::UnboundedSender<GatewayEvent>,
+    outbound: Outbound,
+}
+
+/// The state of the outbound connection to a cluster.
+#[derive(Clone, Copy)]
+enum Outbound {
+    Closed,
+    /// `is_member`: the server at its end has JetStream in this domain.
+    Registered {
+        is_member: bool,
+    },
+}
+
+impl Remote {
+    fn urls(&self) -> impl Iterator<Item = &RouteUrl> {
+        self.configured.iter().chain(&self.discovered)
+    }
+
+    /// Adds discovered URLs, or replaces them if `replace`. Returns whether they changed.
+    fn learn(&mut self, addresses: &[String], replace: bool) -> bool {
+        let before = self.discovered.clone();
+        if replace {
+            self.discovered.clear();
+        }
+        for address in addresses {
+            // Discovered URLs inherit the configured credentials.
+            let url = match self.configured.first() {
+                Some(known) => known.at(address),
+                None => RouteUrl::of_address(address),
+            };
+            let Some(url) = url else { continue };
+            let is_new = self.urls().all(|known| known.address() != url.address());
+            if is_new && self.discovered.len() < URLS_MAX {
+                self.discovered.push(url);
+            }
+        }
+        self.discovered != before
+    }
+}
+
+impl Gateways {
+    /// The addresses to gossip.
+    fn addresses(&self) -> RemoteGateways {
+        let known = self.known.borrow();
+        let urls = |known: &Remote| known.urls().map(RouteUrl::address).collect();
+        known.iter().map(|(name, known)| (name.clone(), urls(known))).collect()
+    }
+
+    /// Adds the discovered URLs of the configured clusters to their settings.
+    pub(super) fn report_urls(&self, settings: &mut GatewaySettings) {
+        for (name, urls) in &mut settings.remotes {
+            if let Some(known) = self.known.borrow().get(name) {
+                *urls = known.urls().map(RouteUrl::address).collect();
+            }
+        }
+    }
+
+    /// All URLs of a cluster.
+    fn urls_of(&self, name: &str) -> Vec<RouteUrl> {
+        self.known.borrow().get(name).into_iter().flat_map(Remote::urls).cloned().collect()
+    }
+
+    /// Whether another implicit gateway may be added.
+    fn has_capacity(&self) -> bool {
+        let known = self.known.borrow();
+        known.values().filter(|known| known.configured.is_empty()).count() < IMPLICIT_MAX
+    }
+
+    /// Forwards an outbound connection's event to its task.
+    fn report(&self, name: &str, event: GatewayEvent) {
+        if let Some(known) = self.known.borrow().get(name) {
+            // The task exits in lame duck mode.
+            let _ = known.reports.send(event);
+        }
+    }
+
+    fn next_dial(&self) -> u64 {
+        self.dials.set(self.dials.get() + 1);
+        self.dials.get()
+    }
+}
+
+impl Control {
+    /// Starts a connection task for each explicit gateway.
+    pub(super) fn dial_gateways(self: &Rc<Self>) {
+        let remotes = self.options().gateway.as_ref().map(|gateway| gateway.remotes.clone());
+        for remote in remotes.into_iter().flatten() {
+            self.add_gateway(remote.name, remote.urls, &[]);
+        }
+        self.gossip_gateways();
+    }
+
+    /// Registers a remote cluster and starts its connection task.
+    fn add_gateway(
+        self: &Rc<Self>,
+        name: String,
+        configured: Vec<RouteUrl>,
+        discovered: &[String],
+    ) {
+        let (reports, events) = mpsc::unbounded_channel();
+        let is_configured = !configured.is_empty();
+        let mut known =
+            Remote { configured, discovered: Vec::new(), reports, outbound: Outbound::Closed };
+        known.learn(discovered, true);
+        self.gateways.known.borrow_mut().insert(name.clone(), known);
+        let (control, shard, random) = (Rc::clone(self), self.assign_shard(), self.random());
+        let tls_names = TlsNames::default();
+        let dialler = Dialler { control, shard, name, is_configured, tls_names, random, events };
+        tokio::task::spawn_local(dialler.run());
+        self.announce_jetstream_peers();
+    }
+
+    /// Handles a change of the mesh's view of the JetStream servers.
+    pub(super) fn on_jetstream_peers(&self, peers: Peers) {
+        self.gateways.local_peers.replace(Some(peers));
+        self.announce_jetstream_peers();
+    }
+
+    fn announce_jetstream_peers(&self) {
+        let Some(mut peers) = self.gateways.local_peers.borrow().clone() else { return };
+        if let Some(gateway) = &self.options().gateway {
+            let known = self.gateways.known.borrow();
+            peers.has_gateways = true;
+            // The mesh starts before the gateways are dialled.
+            peers.absent +=
+                gateway.remotes.iter().filter(|it| !known.contains_key(&it.name)).count();
+            for (name, remote) in known.iter() {
+                match remote.outbound {
+                    Outbound::Closed => peers.absent += 1,
+                    Outbound::Registered { is_member } => {
+                        peers.clusters.extend(is_member.then(|| name.clone()));
+                    }
+                }
+            }
+        }
+        self.send_to_each(|| ShardCommand::JetStreamPeers(peers.clone()));
+    }
+
+    fn set_outbound(&self, name: &str, outbound: Outbound) {
+        if let Some(remote) = self.gateways.known.borrow_mut().get_mut(name) {
+            remote.outbound = outbound;
+        }
+        self.announce_jetstream_peers();
+    }
+
+    /// Handles a gateway event from the shard.
+    pub(super) fn on_gateway(self: &Rc<Self>, event: GatewayEvent) {
+        match event {
+            GatewayEvent::Failed { ref name, .. } => self.gateways.report(&name.clone(), event),
+            GatewayEvent::OutboundRegistered { name, is_member } => {
+                self.set_outbound(&name, Outbound::Registered { is_member });
+            }
+            GatewayEvent::OutboundClosed { ref name, .. } => {
+                self.set_outbound(name, Outbound::Closed);
+                self.gateways.report(&name.clone(), event);
+            }
+            GatewayEvent::InboundRegistered { name, conn } => {
+                let id = &self.info().server_id;
+                let mut bytes = Vec::new();
+                for (other, urls) in self.gateways.addresses() {
+                    if other != name {
+                        GatewayInfo::gossip(id, &other, urls).encode(&mut bytes);
+                    }
+                }
+                let send = RouteCommand::Send { token: conn.token, bytes };
+                self.send_to(conn.shard, ShardCommand::Route(send));
+                *self.gateways.inbound.borrow_mut().entry(name).or_default() += 1;
+            }
+            GatewayEvent::InboundClosed { name } => {
+                let mut inbound = self.gateways.inbound.borrow_mut();
+                if let Some(count) = inbound.get_mut(&name) {
+                    *count -= 1;
+                    if *count == 0 {
+                        inbound.remove(&name);
+                    }
+                }
+            }
+            GatewayEvent::Discovered(list) => {
+                for GatewayUrls { name, urls, is_complete } in list.take() {
+                    self.on_gateway_gossip(&name, &urls, is_complete);
+                }
+            }
+        }
+    }
+
+    /// Handles gossip with all or some URLs of a cluster, and connects to it if it is new.
+    pub(super) fn on_gateway_gossip(
+        self: &Rc<Self>,
+        name: &str,
+        discovered: &[String],
+        is_complete: bool,
+    ) {
+        let options = self.options();
+        let Some(gateway) = &options.gateway else {
+            return tracing::error!(
+                "The cluster has a gateway to {name:?}, but gateways are not configured on this \
+                 server: its clients cannot reach that cluster"
+            );
+        };
+        let is_configured = gateway.remotes.iter().any(|remote| remote.name == name);
+        if gateway.name == name || (gateway.rejects_unknown && !is_configured) {
+            return;
+        }
+        drop(options);
+        let learn = |known: &mut Remote| known.learn(discovered, is_complete);
+        let changed = self.gateways.known.borrow_mut().get_mut(name).map(learn);
+        if changed.is_none() && self.gateways.has_capacity() {
+            self.add_gateway(name.to_owned(), Vec::new(), discovered);
+        }
+        if changed != Some(false) {
+            self.refresh_gateway_urls();
+            self.gossip_gateways();
+        }
+    }
+
+    /// Gossips the remote gateways to the local cluster.
+    fn gossip_gateways(self: &Rc<Self>) {
+        let addresses = self.gateways.addresses();
+        if !addresses.is_empty() {
+            self.step_mesh(Some(Event::Gateways(addresses)));
+        }
+    }
+
+    /// The parameters of an outbound connection.
+    fn outbound_gateway(
+        &self,
+        name: &str,
+        url: &RouteUrl,
+        is_configured: bool,
+        tls_name: String,
+    ) -> RemoteCluster {
+        let (options, derived) = (self.options(), self.derived());
+        let gateway = options.gateway.as_ref();
+        let login = gateway.and_then(|gateway| gateway.login.as_ref());
+        let (user, pass) = match (&url.user, login) {
+            (Some(user), _) => (user.clone(), url.password.clone().unwrap_or_default()),
+            (None, Some(login)) => (login.user.clone(), login.password.clone()),
+            (None, None) => Default::default(),
+        };
+        let shared = derived.tls.gateways.as_ref().map(|(_, tls)| tls);
+        let tls = derived.tls.gateway_remotes.get(name).or(shared);
+        RemoteCluster {
+            name: name.to_owned(),
+            is_configured,
+            connect: RouteConnect {
+                user,
+                pass,
+                tls_required: tls.is_some(),
+                name: self.info().server_id.clone(),
+                gateway: gateway.map(|gateway| gateway.name.clone()).unwrap_or_default(),
+                ..RouteConnect::default()
+            },
+            tls: tls.map(|tls| OutboundTls { name: tls_name, ..tls.clone() }),
+        }
+    }
+}
+
+/// Dials one cluster.
+struct Dialler {
+    control: Rc<Control>,
+    shard: ShardId,
+    name: String,
+    is_configured: bool,
+    tls_names: TlsNames,
+    random: fastrand::Rng,
+    events: mpsc::UnboundedReceiver<GatewayEvent>,
+}
+
+impl Dialler {
+    async fn run(mut self) {
+        let (mut attempt, mut is_first, mut delay) = (0, true, RECONNECT_DELAY);
+        if self.is_configured {
+            tokio::time::sleep(FIRST_DIAL_AFTER).await;
+        }
+        while !self.control.is_lame_duck() {
+            attempt += 1;
+            if self.dial(attempt, is_first).await {
+                (attempt, is_first, delay) = (0, false, RECONNECT_DELAY);
+            } else if self.gives_up(attempt) {
+                self.control.gateways.known.borrow_mut().remove(&self.name);
+                return self.control.announce_jetstream_peers();
+            }
+            tokio::time::sleep(delay + JITTER.mul_f64(self.random.f64())).await;
+            let options = self.control.options();
+            if attempt > 0 && options.gateway.as_ref().is_some_and(|it| it.connect_backoff) {
+                delay = (delay * 2).min(RECONNECT_DELAY_MAX);
+            }
+        }
+    }
+
+    /// An implicit gateway is dropped once its retries are exhausted and it has no inbound
+    /// connection.
+    fn gives_up(&self, attempt: u32) -> bool {
+        let options = self.control.options();
+        let retries = options.gateway.as_ref().map_or(0, |gateway| gateway.connect_retries);
+        let has_inbound = self.control.gateways.inbound.borrow().contains_key(&self.name);
+        !self.is_configured && attempt > retries && !has_inbound
+    }
+
+    /// Tries each URL until one connects, then waits for the close. Returns whether it connected.
+    async fn dial(&mut self, attempt: u32, is_first: bool) -> bool {
+        let mut urls = self.control.gateways.urls_of(&self.name);
+        self.random.shuffle(&mut urls);
+        let is_reported = is_reported(&self.control.options(), attempt, is_first);
+        let kind = if self.is_configured { "explicit" } else { "implicit" };
+        for url in &urls {
+            let what = format!("{kind} gateway {:?} ({})", self.name, url.address());
+            let address = match resolve(url, &mut self.random).await {
+                Ok(address) => address,
+                Err(error) => {
+                    tracing::error!("Error getting IP for {what}: {error}");
+                    continue;
+                }
+            };
+            let what = format!("{what} at {address} (attempt {attempt})");
+            if is_reported {
+                tracing::info!("Connecting to {what}");
+            } else {
+                tracing::debug!("Connecting to {what}");
+            }
+            let tls_name = self.tls_names.of(url, &urls);
+            let cluster =
+                self.control.outbound_gateway(&self.name, url, self.is_configured, tls_name);
+            let (dial, cluster) = (self.control.gateways.next_dial(), Arc::new(cluster));
+            self.control.send_to(self.shard, ShardCommand::DialGateway { dial, address, cluster });
+            match self.events.recv().await {
+                Some(GatewayEvent::Failed { error, .. }) if is_reported => {
+                    tracing::error!("Error connecting to {what}: {error}");
+                }
+                Some(GatewayEvent::Failed { error, .. }) => {
+                    tracing::debug!("Error connecting to {what}: {error}");
+                }
+                Some(GatewayEvent::OutboundClosed { reason, .. }) => {
+                    self.tls_names.on_closed(url, &urls, reason);
+                    return true;
+                }
+                _ => return true,
+            }
+        }
+        false
+    }
+}
+
+/// Derives the gateway options of the shard. `info` is the client INFO.
+pub(super) fn rules(
+    options: &Options,
+    info: &ServerInfo,
+    derived: &DerivedOptions,
+) -> Option<Arc<GatewayRules>> {
+    let gateway = options.gateway.as_ref()?;
+    let (host, port) = advertised(gateway.advertise.as_ref(), &gateway.host, gateway.port);
+    let own = client_urls(options).gateways;
+    let of_cluster = &derived.cluster.urls.gateways;
+    let is_secure = gateway.tls.is_some();
+    let info = GatewayInfo {
+        server_id: info.server_id.clone(),
+        server_name: info.server_name.clone(),
+        host,
+        port: port.into(),
+        headers: info.headers,
+        auth_required: gateway.login.is_some(),
+        tls_required: is_secure,
+        tls_verify: is_secure,
+        max_payload: info.max_payload.into(),
+        gateway: gateway.name.clone(),
+        gateway_url: own.first().cloned().unwrap_or_default(),
+        gateway_urls: if of_cluster.is_empty() { own } else { of_cluster.clone() },
+        ringmesh_jetstream: Some(match &options.jetstream {
+            None => JetStreamRole::Disabled,
+            Some(_) if !options.has_routes() => JetStreamRole::Standalone,
+            Some(jetstream) => JetStreamRole::Member { domain: jetstream.domain.clone() },
+        }),
+        ..GatewayInfo::own()
+    };
+    let names = || gateway.remotes.iter().map(|remote| remote.name.clone()).collect();
+    let user = gateway.login.as_ref().map(|login| &login.user);
+    let urls = gateway.remotes.iter().flat_map(|remote| &remote.urls);
+    Some(Arc::new(GatewayRules {
+        names: gateway.tls.as_ref().and_then(|tls| server_names(tls, user, urls)),
+        auth: Arc::new(authenticator(gateway)),
+        tls: derived.tls.gateways.as_ref().map(|(tls, _)| Arc::clone(tls)),
+        info,
+        known: gateway.rejects_unknown.then(names),
+    }))
+}
+
+/// Gateway settings for /varz.
+pub(super) fn settings(gateway: &GatewayOptions, derived: &DerivedOptions) -> GatewaySettings {
+    let tls = gateway.tls.as_ref();
+    let advertise = gateway.advertise.as_ref();
+    GatewaySettings {
+        name: gateway.name.clone(),
+        host: gateway.host.clone(),
+        port: gateway.port,
+        auth_timeout: auth_timeout(gateway).as_secs_f64(),
+        tls_timeout: tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64()),
+        is_secure: tls.is_some(),
+        advertise: advertise
+            .map(|it| address(&it.host, it.port.unwrap_or(gateway.port)))
+            .unwrap_or_default(),
+        connect_retries: gateway.connect_retries,
+        rejects_unknown: gateway.rejects_unknown,
+        remotes: (gateway.remotes.iter().map(|it| (&it.name, &it.urls)))
+            .chain((!gateway.own_urls.is_empty()).then_some((&gateway.name, &gateway.own_urls)))
+            .map(|(name, urls)| (name.clone(), urls.iter().map(RouteUrl::address).collect()))
+            .collect(),
+        tls_cert_not_after: derived.tls.gateways.as_ref().and_then(|(tls, _)| tls.not_after),
+    }
+}
+
+/// The effective authentication timeout.
+fn auth_timeout(gateway: &GatewayOptions) -> Duration {
+    let tls = gateway.tls.as_ref();
+    let default = tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64() + 1.0);
+    gateway.auth_timeout.unwrap_or_else(|| Duration::from_secs_f64(default))
+}
+
+/// The authenticator for inbound gateways.
+fn authenticator(gateway: &GatewayOptions) -> Authenticator {
+    let is_mapped = gateway.tls.as_ref().is_some_and(TlsOptions::maps_servers);
+    let method = match gateway.login.as_ref().filter(|_| !is_mapped) {
+        Some(login) => AuthMethod::User(User {
+            name: login.user.clone(),
+            password: login.password.clone(),
+            ..User::default()
+        }),
+        None => AuthMethod::None,
+    };
+    Authenticator::new(AuthConfig {
+        method,
+        no_auth_user: None,
+        allows_anonymous: false,
+        permissions: None,
+        timeout: auth_timeout(gateway),
+    })
+}

@@ -1,0 +1,166 @@
+//! Worker threads for TLS handshake cryptography.
+//!
+//! Workers run at low priority, so that a connection storm uses only the CPU time that shards leave
+//! idle. A starved worker passes steps to a fallback thread of higher priority.
+
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use base::ids::ShardId;
+use shard::{HandshakeStep, HandshakeStepDone};
+
+use super::shards::lock;
+
+/// Maximum workers. A step takes 0.1 to 1 ms.
+const THREADS_MAX: usize = 4;
+/// Low enough that a waking shard preempts a worker immediately; at 5 it waited up to 2 ms.
+const NICE: i32 = 15;
+/// Gives the fallback thread a quarter of a CPU that it shares with a shard.
+const NICE_FALLBACK: i32 = 5;
+/// A worker without progress for this long is starved; a step takes at most 5 ms.
+const STARVED_AFTER: Duration = Duration::from_millis(20);
+
+/// A queued handshake step.
+struct Job {
+    shard: ShardId,
+    step: HandshakeStep,
+    since: Instant,
+}
+
+/// The work queue. It holds at most one step per client.
+#[derive(Clone)]
+pub(super) struct Handshakers(Sender<Job>);
+
+impl Handshakers {
+    /// Creates the queue and its receiver, for [`start`].
+    pub(super) fn new() -> (Self, Steps) {
+        let (sender, steps) = mpsc::channel();
+        (Self(sender), Steps(steps))
+    }
+
+    /// Queues a step for a shard.
+    pub(super) fn submit(&self, shard: ShardId, step: HandshakeStep) {
+        // Workers exit only at shutdown.
+        let _ = self.0.send(Job { shard, step, since: now() });
+    }
+}
+
+/// The receiver of the work queue.
+pub(super) struct Steps(Receiver<Job>);
+
+/// Starts the workers, which exit after the shards.
+///
+/// # Errors
+/// A thread cannot be spawned.
+pub(super) fn start(
+    steps: Steps,
+    on_done: impl Fn(ShardId, HandshakeStepDone) + Clone + Send + 'static,
+) -> Result<(), String> {
+    let steps = Arc::new(Mutex::new(steps.0));
+    let (fallback, late_steps) = mpsc::channel();
+    let count = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+    for number in 0..count {
+        let (steps, fallback, on_done) = (Arc::clone(&steps), fallback.clone(), on_done.clone());
+        spawn(format!("handshaker-{number}"), NICE, move || work(&steps, &fallback, &on_done))?;
+    }
+    spawn("handshaker-late".to_owned(), NICE_FALLBACK, move || {
+        late_steps.into_iter().for_each(|job| execute(job, &on_done));
+    })
+}
+
+fn spawn(name: String, nice: i32, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
+    let work = move || {
+        // Failure only costs message latency during a connection storm.
+        let _ = rustix::process::setpriority_process(None, nice);
+        work();
+    };
+    let spawned = thread::Builder::new().name(name).spawn(work);
+    spawned.map(drop).map_err(|error| format!("Cannot start thread: {error}"))
+}
+
+/// Runs steps until the queue closes.
+fn work(
+    steps: &Mutex<Receiver<Job>>,
+    fallback: &Sender<Job>,
+    on_done: &impl Fn(ShardId, HandshakeStepDone),
+) {
+    let mut began = now();
+    loop {
+        let next = lock(steps).recv();
+        let Ok(job) = next else { return };
+        if is_starved(now(), began, job.since) {
+            // The fallback thread outlives this one.
+            let _ = fallback.send(job);
+        } else {
+            began = now();
+            execute(job, on_done);
+        }
+    }
+}
+
+/// Whether a worker that `began` its last step then has been starved while a step was queued
+/// `since`. A long queue alone is not starvation.
+fn is_starved(now: Instant, began: Instant, since: Instant) -> bool {
+    now - began.max(since) > STARVED_AFTER
+}
+
+fn execute(Job { shard, step, since }: Job, on_done: &impl Fn(ShardId, HandshakeStepDone)) {
+    on_done(shard, step.run(since.elapsed()));
+}
+
+#[expect(clippy::disallowed_methods, reason = "the threads are not simulated")]
+fn now() -> Instant {
+    Instant::now()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn queueing_delay_is_not_starvation() {
+        let start = now();
+        let at = |millis| start + Duration::from_millis(millis);
+        // Now, start of the last step, enqueue time.
+        for (case, is_late) in [
+            ((1000, 999, 0), false),
+            ((1000, 0, 999), false),
+            ((1000, 0, 970), true),
+            ((1000, 970, 0), true),
+        ] {
+            let (now, began, since) = case;
+            assert_eq!(is_starved(at(now), at(began), at(since)), is_late, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn workers_run_at_lower_priority_than_the_fallback() {
+        let (handshakers, steps) = Handshakers::new();
+        let (ended, all_ended) = mpsc::channel::<()>();
+        start(steps, move |_, _| drop(ended.clone())).unwrap();
+        let nice_of = |wanted: &str| {
+            let tasks = fs::read_dir("/proc/self/task").unwrap();
+            let stats =
+                tasks.filter_map(|task| fs::read_to_string(task.ok()?.path().join("stat")).ok());
+            stats.into_iter().find_map(|stat| {
+                let (head, rest) = stat.rsplit_once(") ")?;
+                // The nice value is field 19, the 17th after the name.
+                head.ends_with(wanted).then(|| rest.split(' ').nth(16)?.parse::<i32>().ok())?
+            })
+        };
+        // A thread sets its priority after it has begun.
+        let await_nice = |name, nice| {
+            while nice_of(name) != Some(nice) {
+                thread::yield_now();
+            }
+        };
+        await_nice("handshaker-0", 15);
+        await_nice("handshaker-late", 5);
+        drop(handshakers);
+        all_ended.recv().unwrap_err();
+    }
+}

@@ -1,0 +1,173 @@
+//! bcrypt worker threads with fair scheduling.
+//!
+//! A hash takes 100 ms or more, so one client must not monopolize the workers. Disconnected clients
+//! are skipped, and recently served addresses and users get lower priority.
+
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, mpsc};
+use std::thread;
+
+use shard::HashRequest;
+
+/// The number of workers.
+const HASHERS: usize = 2;
+/// The capacity of the request channel.
+pub(super) const CHANNEL_CAPACITY: usize = 1024;
+/// Maximum queued requests per address. Further clients hit their authentication timeout.
+const PENDING_PER_ADDRESS_MAX: usize = 512;
+/// The length of the history used for fairness.
+const HISTORY_LEN: usize = 64;
+
+/// Starts the workers, which exit after the shards. `on_done` receives each request and whether its
+/// password matched.
+pub(super) fn start(
+    requests: mpsc::Receiver<HashRequest>,
+    on_done: impl Fn(HashRequest, bool) + Clone + Send + 'static,
+) -> Result<(), String> {
+    let queue = Arc::new(Mutex::new(Queue::new(requests)));
+    for number in 0..HASHERS {
+        let (queue, on_done) = (Arc::clone(&queue), on_done.clone());
+        let hash = move || {
+            loop {
+                let next = super::shards::lock(&queue).next();
+                let Some(request) = next else { return };
+                let HashRequest { job, .. } = &request;
+                let is_right = job.is_right();
+                on_done(request, is_right);
+            }
+        };
+        let spawned = thread::Builder::new().name(format!("hasher-{number}")).spawn(hash);
+        spawned.map_err(|error| format!("Cannot start thread: {error}"))?;
+    }
+    Ok(())
+}
+
+/// Pending hash requests.
+struct Queue {
+    requests: mpsc::Receiver<HashRequest>,
+    waiting: VecDeque<HashRequest>,
+    /// The most recently served requesters.
+    served: VecDeque<Requester>,
+}
+
+/// A client address and user name.
+type Requester = (Option<IpAddr>, Option<Box<str>>);
+
+impl Queue {
+    fn new(requests: mpsc::Receiver<HashRequest>) -> Self {
+        Self { requests, waiting: VecDeque::new(), served: VecDeque::new() }
+    }
+
+    /// Blocks for the next request; `None` at shutdown.
+    fn next(&mut self) -> Option<HashRequest> {
+        loop {
+            self.waiting.retain(|HashRequest { waiter, .. }| !waiter.is_cancelled());
+            if self.waiting.is_empty() {
+                let first = self.requests.recv().ok()?;
+                self.waiting.push_back(first);
+            }
+            while let Ok(request) = self.requests.try_recv() {
+                self.add(request);
+            }
+            let best = (0..self.waiting.len()).min_by_key(|at| self.rank(&self.waiting[*at]));
+            let Some(next) = best.and_then(|at| self.waiting.remove(at)) else { continue };
+            let HashRequest { waiter, job, .. } = &next;
+            if waiter.is_cancelled() {
+                continue;
+            }
+            self.served.push_back((waiter.address(), job.user().map(Into::into)));
+            if self.served.len() > HISTORY_LEN {
+                self.served.pop_front();
+            }
+            return Some(next);
+        }
+    }
+
+    fn add(&mut self, request: HashRequest) {
+        let HashRequest { waiter, .. } = &request;
+        let address = waiter.address();
+        let is_same = |HashRequest { waiter, .. }: &&HashRequest| waiter.address() == address;
+        let is_full = || self.waiting.iter().filter(is_same).count() >= PENDING_PER_ADDRESS_MAX;
+        if address.is_none() || !is_full() {
+            self.waiting.push_back(request);
+        }
+    }
+
+    /// Lower ranks run first. Half-closed and recently served clients rank higher.
+    fn rank(&self, HashRequest { waiter, job, .. }: &HashRequest) -> (bool, usize) {
+        let (address, user) = (waiter.address(), job.user());
+        let done = self.served.iter().map(|(served, name)| {
+            usize::from(*served == address) + usize::from(name.as_deref() == user)
+        });
+        (waiter.has_ended(), done.sum())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use auth::{AuthConfig, AuthMethod, Authenticator, Credentials, User, Verdict};
+    use base::ids::ShardId;
+    use shard::HashWaiter;
+
+    use super::*;
+
+    /// Queues a request for each (last address byte, user).
+    fn queue_of(clients: &[(u8, &str)]) -> (Queue, Vec<Arc<HashWaiter>>) {
+        let hash = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
+        let user = |name: &str| User {
+            name: name.to_owned(),
+            password: hash.to_owned(),
+            ..User::default()
+        };
+        let auth = Authenticator::new(AuthConfig {
+            method: AuthMethod::Users(["ann", "bob"].map(user).into()),
+            no_auth_user: None,
+            allows_anonymous: false,
+            permissions: None,
+            timeout: <_>::default(),
+        });
+        let (sender, requests) = mpsc::sync_channel(clients.len());
+        let mut waiters = Vec::new();
+        for (address, user) in clients {
+            let waiter = Arc::new(HashWaiter::new(IpAddr::from([127, 0, 0, *address])));
+            waiters.push(Arc::clone(&waiter));
+            let shown = Credentials { user: Some(user), pass: Some("x"), ..Credentials::default() };
+            let Verdict::Hash(job) = auth.check(&shown) else { panic!("a hash is to be computed") };
+            sender.send(HashRequest { shard: ShardId(0), token: None, waiter, job }).unwrap();
+        }
+        (Queue::new(requests), waiters)
+    }
+
+    /// The order in which requests are served.
+    fn order(mut queue: Queue) -> Vec<(u8, String)> {
+        let served =
+            std::iter::from_fn(|| queue.next()).map(|HashRequest { waiter, job, .. }| {
+                let Some(IpAddr::V4(address)) = waiter.address() else { panic!("an address") };
+                (address.octets()[3], job.user().unwrap().to_owned())
+            });
+        served.collect()
+    }
+
+    #[test]
+    fn skips_closed_clients_and_serves_half_closed_ones_last() {
+        let (queue, waiters) = queue_of(&[(1, "ann"), (2, "ann"), (3, "ann"), (4, "ann")]);
+        waiters[0].note_end();
+        waiters[2].cancel();
+        let order: Vec<u8> = order(queue).into_iter().map(|(address, _)| address).collect();
+        assert_eq!(order, [2, 4, 1]);
+    }
+
+    #[test]
+    fn scheduling_is_fair_across_addresses_and_users() {
+        let mut clients = vec![(1, "ann"); 500];
+        clients.extend([(2, "ann"), (1, "bob"), (3, "bob")]);
+        clients.extend([(1, "ann"); 100]);
+        let order = order(queue_of(&clients).0);
+        let position = |who: (u8, &str)| order.iter().position(|it| (it.0, &*it.1) == who).unwrap();
+        for other in [(2, "ann"), (1, "bob"), (3, "bob")] {
+            assert!(position(other) < 6, "{other:?} has turn {}", position(other));
+        }
+        assert_eq!(order.len(), PENDING_PER_ADDRESS_MAX + 2, "those beyond are not hashed");
+    }
+}

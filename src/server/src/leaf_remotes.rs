@@ -1,0 +1,387 @@
+//! Outbound leaf node connections.
+//!
+//! One task per remote resolves an address and has a shard connect to it. After a failure
+//! or a close, it waits and tries the next URL.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::UserKey;
+use auth::jwt::{self, Jwt};
+use base::ids::ShardId;
+use base::report::ReportRequest;
+use config::{LeafRemote, Options, RemoteCredentials, RouteUrl};
+use conn::leaf::{Hub, HubEvent};
+use conn::peer::OutboundTls;
+use monitor::Source as _;
+use proto::hub_handshake::HubConnect;
+use proto::leaf_handshake::ExtensionRequest;
+use shard::ShardCommand;
+use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
+use transport::websocket::upgrade::ClientHandshake;
+
+use super::account_lookup::Lookups;
+use super::control::Control;
+use super::tls_names::TlsNames;
+
+/// Maximum jitter, which prevents synchronized reconnects.
+const JITTER_MAX: Duration = Duration::from_secs(1);
+/// Maximum URLs per remote, including discovered ones.
+const URLS_MAX: usize = 128;
+
+/// The connection tasks of the configured remotes.
+#[derive(Default)]
+pub(super) struct LeafRemotes {
+    /// By an index that is never reused, so that late events of a removed remote are ignored.
+    tasks: RefCell<BTreeMap<usize, Task>>,
+    next_index: Cell<usize>,
+}
+
+struct Task {
+    remote: LeafRemote,
+    /// The remote leads to the hub whose JetStream this server extends.
+    extends: bool,
+    shard: ShardId,
+    events: mpsc::UnboundedSender<HubEvent>,
+    handle: AbortHandle,
+}
+
+impl LeafRemotes {
+    /// Disconnects the remotes that are no longer configured, and dials the new ones. A remote
+    /// with changed options is both.
+    pub(super) fn reconcile(&self, control: &Rc<Control>) {
+        let configured = control.options().leaf_remotes.clone();
+        let mut tasks = self.tasks.borrow_mut();
+        tasks.retain(|index, task| {
+            let is_configured = configured.contains(&task.remote)
+                && control.options().is_extension_remote(&task.remote) == task.extends;
+            if !is_configured {
+                task.handle.abort();
+                control.send_to(task.shard, ShardCommand::CloseHub { index: *index });
+            }
+            is_configured
+        });
+        for remote in configured {
+            if !tasks.values().any(|task| task.remote == remote) {
+                let index = self.next_index.replace(self.next_index.get() + 1);
+                tasks.insert(index, Task::spawn(control, index, remote));
+            }
+        }
+    }
+
+    /// Forwards a connection event to the remote's task.
+    pub(super) fn on_event(&self, index: usize, event: HubEvent) {
+        if let Some(task) = self.tasks.borrow().get(&index) {
+            // The task exits in lame duck mode.
+            let _ = task.events.send(event);
+        }
+    }
+}
+
+impl Task {
+    fn spawn(control: &Rc<Control>, index: usize, remote: LeafRemote) -> Self {
+        let (sender, events) = mpsc::unbounded_channel();
+        let mut random = control.random();
+        let mut urls = remote.urls.clone();
+        if !remote.no_randomize {
+            random.shuffle(&mut urls);
+        }
+        let (control, shard) = (Rc::clone(control), control.assign_shard());
+        let extends = control.options().is_extension_remote(&remote);
+        let dialler = Dialler {
+            control,
+            shard,
+            index,
+            remote: remote.clone(),
+            extends,
+            has_logged_hint: false,
+            urls,
+            tls_names: TlsNames::default(),
+            random,
+            events,
+        };
+        let handle = tokio::task::spawn_local(dialler.run()).abort_handle();
+        Self { remote, extends, shard, events: sender, handle }
+    }
+}
+
+/// Dials one hub.
+struct Dialler {
+    control: Rc<Control>,
+    shard: ShardId,
+    index: usize,
+    remote: LeafRemote,
+    extends: bool,
+    has_logged_hint: bool,
+    /// Rotated after each attempt.
+    urls: Vec<RouteUrl>,
+    tls_names: TlsNames,
+    random: fastrand::Rng,
+    events: mpsc::UnboundedReceiver<HubEvent>,
+}
+
+impl Dialler {
+    async fn run(mut self) {
+        let (mut dials, mut attempt) = (0, 0);
+        let mut is_first = true;
+        // Another shard may still have the connection that this one replaces, which would make
+        // this one a standby.
+        self.control.reports(ReportRequest::default()).await;
+        while !self.control.is_lame_duck() {
+            let Some(url) = self.urls.first().cloned() else { return };
+            self.urls.rotate_left(1);
+            (dials, attempt) = (dials + 1, attempt + 1);
+            match self.connect(&url, dials).await {
+                Ok(delay) => {
+                    (attempt, is_first) = (0, false);
+                    tokio::time::sleep(delay).await;
+                }
+                Err(error) => {
+                    self.log_failure(&url, attempt, is_first, &error);
+                    tokio::time::sleep(self.remote.reconnect + self.jitter()).await;
+                }
+            }
+        }
+    }
+
+    /// Random jitter for the reconnect delay.
+    fn jitter(&mut self) -> Duration {
+        self.remote.reconnect.min(JITTER_MAX).mul_f64(self.random.f64())
+    }
+
+    /// Connects and waits for the close. Returns the reconnect delay.
+    async fn connect(&mut self, url: &RouteUrl, dial: u64) -> Result<Duration, String> {
+        let address = resolve(url, &mut self.random).await?;
+        let shown = if url.host.parse() == Ok(address.ip()) {
+            String::new()
+        } else {
+            format!(" ({address})")
+        };
+        let at = url.address();
+        tracing::debug!("Trying to connect as leafnode to remote server on {at:?}{shown}");
+        Lookups::load_missing(&self.control, &self.remote.account).await;
+        let hub = Arc::new(self.hub(url)?);
+        self.control.send_to(self.shard, ShardCommand::DialHub { dial, address, hub });
+        loop {
+            match self.events.recv().await.ok_or("the server is shutting down")? {
+                HubEvent::Bound { account, shares_domain } => {
+                    if self.remote.account != self.control.options().system_account {
+                        self.check_binding(&at, &account);
+                    } else if shares_domain {
+                        self.log_missing_hint(&at);
+                    }
+                }
+                HubEvent::Ended { reason, reconnect_delay, urls } => {
+                    self.tls_names.on_closed(url, &self.urls, reason);
+                    self.learn(url, &urls);
+                    // Jitter keeps two servers from repeatedly dialling each other at once.
+                    let delay = reconnect_delay.map(|delay| delay + self.jitter());
+                    return Ok(delay.unwrap_or(self.remote.reconnect));
+                }
+                HubEvent::Failed { error } => return Err(error),
+            }
+        }
+    }
+
+    /// Compares a tenant's name with that of the account that the hub at `at` has bound it to.
+    fn check_binding(&self, at: &str, bound: &str) {
+        let local = &self.remote.account;
+        if self.extends {
+            self.control.record_binding(&self.remote, bound == local);
+        }
+        let accounts = Arc::clone(&self.control.derived().accounts);
+        let has_jetstream =
+            accounts.find(local.as_bytes()).is_some_and(|id| accounts.get(id).jetstream);
+        if !has_jetstream || !self.control.options().extends_jetstream() {
+            return;
+        }
+        if !self.extends {
+            tracing::warn!(
+                "JetStream is not extended over the remote {at:?} of account {local:?}: its hosts, \
+                 ports and paths are not those of the system account's remote. The account has \
+                 JetStream only if it also has a remote with those"
+            );
+        } else if bound != local {
+            tracing::error!(
+                "JetStream is not extended over the remote {at:?} of account {local:?}: the hub \
+                 binds it to account {bound:?}. The account has JetStream only if its name is the \
+                 same on both sides"
+            );
+        }
+    }
+
+    /// Explains, once, why a hub in this server's domain is not extended.
+    fn log_missing_hint(&mut self, at: &str) {
+        let options = self.control.options();
+        let has_no_hint = options.jetstream.as_ref().is_some_and(|it| it.will_extend.is_none());
+        if !has_no_hint || std::mem::replace(&mut self.has_logged_hint, true) {
+            return;
+        }
+        let text = format!(
+            "JetStream is not extended to the hub {at:?}, and each side serves its own clients. To \
+             extend it, set extension_hint: will_extend on every server of this leaf node, or else \
+             no_extend to silence this message"
+        );
+        // nats-server extends without a hint only in a cluster.
+        if options.has_routes() {
+            tracing::warn!("{text}");
+        } else {
+            tracing::info!("{text}");
+        }
+    }
+
+    /// The parameters of an outbound connection, including its CONNECT.
+    fn hub(&self, url: &RouteUrl) -> Result<Hub, String> {
+        let (options, derived, info) =
+            (self.control.options(), self.control.derived(), self.control.info());
+        let key = self.remote.key.as_ref().map(user_key).transpose()?;
+        let jwt = key.as_ref().and_then(UserKey::jwt).map(str::to_owned);
+        let position = options.leaf_remotes.iter().position(|it| *it == self.remote);
+        let tls = position.and_then(|at| derived.tls.hubs.get(at)).ok_or("the remote is gone")?;
+        let account = derived.accounts.find(self.remote.account.as_bytes());
+        let is_required = tls.is_required || matches!(url.scheme.as_str(), "tls" | "wss");
+        let websocket = url.is_websocket().then(|| ClientHandshake {
+            host: url.address(),
+            path: url.path.clone(),
+            compression: self.remote.ws_compression,
+            no_masking: self.remote.ws_no_masking,
+        });
+        let handshake_first = tls.handshake_first || (is_required && websocket.is_some());
+        let is_system = self.remote.account == options.system_account;
+        Ok(Hub {
+            index: self.index,
+            account: account
+                .ok_or_else(|| format!("there is no account {}", self.remote.account))?,
+            connect: HubConnect {
+                // A JWT names its user.
+                nkey: key.as_ref().filter(|_| jwt.is_none()).map(UserKey::public),
+                jwt,
+                user: url.user.clone(),
+                pass: url.password.clone(),
+                // A user without a password may be a token.
+                auth_token: url.user.clone().filter(|_| url.password.is_none()),
+                server_id: info.server_id.clone(),
+                domain: options.jetstream.as_ref().map_or_else(String::new, |it| it.domain.clone()),
+                name: info.server_name.clone(),
+                is_hub: self.remote.is_hub,
+                cluster: derived.cluster.name.clone(),
+                headers: !options.no_header_support,
+                deny_pub: self.remote.deny_imports.clone(),
+                isolate: self.remote.requests_isolation,
+                remote_account: self.remote.account.clone(),
+                ringmesh_extension: self.extends.then_some(ExtensionRequest { is_system }),
+                ..HubConnect::default()
+            },
+            key,
+            is_isolated: self.remote.is_isolated,
+            dial_timeout: self.remote.dial_timeout,
+            first_info_timeout: self.remote.first_info_timeout,
+            // As in nats-server, `deny_imports` also blocks exports.
+            denied: [&*self.remote.deny_exports, &*self.remote.deny_imports].concat(),
+            compression: self.remote.compression.clone(),
+            websocket,
+            tls: OutboundTls {
+                is_required,
+                handshake_first,
+                name: self.tls_names.of(url, &self.urls),
+                ..tls.clone()
+            },
+        })
+    }
+
+    /// Logs the first failure, and then one of each `connect_error_reports`.
+    fn log_failure(&self, url: &RouteUrl, attempt: u32, is_first: bool, error: &str) {
+        let at = url.address();
+        let text = format!(
+            "Error trying to connect as leafnode to remote server {at:?} (attempt {attempt}): {error}"
+        );
+        if is_reported(&self.control.options(), attempt, is_first) {
+            tracing::error!("{text}");
+        } else {
+            tracing::debug!("{text}");
+        }
+    }
+
+    /// Adds discovered URLs, which inherit the credentials of `from`.
+    fn learn(&mut self, from: &RouteUrl, discovered: &[String]) {
+        let discovered = if self.remote.ignores_discovered { &[] } else { discovered };
+        for address in discovered {
+            let Some(url) = from.at(address) else { continue };
+            let is_known = self.urls.iter().any(|derived| derived.address() == url.address());
+            if !is_known && self.urls.len() < URLS_MAX {
+                self.urls.push(url);
+            }
+        }
+    }
+}
+
+/// Resolves the host and picks a random address.
+pub(super) async fn resolve(
+    url: &RouteUrl,
+    random: &mut fastrand::Rng,
+) -> Result<SocketAddr, String> {
+    let host = url.host.as_str();
+    let found = tokio::net::lookup_host((host, url.port)).await;
+    let found = found.map_err(|error| format!("lookup for host {host:?}: {error}"))?;
+    let found: Vec<SocketAddr> = found.collect();
+    random.choice(found).ok_or_else(|| format!("lookup for host {host:?}: no addresses"))
+}
+
+/// Whether to log this attempt above debug level.
+pub(super) fn is_reported(options: &Options, attempt: u32, is_first: bool) -> bool {
+    let every =
+        if is_first { options.connect_error_reports } else { options.reconnect_error_reports };
+    attempt == 1 || attempt.is_multiple_of(u32::try_from(every).unwrap_or(1).max(1))
+}
+
+/// Logs the remotes whose restrictions can silently break JetStream or system requests.
+pub(super) fn log_restrictions(options: &Options) {
+    for remote in &options.leaf_remotes {
+        let is_system = remote.account == options.system_account;
+        for (kind, denied) in [("export", &remote.deny_exports), ("import", &remote.deny_imports)] {
+            if is_system && !denied.is_empty() {
+                tracing::info!("Remote for System Account uses restricted {kind} permissions");
+            }
+        }
+        if let Some(key @ RemoteCredentials::File(path)) = &remote.key
+            && user_key(key).is_ok_and(|key| has_permissions(&key))
+        {
+            let account = &remote.account;
+            let whom =
+                if is_system { "System Account".into() } else { format!("Account {account}") };
+            tracing::info!(
+                "LeafNode Remote for {whom} uses credentials file {path:?} with restricted \
+                 permissions"
+            );
+        }
+    }
+}
+
+fn has_permissions(key: &UserKey) -> bool {
+    key.jwt().and_then(|text| Jwt::<jwt::User>::decode(text).ok()).is_some_and(|user| {
+        let jwt::Rights { r#pub, sub, resp, .. } = user.claims.rights;
+        resp.is_some() || [r#pub, sub].iter().any(|it| !it.allow.is_empty() || !it.deny.is_empty())
+    })
+}
+
+/// The key to log in with. A file is read each time, as its JWT may have been renewed.
+fn user_key(key: &RemoteCredentials) -> Result<UserKey, String> {
+    match key {
+        RemoteCredentials::Seed(seed) => {
+            UserKey::from_seed(seed).map_err(|error| error.to_string())
+        }
+        RemoteCredentials::File(path) => {
+            let failed = |error: &dyn fmt::Display| {
+                format!("Error reading LeafNode Remote Credentials file {path:?}: {error}")
+            };
+            let text = std::fs::read_to_string(path).map_err(|error| failed(&error))?;
+            UserKey::from_file(&text).map_err(|error| failed(&error))
+        }
+    }
+}

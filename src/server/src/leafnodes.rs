@@ -1,0 +1,92 @@
+//! Derives leaf node options for shards and monitoring.
+
+use std::sync::Arc;
+
+use auth::ConnectionTypes;
+use base::report::LeafnodeSettings;
+use config::{LeafWriteOptions, LeafnodeOptions, Options, WriteTimeout};
+use conn::WriteLimit;
+use conn::leaf::LeafnodeRules;
+use proto::info::ServerInfo;
+use proto::leaf_handshake::LeafInfo;
+
+use super::authenticators::authenticator;
+use super::cluster::client_urls;
+use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
+
+/// Seconds that a leaf node has to authenticate unless configured otherwise.
+const AUTH_TIMEOUT_DEFAULT: f64 = 2.0;
+
+/// Derives the listener options of the shard. `info` is the client INFO.
+pub(super) fn rules(
+    options: &Options,
+    info: &ServerInfo,
+    derived: &DerivedOptions,
+) -> Option<Arc<LeafnodeRules>> {
+    let leafnodes = options.leafnodes.as_ref()?;
+    let tls = derived.tls.leafnodes.clone();
+    let auth = Arc::new(authenticator(options, &derived.accounts, ConnectionTypes::LEAFNODE));
+    // Applies only when no authentication is required.
+    let account = leafnodes.account.as_ref().filter(|_| !auth.required());
+    let account = account.and_then(|name| derived.accounts.find(name.as_bytes()));
+    let advertise = leafnodes.advertise.as_ref();
+    let (host, port) = advertised(advertise, &leafnodes.host, leafnodes.port);
+    let of_cluster = &derived.cluster.urls.leafnodes;
+    let urls =
+        if of_cluster.is_empty() { client_urls(options).leafnodes } else { of_cluster.clone() };
+    let own = client_urls(options).websocket;
+    let by_websocket = &derived.cluster.urls.websocket;
+    let ws_urls = if by_websocket.is_empty() { own } else { by_websocket.clone() };
+    let info = LeafInfo {
+        server_id: info.server_id.clone(),
+        server_name: info.server_name.clone(),
+        host,
+        port,
+        headers: info.headers,
+        auth_required: true,
+        tls_required: tls.is_some(),
+        tls_verify: leafnodes.tls.as_ref().is_some_and(|tls| tls.verify),
+        max_payload: info.max_payload,
+        jetstream: info.jetstream,
+        cluster: derived.cluster.name.clone(),
+        domain: options.jetstream.as_ref().map_or_else(String::new, |it| it.domain.clone()),
+        leafnode_urls: urls,
+        ws_connect_urls: ws_urls,
+        ..LeafInfo::default()
+    };
+    Some(Arc::new(LeafnodeRules {
+        auth,
+        account,
+        tls,
+        info,
+        are_isolated: leafnodes.are_isolated,
+        compression: leafnodes.compression.clone(),
+        min_version: leafnodes.min_version,
+    }))
+}
+
+/// The write limits of leaf connections, if they differ from those of clients.
+pub(super) fn write_limit(options: &Options) -> Option<WriteLimit> {
+    let own = options.leaf_write_limit;
+    let timeout = own.timeout.unwrap_or(options.write_timeout);
+    (own != LeafWriteOptions::default()).then(|| WriteLimit {
+        deadline: own.deadline.unwrap_or(options.write_deadline),
+        closes_on_deadline: timeout == WriteTimeout::Close,
+    })
+}
+
+/// Leaf node settings for /varz.
+pub(super) fn settings(leafnodes: &LeafnodeOptions, derived: &DerivedOptions) -> LeafnodeSettings {
+    let tls = leafnodes.tls.as_ref();
+    let tls_timeout = tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64());
+    let auth_timeout = tls.map_or(AUTH_TIMEOUT_DEFAULT, |_| tls_timeout + 1.0);
+    LeafnodeSettings {
+        host: leafnodes.host.clone(),
+        port: leafnodes.port,
+        auth_timeout: leafnodes.auth_timeout.map_or(auth_timeout, |it| it.as_secs_f64()),
+        tls_timeout,
+        tls_required: tls.is_some(),
+        tls_verify: tls.is_some_and(|tls| tls.verify),
+        tls_cert_not_after: derived.tls.leafnodes.as_ref().and_then(|tls| tls.not_after),
+    }
+}

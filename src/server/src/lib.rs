@@ -1,0 +1,331 @@
+//! Server startup, control plane and shutdown.
+//!
+//! Each shard runs on its own thread. The control plane (signals, monitoring, reloads, lame duck
+//! mode) runs on the calling thread in a single-threaded tokio runtime.
+
+#![forbid(unsafe_code)]
+
+mod account_lookup;
+mod account_server;
+mod account_store;
+mod authenticators;
+mod callout;
+mod certificate_watch;
+mod cluster;
+mod control;
+mod derived;
+pub mod doctor;
+mod embedded;
+mod gateways;
+mod handshakers;
+mod hashing;
+mod io;
+mod leaf_bindings;
+mod leaf_remotes;
+mod leafnodes;
+mod listener;
+pub mod logging;
+mod mqtt;
+mod shards;
+pub mod signals;
+pub mod store_commands;
+mod streams;
+mod system;
+mod tls;
+mod tls_names;
+mod websocket;
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use base::files;
+use config::{Loaded, Options, TlsOptions};
+use conn::EngineOptions;
+use monitor::{Monitor, MonitorLimits};
+use ring::socket;
+use tokio::sync::mpsc;
+use tokio::task::LocalSet;
+
+use crate::logging::{FATAL, LogOptions, Logging};
+use crate::signals::{Signal, SignalListener};
+use account_store::AccountStore;
+use cluster::Cluster;
+use control::{Channels, Control};
+use derived::{DerivedOptions, Identity};
+use io::IoChoice;
+use shards::{Listeners, Shards};
+use tls::Certificates;
+
+pub use embedded::Embedded;
+
+/// The name under which tools look for the program.
+pub(crate) const PEER_NAME: &str = "nats-server";
+
+/// Runs a server until shutdown. Returns the exit code.
+///
+/// # Errors
+/// Logging cannot be set up. The caller prints the message and exits with 1.
+pub fn run(loaded: Loaded, program: &str) -> Result<u8, String> {
+    // The syntax tree of a large configuration was as large as the result. Unless its pages are
+    // returned before they are reused, they stay resident however sparsely they are filled.
+    ring::trim_heap();
+    let logging = Logging::install(log_options(&loaded.options))?;
+    let ended = serve(loaded, Host::Process { program, logging: &logging });
+    if let Err(text) = &ended {
+        tracing::error!(target: FATAL, "{text}");
+    }
+    logging.flush();
+    Ok(u8::from(ended.is_err()))
+}
+
+/// What a server runs in.
+enum Host<'a> {
+    /// A process of its own, whose log, signals and descriptor limit the server manages.
+    Process { program: &'a str, logging: &'a Logging },
+    /// Another program. The server changes nothing that is process-wide.
+    Embedded {
+        /// Receives a request to shut down.
+        stop: mpsc::UnboundedReceiver<()>,
+        /// Gets the URL for clients when the server is ready.
+        ready: std::sync::mpsc::Sender<String>,
+    },
+}
+
+/// Starts the server, and runs its control plane on this thread until it has shut down.
+fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
+    let mut identity = Identity::new(loaded.options.server_name.clone());
+    announce(&loaded, &identity);
+    identity.io = IoChoice::make(loaded.options.io)?;
+    tracing::info!("Using {} for sockets: {}", identity.io.name(), identity.io.reason);
+    let (program, logging, signals, stop, ready) = match host {
+        Host::Process { program, logging } => {
+            let _ = socket::raise_descriptor_limit();
+            (program, Some(logging), Signals::start()?, mpsc::unbounded_channel().1, None)
+        }
+        Host::Embedded { stop, ready } => ("ringmesh", None, Signals::none(), stop, Some(ready)),
+    };
+    if let Some(path) = &loaded.options.pid_file {
+        let written = files::write_pid_file(path.as_ref());
+        written.map_err(|error| format!("Could not write pidfile: {error}"))?;
+    }
+    let accounts = AccountStore::apply(&mut loaded.options, None)?;
+    let monitor = listener::monitor(&loaded.options)?;
+    let websockets = listener::websockets(&mut loaded.options)?;
+    let leafnodes = listener::leafnodes(&mut loaded.options)?;
+    let gateways = listener::gateways(&mut loaded.options)?;
+    let mqtt = listener::mqtt(&mut loaded.options)?;
+    let (listener, bound) = listener::clients(&mut loaded.options)?;
+    let routes = listener::routes(&mut loaded.options)?;
+    let routes_at = routes.as_ref().map(|(_, at)| *at);
+    let files = files_of(&loaded.options, program, bound, routes_at, monitor.as_ref());
+    let (shard_events, receiver) = cluster::shard_events();
+    let (mesh, mesh_results) = start_mesh(&loaded.options, &identity);
+    let derived = DerivedOptions {
+        accounts: Arc::new(derived::accounts(&loaded.options, None)),
+        cluster: cluster::info_of(&mesh, &loaded.options, &identity.info.server_name),
+        tls: Certificates::read(&loaded.options)?,
+        bindings: leaf_bindings::Bindings::load(&loaded.options),
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| format!("The control thread cannot start: {error}"))?;
+    runtime.block_on(account_lookup::probe(&loaded.options, derived.tls.resolver.as_ref()))?;
+    let listeners = Listeners {
+        clients: listener,
+        routes: routes.map(|(socket, _)| socket),
+        websockets: websockets.map(|(socket, _)| socket),
+        leafnodes: leafnodes.map(|(socket, _)| socket),
+        gateways: gateways.map(|(socket, _)| socket),
+        mqtt: mqtt.map(|(socket, _)| socket),
+    };
+    let shards = Shards::start(&loaded.options, &identity, &derived, listeners, &shard_events)?;
+    listener::announce(&loaded.options);
+    warn_of_insecure_tls(&loaded.options);
+    leaf_remotes::log_restrictions(&loaded.options);
+    callout::warn(&loaded.options);
+    files.write_ports(&loaded.options);
+    let url = embedded::client_url(&loaded.options, bound);
+    LocalSet::new().block_on(&runtime, async {
+        let (control, queries) =
+            Control::new(loaded, identity, derived, mesh, accounts, shards, files);
+        let channels = Channels {
+            signals: signals.events,
+            stop,
+            shard_events: receiver,
+            mesh_results,
+            queries,
+        };
+        let control = Rc::new(control);
+        let service = Monitor::new(Rc::<Control>::clone(&control), MonitorLimits::default());
+        control.set_monitor(&service);
+        if let Some(socket) = monitor {
+            control.set_monitor_port(socket.local_addr().map_or(0, |at| at.port()));
+            let monitor = Rc::clone(&service);
+            match tokio::net::TcpListener::from_std(socket) {
+                Ok(listener) => drop(tokio::task::spawn_local(monitor.serve(listener))),
+                Err(error) => tracing::error!("Monitoring failed: {error}"),
+            }
+        }
+        let on_ready = || {
+            if let Some(ready) = ready {
+                // The receiver waits for this message, so sending cannot fail.
+                let _ = ready.send(url);
+            }
+        };
+        control.run(channels, logging, on_ready).await;
+    });
+    drop(signals.listener);
+    tracing::info!("Server Exiting..");
+    Ok(())
+}
+
+/// Derives the options of the shards and of the mesh, for a host that runs them on its own rings,
+/// as the simulations do. It reads neither certificates nor account JWTs.
+#[must_use]
+pub fn derive_options(options: &Options, id: &str) -> (EngineOptions, Option<mesh::MeshOptions>) {
+    let mut identity = Identity::new(options.server_name.clone());
+    id.clone_into(&mut identity.info.server_id);
+    let derived = DerivedOptions {
+        accounts: Arc::new(derived::accounts(options, None)),
+        cluster: cluster::info_of(&None, options, &identity.info.server_name),
+        tls: Certificates::default(),
+        bindings: leaf_bindings::Bindings::default(),
+    };
+    let mesh = options.cluster.as_ref().map(|it| cluster::mesh_options(options, it, &identity));
+    (derived::engine(options, &identity, &derived, false), mesh)
+}
+
+/// Creates the mesh, if routes are enabled, and the receiver for its asynchronous results.
+fn start_mesh(
+    options: &Options,
+    identity: &Identity,
+) -> (cluster::Handle, mpsc::UnboundedReceiver<mesh::Event>) {
+    let cluster = options.cluster.as_ref().filter(|cluster| cluster.port.is_some());
+    match cluster {
+        Some(cluster) => {
+            let shards = shards::shard_count(options.shards);
+            let now = control::wall_clock();
+            let (mesh, mesh_results) = Cluster::new(options, cluster, identity, shards, now);
+            (Some(Rc::new(mesh)), mesh_results)
+        }
+        None => (None, mpsc::unbounded_channel().1),
+    }
+}
+
+/// The signals of this process, as events.
+struct Signals {
+    listener: Option<SignalListener>,
+    events: mpsc::UnboundedReceiver<Signal>,
+}
+
+impl Signals {
+    fn start() -> Result<Self, String> {
+        let (sender, events) = mpsc::unbounded_channel();
+        let listener = SignalListener::start(move |signal| {
+            // The receiver is gone once the server ends.
+            let _ = sender.send(signal);
+        })
+        .map_err(|error| format!("Signals cannot be handled: {error}"))?;
+        Ok(Self { listener: Some(listener), events })
+    }
+
+    /// Handles no signal.
+    fn none() -> Self {
+        Self { listener: None, events: mpsc::unbounded_channel().1 }
+    }
+}
+
+/// Logs the startup banner, which tools parse.
+fn announce(loaded: &Loaded, identity: &Identity) {
+    let details = &identity.info;
+    tracing::info!("Starting nats-server");
+    tracing::info!("  Version:  {}", proto::info::COMPATIBLE_VERSION);
+    tracing::info!("  Git:      [{}]", proto::info::GIT_COMMIT);
+    tracing::info!("  Ringmesh: {}", proto::info::OWN_VERSION);
+    // A generated name is logged once the cluster agrees on it.
+    if let Some(cluster) = loaded.options.cluster.as_ref().and_then(|it| it.name.as_ref()) {
+        tracing::info!("  Cluster:  {cluster}");
+    }
+    tracing::info!("  Name:     {}", details.server_name);
+    tracing::info!("  ID:       {}", details.server_id);
+    if let (Some(file), Some(digest)) = (&loaded.config_file, &loaded.digest) {
+        tracing::info!("Using configuration file: {} ({digest})", file.display());
+    }
+    for notice in &loaded.notices {
+        tracing::info!("{notice}");
+    }
+    if loaded.options.has_plaintext_password() {
+        tracing::warn!("Plaintext passwords detected, use nkeys or bcrypt");
+    }
+    if loaded.options.max_payload > base::limits::MAX_PAYLOAD_WARN {
+        tracing::warn!(
+            "Maximum payloads over {}.00 MB are generally discouraged and could lead to poor performance",
+            base::limits::MAX_PAYLOAD_WARN >> 20
+        );
+    }
+    let system = &loaded.options.system_account;
+    let is_named = loaded.options.accounts.iter().any(|account| account.name == *system);
+    if !loaded.options.no_system_account && !is_named {
+        tracing::debug!("Created system account: \"{system}\"");
+    }
+}
+
+/// Warns when the certificates of dialled servers are not checked.
+fn warn_of_insecure_tls(options: &Options) {
+    let is_insecure = |tls: &Option<TlsOptions>| tls.as_ref().is_some_and(|it| it.insecure);
+    let routes = options.cluster.as_ref().is_some_and(|it| is_insecure(&it.tls));
+    let hubs = options.leaf_remotes.iter().any(|it| is_insecure(&it.tls))
+        || options.leafnodes.as_ref().is_some_and(|it| is_insecure(&it.tls));
+    let gateways = options.gateway.as_ref().is_some_and(|gateway| {
+        is_insecure(&gateway.tls) || gateway.remotes.iter().any(|it| is_insecure(&it.tls))
+    });
+    for (peers, warns) in [("routes", routes), ("leafnodes", hubs), ("gateways", gateways)] {
+        if warns {
+            tracing::warn!(
+                "TLS certificate chain and hostname of solicited {peers} will not be verified. \
+                 DO NOT USE IN PRODUCTION!"
+            );
+        }
+    }
+}
+
+/// Collects the listen URLs for the ports file.
+fn files_of(
+    options: &Options,
+    program: &str,
+    bound: SocketAddr,
+    routes: Option<SocketAddr>,
+    monitor: Option<&std::net::TcpListener>,
+) -> control::Files {
+    let monitoring = monitor.and_then(|socket| socket.local_addr().ok());
+    let ports = files::Ports {
+        nats: files::listen_urls(if options.tls.is_some() { "tls" } else { "nats" }, bound),
+        monitoring: monitoring
+            .map_or_else(Vec::new, |at| files::listen_urls(listener::monitor_scheme(options), at)),
+        cluster: routes.map_or_else(Vec::new, |at| files::listen_urls("nats", at)),
+        websocket: options.websocket.as_ref().map_or_else(Vec::new, |websocket| {
+            let scheme = if websocket.tls.is_some() { "wss" } else { "ws" };
+            let at = websocket.host.parse().map(|ip| SocketAddr::new(ip, websocket.port));
+            at.map_or_else(|_| Vec::new(), |at| files::listen_urls(scheme, at))
+        }),
+        ..files::Ports::default()
+    };
+    control::Files::new(program.to_owned(), ports)
+}
+
+/// Derives the logging options.
+fn log_options(options: &Options) -> LogOptions {
+    LogOptions {
+        file: options.log_file.as_ref().map(Into::into),
+        format: options.log_format,
+        time: options.logtime,
+        utc: options.logtime_utc,
+        debug: options.debug,
+        trace: options.trace,
+        file_bytes_max: options.log_size_limit.unwrap_or(0),
+        files_max: options.log_max_num.map_or(0, |max| usize::try_from(max).unwrap_or(0)),
+    }
+}
+
+/// A replaceable snapshot that the control loop shares with the monitor.
+type Shared<T> = std::cell::RefCell<Arc<T>>;

@@ -1,0 +1,246 @@
+//! Binds the server's listeners.
+//!
+//! Sockets are bound at startup but listen only after the shards have started and JetStream has
+//! recovered, so that clients fail over in the meantime. [`announce`] then logs the addresses.
+
+use std::io::{ErrorKind, Read};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::time::Duration;
+
+use base::files::os_error;
+use config::{GatewayOptions, HandshakeFirst, Options};
+use ring::{OwnedSocket, socket};
+
+use super::cluster::advertised_addresses;
+
+/// Binds the client listener and stores the bound port in `options`.
+///
+/// # Errors
+/// The address cannot be resolved or bound.
+pub(super) fn clients(options: &mut Options) -> Result<(OwnedSocket, SocketAddr), String> {
+    let failed = |error: String| {
+        let address = address(&options.host, options.port);
+        format!("Error listening on port: {address}, {error:?}")
+    };
+    let (socket, bound) = bind_to(&options.host, options.port).map_err(failed)?;
+    options.port = bound.port();
+    Ok((socket, bound))
+}
+
+fn bind_to(host: &str, port: u16) -> Result<(OwnedSocket, SocketAddr), String> {
+    let address = resolve(host, port)?;
+    if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
+        // The wildcard is dual-stack, with a fallback to IPv4.
+        let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+        match bind_with_retry(both) {
+            Ok(bound) => return Ok(bound),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                return Err(cannot_bind(address, &error));
+            }
+            Err(_) => {}
+        }
+    }
+    bind_with_retry(address).map_err(|error| cannot_bind(address, &error))
+}
+
+/// Formats a bind error like Go.
+fn cannot_bind(address: SocketAddr, error: &std::io::Error) -> String {
+    format!("listen tcp {address}: bind: {}", os_error(error))
+}
+
+/// Binds, retrying briefly if the address is in use but no broker responds: the kernel releases a
+/// killed server's io_uring sockets up to 40 ms after exit.
+fn bind_with_retry(address: SocketAddr) -> std::io::Result<(OwnedSocket, SocketAddr)> {
+    const STEP: Duration = Duration::from_millis(10);
+    const TRIES: u32 = 20;
+    for _ in 1..TRIES {
+        match socket::bind(address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && !is_broker_listening(address) => {
+                std::thread::park_timeout(STEP);
+            }
+            bound => return bound,
+        }
+    }
+    socket::bind(address)
+}
+
+/// Whether a running broker listens at this address: it sends its INFO at once.
+fn is_broker_listening(address: SocketAddr) -> bool {
+    const TIMEOUT: Duration = Duration::from_millis(20);
+    let Ok(mut peer) = TcpStream::connect_timeout(&address, TIMEOUT) else { return false };
+    peer.set_read_timeout(Some(TIMEOUT)).is_ok() && matches!(peer.read(&mut [0]), Ok(1))
+}
+
+/// Binds the route listener, if configured, and stores the bound port.
+///
+/// # Errors
+/// The address cannot be resolved or bound.
+pub(super) fn routes(options: &mut Options) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
+    let Some(cluster) = &mut options.cluster else { return Ok(None) };
+    let Some(port) = cluster.port else { return Ok(None) };
+    let (socket, bound) = bind_to(&cluster.host, port)
+        .map_err(|error| format!("Error listening on router port: {port} - {error}"))?;
+    socket::set_notsent_lowat(socket.id());
+    cluster.port = Some(bound.port());
+    Ok(Some((socket, bound)))
+}
+
+/// Binds the WebSocket listener, if configured, and stores the bound port.
+///
+/// # Errors
+/// The address cannot be resolved or bound.
+pub(super) fn websockets(
+    options: &mut Options,
+) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
+    let Some(websocket) = &mut options.websocket else { return Ok(None) };
+    let (socket, bound) = bind_to(&websocket.host, websocket.port)
+        .map_err(|error| format!("Unable to listen for websocket connections: {error}"))?;
+    websocket.port = bound.port();
+    Ok(Some((socket, bound)))
+}
+
+/// Binds the MQTT listener, if configured, and stores the bound port.
+///
+/// # Errors
+/// The address cannot be resolved or bound.
+pub(super) fn mqtt(options: &mut Options) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
+    let Some(mqtt) = &mut options.mqtt else { return Ok(None) };
+    let (socket, bound) = bind_to(&mqtt.host, mqtt.port)
+        .map_err(|error| format!("Unable to listen for MQTT connections: {error}"))?;
+    mqtt.port = bound.port();
+    Ok(Some((socket, bound)))
+}
+
+/// Binds the leaf node listener, if configured, and stores the bound port.
+///
+/// # Errors
+/// The address cannot be resolved or bound.
+pub(super) fn leafnodes(
+    options: &mut Options,
+) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
+    let Some(leafnodes) = &mut options.leafnodes else { return Ok(None) };
+    let port = leafnodes.port;
+    let (socket, bound) = bind_to(&leafnodes.host, port)
+        .map_err(|error| format!("Error listening on leafnode port: {port} - {error}"))?;
+    leafnodes.port = bound.port();
+    Ok(Some((socket, bound)))
+}
+
+/// Binds the gateway listener, if configured, and stores the bound port.
+///
+/// # Errors
+/// The address cannot be resolved or bound.
+pub(super) fn gateways(options: &mut Options) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
+    let Some(gateway) = &mut options.gateway else { return Ok(None) };
+    let port = gateway.port;
+    let (socket, bound) = bind_to(&gateway.host, port)
+        .map_err(|error| format!("Error listening on gateway port: {port} - {error}"))?;
+    gateway.port = bound.port();
+    Ok(Some((socket, bound)))
+}
+
+/// Logs the listen addresses. Tools wait for these lines.
+pub(super) fn announce(options: &Options) {
+    if let Some(websocket) = &options.websocket {
+        let scheme = if websocket.tls.is_some() { "wss" } else { "ws" };
+        let at = address(&websocket.host, websocket.port);
+        tracing::info!("Listening for websocket clients on {scheme}://{at}");
+        if websocket.tls.is_none() {
+            tracing::warn!("Websocket not configured with TLS. DO NOT USE IN PRODUCTION!");
+        }
+    }
+    if let Some(leafnodes) = &options.leafnodes {
+        let at = address(&leafnodes.host, leafnodes.port);
+        tracing::info!("Listening for leafnode connections on {at}");
+    }
+    if let Some(gateway) = &options.gateway {
+        announce_gateway(gateway);
+    }
+    if let Some(mqtt) = &options.mqtt {
+        let scheme = if mqtt.tls.is_some() { "tls" } else { "mqtt" };
+        let at = address(&mqtt.host, mqtt.port);
+        tracing::info!("Listening for MQTT clients on {scheme}://{at}");
+    }
+    let at = address(&options.host, options.port);
+    tracing::info!("Listening for client connections on {at}");
+    announce_tls(options);
+    if let Some((cluster, port)) = options.cluster.as_ref().and_then(|it| Some((it, it.port?))) {
+        let at = address(&cluster.host, port);
+        tracing::info!("Listening for route connections on {at}");
+    }
+}
+
+/// Logs whether clients must use TLS.
+fn announce_tls(options: &Options) {
+    let Some(tls) = &options.tls else { return };
+    let allows_plain = options.allow_non_tls && tls.handshake_first != HandshakeFirst::Yes;
+    let state = if allows_plain { "available" } else { "required" };
+    tracing::info!("TLS {state} for client connections");
+    if tls.handshake_first == HandshakeFirst::Yes {
+        tracing::warn!(
+            "Clients that are not using \"TLS Handshake First\" option will fail to connect"
+        );
+    }
+}
+
+fn announce_gateway(gateway: &GatewayOptions) {
+    let name = &gateway.name;
+    tracing::info!("Gateway name is {name}");
+    let at = address(&gateway.host, gateway.port);
+    tracing::info!("Listening for gateways connections on {at}");
+    let urls = advertised_addresses(gateway.advertise.as_ref(), &gateway.host, gateway.port);
+    match (&gateway.advertise, urls.first()) {
+        (Some(_), Some(url)) => {
+            tracing::info!("Advertise address for gateway {name:?} is set to {url}");
+        }
+        (None, Some(url)) => tracing::info!("Address for gateway {name:?} is {url}"),
+        (_, None) => tracing::error!(
+            "Could not find any non-local IP for gateway {name:?} with listen specification {:?}",
+            gateway.host
+        ),
+    }
+}
+
+/// Opens the monitoring listener, if configured.
+///
+/// # Errors
+/// The address cannot be resolved or bound.
+pub(super) fn monitor(options: &Options) -> Result<Option<TcpListener>, String> {
+    if let (Some(plain), Some(secure)) = (options.http_port, options.https_port) {
+        let shown = |port: u16| if port == 0 { -1 } else { i32::from(port) };
+        let (plain, secure) = (shown(plain), shown(secure));
+        return Err(format!(
+            "Can't start monitoring: can't specify both HTTP ({plain}) and HTTPs ({secure}) ports"
+        ));
+    }
+    let Some(port) = options.http_port.or(options.https_port) else { return Ok(None) };
+    let host = &options.http_host;
+    let listen = || {
+        let address = resolve(host, port)?;
+        let listener = TcpListener::bind(address)
+            .and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
+        listener.map_err(|error| cannot_bind(address, &error))
+    };
+    let listener = listen().map_err(|error| {
+        format!("Can't start monitoring: can't listen to the monitor port: {error}")
+    })?;
+    let port = listener.local_addr().map_or(port, |at| at.port());
+    let scheme = monitor_scheme(options);
+    tracing::info!("Starting {scheme} monitor on {}", address(host, port));
+    Ok(Some(listener))
+}
+
+/// The scheme of the monitor's URLs.
+pub(super) const fn monitor_scheme(options: &Options) -> &'static str {
+    if options.https_port.is_some() { "https" } else { "http" }
+}
+
+/// Formats `host:port`, with brackets for IPv6.
+pub(super) fn address(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+fn resolve(host: &str, port: u16) -> Result<SocketAddr, String> {
+    let found = (host, port).to_socket_addrs().ok().and_then(|mut all| all.next());
+    found.ok_or_else(|| format!("listen tcp: lookup {host}: no such host"))
+}

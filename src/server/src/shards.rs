@@ -1,0 +1,350 @@
+//! Starts the shard threads and sends them commands.
+
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::mpsc;
+use std::sync::{Arc, Barrier, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use base::ids::ShardId;
+use config::Options;
+use conn::EngineOptions;
+use ring::epoll::Epoll;
+use ring::uring::{Uring, UringOptions};
+use ring::{BusyPoll, Doorbell, OwnedSocket, RegisteredPool, Ring, socket};
+use routing::mailbox::{self, ListenerKind, Mailboxes};
+use rustix::process::{Resource, getrlimit};
+use shard::event_loop::Shard;
+use shard::{Engine, HashRequest, ShardCommand, ShardEvent, Shared};
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::derived::{self, DerivedOptions, Identity};
+use super::handshakers::{self, Handshakers};
+use super::hashing;
+use super::io::IoChoice;
+use super::streams::StoreDir;
+
+/// How long the listeners wait for the streams to load. Connections queue in the kernel meanwhile.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The running shards.
+pub(super) struct Shards {
+    handles: ShardHandles,
+    shared: Arc<Shared>,
+    threads: Vec<JoinHandle<()>>,
+    /// Holds the lock of a store that a reload has opened.
+    store_dir: Option<Arc<StoreDir>>,
+}
+
+/// The bound listener sockets.
+pub(super) struct Listeners {
+    /// NATS clients.
+    pub(super) clients: OwnedSocket,
+    /// Routes.
+    pub(super) routes: Option<OwnedSocket>,
+    /// MQTT clients.
+    pub(super) mqtt: Option<OwnedSocket>,
+    /// WebSocket clients.
+    pub(super) websockets: Option<OwnedSocket>,
+    /// Leaf nodes.
+    pub(super) leafnodes: Option<OwnedSocket>,
+    /// Gateways.
+    pub(super) gateways: Option<OwnedSocket>,
+}
+
+impl Listeners {
+    /// Starts listening on all sockets.
+    fn open(&self) -> std::io::Result<()> {
+        let Self { clients, routes, mqtt, websockets, leafnodes, gateways } = self;
+        let others = [routes, mqtt, websockets, leafnodes, gateways].into_iter().flatten();
+        std::iter::once(clients).chain(others).try_for_each(|it| socket::start_listening(it.id()))
+    }
+}
+
+/// The command channel and doorbell of each shard.
+#[derive(Clone)]
+struct ShardHandles(Arc<[(mpsc::Sender<ShardCommand>, Doorbell)]>);
+
+impl ShardHandles {
+    fn send_to(&self, shard: ShardId, control: ShardCommand) {
+        if let Some((sender, bell)) = self.0.get(shard.index()) {
+            // The shard may have stopped.
+            let _ = sender.send(control);
+            bell.ring();
+        }
+    }
+}
+
+/// Startup state shared by the shard threads.
+struct Start {
+    options: Arc<EngineOptions>,
+    shared: Arc<Shared>,
+    hash_requests: mpsc::SyncSender<HashRequest>,
+    handshakes: Handshakers,
+    busy_poll: BusyPoll,
+    io: IoChoice,
+    store_dir: Option<StoreDir>,
+    /// Shards that are still loading their streams.
+    recovering: AtomicU16,
+    /// Doorbells by shard; complete once all threads have passed `gate`.
+    bells: Mutex<Vec<(ShardId, Doorbell)>>,
+    failure: Mutex<Option<String>>,
+    gate: Barrier,
+}
+
+impl Start {
+    /// Records a startup failure and joins the barrier.
+    fn fail(&self, error: String) {
+        *lock(&self.failure) = Some(error);
+        self.gate.wait();
+    }
+}
+
+impl Shards {
+    /// Starts the shards; the first one accepts.
+    ///
+    /// # Errors
+    /// A thread, ring or listener cannot start, or JetStream recovery fails.
+    pub(super) fn start(
+        options: &Options,
+        identity: &Identity,
+        derived: &DerivedOptions,
+        listeners: Listeners,
+        shard_events: &UnboundedSender<ShardEvent>,
+    ) -> Result<Self, String> {
+        let count = shard_count(options.shards);
+        let (boxes, controls) = mailbox::connect(count);
+        let (hash_requests, hash_receiver) = mpsc::sync_channel(hashing::CHANNEL_CAPACITY);
+        let (handshakes, steps) = Handshakers::new();
+        let engine_options = Arc::new(derived::engine(options, identity, derived, false));
+        let start = Arc::new(Start {
+            store_dir: StoreDir::open(
+                engine_options.jetstream.clone(),
+                options.encryption(),
+                count,
+            )?,
+            recovering: AtomicU16::new(count),
+            options: engine_options,
+            shared: Arc::new(Shared::default()),
+            hash_requests,
+            handshakes,
+            busy_poll: busy_poll(options.busy_poll),
+            io: identity.io.clone(),
+            bells: Mutex::default(),
+            failure: Mutex::default(),
+            gate: Barrier::new(usize::from(count) + 1),
+        });
+        // Clients are numbered from 1 on.
+        start.shared.next_cid.store(1, Ordering::Relaxed);
+        let (mut threads, mut listeners) = (Vec::new(), Some(listeners));
+        for mail in boxes {
+            let (start, name) = (Arc::clone(&start), format!("shard-{}", mail.shard));
+            // The first shard accepts for all.
+            let (shard_events, listeners) = (shard_events.clone(), listeners.take());
+            let run = move || open_ring(&start, mail, listeners, count, shard_events);
+            let spawned = thread::Builder::new().name(name).spawn(run);
+            threads.push(spawned.map_err(|error| format!("A shard cannot start: {error}"))?);
+        }
+        start.gate.wait();
+        if let Some(error) = lock(&start.failure).take() {
+            return Err(error);
+        }
+        let mut bells = lock(&start.bells).clone();
+        assert_eq!(bells.len(), usize::from(count), "every shard registers its doorbell");
+        bells.sort_by_key(|(shard, _)| *shard);
+        let handles = controls.into_iter().zip(bells.into_iter().map(|(_, bell)| bell)).collect();
+        let handles = ShardHandles(handles);
+        let hashers = handles.clone();
+        hashing::start(hash_receiver, move |HashRequest { shard, token, job, .. }, is_right| {
+            hashers.send_to(shard, ShardCommand::Verdict { token, job, is_right });
+        })?;
+        let handshakers = handles.clone();
+        handshakers::start(steps, move |shard, done| {
+            handshakers.send_to(shard, ShardCommand::Handshake(Box::new(done)));
+        })?;
+        Ok(Self { handles, shared: Arc::clone(&start.shared), threads, store_dir: None })
+    }
+
+    /// Starts JetStream on the running shards, from a store that has passed [`StoreDir::check`].
+    pub(super) fn start_jetstream(&mut self, store_dir: StoreDir) {
+        let store_dir = Arc::new(store_dir);
+        for shard in ShardId::first(self.count()) {
+            let store_dir = Arc::clone(&store_dir);
+            let open = move |cluster: &str, now| {
+                store_dir.open_shard(shard, cluster, now).unwrap_or_else(|error| {
+                    // The other shards cannot serve without this one's streams.
+                    tracing::error!(target: crate::logging::FATAL, "{error}");
+                    std::process::abort()
+                })
+            };
+            self.send_to(shard, ShardCommand::StartJetStream(Box::new(open)));
+        }
+        self.store_dir = Some(store_dir);
+    }
+
+    /// The number of shards.
+    pub(super) fn count(&self) -> u16 {
+        u16::try_from(self.handles.0.len()).unwrap_or(u16::MAX)
+    }
+
+    /// Clients of all shards.
+    pub(super) fn clients(&self) -> usize {
+        self.shared.clients.load(Ordering::Relaxed)
+    }
+
+    /// Sends a command to one shard.
+    pub(super) fn send_to(&self, shard: ShardId, control: ShardCommand) {
+        self.handles.send_to(shard, control);
+    }
+
+    /// Sends a command to all shards.
+    pub(super) fn broadcast(&self, control: impl Fn() -> ShardCommand) {
+        for shard in ShardId::first(self.count()) {
+            self.send_to(shard, control());
+        }
+    }
+
+    /// Stops all shards and joins their threads.
+    pub(super) fn end(&mut self) {
+        self.broadcast(|| ShardCommand::End);
+        for thread in self.threads.drain(..) {
+            // Its panic was reported when it happened.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Creates the shard's ring and runs the shard on it.
+fn open_ring(
+    start: &Start,
+    mail: Mailboxes<ShardCommand>,
+    listeners: Option<Listeners>,
+    shards: u16,
+    shard_events: UnboundedSender<ShardEvent>,
+) {
+    if !start.io.is_epoll {
+        let pool_bytes = RegisteredPool::size_for(getrlimit(Resource::Memlock).current, shards);
+        match Uring::with_pool(UringOptions { busy_poll: start.busy_poll }, pool_bytes) {
+            Ok(ring) => return run_shard(start, ring, mail, listeners, shards, shard_events),
+            // The probe succeeded, but the locked memory limit may not cover all rings.
+            Err(error) if start.io.may_fall_back => {
+                tracing::warn!("Using epoll for shard {}: {error}", mail.shard);
+            }
+            Err(error) => return start.fail(error.to_string()),
+        }
+    }
+    match Epoll::new(start.busy_poll) {
+        Ok(ring) => run_shard(start, ring, mail, listeners, shards, shard_events),
+        Err(error) => start.fail(format!("epoll cannot be started: {error}")),
+    }
+}
+
+fn run_shard<R: Ring>(
+    start: &Start,
+    mut ring: R,
+    mut mail: Mailboxes<ShardCommand>,
+    listeners: Option<Listeners>,
+    shards: u16,
+    shard_events: UnboundedSender<ShardEvent>,
+) {
+    lock(&start.bells).push((mail.shard, ring.doorbell()));
+    let open = |it: &StoreDir| it.open_shard(mail.shard, &start.options.cluster_name, ring.now());
+    let jetstream = start.store_dir.as_ref().map(open).transpose().unwrap_or_else(|error| {
+        *lock(&start.failure) = Some(error);
+        None
+    });
+    if let Some(Err(error)) = listeners.as_ref().map(Listeners::open) {
+        lock(&start.failure).get_or_insert(format!("The server cannot listen: {error}"));
+    }
+    start.gate.wait();
+    if lock(&start.failure).is_some() {
+        return;
+    }
+    let shard = mail.shard;
+    for (other, bell) in lock(&start.bells).iter().filter(|(other, _)| *other != shard) {
+        mail.set_bell(*other, bell.clone());
+    }
+    let (seed, now) = (ring.random_seed(), ring.now());
+    let (options, shared) = (Arc::clone(&start.options), Arc::clone(&start.shared));
+    let mut engine = Engine::new(options, shared, mail, start.hash_requests.clone(), seed, now);
+    engine.set_event_sink(Box::new(move |notice| {
+        // The receiver is gone once the server ends.
+        let _ = shard_events.send(notice);
+    }));
+    let handshakes = start.handshakes.clone();
+    engine.set_handshake_offload(Box::new(move |step| handshakes.submit(shard, step)));
+    if let Some(jetstream) = jetstream {
+        engine.start_jetstream(jetstream);
+    }
+    let mut loop_ = Shard::new(ring, engine);
+    let recovered = await_recovery(start, &mut loop_, listeners.is_some());
+    if let Some(listeners) = listeners {
+        let Listeners { clients, routes, mqtt, websockets, leafnodes, gateways } = listeners;
+        for (socket, kind) in [
+            (Some(clients), ListenerKind::Clients),
+            (routes, ListenerKind::Routes),
+            (websockets, ListenerKind::WebSockets),
+            (mqtt, ListenerKind::Mqtt),
+            (leafnodes, ListenerKind::Leafnodes),
+            (gateways, ListenerKind::Gateways),
+        ] {
+            if let Some(socket) = socket {
+                loop_.listen(socket, kind, shards);
+            }
+        }
+    }
+    if let Err(error) = recovered.and_then(|()| loop_.run()) {
+        // Abort so that all clients fail over, rather than leave this shard's clients hanging.
+        tracing::error!(target: crate::logging::FATAL, "The ring of shard {shard} is broken: {error}");
+        std::process::abort();
+    }
+}
+
+/// Runs a shard until it has loaded its streams and, if it `accepts`, until all shards have. A
+/// client's first publish must find its stream.
+fn await_recovery<R: Ring>(
+    start: &Start,
+    shard: &mut Shard<R>,
+    accepts: bool,
+) -> std::io::Result<()> {
+    const POLL_INTERVAL: Duration = Duration::from_millis(1);
+    if start.store_dir.is_none() {
+        return Ok(());
+    }
+    let deadline = shard.ring_mut().now() + RECOVERY_TIMEOUT;
+    let may_wait =
+        |shard: &mut Shard<R>| shard.ring_mut().now() < deadline && !shard.engine_mut().has_ended();
+    while !shard.engine_mut().has_started_jetstream() && may_wait(shard) {
+        shard.turn(POLL_INTERVAL)?;
+    }
+    start.recovering.fetch_sub(1, Ordering::Relaxed);
+    while accepts && start.recovering.load(Ordering::Relaxed) > 0 && may_wait(shard) {
+        shard.turn(POLL_INTERVAL)?;
+    }
+    Ok(())
+}
+
+/// Locks a mutex, ignoring poisoning.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The shard count. ARCHITECTURE.md explains the choice for `auto`.
+pub(super) fn shard_count(shards: config::Shards) -> u16 {
+    match shards {
+        config::Shards::Count(count) => u16::from(count),
+        config::Shards::Auto => {
+            let usable = thread::available_parallelism().map_or(1, usize::from);
+            u16::try_from((usable / 4).clamp(1, 8)).unwrap_or(1)
+        }
+    }
+}
+
+fn busy_poll(option: config::BusyPoll) -> BusyPoll {
+    match option {
+        config::BusyPoll::Auto => BusyPoll::Auto,
+        config::BusyPoll::Off => BusyPoll::Off,
+        config::BusyPoll::Always => BusyPoll::Always,
+        config::BusyPoll::For(window) => BusyPoll::For(window),
+    }
+}

@@ -1,0 +1,109 @@
+//! `ringmesh store import` and `ringmesh store verify`.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use config::StoreCommand;
+use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
+use jetstream::import::{self, Import, Progress, STORE};
+use ring::file::LocalDisk;
+use storage::{Encryption, Verification};
+
+/// The directory of JetStream below a `store_dir`.
+const JETSTREAM: &str = "jetstream";
+
+/// Runs a subcommand. Its results go to standard output, and its progress bar to a terminal.
+///
+/// # Errors
+/// The text to print before exiting with 1.
+pub fn run(command: &StoreCommand, encryption: Option<Encryption>) -> Result<(), String> {
+    let style = ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes}, {eta} left");
+    let bar = ProgressBar::new(0).with_style(style.expect("the template is valid"));
+    let bar = bar.with_finish(ProgressFinish::AndClear);
+    let summary = match command {
+        StoreCommand::Import { sources, into, dry_run } => {
+            let target = match (into, &sources[..]) {
+                (Some(target), _) | (None, [target]) => jetstream_directory(target),
+                (None, _) => return Err("several directories require --into".into()),
+            };
+            let sources: Vec<_> = sources.iter().map(|it| jetstream_directory(it)).collect();
+            let encryption = encryption.as_ref();
+            run_import(Import { sources: &sources, target: &target, encryption }, *dry_run, &bar)
+                .map_err(|error| printable(&error.to_string()))?
+        }
+        StoreCommand::Verify { directory } => verify(directory, encryption, &bar)?,
+    };
+    bar.finish_and_clear();
+    print(&bar, &summary);
+    Ok(())
+}
+
+fn run_import(
+    import: Import<'_>,
+    is_dry_run: bool,
+    bar: &ProgressBar,
+) -> Result<String, import::Error> {
+    let mut report = |progress| match progress {
+        Progress::Read(done, total) => advance(bar, done, total),
+        Progress::Stream(text) => print(bar, &text),
+        Progress::Warning(text) => print(bar, &format!("warning: {text}")),
+    };
+    if is_dry_run {
+        let count = import.dry_run(&mut report)?;
+        return Ok(format!("{count} streams can be imported. Nothing was written"));
+    }
+    let count = import.run(&mut report)?;
+    Ok(format!("Imported {count} streams into {}", import::home(import.target).display()))
+}
+
+fn verify(
+    directory: &Path,
+    encryption: Option<Encryption>,
+    bar: &ProgressBar,
+) -> Result<String, String> {
+    // The second is what the server logs as its store directory.
+    let homes = [import::home(&jetstream_directory(directory)), directory.into()];
+    let home = homes.into_iter().find(|home| home.join(STORE).is_dir());
+    let home = home.ok_or_else(|| format!("{} has no Ringmesh store", directory.display()))?;
+    let _lock = super::streams::lock_stopped(&home)?;
+    let options = storage::Options { encryption, ..storage::Options::new(home.join(STORE), 0) };
+    let mut on_progress = |done, total| advance(bar, done, total);
+    let Verification { partitions, segment_bytes, errors, lost, damaged_logs } =
+        storage::verify(Arc::new(LocalDisk), &options, &mut on_progress)
+            .map_err(|error| error.to_string())?;
+    errors.iter().for_each(|error| print(bar, &error.to_string()));
+    for (id, lost) in &lost {
+        print(bar, &format!("partition {:x}: lost messages {} to {}", id.0, lost.first, lost.last));
+    }
+    for id in &damaged_logs {
+        print(bar, &format!("partition {:x}: its latest changes may be lost", id.0));
+    }
+    if !errors.is_empty() || !lost.is_empty() || !damaged_logs.is_empty() {
+        return Err(format!("{} is damaged", home.display()));
+    }
+    let bytes = HumanBytes(segment_bytes);
+    Ok(format!("{} is intact: {partitions} partitions, {bytes} of segments", home.display()))
+}
+
+/// Accepts a `store_dir`, and also the directory that nats-server logs as its store directory.
+fn jetstream_directory(path: &Path) -> PathBuf {
+    let inner = path.join(JETSTREAM);
+    let is_inner = path.ends_with(JETSTREAM) && path.is_dir() && !import::home(&inner).exists();
+    if is_inner { path.into() } else { inner }
+}
+
+fn advance(bar: &ProgressBar, done: u64, total: u64) {
+    bar.set_length(total);
+    bar.set_position(done);
+}
+
+/// Ignores errors such as a closed pipe.
+fn print(bar: &ProgressBar, line: &str) {
+    bar.suspend(|| drop(writeln!(std::io::stdout(), "{}", printable(line))));
+}
+
+/// Tenants choose the names of streams, which must not control the operator's terminal.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, "\u{fffd}")
+}

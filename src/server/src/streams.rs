@@ -1,0 +1,258 @@
+//! Locks the JetStream store directory and recovers it before clients are accepted.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use base::ids::ShardId;
+use base::jetstream::JetStreamOptions;
+use jetstream::import::{self, STORE};
+use jetstream::{JetStream, SharedState};
+use ring::Time;
+use ring::file::LocalDisk;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
+use storage::{Directory, Store};
+
+/// The prefix of stores that were set aside because they cannot be opened.
+const DAMAGED: &str = "damaged-";
+/// The lock file, which contains the owner's domain.
+const LOCK: &str = "lock";
+/// The parent of per-domain subdirectories.
+const DOMAINS: &str = "domains";
+
+/// Formats a startup error for `path`.
+fn startup_error(path: &Path, error: &dyn std::fmt::Display) -> String {
+    format!("JetStream cannot start: {}: {error}", path.display())
+}
+
+/// The result of trying to lock a store directory.
+enum Lock {
+    /// The lock is held while the file stays open.
+    Acquired(File),
+    /// Another server holds the lock.
+    Busy { domain: String },
+}
+
+/// Creates `directory` and tries to lock it, without blocking.
+fn lock(directory: &Path, domain: &str) -> Result<Lock, String> {
+    let path = directory.join(LOCK);
+    let io_error = |error: std::io::Error| startup_error(&path, &error);
+    std::fs::create_dir_all(directory)
+        .map_err(|error| format!("could not create storage directory - {error}"))?;
+    let mut options = File::options();
+    let mut file = options
+        .create(true)
+        .truncate(false)
+        .read(true)
+        .write(true)
+        .open(&path)
+        .map_err(io_error)?;
+    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => {
+            file.set_len(0).and_then(|()| file.write_all(domain.as_bytes())).map_err(io_error)?;
+            Ok(Lock::Acquired(file))
+        }
+        Err(Errno::WOULDBLOCK) => {
+            Ok(Lock::Busy { domain: std::io::read_to_string(file).map_err(io_error)? })
+        }
+        Err(error) => Err(io_error(error.into())),
+    }
+}
+
+/// Selects and locks this server's directory.
+///
+/// As with nats-server, servers of different domains may share a `store_dir`. The first uses the
+/// directory itself. Each other one gets a subdirectory for its domain, which it keeps across
+/// restarts.
+fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, File), String> {
+    let is_name = Path::new(domain).components().eq([Component::Normal(domain.as_ref())]);
+    let subdir = is_name.then(|| store_dir.join(DOMAINS).join(domain));
+    let other = match subdir.as_ref().filter(|subdir| subdir.exists()) {
+        Some(_) => None,
+        None => match lock(store_dir, domain)? {
+            Lock::Acquired(file) => return Ok((store_dir.to_owned(), file)),
+            Lock::Busy { domain } => Some(domain),
+        },
+    };
+    let subdir = subdir.filter(|_| other.as_deref() != Some(domain));
+    if let Some(subdir) = subdir
+        && let Lock::Acquired(file) = lock(&subdir, domain)?
+    {
+        return Ok((subdir, file));
+    }
+    Err(startup_error(store_dir, &"another server stores there: give each its own store_dir"))
+}
+
+/// Keeps servers out of `directory` while the result lives. Fails if one is running there.
+pub(super) fn lock_stopped(directory: &Path) -> Result<Option<File>, String> {
+    let Ok(file) = File::open(directory.join(LOCK)) else { return Ok(None) };
+    match flock(&file, FlockOperation::NonBlockingLockShared) {
+        Err(Errno::WOULDBLOCK) => Err(format!("{}: stop its server first", directory.display())),
+        Ok(()) | Err(_) => Ok(Some(file)),
+    }
+}
+
+/// Sets aside a store that cannot be opened, so that the cluster rebuilds this server's replicas.
+/// Nothing is deleted: it may have the only replica of some streams.
+fn quarantine_if_lost(path: &Path, settings: &storage::Options) -> Result<(), String> {
+    let lost = Directory::find_lost_manifest(Arc::new(LocalDisk), settings);
+    let Some(shard) = lost.map_err(cannot_start)? else { return Ok(()) };
+    let target = path.join(format!("{DAMAGED}{:08x}", fastrand::u32(..)));
+    std::fs::rename(&settings.directory, &target)
+        .and_then(|()| File::open(path)?.sync_all())
+        .map_err(|error| startup_error(&shard, &error))?;
+    tracing::error!(
+        "JetStream storage is damaged: both copies of the manifest in {} are lost. This server \
+         rejoins its cluster empty. Its old store is in {}: remove that once the server is healthy",
+        shard.display(),
+        target.display()
+    );
+    Ok(())
+}
+
+fn has_quarantined_store(path: &Path) -> bool {
+    let mut entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+    entries.any(|entry| entry.file_name().to_string_lossy().starts_with(DAMAGED))
+}
+
+/// The locked store directory of a server.
+pub(super) struct StoreDir {
+    options: Arc<JetStreamOptions>,
+    directory: Directory,
+    shared: Arc<SharedState>,
+    _lock: File,
+}
+
+impl StoreDir {
+    /// Locks the directory and lays it out for `shards` shards; `None` if JetStream is disabled.
+    ///
+    /// # Errors
+    /// The store is locked, incompatible or inaccessible, or is nats-server's and cannot be imported.
+    pub(super) fn open(
+        options: Option<Arc<JetStreamOptions>>,
+        encryption: Option<&storage::Encryption>,
+        shards: u16,
+    ) -> Result<Option<Self>, String> {
+        let Some(options) = options else { return Ok(None) };
+        tracing::info!("Starting JetStream");
+        import::at_startup(&options.store_dir, options.is_replicated, encryption)
+            .map_err(cannot_start)?;
+        let (path, lock) = acquire(&import::home(&options.store_dir), &options.domain)?;
+        tracing::info!("  Store Directory: \"{}\"", path.display());
+        if let Some(encryption) = encryption {
+            tracing::info!("  Encryption:      {}", encryption.algorithm);
+        }
+        let defaults = storage::Options::new(path.join(STORE), fastrand::u64(..));
+        let settings = storage::Options {
+            encryption: encryption.cloned(),
+            open_files_max: defaults.open_files_max.min(descriptors_per_shard(shards.into())),
+            ..defaults
+        };
+        if options.is_replicated {
+            quarantine_if_lost(&path, &settings)?;
+        }
+        let directory =
+            Directory::open(Arc::new(LocalDisk), settings, shards.into()).map_err(cannot_start)?;
+        let shared = SharedState::new(shards, fastrand::u64(..));
+        if has_quarantined_store(&path) {
+            shared.inhibit_founding();
+        }
+        Ok(Some(Self { options, directory, shared, _lock: lock }))
+    }
+
+    /// Recovers every shard's store and discards the result, so that a reload can fail as a whole.
+    ///
+    /// # Errors
+    /// A store is unreadable.
+    pub(super) fn check(&self, shards: u16, now: Time) -> Result<(), String> {
+        ShardId::first(shards).try_for_each(|shard| self.open_shard(shard, "", now).map(drop))
+    }
+
+    /// Recovers one shard's store, on that shard's thread.
+    ///
+    /// # Errors
+    /// The store is unreadable.
+    pub(super) fn open_shard(
+        &self,
+        shard: ShardId,
+        cluster: &str,
+        now: Time,
+    ) -> Result<JetStream, String> {
+        let store = Store::open(&self.directory, shard.index(), now).map_err(cannot_start)?;
+        for damage in store.damage() {
+            tracing::error!("JetStream storage is damaged: {damage}");
+        }
+        let (options, shared) = (Arc::clone(&self.options), Arc::clone(&self.shared));
+        JetStream::open(options, (shared, shard), store, cluster, (fastrand::u64(..), now))
+            .map_err(|error| startup_error(&self.options.store_dir, &error))
+    }
+}
+
+/// The descriptors that a shard may cache. All shards together take a quarter of the limit.
+fn descriptors_per_shard(shards: usize) -> usize {
+    let limit = getrlimit(Resource::Nofile).current.and_then(|it| usize::try_from(it).ok());
+    (limit.unwrap_or(usize::MAX) / 4 / shards).max(1)
+}
+
+fn cannot_start(error: impl std::fmt::Display) -> String {
+    format!("JetStream cannot start: {error}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn store_directory_is_exclusive() {
+        let home = tempfile::tempdir().unwrap();
+        for domain in ["", "hub", "a/b"] {
+            let first = acquire(home.path(), domain).unwrap();
+            let error = acquire(home.path(), domain).unwrap_err();
+            assert!(error.contains("another server stores there"), "{error}");
+            drop(first);
+        }
+        assert_eq!(acquire(home.path(), "hub").unwrap().0, home.path());
+    }
+
+    #[test]
+    fn store_is_quarantined_only_if_both_manifests_are_lost() {
+        let home = tempfile::tempdir().unwrap();
+        let settings = storage::Options::new(home.path().join(STORE), 1);
+        let open = || {
+            quarantine_if_lost(home.path(), &settings).unwrap();
+            let directory = Directory::open(Arc::new(LocalDisk), settings.clone(), 2).unwrap();
+            Store::open(&directory, 1, Time::ZERO).unwrap();
+            has_quarantined_store(home.path())
+        };
+        let damage = |copy: &str| {
+            let path = settings.directory.join("shards/1-1").join(copy);
+            let mut bytes = std::fs::read(&path).unwrap();
+            *bytes.last_mut().unwrap() ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        };
+        assert!(!open());
+        damage("manifest-a");
+        assert!(!open());
+        ["manifest-a", "manifest-b"].into_iter().for_each(damage);
+        assert!(open());
+    }
+
+    #[test]
+    fn domains_share_a_store_directory() {
+        let home = tempfile::tempdir().unwrap();
+        let hub = acquire(home.path(), "hub").unwrap();
+        let leaf = acquire(home.path(), "leaf").unwrap();
+        assert_eq!((hub.0.as_path(), &leaf.0), (home.path(), &home.path().join("domains/leaf")));
+        acquire(home.path(), "leaf").unwrap_err();
+        acquire(home.path(), "").unwrap_err();
+        // Each finds its own again, whichever starts first.
+        let paths = [hub.0.clone(), leaf.0.clone()];
+        drop((hub, leaf));
+        let leaf = acquire(home.path(), "leaf").unwrap();
+        let hub = acquire(home.path(), "hub").unwrap();
+        assert_eq!([hub.0, leaf.0], paths);
+    }
+}

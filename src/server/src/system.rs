@@ -1,0 +1,351 @@
+//! Drives the sans-io [`Events`] state machine of the system account: forwards its messages to
+//! shards and runs each of its queries in a task.
+
+use std::cell::{Cell, RefCell};
+use std::future::Future;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::account::Accounts;
+use base::report::{
+    AccountReport, GatewayReport, JetStreamRequest, ReportRequest, RouteReport, ServerDetails,
+    ShardReport,
+};
+use base::system::{ClientCommand, Scope};
+use config::Options;
+use monitor::{ProcessMeter, Source, cores, jetstream_statsz, resident_bytes};
+use shard::{InternalCommand, ShardCommand};
+use system_account::{
+    Action, ClaimsRequest, Event, Events, GatewayTraffic, Query, QueryResult, RouteTraffic,
+    ServerMetadata, Statistics,
+};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use super::control::{Control, Next, wall_clock};
+
+/// The timeout for shards to respond to a query.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long shutdown waits for JetStream to transfer its leaderships.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for flushing the shutdown event.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A message from a task to the control loop.
+pub(super) enum QueryMessage {
+    /// A query's result.
+    QueryResult(u64, QueryResult),
+    /// A reload request, which must run in the control loop.
+    Reload(u64),
+    /// An account resolver request.
+    Claims(u64, ClaimsRequest),
+}
+
+/// The system events and their driver state.
+pub(super) struct SystemEvents {
+    events: RefCell<Events>,
+    sender: mpsc::UnboundedSender<QueryMessage>,
+    meter: RefCell<ProcessMeter>,
+    is_started: Cell<bool>,
+}
+
+impl SystemEvents {
+    /// Returns the driver, if there is a system account, and the receiver for its task messages.
+    pub(super) fn new(
+        options: &Options,
+        details: &ServerDetails,
+        cluster: &str,
+        accounts: &Arc<Accounts>,
+    ) -> (Option<Self>, mpsc::UnboundedReceiver<QueryMessage>) {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        let now = wall_clock();
+        let system = options.has_system_account().then(|| Self {
+            events: RefCell::new(Events::new(
+                metadata_of(details, cluster),
+                Arc::clone(accounts),
+                now.nanos(),
+                now,
+            )),
+            sender,
+            meter: RefCell::default(),
+            is_started: Cell::new(false),
+        });
+        (system, receiver)
+    }
+
+    /// Sleeps until the next timer deadline.
+    pub(super) async fn due(this: Option<&Self>) {
+        match this {
+            Some(system) => {
+                let at = system.events.borrow().deadline();
+                tokio::time::sleep(at - wall_clock()).await;
+            }
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// The server metadata that system events carry.
+pub(super) fn metadata_of(details: &ServerDetails, cluster: &str) -> ServerMetadata {
+    ServerMetadata {
+        id: details.server_id.clone(),
+        name: details.server_name.clone(),
+        host: details.host.clone(),
+        version: details.version.clone(),
+        cluster: cluster.to_owned(),
+        domain: details.domain.clone(),
+        jetstream: details.jetstream,
+        has_gateways: details.gateway.is_some(),
+        tags: details.tags.clone(),
+        metadata: details.metadata.clone(),
+        start: details.start,
+    }
+}
+
+impl Control {
+    /// Handles an event, or a timeout for `None`, and executes the resulting actions.
+    pub(super) fn step_events(self: &Rc<Self>, event: Option<Event>) -> Next {
+        let Some(system) = &self.system else { return Next::Wait };
+        let (now, mut actions) = (wall_clock(), Vec::new());
+        {
+            let mut events = system.events.borrow_mut();
+            if !system.is_started.replace(true) {
+                events.begin(self.resolver_api(), &mut actions);
+            }
+            match event {
+                Some(event) => events.handle(now, event, &mut actions),
+                None => events.expire(now, &mut actions),
+            }
+        }
+        for action in actions {
+            match action {
+                Action::Subscribe { id, account, subject, queue, scope } => {
+                    let subject = subject.into_bytes().into_boxed_slice();
+                    let command = || InternalCommand::Subscribe {
+                        id,
+                        account,
+                        subject: subject.clone(),
+                        queue: queue.map(|group| group.as_bytes().into()),
+                        scope,
+                    };
+                    match scope {
+                        Scope::Cluster => self.send_to_first(ShardCommand::Internal(command())),
+                        Scope::Shard => self.send_to_each(|| ShardCommand::Internal(command())),
+                    }
+                }
+                Action::Publish { principal, account, subject, reply, header_len, mut body } => {
+                    body.extend_from_slice(b"\r\n");
+                    let command = InternalCommand::Publish {
+                        principal,
+                        account,
+                        subject,
+                        reply,
+                        header_len,
+                        body,
+                    };
+                    self.send_to_first(ShardCommand::Internal(command));
+                }
+                Action::CloseExcess(account) => {
+                    self.send_to_each(|| ShardCommand::CloseExcess(account));
+                }
+                Action::PeerShutdown { id } => {
+                    self.step_mesh(Some(mesh::Event::PeerShutdown { id }));
+                }
+                Action::Query { query_id, query } => self.start_query(system, query_id, query),
+            }
+        }
+        Next::Wait
+    }
+
+    /// Starts a query without blocking the control loop.
+    fn start_query(self: &Rc<Self>, system: &SystemEvents, query_id: u64, query: Query) {
+        if query == Query::Reload {
+            // Sending fails only at shutdown.
+            let _ = system.sender.send(QueryMessage::Reload(query_id));
+            return;
+        }
+        if let Query::Claims(request) = query {
+            let _ = system.sender.send(QueryMessage::Claims(query_id, request));
+            return;
+        }
+        let (control, sender) = (Rc::clone(self), system.sender.clone());
+        tokio::task::spawn_local(async move {
+            let response = timeout(QUERY_TIMEOUT, control.run_query(query)).await;
+            let response = response.unwrap_or(QueryResult::Nothing);
+            // The loop may have ended meanwhile.
+            let _ = sender.send(QueryMessage::QueryResult(query_id, response));
+        });
+    }
+
+    /// Completes a query that has changed the accounts, once all shards enforce the change. The
+    /// requester may rely on a revocation as soon as it has the response.
+    pub(super) fn complete_when_applied(self: &Rc<Self>, query_id: u64, response: QueryResult) {
+        let Some(system) = &self.system else { return };
+        let (control, sender) = (Rc::clone(self), system.sender.clone());
+        tokio::task::spawn_local(async move {
+            // A shard executes its commands in order.
+            let applied = timeout(QUERY_TIMEOUT, control.reports(ReportRequest::default())).await;
+            let response = applied.map_or(QueryResult::Nothing, |_| response);
+            // The loop may have ended meanwhile.
+            let _ = sender.send(QueryMessage::QueryResult(query_id, response));
+        });
+    }
+
+    async fn run_query(self: &Rc<Self>, query: Query) -> QueryResult {
+        match query {
+            Query::Statistics => {
+                let request = ReportRequest {
+                    accounts: true,
+                    routes: true,
+                    gateways: true,
+                    jetstream: Some(JetStreamRequest::default()),
+                    ..ReportRequest::default()
+                };
+                let reports = self.reports(request).await;
+                QueryResult::Statistics(Box::new(self.statistics(&reports)))
+            }
+            Query::Accounts => {
+                let request = ReportRequest { accounts: true, ..ReportRequest::default() };
+                QueryResult::Accounts(AccountReport::joined(&self.reports(request).await))
+            }
+            Query::Body { body, options } => match self.monitor() {
+                Some(monitor) => QueryResult::Body(monitor.body(body, &options).await),
+                None => QueryResult::Nothing,
+            },
+            Query::Client { cid, command } => {
+                QueryResult::Done(self.command_client(cid, command).await)
+            }
+            Query::Reload | Query::Claims(_) => QueryResult::Nothing,
+        }
+    }
+
+    /// Runs a client command on whichever shard owns the client.
+    async fn command_client(
+        self: &Rc<Self>,
+        cid: u64,
+        command: ClientCommand,
+    ) -> Result<(), String> {
+        let responses =
+            self.query_shards(|response| ShardCommand::Client { cid, command, respond: response });
+        if responses.await.contains(&true) {
+            return Ok(());
+        }
+        Err(match command {
+            ClientCommand::Kick => "no such client or leafnode id".into(),
+            ClientCommand::Warn => "no such client id".into(),
+        })
+    }
+
+    fn statistics(self: &Rc<Self>, reports: &[ShardReport]) -> Statistics {
+        let details = self.details();
+        let (now, mut sums) = (wall_clock(), Statistics::default());
+        for report in reports {
+            sums.connections += report.connections_open;
+            sums.subscriptions += report.subscriptions();
+            sums.counters.merge(&report.counters);
+        }
+        let used =
+            AccountReport::joined(reports).iter().filter(|account| account.clients > 0).count();
+        let cpu_percent = self
+            .system
+            .as_ref()
+            .map_or(0.0, |system| system.meter.borrow_mut().cpu_percent(details.start, now));
+        Statistics {
+            memory_bytes: resident_bytes(),
+            cores: cores(),
+            cpu_percent,
+            shards: details.shards,
+            active_accounts: used,
+            routes: reports.iter().flat_map(|report| &report.routes).map(traffic).collect(),
+            gateways: gateway_traffic(reports),
+            jetstream: jetstream_statsz(reports),
+            ..sums
+        }
+    }
+
+    /// Publishes the shutdown event and waits for it to be flushed, because stopping shards no
+    /// longer read their mailboxes.
+    pub(super) async fn publish_shutdown(self: &Rc<Self>) {
+        // A stuck shard must not block shutdown.
+        let _ = timeout(HANDOVER_TIMEOUT, self.query_shards(ShardCommand::StopJetStream)).await;
+        self.step_events(Some(Event::Shutdown));
+        let _ = timeout(SHUTDOWN_TIMEOUT, self.barrier()).await;
+    }
+
+    /// Subscribes to the system API and waits for all shards to see the interest.
+    pub(super) async fn start_system_events(self: &Rc<Self>) {
+        self.step_events(None);
+        // A stuck shard must not block startup.
+        let _ = timeout(QUERY_TIMEOUT, self.barrier()).await;
+    }
+
+    /// Waits for shards to process earlier commands and the messages that those caused. This takes
+    /// several round trips, because a shard responds before it reads its peers' mailboxes.
+    async fn barrier(self: &Rc<Self>) {
+        for _ in 0..4 {
+            self.reports(ReportRequest::default()).await;
+        }
+    }
+
+    /// Queries every shard, omitting any that have stopped.
+    pub(super) fn query_shards<
+        T: Send + 'static,
+        F: Fn(Box<dyn FnOnce(T) + Send>) -> ShardCommand,
+    >(
+        &self,
+        command: F,
+    ) -> impl Future<Output = Vec<T>> + use<T, F> {
+        let mut receivers = Vec::new();
+        self.send_to_each(|| {
+            let (response, receiver) = oneshot::channel();
+            receivers.push(receiver);
+            // The caller may have timed out.
+            command(Box::new(|found| drop(response.send(found))))
+        });
+        async move {
+            let mut responses = Vec::new();
+            for receiver in receivers {
+                responses.extend(receiver.await.ok());
+            }
+            responses
+        }
+    }
+}
+
+/// Traffic per cluster with an outbound gateway.
+fn gateway_traffic(reports: &[ShardReport]) -> Vec<GatewayTraffic> {
+    let all = || reports.iter().flat_map(|report| &report.gateways);
+    let traffic = |out: &GatewayReport| {
+        let inbound = all().filter(|it| !it.is_outbound && it.cluster == out.cluster);
+        inbound.fold(
+            GatewayTraffic {
+                gwid: out.connection.cid,
+                name: out.cluster.clone(),
+                out_msgs: out.connection.out_msgs,
+                out_bytes: out.connection.out_bytes,
+                ..GatewayTraffic::default()
+            },
+            |sum, inbound| GatewayTraffic {
+                in_msgs: sum.in_msgs + inbound.connection.in_msgs,
+                in_bytes: sum.in_bytes + inbound.connection.in_bytes,
+                inbound: sum.inbound + 1,
+                ..sum
+            },
+        )
+    };
+    all().filter(|it| it.is_outbound).map(traffic).collect()
+}
+
+/// The traffic of a route.
+fn traffic(route: &RouteReport) -> RouteTraffic {
+    RouteTraffic {
+        rid: route.rid,
+        name: route.remote_name.clone(),
+        out_msgs: route.out_msgs,
+        out_bytes: route.out_bytes,
+        in_msgs: route.in_msgs,
+        in_bytes: route.in_bytes,
+        pending_bytes: route.pending_bytes,
+    }
+}

@@ -1,0 +1,268 @@
+//! Loads the configured certificates and keys.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use config::{HandshakeFirst, LeafRemote, Options, Resolver, RouteUrl, TlsOptions, TlsVersion};
+use conn::ClientTls;
+use conn::peer::OutboundTls;
+use conn::route::RouteTls;
+use ring::Time;
+use transport::tls::user::ServerNames;
+use transport::tls::{self, Chain, ChainError, TlsAcceptor, TlsConnector, TlsFileError};
+
+use super::certificate_watch::{Fingerprint, blocks};
+
+/// Certificates, by kind of connection.
+#[derive(Clone, Default)]
+pub(super) struct Certificates {
+    /// Routes.
+    pub(super) routes: Option<Arc<RouteTls>>,
+    /// NATS clients.
+    pub(super) clients: Option<Arc<ClientTls>>,
+    /// WebSocket clients.
+    pub(super) websockets: Option<Arc<ClientTls>>,
+    /// MQTT clients.
+    pub(super) mqtt: Option<Arc<ClientTls>>,
+    /// Inbound leaf nodes.
+    pub(super) leafnodes: Option<Arc<ClientTls>>,
+    /// Inbound and outbound gateways.
+    pub(super) gateways: Option<(Arc<ClientTls>, OutboundTls)>,
+    /// Outbound gateways with a `tls` block of their own, by cluster name.
+    pub(super) gateway_remotes: BTreeMap<String, OutboundTls>,
+    /// Leaf node remotes, in configuration order.
+    pub(super) hubs: Vec<OutboundTls>,
+    /// The account server, if it has an `https` URL.
+    pub(super) resolver: Option<TlsConnector>,
+    /// HTTPS monitoring, which requests no client certificate.
+    pub(super) monitor: Option<TlsAcceptor>,
+    /// The files that were read; `None` if there are none.
+    pub(super) fingerprint: Option<Fingerprint>,
+    /// The content of each `cert_file`.
+    chains: BTreeMap<String, Chain>,
+}
+
+/// Why new files do not replace the certificates in use.
+pub(super) struct Rejection {
+    pub(super) reason: String,
+    /// When a certificate that is not valid yet becomes so.
+    pub(super) retry_at: Option<Time>,
+}
+
+impl Certificates {
+    /// Reads the files that the options name.
+    ///
+    /// # Errors
+    /// A file is missing or invalid.
+    pub(super) fn read(options: &Options) -> Result<Self, String> {
+        let websocket = options.websocket.as_ref().and_then(|websocket| {
+            let tls = websocket.tls.clone()?;
+            let timeout = tls.timeout.min(websocket.handshake_timeout.unwrap_or(Duration::MAX));
+            Some(TlsOptions { timeout, ..tls })
+        });
+        let mqtt = options.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
+        let leafnodes = options.leafnodes.as_ref().and_then(|leafnodes| leafnodes.tls.as_ref());
+        Ok(Self {
+            // First, so that a change during the reads below causes another reload.
+            fingerprint: Fingerprint::read(options),
+            chains: chains(options),
+            routes: routes(options)?,
+            clients: clients(options.tls.as_ref(), options.allow_non_tls)?,
+            websockets: clients(websocket.as_ref(), false)?,
+            mqtt: clients(mqtt, false)?,
+            leafnodes: clients(leafnodes, false)?,
+            gateways: gateways(options)?,
+            gateway_remotes: gateway_remotes(options)?,
+            hubs: options.leaf_remotes.iter().map(hub).collect::<Result<_, _>>()?,
+            resolver: resolver(options)?,
+            monitor: monitor(options)?,
+        })
+    }
+
+    /// Reads the certificates that replace these.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read), and if peers would reject a chain at `now`. One that is unchanged is
+    /// not checked, so that its expiry does not prevent the renewal of others.
+    pub(super) fn renew(&self, options: &Options, now: Time) -> Result<Self, Rejection> {
+        let renewed = Self::read(options).map_err(|reason| Rejection { reason, retry_at: None })?;
+        let now = now.since(Time::ZERO).as_secs().cast_signed();
+        for (file, chain) in &renewed.chains {
+            if self.chains.get(file) != Some(chain)
+                && let Err(error) = chain.check(now)
+            {
+                let retry_at = match error {
+                    ChainError::NotYetValid(_, at) => u32::try_from(at.timestamp()).ok(),
+                    ChainError::Malformed(_) | ChainError::Expired(..) => None,
+                };
+                let retry_at = retry_at.map(|it| Time::ZERO + Duration::from_secs(it.into()));
+                return Err(Rejection { reason: format!("tls: {file}: {error}"), retry_at });
+            }
+        }
+        Ok(renewed)
+    }
+}
+
+/// Omits unreadable files, which the acceptors and connectors report.
+fn chains(options: &Options) -> BTreeMap<String, Chain> {
+    let files =
+        blocks(options).flat_map(|tls| &tls.certificates).map(|it| Path::new(&it.cert_file));
+    // A pipe can be read only once.
+    let files = files.filter(|file| file.is_file());
+    files.filter_map(|file| Some((file.display().to_string(), Chain::read(file).ok()?))).collect()
+}
+
+fn resolver(options: &Options) -> Result<Option<TlsConnector>, String> {
+    let is_secure = |it: &Resolver| matches!(it, Resolver::Url(url) if url.scheme == "https");
+    let operator = options.operator.as_ref().filter(|it| is_secure(&it.resolver));
+    let tls = operator.map(|it| files(&it.resolver_tls.clone().unwrap_or_default()));
+    tls.map(|tls| TlsConnector::new(&tls).map_err(|error| error.to_string())).transpose()
+}
+
+fn monitor(options: &Options) -> Result<Option<TlsAcceptor>, String> {
+    if options.https_port.is_none() {
+        return Ok(None);
+    }
+    let files = options.tls.as_ref().and_then(for_transport);
+    let files = files.ok_or("Can't start monitoring: TLS cert and key required for HTTPS")?;
+    TlsAcceptor::for_clients(&files, false).map(Some).map_err(|error| error.to_string())
+}
+
+fn clients(tls: Option<&TlsOptions>, is_optional: bool) -> Result<Option<Arc<ClientTls>>, String> {
+    let Some(tls) = tls else { return Ok(None) };
+    let files = for_transport(tls).ok_or("TLS for clients needs cert_file and key_file")?;
+    let acceptor = TlsAcceptor::for_clients(&files, tls.verify).map_err(|it| it.to_string())?;
+    Ok(Some(Arc::new(ClientTls {
+        acceptor,
+        timeout: tls.timeout,
+        first: tls.handshake_first,
+        is_optional,
+        maps_users: tls.verify_and_map,
+        rate: tls.connection_rate_limit,
+        not_after: files.not_after(),
+        pins: files.pinned_certs,
+    })))
+}
+
+fn routes(options: &Options) -> Result<Option<Arc<RouteTls>>, String> {
+    let Some(cluster) = &options.cluster else { return Ok(None) };
+    let Some(tls) = &cluster.tls else { return Ok(None) };
+    let user = cluster.authorization.as_ref().map(|it| &it.user);
+    let options = for_transport(tls).ok_or("TLS for routes needs cert_file and key_file")?;
+    let failed = |error: TlsFileError| error.to_string();
+    Ok(Some(Arc::new(RouteTls {
+        acceptor: TlsAcceptor::new(&options).map_err(failed)?,
+        connector: TlsConnector::new(&options).map_err(failed)?,
+        timeout: tls.timeout,
+        not_after: options.not_after(),
+        pins: options.pinned_certs,
+        names: server_names(tls, user, cluster.routes.iter()),
+    })))
+}
+
+/// The names that the certificates of inbound servers must have, if they replace passwords.
+pub(super) fn server_names<'a>(
+    tls: &TlsOptions,
+    user: Option<&String>,
+    urls: impl Iterator<Item = &'a RouteUrl>,
+) -> Option<ServerNames> {
+    tls.maps_servers().then(|| ServerNames {
+        user: user.filter(|_| tls.verify_and_map).cloned(),
+        hosts: urls.filter(|_| tls.checks_known_urls).map(|url| url.host.clone()).collect(),
+    })
+}
+
+/// The pins of the `gateway` block also apply to a remote that has none.
+fn gateway_remotes(options: &Options) -> Result<BTreeMap<String, OutboundTls>, String> {
+    let Some(gateway) = &options.gateway else { return Ok(BTreeMap::new()) };
+    let mut remotes = BTreeMap::new();
+    for remote in &gateway.remotes {
+        let Some(mut tls) = remote.tls.clone() else { continue };
+        if let Some(shared) = gateway.tls.as_ref().filter(|_| tls.pinned_certs.is_empty()) {
+            tls.pinned_certs.clone_from(&shared.pinned_certs);
+        }
+        remotes.insert(remote.name.clone(), outbound_gateway(&tls)?);
+    }
+    Ok(remotes)
+}
+
+fn outbound_gateway(tls: &TlsOptions) -> Result<OutboundTls, String> {
+    Ok(OutboundTls {
+        connector: Ok(TlsConnector::new(&files(tls)).map_err(|error| error.to_string())?),
+        is_required: true,
+        handshake_first: true,
+        timeout: tls.timeout,
+        name: String::new(),
+    })
+}
+
+/// Gateways use mutual TLS, with the handshake first.
+fn gateways(options: &Options) -> Result<Option<(Arc<ClientTls>, OutboundTls)>, String> {
+    let tls = options.gateway.as_ref().and_then(|gateway| gateway.tls.as_ref());
+    let Some(tls) = tls else { return Ok(None) };
+    let files = for_transport(tls).ok_or("TLS for gateways needs cert_file and key_file")?;
+    let failed = |error: TlsFileError| error.to_string();
+    let inbound = ClientTls {
+        acceptor: TlsAcceptor::new(&files).map_err(failed)?,
+        timeout: tls.timeout,
+        first: HandshakeFirst::Yes,
+        is_optional: false,
+        maps_users: false,
+        rate: 0,
+        not_after: files.not_after(),
+        pins: files.pinned_certs.clone(),
+    };
+    Ok(Some((Arc::new(inbound), outbound_gateway(tls)?)))
+}
+
+/// TLS for a leaf node remote. Without a `tls` block the system CAs are used, and a failure to load
+/// them is deferred until TLS is needed.
+fn hub(remote: &LeafRemote) -> Result<OutboundTls, String> {
+    let tls = remote.tls.clone().unwrap_or_default();
+    let connector = TlsConnector::new(&files(&tls)).map_err(|error| error.to_string());
+    if let (Some(_), Err(error)) = (&remote.tls, &connector) {
+        return Err(error.clone());
+    }
+    Ok(OutboundTls {
+        connector,
+        is_required: remote.tls.is_some(),
+        handshake_first: tls.handshake_first != HandshakeFirst::No,
+        timeout: tls.timeout,
+        name: String::new(),
+    })
+}
+
+/// Converts to transport options; `None` without a certificate.
+fn for_transport(tls: &TlsOptions) -> Option<tls::TlsOptions> {
+    (!tls.certificates.is_empty()).then(|| files(tls))
+}
+
+/// Converts to transport options, with empty paths if there is no certificate.
+fn files(tls: &TlsOptions) -> tls::TlsOptions {
+    let mut files = tls
+        .certificates
+        .iter()
+        .map(|files| (PathBuf::from(&files.cert_file), PathBuf::from(&files.key_file)));
+    let (cert_file, key_file) = files.next().unwrap_or_default();
+    tls::TlsOptions {
+        cert_file,
+        key_file,
+        others: files.collect(),
+        ca_file: tls.ca_file.as_ref().map(Into::into),
+        insecure: tls.insecure,
+        min_version: match tls.min_version {
+            TlsVersion::Tls12 => tls::TlsVersion::V1_2,
+            TlsVersion::Tls13 => tls::TlsVersion::V1_3,
+        },
+        pinned_certs: tls.pinned_certs.iter().map(|pin| hex(pin)).collect(),
+        timeout: tls.timeout,
+        cipher_suites: tls.cipher_suites.clone(),
+        curves: tls.curve_preferences.clone(),
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,188 @@
+//! The `service_latency` metric, and the tracing headers that select requests for it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use proto::headers;
+use ring::Time;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::request_info::format_time;
+
+/// Tracing headers by canonical name.
+pub(super) type TracingHeaders = BTreeMap<String, Vec<String>>;
+
+/// The most bytes of tracing headers that a metric repeats.
+const HEADER_BYTES_MAX: usize = 1024;
+
+/// How a request has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Status {
+    Responded,
+    NoReplySubject,
+    RequesterGone,
+    NoResponders,
+    TimedOut,
+}
+
+impl Status {
+    const fn code_and_description(self) -> (u16, &'static str) {
+        match self {
+            Self::Responded => (200, ""),
+            Self::NoReplySubject => (400, "Bad Request"),
+            Self::RequesterGone => (408, "Request Timeout"),
+            Self::NoResponders => (503, "Service Unavailable"),
+            Self::TimedOut => (504, "Service Timeout"),
+        }
+    }
+}
+
+/// The metric of one request. Durations are in nanoseconds.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Metric {
+    r#type: String,
+    id: String,
+    timestamp: String,
+    status: u16,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    description: String,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    requestor: Value,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    responder: Value,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    header: TracingHeaders,
+    start: String,
+    service: i64,
+    system: i64,
+    total: i64,
+}
+
+/// What the responder's shard or server sends to the requester's, in nats-server's format.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ResponderReport {
+    /// The exporting account.
+    pub(super) account: String,
+    /// The reply subject in that account.
+    pub(super) req_id: String,
+    pub(super) m2: Metric,
+}
+
+impl Metric {
+    /// The requester's part, for a request that has arrived at `now`.
+    pub(super) fn of_request(requestor: Value, header: TracingHeaders, now: Time) -> Self {
+        let sent_at = now.nanos().saturating_sub(rtt(&requestor).unsigned_abs());
+        Self { start: format_time(Time::from_nanos(sent_at)), requestor, header, ..Self::default() }
+    }
+
+    /// The responder's part, for a response that has arrived `elapsed` after the delivery.
+    pub(super) fn of_response(responder: Value, elapsed: Duration, now: Time) -> Self {
+        let (service, total) = ((nanos(elapsed) - rtt(&responder)).max(0), nanos(elapsed));
+        let (start, timestamp) = (format_time(now), format_time(now));
+        Self { status: 200, timestamp, responder, start, service, total, ..Self::default() }
+    }
+
+    /// Adds the time from request to response. Without the responder's part, all of it counts as
+    /// the service's.
+    pub(super) fn add_response(&mut self, elapsed: Duration, responder: Option<Self>) {
+        let elapsed = nanos(elapsed);
+        (self.service, self.total) = (elapsed, elapsed.saturating_add(rtt(&self.requestor)));
+        if let Some(Self { responder, service, .. }) = responder {
+            self.service = service.clamp(0, elapsed);
+            self.system = (elapsed - self.service).saturating_sub(rtt(&responder)).max(0);
+            self.responder = responder;
+        }
+    }
+
+    /// The JSON of the finished metric.
+    pub(super) fn encode(mut self, status: Status, id: String, now: Time) -> Vec<u8> {
+        let (code, description) = status.code_and_description();
+        "io.nats.server.metric.v1.service_latency".clone_into(&mut self.r#type);
+        (self.id, self.timestamp) = (id, format_time(now));
+        (self.status, self.description) = (code, description.into());
+        serde_json::to_vec(&self).unwrap_or_default()
+    }
+}
+
+fn rtt(client: &Value) -> i64 {
+    client["rtt"].as_i64().unwrap_or(0).max(0)
+}
+
+fn nanos(span: Duration) -> i64 {
+    i64::try_from(span.as_nanos()).unwrap_or(i64::MAX)
+}
+
+/// The headers of the Jaeger, Zipkin or W3C trace of a request, if that trace is sampled.
+pub(super) fn sampled_headers(block: &[u8]) -> Option<TracingHeaders> {
+    let value = |name: &str| {
+        let found =
+            headers::pairs(block).find(|(key, _)| key.eq_ignore_ascii_case(name.as_bytes()));
+        found.map(|(_, value)| String::from_utf8_lossy(value))
+    };
+    let has_flag = |text: &str, separator| {
+        let flags = text.split(separator).nth(3).and_then(|it| u8::from_str_radix(it, 16).ok());
+        flags.is_some_and(|flags| flags & 1 == 1)
+    };
+    let (is_sampled, prefixes): (bool, &[&str]) = if let Some(id) = value("Uber-Trace-Id") {
+        (has_flag(&id, ':'), &["Uber-Trace-Id", "Uberctx-"])
+    } else if let Some(decision) = value("X-B3-Sampled").or_else(|| value("X-B3-TraceId")) {
+        (decision != "0", &["X-B3-"])
+    } else if let Some(single) = value("B3") {
+        (single != "0" && single.split('-').nth(2) != Some("0"), &["B3"])
+    } else {
+        (has_flag(&value("Traceparent")?, '-'), &["Traceparent", "Tracestate"])
+    };
+    is_sampled.then(|| select(block, prefixes))
+}
+
+fn select(block: &[u8], prefixes: &[&str]) -> TracingHeaders {
+    let (mut selected, mut bytes) = (TracingHeaders::new(), 0);
+    for (name, value) in headers::pairs(block) {
+        let name = canonical(name);
+        if prefixes.iter().any(|prefix| name.starts_with(prefix)) {
+            bytes += name.len() + value.len();
+            if bytes > HEADER_BYTES_MAX {
+                break;
+            }
+            selected.entry(name).or_default().push(String::from_utf8_lossy(value).into_owned());
+        }
+    }
+    selected
+}
+
+/// A header name with only the first letter of each word in upper case.
+fn canonical(name: &[u8]) -> String {
+    let mut name = name.to_ascii_lowercase();
+    name.split_mut(|byte| *byte == b'-')
+        .filter_map(<[u8]>::first_mut)
+        .for_each(u8::make_ascii_uppercase);
+    String::from_utf8_lossy(&name).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tracing_headers_decide_on_sampling() {
+        for (lines, expected) in [
+            ("Uber-Trace-Id: a:b:c:1\r\nuberctx-k: v", Some("Uber-Trace-Id Uberctx-K")),
+            ("Uber-Trace-Id: a:b:c:2\r\nB3: 1", None),
+            ("X-B3-Sampled: 1\r\nX-B3-TraceId: a", Some("X-B3-Sampled X-B3-Traceid")),
+            ("X-B3-Sampled: 0\r\nX-B3-TraceId: a", None),
+            ("X-B3-TraceId: a", Some("X-B3-Traceid")),
+            ("b3: a-b-1-c", Some("B3")),
+            ("B3: a-b-0-c", None),
+            ("B3: 0", None),
+            ("traceparent: 00-a-b-01\r\nOther: x", Some("Traceparent")),
+            ("traceparent: 00-a-b-00", None),
+            ("Other: x", None),
+        ] {
+            let found = sampled_headers(format!("NATS/1.0\r\n{lines}\r\n\r\n").as_bytes());
+            let names = found.map(|it| it.into_keys().collect::<Vec<_>>().join(" "));
+            assert_eq!(names.as_deref(), expected, "{lines}");
+        }
+    }
+}

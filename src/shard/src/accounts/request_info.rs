@@ -1,0 +1,144 @@
+//! The `Nats-Request-Info` header, which identifies a requester to a service in another account.
+
+use std::net::SocketAddr;
+
+use base::ids::{AccountId, ConnSlot};
+use proto::headers;
+use ring::Time;
+use routing::router::Message;
+
+use crate::Engine;
+
+/// How much the header discloses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disclosure {
+    /// The client's account, and the importing account if it differs.
+    Account {
+        /// The last account that imported the service.
+        by: AccountId,
+    },
+    /// Full client information (`share: true`).
+    Client,
+}
+
+impl Engine {
+    /// The header length and body with `Nats-Request-Info` set, replacing any that the client sent.
+    /// Without a `slot`, the server publishes on behalf of the message's account.
+    pub(crate) fn with_request_info(
+        &self,
+        slot: Option<ConnSlot>,
+        message: &Message<'_>,
+        disclosure: Disclosure,
+    ) -> (u32, Vec<u8>) {
+        let info = match slot {
+            Some(slot) => self.request_info(slot, disclosure),
+            None => {
+                let acc = self.options.accounts.name(message.account);
+                serde_json::to_vec(&AccountInfo { acc, svc: "", rtt: 0 }).unwrap_or_default()
+            }
+        };
+        headers::with(message.body, message.header_len.unwrap_or(0), headers::REQUEST_INFO, &info)
+    }
+
+    /// The header length and body of a request in the account of its service. A trace destination
+    /// was authorized in the requester's account only, so it is replaced by `trace_dest`.
+    pub(crate) fn export_request(
+        &self,
+        slot: Option<ConnSlot>,
+        message: &Message<'_>,
+        disclosure: Disclosure,
+        trace_dest: &[u8],
+    ) -> (u32, Vec<u8>) {
+        let (header_len, body) = self.with_request_info(slot, message, disclosure);
+        if message.traced.is_some() || headers::requests_trace(message.headers()) {
+            return headers::with(&body, header_len, headers::TRACE_DEST, trace_dest);
+        }
+        (header_len, body)
+    }
+
+    pub(super) fn request_info(&self, slot: ConnSlot, disclosure: Disclosure) -> Vec<u8> {
+        let Some(client) = self.sessions.get(slot) else { return Vec::new() };
+        let accounts = &self.options.accounts;
+        let acc = accounts.name(client.account);
+        let rtt = u64::try_from(client.pings.rtt.as_nanos()).unwrap_or(u64::MAX);
+        if let Disclosure::Account { by } = disclosure {
+            let svc = if by == client.account { "" } else { accounts.name(by) };
+            return serde_json::to_vec(&AccountInfo { acc, svc, rtt }).unwrap_or_default();
+        }
+        let metadata = client.metadata.as_deref();
+        let owned = |text: Option<&str>| text.unwrap_or_default().to_owned();
+        let info = ClientInfo {
+            start: format_time(client.start),
+            host: host(client.peer),
+            id: client.cid,
+            acc,
+            user: owned(metadata.map(|metadata| &*metadata.user)),
+            name: owned(metadata.map(|metadata| &*metadata.name)),
+            lang: owned(metadata.map(|metadata| &*metadata.lang)),
+            ver: owned(metadata.map(|metadata| &*metadata.version)),
+            rtt,
+            server: &self.options.server_name,
+            cluster: &self.options.cluster_name,
+            issuer_key: metadata.map_or("", |metadata| &metadata.issuer),
+            name_tag: accounts.get(client.account).jwt.as_ref().map_or("", |it| &it.jwt.name),
+            tags: metadata.map_or(&[], |metadata| &metadata.tags),
+            kind: if client.kind.is_leaf() { "Leafnode" } else { "Client" },
+            client_type: if client.kind.is_leaf() { "" } else { client.kind.profile().client_type },
+        };
+        serde_json::to_vec(&info).unwrap_or_default()
+    }
+}
+
+/// The header value for [`Disclosure::Account`].
+#[derive(serde::Serialize)]
+struct AccountInfo<'a> {
+    acc: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    svc: &'a str,
+    #[serde(skip_serializing_if = "is_unknown")]
+    rtt: u64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+const fn is_unknown(rtt: &u64) -> bool {
+    *rtt == 0
+}
+
+/// The header value for [`Disclosure::Client`].
+#[derive(serde::Serialize)]
+struct ClientInfo<'a> {
+    start: String,
+    host: String,
+    id: u64,
+    acc: &'a str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    user: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    lang: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    ver: String,
+    rtt: u64,
+    server: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    cluster: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    issuer_key: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    name_tag: &'a str,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    tags: &'a [Box<str>],
+    kind: &'static str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    client_type: &'static str,
+}
+
+fn host(peer: SocketAddr) -> String {
+    peer.ip().to_string()
+}
+
+pub(super) fn format_time(time: Time) -> String {
+    let nanos = i128::from(time.nanos());
+    jiff::Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
+}

@@ -1,0 +1,184 @@
+//! Auth callout: a client is paused while the control plane queries the auth service.
+//!
+//! The control plane completes every request within the authentication timeout, if necessary with a
+//! rejection. An unresponsive service therefore delays no other client.
+
+use std::collections::BTreeMap;
+
+use auth::callout::{Admission, CalloutClient, CalloutClientTls};
+use auth::{Identity, Login, Recheck, Verdict};
+use base::close::CloseReason;
+use base::ids::{AccountId, ConnSlot, ShardId};
+use base::system::CalloutRefusal;
+use conn::{Claim, ConnectionKind, Disconnect, PauseReason, Phase, Session};
+use ring::Token;
+
+use crate::{Engine, ShardEvent};
+
+/// Callouts in flight per shard and auth service. Further clients of that service are rejected.
+const IN_FLIGHT_MAX: usize = 1024;
+
+/// The number of callouts in flight, by the account of the service.
+#[derive(Default)]
+pub(crate) struct Callouts(BTreeMap<AccountId, usize>);
+
+/// An authorization request for the auth service.
+#[derive(Debug)]
+pub struct CalloutRequest {
+    /// The requesting shard.
+    pub shard: ShardId,
+    /// The client's connection.
+    pub token: Token,
+    /// The account of the service.
+    pub account: AccountId,
+    /// The client.
+    pub callout_client: CalloutClient,
+}
+
+/// The result of a [`CalloutRequest`].
+#[derive(Debug)]
+pub struct CalloutOutcome {
+    /// The account of the service.
+    pub service: AccountId,
+    /// The client's connection.
+    pub token: Token,
+    /// The client's account and grant, or why it is rejected.
+    pub admission: Result<(AccountId, Admission), CalloutRefusal>,
+}
+
+impl Engine {
+    /// The account of the auth service, if a client with this verdict needs a callout.
+    pub(crate) fn callout_account(&self, slot: ConnSlot, verdict: &Verdict) -> Option<AccountId> {
+        let (auth, credentials) = self.credentials(slot)?;
+        auth.callout_account(&credentials, verdict)
+    }
+
+    /// Starts a callout and pauses the client.
+    pub(crate) fn request_callout(
+        &mut self,
+        slot: ConnSlot,
+        account: AccountId,
+    ) -> Result<(), Disconnect> {
+        if self.callouts.0.get(&account) == Some(&IN_FLIGHT_MAX) {
+            return Err(CloseReason::AuthenticationTimeout.into());
+        }
+        let Some(callout_client) = self.callout_client(slot) else { return Ok(()) };
+        let (shard, token) = (self.mail.shard, self.links.token(slot));
+        if let Some(client) = self.sessions.get_mut(slot) {
+            client.phase = Phase::Callout;
+            client.publisher.pause(PauseReason::Login);
+        }
+        *self.callouts.0.entry(account).or_default() += 1;
+        let request = CalloutRequest { shard, token, account, callout_client };
+        self.emit(ShardEvent::Callout(Box::new(request)));
+        Ok(())
+    }
+
+    /// The client information for the authorization request.
+    fn callout_client(&self, slot: ConnSlot) -> Option<CalloutClient> {
+        let client = self.sessions.get(slot)?;
+        let metadata = client.metadata.as_deref().cloned().unwrap_or_default();
+        let (auth, credentials) = self.credentials(slot)?;
+        let mut login = client.login.as_deref().cloned().unwrap_or_default();
+        if let Ok(Some(user)) = auth.certificate_user(&credentials) {
+            // Services rely on `verify_and_map` having replaced the name that the client claimed.
+            login.user = Some(user.into());
+        }
+        let tls = self.tls_session(slot).map(|tls| {
+            let (version, cipher) = tls.agreed();
+            let kind = if client.is_tunnelled() { ConnectionKind::WebSocket } else { client.kind };
+            let acceptor = self.options.tls_of(kind).map(|it| it.acceptor.clone());
+            CalloutClientTls {
+                version,
+                cipher,
+                certificates: tls.peer_certificates().to_vec(),
+                acceptor,
+            }
+        });
+        Some(CalloutClient {
+            cid: client.cid,
+            address: client.peer.ip(),
+            connection: client.connection_type(),
+            login,
+            nonce: client.nonce.clone(),
+            name: metadata.name,
+            mqtt_id: client.state.mqtt().map_or("", |mqtt| &mqtt.record.id).into(),
+            lang: metadata.lang,
+            version: metadata.version,
+            protocol: u8::from(client.options.async_info),
+            tls,
+        })
+    }
+
+    /// Handles the result or timeout of a callout.
+    pub(crate) fn on_callout(&mut self, outcome: CalloutOutcome) {
+        let CalloutOutcome { service, token, admission } = outcome;
+        *self.callouts.0.get_mut(&service).expect("each outcome follows a request") -= 1;
+        let slot = ConnSlot::of(token);
+        let is_waiting = |client: &Session| client.phase == Phase::Callout;
+        if !self.links.is_live(token) || !self.sessions.get(slot).is_some_and(is_waiting) {
+            return;
+        }
+        match self.apply_callout(slot, admission) {
+            Ok(()) => self.resume(slot),
+            Err(end) => self.close(slot, end),
+        }
+    }
+
+    /// After a reload, a callout user stays valid while the service may still assign its account.
+    pub(crate) fn recheck_callout(&self, client: &Session) -> Recheck {
+        let delegation = self.options.auth_of(client).delegation();
+        let is_allowed = delegation.is_some_and(|it| it.target_accounts.contains(&client.account));
+        if is_allowed { Recheck::Unchanged } else { Recheck::Moved }
+    }
+
+    fn apply_callout(
+        &mut self,
+        slot: ConnSlot,
+        admission: Result<(AccountId, Admission), CalloutRefusal>,
+    ) -> Result<(), Disconnect> {
+        let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
+        let (account, admission) = match admission {
+            Ok(admission) => admission,
+            Err(refusal) => {
+                client.show_claimed_user();
+                self.note_callout_refusal(slot, refusal);
+                return Err(CloseReason::AuthenticationFailure.into());
+            }
+        };
+        if admission.jwt.is_some() {
+            return self.admit_by_jwt(slot, admission);
+        }
+        let Admission { user, permissions, limits, expiry, .. } = admission;
+        let permissions = match self.options.auth_of(client).delegation() {
+            Some(delegation) => delegation.limit(account, permissions),
+            None => permissions,
+        };
+        client.is_from_callout = true;
+        let metadata = client.metadata.get_or_insert_default();
+        metadata.claim = Some(Claim::User(user.clone()));
+        // nats-server reports the account as the issuer of such users.
+        metadata.issuer = self.options.accounts.name(account).into();
+        let user = Some(user);
+        let identity =
+            Identity { user, account, permissions, limits, expiry, ..Identity::default() };
+        self.accept_login(slot, identity)
+    }
+
+    /// Logs a client in with the issued JWT. It is then an ordinary user, also on reload.
+    fn admit_by_jwt(&mut self, slot: ConnSlot, admission: Admission) -> Result<(), Disconnect> {
+        let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
+        let Admission { user, jwt, .. } = admission;
+        client.login = Some(Box::new(Login { jwt, ..Login::default() }));
+        let auth = self.options.auth_of(client);
+        let identity = match auth.check_signed(&client.credentials(None, self.now)) {
+            Verdict::Accepted(identity) => identity,
+            refused => return self.apply_verdict(slot, refused),
+        };
+        let metadata = client.metadata.get_or_insert_default();
+        metadata.claim = Some(Claim::User(user.clone()));
+        metadata.issuer = identity.issuer.unwrap_or_default();
+        let (user, display_name) = (Some(user), Box::default());
+        self.accept_login(slot, Identity { user, display_name, issuer: None, ..identity })
+    }
+}

@@ -1,0 +1,32 @@
+//! Expiry of user and account JWTs.
+
+use base::close::{CloseReason, ErrorText};
+use base::ids::ConnSlot;
+use conn::{Disconnect, Timer};
+use ring::Token;
+
+use crate::Engine;
+
+impl Engine {
+    /// Schedules the next expiry check, if the credentials expire.
+    pub(crate) fn schedule_expiry(&mut self, token: Token) {
+        let client = self.sessions.get_mut(ConnSlot::of(token));
+        if let Some(next) = client.and_then(|client| client.next_expiry_check(self.now)) {
+            self.timers.schedule(next, token, Timer::Expiry);
+        }
+    }
+
+    pub(crate) fn on_expiry_timer(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        match self.sessions.get(slot).and_then(|client| client.expiry) {
+            Some(expiry) if expiry.at <= self.now => self.close(slot, expired(expiry.is_account)),
+            Some(_) | None => self.schedule_expiry(token),
+        }
+    }
+}
+
+/// The disconnect for an expired user or account.
+pub(crate) const fn expired(is_account: bool) -> Disconnect {
+    let error = Some(ErrorText::expired(is_account));
+    Disconnect { reason: CloseReason::AuthenticationExpired, error }
+}

@@ -1,0 +1,287 @@
+//! Logins. Every accepted connection but a route gets its verdict from `authenticate` and its
+//! identity from `open_session`, whatever its listener and protocol.
+
+use auth::jwt::Invalid;
+use auth::{Authenticator, Credentials, HashJob, Identity, JwtRejection, Login, Verdict};
+use base::close::CloseReason;
+use base::ids::{AccountId, ConnSlot};
+use base::work;
+use conn::{ConnectionKind, Disconnect, PauseReason, Phase, Session, Timer};
+use proto::client::may_be_connect;
+use proto::connect::Connect;
+use proto::quote::Quoted;
+use ring::{Time, Token};
+
+use crate::Engine;
+
+impl Engine {
+    /// Authenticates a NATS client. `refusal` rejects its CONNECT even if the credentials are
+    /// valid.
+    pub(crate) fn authenticate_client(
+        &mut self,
+        slot: ConnSlot,
+        connect: Connect,
+        refusal: Option<CloseReason>,
+    ) -> Result<(), Disconnect> {
+        self.store_login(slot, connect);
+        let verdict = self.check_credentials(slot);
+        // As in nats-server, an authentication failure takes precedence. No password is hashed to
+        // find out.
+        match (refusal, verdict) {
+            (Some(reason), verdict) if self.callout_account(slot, &verdict).is_some() => {
+                Err(reason.into())
+            }
+            (Some(reason), Verdict::Accepted(identity)) => {
+                self.open_session(slot, identity);
+                Err(reason.into())
+            }
+            (Some(reason), Verdict::Hash(_)) => Err(reason.into()),
+            (Some(_), verdict) => self.apply_verdict(slot, verdict),
+            (None, verdict) => self.look_up_or_apply(slot, verdict),
+        }
+    }
+
+    /// Logs in an MQTT client, a leaf node or a gateway.
+    pub(crate) fn authenticate(
+        &mut self,
+        slot: ConnSlot,
+        connect: Connect,
+    ) -> Result<(), Disconnect> {
+        self.store_login(slot, connect);
+        self.look_up_or_apply(slot, self.check_credentials(slot))
+    }
+
+    /// Keeps the credentials of a CONNECT, which a reload checks again.
+    fn store_login(&mut self, slot: ConnSlot, mut connect: Connect) {
+        self.add_cookies(slot, &mut connect);
+        let Some(client) = self.sessions.get_mut(slot) else { return };
+        let auth = self.options.auth_of(client);
+        let Connect { user, pass, auth_token: token, nkey, sig: signature, jwt, .. } = connect;
+        let jwt = auth.login_jwt(jwt);
+        if jwt.is_some() || (signature.is_some() && auth.wants_nonce()) {
+            self.budget.spend(work::SIGNATURE);
+        }
+        client.login = Login { user, pass, token, nkey, signature, jwt }.kept();
+        client.is_from_callout = false;
+    }
+
+    /// The credentials of a connection, and the authenticator of its listener.
+    pub(crate) fn credentials(&self, slot: ConnSlot) -> Option<(&Authenticator, Credentials<'_>)> {
+        let client = self.sessions.get(slot)?;
+        Some((self.options.auth_of(client), client.credentials(self.tls_session(slot), self.now)))
+    }
+
+    /// Checks the credentials of a connection.
+    pub(super) fn check_credentials(&self, slot: ConnSlot) -> Verdict {
+        let Some((auth, credentials)) = self.credentials(slot) else { return Verdict::Rejected };
+        let verdict = auth.check(&credentials);
+        if let (Verdict::Accepted(identity), Some(claimed)) = (&verdict, credentials.user)
+            && auth.maps_certificate(&credentials)
+            && identity.user.as_deref() != Some(claimed)
+        {
+            let claimed = Quoted(claimed.as_bytes());
+            tracing::warn!("User {claimed} found in connect proto, but user required from cert");
+        }
+        verdict
+    }
+
+    /// Screens the input of a connection that has no identity. Returns whether its protocol may
+    /// parse the next operation, which is then part of the handshake unless the session is open.
+    #[cold]
+    pub(crate) fn screen_input(
+        &mut self,
+        slot: ConnSlot,
+        bytes: &[u8],
+    ) -> Result<bool, Disconnect> {
+        self.reject_plaintext(slot)?;
+        let Some(client) = self.sessions.get_mut(slot) else { return Ok(false) };
+        match (client.kind, client.phase) {
+            (kind, Phase::Unauthenticated)
+                if !kind.profile().requires_connect && !may_be_connect(bytes) =>
+            {
+                if let Some(account) = self.implicit_callout_account(slot) {
+                    return self.request_callout(slot, account).map(|()| false);
+                }
+                self.admit_anonymous(slot)?;
+                // Omitting CONNECT must not bypass the account's connection limit.
+                if !self.note_connected(slot) {
+                    return Err(CloseReason::MaxAccountConnectionsExceeded.into());
+                }
+                Ok(true)
+            }
+            // A hub sends its verdict in band.
+            (ConnectionKind::OutboundLeaf, _) | (_, Phase::Unauthenticated | Phase::Open(_)) => {
+                Ok(true)
+            }
+            (_, Phase::Verifying | Phase::Callout) => {
+                client.publisher.pause(PauseReason::Login);
+                Ok(false)
+            }
+        }
+    }
+
+    /// The account of the auth service, if that decides on a client that has sent no CONNECT.
+    fn implicit_callout_account(&self, slot: ConnSlot) -> Option<AccountId> {
+        let (auth, credentials) = self.credentials(slot)?;
+        let account = self.callout_account(slot, &self.check_credentials(slot));
+        account.filter(|_| auth.allows_implicit_login(credentials.connection))
+    }
+
+    /// Logs in a client that has sent no CONNECT, if its listener allows that.
+    pub(crate) fn admit_anonymous(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
+        let Some((auth, credentials)) = self.credentials(slot) else { return Ok(()) };
+        let verdict = self.check_credentials(slot);
+        if auth.allows_implicit_login(credentials.connection)
+            && self.callout_account(slot, &verdict).is_none()
+            && let Verdict::Accepted(identity) = verdict
+        {
+            self.open_session(slot, identity);
+            return Ok(());
+        }
+        Err(CloseReason::AuthenticationFailure.into())
+    }
+
+    pub(crate) fn apply_verdict(
+        &mut self,
+        slot: ConnSlot,
+        verdict: Verdict,
+    ) -> Result<(), Disconnect> {
+        if let Some(account) = self.callout_account(slot, &verdict) {
+            if self.is_of_full_account(slot, &verdict) {
+                return Err(CloseReason::MaxAccountConnectionsExceeded.into());
+            }
+            return self.request_callout(slot, account);
+        }
+        let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
+        match verdict {
+            Verdict::Accepted(identity) => self.accept_login(slot, identity)?,
+            Verdict::Rejected => {
+                client.show_claimed_user();
+                return Err(CloseReason::AuthenticationFailure.into());
+            }
+            Verdict::Unsigned(error) => {
+                self.log_debug(slot, error);
+                return Err(CloseReason::AuthenticationFailure.into());
+            }
+            Verdict::Uncertified(error) => {
+                self.log_debug(slot, error);
+                return Err(CloseReason::AuthenticationFailure.into());
+            }
+            Verdict::Untrusted(refusal) => {
+                self.counters.pinned_account_fails += u64::from(refusal == JwtRejection::NotPinned);
+                let reason = if refusal == JwtRejection::User(Invalid::PROXY_REQUIRED) {
+                    CloseReason::ProxyRequired
+                } else {
+                    CloseReason::AuthenticationFailure
+                };
+                self.log_debug(slot, refusal);
+                return Err(reason.into());
+            }
+            Verdict::Hash(job) => {
+                client.show_claimed_user();
+                client.phase = Phase::Verifying;
+                client.publisher.pause(PauseReason::Login);
+                let (token, address) = (self.links.token(slot), client.peer.ip());
+                let due = self.now + self.options.auth_of(client).timeout();
+                self.timers.schedule(due, token, Timer::Login);
+                if !self.hash(token, address, job) {
+                    // The hashing queue is full.
+                    return Err(CloseReason::AuthenticationTimeout.into());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a client is a configured user of an account that has reached its connection limit.
+    /// As in nats-server, it causes no callout.
+    fn is_of_full_account(&self, slot: ConnSlot, verdict: &Verdict) -> bool {
+        let Verdict::Accepted(identity) = verdict else { return false };
+        identity.issuer.is_none()
+            && self.sessions.get(slot).is_some_and(|client| !client.kind.is_leaf())
+            && self.options.accounts.get(identity.account).connections.is_full()
+    }
+
+    /// Opens the session of an authenticated connection.
+    pub(crate) fn accept_login(
+        &mut self,
+        slot: ConnSlot,
+        identity: Identity,
+    ) -> Result<(), Disconnect> {
+        let identity = self.bind_identity(slot, identity);
+        self.end_anonymous_subscriptions(slot, &identity)?;
+        self.open_session(slot, identity);
+        if let Some(client) = self.sessions.get_mut(slot)
+            && client.kind.profile().is_pinged
+            && !client.pings.first_scheduled
+            && client.pings.sent_at == Time::ZERO
+        {
+            client.pings.first_scheduled = true;
+            let interval = self.options.ping_interval_of(client);
+            self.schedule_first_ping(self.links.token(slot), interval);
+        }
+        self.on_authenticated(slot)
+    }
+
+    /// Subscriptions made before the first CONNECT must not outlive the account and the
+    /// permissions under which they were made.
+    fn end_anonymous_subscriptions(
+        &mut self,
+        slot: ConnSlot,
+        identity: &Identity,
+    ) -> Result<(), Disconnect> {
+        /// More would stall the shard, whereas a closed session is torn down over several turns.
+        const SUBSCRIPTIONS_MAX: usize = 1024;
+        let client = self.sessions.get(slot).filter(|client| !client.has_rights_of(identity));
+        let Some(client) = client else { return Ok(()) };
+        if client.sids.len() > SUBSCRIPTIONS_MAX {
+            return Err(CloseReason::MaxSubscriptionsExceeded.into());
+        }
+        for id in client.sids.ids() {
+            self.end_subscription(slot, id);
+            self.budget.spend_change();
+        }
+        Ok(())
+    }
+
+    /// Binds a session to an identity and starts to enforce its permissions and expiry.
+    pub(crate) fn open_session(&mut self, slot: ConnSlot, identity: Identity) {
+        // The guard knows which existing subscriptions need their deliveries filtered.
+        if !self.sessions.get(slot).is_some_and(|client| client.has_rights_of(&identity)) {
+            self.set_permissions(slot, identity.permissions.clone());
+        }
+        let Some(client) = self.sessions.get_mut(slot) else { return };
+        client.open(identity);
+        client.limits = client.limits.min(self.options.accounts.get(client.account).session_limits);
+        self.schedule_expiry(self.links.token(slot));
+    }
+
+    /// Handles the result of a bcrypt check. The credentials are evaluated again, because a reload
+    /// may have changed them meanwhile.
+    pub(crate) fn on_verdict(&mut self, token: Token, job: &HashJob, is_right: bool) {
+        if !self.links.is_live(token) {
+            return;
+        }
+        let slot = ConnSlot::of(token);
+        self.rechecks.note_outcome(slot);
+        let Some(client) = self.sessions.get(slot) else { return };
+        if client.phase != Phase::Verifying {
+            return;
+        }
+        let verdict = match self.check_credentials(slot) {
+            Verdict::Hash(now) if now.is_same(job) && is_right => {
+                Verdict::Accepted(now.into_identity())
+            }
+            Verdict::Hash(now) if now.is_same(job) => Verdict::Rejected,
+            changed => changed,
+        };
+        match self.apply_verdict(slot, verdict) {
+            Err(end) => self.close(slot, end),
+            Ok(()) => {
+                if self.sessions.get(slot).is_some_and(Session::is_open) {
+                    self.resume(slot);
+                }
+            }
+        }
+    }
+}

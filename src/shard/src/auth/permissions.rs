@@ -1,0 +1,76 @@
+//! Publish and subscribe permissions.
+
+use std::sync::Arc;
+
+use auth::permissions::{Guard, Permissions, Publishing};
+use base::ids::{AccountId, ConnSlot};
+use base::subject::Name;
+use proto::encode::Violation;
+use routing::sublist::Subscription;
+
+use crate::Engine;
+
+impl Engine {
+    /// Replaces the permissions of a connection.
+    pub(crate) fn set_permissions(
+        &mut self,
+        slot: ConnSlot,
+        permissions: Option<Arc<Permissions>>,
+    ) {
+        if let Some(client) = self.sessions.get_mut(slot) {
+            client.permissions.clone_from(&permissions);
+            // The cached control line was authorized under the old permissions.
+            client.publisher.invalidate_publish_cache();
+        }
+        let seed = self.seed;
+        if let Some(link) = self.links.at_mut(slot) {
+            link.guard = permissions.map(|permissions| Box::new(Guard::new(permissions, seed)));
+        }
+    }
+
+    /// Whether a client with permissions may subscribe.
+    pub(crate) fn may_subscribe(
+        &mut self,
+        slot: ConnSlot,
+        filter: &[u8],
+        queue: Option<&[u8]>,
+    ) -> bool {
+        let guard = self.links.at_mut(slot).and_then(|link| link.guard.as_mut());
+        guard.is_none_or(|guard| guard.subscribe(filter, queue))
+    }
+
+    /// Whether a client may publish to a subject. The control line stays cached only if the
+    /// permission is permanent, unlike a response permission.
+    pub(crate) fn may_publish(
+        &mut self,
+        slot: ConnSlot,
+        account: AccountId,
+        subject: &[u8],
+    ) -> bool {
+        let verdict = self.router.may_publish(&mut self.links, slot, account, subject);
+        if verdict != Publishing::Allowed
+            && let Some(publisher) = self.sessions.publisher_mut(slot)
+        {
+            publisher.invalidate_publish_cache();
+        }
+        verdict != Publishing::Denied
+    }
+
+    /// Removes the subscriptions that new permissions deny, and notifies the client.
+    pub(crate) fn recheck_subscriptions(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.get(slot) else { return };
+        let account = client.account;
+        for id in client.sids.ids() {
+            let Some(subscription) = self.router.subscriptions.get(id.index()) else { continue };
+            let Subscription { subject, queue, sid, .. } = subscription;
+            let (subject, queue, sid) = (subject.clone(), queue.clone(), sid.clone());
+            let (subject, queue) = (subject.as_bytes(), queue.as_deref().map(Name::as_bytes));
+            if !self.may_subscribe(slot, subject, queue) {
+                self.end_subscription(slot, id);
+                self.deny(slot, Violation::Removed { subject, queue, sid: &sid }, &sid);
+            }
+        }
+        // Cached recipient lists reflect the old permissions.
+        self.router.invalidate(account);
+    }
+}

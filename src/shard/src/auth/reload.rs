@@ -1,0 +1,195 @@
+//! Reauthentication after a configuration reload.
+//!
+//! A client whose password needs a bcrypt check stays connected until the check fails: nearly all
+//! succeed, and pausing would stall each client until the queue ahead of it is hashed. Only one
+//! check is in flight at a time, so that logins are not starved. Its result applies to all clients
+//! with the same credentials.
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+use std::time::Duration;
+
+use auth::{HashJob, Recheck};
+use base::close::CloseReason;
+use base::ids::{AccountId, ConnSlot};
+use conn::{EngineOptions, Timer};
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+use routing::outbound::Closing;
+
+use super::expiry::expired;
+use crate::{Engine, HashRequest, HashWaiter, NO_CONNECTION};
+
+/// The backoff when logins have filled the hashing queue.
+const BACKOFF: Duration = Duration::from_millis(100);
+
+/// Pending bcrypt checks.
+pub(crate) struct Rechecks {
+    /// Checks caused by a reload.
+    waiting: HashMap<ConnSlot, HashJob, FixedState>,
+    /// Checks for logins.
+    logins: HashMap<ConnSlot, Arc<HashWaiter>, FixedState>,
+    /// A check is in flight, or its retry is scheduled.
+    is_busy: bool,
+    /// The queue of the hashing threads.
+    hashing: SyncSender<HashRequest>,
+}
+
+impl Rechecks {
+    pub(crate) fn new(seed: u64, hashing: SyncSender<HashRequest>) -> Self {
+        let hasher = FixedState::with_seed(seed);
+        let (waiting, logins) =
+            (HashMap::with_hasher(hasher.clone()), HashMap::with_hasher(hasher));
+        Self { waiting, logins, is_busy: false, hashing }
+    }
+
+    /// Cancels the checks of a client that has closed or changed its credentials.
+    pub(crate) fn remove(&mut self, slot: ConnSlot) {
+        self.waiting.remove(&slot);
+        self.note_outcome(slot);
+    }
+
+    /// Stops waiting for a client's login check.
+    pub(crate) fn note_outcome(&mut self, slot: ConnSlot) {
+        if let Some(waiter) = self.logins.remove(&slot) {
+            waiter.cancel();
+        }
+    }
+
+    /// Records that the client has sent EOF.
+    pub(crate) fn note_end(&self, slot: ConnSlot) {
+        if let Some(waiter) = self.logins.get(&slot) {
+            waiter.note_end();
+        }
+    }
+}
+
+impl Engine {
+    /// Submits the bcrypt check of a login. Returns false if the queue is full.
+    pub(crate) fn hash(&mut self, token: ring::Token, address: IpAddr, job: HashJob) -> bool {
+        let waiter = Arc::new(HashWaiter::new(address));
+        self.rechecks.logins.insert(ConnSlot::of(token), Arc::clone(&waiter));
+        let request = HashRequest { shard: self.mail.shard, token: Some(token), waiter, job };
+        self.rechecks.hashing.try_send(request).is_ok()
+    }
+
+    /// Reauthenticates all open sessions. `earlier` holds the options before the reload.
+    pub(crate) fn recheck_clients(&mut self, earlier: &EngineOptions) {
+        let mut open: Vec<ConnSlot> = self
+            .links
+            .iter()
+            .filter(|(_, link)| link.closing == Closing::No)
+            .map(|(slot, _)| slot)
+            .collect();
+        // If a connection limit was lowered, the newest clients are the ones to go.
+        open.sort_by_key(|slot| Reverse(self.sessions.get(*slot).map(|client| client.cid)));
+        for slot in open {
+            if let Some(client) = self.sessions.get(slot)
+                && client.is_open()
+                && self.is_reauthenticated(slot)
+            {
+                let [now, before] = [&*self.options, earlier].map(|it| it.auth_of(client));
+                let standing = if client.is_from_callout {
+                    self.recheck_callout(client)
+                } else {
+                    let mut credentials = client.credentials(self.tls_session(slot), self.now);
+                    if before.maps_certificate(&credentials) {
+                        credentials.user = client.metadata.as_ref().map(|metadata| &*metadata.user);
+                    }
+                    now.recheck(before, &credentials, client.account)
+                };
+                self.apply_recheck(slot, standing);
+                self.recheck_account_limits(slot, earlier);
+            }
+        }
+        if !self.rechecks.is_busy {
+            self.recheck_next();
+        }
+    }
+
+    /// Hashes the next password.
+    pub(crate) fn recheck_next(&mut self) {
+        self.rechecks.is_busy = false;
+        let Some(job) = self.rechecks.waiting.values().next().cloned() else { return };
+        self.rechecks.is_busy = true;
+        let (shard, waiter) = (self.mail.shard, Arc::default());
+        let request = HashRequest { shard, token: None, waiter, job };
+        if self.rechecks.hashing.try_send(request).is_err() {
+            self.timers.schedule(self.now + BACKOFF, NO_CONNECTION, Timer::Recheck);
+        }
+    }
+
+    /// Applies a bcrypt result to all clients with these credentials.
+    pub(crate) fn on_recheck(&mut self, job: &HashJob, is_right: bool) {
+        let same = |(slot, own): (&ConnSlot, &HashJob)| own.is_same(job).then_some(*slot);
+        let decided: Vec<ConnSlot> = self.rechecks.waiting.iter().filter_map(same).collect();
+        for slot in decided {
+            let Some(job) = self.rechecks.waiting.remove(&slot) else { continue };
+            let standing =
+                if is_right { Recheck::Valid(job.into_identity()) } else { Recheck::Invalid };
+            self.apply_recheck(slot, standing);
+        }
+        self.recheck_next();
+    }
+
+    /// Applies the limits of a session's account, if a reload has changed them.
+    fn recheck_account_limits(&mut self, slot: ConnSlot, earlier: &EngineOptions) {
+        let Some(client) = self.sessions.get_mut(slot).filter(|_| self.links.is_open(slot)) else {
+            return;
+        };
+        let [now, before] = [&*self.options, earlier].map(|it| it.accounts.get(client.account));
+        let limits = client.identity_limits.min(now.session_limits);
+        let has_changed = std::mem::replace(&mut client.limits, limits) != limits;
+        if client.kind.is_leaf() {
+            // It learns its payload limit in the handshake, so it has to reconnect.
+            if has_changed {
+                self.close(slot, CloseReason::ClientClosed.into());
+            }
+        } else if has_changed || now.connections != before.connections {
+            self.recheck_limits(slot);
+        }
+    }
+
+    /// Closes the newest clients of an account that servers have admitted beyond its limit.
+    pub(crate) fn close_excess(&mut self, account: AccountId) {
+        let clients = self.sessions.iter().filter(|(_, it)| it.account == account && it.is_counted);
+        let mut clients: Vec<_> = clients.map(|(slot, it)| (Reverse(it.cid), slot)).collect();
+        clients.sort_unstable_by_key(|(cid, _)| *cid);
+        for (_, slot) in clients {
+            if !self.options.accounts.get(account).connections.is_exceeded() {
+                return;
+            }
+            self.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
+        }
+    }
+
+    /// Closes a client that exceeds a limit which its account has lowered.
+    pub(crate) fn recheck_limits(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.get(slot) else { return };
+        if client.limits.subscriptions.is_some_and(|max| client.sids.len() > max as usize) {
+            self.close(slot, CloseReason::MaxSubscriptionsExceeded.into());
+        } else if self.options.accounts.get(client.account).connections.is_exceeded() {
+            self.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
+        }
+    }
+
+    fn apply_recheck(&mut self, slot: ConnSlot, standing: Recheck) {
+        if !matches!(standing, Recheck::Unchanged) {
+            self.rechecks.remove(slot);
+        }
+        match standing {
+            Recheck::Unchanged => {}
+            Recheck::Valid(identity) => self.on_identity_changed(slot, identity),
+            // Close without an error, so that the client reconnects.
+            Recheck::Moved => self.close(slot, CloseReason::ClientClosed.into()),
+            Recheck::Invalid => self.close(slot, CloseReason::AuthenticationFailure.into()),
+            Recheck::Revoked => self.close(slot, CloseReason::CredentialsRevoked.into()),
+            Recheck::Expired { is_account } => self.close(slot, expired(is_account)),
+            Recheck::Hash(job) => {
+                self.rechecks.waiting.insert(slot, job);
+            }
+        }
+    }
+}

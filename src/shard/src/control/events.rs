@@ -1,0 +1,280 @@
+//! Events for the control plane, batched per turn: messages for internal subscriptions, changed
+//! connection counts, and client connects and disconnects.
+//!
+//! Client events are generated only while there is interest in them; otherwise they cost one
+//! comparison. A changed account is reported once per turn.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use base::close::CloseReason;
+use base::ids::{AccountId, ConnSlot, ShardId};
+use base::report::{ConnectionReport, End};
+use base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent};
+use base::system::{CalloutRefusal, ClientCommand};
+use routing::mailbox::{Inbound, ShardMessage};
+use routing::router::Delivered;
+
+use crate::{Engine, EventSink, ShardEvent};
+
+/// The estimated size of a client event, excluding its strings.
+const CLIENT_EVENT_BYTES: usize = 512;
+/// The estimated size of a message, excluding subject and body.
+const DELIVERED_BYTES: usize = 192;
+/// Messages per account, and client events, that one turn reports. The rest are dropped.
+const EVENTS_PER_TURN: usize = 1024;
+
+/// The events of the current turn.
+#[derive(Default)]
+pub(crate) struct PendingEvents {
+    deliveries: BTreeMap<AccountId, Vec<Delivered>>,
+    /// Bytes of each tenant's requests and traces that wait for the control plane.
+    backlogs: BTreeMap<AccountId, Arc<AtomicUsize>>,
+    accounts: BTreeSet<AccountId>,
+    clients: Vec<ClientEvent>,
+    /// Cached interest in client events, by account.
+    event_interest: Vec<EventInterest>,
+    /// Cached interest in authentication errors.
+    refusals: EventInterest,
+    /// Without a sink, events are discarded.
+    sink: Option<EventSink>,
+}
+
+impl PendingEvents {
+    /// Whether no event is pending.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.deliveries.is_empty() && self.accounts.is_empty() && self.clients.is_empty()
+    }
+}
+
+/// Interest in client events, valid for one generation of the system account's sublist.
+#[derive(Clone, Copy, Default)]
+struct EventInterest {
+    generation: Option<u64>,
+    connects: bool,
+    disconnects: bool,
+}
+
+impl Engine {
+    /// Sets the receiver of events. Without one they are discarded.
+    pub fn set_event_sink(&mut self, sink: EventSink) {
+        self.events.sink = Some(sink);
+    }
+
+    /// Sends an event to the control plane.
+    pub(crate) fn emit(&self, event: ShardEvent) {
+        if let Some(sink) = &self.events.sink {
+            sink(event);
+        }
+    }
+
+    /// Queues messages for the control plane's subscriptions.
+    pub(crate) fn note_deliveries(&mut self, deliveries: Vec<Delivered>) {
+        if self.events.sink.is_none() {
+            return;
+        }
+        for delivered in deliveries {
+            let list = self.events.deliveries.entry(delivered.account).or_default();
+            if list.len() < EVENTS_PER_TURN {
+                list.push(delivered);
+            } else {
+                self.counters.unheard += 1;
+            }
+        }
+    }
+
+    /// Counts a login. Returns false if the account is at its connection limit.
+    pub(crate) fn note_connected(&mut self, slot: ConnSlot) -> bool {
+        let Some(client) = self.sessions.get_mut(slot) else { return true };
+        let account = client.account;
+        if !self.options.accounts.get(account).connections.take() {
+            return false;
+        }
+        client.is_counted = true;
+        self.account_counters.of(account).clients += 1;
+        self.note_account(account);
+        if self.event_interest(account).connects {
+            self.push_client_event(slot, ClientChange::Connected, None);
+        }
+        true
+    }
+
+    /// Queues the connect event of a leaf node connection, unless it was rejected.
+    pub(crate) fn note_leaf_connected(&mut self, slot: ConnSlot) {
+        let Some(account) = self.sessions.get(slot).map(|leaf| leaf.account) else { return };
+        self.note_account(account);
+        let subject =
+            format!("$SYS.ACCOUNT.{}.LEAFNODE.CONNECT", self.options.accounts.name(account));
+        if self.event_interest(account).connects
+            || self.router.has_interest(AccountId::SYSTEM, subject.as_bytes())
+        {
+            self.push_client_event(slot, ClientChange::Connected, None);
+        }
+    }
+
+    /// Releases a client's share of its account's connection limit.
+    pub(crate) fn leave_account(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.get_mut(slot) else { return };
+        if std::mem::take(&mut client.is_counted) {
+            let account = client.account;
+            self.account_counters.of(account).clients -= 1;
+            self.options.accounts.get(account).connections.leave();
+            self.note_account(account);
+        }
+    }
+
+    /// Queues the events of a closing connection.
+    pub(crate) fn note_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
+        let Some(client) = self.sessions.get(slot) else { return };
+        let is_leaf = client.state.leaf().is_some_and(|leaf| leaf.has_joined);
+        let (account, was_announced) = (client.account, client.is_counted || is_leaf);
+        let refused = reason.is_authentication_failure() && !client.is_open();
+        if refused && self.has_auth_error_interest() {
+            self.push_client_event(slot, ClientChange::Refused, Some(reason));
+        }
+        if (was_announced || refused) && self.event_interest(account).disconnects {
+            self.push_client_event(slot, ClientChange::Disconnected, Some(reason));
+        }
+        if is_leaf {
+            self.note_account(account);
+        }
+        self.leave_account(slot);
+    }
+
+    /// Queues the event for a client that an auth callout has rejected.
+    pub(crate) fn note_callout_refusal(&mut self, slot: ConnSlot, mut refusal: CalloutRefusal) {
+        if self.router.has_interest(refusal.account, ACCOUNT_AUTH_ERRORS.as_bytes()) {
+            // The service chooses the text, and the event must keep to its estimated size.
+            refusal.reason = refusal.reason.chars().take(CLIENT_EVENT_BYTES).collect();
+            let reason = Some(CloseReason::AuthenticationFailure);
+            self.push_client_event(slot, ClientChange::RefusedByCallout(refusal), reason);
+        }
+    }
+
+    /// Marks an account's connection count as changed. The global account is not reported.
+    fn note_account(&mut self, account: AccountId) {
+        if account != AccountId::GLOBAL && self.events.sink.is_some() {
+            self.events.accounts.insert(account);
+        }
+    }
+
+    fn push_client_event(
+        &mut self,
+        slot: ConnSlot,
+        change: ClientChange,
+        reason: Option<CloseReason>,
+    ) {
+        let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.get(slot)) else {
+            return;
+        };
+        if self.events.clients.len() == EVENTS_PER_TURN {
+            return;
+        }
+        let end = reason.map(|reason| End { at: self.now, reason: reason.as_str() });
+        let client = ConnectionReport { end, ..self.connection(client, link) };
+        self.events.clients.push(ClientEvent { change, client });
+    }
+
+    fn event_interest(&mut self, account: AccountId) -> EventInterest {
+        if self.events.sink.is_none() {
+            return EventInterest::default();
+        }
+        let generation = Some(self.router.generation(AccountId::SYSTEM));
+        let index = account.index();
+        if self.events.event_interest.len() <= index {
+            self.events.event_interest.resize(index + 1, EventInterest::default());
+        }
+        if self.events.event_interest[index].generation != generation {
+            let name = self.options.accounts.name(account).as_bytes();
+            let mut wanted = |what: &[u8]| {
+                let subject = [b"$SYS.ACCOUNT.", name, what].concat();
+                self.router.has_interest(AccountId::SYSTEM, &subject)
+            };
+            let (connects, disconnects) = (wanted(b".CONNECT"), wanted(b".DISCONNECT"));
+            self.events.event_interest[index] = EventInterest { generation, connects, disconnects };
+        }
+        self.events.event_interest[index]
+    }
+
+    fn has_auth_error_interest(&mut self) -> bool {
+        if self.events.sink.is_none() {
+            return false;
+        }
+        let generation = Some(self.router.generation(AccountId::SYSTEM));
+        if self.events.refusals.generation != generation {
+            let id = self.options.server_id.as_bytes();
+            let subject = [b"$SYS.SERVER.", id, b".CLIENT.AUTH.ERR"].concat();
+            let disconnects = self.router.has_interest(AccountId::SYSTEM, &subject);
+            self.events.refusals = EventInterest { generation, connects: false, disconnects };
+        }
+        self.events.refusals.disconnects
+    }
+
+    /// Sends the events of this turn.
+    pub(crate) fn emit_events(&mut self) {
+        if !self.events.accounts.is_empty() {
+            let accounts = std::mem::take(&mut self.events.accounts);
+            self.emit(ShardEvent::Accounts(accounts));
+        }
+        let size = |one: &Delivered| DELIVERED_BYTES + one.subject.len() + one.body.len();
+        while let Some((account, deliveries)) = self.events.deliveries.pop_first() {
+            self.emit_inbound(account, deliveries, size, Self::pass_to_server);
+        }
+        let size = |event: &ClientEvent| {
+            let client = &event.client;
+            let texts = [&client.name, &client.lang, &client.version, &client.authorized_user];
+            CLIENT_EVENT_BYTES
+                + texts.iter().map(|text| text.len()).sum::<usize>()
+                + client.tags.iter().map(|tag| tag.len()).sum::<usize>()
+        };
+        let clients = std::mem::take(&mut self.events.clients);
+        self.emit_inbound(AccountId::SYSTEM, clients, size, |engine, list| {
+            engine.emit(ShardEvent::Clients(list))
+        });
+    }
+
+    /// Requests go through the first shard, which publishes the responses, so that the requester's
+    /// interest arrives there first.
+    fn pass_to_server(&mut self, list: Inbound<Delivered>) {
+        if self.mail.shard == ShardId::FIRST {
+            self.emit(ShardEvent::Deliveries(list));
+        } else {
+            self.mail.post(ShardId::FIRST, ShardMessage::ControlDeliveries(list));
+        }
+    }
+
+    /// Sends a list to the control plane, unless the account's backlog is full.
+    pub(crate) fn emit_inbound<T>(
+        &mut self,
+        account: AccountId,
+        list: Vec<T>,
+        size: impl Fn(&T) -> usize,
+        notify: impl FnOnce(&mut Self, Inbound<T>),
+    ) {
+        if list.is_empty() {
+            return;
+        }
+        let bytes = list.iter().map(size).sum();
+        let backlog = if account == AccountId::SYSTEM {
+            &self.shared.inbound_bytes
+        } else {
+            &*self.events.backlogs.entry(account).or_default()
+        };
+        match Inbound::new(list, bytes, backlog) {
+            Some(list) => notify(self, list),
+            None => self.counters.unheard += 1,
+        }
+    }
+
+    /// Runs a command on a client. Returns false if the client is not on this shard.
+    pub(crate) fn on_client_command(&mut self, cid: u64, command: ClientCommand) -> bool {
+        let found = self.sessions.iter().find(|(_, client)| client.cid == cid);
+        let Some((slot, _)) = found else { return false };
+        match command {
+            ClientCommand::Kick => self.close(slot, CloseReason::Kicked.into()),
+            ClientCommand::Warn => conn::client::send_lame_duck_info(self, slot),
+        }
+        true
+    }
+}

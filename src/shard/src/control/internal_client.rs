@@ -1,0 +1,134 @@
+//! The internal client, through which the control plane subscribes and publishes.
+
+use auth::permissions::Principal;
+use base::ids::{AccountId, ConnSlot};
+use base::subject::Subject;
+use base::system::Scope;
+use routing::router::{ClientDetails, InterestKey, Message, Origin, Requester};
+
+use crate::Engine;
+use crate::accounts::{latency, responses};
+
+/// An operation of the internal client.
+#[derive(Debug)]
+pub enum InternalCommand {
+    /// Adds a subscription.
+    Subscribe {
+        /// The internal subscription id.
+        id: u32,
+        /// The account.
+        account: AccountId,
+        /// The subject, possibly with wildcards.
+        subject: Box<[u8]>,
+        /// The queue group to join.
+        queue: Option<Box<[u8]>>,
+        /// How far the interest is propagated.
+        scope: Scope,
+    },
+    /// Publishes a message.
+    Publish {
+        /// On whose authority.
+        principal: Principal,
+        /// The account.
+        account: AccountId,
+        /// The subject.
+        subject: Vec<u8>,
+        /// The reply subject.
+        reply: Option<Vec<u8>>,
+        /// The length of the header block in `body`.
+        header_len: u32,
+        /// Headers, payload and CRLF.
+        body: Vec<u8>,
+    },
+}
+
+impl Engine {
+    pub(crate) fn on_internal_command(&mut self, command: InternalCommand) {
+        match command {
+            InternalCommand::Subscribe { id, account, subject, queue, scope } => {
+                let key = match InterestKey::new(account, &subject, queue.as_deref()) {
+                    Ok(key) => key,
+                    Err(error) => {
+                        return tracing::warn!("System subscription skipped: subject {error}");
+                    }
+                };
+                match scope {
+                    Scope::Cluster => {
+                        self.trace_own_subscription(id, key);
+                        self.announce(key, 1);
+                    }
+                    Scope::Shard => drop(self.interest.unannounced.insert(id)),
+                }
+                self.subscribe_internal(id, key);
+            }
+            InternalCommand::Publish { principal, account, subject, reply, header_len, body } => {
+                let (subject, reply) = match Subject::with_reply(&subject, reply.as_deref()) {
+                    Ok(subjects) => subjects,
+                    Err(error) => return tracing::warn!("System message dropped: subject {error}"),
+                };
+                let message = Message {
+                    account,
+                    subject,
+                    reply,
+                    header_len: Some(header_len).filter(|len| *len > 0),
+                    body: &body,
+                    block: None,
+                    origin: Origin::Internal,
+                    principal,
+                    traced: None,
+                };
+                self.trace_own_message(&message);
+                self.publish_internal(&message);
+            }
+        }
+    }
+
+    /// Passes the router's copies of a message to their internal subscribers.
+    pub(crate) fn dispatch_internal(&mut self, message: &Message<'_>) {
+        let client = message.origin.client();
+        self.enqueue_for_jetstream(message);
+        if self.router.inbox.is_empty() {
+            return;
+        }
+        let mut inbox = std::mem::take(&mut self.router.inbox);
+        inbox
+            .extract_if(.., |one| conn::mqtt::is_response(one))
+            .for_each(|it| self.mqtt.queue_response(it));
+        for response in inbox.extract_if(.., |one| one.subscription == responses::RESPONSES) {
+            self.forward_response(&response);
+        }
+        for report in inbox.extract_if(.., |one| one.subscription == latency::REPORTS) {
+            self.on_latency_report(&report);
+        }
+        if let Some(requester) = client.and_then(|slot| self.requester(slot)) {
+            inbox
+                .iter_mut()
+                .for_each(|delivered| delivered.requester = Some(Box::new(requester.clone())));
+        }
+        self.note_deliveries(inbox);
+    }
+
+    /// The identity of a client, for internal request handlers.
+    pub(crate) fn requester(&self, slot: ConnSlot) -> Option<Requester> {
+        let client = self.sessions.get(slot)?;
+        let metadata = client.metadata.as_ref();
+        Some(Requester {
+            cid: client.cid,
+            user: metadata.map(|it| it.user.clone()).unwrap_or_default(),
+            display_name: metadata.map(|it| it.display_name.clone()).unwrap_or_default(),
+            expires_at: client.expiry.and_then(|expiry| expiry.user_at),
+            permissions: client.permissions.clone(),
+            details: ClientDetails {
+                host: Some(client.peer.ip()),
+                name: metadata.map(|it| it.name.clone()).unwrap_or_default(),
+                lang: metadata.map(|it| it.lang.clone()).unwrap_or_default(),
+                ver: metadata.map(|it| it.version.clone()).unwrap_or_default(),
+            },
+        })
+    }
+}
+
+/// The internal subscription id for auth callout responses.
+pub const CALLOUT_RESPONSES: u32 = responses::RESPONSES - 1;
+/// The internal subscription id for responses to account lookups. MQTT has the ids in between.
+pub const LOOKUP_RESPONSES: u32 = responses::RESPONSES - 4;

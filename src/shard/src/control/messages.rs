@@ -1,0 +1,190 @@
+//! Commands from the control plane, and work that a shard offloads.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use auth::HashJob;
+use base::close::CloseReason;
+use base::ids::{AccountId, ShardId};
+use base::jetstream::Peers;
+use base::report::{ReportRequest, ShardReport};
+use base::system::ClientCommand;
+use conn::EngineOptions;
+use conn::gateway::RemoteCluster;
+use conn::leaf::Hub;
+use conn::route::RouteCommand;
+use ring::Token;
+use routing::router::Router;
+
+use crate::jetstream::host::JetStreamOpener;
+use crate::scheduling::backpressure;
+use crate::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand};
+
+/// The counters and registries that all shards share.
+#[derive(Debug, Default)]
+pub struct Shared {
+    /// The next connection id.
+    pub next_cid: AtomicU64,
+    /// Connections that count towards `max_connections`.
+    pub clients: AtomicUsize,
+    /// Pending outbound bytes.
+    pub pending_bytes: AtomicUsize,
+    /// The TLS handshake rate limiter.
+    pub handshakes: HandshakeRate,
+    /// Bytes of the system account that are queued for the control plane.
+    pub inbound_bytes: Arc<AtomicUsize>,
+    /// The leaf node connections.
+    pub(crate) leafs: Mutex<conn::leaf::Registry>,
+    /// The MQTT sessions.
+    pub(crate) mqtt: Mutex<conn::mqtt::Registry>,
+}
+
+/// A message from the control plane to a shard.
+pub enum ShardCommand {
+    /// The result of a bcrypt check.
+    Verdict {
+        /// The connection that is logging in; `None` for a check after a reload.
+        token: Option<Token>,
+        /// The password and its hash.
+        job: HashJob,
+        /// Whether the password matches.
+        is_right: bool,
+    },
+    /// The result or timeout of an auth callout.
+    Callout(Box<CalloutOutcome>),
+    /// The response to the [`AccountRequest`](crate::AccountRequest) of a connection.
+    AccountResolved(Token),
+    /// Closes an account's newest clients until it is within its connection limit.
+    CloseExcess(AccountId),
+    /// The outcome of a step of a client's TLS handshake.
+    Handshake(Box<HandshakeStepDone>),
+    /// Requests a monitoring report.
+    Report {
+        /// The sections to include.
+        request: ReportRequest,
+        /// Receives the report.
+        respond: Box<dyn FnOnce(ShardReport) + Send>,
+    },
+    /// Applies reloaded options.
+    Options {
+        /// The options.
+        options: Arc<EngineOptions>,
+        /// Reauthenticate open sessions.
+        recheck: bool,
+        /// Clients that understand it are sent the new INFO.
+        announce: bool,
+    },
+    /// A command for routes.
+    Route(RouteCommand),
+    /// Solicits a leaf node connection.
+    DialHub {
+        /// A unique id of the attempt.
+        dial: u64,
+        /// The address to dial.
+        address: SocketAddr,
+        /// The remote's options.
+        hub: Arc<Hub>,
+    },
+    /// Closes the connection of a leaf node remote, or cancels its dial.
+    CloseHub {
+        /// The [index](Hub::index) of the remote.
+        index: usize,
+    },
+    /// Solicits a gateway connection.
+    DialGateway {
+        /// A unique id of the attempt.
+        dial: u64,
+        /// The address to dial.
+        address: SocketAddr,
+        /// The remote gateway's options.
+        cluster: Arc<RemoteCluster>,
+    },
+    /// An operation of the internal client.
+    Internal(InternalCommand),
+    /// Stops accepting, and calls back once the client listener is closed.
+    StopAccepting(Box<dyn FnOnce() + Send>),
+    /// Starts JetStream, which a reload has enabled.
+    StartJetStream(JetStreamOpener),
+    /// Hands JetStream's leaderships to other servers.
+    ResignJetStream,
+    /// Does the same, then terminates pending pull requests, and calls back.
+    StopJetStream(Box<dyn FnOnce(()) + Send>),
+    /// The JetStream servers of the cluster changed.
+    JetStreamPeers(Peers),
+    /// A command for one client.
+    Client {
+        /// The connection id.
+        cid: u64,
+        /// The command.
+        command: ClientCommand,
+        /// Receives whether the client is on this shard.
+        respond: Box<dyn FnOnce(bool) + Send>,
+    },
+    /// Closes a number of clients.
+    CloseSome {
+        /// The remaining count, shared by all shards.
+        left: Arc<AtomicUsize>,
+        /// The close reason, which determines the `-ERR`.
+        reason: CloseReason,
+    },
+    /// Closes all connections and shuts down.
+    End,
+}
+
+/// A bcrypt check for the hashing threads.
+pub struct HashRequest {
+    /// The requesting shard.
+    pub shard: ShardId,
+    /// The connection that is logging in; `None` for a check after a reload.
+    pub token: Option<Token>,
+    /// Whether the client still waits.
+    pub waiter: Arc<HashWaiter>,
+    /// The work.
+    pub job: HashJob,
+}
+
+/// The state of a client that awaits a bcrypt check, shared with the hashing threads.
+#[derive(Debug, Default)]
+pub struct HashWaiter {
+    address: Option<IpAddr>,
+    has_ended: AtomicBool,
+    is_cancelled: AtomicBool,
+}
+
+// Relaxed ordering suffices: a stale read only costs an unnecessary hash.
+impl HashWaiter {
+    /// A client with this address.
+    #[must_use]
+    pub fn new(address: IpAddr) -> Self {
+        Self { address: Some(address), ..Self::default() }
+    }
+
+    /// The client's address; `None` for a check after a reload.
+    #[must_use]
+    pub fn address(&self) -> Option<IpAddr> {
+        self.address
+    }
+
+    /// Records that the client has sent EOF.
+    pub fn note_end(&self) {
+        self.has_ended.store(true, Ordering::Relaxed);
+    }
+
+    /// Cancels the check.
+    pub fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the client has sent EOF.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Relaxed)
+    }
+
+    /// Whether the check is cancelled.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+}

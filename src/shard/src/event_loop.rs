@@ -1,0 +1,218 @@
+//! A shard's event loop, which connects an I/O ring to an engine. One iteration is a *turn*.
+//!
+//! The loop is generic over the ring, so that it runs unchanged in simulations. The shard that owns
+//! a listener accepts all its connections and distributes them round-robin.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base::ids::ShardId;
+use ring::{Completion, Errno, Op, Outcome, OwnedSocket, Ring, Time, Token};
+use routing::mailbox::ListenerKind;
+
+use crate::Engine;
+
+/// The token index reserved for listeners. The generation holds the listener kind.
+const LISTENERS: u32 = u32::MAX;
+/// The backoff after an accept error such as `EMFILE`.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The initial capacity of the completion buffer.
+const COMPLETIONS_CAPACITY: usize = 256;
+
+/// One thread's event loop.
+pub struct Shard<R> {
+    ring: R,
+    engine: Engine,
+    done: Vec<Completion>,
+    acceptors: Vec<Acceptor>,
+    pushed: bool,
+}
+
+struct Acceptor {
+    listener: OwnedSocket,
+    kind: ListenerKind,
+    armed: bool,
+    closing: bool,
+    retry_at: Time,
+    shards: u16,
+    next: u16,
+}
+
+impl<R: Ring> Shard<R> {
+    /// A shard without a listener.
+    #[must_use]
+    pub fn new(ring: R, mut engine: Engine) -> Self {
+        engine.set_registered_pool(ring.registered_pool());
+        let done = Vec::with_capacity(COMPLETIONS_CAPACITY);
+        Self { ring, engine, done, acceptors: Vec::new(), pushed: false }
+    }
+
+    /// Starts accepting on `listener`, distributing connections over `shards` shards. Call at most
+    /// once per kind.
+    pub fn listen(&mut self, listener: OwnedSocket, kind: ListenerKind, shards: u16) {
+        self.acceptors.push(Acceptor {
+            listener,
+            kind,
+            armed: false,
+            closing: false,
+            retry_at: Time::ZERO,
+            shards,
+            next: 0,
+        });
+    }
+
+    /// The I/O ring.
+    pub const fn ring_mut(&mut self) -> &mut R {
+        &mut self.ring
+    }
+
+    /// The engine.
+    pub const fn engine_mut(&mut self) -> &mut Engine {
+        &mut self.engine
+    }
+
+    /// Runs until shutdown.
+    ///
+    /// # Errors
+    /// Only when the ring is broken.
+    pub fn run(&mut self) -> io::Result<()> {
+        while !self.engine.has_ended() || !self.acceptors.is_empty() {
+            self.turn(Duration::MAX)?;
+        }
+        Ok(())
+    }
+
+    /// Runs one turn: waits up to `timeout`, handles all completions and queues new operations.
+    ///
+    /// # Errors
+    /// Only when the ring is broken.
+    pub fn turn(&mut self, timeout: Duration) -> io::Result<()> {
+        self.arm_accept();
+        let wait = self.wait().min(timeout);
+        self.ring.set_yield(self.engine.has_offloaded_steps());
+        let (before, sleeps_before) = (self.ring.now(), self.ring.counters().sleeps);
+        self.ring.turn(wait, &mut self.done)?;
+        if !self.acceptors.iter().any(|acceptor| acceptor.kind == ListenerKind::Clients) {
+            // A close queued in the previous turn has now been executed.
+            self.engine.listener_is_closed();
+        }
+        let now = self.ring.now();
+        let counters = self.ring.counters();
+        let slept = counters.sleeps != sleeps_before;
+        if slept && self.done.is_empty() && now == before {
+            // Only a simulated ring returns while it is asleep.
+            return Ok(());
+        }
+        // The arrival time used for latency measurement.
+        let waited = slept || (!wait.is_zero() && !self.pushed);
+        let arrived_at = if waited { now } else { before };
+        self.engine.begin_turn(now, arrived_at);
+        self.engine.note_ring(&counters);
+        let mut done = std::mem::take(&mut self.done);
+        let mut all = done.drain(..).peekable();
+        // Handle completed sends first, so that they do not count as pending when mailbox messages
+        // are delivered.
+        while let Some(sent) = all.next_if(|it| matches!(it.outcome, Outcome::Sent { .. })) {
+            self.engine.complete(sent);
+        }
+        self.engine.read_shard_messages();
+        for completion in all {
+            self.complete(completion);
+        }
+        self.done = done;
+        let ring = &self.ring;
+        self.engine.end_turn(&|| ring.clock());
+        if self.engine.received_only_tls() {
+            self.ring.discount_arrival();
+        }
+        self.engine.incidents.sample_sockets(|socket| self.ring.tcp_stats(socket));
+        let ops = self.engine.take_ops();
+        self.pushed = !ops.is_empty();
+        for (token, op) in ops.drain(..) {
+            self.ring.push(token, op);
+        }
+        self.engine.measure_turn(self.ring.clock());
+        self.close_stopped_listeners();
+        Ok(())
+    }
+
+    fn wait(&self) -> Duration {
+        let unarmed = self.acceptors.iter().filter(|acceptor| !acceptor.armed);
+        let now = self.ring.now();
+        unarmed.fold(self.engine.wait(), |wait, acceptor| wait.min(acceptor.retry_at - now))
+    }
+
+    fn complete(&mut self, completion: Completion) {
+        let token = completion.token;
+        let index = self.acceptors.iter().position(|acceptor| acceptor.token() == token);
+        let Some(acceptor) = index else { return self.engine.complete(completion) };
+        match completion.outcome {
+            Outcome::Accepted { socket, peer } => self.accepted(acceptor, socket, peer),
+            Outcome::AcceptEnded { error } => self.accept_ended(acceptor, error),
+            Outcome::Received { .. }
+            | Outcome::ReceiveEnded { .. }
+            | Outcome::Sent { .. }
+            | Outcome::Writable
+            | Outcome::Connected { .. }
+            | Outcome::ConnectFailed { .. }
+            | Outcome::File(_) => {}
+        }
+    }
+
+    fn accepted(&mut self, acceptor: usize, socket: OwnedSocket, peer: SocketAddr) {
+        let acceptor = &mut self.acceptors[acceptor];
+        let shard = ShardId(acceptor.next);
+        acceptor.next = (acceptor.next + 1) % acceptor.shards;
+        self.engine.assign_connection(shard, socket, peer, acceptor.kind);
+    }
+
+    fn accept_ended(&mut self, acceptor: usize, error: Option<Errno>) {
+        let now = self.ring.now();
+        let acceptor = &mut self.acceptors[acceptor];
+        acceptor.armed = false;
+        acceptor.retry_at = now;
+        if let Some(error) = error {
+            self.engine.note_accept_error();
+            tracing::error!("Error accepting a connection: {error}");
+            acceptor.retry_at = now + ACCEPT_BACKOFF;
+        }
+    }
+
+    fn arm_accept(&mut self) {
+        let now = self.ring.now();
+        for acceptor in &mut self.acceptors {
+            if !acceptor.armed && !acceptor.closing && now >= acceptor.retry_at {
+                acceptor.armed = true;
+                self.ring.push(acceptor.token(), Op::Accept { listener: acceptor.listener.id() });
+            }
+        }
+    }
+
+    /// Closes the listeners on which the engine has stopped accepting.
+    fn close_stopped_listeners(&mut self) {
+        let mut at = 0;
+        while let Some(acceptor) = self.acceptors.get_mut(at) {
+            let token = acceptor.token();
+            if !self.engine.has_stopped_accepting(acceptor.kind) {
+                at += 1;
+            } else if acceptor.armed {
+                if !std::mem::replace(&mut acceptor.closing, true) {
+                    let socket = acceptor.listener.id();
+                    self.ring.push(token, Op::CancelReceive { socket });
+                }
+                at += 1;
+            } else {
+                let socket = self.acceptors.remove(at).listener;
+                self.ring.push(token, Op::Close { socket });
+            }
+        }
+    }
+}
+
+impl Acceptor {
+    const fn token(&self) -> Token {
+        Token::new(LISTENERS, self.kind as u32)
+    }
+}

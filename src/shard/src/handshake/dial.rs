@@ -1,0 +1,152 @@
+//! Outbound connection attempts.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::close::CloseReason;
+use conn::Timer;
+use conn::gateway::{GatewayEvent, RemoteCluster};
+use conn::leaf::{Hub, HubEvent};
+use conn::route::{RouteDial, RouteEvent};
+use ring::{Errno, Op, OwnedSocket, Token};
+
+use crate::{Engine, NO_CONNECTION, ShardEvent};
+
+/// Pending connection attempts.
+#[derive(Default)]
+pub(crate) struct Dials(slab::Slab<Dial>);
+
+/// One connection attempt.
+struct Dial {
+    /// The id that the control plane assigned.
+    id: u64,
+    address: SocketAddr,
+    /// The TLS server name to verify.
+    tls_name: Option<String>,
+    /// The server that is dialled.
+    target: Target,
+    /// The attempt timed out and was already reported as failed.
+    timed_out: bool,
+}
+
+/// The kind of server that is dialled.
+#[derive(Clone)]
+enum Target {
+    /// Another member of the cluster.
+    Route,
+    /// A leaf node remote.
+    Hub(Arc<Hub>),
+    /// A remote gateway.
+    Cluster(Arc<RemoteCluster>),
+}
+
+/// The first token index of dials, above every connection slot.
+const DIALS: u32 = 1 << 31;
+/// The TCP connect timeout of routes and gateways.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Dial {
+    fn failed(&self, cause: &str) -> ShardEvent {
+        let error = format!("dial tcp {}: {cause}", self.address);
+        match &self.target {
+            Target::Hub(hub) => {
+                ShardEvent::Hub { index: hub.index, event: HubEvent::Failed { error } }
+            }
+            Target::Cluster(cluster) => {
+                ShardEvent::Gateway(GatewayEvent::Failed { name: cluster.name.clone(), error })
+            }
+            Target::Route => ShardEvent::Route(RouteEvent::DialFailed { dial: self.id, error }),
+        }
+    }
+}
+
+impl Engine {
+    pub(crate) fn dial(&mut self, id: u64, address: SocketAddr, tls_name: Option<String>) {
+        self.begin_dial(Dial { id, address, tls_name, target: Target::Route, timed_out: false });
+    }
+
+    pub(crate) fn dial_gateway(&mut self, id: u64, address: SocketAddr, to: Arc<RemoteCluster>) {
+        let target = Target::Cluster(to);
+        self.begin_dial(Dial { id, address, tls_name: None, target, timed_out: false });
+    }
+
+    pub(crate) fn dial_hub(&mut self, id: u64, address: SocketAddr, hub: Arc<Hub>) {
+        let target = Target::Hub(hub);
+        self.begin_dial(Dial { id, address, tls_name: None, target, timed_out: false });
+    }
+
+    /// Closes the connection of a removed remote, or cancels its dial.
+    pub(crate) fn close_hub(&mut self, index: usize) {
+        let is_its = |dial: &Dial| matches!(&dial.target, Target::Hub(hub) if hub.index == index);
+        let dial = self.dials.0.iter().find(|(_, dial)| is_its(dial) && !dial.timed_out);
+        if let Some(token) = dial.map(|(at, dial)| dial_token(at, dial.id)) {
+            self.on_dial_timeout(token);
+        }
+        if let Some(slot) = self.leafs.slot_of_hub(index) {
+            self.close(slot, CloseReason::ClientClosed.into());
+        }
+    }
+
+    fn begin_dial(&mut self, dial: Dial) {
+        let (id, address) = (dial.id, dial.address);
+        let timeout = match &dial.target {
+            Target::Hub(hub) => hub.dial_timeout,
+            Target::Route | Target::Cluster(_) => DIAL_TIMEOUT,
+        };
+        let index = self.dials.0.insert(dial);
+        let token = dial_token(index, id);
+        self.ops.push((token, Op::Connect { address }));
+        self.timers.schedule(self.now + timeout, token, Timer::Dial);
+    }
+
+    /// Cancels a dial that has timed out.
+    pub(crate) fn on_dial_timeout(&mut self, token: Token) {
+        let index = (token.index - DIALS) as usize;
+        if let Some(dial) = self.dials.0.get_mut(index)
+            && dial_token(index, dial.id) == token
+            && !dial.timed_out
+        {
+            dial.timed_out = true;
+            self.ops.push((token, Op::CancelConnect));
+            let event = dial.failed("i/o timeout");
+            self.emit(event);
+        }
+    }
+
+    pub(crate) fn connected(&mut self, token: Token, outcome: Result<OwnedSocket, Errno>) {
+        let Some(dial) = self.dials.0.try_remove((token.index - DIALS) as usize) else { return };
+        match outcome {
+            Ok(socket) if dial.timed_out => self.close_socket(socket),
+            Ok(socket) => {
+                let address = dial.address;
+                match dial.target.clone() {
+                    Target::Hub(hub) => conn::leaf::on_connected(self, socket, address, hub),
+                    Target::Cluster(cluster) => {
+                        conn::gateway::on_connected(self, socket, address, cluster)
+                    }
+                    Target::Route => conn::route::on_connected(
+                        self,
+                        socket,
+                        address,
+                        Some(RouteDial { id: dial.id, tls_name: dial.tls_name }),
+                    ),
+                }
+            }
+            Err(_) if dial.timed_out => {}
+            Err(error) => self.emit(dial.failed(&format!("connect: {error}"))),
+        }
+    }
+}
+
+fn dial_token(index: usize, id: u64) -> Token {
+    #[expect(clippy::cast_possible_truncation, reason = "the low bits detect reuse of an index")]
+    Token::new(DIALS + index as u32, id as u32)
+}
+
+impl Engine {
+    /// Closes a socket that has no session.
+    pub(crate) fn close_socket(&mut self, socket: OwnedSocket) {
+        self.ops.push((NO_CONNECTION, Op::Close { socket }));
+    }
+}

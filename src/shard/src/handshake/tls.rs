@@ -1,0 +1,591 @@
+//! TLS handshakes of accepted connections, and decoding of transport input.
+//!
+//! ```text
+//!            INFO in plaintext, or deferred
+//!  accepted ───────────▶ Awaited ── 0x16 ──▶ InProgress ── complete ──▶ session
+//!                           └── other input, if TLS is optional ───────────▲
+//! ```
+//!
+//! One handshake costs as much CPU time as hundreds of messages. Its steps therefore run on worker
+//! threads, so that a connection storm delays no message. Without workers, as in simulations, they
+//! run inline.
+//!
+//! Invariant: during the handshake only TLS records are queued for the client, and at most two
+//! short reads are buffered: one on a worker and one waiting for it.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
+
+use base::close::{CloseReason, ErrorText};
+use base::ids::ConnSlot;
+use conn::{ClientTls, ConnectionKind, Disconnect, EngineOptions, PauseReason, ReadState, Timer};
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+use ring::{Time, Token};
+use routing::outbound::{Closing, ReceiveMode, Wire};
+use transport::tls::{self, HandshakeFirst, Tls, TlsError};
+use transport::{Progress, Transport};
+
+use crate::{Engine, NO_CONNECTION};
+
+/// The capacity that the decode buffer retains between reads.
+const DECODE_CAPACITY: usize = 1 << 20;
+/// The first byte of a TLS connection.
+const HANDSHAKE_RECORD: u8 = 0x16;
+/// The response to plaintext on a WebSocket listener with TLS.
+const HTTPS_REQUIRED: &[u8] =
+    b"HTTP/1.0 400 Bad Request\r\n\r\nThis port requires TLS: use a wss:// URL.\n";
+/// The window of the handshake rate limit, and the interval of its warning.
+const RATE_WINDOW: Duration = Duration::from_secs(1);
+
+/// A fixed-window handshake rate limiter, shared by all shards.
+#[derive(Debug, Default)]
+pub struct HandshakeRate {
+    /// The window's start in milliseconds and its count, packed.
+    window: AtomicU64,
+    /// Connections rejected since the last warning.
+    refused: AtomicU32,
+}
+
+impl HandshakeRate {
+    /// Counts a handshake. Returns whether it exceeds the limit.
+    fn is_exceeded(&self, now: Time, limit: u32) -> bool {
+        const COUNT_BITS: u32 = 20;
+        const COUNT: u64 = (1 << COUNT_BITS) - 1;
+        let now = now.nanos() / 1_000_000;
+        let next = |packed: u64| {
+            let (since, count) = (packed >> COUNT_BITS, packed & COUNT);
+            let is_over = packed == 0 || now.saturating_sub(since) >= 1000;
+            Some(if is_over {
+                now << COUNT_BITS | 1
+            } else {
+                since << COUNT_BITS | (count + 1).min(COUNT)
+            })
+        };
+        // Relaxed: the counter synchronizes nothing.
+        let before = self.window.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let after = next(before.unwrap_or_else(|packed| packed)).unwrap_or_default();
+        after & COUNT > u64::from(limit)
+    }
+}
+
+/// One handshake step, for a worker thread.
+pub struct HandshakeStep {
+    /// The client.
+    token: Token,
+    tls: Box<Tls>,
+    /// The bytes that arrived.
+    wire: Vec<u8>,
+    /// The time left until the handshake deadline.
+    time_left: Duration,
+}
+
+/// The outcome of a step.
+pub struct HandshakeStepDone {
+    token: Token,
+    tls: Box<Tls>,
+    /// Application data that followed the handshake.
+    plain: Vec<u8>,
+    error: Option<TlsError>,
+}
+
+impl HandshakeStep {
+    /// Runs the step, unless it has `waited` past the deadline; a timer then closes the connection.
+    #[must_use]
+    pub fn run(mut self, waited: Duration) -> HandshakeStepDone {
+        let mut plain = Vec::new();
+        let is_late = waited > self.time_left;
+        let opened =
+            if is_late { Ok(()) } else { self.tls.open(&mut Vec::new(), &self.wire, &mut plain) };
+        HandshakeStepDone { token: self.token, tls: self.tls, plain, error: opened.err() }
+    }
+}
+
+/// Submits a step to a worker without blocking.
+pub type HandshakeOffload = Box<dyn Fn(HandshakeStep) + Send>;
+
+/// Handshakes in progress.
+pub(crate) struct Handshakes {
+    entries: HashMap<ConnSlot, Entry, FixedState>,
+    pub(crate) offload: Option<HandshakeOffload>,
+    /// Steps that are on a worker.
+    offloaded_steps: usize,
+}
+
+struct Entry {
+    stage: Stage,
+    /// INFO has been sent in plaintext.
+    has_sent_info: bool,
+    due: Time,
+}
+
+enum Stage {
+    /// Nothing has arrived.
+    Awaited,
+    /// The handshake has started.
+    InProgress {
+        /// The TLS state; `None` while a worker has it.
+        tls: Option<Box<Tls>>,
+        /// Bytes that arrived meanwhile.
+        waiting: Vec<u8>,
+    },
+}
+
+impl Handshakes {
+    pub(crate) fn new(seed: u64) -> Self {
+        let entries = HashMap::with_hasher(FixedState::with_seed(seed));
+        Self { entries, offload: None, offloaded_steps: 0 }
+    }
+
+    /// Whether a connection is in its handshake.
+    pub(crate) fn has(&self, slot: ConnSlot) -> bool {
+        self.entries.contains_key(&slot)
+    }
+
+    /// Drops the state of a connection.
+    pub(crate) fn remove(&mut self, slot: ConnSlot) {
+        self.entries.remove(&slot);
+    }
+}
+
+impl Engine {
+    /// Offloads handshake steps, which otherwise run inline.
+    pub fn set_handshake_offload(&mut self, offload: HandshakeOffload) {
+        self.handshakes.offload = Some(offload);
+    }
+
+    /// Whether INFO is withheld on accept, because of the protocol or `handshake_first`.
+    pub(crate) fn defers_info(&self, kind: ConnectionKind) -> bool {
+        let tls = self.options.tls_of(kind);
+        kind.profile().peer_sends_first || tls.is_some_and(|tls| tls.first != HandshakeFirst::No)
+    }
+
+    /// The TLS options of a connection's listener.
+    fn tls_at(&self, slot: ConnSlot) -> Option<Arc<ClientTls>> {
+        let client = self.sessions.get(slot)?;
+        self.options.tls_of(client.kind).cloned()
+    }
+
+    /// Prepares the handshake of an accepted connection. Returns false if its listener has no TLS.
+    pub(crate) fn expect_handshake(&mut self, token: Token) -> bool {
+        let slot = ConnSlot::of(token);
+        let Some(tls) = self.tls_at(slot) else { return false };
+        if let Some(link) = self.links.at_mut(slot) {
+            link.wire = Wire::Handshaking;
+        }
+        let has_sent_info = tls.first == HandshakeFirst::No;
+        let due = self.now + tls.timeout;
+        let entry = Entry { stage: Stage::Awaited, has_sent_info, due };
+        self.handshakes.entries.insert(slot, entry);
+        self.timers.schedule(due, token, Timer::Handshake);
+        if let HandshakeFirst::Within(delay) = tls.first {
+            self.timers.schedule(self.now + delay, token, Timer::TlsFirstFallback);
+        }
+        if !tls.is_optional {
+            self.reject_if_rate_limited(slot, &tls);
+        }
+        true
+    }
+
+    /// Closes a connection that exceeds the handshake rate limit. Returns whether it did.
+    fn reject_if_rate_limited(&mut self, slot: ConnSlot, tls: &ClientTls) -> bool {
+        let is_refused = tls.rate > 0 && self.shared.handshakes.is_exceeded(self.now, tls.rate);
+        if is_refused {
+            // Relaxed: the count is only logged.
+            if self.shared.handshakes.refused.fetch_add(1, Ordering::Relaxed) == 0 {
+                self.timers.schedule(self.now + RATE_WINDOW, NO_CONNECTION, Timer::Throttled);
+            }
+            let error = Some(ErrorText::ConnectionThrottling);
+            self.close(slot, Disconnect { reason: CloseReason::TlsHandshakeFailure, error });
+        }
+        is_refused
+    }
+
+    /// Logs the number of rate-limited connections.
+    pub(crate) fn log_throttled(&self) {
+        let refused = self.shared.handshakes.refused.swap(0, Ordering::Relaxed);
+        tracing::warn!("Rejected {refused} connections due to TLS rate limiting");
+    }
+
+    /// The `handshake_first` fallback: sends INFO to a client that has not started TLS.
+    pub(crate) fn on_tls_first_timeout(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        if let Some(entry) = self.handshakes.entries.get_mut(&slot)
+            && matches!(entry.stage, Stage::Awaited)
+            && !std::mem::replace(&mut entry.has_sent_info, true)
+        {
+            self.send_info(slot);
+        }
+    }
+
+    /// Handles the handshake timeout. If TLS is optional, a silent client continues in plaintext.
+    pub(crate) fn on_tls_timeout(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        let Some(entry) = self.handshakes.entries.get(&slot) else { return };
+        let is_optional = self.tls_at(slot).is_none_or(|tls| tls.is_optional);
+        if matches!(entry.stage, Stage::Awaited) && entry.has_sent_info && is_optional {
+            return self.continue_plaintext(token);
+        }
+        match self.sessions.get(slot).map(|it| (it.kind, it.peer)) {
+            Some((ConnectionKind::WebSocket, peer)) => {
+                tracing::error!("websocket: TLS handshake error from {peer}: i/o timeout");
+            }
+            _ => self.log_incomplete_handshake(slot, "i/o timeout"),
+        }
+        self.close(slot, CloseReason::TlsHandshakeFailure.into());
+    }
+
+    fn continue_plaintext(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        let entry = self.handshakes.entries.remove(&slot);
+        if let Some(link) = self.links.at_mut(slot) {
+            link.wire = Wire::Plain;
+        }
+        if entry.is_some_and(|entry| !entry.has_sent_info) {
+            self.send_info(slot);
+        }
+        self.begin_session(token);
+    }
+
+    /// Handles input that needs transport decoding.
+    pub(crate) fn received_wrapped(&mut self, token: Token, bytes: &[u8]) {
+        let slot = ConnSlot::of(token);
+        if self.sessions.is_route(slot) {
+            return conn::route::on_encoded_input(self, slot, bytes);
+        }
+        let Some(entry) = self.handshakes.entries.get_mut(&slot) else {
+            return self.received_encoded(token, bytes);
+        };
+        if let Some(link) = self.links.at_mut(slot) {
+            link.receive_mode = ReceiveMode::HANDSHAKE;
+        }
+        match &mut entry.stage {
+            Stage::Awaited => self.begin_handshake(token, bytes),
+            Stage::InProgress { tls, waiting } => {
+                if let Some(tls) = tls.take() {
+                    let time_left = entry.due - self.now;
+                    return self.advance_handshake(HandshakeStep {
+                        token,
+                        tls,
+                        wire: bytes.to_vec(),
+                        time_left,
+                    });
+                }
+                waiting.extend_from_slice(bytes);
+                if let Some(publisher) = self.sessions.publisher_mut(slot) {
+                    publisher.pause(PauseReason::Login);
+                }
+                self.stop_receiving(slot);
+            }
+        }
+    }
+
+    /// Starts the handshake. If TLS is optional, the first byte selects TLS or plaintext.
+    fn begin_handshake(&mut self, token: Token, bytes: &[u8]) {
+        let slot = ConnSlot::of(token);
+        let Some(options) = self.tls_at(slot) else {
+            // A reload has switched TLS off meanwhile.
+            self.continue_plaintext(token);
+            return self.received(token, bytes);
+        };
+        let Some(entry) = self.handshakes.entries.get(&slot) else { return };
+        let is_plain = bytes.first() != Some(&HANDSHAKE_RECORD);
+        if is_plain && options.is_optional && entry.has_sent_info {
+            self.continue_plaintext(token);
+            return self.received(token, bytes);
+        }
+        if is_plain
+            && self.sessions.get(slot).is_some_and(|it| it.kind == ConnectionKind::WebSocket)
+        {
+            self.send_static(slot, HTTPS_REQUIRED);
+            return self.fail_handshake(slot, &TlsError::NotTls);
+        }
+        let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
+        match Tls::accept(&options.acceptor) {
+            Ok(tls) => {
+                entry.stage = Stage::InProgress { tls: None, waiting: Vec::new() };
+                let time_left = entry.due - self.now;
+                if options.is_optional && self.reject_if_rate_limited(slot, &options) {
+                    return;
+                }
+                let (tls, wire) = (Box::new(tls), bytes.to_vec());
+                self.advance_handshake(HandshakeStep { token, tls, wire, time_left });
+            }
+            Err(error) => self.fail_handshake(slot, &error),
+        }
+    }
+
+    fn advance_handshake(&mut self, step: HandshakeStep) {
+        match &self.handshakes.offload {
+            Some(offload) => {
+                self.handshakes.offloaded_steps += 1;
+                offload(step);
+            }
+            None => self.on_handshake_step(step.run(Duration::ZERO)),
+        }
+    }
+
+    /// Whether any handshake step is on a worker.
+    #[must_use]
+    pub(crate) const fn has_offloaded_steps(&self) -> bool {
+        self.handshakes.offloaded_steps > 0
+    }
+
+    /// Handles a step that a worker has completed.
+    pub(crate) fn on_offloaded_step(&mut self, done: HandshakeStepDone) {
+        self.handshakes.offloaded_steps -= 1;
+        self.on_handshake_step(done);
+    }
+
+    /// Applies the result of a handshake step.
+    fn on_handshake_step(&mut self, done: HandshakeStepDone) {
+        let HandshakeStepDone { token, mut tls, plain, error } = done;
+        if !self.links.is_live(token) || !self.handshakes.has(ConnSlot::of(token)) {
+            return;
+        }
+        let slot = ConnSlot::of(token);
+        // A peer that does not use TLS gets no alert.
+        let has_output =
+            error.as_ref().map_or_else(|| tls.is_handshaking(), |it| *it != TlsError::NotTls);
+        if has_output {
+            self.links.touch(slot);
+            if let Some((link, pool)) = self.links.with_pool(slot) {
+                let mut block = pool.block(0);
+                tls.take_output(&mut block);
+                link.queue.append_block(pool, block);
+            }
+        }
+        if let Some(error) = error {
+            return self.fail_handshake(slot, &error);
+        }
+        let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
+        let Stage::InProgress { tls: stored, waiting } = &mut entry.stage else { return };
+        let waiting = std::mem::take(waiting);
+        if !tls.is_handshaking() {
+            let has_sent_info = entry.has_sent_info;
+            return self.finish_tls_handshake(token, tls, has_sent_info, &plain, &waiting);
+        }
+        if waiting.is_empty() {
+            *stored = Some(tls);
+            if let Some(publisher) = self.sessions.publisher_mut(slot).filter(|it| it.is_paused()) {
+                publisher.state = ReadState::Ready;
+                self.receive_next(slot);
+            }
+        } else {
+            let time_left = entry.due - self.now;
+            self.advance_handshake(HandshakeStep { token, tls, wire: waiting, time_left });
+        }
+    }
+
+    /// Starts the session and processes the input that followed the handshake.
+    fn finish_tls_handshake(
+        &mut self,
+        token: Token,
+        tls: Box<Tls>,
+        has_sent_info: bool,
+        plain: &[u8],
+        waiting: &[u8],
+    ) {
+        let slot = ConnSlot::of(token);
+        self.handshakes.remove(slot);
+        // A reload may have changed the pins during the handshake.
+        if self.tls_at(slot).is_some_and(|options| !satisfies_pins(&tls, &options.pins)) {
+            return self.fail_handshake(slot, &TlsError::NotPinned);
+        }
+        let Some(link) = self.links.at_mut(slot) else { return };
+        // A well-behaved client cannot complete the handshake while output is still queued.
+        if link.queue.has_work() || link.closing != Closing::No {
+            return self.abort(slot);
+        }
+        link.wire = Wire::Sealed(Box::new(Transport::from(tls)));
+        let Some(client) = self.sessions.get_mut(slot) else { return };
+        client.is_tls_first = !has_sent_info && client.kind == ConnectionKind::Client;
+        let was_paused = client.is_paused();
+        client.publisher.state = ReadState::Ready;
+        let has_ended = std::mem::take(&mut client.publisher.has_ended);
+        self.on_transport_ready(token, !has_sent_info);
+        self.links.touch(slot);
+        self.on_decoded(token, plain);
+        if !waiting.is_empty() {
+            self.received_encoded(token, waiting);
+        }
+        if has_ended {
+            self.on_eof(slot);
+        } else if was_paused && self.links.is_open(slot) {
+            self.arm_unless_paused(slot);
+        }
+    }
+
+    /// Passes decoded input to the WebSocket upgrade or to the protocol parser.
+    fn on_decoded(&mut self, token: Token, plain: &[u8]) {
+        let slot = ConnSlot::of(token);
+        if plain.is_empty() {
+            return;
+        }
+        if self.upgrades.has(slot) {
+            self.received_upgrade_request(token, plain);
+        } else {
+            self.read(slot, plain);
+        }
+    }
+
+    fn fail_handshake(&mut self, slot: ConnSlot, error: &TlsError) {
+        if *error == TlsError::NotTls {
+            self.log_incomplete_handshake(slot, error);
+        } else {
+            self.log_error(slot, format_args!("TLS handshake error: {error}"));
+        }
+        self.close(slot, CloseReason::TlsHandshakeFailure.into());
+    }
+
+    /// Logs a peer that does not complete TLS. Among clients that is usually a health check or a
+    /// port scan, but among leaf nodes a mismatch of `handshake_first`.
+    pub(crate) fn log_incomplete_handshake(&self, slot: ConnSlot, cause: impl fmt::Display) {
+        if self.sessions.get(slot).is_some_and(|it| it.kind.is_leaf()) {
+            self.log_error(slot, format_args!("TLS leafnode handshake error: {cause}"));
+        } else {
+            self.log_debug(slot, format_args!("TLS handshake error: {cause}"));
+        }
+    }
+
+    /// The TLS state of a connection, if it has any.
+    pub(crate) fn tls_session(&self, slot: ConnSlot) -> Option<&Tls> {
+        self.links.at(slot)?.wire.transport()?.tls_layer()
+    }
+
+    /// Fails if a connection with unparsed input is in its TLS handshake. TLS yields no data
+    /// before the handshake is complete, so that input arrived in clear.
+    pub(crate) fn reject_plaintext(&self, slot: ConnSlot) -> Result<(), Disconnect> {
+        if !self.tls_session(slot).is_some_and(Tls::is_handshaking) {
+            return Ok(());
+        }
+        self.log_error(slot, "TLS handshake error: plaintext received before the handshake");
+        Err(Disconnect { reason: CloseReason::TlsHandshakeFailure, error: None })
+    }
+
+    /// The pin sets that apply to a connection: that of its listener, and that of a tunnelled
+    /// protocol. A remote reconnects when its pins change.
+    fn pins_of<'a>(&self, slot: ConnSlot, options: &'a EngineOptions) -> [&'a [String]; 2] {
+        let of = |kind| options.tls_of(kind).map_or(&[][..], |tls| &tls.pins);
+        match self.sessions.get(slot) {
+            Some(client) if client.is_tunnelled() => {
+                [of(ConnectionKind::WebSocket), of(client.kind.native())]
+            }
+            Some(client) => [of(client.kind.native()), &[]],
+            None if self.sessions.is_route(slot) => {
+                [options.routes.tls.as_ref().map_or(&[][..], |tls| &tls.pins), &[]]
+            }
+            None => [&[], &[]],
+        }
+    }
+
+    /// Closes connections of every kind whose key is no longer pinned.
+    pub(crate) fn recheck_pins(&mut self, earlier: &EngineOptions) {
+        let is_unpinned = |slot: &ConnSlot| {
+            let Some(tls) = self.tls_session(*slot) else { return false };
+            let sets = self.pins_of(*slot, &self.options);
+            sets != self.pins_of(*slot, earlier)
+                && !sets.iter().all(|pins| satisfies_pins(tls, pins))
+        };
+        let unpinned: Vec<_> =
+            self.links.iter().map(|(slot, _)| slot).filter(is_unpinned).collect();
+        for slot in unpinned {
+            self.close(slot, CloseReason::TlsHandshakeFailure.into());
+        }
+    }
+
+    /// Closes the inbound routes and gateways whose certificate lacks a newly required name.
+    pub(crate) fn recheck_server_names(&mut self, earlier: &EngineOptions) {
+        let is_refused = |slot: &ConnSlot| {
+            let [now, before] = [&*self.options, earlier].map(|options| {
+                if self.sessions.is_route(*slot) {
+                    return options.routes.tls.as_ref()?.names.as_ref();
+                }
+                self.sessions.get(*slot).filter(|it| it.kind.is_gateway())?;
+                options.gateways.as_ref()?.names.as_ref()
+            });
+            let Some(names) = now.filter(|_| now != before) else { return false };
+            let certificate = self.tls_session(*slot).and_then(Tls::client_certificate);
+            certificate.is_some_and(|it| !names.admit(it.der()))
+        };
+        let refused: Vec<_> = self.links.iter().map(|(slot, _)| slot).filter(is_refused).collect();
+        for slot in refused {
+            self.close(slot, CloseReason::AuthenticationFailure.into());
+        }
+    }
+
+    /// Decodes and processes TLS, WebSocket or compressed input.
+    fn received_encoded(&mut self, token: Token, bytes: &[u8]) {
+        let mut progress = self.decode_input(token, bytes);
+        while progress == Progress::Paused && !self.sessions.is_paused(ConnSlot::of(token)) {
+            progress = self.decode_input(token, &[]);
+        }
+    }
+
+    /// Decodes the input that was buffered while the connection was paused.
+    pub(crate) fn decode_buffered(&mut self, slot: ConnSlot) {
+        let transport = self.links.at(slot).and_then(|link| link.wire.transport());
+        let has_more = transport.is_some_and(|it| it.buffered_bytes() > 0);
+        if has_more && !self.sessions.is_route(slot) && self.links.is_open(slot) {
+            self.received_encoded(self.links.token(slot), &[]);
+        }
+    }
+
+    /// Decodes and processes one chunk of input. Returns whether more remains.
+    fn decode_input(&mut self, token: Token, bytes: &[u8]) -> Progress {
+        let slot = ConnSlot::of(token);
+        self.set_message_limits(slot);
+        let Some((link, pool)) = self.links.with_pool(slot) else { return Progress::Done };
+        let Some(transport) = link.wire.transport_mut() else { return Progress::Done };
+        let mut plain = self.memory.take_plain();
+        let opened = transport.open(&mut pool.scratch, bytes, &mut plain);
+        let (wants_write, has_ended) = (transport.wants_write(), transport.peer_has_closed());
+        let is_handshaking = transport.is_handshaking();
+        if wants_write {
+            self.links.touch(slot);
+        }
+        self.on_decoded(token, &plain);
+        plain.clear();
+        plain.shrink_to(DECODE_CAPACITY);
+        self.memory.put_back_plain(plain);
+        if !self.links.is_live(token) || !self.links.is_open(slot) {
+            return Progress::Done;
+        }
+        if let Err(error) = &opened {
+            // Only outbound connections complete their handshake here.
+            let (what, reason) = if is_handshaking {
+                ("TLS leafnode handshake error: ", CloseReason::TlsHandshakeFailure)
+            } else {
+                ("", CloseReason::ReadError)
+            };
+            self.log_error(slot, format_args!("{what}{error}"));
+            self.close(slot, Disconnect { reason, error: None });
+        } else if has_ended && opened == Ok(Progress::Done) {
+            self.on_eof(slot);
+        }
+        opened.unwrap_or(Progress::Done)
+    }
+}
+
+/// Whether the peer's key is pinned. An empty set allows any peer.
+fn satisfies_pins(tls: &Tls, pins: &[String]) -> bool {
+    pins.is_empty() || tls.peer_certificates().first().is_some_and(|it| tls::is_pinned(it, pins))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn handshake_rate_limit_resets_every_second() {
+        let rate = HandshakeRate::default();
+        let passed = |at: u64| {
+            // A realistic clock value, to exercise the packing.
+            let now = Time::ZERO + Duration::from_secs(1 << 31) + Duration::from_millis(at);
+            (0..7).filter(|_| !rate.is_exceeded(now, 3)).count()
+        };
+        assert_eq!([passed(5000), passed(5999), passed(6000), passed(9000)], [3, 0, 3, 3]);
+    }
+}

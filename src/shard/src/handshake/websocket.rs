@@ -1,0 +1,248 @@
+//! The WebSocket upgrade, inbound and outbound.
+//!
+//! Invariant: at most [`upgrade::REQUEST_MAX`] bytes and one read are buffered per connection, and
+//! only until the handshake timeout.
+
+use base::close::CloseReason;
+use base::ids::ConnSlot;
+use base::work;
+use conn::{ConnectionKind, Timer};
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+use proto::connect::Connect;
+use ring::{Time, Token};
+use transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome};
+use transport::websocket::{Limits, WebSocket};
+
+use crate::Engine;
+
+/// The size limit of a compressed message before authentication.
+const UNAUTHENTICATED_MESSAGE_MAX: usize = 64 << 10;
+/// The allowance above `max_payload` for control lines and small messages in the same frame.
+const LINES_MAX: usize = 64 << 10;
+
+/// Incomplete upgrade requests and responses.
+pub(crate) struct Upgrades(HashMap<ConnSlot, Vec<u8>, FixedState>);
+
+impl Upgrades {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(HashMap::with_hasher(FixedState::with_seed(seed)))
+    }
+
+    /// Whether a connection's upgrade is pending.
+    pub(crate) fn has(&self, slot: ConnSlot) -> bool {
+        self.0.contains_key(&slot)
+    }
+
+    /// Drops the state of a connection.
+    pub(crate) fn remove(&mut self, slot: ConnSlot) {
+        self.0.remove(&slot);
+    }
+}
+
+impl Engine {
+    /// Waits for the upgrade request.
+    pub(crate) fn await_upgrade(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        let Some(websocket) = self.options.websocket.clone() else { return };
+        if let Some(link) = self.links.at_mut(slot) {
+            link.wire.add_layers();
+        }
+        self.upgrades.0.insert(slot, Vec::new());
+        self.timers.schedule(self.now + websocket.timeout, token, Timer::Upgrade);
+    }
+
+    pub(crate) fn on_upgrade_timeout(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        if self.upgrades.has(slot) {
+            self.close(slot, CloseReason::ProtocolViolation.into());
+        }
+    }
+
+    /// Handles input during the upgrade.
+    pub(crate) fn received_upgrade_request(&mut self, token: Token, bytes: &[u8]) {
+        let slot = ConnSlot::of(token);
+        if let Some((hub, key)) = self.leafs.upgrade_request(slot) {
+            return self.received_upgrade_response(slot, &hub, &key, bytes);
+        }
+        let Some(websocket) = self.options.websocket.clone() else { return };
+        let Some(request) = self.upgrades.0.get_mut(&slot) else { return };
+        request.extend_from_slice(bytes);
+        match upgrade::respond(request, &websocket.rules) {
+            Outcome::Incomplete => {}
+            Outcome::Refused(response, why) => {
+                request.clear();
+                self.send(slot, |out| out.extend_from_slice(&response));
+                self.log_upgrade_error(slot, why);
+            }
+            Outcome::Broken(why) => {
+                self.log_upgrade_error(slot, why);
+                self.close(slot, CloseReason::ProtocolViolation.into());
+            }
+            Outcome::Upgraded(agreed, response) => {
+                self.upgrades.remove(slot);
+                let (is_mqtt, is_leaf) = (agreed.is_mqtt, agreed.is_leaf);
+                if let Some(client) = self.sessions.get_mut(slot) {
+                    if agreed.forwarded_for.is_some() {
+                        client.metadata.get_or_insert_default().forwarded_for =
+                            agreed.forwarded_for;
+                    }
+                    if is_mqtt {
+                        client.kind = ConnectionKind::MqttWebSocket;
+                    } else if is_leaf {
+                        client.kind = ConnectionKind::InboundLeaf;
+                        client.nonce = Some(auth::nonce(self.seed, client.cid));
+                        client.state.init_leaf().is_websocket = true;
+                    }
+                }
+                self.verify_tunnelled_certificate(slot);
+                let limits = Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX };
+                let frames = WebSocket::new(*agreed, response, limits);
+                if let Some(transport) =
+                    self.links.at_mut(slot).and_then(|it| it.wire.transport_mut())
+                {
+                    transport.frame(frames);
+                }
+                self.links.touch(slot);
+                if is_leaf {
+                    self.log_notice(slot, "Leafnode connection created");
+                }
+                if !is_mqtt {
+                    self.send_info(slot);
+                }
+                self.begin_session(token);
+            }
+        }
+    }
+
+    /// Verifies the certificate of a tunnelled connection against the CAs and pins of its
+    /// protocol's own listener, which may differ from those of the WebSocket listener.
+    fn verify_tunnelled_certificate(&mut self, slot: ConnSlot) {
+        let client = self.sessions.get(slot).filter(|client| client.is_tunnelled());
+        let native = client.and_then(|client| self.options.tls_of(client.kind.native()));
+        let Some((native, tls)) = native.zip(self.tls_session(slot)) else { return };
+        let is_trusted = native.acceptor.accepts(tls.peer_certificates(), self.now - Time::ZERO);
+        self.budget.spend(work::SIGNATURE);
+        if let Some(client) = self.sessions.get_mut(slot) {
+            client.has_untrusted_certificate = !is_trusted;
+        }
+    }
+
+    /// Sends the upgrade request of an outbound leaf node connection.
+    pub(crate) fn request_upgrade(
+        &mut self,
+        slot: ConnSlot,
+        handshake: &ClientHandshake,
+        key: &Key,
+    ) {
+        if let Some(link) = self.links.at_mut(slot) {
+            link.wire.add_layers();
+        }
+        self.upgrades.0.insert(slot, Vec::new());
+        self.send(slot, |out| out.extend_from_slice(&handshake.request(key)));
+    }
+
+    /// Handles the hub's upgrade response.
+    fn received_upgrade_response(
+        &mut self,
+        slot: ConnSlot,
+        handshake: &ClientHandshake,
+        key: &Key,
+        bytes: &[u8],
+    ) {
+        let Some(response) = self.upgrades.0.get_mut(&slot) else { return };
+        response.extend_from_slice(bytes);
+        let (len, agreed) = match handshake.agree(key, response) {
+            Ok(None) => return,
+            Ok(Some(agreed)) => agreed,
+            Err(why) => {
+                self.log_error(slot, format_args!("Error soliciting websocket connection: {why}"));
+                return self.close(slot, CloseReason::ReadError.into());
+            }
+        };
+        let behind = response.split_off(len);
+        self.upgrades.remove(slot);
+        let mut frames =
+            WebSocket::new(agreed, Vec::new(), Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX });
+        frames.keep(behind);
+        if let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut()) {
+            transport.frame(frames);
+        }
+        self.decode_buffered(slot);
+    }
+
+    fn log_upgrade_error(&self, slot: ConnSlot, why: &str) {
+        self.log_error(slot, format_args!("websocket handshake error: {why}"));
+    }
+
+    /// Raises the transport's message size limit once the session is authenticated.
+    pub(crate) fn set_message_limits(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.get(slot) else { return };
+        let may_be_framed =
+            matches!(client.kind, ConnectionKind::WebSocket | ConnectionKind::MqttWebSocket);
+        if (may_be_framed || client.kind.is_leaf())
+            && client.is_open()
+            && let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut())
+        {
+            let largest = usize::try_from(self.options.limits.max_payload).unwrap_or(usize::MAX);
+            transport.set_message_limits(Limits { message_max: largest.saturating_add(LINES_MAX) });
+        }
+    }
+
+    /// Fills in credentials that CONNECT omits from cookies.
+    pub(crate) fn add_cookies(&self, slot: ConnSlot, connect: &mut Connect) {
+        let transport = self.links.at(slot).and_then(|link| link.wire.transport());
+        let Some(cookies) = transport.and_then(|it| it.cookies()) else { return };
+        let fill = |slot: &mut Option<Box<str>>, value: &Option<Box<str>>| {
+            if slot.as_ref().is_none_or(|text| text.is_empty()) && value.is_some() {
+                slot.clone_from(value);
+            }
+        };
+        fill(&mut connect.user, &cookies.user);
+        fill(&mut connect.pass, &cookies.pass);
+        fill(&mut connect.auth_token, &cookies.token);
+        fill(&mut connect.jwt, &cookies.jwt);
+    }
+}
+
+/// The status code of the close frame.
+pub(crate) const fn status(reason: CloseReason) -> u16 {
+    match reason {
+        CloseReason::ClientClosed => 1000,
+        CloseReason::ServerShutdown | CloseReason::StaleConnection => 1001,
+        CloseReason::ProtocolViolation
+        | CloseReason::ParseError
+        | CloseReason::BadClientProtocolVersion => 1002,
+        CloseReason::MaxPayloadExceeded => 1009,
+        CloseReason::AuthenticationTimeout
+        | CloseReason::AuthenticationFailure
+        | CloseReason::AuthenticationExpired
+        | CloseReason::CredentialsRevoked
+        | CloseReason::MaxConnectionsExceeded
+        | CloseReason::MaxAccountConnectionsExceeded
+        | CloseReason::MaxControlLineExceeded
+        | CloseReason::MaxSubscriptionsExceeded
+        | CloseReason::MissingAccount
+        | CloseReason::SlowConsumerPendingBytes
+        | CloseReason::SlowConsumerWriteDeadline => 1008,
+        CloseReason::TlsHandshakeFailure
+        | CloseReason::WriteError
+        | CloseReason::ReadError
+        | CloseReason::IncorrectPort
+        | CloseReason::DuplicateRoute
+        | CloseReason::RouteRemoved
+        | CloseReason::WrongGateway
+        | CloseReason::InternalClient
+        | CloseReason::MessageHeaderViolation
+        | CloseReason::NoRespondersRequiresHeaders
+        | CloseReason::ClusterNameConflict
+        | CloseReason::DuplicateRemoteLeafNodeConnection
+        | CloseReason::DuplicateClientId
+        | CloseReason::DuplicateServerName
+        | CloseReason::MinimumVersionRequired
+        | CloseReason::ClusterNamesIdentical
+        | CloseReason::Kicked
+        | CloseReason::ProxyNotTrusted
+        | CloseReason::ProxyRequired => 1011,
+    }
+}

@@ -1,0 +1,24 @@
+//! Takes the registered pool back from slow consumers and slow publishers.
+
+use base::ids::ConnSlot;
+use conn::SessionTable;
+use ring::Time;
+use routing::outbound::LinkTable;
+
+/// Moves queued and partly received payloads to the heap, if an eviction is due.
+pub(crate) fn evict_if_exhausted(links: &mut LinkTable, sessions: &mut SessionTable, now: Time) {
+    if !links.pool.registered.take_eviction_due(now) {
+        return;
+    }
+    links.evict();
+    for slot in (0..sessions.slots()).map(ConnSlot::at) {
+        let partial = sessions.publisher_mut(slot).and_then(|it| it.input.partial.as_mut());
+        if let Some(body) = partial.and_then(|it| it.body.as_mut()).filter(|it| it.is_registered())
+        {
+            // A partial payload does not count as pending.
+            links.pool.count(body);
+            links.pool.move_to_heap(body);
+            links.pool.set_aside(body);
+        }
+    }
+}

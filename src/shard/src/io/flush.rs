@@ -1,0 +1,253 @@
+//! Flushing: at the end of a turn, each dirty outbound queue gets one send.
+
+use std::sync::atomic::Ordering;
+
+use base::close::CloseReason;
+use base::ids::ConnSlot;
+use ring::{Batch, Errno, Op, SendMode, Time, Token};
+use routing::outbound::{Closing, Link, SendState};
+
+use crate::Engine;
+use crate::io::evict;
+use crate::telemetry::incidents::Recipient;
+
+/// The minimum size of a zero-copy send.
+const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
+/// The bytes and sends whose completions may go unreaped while the ring sleeps. Until reaped they
+/// hold memory and count as pending.
+const UNREAPED_BYTES_MAX: usize = 64 << 10;
+const UNREAPED_SENDS_MAX: usize = 16;
+/// The bytes flushed per turn, beyond which large queues wait for the next turn. The kernel copies
+/// a megabyte in about 200 us.
+const FLUSH_BYTES_PER_TURN: usize = 4 << 20;
+
+/// Accounting for the sends of a turn.
+#[derive(Default)]
+pub(crate) struct Sends {
+    count: usize,
+    bytes: usize,
+    /// Further work depends on their completion.
+    has_follow_up: bool,
+    /// This turn's change to the server's pending bytes.
+    pending_change: isize,
+    /// The shared block memory last added to the server's total.
+    shared_bytes_in_use: usize,
+}
+
+impl Sends {
+    /// Whether the ring must report their completions before it sleeps.
+    pub(crate) const fn is_awaited(&self) -> bool {
+        let is_much = self.count > UNREAPED_SENDS_MAX || self.bytes > UNREAPED_BYTES_MAX;
+        self.has_follow_up || is_much
+    }
+
+    /// Updates the pending bytes of a link.
+    pub(crate) fn count_pending(&mut self, link: &mut Link) {
+        self.pending_change += link.count_bytes();
+    }
+
+    fn begin_flush(&mut self) {
+        (self.count, self.bytes, self.has_follow_up) = (0, 0, false);
+    }
+}
+
+/// The outcome of a send.
+pub(crate) struct Sent {
+    pub(crate) batch: Batch,
+    /// The bytes written.
+    pub(crate) bytes: usize,
+    pub(crate) error: Option<Errno>,
+    /// A zero-copy send fell back to copying.
+    pub(crate) copied: bool,
+    /// The completion was reported immediately, so it can be timed.
+    pub(crate) timely: bool,
+}
+
+impl Engine {
+    /// Starts a send on each dirty link that has none in flight.
+    pub(crate) fn flush(&mut self, clock: &dyn Fn() -> Time) {
+        self.sends.begin_flush();
+        evict::evict_if_exhausted(&mut self.links, &mut self.sessions, self.now);
+        let dirty = self.links.take_dirty();
+        for slot in &dirty {
+            if self.sends.bytes >= FLUSH_BYTES_PER_TURN && self.has_much_to_send(*slot) {
+                self.links.postpone_flush(*slot);
+            } else {
+                self.flush_link(*slot, clock);
+            }
+        }
+        self.links.restore_dirty(dirty);
+        if !self.router.overflowed.is_empty() {
+            self.sends.has_follow_up = true;
+            self.settle_overflowed();
+        }
+        self.share_pending();
+        let is_awaited = self.backpressure.is_awaited() || self.latency.should_sample();
+        self.sends.has_follow_up |= self.sends.count > 0 && is_awaited;
+    }
+
+    fn has_much_to_send(&self, slot: ConnSlot) -> bool {
+        self.links.at(slot).is_some_and(|link| link.pending_bytes() > UNREAPED_BYTES_MAX)
+    }
+
+    /// Applies this turn's change to the server's pending bytes.
+    fn share_pending(&mut self) {
+        let in_use = self.links.pool.shared_bytes_in_use();
+        let in_use_before = std::mem::replace(&mut self.sends.shared_bytes_in_use, in_use);
+        let change = std::mem::take(&mut self.sends.pending_change)
+            + in_use.cast_signed().wrapping_sub(in_use_before.cast_signed());
+        if change != 0 {
+            // Relaxed: the counter synchronizes nothing. A negative change subtracts by wrapping.
+            self.shared.pending_bytes.fetch_add(change.cast_unsigned(), Ordering::Relaxed);
+        }
+    }
+
+    fn flush_link(&mut self, slot: ConnSlot, clock: &dyn Fn() -> Time) {
+        let token = self.links.token(slot);
+        let Some((link, pool)) = self.links.with_pool(slot) else { return };
+        link.dirty = false;
+        if std::mem::take(&mut link.has_messages) {
+            link.active_at = self.now;
+        }
+        self.sends.count_pending(link);
+        if self.options.is_overflowed(link) {
+            self.router.overflowed.push(slot);
+        } else if self.options.is_behind(link) {
+            let (sessions, accounts) = (&self.sessions, &*self.options.accounts);
+            self.incidents.on_stall(Recipient { slot, link, sessions, accounts }, self.now);
+        }
+        if link.is_sending() {
+            return;
+        }
+        if matches!(link.closing, Closing::Ending | Closing::Gone) {
+            return self.advance_closing(slot, false);
+        }
+        if link.awaits_writable() {
+            return self.await_writable(token);
+        }
+        let is_writable = std::mem::take(&mut link.send) == SendState::Writable;
+        let is_rest = link.queue.has_partial_batch();
+        link.refill(pool, clock);
+        if !is_rest {
+            link.batch_at = self.now;
+        }
+        let Some(batch) = link.queue.take(pool) else {
+            if link.closing != Closing::No {
+                self.advance_closing(slot, false);
+            }
+            return;
+        };
+        let mode = send_mode(link, &batch, is_writable);
+        if !link.refused {
+            link.progress_at = self.now;
+        }
+        link.send = SendState::InFlight;
+        if !is_writable {
+            link.arrived_at = self.latency.send();
+        }
+        self.counters.zero_copy_sends += u64::from(mode == SendMode::ZeroCopy);
+        self.sends.count += 1;
+        self.sends.bytes += batch.remaining();
+        // A send that waited for writability is always timed, for the bandwidth estimate.
+        self.sends.has_follow_up |= link.has_work() || link.closing != Closing::No || is_writable;
+        self.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
+        if mode != SendMode::Try {
+            self.watch_progress(token);
+        }
+    }
+
+    /// Defers the choice of the next batch until the socket is writable.
+    fn await_writable(&mut self, token: Token) {
+        let Some(link) = self.links.at_mut(ConnSlot::of(token)) else { return };
+        link.send = SendState::InFlight;
+        link.batch_at = self.now;
+        link.arrived_at = self.latency.send();
+        if let Some(estimator) = &mut link.estimator {
+            estimator.record_poll(self.counters.turns);
+        }
+        self.ops.push((token, Op::AwaitWritable { socket: link.socket }));
+        self.watch_progress(token);
+    }
+
+    /// Handles a socket that has become writable.
+    pub(crate) fn on_writable(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        let Some(link) = self.links.at_mut(slot) else { return };
+        debug_assert!(link.is_sending(), "completion without a pending operation");
+        link.send = SendState::Writable;
+        if let Some(estimator) = &mut link.estimator {
+            estimator.record_writable(self.counters.turns);
+        }
+        self.links.touch(slot);
+    }
+
+    /// Handles a send completion.
+    pub(crate) fn sent(&mut self, token: Token, sent: Sent) {
+        let slot = ConnSlot::of(token);
+        let Sent { batch, bytes, error, copied, timely } = sent;
+        let now = self.now;
+        if !self.links.is_live(token) {
+            return;
+        }
+        let Some((link, pool)) = self.links.with_pool(slot) else { return };
+        debug_assert!(link.is_sending(), "completion without a pending operation");
+        link.send = SendState::Idle;
+        if copied {
+            link.disable_zero_copy(pool);
+        }
+        let whole = bytes == batch.remaining();
+        // Publishers may still be waiting although the short write was completed in an earlier
+        // turn.
+        if bytes > 0 && (link.refused || link.is_awaited) {
+            self.backpressure.note_progress();
+        }
+        if bytes > 0 {
+            link.progress_at = now;
+        }
+        link.queue.settle(pool, batch, bytes);
+        link.is_awaited &= link.pending_bytes() > 0;
+        link.refused = !whole || (link.low_bandwidth().is_some() && link.has_work());
+        if link.record_send(now, bytes, whole) {
+            let rate = link.low_bandwidth().map(|low_bandwidth| low_bandwidth.rate);
+            self.ops.push((token, Op::TuneSendBuffer { socket: link.socket, rate }));
+        }
+        self.sends.count_pending(link);
+        if timely {
+            self.latency.sent(now, link.arrived_at);
+        } else {
+            self.latency.sent_untimed();
+        }
+        self.counters.sends += 1;
+        self.counters.short_sends += u64::from(!whole && error.is_none());
+        self.counters.zero_copy_copied += u64::from(copied);
+        if error.is_some() {
+            link.discard(pool);
+            return self.send_failed(slot);
+        }
+        let has_more = link.has_work() || link.closing != Closing::No;
+        if !whole {
+            self.watch_progress(token);
+        }
+        if has_more {
+            self.links.touch(slot);
+        }
+    }
+
+    fn send_failed(&mut self, slot: ConnSlot) {
+        if self.links.is_open(slot) {
+            self.close(slot, CloseReason::WriteError.into());
+        } else {
+            self.abort(slot);
+        }
+    }
+}
+
+fn send_mode(link: &Link, batch: &Batch, is_writable: bool) -> SendMode {
+    if link.uses_zero_copy() && batch.remaining() >= ZERO_COPY_BYTES_MIN {
+        SendMode::ZeroCopy
+    } else if link.refused && !is_writable {
+        SendMode::Wait
+    } else {
+        SendMode::Try
+    }
+}

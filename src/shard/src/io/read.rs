@@ -1,0 +1,345 @@
+//! Framing: splits input into operations.
+//!
+//! Operations borrow the receive buffer. An incomplete one is buffered until the next read. A large
+//! payload is assembled in the shared block from which it will be sent.
+
+use std::sync::Arc;
+
+use base::close::CloseReason;
+use base::ids::ConnSlot;
+use conn::{DetachedInput, Disconnect, INLINE_MESSAGE_MAX, PartialPayload, ReadState};
+use proto::client;
+use proto::encode::{self, CRLF};
+use ring::Token;
+use routing::outbound::{Closing, ReceiveMode, ReceiveState, Wire};
+use transport::Transport;
+
+use crate::Engine;
+
+/// Buffered input above which an unauthenticated connection is closed.
+const UNVERIFIED_MAX: usize = 2 << 20;
+/// Buffered input above which its receive is cancelled.
+const UNVERIFIED_BUFFERED_MAX: usize = 1 << 10;
+/// Buffered input above which a paused client's receive is cancelled.
+const WAITING_MAX: usize = 64 << 10;
+/// The size of the pool of partial payloads.
+const SPARE_PAYLOADS: usize = 16;
+/// The size of the pool of bulk input buffers.
+const SPARE_INPUTS: usize = 4;
+
+/// Reusable input buffers.
+#[derive(Default)]
+pub(crate) struct ReadMemory {
+    #[expect(clippy::vec_box, reason = "the boxes are reused")]
+    payloads: Vec<Box<PartialPayload>>,
+    /// For unparsed input.
+    inputs: Vec<Vec<u8>>,
+    /// For decoded transport input.
+    pub(crate) plain: Vec<u8>,
+}
+
+impl ReadMemory {
+    /// Takes the decode buffer, empty. It must be [returned](Self::put_back_plain).
+    pub(crate) fn take_plain(&mut self) -> Vec<u8> {
+        let mut plain = std::mem::take(&mut self.plain);
+        plain.clear();
+        plain
+    }
+
+    pub(crate) fn put_back_plain(&mut self, plain: Vec<u8>) {
+        self.plain = plain;
+    }
+
+    /// A bulk-sized buffer for `len` bytes; `None` if the pool is empty and `len` is small.
+    fn input(&mut self, len: usize) -> Option<Vec<u8>> {
+        let made =
+            || (len > INLINE_MESSAGE_MAX).then(|| Vec::with_capacity(ring::BULK_RECEIVE_BYTES_MAX));
+        self.inputs.pop().or_else(made)
+    }
+}
+
+/// The kinds of connections that had input in this turn.
+#[derive(Default)]
+pub(crate) struct InputSources {
+    /// TLS clients.
+    encrypted: bool,
+    /// All others.
+    others: bool,
+}
+
+impl Engine {
+    /// Whether all input of this turn came from TLS clients, for which the ring does not busy-poll.
+    #[must_use]
+    pub(crate) const fn received_only_tls(&self) -> bool {
+        self.input_sources.encrypted && !self.input_sources.others
+    }
+
+    /// Handles received bytes.
+    pub(crate) fn received(&mut self, token: Token, bytes: &[u8]) {
+        let slot = ConnSlot::of(token);
+        let Some(link) = self.links.get_mut(token) else { return };
+        if link.closing != Closing::No {
+            return;
+        }
+        link.receive_mode = link.receive_mode.after(bytes.len());
+        let is_wrapped = !matches!(link.wire, Wire::Plain);
+        let is_encrypted = link.wire.transport().is_some_and(Transport::is_tls);
+        if link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light {
+            // Rearm in bulk mode.
+            self.stop_receiving(slot);
+        }
+        // Routes also carry the messages of plaintext clients.
+        if is_encrypted && !self.sessions.is_route(slot) {
+            self.input_sources.encrypted = true;
+        } else {
+            self.input_sources.others = true;
+        }
+        if self.proxied.awaits(slot) {
+            let Some(rest) = self.read_proxy_header(slot, bytes) else { return };
+            return self.received_after_header(token, is_wrapped, &rest);
+        }
+        self.received_after_header(token, is_wrapped, bytes);
+    }
+
+    /// Handles input that follows the optional PROXY header.
+    fn received_after_header(&mut self, token: Token, is_wrapped: bool, bytes: &[u8]) {
+        if bytes.is_empty() {
+            return;
+        }
+        if is_wrapped {
+            return self.received_wrapped(token, bytes);
+        }
+        self.read(ConnSlot::of(token), bytes);
+    }
+
+    /// Processes buffered and new input, and buffers the remainder.
+    pub(crate) fn read(&mut self, slot: ConnSlot, bytes: &[u8]) {
+        let is_route = self.sessions.is_route(slot);
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        // A lone PONG does not count as activity, or it would suppress the next PING.
+        if is_route || !bytes.eq_ignore_ascii_case(encode::PONG) {
+            publisher.last_read_at = self.now;
+        }
+        if !publisher.is_paused() && self.budget.is_turn_over() {
+            self.await_turn(slot);
+        }
+        if self.sessions.is_paused(slot) {
+            self.buffer_input(slot, bytes);
+            return self.finish_read(slot, Ok(()));
+        }
+        self.begin_publisher();
+        let used = match self.sessions.publisher(slot).map_or(0, |it| it.input.buffered()) {
+            0 => self.read_ops(slot, bytes),
+            _ => self.read_continuation(slot, bytes),
+        };
+        let outcome = used.map(|used| self.buffer_rest(slot, &bytes[used..]));
+        self.finish_read(slot, outcome);
+    }
+
+    /// Executes complete operations until the input ends or the connection exhausts its budget,
+    /// pauses or closes. Returns the bytes consumed.
+    fn read_ops(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
+        let mut at = self.read_payload(slot, bytes)?;
+        while at < bytes.len() && !self.sessions.is_paused(slot) {
+            let rest = &bytes[at..];
+            let used = match self.publish_repeated(slot, rest) {
+                0 => self.read_operation(slot, rest)?,
+                used => used,
+            };
+            if used == 0 {
+                break;
+            }
+            at += used;
+            self.pause_if_interest_backlog(slot);
+            if self.is_share_used() && at < bytes.len() && !self.sessions.is_paused(slot) {
+                self.await_turn(slot);
+            }
+        }
+        Ok(at)
+    }
+
+    /// Completes the buffered operation from `bytes`, then continues with the rest. Returns the
+    /// bytes consumed.
+    fn read_continuation(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
+        let mut waiting = publisher.input.take();
+        let mut taken = 0;
+        loop {
+            let rest = &bytes[taken..];
+            let missing = self.missing(slot, waiting.as_slice(), rest);
+            let now = missing.min(rest.len());
+            waiting.extend(&rest[..now]);
+            taken += now;
+            if now == 0 {
+                break;
+            }
+        }
+        let used = self.read_ops(slot, waiting.as_slice());
+        self.put_back(slot, waiting, used.unwrap_or(0));
+        used?;
+        // If the operation is still incomplete, it has absorbed all of `bytes`.
+        if self.sessions.is_paused(slot) {
+            return Ok(taken);
+        }
+        Ok(taken + self.read_ops(slot, &bytes[taken..])?)
+    }
+
+    /// Handles an incomplete payload: `rest` is the received part of `len` bytes, including CRLF.
+    /// Returns the bytes consumed: all for a large payload, which gets its own block, and
+    /// otherwise 0.
+    pub(crate) fn await_payload(
+        &mut self,
+        slot: ConnSlot,
+        line: &[u8],
+        rest: &[u8],
+        len: usize,
+    ) -> Result<usize, Disconnect> {
+        let size = len - CRLF.len();
+        if rest.len() > size {
+            // Only the LF is missing, so validate the CR now.
+            client::payload_end(&rest[size..]).map_err(|error| {
+                self.reject_payload_end(slot, error, line.len() + size, &rest[size..])
+            })?;
+        }
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
+        if line.len() + len <= INLINE_MESSAGE_MAX {
+            return Ok(0);
+        }
+        let mut body = self.links.pool.payload(len);
+        // It counts as pending only when complete, because the peer controls how long that takes.
+        self.links.pool.set_aside(&body);
+        if let Some(body) = Arc::get_mut(&mut body) {
+            body.extend_from_slice(rest);
+        }
+        let mut partial = self.memory.payloads.pop().unwrap_or_default();
+        partial.line.clear();
+        partial.line.extend_from_slice(line);
+        (partial.body, partial.len) = (Some(body), len);
+        publisher.input.partial = Some(partial);
+        Ok(line.len() + rest.len())
+    }
+
+    /// Appends to the partial payload, if any, and publishes it when complete. Returns the bytes
+    /// consumed.
+    fn read_payload(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
+        let Some(mut partial) = publisher.input.partial.take() else { return Ok(0) };
+        let used = bytes.len() - partial.take(bytes).len();
+        if !partial.is_complete() {
+            // Validate the part of the CRLF that has arrived.
+            let (terminator, at) =
+                (partial.terminator(), partial.line.len() + partial.len - CRLF.len());
+            let checked = client::payload_end(terminator)
+                .map_err(|error| self.reject_payload_end(slot, error, at, terminator));
+            if let Some(publisher) = self.sessions.publisher_mut(slot) {
+                publisher.input.partial = Some(partial);
+            }
+            return checked.map(|_| used);
+        }
+        let Some(body) = partial.body.take() else { return Ok(used) };
+        self.links.pool.count(&body);
+        let published = self.publish_assembled(slot, &partial.line, &body);
+        self.links.pool.recycle_shared(body);
+        published?;
+        if self.memory.payloads.len() < SPARE_PAYLOADS {
+            self.memory.payloads.push(partial);
+        }
+        Ok(used)
+    }
+
+    /// Resumes a paused connection with its buffered input.
+    pub(crate) fn resume(&mut self, slot: ConnSlot) {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        publisher.state = ReadState::Ready;
+        let waiting = publisher.input.take();
+        self.begin_publisher();
+        let used = self.read_ops(slot, waiting.as_slice());
+        self.put_back(slot, waiting, used.unwrap_or(0));
+        self.finish_read(slot, used.map(drop));
+        self.receive_next(slot);
+    }
+
+    /// Resets the per-publisher load tracking and budget.
+    fn begin_publisher(&mut self) {
+        self.router.load.clear();
+        self.backpressure.begin_publisher();
+        self.budget.begin_session();
+    }
+
+    /// Ends a read: closes the connection on error, or bounds its buffered input.
+    pub(crate) fn finish_read(&mut self, slot: ConnSlot, outcome: Result<(), Disconnect>) {
+        match outcome {
+            Err(end) => self.close(slot, end),
+            Ok(()) if self.sessions.is_behind(slot) => self.limit_buffered_input(slot),
+            Ok(()) => {}
+        }
+        self.settle_overflowed();
+    }
+
+    /// Stops receiving from a connection with too much buffered input.
+    fn limit_buffered_input(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.get(slot) else {
+            return conn::route::limit_buffered_input(self, slot);
+        };
+        if client.state.leaf().is_some_and(|leaf| leaf.is_switching) {
+            conn::leaf::start_compression(self, slot);
+            return;
+        }
+        let (is_open, waiting) = (client.is_open(), client.publisher.input.buffered());
+        if !is_open
+            && waiting > 0
+            && let Err(end) = self.reject_plaintext(slot)
+        {
+            return self.close(slot, end);
+        }
+        let transport = self.links.at(slot).and_then(|link| link.wire.transport());
+        let waiting = waiting + transport.map_or(0, Transport::buffered_bytes);
+        if waiting > UNVERIFIED_MAX && !is_open {
+            return self.close(slot, CloseReason::AuthenticationFailure.into());
+        }
+        // An unauthenticated client may buffer little more than one read. The limit leaves space
+        // for a PING, so that the receive stays armed and detects a disconnect.
+        let limit = if is_open { WAITING_MAX } else { UNVERIFIED_BUFFERED_MAX };
+        if waiting > limit {
+            self.stop_receiving(slot);
+        }
+    }
+
+    /// Buffers the input of a paused connection, in a pooled buffer if possible.
+    fn buffer_input(&mut self, slot: ConnSlot, bytes: &[u8]) {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        let input = &mut publisher.input;
+        if !input.has_capacity(bytes.len())
+            && let Some(memory) = self.memory.input(input.buffered() + bytes.len())
+        {
+            let small = input.move_to(memory);
+            self.links.pool.recycle_block(small);
+        }
+        input.append(bytes);
+    }
+
+    /// Buffers the input that follows the last executed operation.
+    fn buffer_rest(&mut self, slot: ConnSlot, rest: &[u8]) {
+        if rest.is_empty() {
+            return;
+        }
+        if self.sessions.is_paused(slot) {
+            self.buffer_input(slot, rest);
+        } else if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            publisher.input.append(rest);
+        }
+    }
+
+    /// Restores detached input, minus the first `used` bytes.
+    fn put_back(&mut self, slot: ConnSlot, waiting: DetachedInput, used: usize) {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        if let Some(memory) = publisher.input.put_back(waiting, used)
+            && self.memory.inputs.len() < SPARE_INPUTS
+            && memory.capacity() == ring::BULK_RECEIVE_BYTES_MAX
+        {
+            self.memory.inputs.push(memory);
+            // A small buffer for the next incomplete operation.
+            publisher.input.move_to(self.links.pool.block(0));
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Arming and cancelling receives, and handling EOF.
+
+use std::collections::VecDeque;
+
+use base::close::CloseReason;
+use base::ids::ConnSlot;
+use ring::{EndReason, Op, Token};
+use routing::outbound::{Closing, ReceiveMode, ReceiveState};
+
+use crate::Engine;
+
+/// Receives rearmed per turn after buffer exhaustion.
+const REARMS_PER_TURN: usize = 16;
+
+/// Connections whose receive found no buffer, in FIFO order.
+#[derive(Default)]
+pub(crate) struct Starved(VecDeque<Token>);
+
+impl Starved {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl Engine {
+    /// Arms a receive unless one is in flight. Returns whether it did.
+    pub(crate) fn arm(&mut self, slot: ConnSlot) -> bool {
+        let token = self.links.token(slot);
+        let Some(link) = self.links.at_mut(slot).filter(|link| !link.is_receiving()) else {
+            return false;
+        };
+        link.receive = if link.receive_mode == ReceiveMode::Light {
+            ReceiveState::Continuous
+        } else {
+            ReceiveState::Once
+        };
+        let receive = link.receive_mode.receive(link.socket);
+        self.ops.push((token, receive));
+        true
+    }
+
+    /// Arms a receive unless the connection has a backlog of input.
+    pub(crate) fn arm_unless_paused(&mut self, slot: ConnSlot) {
+        if !self.sessions.is_behind(slot) {
+            self.counters.receive_rearms += u64::from(self.arm(slot));
+        }
+    }
+
+    /// Arms receives that found no buffer, a few at a time.
+    pub(crate) fn rearm_starved(&mut self) {
+        for _ in 0..self.starved.0.len().min(REARMS_PER_TURN) {
+            let token = self.starved.0.pop_front();
+            if let Some(token) = token.filter(|&token| self.links.is_live(token)) {
+                self.arm_unless_paused(ConnSlot::of(token));
+            }
+        }
+    }
+
+    /// Cancels a connection's receive.
+    pub(crate) fn stop_receiving(&mut self, slot: ConnSlot) {
+        let token = self.links.token(slot);
+        if let Some(link) = self.links.at_mut(slot)
+            && matches!(link.receive, ReceiveState::Continuous | ReceiveState::Once)
+        {
+            link.receive = ReceiveState::Cancelled;
+            self.ops.push((token, Op::CancelReceive { socket: link.socket }));
+        }
+    }
+
+    /// Whether a connection is in bulk mode, with single-shot receives.
+    pub(crate) fn is_bulk(&mut self, token: Token) -> bool {
+        self.links.get_mut(token).is_some_and(|link| link.receive == ReceiveState::Once)
+    }
+
+    pub(crate) fn receive_ended(&mut self, token: Token, reason: EndReason) {
+        let slot = ConnSlot::of(token);
+        let Some(link) = self.links.get_mut(token) else { return };
+        link.receive = ReceiveState::Idle;
+        if link.closing != Closing::No {
+            let is_over = matches!(reason, EndReason::Eof | EndReason::Error(_));
+            if !is_over && matches!(link.closing, Closing::Draining | Closing::Lingering) {
+                // Discard further input.
+                link.receive_mode = ReceiveMode::Light;
+                self.arm(slot);
+            }
+            return self.advance_closing(slot, is_over);
+        }
+        match reason {
+            EndReason::Eof => self.on_eof(slot),
+            EndReason::Error(_) => self.close(slot, CloseReason::ReadError.into()),
+            EndReason::NoBuffers => {
+                self.counters.receive_no_buffers += 1;
+                self.starved.0.push_back(token);
+            }
+            // It is rearmed once the postponed chunk has been processed.
+            EndReason::Rearm if self.budget.is_postponed(token) => {}
+            EndReason::Cancelled | EndReason::Rearm => self.arm_unless_paused(slot),
+        }
+    }
+
+    /// Handles EOF. Buffered operations are executed before the connection closes.
+    pub(crate) fn on_eof(&mut self, slot: ConnSlot) {
+        if self.sessions.is_behind(slot)
+            && let Some(publisher) = self.sessions.publisher_mut(slot)
+        {
+            publisher.has_ended = true;
+            return self.rechecks.note_end(slot);
+        }
+        self.close(slot, CloseReason::ClientClosed.into());
+    }
+
+    /// Continues receiving after a pause, or closes the connection if it had sent EOF.
+    pub(crate) fn receive_next(&mut self, slot: ConnSlot) {
+        if !self.sessions.is_paused(slot) {
+            self.decode_buffered(slot);
+        }
+        let Some(publisher) = self.sessions.publisher(slot) else { return };
+        let has_ended = publisher.has_ended;
+        if self.sessions.route(slot).is_some_and(|route| route.undecoded && !route.is_paused()) {
+            self.routes.defer_decoding(self.links.token(slot));
+        }
+        if has_ended && !self.sessions.is_behind(slot) {
+            self.close(slot, CloseReason::ClientClosed.into());
+        } else if self.links.is_open(slot) {
+            self.arm_unless_paused(slot);
+        }
+    }
+}

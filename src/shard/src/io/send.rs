@@ -1,0 +1,109 @@
+//! Protocol responses: PONG, `+OK`, `-ERR` and status 503.
+
+use base::close::ErrorText;
+use base::ids::{AccountId, ConnSlot, ShardSet};
+use base::limits;
+use base::subject::Subject;
+use conn::{HandshakeProgress, PauseReason, round_trip};
+use proto::encode::{self, Violation};
+use routing::mailbox::ShardMessage;
+
+use crate::Engine;
+use crate::subscriptions::cluster_barrier::BarrierWaiter;
+
+/// The capacity reserved for a response. A longer one grows its block.
+const RESPONSE_CAPACITY: usize = 512;
+
+impl Engine {
+    /// Handles PING. The PONG waits until the client's earlier operations have reached all affected
+    /// shards and, with `sub_barrier: cluster`, all routes.
+    pub(crate) fn on_ping(&mut self, slot: ConnSlot) {
+        let token = self.links.token(slot);
+        let Some(client) = self.sessions.get_mut(slot) else { return };
+        let mut concerned = std::mem::take(&mut client.publisher.touched_shards);
+        if std::mem::take(&mut client.touched_cluster) {
+            // This shard is included for its own routes.
+            concerned = self.mail.others() | ShardSet::of(self.mail.shard);
+            client.publisher.pause(PauseReason::Barrier(concerned));
+            self.mail.post_all(self.mail.others(), || ShardMessage::RoutesBarrier(token));
+            self.begin_cluster_barrier(BarrierWaiter { shard: self.mail.shard, token });
+        } else if concerned.is_empty() {
+            self.pong(slot);
+        } else {
+            client.publisher.pause(PauseReason::Barrier(concerned));
+            self.mail.post_all(concerned, || ShardMessage::Barrier { token, hops: 0 });
+        }
+    }
+
+    /// Sends PONG once the barrier is complete.
+    pub(crate) fn pong(&mut self, slot: ConnSlot) {
+        self.trace_control(slot, "PONG");
+        self.send_static(slot, encode::PONG);
+        let Some(client) = self.sessions.get_mut(slot) else { return };
+        if client.handshake == HandshakeProgress::Connected {
+            client.handshake = HandshakeProgress::Complete;
+            if client.options.async_info {
+                conn::client::send_account_info(self, slot);
+            }
+        }
+    }
+
+    pub(crate) fn on_pong(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.get_mut(slot) else { return };
+        client.pings.outstanding = 0;
+        if client.pings.sent_at > ring::Time::ZERO {
+            client.pings.rtt = round_trip(self.now - client.pings.sent_at);
+        }
+    }
+
+    /// Sends `+OK` to a verbose client.
+    pub(crate) fn acknowledge(&mut self, slot: ConnSlot) {
+        if self.sessions.get(slot).is_some_and(|client| client.options.verbose) {
+            self.trace_control(slot, "OK");
+            self.send_static(slot, encode::OK);
+        }
+    }
+
+    /// Queues a constant without copying it.
+    pub(crate) fn send_static(&mut self, slot: ConnSlot, bytes: &'static [u8]) {
+        if let Some((link, pool)) = self.links.writer(slot) {
+            link.control_queue().push_static(pool, bytes);
+        }
+    }
+
+    /// Queues a short protocol line.
+    pub(crate) fn send(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>)) {
+        if let Some((link, pool)) = self.links.writer(slot) {
+            link.control_queue().write(pool, RESPONSE_CAPACITY, write);
+        }
+    }
+
+    /// Sends a non-fatal `-ERR`.
+    pub(crate) fn refuse(&mut self, slot: ConnSlot, text: ErrorText) {
+        self.trace_error(slot, text);
+        self.send_error(slot, text);
+    }
+
+    /// Logs and reports a permissions violation. `sid` applies to subscriptions.
+    pub(crate) fn deny(&mut self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
+        self.log_violation(slot, violation, sid);
+        self.trace_violation(slot, violation);
+        self.send_violation(slot, violation);
+    }
+
+    /// Sends status 503 for a request without responders.
+    pub(crate) fn send_no_responders(
+        &mut self,
+        slot: ConnSlot,
+        account: AccountId,
+        reply: &Subject,
+        subject: &Subject,
+    ) {
+        let Some(sid) = self.router.own_sid(account, reply, slot) else { return };
+        if let Some((link, pool)) = self.links.writer(slot) {
+            let capacity = limits::no_responders_len_max(reply.len() + sid.len() + subject.len());
+            // As in nats-server, the statistics do not count this message.
+            link.queue.write(pool, capacity, |out| encode::no_responders(out, reply, sid, subject));
+        }
+    }
+}

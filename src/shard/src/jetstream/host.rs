@@ -1,0 +1,543 @@
+//! Hosts JetStream on a shard: feeds it queued messages at the end of a turn and publishes its
+//! output.
+//!
+//! A turn's messages are stored before any is delivered, and its responses to a client share one
+//! send. Messages that JetStream publishes to itself are handled in the next turn.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::permissions::Principal;
+use base::hist::Hist;
+use base::ids::{AccountId, SubscriptionId};
+use base::jetstream::Peers;
+use base::report::{JetStreamReport, JetStreamRequest, MetricsPage, MetricsRequest, Stage, Step};
+use base::work;
+use bytes::Bytes;
+use jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
+use ring::{FileOutcome, Time, Token};
+use routing::mailbox::ShardMessage;
+use routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
+
+use super::inbox::{Inbox, Ingress, PublisherId};
+use crate::scheduling::full_routes::FullRoutes;
+use crate::subscriptions::cluster_barrier::BarrierWaiter;
+use crate::{Engine, ShardEvent};
+
+/// JetStream and its input queues.
+#[derive(Default)]
+pub(crate) struct JetStreamHost {
+    /// `None` if it is disabled, and while JetStream is running with a borrow of the engine.
+    jetstream: Option<Box<JetStream>>,
+    shared: Option<Arc<SharedState>>,
+    inbox: Inbox,
+    /// Rejections are not logged again before this time.
+    quiet_until: Time,
+    /// Batches are limited to [`STEP`] until this time.
+    steps_until: Time,
+    /// Packets from other shards.
+    packets: Vec<Bytes>,
+    /// The shards that have not passed each fence yet.
+    fences: BTreeMap<u32, usize>,
+    phase: Phase,
+    /// Kept for a JetStream that a reload starts.
+    registered_pool: Option<ring::RegisteredPool>,
+}
+
+/// Recovers a shard's store on its thread, given the cluster name and the time.
+pub type JetStreamOpener = Box<dyn FnOnce(&str, Time) -> JetStream + Send>;
+
+/// The life cycle of a shard's JetStream.
+#[derive(Default)]
+enum Phase {
+    /// It is loading its streams.
+    Recovering,
+    /// The other shards are learning the streams' interest.
+    Announcing,
+    Running,
+    /// It transfers its leaderships until the deadline, and then calls back.
+    Resigning(Time, Box<dyn FnOnce(()) + Send>),
+    /// It takes its final checkpoint.
+    Closing,
+    /// It has nothing to write, or is disabled.
+    #[default]
+    Closed,
+}
+
+/// The token index of JetStream's fences, which no connection has.
+pub(crate) const FENCE: u32 = u32::MAX - 1;
+/// The fence that ends the startup.
+const STARTUP_FENCE: u32 = 1 << 23;
+/// How long a shutdown waits for leadership transfers.
+const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Messages per turn while the shard also has core NATS traffic, to bound its latency.
+const STEP: usize = 128;
+/// How long the limit applies after the last core NATS delivery.
+const STEPS_FOR: Duration = Duration::from_millis(20);
+/// The backlog above which the limit is lifted, because publishers can outpace it.
+const WAITING_MAX: usize = 2048;
+/// The most messages that a turn processes, which is more than a turn can read.
+const BACKLOG: usize = 16_384;
+/// Extra budget per message while the backlog is twice that. Ordinary publications then drain
+/// faster than a route, which is never throttled, can add them; expensive requests gain nothing.
+const CATCH_UP_WORK: u64 = 1_000;
+/// The shortest interval between two warnings about rejected messages.
+const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Whether a message can cause an advisory that names its client. Pulls and direct gets cannot.
+fn is_audited(subject: &[u8]) -> bool {
+    let call = subject.strip_prefix(b"$JS.API.");
+    call.is_some_and(|it| !it.starts_with(b"CONSUMER.MSG.NEXT.") && !it.starts_with(b"DIRECT."))
+}
+
+/// Whether an account's messages stay queued. A small request can have a large response, so they
+/// also wait while the account's backlog fills a route.
+fn is_blocked(jetstream: &JetStream, full_routes: &FullRoutes, account: AccountId) -> bool {
+    jetstream.is_blocked(account) || full_routes.contains(account)
+}
+
+impl JetStreamHost {
+    /// Lets the store write from the ring's registered pool.
+    pub(crate) fn set_registered_pool(&mut self, pool: &ring::RegisteredPool) {
+        if let Some(jetstream) = &mut self.jetstream {
+            jetstream.set_registered_pool(pool);
+        }
+        self.registered_pool = Some(pool.clone());
+    }
+
+    /// JetStream's next timer.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        let resigning =
+            if let Phase::Resigning(deadline, _) = self.phase { Some(deadline) } else { None };
+        self.jetstream.as_ref()?.next_deadline().into_iter().chain(resigning).min()
+    }
+
+    /// A page of `/metrics`.
+    pub(crate) fn metrics(&mut self, request: &MetricsRequest) -> Option<MetricsPage> {
+        self.jetstream.as_mut()?.metrics(request)
+    }
+
+    /// JetStream's latency histograms.
+    pub(crate) fn latencies(&self) -> Vec<(Stage, Hist)> {
+        self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| jetstream.latencies())
+    }
+
+    /// Whether all state is persisted, so that shutdown can complete.
+    pub(crate) const fn has_ended(&self) -> bool {
+        matches!(self.phase, Phase::Closed)
+    }
+
+    /// Whether this server takes the API requests of its clients.
+    pub(crate) fn serves_api(&self) -> bool {
+        self.shared.as_ref().is_some_and(|it| it.serves_api())
+    }
+
+    /// Records that a hub lets this server extend its JetStream.
+    pub(crate) fn on_hub_accepted(&self) {
+        if let Some(shared) = &self.shared {
+            shared.on_hub_accepted();
+        }
+    }
+
+    /// Queues a packet from another shard.
+    pub(crate) fn push_packet(&mut self, packet: Bytes) {
+        self.packets.push(packet);
+    }
+
+    /// Records that a shard and its routes have passed a fence.
+    pub(crate) fn on_fence_passed(&mut self, number: u32) {
+        self.fences.entry(number).and_modify(|left| *left -= 1);
+    }
+
+    /// How many messages this turn handles.
+    fn step(&self, now: Time) -> usize {
+        let waiting = self.inbox.len();
+        if now < self.steps_until && waiting <= WAITING_MAX { waiting.min(STEP) } else { waiting }
+    }
+
+    /// Whether any queued message can be processed now.
+    pub(crate) fn has_messages(&self, full_routes: &FullRoutes) -> bool {
+        let Some(jetstream) = &self.jetstream else { return false };
+        self.inbox.has_work(|account| is_blocked(jetstream, full_routes, account))
+    }
+
+    /// Whether nothing is left for another turn.
+    pub(crate) fn is_idle(&self, full_routes: &FullRoutes) -> bool {
+        !self.has_messages(full_routes)
+            && self.packets.is_empty()
+            && !self.fences.values().any(|left| *left == 0)
+            && self.jetstream.as_ref().is_none_or(|it| it.is_idle())
+    }
+}
+
+impl Engine {
+    /// Starts JetStream on this shard.
+    pub fn start_jetstream(&mut self, jetstream: JetStream) {
+        self.jetstream_host.shared = Some(jetstream.shared());
+        self.jetstream_host.jetstream = Some(Box::new(jetstream));
+        self.jetstream_host.phase = Phase::Recovering;
+        self.router.take_new_interest(|_, _| {});
+        if let Some(options) = &self.options.jetstream {
+            self.jetstream_host.inbox = Inbox::new(options.inbox_limits);
+        }
+        self.update_jetstream_accounts();
+    }
+
+    /// Starts JetStream on a running shard, after the options that enable it.
+    pub(crate) fn enable_jetstream(&mut self, open: JetStreamOpener) {
+        let mut jetstream = open(&self.options.cluster_name, self.now);
+        if let Some(pool) = &self.jetstream_host.registered_pool {
+            jetstream.set_registered_pool(pool);
+        }
+        self.start_jetstream(jetstream);
+    }
+
+    /// Whether this shard's streams are loaded, and all shards know their interest.
+    #[must_use]
+    pub const fn has_started_jetstream(&self) -> bool {
+        !matches!(self.jetstream_host.phase, Phase::Recovering | Phase::Announcing)
+    }
+
+    /// Handles the completion of a file operation.
+    pub(crate) fn file_completed(&mut self, token: Token, outcome: FileOutcome) {
+        if let Some(jetstream) = &mut self.jetstream_host.jetstream {
+            jetstream.complete(token, outcome);
+        }
+    }
+
+    /// Passes the current limits, accounts and cluster name to JetStream.
+    pub(crate) fn update_jetstream_accounts(&mut self) {
+        let options = Arc::clone(&self.options);
+        let Some(own) = &options.jetstream else { return };
+        self.jetstream_host.inbox.set_limits(own.inbox_limits);
+        self.with_jetstream(|jetstream, engine| {
+            jetstream.configure(own, &options.accounts, &options.cluster_name, engine);
+        });
+    }
+
+    /// Queues the copies of one message that the router has made for JetStream.
+    pub(crate) fn enqueue_for_jetstream(&mut self, message: &Message<'_>) {
+        let is_shared = message.origin.provenance().is_multiplexed();
+        let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
+        let requester = self.incoming.requester.take().or_else(|| self.audited_client(message));
+        for mut message in self.router.inbox.extract_if(.., |it| it.subscription >= WITH_CRLF) {
+            let account = message.account;
+            message.requester.clone_from(&requester);
+            if self.jetstream_host.inbox.push(message, ingress) {
+                self.router.load.congested = Some(account);
+            }
+        }
+    }
+
+    /// The publisher of a message, if it is a client of this shard that an advisory may name.
+    pub(crate) fn audited_client(&self, message: &Message<'_>) -> Option<Box<Requester>> {
+        let slot = message.origin.client().filter(|_| is_audited(message.subject))?;
+        Some(Box::new(Requester { permissions: None, ..self.requester(slot)? }))
+    }
+
+    /// Queues a message of another account. Its publisher is not throttled, or an importer could
+    /// stall the exporter.
+    pub(crate) fn enqueue_imported(&mut self, message: Delivered) {
+        self.jetstream_host.inbox.push(message, Ingress::Shared);
+    }
+
+    /// Makes a publisher wait for the congested queue of `account`.
+    pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) {
+        if self.jetstream_host.inbox.throttle(publisher, account) {
+            self.notify_throttled(publisher, true);
+        }
+    }
+
+    fn notify_throttled(&mut self, publisher: PublisherId, is_throttled: bool) {
+        let PublisherId { shard, token } = publisher;
+        if shard == self.mail.shard {
+            self.backpressure.set_throttled(token, is_throttled);
+        } else {
+            self.mail.post(shard, ShardMessage::Throttle { publisher: token, is_throttled });
+        }
+    }
+
+    fn respond_to_rejected(&mut self, jetstream: &mut JetStream) {
+        for message in self.jetstream_host.inbox.take_rejected() {
+            if self.jetstream_host.quiet_until <= self.now {
+                self.jetstream_host.quiet_until = self.now + WARNING_INTERVAL;
+                tracing::warn!(
+                    "JetStream is rejecting messages of account {}: its queue has reached \
+                     max_buffered_msgs or max_buffered_size",
+                    self.options.accounts.label(message.account)
+                );
+            }
+            jetstream.reject(message, self);
+        }
+    }
+
+    /// Passes the mesh's view of the cluster to JetStream.
+    pub(crate) fn set_jetstream_peers(&mut self, peers: Peers) {
+        self.with_jetstream(|jetstream, engine| jetstream.set_peers(peers, engine));
+    }
+
+    /// JetStream's report for monitoring.
+    pub(crate) fn jetstream_report(
+        &mut self,
+        request: &JetStreamRequest,
+    ) -> Option<JetStreamReport> {
+        let mut jetstream = self.jetstream_host.jetstream.take()?;
+        let report = jetstream.report(request, self);
+        self.jetstream_host.jetstream = Some(jetstream);
+        Some(report)
+    }
+
+    /// Hands this shard's leaderships to other servers.
+    pub(crate) fn resign_jetstream(&mut self) {
+        self.with_jetstream(|jetstream, _| jetstream.resign());
+    }
+
+    /// Resigns, stops all streams and calls back.
+    pub(crate) fn stop_jetstream(&mut self, done: Box<dyn FnOnce(()) + Send>) {
+        if self.jetstream_host.jetstream.is_none() {
+            return done(());
+        }
+        self.resign_jetstream();
+        self.jetstream_host.phase = Phase::Resigning(self.now + RESIGN_TIMEOUT, done);
+    }
+
+    /// Starts the final checkpoint.
+    pub(crate) fn close_jetstream(&mut self) {
+        self.with_jetstream(|jetstream, engine| {
+            jetstream.stop(engine);
+            jetstream.shut_down();
+            engine.jetstream_host.phase = Phase::Closing;
+        });
+    }
+
+    fn advance_phase(&mut self, jetstream: &mut JetStream) {
+        let phase = std::mem::take(&mut self.jetstream_host.phase);
+        self.jetstream_host.phase = match phase {
+            Phase::Recovering if jetstream.is_recovered() => {
+                self.start_fence(STARTUP_FENCE);
+                Phase::Announcing
+            }
+            Phase::Announcing if !self.jetstream_host.fences.contains_key(&STARTUP_FENCE) => {
+                Phase::Running
+            }
+            Phase::Resigning(deadline, done)
+                if deadline <= self.now || jetstream.has_resigned() =>
+            {
+                jetstream.stop(self);
+                done(());
+                Phase::Running
+            }
+            Phase::Closing if jetstream.has_ended() => Phase::Closed,
+            unchanged => unchanged,
+        };
+    }
+
+    /// Starts a barrier behind this shard's interest changes, through all shards and their routes.
+    fn start_fence(&mut self, number: u32) {
+        let token = Token::new(FENCE, number);
+        self.jetstream_host.fences.insert(number, self.mail.shards());
+        self.mail.post_all(self.mail.others(), || ShardMessage::RoutesBarrier(token));
+        self.begin_cluster_barrier(BarrierWaiter { shard: self.mail.shard, token });
+    }
+
+    /// Moves JetStream out of the engine for a call that borrows both.
+    fn with_jetstream(&mut self, act: impl FnOnce(&mut JetStream, &mut Self)) {
+        if let Some(mut jetstream) = self.jetstream_host.jetstream.take() {
+            jetstream.begin_turn(self.now);
+            act(&mut jetstream, self);
+            self.jetstream_host.jetstream = Some(jetstream);
+        }
+    }
+
+    /// Runs JetStream for one turn: queued messages, deliveries and timers.
+    pub(crate) fn run_jetstream(&mut self) {
+        let Some(mut jetstream) = self.jetstream_host.jetstream.take() else { return };
+        jetstream.begin_turn(self.now);
+        if self.has_delivered() {
+            self.jetstream_host.steps_until = self.now + STEPS_FOR;
+        }
+        let host = &mut self.jetstream_host;
+        host.packets.drain(..).for_each(|packet| jetstream.handle_packet(&packet));
+        while let Some(message) = host.inbox.pop_replication() {
+            jetstream.handle_replication(message);
+        }
+        while let Some((&number, _)) = host.fences.iter().find(|(_, left)| **left == 0) {
+            host.fences.remove(&number);
+            jetstream.on_fence(number);
+        }
+        jetstream.poll(self);
+        self.enqueue_forwarded(&mut jetstream);
+        self.respond_to_rejected(&mut jetstream);
+        self.serve_inbox(&mut jetstream);
+        jetstream.end_turn(self);
+        jetstream.take_visits();
+        work::take_incurred();
+        self.enqueue_forwarded(&mut jetstream);
+        let shards = self.mail.shards();
+        for (shard, packet) in jetstream.take_packets().filter(|it| it.0.index() < shards) {
+            self.mail.post(shard, ShardMessage::JetStream(packet));
+        }
+        if let Some(number) = jetstream.take_fence() {
+            self.start_fence(number);
+        }
+        for account in jetstream.take_missing_accounts() {
+            self.emit(ShardEvent::MissingAccount(account));
+        }
+        jetstream.take_ops(self.now, &mut self.ops);
+        self.advance_phase(&mut jetstream);
+        let status = jetstream.extension_status();
+        self.jetstream_host.jetstream = Some(jetstream);
+        conn::leaf::set_extension_status(self, status);
+    }
+
+    /// Each forwarding server bounds its requests per account, so they need no throttling.
+    fn enqueue_forwarded(&mut self, jetstream: &mut JetStream) {
+        for message in jetstream.take_forwarded() {
+            self.jetstream_host.inbox.push(message, Ingress::Local);
+        }
+    }
+
+    fn serve_inbox(&mut self, jetstream: &mut JetStream) {
+        // Messages queued during the loop wait for the next turn, as does the rest once the budget
+        // is spent.
+        self.router.work += work::take_incurred();
+        let before = self.router.work;
+        let (mut visits, mut budget) = (0, self.options.work_per_turn);
+        for _ in 0..self.jetstream_host.step(self.now).min(BACKLOG) {
+            let waits = |account| is_blocked(jetstream, &self.backpressure.full_routes, account);
+            let Some(message) = self.jetstream_host.inbox.pop(waits) else { break };
+            jetstream.handle(message, self);
+            visits += jetstream.take_visits() + work::take_incurred();
+            if self.jetstream_host.inbox.len() > 2 * BACKLOG {
+                budget += CATCH_UP_WORK;
+            }
+            if self.router.work.saturating_sub(before) + visits > budget {
+                break;
+            }
+        }
+        self.jetstream_host.inbox.end_quantum();
+        for publisher in self.jetstream_host.inbox.take_released() {
+            self.notify_throttled(publisher, false);
+        }
+    }
+}
+
+impl MessageBus for Engine {
+    fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
+        self.announce(key, 1);
+        self.subscribe_internal(id, key)
+    }
+
+    fn unsubscribe(&mut self, id: SubscriptionId) {
+        self.unsubscribe_internal(id);
+    }
+
+    fn discard_queued(&mut self, account: AccountId, id: u32) {
+        self.jetstream_host.inbox.discard(account, id);
+    }
+
+    fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        Principal::Delivery.may_address(account, subject)
+            && (self.router.has_interest_in(account, subject, queue)
+                || self.is_imported_advisory(account, subject))
+    }
+
+    fn has_literal_interest(
+        &self,
+        account: AccountId,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+    ) -> bool {
+        Principal::Delivery.may_address(account, subject)
+            && self.router.has_subscription_to(account, subject, queue)
+    }
+
+    fn take_new_interest(&mut self, visit: &mut dyn FnMut(AccountId, &[u8])) {
+        self.router.take_new_interest(visit);
+    }
+
+    fn generation(&self, account: AccountId) -> u64 {
+        self.router.generation(account)
+    }
+
+    fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
+        self.router.load.clear();
+        let mut delivery = self.publish_internal(message);
+        if self.is_imported_advisory(message.account, message.subject) {
+            delivery.add(&self.export_advisory(message));
+        }
+        self.note_full_routes(message.account);
+        let is_backlogged = self.is_backlogged(message.account);
+        let fills_inbox =
+            self.router.load.congested.is_some_and(|it| self.jetstream_host.inbox.is_full(it));
+        if delivery.has_no_recipient() {
+            PublishOutcome::NoInterest
+        } else if fills_inbox || is_backlogged || self.router.load.all_slow() {
+            PublishOutcome::Slow
+        } else {
+            PublishOutcome::Queued
+        }
+    }
+
+    fn count_replicated(&mut self, account: AccountId, messages: u64, bytes: u64) {
+        let counters = self.account_counters.of(account);
+        counters.replicated_msgs += messages;
+        counters.replicated_bytes += bytes;
+    }
+
+    fn is_backlogged(&self, account: AccountId) -> bool {
+        self.backpressure.full_routes.contains(account)
+    }
+
+    fn max_pending(&self) -> usize {
+        self.options.outbound.max_pending
+    }
+
+    fn max_payload(&self) -> u32 {
+        self.options.limits.max_payload
+    }
+
+    fn record_trace_event(&mut self, trace: u32, step: Option<Step>) {
+        self.add_to_trace(trace, step.into_iter().collect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_are_limited_beside_core_traffic_unless_the_backlog_is_large() {
+        let message = Delivered {
+            subscription: WITH_CRLF,
+            account: AccountId::GLOBAL,
+            subject: Box::default(),
+            reply: None,
+            header_len: 0,
+            body: Box::default(),
+            requester: None,
+            principal: Principal::User,
+            traced: None,
+        };
+        let now = Time::from_nanos(1);
+        let fill = |inbox: &mut Inbox, len| {
+            while inbox.len() < len {
+                inbox.push(message.clone(), Ingress::Local);
+            }
+        };
+        let mut jetstream_host = JetStreamHost::default();
+        fill(&mut jetstream_host.inbox, 1000);
+        assert_eq!(jetstream_host.step(now), 1000, "nobody waits");
+        jetstream_host.steps_until = now + STEPS_FOR;
+        assert_eq!(jetstream_host.step(now), STEP);
+        assert_eq!(jetstream_host.step(now + STEPS_FOR), 1000, "the others have gone");
+        fill(&mut jetstream_host.inbox, WAITING_MAX + 1);
+        assert_eq!(
+            jetstream_host.step(now),
+            WAITING_MAX + 1,
+            "what publishers can feed has a bound"
+        );
+    }
+}

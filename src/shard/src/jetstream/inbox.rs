@@ -1,0 +1,276 @@
+//! Messages that wait for JetStream: one bounded FIFO queue per account, served round-robin.
+//!
+//! | an account's queue holds | effect |
+//! |---|---|
+//! | half its [`InboxLimits`], 16,384 messages or 16 MiB | local publishers are throttled |
+//! | its limits | messages from routes, gateways and stream imports are rejected |
+//! | [`HEADROOM`] more | all messages are rejected |
+//!
+//! Routes and gateways carry other accounts too, so they are never throttled. Replication messages
+//! and rejected ones have queues of their own, which every run drains completely.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use base::ids::{AccountId, ShardId};
+use base::jetstream::InboxLimits;
+use jetstream::{DISCARDED_ID, JetStream};
+use ring::Token;
+use routing::router::Delivered;
+
+/// More than one turn reads, so that publishers are not throttled while JetStream keeps up.
+const THROTTLE_AT: InboxLimits = InboxLimits { messages: 16_384, bytes: 16 << 20 };
+/// Bytes beyond the limit for messages that were in flight when their publishers were throttled.
+const HEADROOM: usize = 128 << 20;
+/// Messages of one account that are served before the next account's.
+const QUANTUM: usize = 32;
+
+/// How a message reached this server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ingress {
+    /// From a client, a leaf node or the server itself, all of which can be slowed down.
+    Local,
+    /// Over a route or a gateway, or through a stream import.
+    Shared,
+}
+
+/// A connection on any shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PublisherId {
+    pub(crate) shard: ShardId,
+    pub(crate) token: Token,
+}
+
+/// The position of a throttled publisher's last message.
+struct Ticket {
+    account: AccountId,
+    position: u64,
+}
+
+#[derive(Default)]
+struct Queue {
+    messages: VecDeque<Delivered>,
+    bytes: usize,
+    /// Messages dequeued so far.
+    served: u64,
+    /// By subscription id, the value of `served` up to which its messages are discarded.
+    discarded: BTreeMap<u32, u64>,
+}
+
+impl Queue {
+    fn reaches(&self, limits: InboxLimits) -> bool {
+        self.messages.len() >= limits.messages || self.bytes >= limits.bytes
+    }
+}
+
+/// The per-account queues of messages that wait for JetStream.
+#[derive(Default)]
+pub(crate) struct Inbox {
+    limits: InboxLimits,
+    /// Indexed by account.
+    queues: Vec<Queue>,
+    /// Accounts with queued messages; the first is being served.
+    active: VecDeque<AccountId>,
+    /// Messages served since that account became the first.
+    streak: usize,
+    /// Messages in all `queues`.
+    len: usize,
+    replication: VecDeque<Delivered>,
+    rejected: Vec<Delivered>,
+    throttled: BTreeMap<PublisherId, Ticket>,
+}
+
+impl Inbox {
+    pub(crate) fn new(limits: InboxLimits) -> Self {
+        Self { limits, ..Self::default() }
+    }
+
+    /// Changes the limits. Queued messages stay.
+    pub(crate) const fn set_limits(&mut self, limits: InboxLimits) {
+        self.limits = limits;
+    }
+
+    /// Messages queued for all accounts.
+    pub(crate) const fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Whether anything can be processed now.
+    pub(crate) fn has_work(&self, is_blocked: impl Fn(AccountId) -> bool) -> bool {
+        !self.replication.is_empty()
+            || !self.rejected.is_empty()
+            || self.active.iter().any(|account| !is_blocked(*account))
+    }
+
+    fn high_water(&self) -> InboxLimits {
+        let InboxLimits { messages, bytes } = self.limits.halved();
+        InboxLimits {
+            messages: messages.min(THROTTLE_AT.messages),
+            bytes: bytes.min(THROTTLE_AT.bytes),
+        }
+    }
+
+    /// Whether an account's queue has reached its limits.
+    pub(crate) fn is_full(&self, account: AccountId) -> bool {
+        self.queues.get(account.index()).is_some_and(|queue| queue.reaches(self.limits))
+    }
+
+    /// Queues or rejects a message. Returns whether its publisher should be throttled.
+    pub(crate) fn push(&mut self, message: Delivered, ingress: Ingress) -> bool {
+        if JetStream::is_replication(&message) {
+            self.replication.push_back(message);
+            return false;
+        }
+        let (account, high_water) = (message.account, self.high_water());
+        if self.queues.len() <= account.index() {
+            self.queues.resize_with(account.index() + 1, Queue::default);
+        }
+        let queue = &mut self.queues[account.index()];
+        let is_rejected = match ingress {
+            Ingress::Local => queue.bytes >= self.limits.bytes.saturating_add(HEADROOM),
+            Ingress::Shared => queue.reaches(self.limits),
+        };
+        if is_rejected {
+            self.rejected.push(Delivered { header_len: 0, body: Box::default(), ..message });
+        } else {
+            if queue.messages.is_empty() {
+                self.active.push_back(account);
+            }
+            queue.bytes += message.memory_size();
+            queue.messages.push_back(message);
+            self.len += 1;
+        }
+        ingress == Ingress::Local && queue.reaches(high_water)
+    }
+
+    /// Dequeues the next message of an account that is not blocked.
+    pub(crate) fn pop(&mut self, is_blocked: impl Fn(AccountId) -> bool) -> Option<Delivered> {
+        if self.streak >= QUANTUM {
+            self.end_quantum();
+        }
+        let skipped = self.active.iter().position(|account| !is_blocked(*account))?;
+        if skipped > 0 {
+            self.active.rotate_left(skipped);
+            self.streak = 0;
+        }
+        let queue = &mut self.queues[self.active[0].index()];
+        let mut message = queue.messages.pop_front().expect("active accounts have messages");
+        queue.bytes -= message.memory_size();
+        queue.served += 1;
+        if queue.discarded.get(&message.subscription).is_some_and(|last| queue.served <= *last) {
+            message.subscription = DISCARDED_ID;
+        }
+        self.len -= 1;
+        self.streak += 1;
+        if queue.messages.is_empty() {
+            queue.messages.shrink_to(THROTTLE_AT.messages);
+            queue.discarded.clear();
+            self.active.pop_front();
+            self.streak = 0;
+        }
+        Some(message)
+    }
+
+    /// Marks the queued messages of a subscription as discarded, without scanning the queue.
+    pub(super) fn discard(&mut self, account: AccountId, subscription: u32) {
+        if let Some(queue) = self.queues.get_mut(account.index()) {
+            queue.discarded.insert(subscription, queue.served + queue.messages.len() as u64);
+        }
+    }
+
+    /// Moves the account that is being served behind the others.
+    pub(crate) fn end_quantum(&mut self) {
+        if std::mem::take(&mut self.streak) > 0 {
+            self.active.rotate_left(1);
+        }
+    }
+
+    pub(crate) fn pop_replication(&mut self) -> Option<Delivered> {
+        self.replication.pop_front()
+    }
+
+    /// The messages rejected since the last call, without their bodies.
+    pub(crate) fn take_rejected(&mut self) -> Vec<Delivered> {
+        std::mem::take(&mut self.rejected)
+    }
+
+    /// Throttles a publisher as [`push`](Self::push) advised. Returns false if it already was.
+    pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) -> bool {
+        let queue = &self.queues[account.index()];
+        let position = queue.served + queue.messages.len() as u64;
+        self.throttled.insert(publisher, Ticket { account, position }).is_none()
+    }
+
+    /// Removes and returns the throttled publishers that may continue.
+    pub(crate) fn take_released(&mut self) -> Vec<PublisherId> {
+        let mut released = Vec::new();
+        if self.throttled.is_empty() {
+            return released;
+        }
+        let low_water = self.high_water().halved();
+        self.throttled.retain(|publisher, ticket| {
+            let queue = &self.queues[ticket.account.index()];
+            // Routes can keep a queue above the low-water mark, and must not starve local clients.
+            let is_served = queue.served >= ticket.position
+                && queue.bytes < self.limits.bytes.saturating_add(HEADROOM / 4);
+            let waits = queue.reaches(low_water) && !is_served;
+            if !waits {
+                released.push(*publisher);
+            }
+            waits
+        });
+        released
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: AccountId = AccountId(2);
+    const B: AccountId = AccountId(3);
+
+    fn message(account: AccountId) -> Delivered {
+        Delivered {
+            subscription: jetstream::FIRST_ID,
+            account,
+            subject: Box::default(),
+            reply: None,
+            header_len: 0,
+            body: Box::default(),
+            requester: None,
+            traced: None,
+            principal: auth::permissions::Principal::User,
+        }
+    }
+
+    #[test]
+    fn a_backlog_delays_another_account_by_one_quantum_at_most() {
+        let mut inbox = Inbox::default();
+        for account in [A; 1000].into_iter().chain([B]) {
+            inbox.push(message(account), Ingress::Local);
+        }
+        let mut served = std::iter::from_fn(|| inbox.pop(|_| false));
+        assert_eq!(served.position(|it| it.account == B), Some(QUANTUM));
+        assert!(!inbox.has_work(|it| it == A));
+        inbox.push(message(B), Ingress::Local);
+        assert_eq!(inbox.pop(|it| it == A).map(|it| it.account), Some(B));
+    }
+
+    #[test]
+    fn a_route_that_keeps_a_queue_full_starves_nobody() {
+        let mut inbox = Inbox::new(InboxLimits { messages: 4, ..InboxLimits::default() });
+        for account in [A, A, A, A, A, B] {
+            inbox.push(message(account), Ingress::Shared);
+        }
+        assert!(inbox.push(message(A), Ingress::Local));
+        assert!(inbox.take_rejected().iter().map(|it| it.account).eq([A]));
+        let publisher = PublisherId { shard: ShardId(0), token: Token::new(1, 1) };
+        assert!(inbox.throttle(publisher, A));
+        for _ in 0..5 {
+            assert_eq!(inbox.take_released(), []);
+            inbox.pop(|it| it == B);
+            inbox.push(message(A), Ingress::Shared);
+        }
+        assert_eq!(inbox.take_released(), [publisher]);
+    }
+}

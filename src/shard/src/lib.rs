@@ -1,0 +1,358 @@
+//! A shard: one event loop and the connections that it serves.
+//!
+//! [`event_loop`] drives the ring. [`Engine`] is sans-io: it takes completions and the time, and
+//! collects operations in [`Engine::take_ops`]. The protocols live in [`conn`].
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `dispatch`, `context` | calls into the protocol handlers, and the services they call back |
+//! | `handshake`, `auth` | connection setup and authentication |
+//! | `io`, `scheduling` | reads, writes and closes; budgets, backpressure and timers |
+//! | `pipeline`, `accounts` | the publish path, and imports between accounts |
+//! | `subscriptions` | subscriptions and interest propagation |
+//! | `jetstream` | hosts JetStream as an internal subscriber |
+//! | `mailbox`, `control` | messages from other shards and from the control plane |
+//! | `telemetry` | logs, traces and monitoring reports |
+//!
+//! Invariant: a connection's link and session have the same slot. A slot is freed only when no
+//! operation is in flight on its socket and no table refers to it.
+
+#![forbid(unsafe_code)]
+
+mod accounts;
+mod auth;
+mod context;
+mod control;
+mod dispatch;
+pub mod event_loop;
+mod handshake;
+mod io;
+mod jetstream;
+mod mailbox;
+mod pipeline;
+mod scheduling;
+mod subscriptions;
+mod telemetry;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+use std::time::Duration;
+
+use base::ids::AccountId;
+use base::report::{ConnectionReport, MessageTrace};
+use base::stats::Counters;
+use base::system::ClientEvent;
+use conn::gateway::{GatewayEvent, Gateways};
+use conn::leaf::{HubEvent, Leafs};
+use conn::mqtt::MqttState;
+use conn::peer::InterestTables;
+use conn::route::{RouteEvent, Routes};
+use conn::{EngineOptions, SessionTable};
+use ring::{Completion, Op, Outcome, RegisteredPool, Time, Token};
+use routing::mailbox::{Inbound, Mailboxes};
+use routing::outbound::LinkTable;
+use routing::router::{Delivered, Router};
+
+pub use auth::callout::{CalloutOutcome, CalloutRequest};
+pub use auth::lookup::AccountRequest;
+pub use control::internal_client::{CALLOUT_RESPONSES, InternalCommand, LOOKUP_RESPONSES};
+pub use control::messages::{HashRequest, HashWaiter, ShardCommand, Shared};
+pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, HandshakeStepDone};
+pub use jetstream::host::JetStreamOpener;
+
+/// The token of timers and operations that belong to no connection.
+const NO_CONNECTION: Token = Token::new(u32::MAX, 1);
+
+/// An event that a shard reports to the control plane.
+#[derive(Debug)]
+pub enum ShardEvent {
+    /// A route event.
+    Route(RouteEvent),
+    /// An event of an outbound leaf node connection.
+    Hub {
+        /// The [index](conn::leaf::Hub::index) of the remote.
+        index: usize,
+        /// The event.
+        event: HubEvent,
+    },
+    /// A gateway event.
+    Gateway(GatewayEvent),
+    /// Messages for the control plane's subscriptions.
+    Deliveries(Inbound<Delivered>),
+    /// Accounts whose connection count has changed.
+    Accounts(BTreeSet<AccountId>),
+    /// Client connects and disconnects.
+    Clients(Inbound<ClientEvent>),
+    /// An auth callout request, which must get exactly one result.
+    Callout(Box<CalloutRequest>),
+    /// A request for an account that is not known yet.
+    Account(Box<AccountRequest>),
+    /// An account that JetStream needs, by its public key. There is no response.
+    MissingAccount(Box<str>),
+    /// Completed message traces.
+    Traces(Inbound<MessageTrace>),
+}
+
+/// Sends an event to the control plane without blocking.
+pub type EventSink = Box<dyn Fn(ShardEvent) + Send>;
+
+/// The state of a shard, without I/O.
+pub struct Engine {
+    options: Arc<EngineOptions>,
+    shared: Arc<Shared>,
+    /// When this turn began.
+    now: Time,
+    seed: u64,
+    random: fastrand::Rng,
+    /// Operations to submit at the end of the turn.
+    ops: Vec<(Token, Op)>,
+    links: LinkTable,
+    sessions: SessionTable,
+    router: Router,
+    mail: Mailboxes<ShardCommand>,
+    incoming: mailbox::Incoming,
+    memory: io::read::ReadMemory,
+    input_sources: io::read::InputSources,
+    starved: io::receive::Starved,
+    budget: scheduling::budget::Budget,
+    teardowns: subscriptions::teardown::Teardowns,
+    backpressure: scheduling::backpressure::Backpressure,
+    sends: io::flush::Sends,
+    interest: InterestTables,
+    leafs: Leafs,
+    gateways: Gateways,
+    routes: Routes,
+    dials: handshake::dial::Dials,
+    barriers: subscriptions::cluster_barrier::Barriers,
+    relays: subscriptions::shard_barrier::Relays,
+    imports: accounts::jetstream_import::Imports,
+    responses: accounts::responses::PendingResponses,
+    service_latency: accounts::latency::ServiceLatency,
+    requests: pipeline::no_responders::Requests,
+    jetstream_host: jetstream::host::JetStreamHost,
+    traces: pipeline::message_trace::MessageTraces,
+    mqtt: MqttState,
+    /// The number of internal subscriptions.
+    internal_subscriptions: usize,
+    events: control::events::PendingEvents,
+    closed: VecDeque<ConnectionReport>,
+    rechecks: auth::reload::Rechecks,
+    callouts: auth::callout::Callouts,
+    handshakes: handshake::tls::Handshakes,
+    proxied: handshake::proxy_protocol::Proxied,
+    upgrades: handshake::websocket::Upgrades,
+    timers: scheduling::timers::Timers,
+    accepting: handshake::accept::Accepting,
+    account_counters: telemetry::account_stats::AccountCounters,
+    counters: Counters,
+    latency: telemetry::latency::Latencies,
+    incidents: telemetry::incidents::Incidents,
+    log_throttle: telemetry::log::LogThrottle,
+}
+
+impl Engine {
+    /// An engine without clients.
+    #[must_use]
+    pub fn new(
+        options: Arc<EngineOptions>,
+        shared: Arc<Shared>,
+        mail: Mailboxes<ShardCommand>,
+        hashing: SyncSender<HashRequest>,
+        seed: u64,
+        now: Time,
+    ) -> Self {
+        let mut router = Router::new(
+            conn::watermarks::marks(&options.outbound),
+            Arc::clone(&options.accounts),
+            seed,
+        );
+        options.apply_to(&mut router);
+        router.set_cached(options.sublist_cache);
+        let replicas = if options.routes.enabled { 3 } else { 1 };
+        let mqtt = MqttState::new(replicas, &options.server_name);
+        Self {
+            options,
+            shared,
+            now,
+            seed,
+            random: fastrand::Rng::with_seed(seed.rotate_left(17)),
+            ops: Vec::new(),
+            links: LinkTable::default(),
+            sessions: SessionTable::default(),
+            router,
+            mail,
+            incoming: mailbox::Incoming::default(),
+            memory: io::read::ReadMemory::default(),
+            input_sources: io::read::InputSources::default(),
+            starved: io::receive::Starved::default(),
+            budget: scheduling::budget::Budget::new(),
+            teardowns: subscriptions::teardown::Teardowns::default(),
+            backpressure: scheduling::backpressure::Backpressure::new(now),
+            sends: io::flush::Sends::default(),
+            interest: InterestTables::new(seed),
+            leafs: Leafs::default(),
+            gateways: Gateways::new(seed),
+            routes: Routes::default(),
+            dials: handshake::dial::Dials::default(),
+            barriers: subscriptions::cluster_barrier::Barriers::default(),
+            relays: subscriptions::shard_barrier::Relays::default(),
+            imports: accounts::jetstream_import::Imports::default(),
+            responses: accounts::responses::PendingResponses::default(),
+            service_latency: accounts::latency::ServiceLatency::default(),
+            requests: pipeline::no_responders::Requests::default(),
+            jetstream_host: jetstream::host::JetStreamHost::default(),
+            traces: pipeline::message_trace::MessageTraces::default(),
+            mqtt,
+            internal_subscriptions: 0,
+            events: control::events::PendingEvents::default(),
+            closed: VecDeque::new(),
+            rechecks: auth::reload::Rechecks::new(seed, hashing),
+            callouts: auth::callout::Callouts::default(),
+            handshakes: handshake::tls::Handshakes::new(seed),
+            proxied: handshake::proxy_protocol::Proxied::default(),
+            upgrades: handshake::websocket::Upgrades::new(seed),
+            timers: scheduling::timers::Timers::new(now),
+            accepting: handshake::accept::Accepting::default(),
+            account_counters: telemetry::account_stats::AccountCounters::default(),
+            counters: Counters::default(),
+            latency: telemetry::latency::Latencies::default(),
+            incidents: telemetry::incidents::Incidents::default(),
+            log_throttle: telemetry::log::LogThrottle::default(),
+        }
+    }
+
+    /// Starts a turn. Latencies are measured from `arrived_at`.
+    pub fn begin_turn(&mut self, now: Time, arrived_at: Time) {
+        self.now = now;
+        self.mail.now = now;
+        self.router.now = now;
+        self.latency.begin_turn(arrived_at);
+        self.counters.turns += 1;
+        self.input_sources = io::read::InputSources::default();
+        self.continue_teardowns();
+        conn::route::decode_deferred(self);
+    }
+
+    /// Handles a completion from the ring.
+    pub fn complete(&mut self, completion: Completion) {
+        let Completion { token, outcome } = completion;
+        if let Outcome::Received { bytes } = &outcome {
+            self.note_receive(token, bytes.len());
+        }
+        match outcome {
+            Outcome::Received { bytes } if self.is_bulk(token) => {
+                self.budget.postpone(token, bytes);
+            }
+            Outcome::Received { bytes } => self.received(token, &bytes),
+            Outcome::ReceiveEnded { reason } => self.receive_ended(token, reason),
+            Outcome::Sent { batch, bytes, error, copied, timely } => {
+                self.sent(token, io::flush::Sent { batch, bytes, error, copied, timely });
+            }
+            Outcome::Writable => self.on_writable(token),
+            Outcome::Connected { socket } => self.connected(token, Ok(socket)),
+            Outcome::ConnectFailed { error } => self.connected(token, Err(error)),
+            Outcome::File(outcome) => self.file_completed(token, outcome),
+            Outcome::Accepted { .. } | Outcome::AcceptEnded { .. } => {}
+        }
+    }
+
+    /// Ends a turn: runs deferred work and timers, resumes publishers and flushes. Bulk input and
+    /// JetStream may be left for the next turn. `clock` only measures transport encoding.
+    pub fn end_turn(&mut self, clock: &dyn Fn() -> Time) {
+        let should_yield = self.should_yield();
+        if !should_yield {
+            self.serve_waiting();
+        }
+        self.expire();
+        if !should_yield {
+            self.run_jetstream();
+        }
+        // MQTT sessions publish next, and must not be paused for the previous publisher.
+        self.router.load.clear();
+        conn::mqtt::process_responses(self);
+        conn::mqtt::finish_disconnects(self);
+        self.settle_overflowed();
+        self.resume_paused();
+        self.rearm_starved();
+        self.emit_events();
+        self.sync_interest();
+        self.ping_for_barriers();
+        self.flush(clock);
+        let had_backlog = self.mail.has_backlog();
+        let is_waiting = self.mail.flush();
+        if had_backlog && !self.mail.has_backlog() {
+            self.backpressure.note_progress();
+        }
+        self.incoming.set_outbox_blocked(is_waiting);
+    }
+
+    /// The operations to submit. Drain the vector, so that its capacity is reused.
+    pub fn take_ops(&mut self) -> &mut Vec<(Token, Op)> {
+        &mut self.ops
+    }
+
+    /// How long the next turn may wait.
+    #[must_use]
+    pub fn wait(&self) -> Duration {
+        /// The maximum sleep.
+        const LONGEST: Duration = Duration::from_secs(60);
+        if !self.is_idle() || self.sends.is_awaited() || self.accepting.is_closing() {
+            return Duration::ZERO;
+        }
+        let deadlines = [self.timers.next_deadline(), self.jetstream_host.next_deadline()];
+        let timer = deadlines.into_iter().flatten().min().map_or(LONGEST, |at| at - self.now);
+        timer.min(self.backpressure.tick().unwrap_or(LONGEST))
+    }
+
+    /// Whether no work is pending. A late stage of `end_turn` can create work for an earlier one.
+    fn is_idle(&self) -> bool {
+        let is_read = self.incoming.is_idle()
+            && self.routes.is_idle()
+            && self.starved.is_empty()
+            && self.budget.is_empty()
+            && self.teardowns.is_empty()
+            && self.jetstream_host.is_idle(&self.backpressure.full_routes)
+            && self.mqtt.is_idle()
+            && self.router.settled.is_empty()
+            && self.backpressure.is_idle();
+        let is_sent = self.events.is_empty() && self.leafs.is_idle() && self.gateways.is_idle();
+        is_read && is_sent && !self.barriers.has_waiters() && !self.links.has_dirty()
+    }
+
+    /// Whether shutdown is complete.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.accepting.is_shutting_down()
+            && self.links.is_empty()
+            && self.jetstream_host.has_ended()
+    }
+
+    /// Records the duration of a turn that ended at `clock`.
+    pub(crate) fn measure_turn(&mut self, clock: Time) {
+        self.latency.end_turn(self.now, clock);
+        self.budget.bulk_limit.correct_cooldown(clock - self.now);
+    }
+
+    /// Copies the ring's counters.
+    pub(crate) fn note_ring(&mut self, ring: &ring::Counters) {
+        self.counters.spins = ring.spins;
+        self.counters.sleeps = ring.sleeps;
+        self.counters.spin_backoffs = ring.spin_backoffs;
+        self.counters.enters = ring.enters;
+        self.counters.fixed_buffer_sends = ring.fixed_sends;
+        self.counters.fallback_sends = ring.fallback_sends;
+        self.counters.fixed_buffer_writes = ring.fixed_writes;
+    }
+
+    /// Uses the ring's pool for large payloads and WAL blocks.
+    fn set_registered_pool(&mut self, pool: RegisteredPool) {
+        self.jetstream_host.set_registered_pool(&pool);
+        self.links.pool.registered.set_pool(pool);
+    }
+
+    /// Counts an accept error.
+    pub(crate) fn note_accept_error(&mut self) {
+        self.counters.accept_errors += 1;
+    }
+}

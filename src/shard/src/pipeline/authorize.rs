@@ -1,0 +1,298 @@
+//! The authorization point for everything that clients, MQTT sessions and leaf nodes publish.
+//!
+//! A message can name several subjects: its own, a reply subject, and targets in headers. Each is
+//! normalized and then checked here.
+
+use auth::permissions::Permissions;
+use auth::permissions::namespace::{self, Namespace};
+use base::ids::AccountId;
+use base::subject::{self, Subject};
+use conn::{Sender, Trust};
+use proto::encode::Violation;
+use proto::headers;
+use routing::router::Message;
+
+use super::stream_access::StreamAccess;
+use crate::Engine;
+
+/// Why a message is not authorized.
+#[derive(Clone, Copy)]
+pub(crate) enum Denial<'a> {
+    /// The subject, as written, violates the sender's permissions.
+    Permission(Violation<'a>),
+    /// A rule of this server forbids it, which a well-behaved leaf node cannot know.
+    Rule(Violation<'a>),
+}
+
+impl Engine {
+    /// Authorizes the subject of a message. `named` is the subject before account mappings.
+    #[inline]
+    pub(crate) fn authorize_subject<'a>(
+        &mut self,
+        sender: Sender,
+        named: &[u8],
+        subject: &'a [u8],
+    ) -> Result<(), Denial<'a>> {
+        let violation = Violation::Publish(subject);
+        if namespace::may_have_prefix(subject) && self.is_reserved_for(sender, subject) {
+            return Err(Denial::Rule(violation));
+        }
+        if self.permissions_of(sender).is_none() {
+            return Ok(());
+        }
+        // Another server applies its permissions before it sends, and does not know the mappings.
+        let checked = if sender.policy.trust == Trust::Client { subject } else { named };
+        if self.is_permitted(sender, checked) {
+            let is_mapped = sender.policy.trust == Trust::Leaf && named != subject;
+            if is_mapped && self.is_mapped_to_denied(sender, named, subject) {
+                return Err(Denial::Rule(violation));
+            }
+            Ok(())
+        } else if self.permissions_of(sender).is_some_and(|it| it.may_publish(checked)) {
+            Err(Denial::Rule(violation))
+        } else {
+            Err(Denial::Permission(violation))
+        }
+    }
+
+    /// Whether a mapping would let a leaf node evade its publish deny list. The target may be an
+    /// API that reads wildcards as a filter.
+    #[cold]
+    fn is_mapped_to_denied(&self, sender: Sender, named: &[u8], mapped: &[u8]) -> bool {
+        let Some(permissions) = self.permissions_of(sender) else { return false };
+        let targets = [mapped.into(), namespace::normalize(mapped)];
+        let is_denied =
+            |entry: &String| targets.iter().any(|it| subject::overlap(entry.as_bytes(), it));
+        permissions.rules().publish.deny.iter().any(is_denied)
+            || (subject::has_wildcard(named) && !permissions.may_publish_to_all(named))
+    }
+
+    /// Authorizes the reply subject. Responders publish to it with their own authority, so it must
+    /// not lead to an API.
+    #[inline]
+    pub(super) fn authorize_reply<'a>(
+        &mut self,
+        sender: Sender,
+        message: &Message<'a>,
+    ) -> Result<(), Denial<'a>> {
+        let Some(reply) = message.reply else { return Ok(()) };
+        let is_server = sender.policy.trust != Trust::Client;
+        let is_allowed = match Namespace::of(sender.account, reply) {
+            Namespace::Application => {
+                let is_denied = (!is_server && subject::is_reserved_reply(reply))
+                    || self.is_reply_denied(sender, message.subject, reply)
+                    || (self.options.accounts.has_rules() && self.is_api_alias(sender, reply));
+                !is_denied
+            }
+            Namespace::Ack => is_server && !self.is_delivered_as_denied(sender, reply),
+            Namespace::FlowControl | Namespace::Snapshot => is_server,
+            Namespace::MqttResponse | Namespace::MqttInbox => {
+                is_server && self.may_use_mqtt_internals(sender)
+            }
+            Namespace::JetStreamApi(_)
+            | Namespace::System
+            | Namespace::Replication
+            | Namespace::MqttStore => false,
+        };
+        // A leaf node requests an acknowledgement of each QoS message that it may store.
+        let is_qos =
+            || namespace::mqtt_topic(message.subject).is_some() && reply.starts_with(b"$MQTT.JSA.");
+        if is_allowed || is_qos() { Ok(()) } else { Err(Denial::Rule(Violation::Reply(reply))) }
+    }
+
+    /// Authorizes the headers that make a stream write, read or purge other subjects.
+    #[cold]
+    pub(super) fn authorize_stream_headers<'a>(
+        &self,
+        sender: Sender,
+        message: &Message<'a>,
+    ) -> Result<(), Denial<'a>> {
+        let Some(permissions) = self.permissions_of(sender) else { return Ok(()) };
+        let subject = namespace::normalize(message.subject);
+        // Stored messages keep these headers when a leaf node delivers them to consumers.
+        let is_delivery = subject.starts_with(b"_INBOX.") || subject.starts_with(b"$JS.");
+        if is_delivery && sender.policy.trust != Trust::Client {
+            return Ok(());
+        }
+        let is_allowed =
+            StreamAccess::authorize(&subject, message.headers(), |access| match access {
+                StreamAccess::Write(filter) => permissions.may_publish_to_all(&filter),
+                StreamAccess::Read(source) => {
+                    permissions.may_subscribe(source, None)
+                        || (permissions.may_publish(source) && !permissions.withholds(source, None))
+                }
+            });
+        if is_allowed { Ok(()) } else { Err(Denial::Rule(Violation::Publish(message.subject))) }
+    }
+
+    /// Whether a request for the exporter's `subject`, with its headers, makes streams access only
+    /// subjects that the importer has imported.
+    pub(crate) fn stays_within_imports(
+        &self,
+        importer: AccountId,
+        exporter: &str,
+        subject: &[u8],
+        block: &[u8],
+    ) -> bool {
+        // The API reads the tail of a direct get or consumer request as a filter.
+        let has_filter = subject.starts_with(b"$JS.") && subject::has_wildcard(subject);
+        if !has_filter && !headers::has_directives(block) {
+            return true;
+        }
+        let services = &self.options.accounts.get(importer).services;
+        let is_imported = |filter: &[u8]| {
+            let mut services = services.iter().filter(|it| *it.exporter == *exporter);
+            services
+                .any(|it| subject::covers(&namespace::normalize(it.subject().as_bytes()), filter))
+        };
+        let subject = namespace::normalize(subject);
+        if has_filter && !is_imported(&subject) {
+            return false;
+        }
+        StreamAccess::authorize(&subject, block, |access| match access {
+            StreamAccess::Write(filter) => is_imported(&filter),
+            StreamAccess::Read(source) => is_imported(source),
+        })
+    }
+
+    /// A gateway prefix on a reply subject diverts everything that local clients publish to that
+    /// subject. Returns the plain reply if the sender is not trusted with that; its responses are
+    /// then routed by interest.
+    #[inline]
+    pub(super) fn without_untrusted_prefix<'a>(
+        &self,
+        sender: Sender,
+        reply: Option<&'a Subject>,
+    ) -> Option<&'a Subject> {
+        let reply =
+            reply.filter(|it| sender.policy.trust == Trust::Leaf && it.starts_with(b"_GR_."))?;
+        self.permissions_of(sender)?;
+        Subject::new(namespace::strip_gateway_prefix(reply)).ok()
+    }
+
+    /// Whether servers may publish trace events to `dest` on behalf of the sender.
+    pub(crate) fn may_trace_to(&mut self, sender: Sender, dest: &[u8]) -> bool {
+        if sender.policy.trust == Trust::Peer {
+            // No interest restricts a destination, so `import` has to apply to the message.
+            return !self.sessions.is_route(sender.slot)
+                || self.options.routes.import.permits(dest);
+        }
+        Namespace::of(sender.account, dest) == Namespace::Application
+            && !subject::is_reserved(dest)
+            && self.authorize_subject(sender, dest, dest).is_ok()
+    }
+
+    fn permissions_of(&self, sender: Sender) -> Option<&Permissions> {
+        self.sessions.get(sender.slot)?.permissions.as_deref()
+    }
+
+    /// Whether a subject is closed to this kind of connection.
+    fn is_reserved_for(&self, sender: Sender, subject: &[u8]) -> bool {
+        let Sender { slot, account, policy } = sender;
+        if !policy.principal.may_address(account, subject) {
+            return true;
+        }
+        let Some(leaf) = self.sessions.get(slot).and_then(|it| it.state.leaf()) else {
+            // As in nats-server, system users may address its Raft groups.
+            return subject::is_reserved(subject)
+                && !(account == AccountId::SYSTEM && subject::is_raft_subject(subject));
+        };
+        let subject = namespace::strip_gateway_prefix(subject);
+        let is_mqtt_internal =
+            Namespace::of(account, subject).is_mqtt() && namespace::mqtt_topic(subject).is_none();
+        subject::is_reserved(subject)
+            || conn::leaf::is_local_only(leaf, account, subject)
+            || (is_mqtt_internal && !self.may_use_mqtt_internals(sender))
+    }
+
+    /// MQTT session state can carry any topic, so a restricted leaf node needs an explicit grant.
+    fn may_use_mqtt_internals(&self, sender: Sender) -> bool {
+        self.permissions_of(sender).is_none_or(|permissions| {
+            let lists = &permissions.rules().publish;
+            (lists.allow.is_empty() && lists.deny.is_empty())
+                || lists.allow.iter().any(|entry| entry.starts_with("$MQTT."))
+        })
+    }
+
+    /// Checks the sender's publish permissions against every spelling of a subject.
+    #[inline]
+    fn is_permitted(&mut self, sender: Sender, subject: &[u8]) -> bool {
+        let Sender { slot, account, .. } = sender;
+        if !namespace::may_have_prefix(subject) {
+            return self.may_publish(slot, account, subject);
+        }
+        let subject = namespace::strip_gateway_prefix(subject);
+        let Some(permissions) = self.permissions_of(sender) else { return true };
+        if namespace::mqtt_topic(subject).is_some_and(|topic| !permissions.may_publish(topic)) {
+            return false;
+        }
+        // The API reads the tail of a direct get or consumer request as a filter.
+        let has_filter = matches!(Namespace::of(account, subject), Namespace::JetStreamApi(call) if subject::has_wildcard(call));
+        let is_too_wide = |it: &[u8]| {
+            has_filter && permissions.may_publish(it) && !permissions.may_publish_to_all(it)
+        };
+        if is_too_wide(subject) {
+            return false;
+        }
+        if let Some((domain, local)) = namespace::split_domain(subject) {
+            let own = self.options.jetstream.as_ref().map(|it| it.domain.as_bytes());
+            let is_own = own == Some(domain);
+            // A member without JetStream does not know the domain of its cluster.
+            let may_be_own = is_own || (own.is_none() && self.options.routes.enabled);
+            if may_be_own && (permissions.denies_publish(&local) || is_too_wide(&local)) {
+                return false;
+            }
+            if is_own && permissions.may_publish(&local) {
+                return !permissions.denies_publish(subject);
+            }
+        }
+        self.may_publish(slot, account, subject)
+    }
+
+    /// Whether a reply subject would let the sender write where it may not publish. The publish
+    /// allow list alone cannot decide that, because it rarely includes the requester's own inbox.
+    fn is_reply_denied(&self, sender: Sender, subject: &[u8], reply: &[u8]) -> bool {
+        let reply = namespace::strip_gateway_prefix(reply);
+        if [&b"_INBOX"[..], b"_R_.", b"$JSC.R."].iter().any(|it| reply.starts_with(it)) {
+            return false;
+        }
+        let Some(permissions) = self.permissions_of(sender) else { return false };
+        let local = namespace::normalize(reply);
+        if namespace::bucket_filter(&local).is_some() {
+            return !permissions.may_publish(&local);
+        }
+        // No other user is involved if the server responds, or the sender itself may.
+        let is_unassisted = Namespace::of(sender.account, subject) != Namespace::Application
+            || permissions.rules().responses.is_some();
+        is_unassisted
+            && (permissions.denies_publish(reply)
+                || !(permissions.may_publish(reply) || permissions.may_subscribe(reply, None)))
+    }
+
+    /// Whether a leaf node's `$JS.ACK...@subject` reply would show subscribers a subject in its
+    /// publish deny list. The allow list need not name the subjects that its streams store.
+    fn is_delivered_as_denied(&self, sender: Sender, reply: &[u8]) -> bool {
+        let Some(permissions) = self.permissions_of(sender) else { return false };
+        let (shown, _) = subject::delivered_as(b"", Some(namespace::strip_gateway_prefix(reply)));
+        sender.policy.trust == Trust::Leaf
+            && !shown.is_empty()
+            && (permissions.denies_publish(shown)
+                || permissions.denies_publish(&namespace::normalize(shown)))
+    }
+
+    /// Whether a mapping or service import turns a subject into one that the server acts on.
+    #[cold]
+    fn is_api_alias(&mut self, sender: Sender, subject: &[u8]) -> bool {
+        let subject = namespace::strip_gateway_prefix(subject);
+        let mapped = self.map_in(sender.account, subject);
+        let subject = mapped.as_deref().map_or(subject, Subject::as_bytes);
+        let is_api = |it: &[u8]| Namespace::of(sender.account, it) != Namespace::Application;
+        let services = &self.options.accounts.get(sender.account).services;
+        let imports_api = |subject: &[u8]| {
+            services.iter().filter_map(|it| it.request(subject)).any(|it| is_api(&it))
+        };
+        is_api(subject)
+            || imports_api(subject)
+            || self.in_own_domain(subject).is_some_and(|local| imports_api(&local))
+    }
+}

@@ -1,0 +1,385 @@
+//! The delivery stage, and the fast path for repeated control lines.
+//!
+//! ```text
+//!  PUB, HPUB ──▶ conn::client::on_publish ─────┐
+//!  RMSG ──▶ conn::route::on_message ───────────┴▶ ingest ─▶ deliver ─▶ Router::publish ─┬▶ queues
+//!  the same line again ──▶ publish_repeated ──▶ Router::publish_repeated ───────────────┘
+//! ```
+//!
+//! Under load most messages repeat the previous control line. They skip parsing and matching: the
+//! recipients are cached on the first repetition, until interest changes.
+
+use std::sync::Arc;
+
+use base::ids::{AccountId, ConnSlot, ShardSet};
+use base::subject::Name;
+use conn::route::RoutePhase;
+use conn::{Disconnect, HeaderSupport, INLINE_MESSAGE_MAX, Policy};
+use proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
+use proto::encode::CRLF;
+use proto::route::{self, RouteOp};
+use ring::{Block, Token};
+use routing::mailbox::{GroupLists, Run};
+use routing::router::repeat::{PublishTemplate, Repeated};
+use routing::router::{CachedPublish, Delivery, Message, Origin, names};
+
+use crate::Engine;
+use crate::accounts::latency::is_tracked;
+
+/// The longest control line that is cached.
+const LINE_COMPARED_MAX: usize = 512;
+/// The shortest run from another shard for which caching the recipients pays off.
+const RUN_MESSAGES_MIN: usize = 4;
+
+impl Engine {
+    /// Publishes the leading messages of `bytes` that repeat the cached control line, within the
+    /// budget. Returns the bytes consumed; 0 if the next message needs the full pipeline.
+    pub(crate) fn publish_repeated(&mut self, slot: ConnSlot, bytes: &[u8]) -> usize {
+        if !self.is_repeated(slot, bytes) {
+            return 0;
+        }
+        let Some(publisher) = self.sessions.publisher(slot) else { return 0 };
+        let Some(last) = publisher.last_publish.as_deref() else { return 0 };
+        // Large messages have their own blocks, and dropping is decided per message.
+        if !last.simple || last.size as usize > INLINE_MESSAGE_MAX || self.router.drop_for_slow {
+            return 0;
+        }
+        if !self.router.replies.is_empty() && self.router.has_reply_mapping(last) {
+            return 0;
+        }
+        let (count, stride) = last.count(bytes, self.budget.messages(last.work));
+        if count == 0 {
+            return 0;
+        }
+        let repeated = Repeated { last, bytes, count, stride };
+        let (account, messages, size) = (last.account, count as u64, u64::from(last.size));
+        let shards = last.shards;
+        if !shards.is_empty() {
+            let Some(first) = self.first_message(slot, &repeated) else { return 0 };
+            for shard in shards.iter() {
+                let (token, more) = (self.links.token(slot), repeated.bodies().skip(1));
+                self.mail.post_run(shard, token, &first, more);
+            }
+            self.counters.mailbox_out_msgs += messages;
+        } else if last.members.is_empty() && !self.sessions.is_route(slot) {
+            self.counters.unrouted_msgs += messages;
+        }
+        let delivered = self.router.publish_repeated(&mut self.links, &repeated);
+        self.budget.spend(messages * last.work);
+        if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            publisher.active_at = self.now;
+            publisher.touched_shards |= shards;
+        }
+        self.count_in(slot, messages, messages * size);
+        if self.sessions.is_route(slot) {
+            self.account_counters.of(account).from_routes.count(messages, messages * size);
+        }
+        self.counters.routed_msgs += messages;
+        self.count_out(account, delivered.clients, delivered.clients * size);
+        self.count_forwarded(account, [delivered.routes, delivered.gateways, 0], size);
+        self.backpressure.note_shards(shards);
+        self.pause_if_slow(slot);
+        count * stride
+    }
+
+    /// The first of a connection's repeated messages, as the pipeline would deliver it.
+    fn first_message<'a>(&self, slot: ConnSlot, repeated: &Repeated<'a>) -> Option<Message<'a>> {
+        let PublishTemplate { account, subject, reply, origin } =
+            self.template(slot, repeated.last.account, repeated.bytes)?;
+        let policy = if self.sessions.is_route(slot) { Policy::ROUTE } else { Policy::CLIENT };
+        let (body, principal) = (repeated.bodies().next()?, policy.principal);
+        let (header_len, block, traced) = (None, None, None);
+        Some(Message {
+            account,
+            subject,
+            reply,
+            header_len,
+            body,
+            block,
+            origin,
+            principal,
+            traced,
+        })
+    }
+
+    /// Delivers the leading messages of a run from another shard, within the budget. `message` is
+    /// the first, and `last` caches the recipients of the previous run. Returns the bytes of bodies
+    /// consumed; 0 if the first message needs [`deliver`](Self::deliver).
+    pub(crate) fn deliver_run(
+        &mut self,
+        last: &mut CachedPublish,
+        message: &Message<'_>,
+        run: &Run<'_>,
+    ) -> usize {
+        let Message { account, subject, reply, origin, .. } = *message;
+        let stride = message.body.len();
+        if run.bodies.len() < RUN_MESSAGES_MIN * stride
+            || self.router.drop_for_slow
+            || self.options.trace.is_some()
+            || !message.principal.may_address(account, subject)
+        {
+            return 0;
+        }
+        if !last.is(run.key) {
+            // As on the publisher's shard, the first message has the side effects of a delivery.
+            let size = u32::try_from(stride - CRLF.len()).unwrap_or(u32::MAX);
+            last.remember(run.key, size, account);
+            return 0;
+        }
+        if last.generation != Some(self.router.generation(account)) {
+            let template = PublishTemplate { account, subject, reply, origin };
+            self.router.prepare_repeated(&self.links, last, &template);
+        }
+        if !last.simple {
+            return 0;
+        }
+        let count = (run.bodies.len() / stride).min(self.budget.messages(last.work));
+        let repeated = Repeated { last, bytes: run.bodies, count, stride };
+        let delivered = self.router.publish_repeated(&mut self.links, &repeated);
+        let size = u64::from(last.size);
+        self.budget.spend(count as u64 * last.work);
+        self.count_out(account, delivered.clients, delivered.clients * size);
+        self.count_forwarded(account, [delivered.routes, delivered.gateways, 0], size);
+        count * stride
+    }
+
+    /// Whether `bytes` starts with the cached control line. Refreshes its recipients if interest
+    /// has changed.
+    fn is_repeated(&mut self, slot: ConnSlot, bytes: &[u8]) -> bool {
+        let last = self.sessions.publisher(slot).and_then(|it| it.last_publish.as_deref());
+        let Some(last) = last.filter(|last| last.is_set() && last.begins(bytes)) else {
+            return false;
+        };
+        let account = last.account;
+        if last.generation == Some(self.router.generation(account)) {
+            return true;
+        }
+        let Some(template) = self.template(slot, account, bytes) else { return false };
+        let publisher = self.sessions.publisher_mut(slot);
+        let Some(last) = publisher.and_then(|it| it.last_publish.as_deref_mut()) else {
+            return false;
+        };
+        self.router.prepare_repeated(&self.links, last, &template);
+        true
+    }
+
+    /// Parses the repeated control line at the start of `bytes`.
+    fn template<'a>(
+        &self,
+        slot: ConnSlot,
+        account: AccountId,
+        bytes: &'a [u8],
+    ) -> Option<PublishTemplate<'a>> {
+        if let Some(client) = self.sessions.get(slot) {
+            let origin = Origin::Client { slot, echo: client.options.echo };
+            return match client::next(bytes, self.options.limits.max_control_line) {
+                client::Step::Op { op: ClientOp::Publish(publish), .. } => {
+                    let Publish { subject, reply, .. } = publish;
+                    Some(PublishTemplate { account, subject, reply, origin })
+                }
+                client::Step::Op { .. } | client::Step::Incomplete | client::Step::Failed(_) => {
+                    None
+                }
+            };
+        }
+        let route = self.sessions.route(slot)?;
+        match route::next(bytes, route.names_accounts()) {
+            route::Step::Op { op: RouteOp::Message(routed), .. }
+                if route.phase == RoutePhase::Registered =>
+            {
+                let (subject, reply) = routed.subjects()?;
+                let leaf_cluster = routed.origin.and_then(|it| Name::new(it).ok());
+                let origin = Origin::Route {
+                    groups: &[],
+                    is_redirected: false,
+                    leaf_cluster,
+                    names_fences: false,
+                };
+                Some(PublishTemplate { account, subject, reply, origin })
+            }
+            route::Step::Op { .. } | route::Step::Incomplete | route::Step::Failed(_) => None,
+        }
+    }
+
+    pub(crate) fn publish_limits(&self, slot: ConnSlot) -> PublishLimits {
+        let client = self.sessions.get(slot);
+        let headers = client.is_some_and(|client| client.options.headers != HeaderSupport::No);
+        let own = client.and_then(|client| client.limits.payload).unwrap_or(u32::MAX);
+        PublishLimits { max_payload: self.options.limits.max_payload.min(own), headers }
+    }
+
+    /// Redirects a routed message for queue groups that have no local member any more. Returns the
+    /// shards to which it was posted.
+    pub(crate) fn redirect_routed(
+        &mut self,
+        route: Token,
+        message: &Message<'_>,
+        groups: &[u8],
+    ) -> ShardSet {
+        let mut shards = ShardSet::NONE;
+        if message.traced.is_some_and(|it| it.is_trace_only) {
+            return shards;
+        }
+        let message = &Message { traced: None, ..*message };
+        for group in names(groups) {
+            if self.router.targets.is_served(group) {
+                continue;
+            }
+            let target = self.router.redirect(&mut self.links, message, group);
+            if let Some((shard, groups)) =
+                target.and_then(|target| GroupLists::remote(target, group))
+            {
+                self.mail.redirect_routed(shard, route, message, groups);
+                shards.insert(shard);
+            }
+        }
+        shards
+    }
+
+    /// Delivers a message to matching clients, servers, shards and internal subscribers. With
+    /// `wants_responders`, the publisher gets status 503 later if only other shards had interest
+    /// and none has a responder.
+    pub(crate) fn deliver(
+        &mut self,
+        publisher: Token,
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) -> Delivery {
+        if !message.principal.may_address(message.account, message.subject) {
+            return Delivery::default();
+        }
+        // Copy a large body once, into a block that all recipients share.
+        let block = message.block.is_none().then(|| self.share(message.body)).flatten();
+        let delivery = match block {
+            Some(block) => {
+                let message = Message { block: Some(&block), ..*message };
+                let delivery = self.router.publish(&mut self.links, &message);
+                self.links.pool.recycle_shared(block);
+                delivery
+            }
+            None => self.router.publish(&mut self.links, message),
+        };
+        if let Some(traced) = message.traced {
+            self.note_recipients(traced, message);
+        }
+        self.trace_deliveries(message);
+        if let Some(reply) = message.reply.filter(|it| delivery.local > 0 && is_tracked(it)) {
+            self.note_tracked_delivery(message.account, reply);
+        }
+        let size = (message.body.len() - CRLF.len()) as u64;
+        self.count_out(message.account, delivery.local.into(), delivery.local_bytes);
+        let forwarded = [delivery.routes, delivery.gateways, delivery.leafs].map(u64::from);
+        self.count_forwarded(message.account, forwarded, size);
+        if !delivery.shards.is_empty() {
+            let needs_responder = wants_responders
+                && Delivery { shards: ShardSet::NONE, ..delivery }.has_no_recipient();
+            self.post_to_shards(publisher, needs_responder, message);
+        }
+        if !self.router.targets.importing_streams.is_empty() {
+            self.deliver_to_importing_streams(message);
+        }
+        while let Some(id) = self.router.exhausted.pop() {
+            self.end_exhausted(id);
+        }
+        if !self.router.inbox.is_empty() {
+            self.dispatch_internal(message);
+        }
+        delivery
+    }
+
+    /// Handles a client's message without subscribers: retries it or sends status 503, if enabled.
+    pub(crate) fn on_no_subscriber(
+        &mut self,
+        slot: ConnSlot,
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) {
+        if self.reject_out_of_scope(message) || (wants_responders && self.defer(slot, message)) {
+            return;
+        }
+        self.counters.unrouted_msgs += 1;
+        if let Some(reply) = message.reply.filter(|_| wants_responders) {
+            self.send_no_responders(slot, message.account, reply, message.subject);
+        }
+    }
+
+    /// Checks the CRLF after a payload. `at` is its offset in the operation.
+    #[inline]
+    pub(crate) fn check_payload_end(
+        &self,
+        slot: ConnSlot,
+        at: usize,
+        behind: &[u8],
+    ) -> Result<(), Disconnect> {
+        match client::payload_end(behind) {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => {
+                Err(self.reject_payload_end(slot, ParseError::UnknownOperation, at, behind))
+            }
+        }
+    }
+
+    /// Copies a large body into a shared block.
+    fn share(&mut self, body: &[u8]) -> Option<Arc<Block>> {
+        let mut block =
+            (body.len() > INLINE_MESSAGE_MAX).then(|| self.links.pool.payload(body.len()))?;
+        Arc::get_mut(&mut block)?.extend_from_slice(body);
+        Some(block)
+    }
+
+    /// Caches a control line for the fast path. Without an `account`, clears the cache instead.
+    pub(crate) fn cache_line(
+        &mut self,
+        slot: ConnSlot,
+        line: &[u8],
+        size: u32,
+        account: Option<AccountId>,
+    ) {
+        let is_comparable = line.len() <= LINE_COMPARED_MAX && self.options.trace.is_none();
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        let Some(account) = account.filter(|_| is_comparable) else {
+            return publisher.invalidate_publish_cache();
+        };
+        let last = publisher.last_publish.get_or_insert_default();
+        if !last.is(line) {
+            last.remember(line, size, account);
+        }
+    }
+
+    /// Counts inbound messages and their header and payload bytes.
+    pub(crate) fn count_in(&mut self, slot: ConnSlot, messages: u64, bytes: u64) {
+        self.counters.in_msgs += messages;
+        self.counters.in_bytes += bytes;
+        if let Some(client) = self.sessions.get_mut(slot) {
+            client.publisher.count_in(messages, bytes);
+            let account = self.account_counters.of(client.account);
+            account.count_in(messages, bytes);
+            if client.kind.is_leaf() {
+                account.from_leafs.count(messages, bytes);
+            }
+        } else if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            publisher.count_in(messages, bytes);
+        }
+    }
+
+    /// Counts messages sent to clients.
+    fn count_out(&mut self, account: AccountId, messages: u64, bytes: u64) {
+        self.counters.out_msgs += messages;
+        self.counters.out_bytes += bytes;
+        self.account_counters.of(account).count_out(messages, bytes);
+    }
+
+    /// Counts messages of one size sent to other servers. `all` includes `gateways` and `leafs`.
+    #[inline]
+    fn count_forwarded(&mut self, account: AccountId, [all, gateways, leafs]: [u64; 3], size: u64) {
+        if all == 0 {
+            return;
+        }
+        self.counters.out_msgs += all;
+        self.counters.out_bytes += all * size;
+        let (account, routes) = (self.account_counters.of(account), all - gateways - leafs);
+        account.to_routes.count(routes, routes * size);
+        account.to_gateways.count(gateways, gateways * size);
+        account.to_leafs.count(leafs, leafs * size);
+    }
+}

@@ -1,0 +1,408 @@
+//! Distributed message tracing (`Nats-Trace-Dest`).
+//!
+//! Each server publishes its own events. A trace stays open until every shard and stream that
+//! received the message has reported.
+//!
+//! ```text
+//!  PUB, RMSG ─▶ open_trace ─▶ deliver ─▶ note_recipients ─▶ close_trace ─▶ control plane
+//!                                └──▶ other shards, streams ──▶ add_to_trace ──┘
+//! ```
+//!
+//! Open traces are limited per account. At the limit the oldest is published incomplete.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use base::ids::{AccountId, ConnSlot, ShardId};
+use base::report::{MessageTrace, Peer, Step};
+use base::subject::{self, Name, Subject};
+use base::work;
+use conn::{Policy, Sender, Trust};
+use proto::client::Publish;
+use proto::encode::{self, Violation};
+use proto::headers;
+use routing::mailbox::{Inbound, ShardMessage};
+use routing::router::{Message, Origin, Provenance, Refusal, Traced};
+use routing::sublist::{Importer, Owner};
+
+use crate::{Engine, ShardEvent, dispatch};
+
+/// Open traces per account.
+const OPEN_MAX: usize = 16_384;
+/// Client egress events per trace and shard. Each takes a few hundred bytes.
+const CLIENTS_MAX: usize = 4096;
+/// The id of a trace that is not reported.
+const UNREPORTED: u32 = 0;
+/// The estimated fixed sizes of a trace and of an event.
+const TRACE_BYTES: usize = 256;
+const STEP_BYTES: usize = 256;
+
+/// The open traces of a shard.
+#[derive(Default)]
+pub(crate) struct MessageTraces {
+    open: VecDeque<Open>,
+    /// Open traces by account.
+    counts: BTreeMap<AccountId, usize>,
+    last: u32,
+}
+
+struct Open {
+    number: u32,
+    /// The ingress account.
+    account: AccountId,
+    listener: Listener,
+    steps: Vec<Step>,
+    /// Outstanding reports, plus one while the message is being delivered.
+    missing: u32,
+}
+
+/// The receiver of a trace.
+enum Listener {
+    /// A subscriber.
+    Subscriber { dest: Box<[u8]>, headers: Box<[u8]>, size: u32 },
+    /// The ingress shard, and the trace id there.
+    Shard(ShardId, u32),
+}
+
+/// The parts of a message that its trace reports.
+pub(crate) struct TraceRequest<'a> {
+    pub(crate) subject: &'a [u8],
+    pub(crate) headers: &'a [u8],
+    /// Bytes of headers and payload.
+    pub(crate) size: u32,
+}
+
+/// Whether a message is traced.
+pub(crate) enum TraceDecision {
+    /// Publish it, with this trace if there is one.
+    Publish(Option<Traced>),
+    /// It is not traced, and other servers must skip it too.
+    Disabled,
+    /// The sender may not publish to this trace destination.
+    Denied(Box<[u8]>),
+}
+
+impl MessageTraces {
+    /// The index of a trace in `open`, which is sorted by id.
+    fn index_of(&self, number: u32) -> Option<usize> {
+        self.open.binary_search_by_key(&number, |open| open.number).ok()
+    }
+
+    fn get(&mut self, number: u32) -> Option<&mut Open> {
+        let index = self.index_of(number)?;
+        self.open.get_mut(index)
+    }
+}
+
+impl Engine {
+    /// Starts a trace if the headers request one and the sender may publish to its destination.
+    pub(crate) fn start_trace(
+        &mut self,
+        sender: Sender,
+        request: &TraceRequest<'_>,
+    ) -> TraceDecision {
+        let (Sender { slot, account, policy }, headers) = (sender, request.headers);
+        let mut named = headers::trace_dests(headers).filter(|it| subject::is_valid_literal(it));
+        if let Some(dest) = named.find(|dest| !self.may_trace_to(sender, dest)) {
+            return TraceDecision::Denied(dest.into());
+        }
+        let is_sampled = || headers::trace_dest(headers).is_none() && headers::is_sampled(headers);
+        if headers::contains(headers, headers::TRACE_ORIGIN_ACCOUNT)
+            && (headers::requests_trace(headers) || is_sampled())
+        {
+            // An older nats-server on the path would publish the events in any account it names.
+            let name = headers::TRACE_ORIGIN_ACCOUNT;
+            self.log_error(slot, format_args!("Message not traced: it has the header {name}"));
+            return TraceDecision::Disabled;
+        }
+        let Some((dest, sampling)) = self.dest_of(account, headers) else {
+            return TraceDecision::Publish(None);
+        };
+        let is_first_server = policy.trust == Trust::Client;
+        if !subject::is_valid_literal(&dest) {
+            if is_first_server {
+                let dest = String::from_utf8_lossy(&dest);
+                let problem = "is not valid, won't be able to trace events";
+                self.log_error(slot, format_args!("Destination {dest:?} {problem}"));
+            }
+            return TraceDecision::Publish(unreported(headers));
+        }
+        if is_first_server && sampling < 100 && self.random.u8(..100) >= sampling {
+            return TraceDecision::Disabled;
+        }
+        let is_account_default = headers::trace_dest(headers).is_none();
+        if is_account_default && !self.may_trace_to(sender, &dest) {
+            return TraceDecision::Denied(dest);
+        }
+        TraceDecision::Publish(Some(self.begin_trace(slot, account, &dest, request)))
+    }
+
+    /// The trace destination for these headers, and its sampling percentage.
+    fn dest_of(&self, account: AccountId, headers: &[u8]) -> Option<(Box<[u8]>, u8)> {
+        if let Some(dest) = headers::trace_dest(headers) {
+            return (dest != headers::TRACE_DISABLED).then(|| (dest.into(), 100));
+        }
+        let rule = self.options.accounts.get(account).msg_trace.as_ref()?;
+        headers::is_sampled(headers).then(|| (rule.dest.as_bytes().into(), rule.sampling))
+    }
+
+    fn begin_trace(
+        &mut self,
+        slot: ConnSlot,
+        account: AccountId,
+        dest: &[u8],
+        request: &TraceRequest<'_>,
+    ) -> Traced {
+        let TraceRequest { subject, headers, size } = *request;
+        let peer = self.peer(slot);
+        let hop = headers::value(headers, headers::TRACE_HOP.as_bytes());
+        let hop = hop.filter(|_| peer.kind != Peer::CLIENT).map(text);
+        self.router.hops.begin(hop.unwrap_or_default());
+        let listener = Listener::Subscriber { dest: dest.into(), headers: headers.into(), size };
+        let step = Step::Ingress {
+            ts: self.now,
+            peer,
+            acc: self.options.accounts.name(account).to_owned(),
+            subj: text(subject),
+            error: String::new(),
+        };
+        let number = self.open_trace(account, listener, vec![step]);
+        Traced { number, is_trace_only: headers::is_trace_only(headers) }
+    }
+
+    /// Opens a trace that reports to the ingress shard.
+    pub(crate) fn trace_for_shard(
+        &mut self,
+        from: ShardId,
+        traced: Traced,
+        message: &Message<'_>,
+    ) -> Traced {
+        // Hop ids must differ from those of other shards, on this server and on earlier ones.
+        let hop = headers::value(message.headers(), headers::TRACE_HOP.as_bytes());
+        let hop = hop.filter(|_| message.origin.provenance() != Provenance::Local);
+        let prefix = hop.map(|hop| text(hop) + ".").unwrap_or_default();
+        self.router.hops.begin(format!("{prefix}s{}", self.mail.shard.0));
+        let listener = Listener::Shard(from, traced.number);
+        let number = self.open_trace(message.account, listener, Vec::new());
+        Traced { number, ..traced }
+    }
+
+    fn open_trace(&mut self, account: AccountId, listener: Listener, steps: Vec<Step>) -> u32 {
+        let count = self.traces.counts.entry(account).or_default();
+        *count += 1;
+        if *count > OPEN_MAX
+            && let Some(index) = self.traces.open.iter().position(|it| it.account == account)
+            && let Some(oldest) = self.traces.open.remove(index)
+        {
+            self.emit_trace(oldest);
+        }
+        self.traces.last = self.traces.last.wrapping_add(1).max(UNREPORTED + 1);
+        let number = self.traces.last;
+        self.traces.open.push_back(Open { number, account, listener, steps, missing: 1 });
+        number
+    }
+
+    /// Adds an event to a trace.
+    pub(crate) fn record_trace_step(
+        &mut self,
+        traced: Option<Traced>,
+        step: impl FnOnce(&Self) -> Step,
+    ) {
+        if let Some(traced) = traced {
+            let step = step(self);
+            self.note_steps(traced.number, [step]);
+        }
+    }
+
+    fn note_steps(&mut self, number: u32, steps: impl IntoIterator<Item = Step>) {
+        if let Some(open) = self.traces.get(number) {
+            let charge = |step: &Step| work::incur((STEP_BYTES + step.text_len()) as u64);
+            open.steps.extend(steps.into_iter().inspect(charge));
+        }
+    }
+
+    /// Traces a `max_payload` violation, if the headers have arrived.
+    pub(crate) fn trace_too_large(&mut self, slot: ConnSlot, publish: &Publish<'_>, rest: &[u8]) {
+        let headers = rest.get(..publish.header_len.unwrap_or(0) as usize).unwrap_or_default();
+        let Some(client) = self.sessions.get(slot) else { return };
+        let sender = Sender { slot, account: client.account, policy: Policy::CLIENT };
+        let request = TraceRequest { subject: publish.subject, headers, size: publish.size };
+        if let TraceDecision::Publish(traced) = self.start_trace(sender, &request) {
+            self.note_refusal(traced, "maximum payload exceeded".to_owned());
+            self.close_trace(traced);
+        }
+    }
+
+    /// Records a permissions violation.
+    pub(crate) fn record_trace_violation(
+        &mut self,
+        traced: Option<Traced>,
+        violation: Violation<'_>,
+    ) {
+        self.note_refusal(traced, text(&encode::violation_text(violation)));
+    }
+
+    /// Sets the error of the ingress event.
+    fn note_refusal(&mut self, traced: Option<Traced>, reason: String) {
+        let open = traced.and_then(|traced| self.traces.get(traced.number));
+        if let Some(Step::Ingress { error, .. }) = open.and_then(|open| open.steps.first_mut()) {
+            *error = reason;
+        }
+    }
+
+    /// A subject mapping event.
+    pub(crate) fn mapped(&self, subject: &Subject) -> Step {
+        Step::Mapped { ts: self.now, to: text(subject.reported()) }
+    }
+
+    /// Records the egress events of the message that was just delivered.
+    pub(crate) fn note_recipients(&mut self, traced: Traced, message: &Message<'_>) {
+        let hops = std::mem::take(&mut self.router.hops.sent);
+        let Some(open) = self.traces.get(traced.number) else { return };
+        let streams = self.router.inbox.iter().filter(|one| one.traced.is_some()).count();
+        open.missing += self.router.targets.all_shards().len();
+        open.missing += u32::try_from(streams).unwrap_or(0);
+        let mut steps = self.steps_to_clients();
+        if !matches!(message.origin, Origin::Shard { .. }) {
+            steps.extend(self.own_service(message));
+        }
+        for hop in hops {
+            let leaf = self.sessions.get(hop.slot).filter(|it| it.kind.is_leaf());
+            let acc = leaf.map_or("", |it| self.options.accounts.name(it.account));
+            steps.push(Step::Egress {
+                ts: self.now,
+                peer: self.peer(hop.slot),
+                hop: hop.name,
+                acc: acc.to_owned(),
+                sub: String::new(),
+                queue: String::new(),
+                error: if hop.is_withheld { TRACING_UNSUPPORTED } else { "" },
+            });
+        }
+        self.note_steps(traced.number, steps);
+    }
+
+    /// The egress events for clients.
+    fn steps_to_clients(&self) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for offer in self.router.offers.iter().take(CLIENTS_MAX) {
+            let subscription = self.router.subscriptions.get(offer.subscription.index());
+            let Some(subscription) = subscription else { continue };
+            let (Owner::Client(slot) | Owner::Import(Importer::Client(slot))) = subscription.owner
+            else {
+                continue;
+            };
+            let Some(client) = self.sessions.get(slot) else { continue };
+            let acc = self.options.accounts.name(client.account).to_owned();
+            if let Some(subject) = &offer.imported_as {
+                steps.push(Step::Export { ts: self.now, acc: acc.clone(), to: text(subject) });
+                if !self.router.allows_trace(offer.subscription) {
+                    continue;
+                }
+            }
+            steps.push(Step::Egress {
+                ts: self.now,
+                peer: self.peer(slot),
+                hop: String::new(),
+                acc,
+                sub: text(&subscription.subject),
+                queue: text(subscription.queue.as_deref().map(Name::as_bytes).unwrap_or_default()),
+                error: offer.refusal.map_or("", Refusal::as_str),
+            });
+        }
+        steps
+    }
+
+    /// A service import event.
+    pub(crate) fn service_event(&self, account: AccountId, from: &[u8], to: &[u8]) -> Step {
+        let acc = self.options.accounts.name(account).to_owned();
+        Step::Service { ts: self.now, acc, from: text(from), to: text(to) }
+    }
+
+    /// The service import event of a request to a built-in API.
+    fn own_service(&self, message: &Message<'_>) -> Option<Step> {
+        let is_own =
+            message.subject.starts_with(b"$JS.API.") || message.subject == b"$SYS.REQ.USER.INFO";
+        is_own.then(|| self.service_event(AccountId::SYSTEM, message.subject, message.subject))
+    }
+
+    /// Marks local delivery as complete.
+    pub(crate) fn close_trace(&mut self, traced: Option<Traced>) {
+        if let Some(traced) = traced {
+            self.add_to_trace(traced.number, Vec::new());
+        }
+    }
+
+    /// Adds the report of a shard or stream, and emits the trace if it was the last.
+    pub(crate) fn add_to_trace(&mut self, number: u32, steps: Vec<Step>) {
+        self.note_steps(number, steps);
+        let Some(index) = self.traces.index_of(number) else { return };
+        self.traces.open[index].missing -= 1;
+        if self.traces.open[index].missing == 0
+            && let Some(open) = self.traces.open.remove(index)
+        {
+            self.emit_trace(open);
+        }
+    }
+
+    fn emit_trace(&mut self, open: Open) {
+        let Open { account, listener, mut steps, .. } = open;
+        self.traces.counts.entry(account).and_modify(|count| *count -= 1);
+        match listener {
+            Listener::Shard(shard, number) => {
+                self.mail.post(shard, ShardMessage::Traced { number, steps });
+            }
+            Listener::Subscriber { dest, headers, size } => {
+                // Only other accounts are named.
+                let home = self.options.accounts.name(account);
+                for step in &mut steps {
+                    if let Step::Egress { acc, .. } = step
+                        && acc == home
+                    {
+                        acc.clear();
+                    }
+                }
+                let events: usize = steps.iter().map(|step| STEP_BYTES + step.text_len()).sum();
+                let bytes = TRACE_BYTES + headers.len() + events;
+                let trace = MessageTrace { account, dest, headers, size, steps };
+                self.emit_inbound(account, vec![trace], |_| bytes, Self::pass_traces);
+            }
+        }
+    }
+
+    /// Traces go through the first shard, which publishes them, so that the interest in their
+    /// destination arrives there first.
+    fn pass_traces(&mut self, list: Inbound<MessageTrace>) {
+        if self.mail.shard == ShardId::FIRST {
+            self.emit(ShardEvent::Traces(list));
+        } else {
+            self.mail.post(ShardId::FIRST, ShardMessage::ControlTraces(list));
+        }
+    }
+
+    /// The other end of a connection, as traces name it.
+    fn peer(&self, slot: ConnSlot) -> Peer {
+        if let Some(route) = self.sessions.route(slot) {
+            let name = route.registration.as_ref().map(|it| it.remote_name.to_string());
+            return Peer { kind: Peer::ROUTE, cid: route.rid, name: name.unwrap_or_default() };
+        }
+        let Some(client) = self.sessions.get(slot) else {
+            return Peer { kind: Peer::CLIENT, cid: 0, name: String::new() };
+        };
+        let kind = dispatch::trace_kind(client);
+        let name =
+            client.metadata.as_ref().map(|metadata| metadata.name.to_string()).unwrap_or_default();
+        Peer { kind, cid: client.cid, name }
+    }
+}
+
+/// The egress error of a trace-only message for a server without tracing support.
+const TRACING_UNSUPPORTED: &str = "Not delivered because remote does not support message tracing";
+
+/// Marks a trace-only message with an invalid destination, which still must not be delivered.
+fn unreported(headers: &[u8]) -> Option<Traced> {
+    headers::is_trace_only(headers).then_some(Traced { number: UNREPORTED, is_trace_only: true })
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

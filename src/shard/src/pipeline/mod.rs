@@ -1,0 +1,266 @@
+//! The publish pipeline.
+//!
+//! ```text
+//!  connection ─▶ ingest: headers ─▶ map ─▶ authorize ─▶ import ─┐
+//!                                                               ├─▶ deliver: principal ─▶ match
+//!  the server ─▶ publish_internal: headers ─────────────────────┘
+//! ```
+//!
+//! Each protocol parses and validates its own framing, then calls [`Engine::ingest`] with its
+//! [`Policy`]. As in nats-server, a client's permissions apply to the mapped subject, and a
+//! leaf node's to the one that it has sent.
+
+mod authorize;
+pub(super) mod deliver;
+pub(super) mod mappings;
+pub(super) mod message_trace;
+pub(super) mod no_responders;
+pub(super) mod stream_access;
+
+use base::close::ErrorText;
+use base::ids::{ConnSlot, ShardSet};
+use base::subject;
+use conn::{HeaderSupport, Ingested, Policy, Sender, Trust};
+use proto::encode::{CRLF, Violation};
+use proto::headers;
+use ring::Token;
+use routing::router::{Delivery, Message, Origin};
+
+use self::authorize::Denial;
+use self::mappings::ACK_PREFIX;
+use super::Engine;
+use super::accounts::latency::is_tracked;
+use super::accounts::request_info::Disclosure;
+use message_trace::{TraceDecision, TraceRequest};
+
+/// The publisher of the server's own messages: a token that names no link.
+pub(super) const NO_PUBLISHER: Token = Token::new(u32::MAX, 2);
+
+impl Engine {
+    /// Publishes a message from a connection.
+    #[inline]
+    pub(super) fn ingest(
+        &mut self,
+        slot: ConnSlot,
+        policy: Policy,
+        message: &Message<'_>,
+    ) -> Ingested {
+        debug_assert_eq!(message.principal, policy.principal);
+        let sender = Sender { slot, account: message.account, policy };
+        if policy.trust == Trust::Peer
+            && self.options.has_gateways()
+            && conn::gateway::route_reply(self, slot, message)
+        {
+            return Ingested::Published { mapped: None };
+        }
+        if message.header_len.is_some() && headers::has_directives(message.headers()) {
+            return self.ingest_with_directives(sender, message);
+        }
+        self.map_and_authorize(sender, message, false)
+    }
+
+    /// Normalizes the headers that servers act on, and traces the message if they request it.
+    #[cold]
+    fn ingest_with_directives(&mut self, sender: Sender, message: &Message<'_>) -> Ingested {
+        let identified = self.replace_request_info(sender, message);
+        let message = &message.with_body(identified.as_ref());
+        let request = TraceRequest {
+            subject: message.subject,
+            headers: message.headers(),
+            size: u32::try_from(message.body.len() - CRLF.len()).unwrap_or(u32::MAX),
+        };
+        match self.start_trace(sender, &request) {
+            TraceDecision::Publish(traced) => {
+                let outcome = self.map_and_authorize(sender, &Message { traced, ..*message }, true);
+                self.close_trace(traced);
+                outcome
+            }
+            TraceDecision::Denied(dest) if sender.policy.trust == Trust::Client => {
+                self.reject(sender, message, Denial::Rule(Violation::Publish(&dest)))
+            }
+            TraceDecision::Denied(dest) if sender.policy.trust == Trust::Peer => {
+                self.log_route_violation(sender.slot, &dest);
+                Ingested::Dropped
+            }
+            TraceDecision::Denied(dest) => {
+                self.log_violation(sender.slot, Violation::Publish(&dest), b"");
+                self.ingest_untraced(sender, message)
+            }
+            TraceDecision::Disabled => self.ingest_untraced(sender, message),
+        }
+    }
+
+    /// Publishes a message with its trace disabled, unless it is only meant to be traced.
+    fn ingest_untraced(&mut self, sender: Sender, message: &Message<'_>) -> Ingested {
+        if headers::is_trace_only(message.headers()) {
+            return Ingested::Dropped;
+        }
+        let body = message.untraced_body();
+        self.map_and_authorize(sender, &message.with_body(Some(&body)), true)
+    }
+
+    /// Services trust `Nats-Request-Info`, so senders cannot assert it. A leaf node's header names
+    /// an account of the leaf node, and is replaced by the identity that it has here.
+    fn replace_request_info(
+        &self,
+        sender: Sender,
+        message: &Message<'_>,
+    ) -> Option<(u32, Vec<u8>)> {
+        if !headers::contains(message.headers(), headers::REQUEST_INFO) {
+            return None;
+        }
+        match sender.policy.trust {
+            Trust::Client => {
+                Some(headers::without(message.body, message.header_len?, headers::REQUEST_INFO))
+            }
+            Trust::Leaf => {
+                let disclosure = Disclosure::Account { by: sender.account };
+                Some(self.with_request_info(Some(sender.slot), message, disclosure))
+            }
+            Trust::Hub | Trust::Peer => None,
+        }
+    }
+
+    #[inline]
+    fn map_and_authorize(
+        &mut self,
+        sender: Sender,
+        message: &Message<'_>,
+        has_directives: bool,
+    ) -> Ingested {
+        if sender.policy.trust == Trust::Peer {
+            self.forward(sender, message);
+            return Ingested::Published { mapped: None };
+        }
+        let (slot, original_subject) = (sender.slot, message.subject);
+        let has_rules = self.options.accounts.has_rules();
+        let is_ack = original_subject.starts_with(ACK_PREFIX);
+        let short = if is_ack { self.short_ack_subject(sender, original_subject) } else { None };
+        let mapped = if has_rules {
+            self.map_subject(slot, short.as_deref().unwrap_or(original_subject)).or(short)
+        } else {
+            short
+        };
+        let renamed;
+        let message = if let Some(subject) = &mapped {
+            self.record_trace_step(message.traced, |engine| engine.mapped(subject));
+            let is_same = subject.as_bytes() == original_subject.as_bytes();
+            let origin = if is_same { message.origin } else { message.origin.after_mapping() };
+            renamed = Message { subject, origin, ..*message };
+            &renamed
+        } else {
+            message
+        };
+        let is_pedantic = self.sessions.get(slot).is_some_and(|it| it.options.pedantic);
+        if is_pedantic && !subject::is_valid_literal(original_subject) {
+            self.refuse(slot, ErrorText::InvalidPublishSubject);
+        }
+        let mut verdict = self
+            .authorize_subject(sender, original_subject, message.subject)
+            .and_then(|()| self.authorize_reply(sender, message));
+        if has_directives {
+            verdict = verdict.and_then(|()| self.authorize_stream_headers(sender, message));
+        }
+        if let Err(denial) = verdict {
+            return self.reject(sender, message, denial);
+        }
+        self.import_and_deliver(sender, message);
+        Ingested::Published { mapped }
+    }
+
+    #[cold]
+    fn reject(&mut self, sender: Sender, message: &Message<'_>, denial: Denial<'_>) -> Ingested {
+        // A repeated control line skips the pipeline, so only authorized lines stay cached.
+        if let Some(publisher) = self.sessions.publisher_mut(sender.slot) {
+            publisher.invalidate_publish_cache();
+        }
+        let (Denial::Permission(violation) | Denial::Rule(violation)) = denial;
+        self.record_trace_violation(message.traced, violation);
+        let outcome = match (sender.policy.trust, denial) {
+            (Trust::Client, _) => Ingested::Dropped,
+            (Trust::Leaf, Denial::Permission(_)) => Ingested::Fatal,
+            (Trust::Leaf, Denial::Rule(_)) | (Trust::Hub | Trust::Peer, _) => {
+                return Ingested::Dropped;
+            }
+        };
+        self.deny(sender.slot, violation, b"");
+        outcome
+    }
+
+    /// Delivers an authorized message to imported services and in its own account.
+    #[inline]
+    fn import_and_deliver(&mut self, sender: Sender, message: &Message<'_>) {
+        let (slot, is_client) = (sender.slot, sender.policy.trust == Trust::Client);
+        if is_client {
+            // `+OK` precedes the deliveries, which may include one to the publisher.
+            self.acknowledge(slot);
+        }
+        if is_tracked(message.subject) {
+            self.report_tracked_response(slot, message);
+        }
+        // Clients never see the gateway prefix of a reply subject, so it is restored here.
+        let (prefixed, rewritten);
+        let mut message = message;
+        if is_client && !self.router.replies.is_empty() {
+            prefixed =
+                self.router.replies.prefixed_subject(message.account, message.subject, self.now);
+            if let Some(subject) = prefixed.as_deref() {
+                rewritten = Message { subject, ..*message };
+                message = &rewritten;
+            }
+        } else if let Some(reply) = self.without_untrusted_prefix(sender, message.reply) {
+            rewritten = Message { reply: Some(reply), ..*message };
+            message = &rewritten;
+        }
+        let wants_responders = message.reply.is_some() && self.wants_no_responders(slot);
+        let imported = self.import(slot, wants_responders, message);
+        let needs_responder = wants_responders && imported.has_no_recipient();
+        let delivery = self.deliver(self.links.token(slot), needs_responder, message);
+        if is_client && imported.has_no_recipient() && delivery.has_no_recipient() {
+            self.on_no_subscriber(slot, wants_responders, message);
+        }
+        self.finish_ingest(sender, delivery.shards | imported.shards);
+    }
+
+    /// Whether a client has opted in to status 503 for requests without a responder.
+    pub(super) fn wants_no_responders(&self, slot: ConnSlot) -> bool {
+        self.sessions.get(slot).is_some_and(|it| it.options.headers == HeaderSupport::NoResponders)
+    }
+
+    /// Delivers a message from a route or gateway.
+    fn forward(&mut self, sender: Sender, message: &Message<'_>) {
+        let token = self.links.token(sender.slot);
+        let mut shards = self.deliver(token, false, message).shards;
+        if let Origin::Route { groups, .. } = message.origin {
+            shards |= self.redirect_routed(token, message, groups);
+        }
+        self.finish_ingest(sender, shards);
+    }
+
+    #[inline]
+    fn finish_ingest(&mut self, sender: Sender, shards: ShardSet) {
+        self.counters.routed_msgs += 1;
+        if let Some(publisher) = self.sessions.publisher_mut(sender.slot) {
+            publisher.active_at = self.now;
+            publisher.touched_shards |= shards;
+        }
+        self.backpressure.note_shards(shards);
+        if sender.policy.has_backpressure {
+            self.pause_if_slow(sender.slot);
+            self.pause_if_expensive(sender.slot);
+        } else if !shards.is_empty() {
+            self.pause_if_mailbox_full(sender.slot);
+        }
+    }
+
+    /// Publishes a message that originates in this server.
+    pub(super) fn publish_internal(&mut self, message: &Message<'_>) -> Delivery {
+        if message.header_len.is_some() && headers::requests_trace(message.headers()) {
+            // The header was copied from a stored message or from another account. Nobody has
+            // authorized its destination here, but the next server would trust it.
+            let body = message.untraced_body();
+            return self.deliver(NO_PUBLISHER, false, &message.with_body(Some(&body)));
+        }
+        self.deliver(NO_PUBLISHER, false, message)
+    }
+}

@@ -1,0 +1,68 @@
+//! No-responders detection across shards: status 503 is sent only when every interested shard has
+//! reported that it could not deliver, for example because of permissions.
+
+use std::collections::VecDeque;
+use std::num::NonZeroU32;
+
+use routing::mailbox::RequestId;
+
+/// Tracked requests. Older ones get no status.
+const REQUESTS_MAX: usize = 1024;
+
+/// Requests that were posted to several shards.
+#[derive(Default)]
+pub(crate) struct Requests {
+    /// Per request, the shards that have not reported.
+    open: VecDeque<u32>,
+    /// The id of the latest request.
+    last: u32,
+}
+
+impl Requests {
+    /// Registers a request that is posted to this many shards.
+    pub(crate) fn register(&mut self, shards: u32) -> RequestId {
+        if shards == 1 {
+            return RequestId::SingleShard;
+        }
+        if self.open.len() == REQUESTS_MAX {
+            self.open.pop_front();
+        }
+        self.last = self.last.checked_add(1).unwrap_or_else(|| {
+            self.open.clear();
+            1
+        });
+        self.open.push_back(shards);
+        RequestId::Tracked(NonZeroU32::new(self.last).expect("ids start at 1"))
+    }
+
+    /// Records that a shard has no responder. Returns whether it was the last to report.
+    pub(crate) fn is_settled(&mut self, id: RequestId) -> bool {
+        let RequestId::Tracked(id) = id else { return true };
+        let since = self.last.wrapping_sub(id.get()) as usize;
+        let at = self.open.len().checked_sub(since + 1);
+        let Some(open) = at.and_then(|at| self.open.get_mut(at)) else { return false };
+        let was_last = *open == 1;
+        *open = open.saturating_sub(1);
+        was_last
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_is_settled_once_every_shard_has_reported() {
+        let mut requests = Requests::default();
+        assert_eq!(requests.register(1), RequestId::SingleShard);
+        assert!(requests.is_settled(RequestId::SingleShard));
+        let [two, three] = [2, 3].map(|shards| requests.register(shards));
+        let unknown = RequestId::Tracked(NonZeroU32::new(99).unwrap());
+        let settled =
+            [three, two, three, two, two, three, three, unknown].map(|it| requests.is_settled(it));
+        assert_eq!(settled, [false, false, false, true, false, true, false, false]);
+        (0..REQUESTS_MAX).for_each(|_| assert_ne!(requests.register(2), RequestId::SingleShard));
+        assert_eq!(requests.open.len(), REQUESTS_MAX);
+        assert!(!requests.is_settled(two), "it is forgotten");
+    }
+}

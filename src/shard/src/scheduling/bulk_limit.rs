@@ -1,0 +1,141 @@
+//! How much bulk work a turn may do before it returns to the ring.
+//!
+//! A small message waits for the turn in progress, but long turns make bulk traffic cheaper. So the
+//! limit is short only while a *low-rate* source is active: a connection, or the mailboxes, whose
+//! input has been small for a while.
+//!
+//! Every socket that a turn touches costs a send or a receive, however short the turn is. The limit
+//! grows with their number, so that wide fan-out keeps its throughput, and so that many low-rate
+//! connections cannot starve a bulk one.
+//!
+//! Matching a message is indivisible, and can take milliseconds with many overlapping filters. A
+//! *cooldown* after each such message leaves most of the time to the low-rate sources.
+
+use std::time::Duration;
+
+use base::timer::TICK;
+use ring::Time;
+
+/// The limit while low-rate sources are active, in the unit of [`work`](base::work).
+pub(super) const SHORT_WORK: u64 = 100_000;
+/// The work allowed for each socket that bulk work uses, at several times its cost.
+const BULK_SOCKET_WORK: u64 = 50_000;
+/// The work allowed for each low-rate input, at about its cost with the resulting send.
+const LOW_RATE_INPUT_WORK: u64 = 10_000;
+/// A message that is expensive to match, with its cooldown, takes this many times as long.
+const COOLDOWN_FACTOR: u32 = 5;
+/// The measured time of such a message counts up to this many times its estimate. Cache misses
+/// explain that much; more is preemption.
+const MISESTIMATE_MAX: u32 = 8;
+/// Input of this size makes its source a bulk source.
+const BULK_BYTES_MIN: usize = 8 << 10;
+/// How long a source counts as active, or as a bulk source, after its last such input.
+const HOLD: Duration = Duration::from_millis(100);
+
+/// The recent activity that determines the limit.
+#[derive(Default)]
+pub(crate) struct BulkLimit {
+    /// Low-rate sources count as active until this time.
+    short_until: Time,
+    /// Low-rate inputs since bulk work last ran.
+    low_rate_inputs: u64,
+    /// The sockets that bulk work has used per turn: a decaying maximum.
+    sockets: u64,
+    /// The sockets that it has used in this turn.
+    sockets_now: u64,
+    /// When the cooldowns so far add up to end.
+    cooled_at: Time,
+    /// The estimated time of the messages that caused cooldowns in this turn.
+    estimate: Duration,
+}
+
+impl BulkLimit {
+    /// The limit, given the budget of a long turn.
+    pub(crate) fn work(&self, now: Time, long: u64) -> u64 {
+        if now >= self.short_until {
+            return long;
+        }
+        let sockets = self.sockets * BULK_SOCKET_WORK + self.low_rate_inputs * LOW_RATE_INPUT_WORK;
+        sockets.max(SHORT_WORK).min(long)
+    }
+
+    /// Classifies `len` bytes of input from a source that counts as bulk until `bulk_until`.
+    /// Returns whether the source is low-rate.
+    pub(crate) fn note_input(&mut self, now: Time, len: usize, bulk_until: &mut Time) -> bool {
+        if len >= BULK_BYTES_MIN {
+            *bulk_until = now + HOLD;
+        }
+        let is_low_rate = now >= *bulk_until;
+        if is_low_rate {
+            self.short_until = now + HOLD;
+            self.low_rate_inputs += 1;
+        }
+        is_low_rate
+    }
+
+    /// Returns the end of the cooldown for `work` that could not be divided, if one is due.
+    /// Cooldowns are consecutive, so that more connections get no more time.
+    pub(crate) fn start_cooldown(&mut self, now: Time, work: u64) -> Option<Time> {
+        if now >= self.short_until {
+            return None;
+        }
+        let estimate = Duration::from_nanos(work);
+        self.estimate += estimate;
+        self.cooled_at = self.cooled_at.max(now) + estimate * COOLDOWN_FACTOR;
+        // Timers fire up to a tick late, so shorter cooldowns accumulate.
+        (self.cooled_at - now).checked_sub(TICK).map(|span| now + span)
+    }
+
+    /// Extends the next cooldown by as much as the estimates in a turn of this length were too low.
+    pub(crate) fn correct_cooldown(&mut self, turn: Duration) {
+        if !self.estimate.is_zero() {
+            let estimate = std::mem::take(&mut self.estimate);
+            let missed = turn.min(estimate * MISESTIMATE_MAX).saturating_sub(estimate);
+            self.cooled_at = self.cooled_at + missed * COOLDOWN_FACTOR;
+        }
+    }
+
+    /// Counts sockets that bulk work has read from or queued output on.
+    pub(crate) const fn note_sockets(&mut self, count: usize) {
+        self.sockets_now += count as u64;
+    }
+
+    /// Ends a turn that did not defer its bulk work.
+    pub(crate) fn end_turn(&mut self) {
+        self.sockets = std::mem::take(&mut self.sockets_now).max(self.sockets * 3 / 4);
+        self.low_rate_inputs = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONG: u64 = 1_000_000;
+    const NOW: Time = Time::from_nanos(1_000_000_000);
+
+    fn beside_low_rate_inputs(count: usize) -> BulkLimit {
+        let (mut limit, mut bulk_until) = (BulkLimit::default(), Time::ZERO);
+        (0..count).for_each(|_| assert!(limit.note_input(NOW, 100, &mut bulk_until)));
+        limit
+    }
+
+    #[test]
+    fn many_low_rate_inputs_do_not_starve_bulk_work() {
+        for (inputs, work) in [(0, LONG), (1, SHORT_WORK), (50, LONG / 2), (500, LONG)] {
+            assert_eq!(beside_low_rate_inputs(inputs).work(NOW, LONG), work, "{inputs} inputs");
+        }
+    }
+
+    #[test]
+    fn cooldowns_are_consecutive_and_follow_the_measured_time() {
+        let millis = Duration::from_millis;
+        for (turn, counted) in [(0, 1), (3, 3), (100, 8)] {
+            let mut limit = beside_low_rate_inputs(1);
+            let first = limit.start_cooldown(NOW, 1_000_000).expect("a cooldown");
+            limit.correct_cooldown(millis(turn));
+            let second = limit.start_cooldown(NOW, 1_000_000).expect("a cooldown");
+            assert_eq!(second - first, millis(counted) * COOLDOWN_FACTOR, "a turn of {turn} ms");
+        }
+    }
+}

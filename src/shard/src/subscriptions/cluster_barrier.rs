@@ -1,0 +1,155 @@
+//! Cluster-wide barriers (`sub_barrier: cluster`).
+//!
+//! A client's PONG waits until every route has responded to a PING that follows the client's
+//! interest. The barriers of one turn form a *round*, which costs one PING per route.
+//!
+//! A round stops waiting for a route that closes or times out; timeouts are counted and logged.
+//! Outstanding PINGs per route are bounded.
+
+use std::time::Duration;
+
+use base::ids::{ConnSlot, ShardId};
+use conn::Timer;
+use conn::route::PINGS_MAX;
+use ring::Token;
+use routing::mailbox::ShardMessage;
+
+use crate::Engine;
+
+/// The timeout of a round.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A client that waits for this shard's routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BarrierWaiter {
+    /// The shard.
+    pub(crate) shard: ShardId,
+    /// Its client.
+    pub(crate) token: Token,
+}
+
+/// Clients that wait for routes.
+#[derive(Default)]
+pub(crate) struct Barriers {
+    /// The waiters of the next round.
+    next_waiters: Vec<BarrierWaiter>,
+    /// Rounds in flight.
+    rounds: slab::Slab<Round>,
+    /// The next generation, which detects reuse of a slab index.
+    next: u32,
+}
+
+/// The barriers of one turn.
+struct Round {
+    waiters: Vec<BarrierWaiter>,
+    /// Outstanding PONGs.
+    left: usize,
+    generation: u32,
+}
+
+impl Barriers {
+    /// Whether a client waits for PINGs that have not been sent.
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.next_waiters.is_empty()
+    }
+}
+
+impl Engine {
+    /// Adds a waiter to the next round.
+    pub(crate) fn begin_cluster_barrier(&mut self, waiter: BarrierWaiter) {
+        self.barriers.next_waiters.push(waiter);
+    }
+
+    /// Starts a round at the end of a turn.
+    pub(crate) fn ping_for_barriers(&mut self) {
+        if self.barriers.next_waiters.is_empty() {
+            return;
+        }
+        let is_responsive = |slot: &ConnSlot| {
+            self.sessions.route(*slot).is_some_and(|route| route.pings.len() < PINGS_MAX)
+        };
+        let registered = self.routes.registered();
+        let routes_to_ping: Vec<ConnSlot> =
+            registered.iter().copied().filter(is_responsive).collect();
+        // A route at its limit of outstanding PINGs counts as timed out.
+        self.counters.barrier_timeouts += (registered.len() - routes_to_ping.len()) as u64;
+        let waiters = std::mem::take(&mut self.barriers.next_waiters);
+        if routes_to_ping.is_empty() {
+            return self.release_waiters(waiters);
+        }
+        let generation = self.barriers.next;
+        self.barriers.next = generation.wrapping_add(1) & 0x00ff_ffff;
+        let left = routes_to_ping.len();
+        let slot = self.barriers.rounds.insert(Round { waiters, left, generation });
+        let round = Token::new(u32::try_from(slot).unwrap_or(u32::MAX), generation);
+        for slot in routes_to_ping {
+            match self.sessions.route_mut(slot) {
+                // The PING must follow the initial interest sync.
+                Some(route) if self.routes.is_syncing(slot) => route.deferred_rounds.push(round),
+                Some(_) | None => conn::route::send_ping(self, slot, Some(round)),
+            }
+        }
+        self.timers.schedule(self.now + ROUND_TIMEOUT, round, Timer::Barrier);
+    }
+
+    /// Records that a route has responded or closed.
+    pub(crate) fn leave_barrier_round(&mut self, round: Token) {
+        let slot = round.index as usize;
+        let Some(waiting) = self.barriers.rounds.get_mut(slot) else { return };
+        if waiting.generation != round.generation {
+            return;
+        }
+        debug_assert!(waiting.left > 0, "a completed round is removed");
+        waiting.left -= 1;
+        if waiting.left == 0 {
+            let waiters = self.barriers.rounds.remove(slot).waiters;
+            self.release_waiters(waiters);
+        }
+    }
+
+    /// Handles a shard's acknowledgement of a client's barrier.
+    pub(crate) fn on_client_barrier_done(&mut self, from: ShardId, token: Token) {
+        if !self.links.is_live(token) {
+            return;
+        }
+        let slot = ConnSlot::of(token);
+        let Some(client) = self.sessions.get_mut(slot) else { return };
+        if client.publisher.end_barrier(from) {
+            self.pong(slot);
+            self.resume(slot);
+        }
+    }
+
+    /// Releases the waiters of a round that has timed out.
+    pub(crate) fn on_barrier_timeout(&mut self, round: Token) {
+        let slot = round.index as usize;
+        let is_match = |waiting: &Round| waiting.generation == round.generation;
+        if !self.barriers.rounds.get(slot).is_some_and(is_match) {
+            return;
+        }
+        let waiting = self.barriers.rounds.remove(slot);
+        self.counters.barrier_timeouts += waiting.left as u64;
+        for slot in self.routes.registered() {
+            let Some(route) = self.sessions.route(*slot) else { continue };
+            if route.pings.iter().any(|ping| ping.round == Some(round) && !ping.is_superseded) {
+                let (rid, slot) = (route.rid, slot.index());
+                tracing::warn!(
+                    "{} - rid:{rid} - Route {slot} has not answered within {ROUND_TIMEOUT:?}, \
+                     subscriptions may not be known there yet",
+                    route.peer
+                );
+            }
+        }
+        self.release_waiters(waiting.waiters);
+    }
+
+    fn release_waiters(&mut self, waiters: Vec<BarrierWaiter>) {
+        for BarrierWaiter { shard, token } in waiters {
+            if shard == self.mail.shard {
+                self.on_barrier_done(shard, token);
+            } else {
+                self.mail.post(shard, ShardMessage::BarrierDone(token));
+            }
+        }
+    }
+}

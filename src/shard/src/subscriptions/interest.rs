@@ -1,0 +1,269 @@
+//! Interest propagation between shards and connection kinds.
+//!
+//! | a change from | goes to other shards, and to |
+//! |---|---|
+//! | clients | routes, leaf nodes, gateways |
+//! | routes | leaf nodes, gateways |
+//! | leaf nodes | routes, leaf nodes of other origin clusters, gateways |
+//! | gateways | leaf nodes |
+//!
+//! Each protocol filters and encodes what it sends; the tables are in [`conn::peer`].
+//!
+//! Every shard applies every change to its own tables, wherever it originates, and notifies its own
+//! connections. The tables of all shards therefore converge.
+
+use base::ids::{ConnSlot, ShardId, ShardSet};
+use base::subject::Name;
+use conn::EngineOptions;
+use conn::peer::InterestSource;
+use routing::mailbox::{PeerSide, ShardMessage, Side};
+use routing::router::{InterestKey, Part, UNNAMED, WeightedInterest, must_announce};
+use routing::sublist::Owner;
+
+use crate::Engine;
+
+/// Caps the queue weight of one route's leaf nodes, so that sums cannot overflow.
+const ROUTED_LEAF_WEIGHT_MAX: u32 = 1 << 20;
+
+impl Engine {
+    /// Propagates an interest change of this shard's clients. Returns the shards that a barrier
+    /// must wait for.
+    pub(crate) fn announce(&mut self, key: InterestKey<'_>, change: i32) -> ShardSet {
+        self.update_total_interest(key, change, InterestSource::Clients);
+        let others = self.mail.others();
+        if others.is_empty() && !self.options.routes.enabled {
+            return ShardSet::NONE;
+        }
+        let (before, after) = self.interest.local.change(Part::Own, key, change);
+        if must_announce(&key, before.own, after.own) {
+            self.post_interest(Side::Clients, key, after.own);
+        }
+        conn::route::send_interest(self, None, key, before.all(), after.all());
+        // All of them, because another client's update may still be in flight.
+        others
+    }
+
+    /// Propagates an interest change of route peers.
+    pub(crate) fn propagate_route_interest(&mut self, key: InterestKey<'_>, change: i32) {
+        self.update_total_interest(key, change, InterestSource::Routes(None));
+        if change == 0 || self.mail.others().is_empty() {
+            return;
+        }
+        let (before, after) = self.interest.routed.change(Part::Own, key, change);
+        if must_announce(&key, before.own, after.own) {
+            self.post_interest(Side::Routes, key, after.own);
+        }
+    }
+
+    /// Sends an interest weight to the other shards.
+    fn post_interest(&mut self, side: Side, key: InterestKey<'_>, weight: u32) {
+        self.backpressure.note_interest();
+        let message = || ShardMessage::Interest(side, weighted(key, weight));
+        self.mail.post_all(self.mail.others(), message);
+    }
+
+    /// Sends an interest change of one of this shard's connections to the other shards.
+    fn post_peer_interest(&mut self, side: &PeerSide, key: InterestKey<'_>, change: i32) {
+        self.backpressure.note_interest();
+        self.mail.post_all(self.mail.others(), || ShardMessage::PeerInterest {
+            side: side.clone(),
+            interest: weighted(key, change.unsigned_abs()),
+            is_added: change > 0,
+        });
+    }
+
+    /// Applies an interest update from another shard.
+    pub(crate) fn on_shard_interest(
+        &mut self,
+        from: ShardId,
+        side: Side,
+        interest: &WeightedInterest,
+    ) {
+        let (owner, source) = match side {
+            Side::Clients => (Owner::Shard(from), InterestSource::Clients),
+            Side::Routes => (Owner::ShardRoutes(from), InterestSource::Routes(None)),
+        };
+        let (key, now) = (interest.key(), interest.weight);
+        let before = self.router.set_interest(owner, key, now);
+        let now = if key.queue.is_some() { now } else { now.min(1) };
+        let change = now.cast_signed().wrapping_sub(before.cast_signed());
+        self.update_total_interest(key, change, source);
+        if side == Side::Clients && self.options.routes.enabled {
+            let (before, after) = self.interest.local.change(Part::Others, key, change);
+            conn::route::send_interest(self, None, key, before.all(), after.all());
+        }
+    }
+
+    /// Applies an interest change of another shard's leaf node, route or gateway.
+    pub(crate) fn on_peer_interest(
+        &mut self,
+        from: ShardId,
+        side: &PeerSide,
+        interest: &WeightedInterest,
+        is_added: bool,
+    ) {
+        let (key, size) = (interest.key(), interest.weight.cast_signed());
+        let change = if is_added { size } else { size.wrapping_neg() };
+        let origins = &mut self.router.origins;
+        let owner = match side {
+            PeerSide::Leafs(name) => Owner::ShardLeafs(from, origins.acquire(name.as_deref())),
+            PeerSide::RouteLeafs(name) => Owner::ShardRouteLeafs(from, origins.acquire(Some(name))),
+            PeerSide::Gateway(slot) => Owner::ShardGateway(from, *slot),
+        };
+        let update = |weight: u32| weight.wrapping_add_signed(change);
+        let (before, after) = self.router.update_interest(owner, key, update);
+        let Some(cluster) = owner.leaf_cluster() else {
+            return self.update_total_interest(key, change, InterestSource::Gateways);
+        };
+        if owner.is_routed() {
+            self.apply_routed_leaf_interest(cluster, key, change);
+        } else {
+            self.apply_leaf_interest(cluster, key, change);
+        }
+        self.router.origins.track(cluster, before, after);
+        self.router.origins.release(cluster);
+    }
+
+    /// Propagates the removal of a subscription that was received over a route.
+    pub(crate) fn remove_route_interest(
+        &mut self,
+        owner: Owner,
+        key: InterestKey<'_>,
+        weight: u32,
+    ) {
+        if let Owner::RouteLeafs(_, cluster) = owner {
+            self.propagate_routed_leaf_interest(cluster, key, -weight.cast_signed());
+            self.router.origins.track(cluster, weight, 0);
+        } else {
+            self.propagate_route_interest(key, -weight.cast_signed());
+        }
+    }
+
+    /// Propagates an interest change of this shard's outbound gateway.
+    pub(crate) fn propagate_gateway_interest(
+        &mut self,
+        slot: ConnSlot,
+        key: InterestKey<'_>,
+        change: i32,
+    ) {
+        self.post_peer_interest(&PeerSide::Gateway(slot), key, change);
+        self.update_total_interest(key, change, InterestSource::Gateways);
+    }
+
+    /// Propagates an interest change of this shard's leaf nodes.
+    pub(crate) fn propagate_leaf_interest(
+        &mut self,
+        cluster: u32,
+        key: InterestKey<'_>,
+        change: i32,
+    ) {
+        if change != 0 {
+            let name = self.router.origins.get(cluster).name.as_deref();
+            self.post_peer_interest(&PeerSide::Leafs(name.map(Into::into)), key, change);
+            self.apply_leaf_interest(cluster, key, change);
+        }
+    }
+
+    /// Applies an interest change of the leaf nodes of any shard.
+    fn apply_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
+        if let Some(known) = self.router.origins.get_mut(cluster) {
+            let (before, after) = known.interest.change(Part::Own, key, change);
+            if let Some(name) = known.name.clone() {
+                conn::route::send_interest(self, Some(&*name), key, before.own, after.own);
+            }
+        }
+        self.interest.leafs.change(Part::Own, key, change);
+        self.update_total_interest(key, change, InterestSource::Leafs(cluster));
+    }
+
+    /// Sets the interest of leaf nodes behind a route. Returns the previous weight.
+    pub(crate) fn set_routed_leaf_interest(
+        &mut self,
+        slot: ConnSlot,
+        origin: Option<&[u8]>,
+        key: InterestKey<'_>,
+        weight: u32,
+    ) -> u32 {
+        let name = origin.and_then(|name| Name::new(name).ok());
+        let weight = weight.min(ROUTED_LEAF_WEIGHT_MAX);
+        let cluster = self.router.origins.acquire(Some(name.unwrap_or(UNNAMED)));
+        let before = self.router.set_interest(Owner::RouteLeafs(slot, cluster), key, weight);
+        let change = weight.cast_signed() - before.cast_signed();
+        self.propagate_routed_leaf_interest(cluster, key, change);
+        self.router.origins.track(cluster, before, weight);
+        self.router.origins.release(cluster);
+        before
+    }
+
+    /// Propagates an interest change of the leaf nodes behind this shard's routes.
+    fn propagate_routed_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
+        if change != 0 {
+            let name = self.router.origins.get(cluster).name.as_deref().unwrap_or(UNNAMED);
+            self.post_peer_interest(&PeerSide::RouteLeafs(name.into()), key, change);
+            self.apply_routed_leaf_interest(cluster, key, change);
+        }
+    }
+
+    /// Applies an interest change of the leaf nodes behind the routes of any shard.
+    fn apply_routed_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
+        if let Some(known) = self.router.origins.get_mut(cluster) {
+            known.interest.change(Part::Others, key, change);
+        }
+        self.interest.leafs.change(Part::Others, key, change);
+        self.update_total_interest(key, change, InterestSource::Routes(Some(cluster)));
+    }
+
+    /// Builds the total interest if a reload has added the first leaf node remote. Servers
+    /// without leaf nodes or gateways do not pay for that table.
+    pub(crate) fn retain_total_interest(&mut self, before: &EngineOptions) {
+        let tables = &mut self.interest;
+        tables.retains_total |= before.has_leafs_or_gateways();
+        if tables.retains_total || !self.options.has_leafs_or_gateways() {
+            return;
+        }
+        for (_, subscription) in &self.router.subscriptions {
+            let part = match subscription.owner {
+                Owner::Internal(id) if tables.unannounced.contains(&id) => continue,
+                owner if owner.is_routed() => Part::Others,
+                _ => Part::Own,
+            };
+            tables.total.change(part, subscription.key(), subscription.weight.cast_signed());
+        }
+        for (account, subject) in self.leafs.imports().to_vec() {
+            let key = InterestKey { account, subject: &subject, queue: None };
+            self.update_total_interest(key, 1, InterestSource::Accounts);
+        }
+    }
+
+    /// Applies a change to the total interest, and sends it to gateways and to the leaf nodes
+    /// outside its origin cluster.
+    pub(crate) fn update_total_interest(
+        &mut self,
+        key: InterestKey<'_>,
+        change: i32,
+        source: InterestSource,
+    ) {
+        if change == 0 || !(self.interest.retains_total || self.options.has_leafs_or_gateways()) {
+            return;
+        }
+        let (part, from) = match source {
+            InterestSource::Clients | InterestSource::Accounts => (Part::Own, None),
+            InterestSource::Leafs(cluster) => (Part::Own, Some(cluster)),
+            InterestSource::Routes(cluster) => (Part::Others, cluster),
+            InterestSource::Gateways => (Part::Others, None),
+        };
+        let (before, after) = self.interest.total.change(part, key, change);
+        match source {
+            InterestSource::Gateways | InterestSource::Accounts => self.gateways.hide(key, change),
+            InterestSource::Clients | InterestSource::Leafs(_) | InterestSource::Routes(_) => {
+                conn::gateway::send_interest(self, key, before, after);
+            }
+        }
+        conn::leaf::send_interest(self, key, from, before, after);
+    }
+}
+
+fn weighted(key: InterestKey<'_>, weight: u32) -> WeightedInterest {
+    let (subject, queue) = (key.subject.into(), key.queue.map(Into::into));
+    WeightedInterest { account: key.account, subject, queue, weight }
+}

@@ -1,0 +1,102 @@
+//! Subscriptions of clients and of internal subscribers.
+
+use base::ids::{ConnSlot, SubscriptionId};
+use conn::Session;
+use routing::router::InterestKey;
+use routing::sublist::{Owner, Subscription};
+
+use crate::Engine;
+
+impl Engine {
+    /// Whether a client has reached its subscription limit.
+    pub(crate) fn is_at_subscription_limit(&self, client: &Session) -> bool {
+        let own = client.limits.subscriptions.map_or(usize::MAX, |max| max as usize);
+        let server = Some(self.options.limits.max_subscriptions).filter(|max| *max > 0);
+        client.sids.len() >= own.min(server.unwrap_or(usize::MAX))
+    }
+
+    /// Looks up a client's subscription by sid.
+    pub(crate) fn find_subscription(&self, slot: ConnSlot, sid: &[u8]) -> Option<SubscriptionId> {
+        self.sessions.get(slot)?.sids.find(&self.router.subscriptions, sid)
+    }
+
+    pub(crate) fn subscribe_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, sid: &[u8]) {
+        let id = self.router.subscribe(Subscription {
+            owner: Owner::Client(slot),
+            account: key.account,
+            weight: 1,
+            sid: sid.into(),
+            subject: key.subject.into(),
+            queue: key.queue.map(Into::into),
+            max: 0,
+            delivered: 0,
+        });
+        if let Some(client) = self.sessions.get_mut(slot) {
+            client.sids.insert(&self.router.subscriptions, id, self.seed);
+        }
+        self.account_counters.of(key.account).subscriptions += 1;
+        self.announce_client(slot, key, 1);
+        self.subscribe_shadows(id);
+    }
+
+    /// Removes a client's subscription.
+    pub(crate) fn end_subscription(&mut self, slot: ConnSlot, id: SubscriptionId) {
+        let Some(subscription) = self.router.unsubscribe(id) else { return };
+        if let Some(client) = self.sessions.get(slot) {
+            self.trace_ended(client, &subscription.sid);
+        }
+        if let Some(client) = self.sessions.get_mut(slot) {
+            client.sids.remove(id, &subscription.sid);
+        }
+        self.account_counters.of(subscription.account).subscriptions -= 1;
+        self.announce_client(slot, subscription.key(), -1);
+        self.unsubscribe_shadows(id);
+        self.end_abandoned_pulls(subscription.key());
+    }
+
+    /// Removes a subscription that has reached its auto-unsubscribe limit.
+    pub(crate) fn end_exhausted(&mut self, id: SubscriptionId) {
+        let subscription = self.router.subscriptions.get(id.index());
+        if let Some(Owner::Client(slot)) = subscription.map(|subscription| subscription.owner) {
+            self.end_subscription(slot, id);
+        }
+    }
+
+    /// Propagates a client's interest change, and makes its next PONG wait for that.
+    pub(crate) fn announce_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, change: i32) {
+        let shards = self.announce(key, change);
+        if let Some(client) = self.sessions.get_mut(slot) {
+            client.touched_cluster = self.options.routes.barrier;
+            client.publisher.touched_shards |= shards;
+        }
+    }
+
+    /// Adds an internal subscription.
+    pub(crate) fn subscribe_internal(
+        &mut self,
+        number: u32,
+        key: InterestKey<'_>,
+    ) -> SubscriptionId {
+        self.internal_subscriptions += 1;
+        let id = self.router.subscribe(Subscription {
+            owner: Owner::Internal(number),
+            account: key.account,
+            weight: 1,
+            sid: Box::default(),
+            subject: key.subject.into(),
+            queue: key.queue.map(Into::into),
+            max: 0,
+            delivered: 0,
+        });
+        self.subscribe_shadows(id);
+        id
+    }
+
+    /// Removes an internal subscription that was announced.
+    pub(crate) fn unsubscribe_internal(&mut self, id: SubscriptionId) {
+        let Some(subscription) = self.router.unsubscribe(id) else { return };
+        self.internal_subscriptions -= 1;
+        self.unsubscribe_shadows(id);
+        self.announce(subscription.key(), -1);
+    }
+}

@@ -1,0 +1,166 @@
+//! Barriers that follow redirected messages.
+//!
+//! A queue message may be redirected to a third shard. A barrier from its source is then relayed,
+//! and acknowledged only after the third shard has acknowledged.
+//!
+//! Two shards may redirect to each other. To avoid deadlock, a barrier has a hop count like a
+//! message: it covers the messages with the same count, and is relayed with one more.
+//!
+//! Invariant: a relay waits only for barriers with a higher hop count, so there are no cycles.
+
+use std::collections::BTreeMap;
+
+use base::ids::{ConnSlot, ShardId, ShardSet};
+use ring::Token;
+use routing::mailbox::ShardMessage;
+
+use crate::Engine;
+use crate::jetstream::host::FENCE;
+
+/// The token index of relayed barriers, which no connection has.
+const RELAY: u32 = u32::MAX;
+
+/// Redirections, and the barriers that wait for them.
+#[derive(Default)]
+pub(crate) struct Relays {
+    /// The redirection targets since each upstream's last barrier.
+    redirected_to: BTreeMap<Upstream, ShardSet>,
+    waiting: Vec<Relay>,
+    next: u32,
+}
+
+/// The sender and hop count of a message or barrier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Upstream {
+    pub(crate) shard: ShardId,
+    pub(crate) hops: u8,
+}
+
+/// A barrier that waits for other shards.
+struct Relay {
+    token: Token,
+    /// The sender of the original barrier.
+    from: Upstream,
+    /// The token of the original barrier.
+    original: Token,
+    /// Shards that have not acknowledged.
+    shards: ShardSet,
+}
+
+impl Relays {
+    /// Records a redirection.
+    pub(crate) fn note(&mut self, from: Upstream, to: ShardId) {
+        self.redirected_to.entry(from).or_default().insert(to);
+    }
+
+    /// Starts a relay if one is needed. Returns its target shards and token.
+    fn begin(&mut self, from: Upstream, original: Token) -> Option<(ShardSet, Token)> {
+        let targets = self.redirected_to.remove(&from).unwrap_or_default();
+        // Messages that an earlier barrier still waits for also precede this one.
+        let earlier = self.waiting.iter().filter(|relay| relay.from == from);
+        let shards = earlier.fold(targets, |set, relay| set | relay.shards);
+        if shards.is_empty() {
+            return None;
+        }
+        let token = Token::new(RELAY, self.next);
+        self.next = self.next.wrapping_add(1);
+        self.waiting.push(Relay { token, from, original, shards });
+        Some((shards, token))
+    }
+
+    /// Records an acknowledgement. After the last, returns the original sender and token.
+    fn acknowledge(&mut self, from: ShardId, token: Token) -> Option<(ShardId, Token)> {
+        let at = self.waiting.iter().position(|relay| relay.token == token)?;
+        let relay = &mut self.waiting[at];
+        relay.shards.remove(from);
+        if !relay.shards.is_empty() {
+            return None;
+        }
+        let relay = self.waiting.remove(at);
+        Some((relay.from.shard, relay.original))
+    }
+}
+
+impl Engine {
+    /// Acknowledges or relays a barrier.
+    pub(crate) fn on_barrier(&mut self, from: ShardId, token: Token, hops: u8) {
+        match self.relays.begin(Upstream { shard: from, hops }, token) {
+            None => self.mail.post(from, ShardMessage::BarrierDone(token)),
+            Some((shards, token)) => {
+                let hops = hops.saturating_add(1);
+                self.mail.post_all(shards, || ShardMessage::Barrier { token, hops });
+            }
+        }
+    }
+
+    /// Handles a barrier acknowledgement.
+    pub(crate) fn on_barrier_done(&mut self, from: ShardId, token: Token) {
+        if token.index == FENCE {
+            return self.jetstream_host.on_fence_passed(token.generation);
+        }
+        if token.index != RELAY {
+            let slot = ConnSlot::of(token);
+            return if self.sessions.is_route(slot) && self.links.is_live(token) {
+                conn::route::on_barrier_done(self, slot, from);
+            } else if self.links.is_live(token)
+                && self.sessions.get(slot).is_some_and(|it| it.kind.is_mqtt())
+            {
+                conn::mqtt::on_barrier_done(self, slot);
+            } else {
+                self.on_client_barrier_done(from, token);
+            };
+        }
+        if let Some((waiter, token)) = self.relays.acknowledge(from, token) {
+            self.mail.post(waiter, ShardMessage::BarrierDone(token));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A direct sender.
+    fn of(shard: u16) -> Upstream {
+        Upstream { shard: ShardId(shard), hops: 0 }
+    }
+
+    fn client(index: u32) -> Token {
+        Token::new(index, 0)
+    }
+
+    #[test]
+    fn barrier_waits_for_earlier_redirections() {
+        let mut relays = Relays::default();
+        assert_eq!(relays.begin(of(0), client(1)), None);
+        relays.note(of(0), ShardId(2));
+        relays.note(of(0), ShardId(3));
+        let (shards, one) = relays.begin(of(0), client(1)).unwrap();
+        assert_eq!(shards, ShardSet::of(ShardId(2)) | ShardSet::of(ShardId(3)));
+        assert_eq!(relays.acknowledge(ShardId(2), one), None);
+        let (shards, two) = relays.begin(of(0), client(2)).unwrap();
+        assert_eq!(shards, ShardSet::of(ShardId(3)), "the other has answered");
+        assert_eq!(relays.begin(of(1), client(3)), None, "of its messages none was passed on");
+        assert_eq!(relays.acknowledge(ShardId(3), one), Some((ShardId(0), client(1))));
+        assert_eq!(relays.acknowledge(ShardId(3), two), Some((ShardId(0), client(2))));
+        assert_eq!(relays.begin(of(0), client(3)), None);
+    }
+
+    #[test]
+    fn mutual_redirections_do_not_deadlock() {
+        let [mut here, mut there] = [Relays::default(), Relays::default()];
+        // Each shard redirects a message back to its source.
+        here.note(of(1), ShardId(1));
+        there.note(of(0), ShardId(0));
+        let (_, original) = there.begin(of(0), client(1)).unwrap();
+        assert_eq!(
+            here.begin(Upstream { shard: ShardId(1), hops: 1 }, original),
+            None,
+            "what it waits for has gone no further"
+        );
+        let (_, back) = here.begin(of(1), client(2)).unwrap();
+        assert_eq!(there.begin(Upstream { shard: ShardId(0), hops: 1 }, back), None);
+        assert_eq!(there.acknowledge(ShardId(0), original), Some((ShardId(0), client(1))));
+        assert_eq!(here.acknowledge(ShardId(1), back), Some((ShardId(1), client(2))));
+    }
+}

@@ -1,0 +1,129 @@
+//! Incremental removal of the subscriptions of closed connections.
+//!
+//! Teardown runs within the turn's budget, at least as fast as subscriptions are added. Closing a
+//! client with a million subscriptions therefore stalls no other client.
+//!
+//! Invariant: a slot is not reused until its last subscription is removed.
+
+use std::collections::VecDeque;
+
+use base::ids::{ConnSlot, SubscriptionId};
+use base::work;
+use conn::Session;
+use conn::route::Route;
+use routing::sublist::{Owner, Subscription};
+
+use crate::Engine;
+
+/// Teardowns in progress.
+#[derive(Default)]
+pub(crate) struct Teardowns(VecDeque<Teardown>);
+
+/// The teardown of one connection.
+struct Teardown {
+    slot: ConnSlot,
+    /// The subscriptions still to remove.
+    ids: Vec<SubscriptionId>,
+    session: EndedSession,
+}
+
+/// The session of a closed connection.
+pub(crate) enum EndedSession {
+    /// Any kind but a route.
+    Client(Box<Session>),
+    /// A route.
+    Route {
+        /// Its session.
+        route: Box<Route>,
+        /// The subscriptions removed so far, to be retained for a reconnect.
+        removed: Vec<Subscription>,
+    },
+}
+
+impl Teardowns {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The number of route subscriptions still to remove.
+    pub(crate) fn routed_subscriptions(&self) -> usize {
+        let is_route = |it: &&Teardown| matches!(it.session, EndedSession::Route { .. });
+        self.0.iter().filter(is_route).map(|teardown| teardown.ids.len()).sum()
+    }
+}
+
+impl Engine {
+    /// Starts the turn's budget and spends its first part on teardowns.
+    pub(crate) fn continue_teardowns(&mut self) {
+        let (work, bulk_work) = (self.options.work_per_turn, self.bulk_work());
+        let mut limit = self.budget.begin_turn(work, bulk_work, self.counters.out_msgs);
+        while limit > 0
+            && let Some(mut teardown) = self.teardowns.0.pop_front()
+        {
+            limit = limit.saturating_sub(self.remove_some(&mut teardown, limit));
+            if teardown.ids.is_empty() {
+                self.finish_teardown(teardown);
+            } else {
+                self.teardowns.0.push_back(teardown);
+            }
+        }
+    }
+
+    /// Starts a teardown, and completes it immediately if the budget allows.
+    pub(crate) fn tear_down(
+        &mut self,
+        slot: ConnSlot,
+        ids: Vec<SubscriptionId>,
+        session: EndedSession,
+    ) {
+        let mut teardown = Teardown { slot, ids, session };
+        self.remove_some(&mut teardown, self.budget.changes());
+        if teardown.ids.is_empty() {
+            return self.finish_teardown(teardown);
+        }
+        if let Some(link) = self.links.at_mut(slot) {
+            link.is_tearing_down = true;
+        }
+        self.teardowns.0.push_back(teardown);
+    }
+
+    /// Removes up to `limit` subscriptions. Returns how many.
+    fn remove_some(&mut self, teardown: &mut Teardown, limit: u64) -> u64 {
+        let Teardown { slot, ids, session } = teardown;
+        let some = ids.len().min(usize::try_from(limit).unwrap_or(usize::MAX));
+        self.budget.spend(some as u64 * work::CHANGE);
+        for id in ids.drain(ids.len() - some..) {
+            let Some(subscription) = self.router.unsubscribe(id) else { continue };
+            match session {
+                EndedSession::Client(client) => {
+                    self.withdraw_interest(*slot, client, id, &subscription);
+                }
+                EndedSession::Route { removed, .. } => {
+                    let owner = subscription.owner;
+                    debug_assert!(owner.is_behind(*slot));
+                    self.remove_route_interest(owner, subscription.key(), subscription.weight);
+                    // Leaf node interest is always resent, so it is not retained.
+                    if owner == Owner::Route(*slot) {
+                        removed.push(subscription);
+                    }
+                }
+            }
+        }
+        some as u64
+    }
+
+    /// Releases a connection whose last subscription is removed.
+    fn finish_teardown(&mut self, teardown: Teardown) {
+        match teardown.session {
+            EndedSession::Route { route, removed } => {
+                conn::route::retain_interest(self, &route, removed)
+            }
+            EndedSession::Client(client) => self.on_torn_down(&client),
+        }
+        if let Some(link) = self.links.at_mut(teardown.slot)
+            && std::mem::take(&mut link.is_tearing_down)
+        {
+            self.advance_closing(teardown.slot, false);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The latest stalls and slow consumers, for `/slowz`.
+//!
+//! An incident is recorded while the queue still exists. The event loop adds the state of the
+//! socket at the end of the turn, before it submits the turn's shutdowns.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::account::Accounts;
+use base::close::CloseReason;
+use base::ids::ConnSlot;
+use base::report::{INCIDENTS_MAX, Incident, PendingSubject};
+use conn::SessionTable;
+use ring::{Socket, TcpStats, Time};
+use routing::outbound::{Link, heaviest_subjects};
+
+use crate::dispatch;
+
+/// The minimum time between two stalls of one connection.
+const STALL_INTERVAL: Duration = Duration::from_secs(30);
+/// The queues that may be scanned for subjects per [`SCAN_WINDOW`]. Without a scan, a stall is
+/// postponed, and a slow consumer is recorded without subjects.
+const SCANS_MAX: u32 = 8;
+const SCAN_WINDOW: Duration = Duration::from_millis(100);
+const SUBJECTS_MAX: usize = 5;
+const TEXT_BYTES_MAX: usize = 256;
+
+/// A shard's incidents, oldest first.
+#[derive(Default)]
+pub(crate) struct Incidents {
+    complete: VecDeque<Arc<Incident>>,
+    /// Those of this turn.
+    unsampled: VecDeque<(Socket, Incident)>,
+    /// The scans in the current window, and its end.
+    scans: u32,
+    window_ends_at: Time,
+}
+
+/// The connection that an incident is about.
+pub(crate) struct Recipient<'a> {
+    pub(crate) slot: ConnSlot,
+    pub(crate) link: &'a mut Link,
+    pub(crate) sessions: &'a SessionTable,
+    pub(crate) accounts: &'a Accounts,
+}
+
+impl Incidents {
+    /// Records that a recipient is behind, unless that was recorded recently.
+    pub(crate) fn on_stall(&mut self, recipient: Recipient<'_>, now: Time) {
+        if now >= recipient.link.next_stall_at && self.take_scan(now) {
+            recipient.link.next_stall_at = now + STALL_INTERVAL;
+            self.record(&recipient, now, None, subjects(recipient.link));
+        }
+    }
+
+    /// Records that a recipient is being closed as a slow consumer.
+    pub(crate) fn on_close(&mut self, recipient: &Recipient<'_>, now: Time, reason: CloseReason) {
+        let subjects = if self.take_scan(now) { subjects(recipient.link) } else { Vec::new() };
+        self.record(recipient, now, Some(reason), subjects);
+    }
+
+    /// Completes the incidents of this turn.
+    pub(crate) fn sample_sockets(&mut self, sample: impl Fn(Socket) -> Option<TcpStats>) {
+        while let Some((socket, incident)) = self.unsampled.pop_front() {
+            push_bounded(
+                &mut self.complete,
+                Arc::new(Incident { tcp: sample(socket), ..incident }),
+            );
+        }
+    }
+
+    pub(crate) fn report(&self) -> Vec<Arc<Incident>> {
+        self.complete.iter().cloned().collect()
+    }
+
+    fn take_scan(&mut self, now: Time) -> bool {
+        if now >= self.window_ends_at {
+            (self.scans, self.window_ends_at) = (0, now + SCAN_WINDOW);
+        }
+        self.scans = self.scans.saturating_add(1);
+        self.scans <= SCANS_MAX
+    }
+
+    fn record(
+        &mut self,
+        Recipient { slot, link, sessions, accounts }: &Recipient<'_>,
+        at: Time,
+        close_reason: Option<CloseReason>,
+        subjects: Vec<PendingSubject>,
+    ) {
+        let (cid, kind, peer, account, name, user) = if let Some(session) = sessions.get(*slot) {
+            let kind = dispatch::reported_kind(session, link).name();
+            let account = (!link.is_gateway).then_some(session.account);
+            let names = session.metadata.as_deref().map(|it| (&*it.name, &*it.user));
+            let (name, user) = names.unwrap_or_default();
+            (session.cid, kind, session.peer, account, name, user)
+        } else if let Some(route) = sessions.route(*slot) {
+            let name = route.registration.as_deref().map_or("", |it| &it.remote_name);
+            (route.rid, "Router", route.peer, route.account, name, "")
+        } else {
+            return;
+        };
+        let incident = Incident {
+            at,
+            close_reason,
+            cid,
+            kind,
+            peer,
+            name: text(name.as_bytes()),
+            user: text(user.as_bytes()),
+            account: account.map_or("", |account| accounts.name(account)).to_owned(),
+            pending_bytes: link.pending_bytes(),
+            subjects,
+            tcp: None,
+        };
+        push_bounded(&mut self.unsampled, (link.socket, incident));
+    }
+}
+
+fn push_bounded<T>(queue: &mut VecDeque<T>, item: T) {
+    if queue.len() == INCIDENTS_MAX {
+        queue.pop_front();
+    }
+    queue.push_back(item);
+}
+
+fn subjects(link: &Link) -> Vec<PendingSubject> {
+    let heaviest = heaviest_subjects(link).into_iter().take(SUBJECTS_MAX);
+    heaviest
+        .map(|(to, bytes)| PendingSubject {
+            account: to.account.map(text),
+            subject: text(to.subject),
+            bytes,
+        })
+        .collect()
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES_MAX)]).into_owned()
+}

@@ -1,0 +1,133 @@
+//! Client connect and disconnect advisories.
+
+use std::time::Duration;
+
+use base::report::{ConnectionKind, ConnectionReport};
+use monitor::Traffic;
+use serde::Serialize;
+
+use super::server_info::{ServerInfo, time};
+
+/// A client has logged in.
+#[derive(Debug, Serialize)]
+pub(super) struct Connected<'a> {
+    r#type: &'static str,
+    id: String,
+    timestamp: String,
+    server: ServerInfo<'a>,
+    client: Client<'a>,
+}
+
+/// A client disconnected or failed to authenticate.
+#[derive(Debug, Serialize)]
+pub(super) struct Disconnected<'a> {
+    #[serde(flatten)]
+    who: Connected<'a>,
+    sent: Traffic,
+    received: Traffic,
+    reason: &'a str,
+}
+
+/// A leaf node has joined a supercluster. nats-server then tracks the account's interest exactly.
+#[derive(Debug, Serialize)]
+pub(super) struct LeafConnected<'a> {
+    pub(super) server: ServerInfo<'a>,
+    pub(super) acc: &'a str,
+}
+
+/// Client information, in nats-server's field order.
+#[derive(Debug, Serialize)]
+struct Client<'a> {
+    start: String,
+    host: String,
+    id: u64,
+    acc: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    user: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    name: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    lang: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    ver: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rtt: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stop: Option<String>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    issuer_key: &'a str,
+    name_tag: &'a str,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    tags: &'a [Box<str>],
+    kind: &'static str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    client_type: &'static str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    client_id: &'a str,
+}
+
+impl<'a> Connected<'a> {
+    pub(super) fn new(
+        client: &'a ConnectionReport,
+        id: String,
+        timestamp: String,
+        server: ServerInfo<'a>,
+    ) -> Self {
+        let r#type = "io.nats.server.advisory.v1.client_connect";
+        Self { r#type, id, timestamp, server, client: Client::new(client) }
+    }
+}
+
+impl<'a> Disconnected<'a> {
+    pub(super) fn new(
+        client: &'a ConnectionReport,
+        id: String,
+        timestamp: String,
+        server: ServerInfo<'a>,
+    ) -> Self {
+        let r#type = "io.nats.server.advisory.v1.client_disconnect";
+        Self {
+            who: Connected { r#type, ..Connected::new(client, id, timestamp, server) },
+            sent: Traffic { msgs: client.in_msgs, bytes: client.in_bytes },
+            received: Traffic { msgs: client.out_msgs, bytes: client.out_bytes },
+            reason: client.end.map_or("", |end| end.reason),
+        }
+    }
+
+    pub(super) fn with_reason(self, reason: &'a str) -> Self {
+        Self { reason, ..self }
+    }
+}
+
+impl<'a> Client<'a> {
+    fn new(client: &'a ConnectionReport) -> Self {
+        Self {
+            start: time(client.start),
+            host: client.peer.ip().to_canonical().to_string(),
+            id: client.cid,
+            acc: &client.account,
+            user: &client.authorized_user,
+            name: &client.name,
+            lang: &client.lang,
+            ver: &client.version,
+            // Reported only on disconnect.
+            rtt: client.end.and_then(|_| nanos(client.rtt)),
+            stop: client.end.map(|end| time(end.at)),
+            issuer_key: &client.issuer,
+            name_tag: client.account_tag(),
+            tags: &client.tags,
+            kind: client.kind.name(),
+            client_type: if client.kind == ConnectionKind::Client {
+                client.client_type
+            } else {
+                ""
+            },
+            client_id: &client.mqtt_client,
+        }
+    }
+}
+
+/// `None` for zero, which means not measured.
+fn nanos(span: Duration) -> Option<u64> {
+    (!span.is_zero()).then(|| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX))
+}

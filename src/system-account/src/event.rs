@@ -1,0 +1,287 @@
+//! Inputs and outputs of the system events state machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use auth::account::Accounts;
+use auth::permissions::Principal;
+use base::ids::AccountId;
+use base::report::{AccountReport, MessageTrace};
+use base::stats::Counters;
+use base::system::{ClientCommand, ClientEvent, Scope};
+use monitor::{Body, Refused};
+use ring::Time;
+use routing::router::Delivered;
+use serde_json::Value;
+
+/// Server metadata included in system events.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ServerMetadata {
+    /// The server's id.
+    pub id: String,
+    /// Its name.
+    pub name: String,
+    /// Where it listens.
+    pub host: String,
+    /// The compatible nats-server version.
+    pub version: String,
+    /// Its cluster; empty where there is none.
+    pub cluster: String,
+    /// Its JetStream domain; empty where there is none.
+    pub domain: String,
+    /// Whether JetStream is enabled.
+    pub jetstream: bool,
+    /// Whether it has gateways.
+    pub has_gateways: bool,
+    /// `server_tags`.
+    pub tags: Vec<String>,
+    /// `server_metadata`.
+    pub metadata: BTreeMap<String, String>,
+    /// When it started.
+    pub start: Time,
+}
+
+/// An input event.
+#[derive(Debug)]
+pub enum Event {
+    /// Messages for internal subscriptions.
+    Deliveries(Vec<Delivered>),
+    /// The account table changed.
+    Accounts(Arc<Accounts>),
+    /// The server metadata changed.
+    ServerMetadata(Box<ServerMetadata>),
+    /// The connection counts of these accounts changed.
+    Changed(BTreeSet<AccountId>),
+    /// Client connects and disconnects.
+    Clients(Vec<ClientEvent>),
+    /// Message traces to publish.
+    Traces(Vec<MessageTrace>),
+    /// Another server is connected now.
+    Joined,
+    /// The last connection to a server is gone.
+    Left {
+        /// The server's id.
+        id: String,
+    },
+    /// A query completed.
+    QueryResult {
+        /// The query id.
+        query_id: u64,
+        /// The result.
+        response: QueryResult,
+    },
+    /// The server entered lame duck mode.
+    LameDuck,
+    /// The server stops now.
+    Shutdown,
+}
+
+/// An output action. Actions must be executed in order.
+#[derive(Debug)]
+pub enum Action {
+    /// Subscribe.
+    Subscribe {
+        /// The subscription id that deliveries carry.
+        id: u32,
+        /// The account.
+        account: AccountId,
+        /// The subject.
+        subject: String,
+        /// The queue group to join.
+        queue: Option<&'static str>,
+        /// Whether the subscription is cluster-wide or local to each shard.
+        scope: Scope,
+    },
+    /// Publish.
+    Publish {
+        /// On whose authority.
+        principal: Principal,
+        /// The account.
+        account: AccountId,
+        /// The subject.
+        subject: Vec<u8>,
+        /// The reply subject.
+        reply: Option<Vec<u8>>,
+        /// How many bytes of the body are headers.
+        header_len: u32,
+        /// Headers and payload.
+        body: Vec<u8>,
+    },
+    /// Close the clients of an account that exceed its connection limit.
+    CloseExcess(AccountId),
+    /// Another server announced shutdown or lame duck mode.
+    PeerShutdown {
+        /// Its id.
+        id: String,
+    },
+    /// Run a query, which must produce exactly one [`Event::QueryResult`].
+    Query {
+        /// The query id.
+        query_id: u64,
+        /// The query.
+        query: Query,
+    },
+}
+
+/// A query or command for the control plane.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Query {
+    /// Server statistics.
+    Statistics,
+    /// Per-account statistics.
+    Accounts,
+    /// A monitoring endpoint's response.
+    Body {
+        /// The endpoint.
+        body: Body,
+        /// The request options.
+        options: Value,
+    },
+    /// Reload the configuration.
+    Reload,
+    /// An account resolver request.
+    Claims(ClaimsRequest),
+    /// A command for one client.
+    Client {
+        /// The connection id.
+        cid: u64,
+        /// The command.
+        command: ClientCommand,
+    },
+}
+
+/// The result of a query.
+#[derive(Debug)]
+pub enum QueryResult {
+    /// To [`Query::Statistics`].
+    Statistics(Box<Statistics>),
+    /// To [`Query::Accounts`], each account once.
+    Accounts(Vec<AccountReport>),
+    /// To [`Query::Body`].
+    Body(Result<Value, Refused>),
+    /// To [`Query::Reload`] and [`Query::Client`].
+    Done(Result<(), String>),
+    /// To [`Query::Claims`].
+    Claims(ClaimsResponse),
+    /// The query timed out or cannot be served.
+    Nothing,
+}
+
+/// An account resolver request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClaimsRequest {
+    /// Look up an account's JWT.
+    Lookup {
+        /// Its public key.
+        account: String,
+    },
+    /// Store an account's JWT.
+    Update {
+        /// The expected JWT subject, if the request has one.
+        account: Option<String>,
+        /// The JWT.
+        jwt: String,
+    },
+    /// List the stored accounts.
+    List,
+    /// Return all JWTs, unless the requester's digest matches.
+    Pack {
+        /// The requester's digest; may be empty.
+        digest: Vec<u8>,
+    },
+    /// Delete accounts.
+    Delete {
+        /// The operator's JWT that names them.
+        jwt: String,
+    },
+    /// Return the digest of all JWTs.
+    Digest,
+    /// Store those JWTs that are newer than the local ones.
+    Merge {
+        /// Entries of the form `<public key>|<JWT>`.
+        accounts: Vec<String>,
+    },
+}
+
+/// The response to a [`ClaimsRequest`].
+#[derive(Debug)]
+pub enum ClaimsResponse {
+    /// Raw payloads, one per message.
+    Payloads(Vec<Vec<u8>>),
+    /// The public keys of accounts.
+    Accounts(Vec<String>),
+    /// The result of an update.
+    Updated {
+        /// The account's public key, as far as it is known.
+        account: String,
+        /// The outcome, or the reason why the JWT was refused.
+        result: Result<&'static str, String>,
+    },
+    /// The number of deleted accounts, or the error.
+    Deleted(Result<usize, String>),
+}
+
+/// Server statistics.
+#[derive(Clone, Debug, Default)]
+pub struct Statistics {
+    /// Resident memory in bytes.
+    pub memory_bytes: u64,
+    /// Cores that it may use.
+    pub cores: u64,
+    /// Percent of a core that it uses.
+    pub cpu_percent: f64,
+    /// The number of shards.
+    pub shards: u16,
+    /// Clients.
+    pub connections: u64,
+    /// Accounts that have clients.
+    pub active_accounts: usize,
+    /// Clients' subscriptions.
+    pub subscriptions: u64,
+    /// Counters summed over all shards.
+    pub counters: Counters,
+    /// Connections to other servers.
+    pub routes: Vec<RouteTraffic>,
+    /// The traffic with other clusters.
+    pub gateways: Vec<GatewayTraffic>,
+    /// JetStream's limits and usage, in nats-server's format; null if it is disabled.
+    pub jetstream: Value,
+}
+
+/// The traffic with another cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GatewayTraffic {
+    /// The id of the outbound connection.
+    pub gwid: u64,
+    /// The cluster's name.
+    pub name: String,
+    /// Messages sent.
+    pub out_msgs: u64,
+    /// Bytes sent.
+    pub out_bytes: u64,
+    /// Messages received.
+    pub in_msgs: u64,
+    /// Bytes received.
+    pub in_bytes: u64,
+    /// The number of inbound connections.
+    pub inbound: usize,
+}
+
+/// The traffic on a connection to another server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RouteTraffic {
+    /// The route id.
+    pub rid: u64,
+    /// The other server's name.
+    pub name: String,
+    /// Messages sent.
+    pub out_msgs: u64,
+    /// Bytes sent.
+    pub out_bytes: u64,
+    /// Messages received.
+    pub in_msgs: u64,
+    /// Bytes received.
+    pub in_bytes: u64,
+    /// Pending bytes.
+    pub pending_bytes: u64,
+}

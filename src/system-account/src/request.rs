@@ -1,0 +1,203 @@
+//! Request options and response envelopes.
+
+use auth::permissions::{Lists, Permissions, Responses, Rules};
+use proto::headers;
+use routing::router::Delivered;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::event::ServerMetadata;
+use super::server_info::ServerInfo;
+
+/// Maximum size of request options; far more than any tool sends.
+const OPTIONS_BYTES_MAX: usize = 64 << 10;
+
+/// Selects the servers that respond.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Filter {
+    server_name: String,
+    cluster: String,
+    host: String,
+    /// Match whole names instead of substrings.
+    exact_match: bool,
+    tags: Vec<String>,
+    domain: String,
+}
+
+impl Filter {
+    /// Whether the filter selects this server.
+    pub(super) fn matches(&self, server: &ServerMetadata) -> bool {
+        let fits = |wanted: &str, own: &str| {
+            wanted.is_empty() || if self.exact_match { own == wanted } else { own.contains(wanted) }
+        };
+        let is_tagged = |tag: &String| {
+            let tag = tag.trim().to_lowercase();
+            server.tags.contains(&tag)
+        };
+        fits(&self.server_name, &server.name)
+            && fits(&self.cluster, &server.cluster)
+            && fits(&self.host, &server.host)
+            && self.tags.iter().all(is_tagged)
+            && (self.domain.is_empty() || self.domain == server.domain)
+    }
+}
+
+/// Options of a request; null without any.
+///
+/// # Errors
+/// The payload is too large or not a JSON object.
+pub(super) fn options(request: &Delivered) -> Result<Value, String> {
+    let body = headers::strip(&request.body, request.header_len);
+    if body.is_empty() {
+        return Ok(Value::Null);
+    }
+    if body.len() > OPTIONS_BYTES_MAX {
+        return Err("the options are too long".into());
+    }
+    let mut options: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+    match &mut options {
+        // Go treats a null field as absent.
+        Value::Object(map) => map.retain(|_, value| !value.is_null()),
+        Value::Null => {}
+        Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => {
+            return Err("the options are not a JSON object".into());
+        }
+    }
+    Ok(options)
+}
+
+/// Deserializes options; null yields the defaults.
+///
+/// # Errors
+/// A field has the wrong type.
+pub(super) fn read<T: for<'a> Deserialize<'a> + Default>(options: &Value) -> Result<T, String> {
+    if options.is_null() {
+        return Ok(T::default());
+    }
+    T::deserialize(options).map_err(|error| error.to_string())
+}
+
+/// Sets an option, overriding the request's value.
+pub(super) fn set(options: &mut Value, name: &str, value: impl Into<Value>) {
+    if !options.is_object() {
+        *options = Value::Object(serde_json::Map::new());
+    }
+    if let Value::Object(map) = options {
+        map.insert(name.to_owned(), value.into());
+    }
+}
+
+/// The target of a client command.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct ClientRequest {
+    pub(super) cid: u64,
+}
+
+/// A subscription count request.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct CountRequest {
+    pub(super) acc: String,
+    pub(super) subject: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) queue: String,
+}
+
+/// A response with the responding server's information.
+#[derive(Debug, Serialize)]
+pub(super) struct Envelope<'a, T> {
+    pub(super) server: ServerInfo<'a>,
+    #[serde(flatten)]
+    pub(super) content: Content<T>,
+}
+
+/// The body of a response.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "lowercase", untagged)]
+pub(super) enum Content<T> {
+    /// Server statistics.
+    Statistics { statsz: T },
+    /// The requested data.
+    Data { data: T },
+    /// An error without a `data` field.
+    Error { error: ApiError },
+    /// An error with additional fields.
+    Failed { error: Value },
+    /// An error with `data: null`.
+    Refused { data: (), error: ApiError },
+    /// Success without data.
+    Done {},
+}
+
+/// An API error.
+#[derive(Debug, Serialize)]
+pub(super) struct ApiError {
+    pub(super) code: u16,
+    pub(super) description: String,
+}
+
+/// The identity of a client.
+#[derive(Debug, Serialize)]
+pub(super) struct UserInfo<'a> {
+    pub(super) user: &'a str,
+    pub(super) account: &'a str,
+    pub(super) account_name: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub(super) user_name: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) permissions: Option<UserPermissions<'a>>,
+    /// Nanoseconds until its authentication expires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) expires: Option<u64>,
+}
+
+/// The permissions of a client's user.
+#[derive(Debug, Serialize)]
+pub(super) struct UserPermissions<'a> {
+    publish: SubjectLists<'a>,
+    subscribe: SubjectLists<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    responses: Option<ResponsePermission>,
+}
+
+#[derive(Debug, Serialize)]
+struct SubjectLists<'a> {
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    allow: &'a [String],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    deny: &'a [String],
+}
+
+#[derive(Debug, Serialize)]
+struct ResponsePermission {
+    max: i64,
+    ttl: i64,
+}
+
+impl<'a> From<&'a Permissions> for UserPermissions<'a> {
+    fn from(permissions: &'a Permissions) -> Self {
+        let Rules { publish, subscribe, responses } = permissions.rules();
+        let lists = |lists: &'a Lists| SubjectLists { allow: &lists.allow, deny: &lists.deny };
+        let response = |it: &Responses| ResponsePermission { max: it.max, ttl: it.expires_nanos };
+        Self {
+            publish: lists(publish),
+            subscribe: lists(subscribe),
+            responses: responses.as_ref().map(response),
+        }
+    }
+}
+
+/// The identity of the server.
+#[derive(Debug, Serialize)]
+pub(super) struct Identity<'a> {
+    pub(super) name: &'a str,
+    pub(super) host: &'a str,
+    pub(super) id: &'a str,
+}
+
+/// JSON in bytes.
+pub(super) fn json(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("a plain struct with string keys always has a JSON form")
+}

@@ -1,0 +1,566 @@
+//! Requests from clients and peers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use auth::permissions::Principal;
+use base::ids::AccountId;
+use base::report::AccountReport;
+use base::system::ClientCommand;
+use monitor::{Body, NOT_LEADER};
+use proto::headers;
+use ring::Time;
+use routing::router::Delivered;
+use serde::Serialize;
+use serde_json::Value;
+
+use super::event::{Action, Query, QueryResult};
+use super::pending::Arrival;
+use super::queries::{EncodedReply, Purpose};
+use super::remote_counts::Advisory;
+use super::request::{
+    self, ApiError, ClientRequest, Content, CountRequest, Envelope, Filter, Identity, UserInfo,
+    json,
+};
+use super::resolver_sync;
+use super::state::{Events, is_token, publish};
+use super::topic::{self, ACCOUNT_TOKEN, AccountTopic, INBOX_TOKEN, SERVER_TOKEN, Topic};
+
+/// The largest tenant request that is relayed into the system account, whose backlog is shared.
+const RELAYED_BYTES_MAX: usize = 4096;
+/// The status of a malformed request.
+const BAD_REQUEST: u16 = 400;
+/// The status of a health check of something that does not exist.
+const NOT_FOUND: u16 = 404;
+/// The status of a request that cannot be served.
+pub(super) const INTERNAL_ERROR: u16 = 500;
+
+impl Events {
+    /// Dispatches a message by its subscription's topic.
+    pub(super) fn on_delivery(&mut self, now: Time, message: &Delivered, out: &mut Vec<Action>) {
+        let Some(topic) = self.topics.get(message.subscription as usize).copied() else { return };
+        match topic {
+            Topic::PeerAlive | Topic::PeerShutdown => self.on_peer(now, topic, message, out),
+            Topic::PeerCount => self.on_peer_count(now, message, out),
+            Topic::Inbox => self.on_inbox(now, message, out),
+            Topic::UserInfo => self.respond_user_info(now, message, out),
+            Topic::OwnConnections => self.relay_request("CONNZ", now, message, out),
+            Topic::OwnStats => self.relay_request("STATZ", now, message, out),
+            Topic::Claims(topic) => self.on_claims_request(now, topic, message, out),
+            Topic::Client(command) => self.on_client_request(command, message, out),
+            Topic::Reload => {
+                self.queries.submit(Query::Reload, Purpose::Done(EncodedReply::of(message)), out);
+            }
+            Topic::Identity
+            | Topic::Statistics
+            | Topic::Body(_)
+            | Topic::Nothing
+            | Topic::Unsupported(_)
+            | Topic::Account(_)
+            | Topic::AccountStats
+            | Topic::Subscribers
+            | Topic::AllSubscribers => self.on_request(now, topic, message, out),
+        }
+    }
+
+    fn on_peer(&mut self, now: Time, topic: Topic, message: &Delivered, out: &mut Vec<Action>) {
+        let id = topic::token(&message.subject, SERVER_TOKEN);
+        let Some(id) = id.filter(|id| *id != self.stamper.server.id) else { return };
+        if topic == Topic::PeerShutdown {
+            self.remove_peer(id);
+            out.push(Action::PeerShutdown { id: id.to_owned() });
+        } else if self.peers.record_heartbeat(id, now) {
+            if let Some(resolver_sync) = &mut self.resolver_sync {
+                resolver_sync.on_new_peer(now);
+            }
+            self.advance_heartbeat(now);
+            self.advance_counts(now);
+        }
+    }
+
+    fn on_peer_count(&mut self, now: Time, message: &Delivered, out: &mut Vec<Action>) {
+        let payload = headers::strip(&message.body, message.header_len);
+        let Ok(advisory) = serde_json::from_slice::<Advisory>(payload) else { return };
+        if advisory.server.id != self.stamper.server.id {
+            let exceeded = self.remote_counts.record(&self.accounts, advisory, now);
+            out.extend(exceeded.map(Action::CloseExcess));
+        }
+    }
+
+    /// Handles a response on the server's inbox.
+    fn on_inbox(&mut self, now: Time, message: &Delivered, out: &mut Vec<Action>) {
+        let Some(name) = topic::token(&message.subject, INBOX_TOKEN) else { return };
+        let payload = headers::strip(&message.body, message.header_len);
+        if let Some(resolver_sync) =
+            self.resolver_sync.as_mut().filter(|_| name == resolver_sync::INBOX)
+        {
+            return resolver_sync.on_response(now, payload);
+        }
+        match self.pending.on_response(name, payload) {
+            Arrival::Relay(account, subject) => out.push(Action::Publish {
+                principal: Principal::Response,
+                account,
+                subject: subject.into(),
+                reply: None,
+                header_len: message.header_len,
+                body: message.body.to_vec(),
+            }),
+            Arrival::Sum(reply, sum) => publish(&reply, sum.to_string().into_bytes(), out),
+            Arrival::Nothing => {}
+        }
+    }
+
+    /// Responds to `$SYS.REQ.USER.INFO`.
+    fn respond_user_info(&mut self, now: Time, message: &Delivered, out: &mut Vec<Action>) {
+        let (Some(requester), Some(reply)) = (&message.requester, &message.reply) else { return };
+        let accounts = Arc::clone(&self.accounts);
+        let account = accounts.name(message.account);
+        let permissions = requester.permissions.as_deref().map(Into::into);
+        let account_name = accounts.title(message.account);
+        let (user, user_name) = (&requester.user, &requester.display_name);
+        // Clients decode it as a signed integer.
+        let remaining = |at: Time| at.nanos().saturating_sub(now.nanos()).min(u64::MAX >> 1);
+        let expires = requester.expires_at.map(remaining);
+        let data = UserInfo { user, account, account_name, user_name, permissions, expires };
+        let content = Content::Data { data };
+        let body = json(&Envelope { server: self.stamper.stamp(now), content });
+        out.push(Action::Publish {
+            principal: Principal::Response,
+            account: message.account,
+            subject: reply.to_vec(),
+            reply: None,
+            header_len: 0,
+            body,
+        });
+    }
+
+    /// Relays a tenant's request about its own account to all servers.
+    fn relay_request(&mut self, what: &str, now: Time, message: &Delivered, out: &mut Vec<Action>) {
+        // Remote clients are served by their own server.
+        let (Some(_), Some(reply)) = (&message.requester, &message.reply) else { return };
+        let account = self.accounts.name(message.account);
+        if !is_token(account) || message.body.len() > RELAYED_BYTES_MAX {
+            return;
+        }
+        let subject = format!("$SYS.REQ.ACCOUNT.{account}.{what}");
+        let name = self.event_id();
+        if self.pending.relay(&name, message.account, reply, now) {
+            out.push(Action::Publish {
+                principal: Principal::Server,
+                account: AccountId::SYSTEM,
+                subject: subject.into_bytes(),
+                reply: Some(self.inbox(&name)),
+                header_len: message.header_len,
+                body: message.body.to_vec(),
+            });
+        }
+    }
+
+    pub(super) fn inbox(&self, name: &str) -> Vec<u8> {
+        let mut inbox = topic::inbox(&self.stamper.server.name).into_bytes();
+        inbox.extend_from_slice(name.as_bytes());
+        inbox
+    }
+
+    /// Handles KICK and LDM. Malformed requests get no response.
+    fn on_client_request(
+        &mut self,
+        command: ClientCommand,
+        message: &Delivered,
+        out: &mut Vec<Action>,
+    ) {
+        let parsed = request::options(message).ok().filter(|options| !options.is_null());
+        if let Some(ClientRequest { cid }) = parsed.and_then(|options| request::read(&options).ok())
+        {
+            let query_id = Query::Client { cid, command };
+            self.queries.submit(query_id, Purpose::Done(EncodedReply::of(message)), out);
+        }
+    }
+
+    /// Handles a request, unless its filter excludes this server.
+    fn on_request(&mut self, now: Time, topic: Topic, message: &Delivered, out: &mut Vec<Action>) {
+        let Some(reply) = message.reply.as_deref() else { return };
+        let server = &self.stamper.server;
+        if topic == Topic::Identity {
+            let identity = Identity { name: &server.name, host: &server.host, id: &server.id };
+            return publish(reply, json(&identity), out);
+        }
+        if topic == Topic::AllSubscribers {
+            return self.count_everywhere(now, message, reply, out);
+        }
+        let parsed = request::options(message);
+        let filtered = parsed.and_then(|options| Ok((request::read::<Filter>(&options)?, options)));
+        match filtered {
+            Ok((filter, _)) if !filter.matches(&self.stamper.server) => {}
+            Ok((_, options)) => {
+                if let Err(text) = self.start_query(now, topic, message, options, out) {
+                    self.respond_error(now, reply, BAD_REQUEST, text, out);
+                }
+            }
+            Err(text) => self.respond_error(now, reply, BAD_REQUEST, text, out),
+        }
+    }
+
+    /// Starts the query for a request.
+    fn start_query(
+        &mut self,
+        now: Time,
+        topic: Topic,
+        message: &Delivered,
+        options: Value,
+        out: &mut Vec<Action>,
+    ) -> Result<(), String> {
+        let Some(reply) = EncodedReply::of(message) else { return Ok(()) };
+        match topic {
+            Topic::Statistics => {
+                if !self.queries.share_statistics(&reply.subject) {
+                    let purpose = Purpose::Statistics(vec![reply.subject]);
+                    self.queries.submit(Query::Statistics, purpose, out);
+                }
+            }
+            Topic::Body(body) => self.query_monitor(body, options, reply, out),
+            Topic::Nothing => {
+                self.respond_encoded(now, &reply, &BTreeMap::<&str, &str>::new(), out)
+            }
+            Topic::Unsupported(what) => return Err(format!("{what} is not supported")),
+            Topic::AccountStats => self.query_stats(options, reply, out),
+            Topic::Subscribers => self.count_here(&request::read(&options)?, &reply.subject, out),
+            Topic::Account(topic) => {
+                let name = topic::token(&message.subject, ACCOUNT_TOKEN).unwrap_or_default();
+                self.query_account(topic, name, reply, options, out);
+            }
+            Topic::Identity
+            | Topic::AllSubscribers
+            | Topic::Reload
+            | Topic::Claims(_)
+            | Topic::Client(_)
+            | Topic::PeerAlive
+            | Topic::PeerShutdown
+            | Topic::PeerCount
+            | Topic::Inbox
+            | Topic::UserInfo
+            | Topic::OwnConnections
+            | Topic::OwnStats => {}
+        }
+        Ok(())
+    }
+
+    fn query_monitor(
+        &mut self,
+        body: Body,
+        options: Value,
+        reply: EncodedReply,
+        out: &mut Vec<Action>,
+    ) {
+        let purpose = if body == Body::Healthz {
+            // A failed check of a specific stream or consumer is a bad request.
+            let named = options.get("stream").is_some() || options.get("consumer").is_some();
+            let code = if named { BAD_REQUEST } else { INTERNAL_ERROR };
+            Purpose::Health { reply, code }
+        } else {
+            Purpose::Data(reply)
+        };
+        self.queries.submit(Query::Body { body, options }, purpose, out);
+    }
+
+    /// Queries account statistics.
+    fn query_stats(&mut self, options: Value, reply: EncodedReply, out: &mut Vec<Action>) {
+        let query_id = Query::Body { body: Body::Accstatz, options };
+        self.queries.submit(query_id, Purpose::AccountStats(reply), out);
+    }
+
+    /// Starts a query about one account, which may not exist.
+    fn query_account(
+        &mut self,
+        topic: AccountTopic,
+        name: &str,
+        reply: EncodedReply,
+        mut options: Value,
+        out: &mut Vec<Action>,
+    ) {
+        let found = self.accounts.find(name.as_bytes());
+        match (topic, found) {
+            (AccountTopic::Connections, _) => {
+                request::set(&mut options, "acc", name);
+                self.query_monitor(Body::Connz, options, reply, out);
+            }
+            (AccountTopic::Subscriptions, _) => {
+                request::set(&mut options, "account", name);
+                request::set(&mut options, "subscriptions", true);
+                self.query_monitor(Body::Subsz, options, reply, out);
+            }
+            (AccountTopic::Leafs, _) => {
+                request::set(&mut options, "account", name);
+                self.query_monitor(Body::Leafz, options, reply, out);
+            }
+            (AccountTopic::JetStream, _) => {
+                request::set(&mut options, "account", name);
+                let purpose = Purpose::AccountJetStream { reply, name: name.into() };
+                self.queries.submit(Query::Body { body: Body::Jsz, options }, purpose, out);
+            }
+            (AccountTopic::Info, _) => {
+                request::set(&mut options, "account", name);
+                let query_id = Query::Body { body: Body::Accountz, options };
+                self.queries.submit(query_id, Purpose::AccountDetail(reply), out);
+            }
+            (AccountTopic::Stats, _) => {
+                request::set(&mut options, "accounts", vec![name]);
+                self.query_stats(options, reply, out);
+            }
+            (AccountTopic::Count, Some(account)) => {
+                let purpose = Purpose::Count { reply: reply.subject, account };
+                self.queries.submit(Query::Accounts, purpose, out);
+            }
+            (AccountTopic::Count, None) => {}
+        }
+    }
+
+    /// Counts the local subscriptions that match a subject.
+    fn count_here(&mut self, counted: &CountRequest, reply: &[u8], out: &mut Vec<Action>) {
+        if self.accounts.find(counted.acc.as_bytes()).is_none() {
+            return;
+        }
+        let mut options = Value::Null;
+        request::set(&mut options, "account", counted.acc.as_str());
+        request::set(&mut options, "test", counted.subject.as_str());
+        request::set(&mut options, "subscriptions", true);
+        request::set(&mut options, "limit", 1);
+        let query_id = Query::Body { body: Body::Subsz, options };
+        self.queries.submit(query_id, Purpose::Subscribers(reply.into()), out);
+    }
+
+    /// Counts matching system account subscriptions across the cluster.
+    fn count_everywhere(
+        &mut self,
+        now: Time,
+        message: &Delivered,
+        reply: &[u8],
+        out: &mut Vec<Action>,
+    ) {
+        let payload = headers::strip(&message.body, message.header_len);
+        let Ok(text) = std::str::from_utf8(payload) else { return };
+        let mut words = text.split_ascii_whitespace();
+        let mut word = || words.next().unwrap_or_default().to_owned();
+        let acc = self.accounts.name(AccountId::SYSTEM).to_owned();
+        let counted = CountRequest { acc, subject: word(), queue: word() };
+        let name = self.event_id();
+        if self.pending.register_sum(&name, reply, self.peers.len() + 1, now) {
+            out.push(Action::Publish {
+                principal: Principal::Server,
+                account: AccountId::SYSTEM,
+                subject: b"$SYS.REQ.ACCOUNT.NSUBS".to_vec(),
+                reply: Some(self.inbox(&name)),
+                header_len: 0,
+                body: json(&counted),
+            });
+        }
+    }
+
+    /// Handles a query result.
+    pub(super) fn on_query_result(
+        &mut self,
+        now: Time,
+        purpose: Purpose,
+        response: QueryResult,
+        out: &mut Vec<Action>,
+    ) {
+        match (purpose, response) {
+            (Purpose::Heartbeat, QueryResult::Statistics(statistics)) => {
+                self.publish_statsz(now, *statistics, None, out);
+            }
+            (Purpose::Statistics(replies), QueryResult::Statistics(statistics)) => {
+                self.publish_statsz(now, *statistics, Some(replies), out);
+            }
+            (purpose, QueryResult::Accounts(reports)) => {
+                self.on_accounts(now, purpose, &reports, out)
+            }
+            (Purpose::Subscribers(reply), QueryResult::Body(body)) => {
+                let total = body.ok().and_then(|body| body.get("total").and_then(Value::as_u64));
+                publish(&reply, total.unwrap_or(0).to_string().into_bytes(), out);
+            }
+            (Purpose::Health { reply, code }, QueryResult::Body(Ok(health))) => {
+                self.respond_encoded(now, &reply, &with_status_code(health, code), out);
+            }
+            (Purpose::Data(reply), QueryResult::Body(Ok(data))) => {
+                self.respond_encoded(now, &reply, &data, out)
+            }
+            (Purpose::AccountStats(reply), QueryResult::Body(Ok(stats))) => {
+                // Only servers with statistics for the account respond.
+                if stats["account_statz"].as_array().is_some_and(|all| !all.is_empty()) {
+                    self.respond_encoded(now, &reply, &stats, out);
+                }
+            }
+            (Purpose::AccountDetail(reply), QueryResult::Body(Ok(list))) => {
+                self.respond_encoded(now, &reply, &list.get("account_detail"), out);
+            }
+            (Purpose::AccountJetStream { reply, name }, QueryResult::Body(Ok(jsz))) => {
+                self.respond_account_jsz(now, &reply, &name, &jsz, out);
+            }
+            (
+                Purpose::Data(reply)
+                | Purpose::AccountJetStream { reply, .. }
+                | Purpose::Health { reply, .. }
+                | Purpose::AccountStats(reply)
+                | Purpose::AccountDetail(reply),
+                QueryResult::Body(Err((code, text))),
+            ) if text != NOT_LEADER => self.respond_error(now, &reply.subject, code, text, out),
+            (Purpose::Done(Some(reply)), QueryResult::Done(done)) => {
+                self.respond_done(now, &reply, done, out);
+            }
+            (Purpose::ResolverSync, QueryResult::Claims(response)) => {
+                self.send_digest(response, out)
+            }
+            (Purpose::Claims(Some(reply)), QueryResult::Claims(response)) => {
+                self.respond_claims(now, &reply, response, out);
+            }
+            // Ignore mismatched results, and leave leader-only requests to the leader.
+            (
+                _,
+                QueryResult::Statistics(_)
+                | QueryResult::Body(_)
+                | QueryResult::Done(_)
+                | QueryResult::Claims(_)
+                | QueryResult::Nothing,
+            ) => {}
+        }
+    }
+
+    /// Responds with the only account in a `/jsz` response.
+    fn respond_account_jsz(
+        &mut self,
+        now: Time,
+        reply: &EncodedReply,
+        name: &str,
+        jsz: &Value,
+        out: &mut Vec<Action>,
+    ) {
+        let text = match jsz["account_details"].get(0) {
+            Some(detail) => return self.respond_encoded(now, reply, detail, out),
+            None if jsz["disabled"] == true => "jetstream not enabled".into(),
+            None if self.accounts.find(name.as_bytes()).is_none() => {
+                format!("account {name:?} not found")
+            }
+            None => format!("account {name:?} not jetstream enabled"),
+        };
+        self.respond_error(now, &reply.subject, INTERNAL_ERROR, text, out);
+    }
+
+    /// Responds with the outcome of a command.
+    fn respond_done(
+        &mut self,
+        now: Time,
+        reply: &EncodedReply,
+        done: Result<(), String>,
+        out: &mut Vec<Action>,
+    ) {
+        let server = self.stamper.stamp(now);
+        match done {
+            Ok(()) => {
+                let envelope = Envelope { server, content: Content::<()>::Done {} };
+                publish_encoded(reply, json(&envelope), out);
+            }
+            Err(description) => {
+                let error = ApiError { code: INTERNAL_ERROR, description };
+                let envelope = Envelope { server, content: Content::<()>::Error { error } };
+                publish(&reply.subject, json(&envelope), out);
+            }
+        }
+    }
+
+    /// Handles per-account statistics.
+    fn on_accounts(
+        &mut self,
+        now: Time,
+        purpose: Purpose,
+        reports: &[AccountReport],
+        out: &mut Vec<Action>,
+    ) {
+        match purpose {
+            Purpose::Counts { accounts, all } => {
+                self.publish_counts(now, accounts, all, reports, out)
+            }
+            Purpose::Count { reply, account } => {
+                let report = AccountReport::find(reports, account);
+                if report.clients > 0 {
+                    let id = self.event_id();
+                    let body = self.count_of(now, &report, id);
+                    publish(&reply, body, out);
+                }
+            }
+            Purpose::Heartbeat
+            | Purpose::Statistics(_)
+            | Purpose::Data(_)
+            | Purpose::Health { .. }
+            | Purpose::Done(_)
+            | Purpose::Claims(_)
+            | Purpose::ResolverSync
+            | Purpose::AccountStats(_)
+            | Purpose::AccountDetail(_)
+            | Purpose::AccountJetStream { .. }
+            | Purpose::Subscribers(_) => {}
+        }
+    }
+
+    /// Publishes a success response.
+    pub(super) fn respond(
+        &mut self,
+        now: Time,
+        reply: &[u8],
+        data: &impl Serialize,
+        out: &mut Vec<Action>,
+    ) {
+        let content = Content::Data { data };
+        publish(reply, json(&Envelope { server: self.stamper.stamp(now), content }), out);
+    }
+
+    /// Publishes monitoring data in the requested encoding.
+    fn respond_encoded(
+        &mut self,
+        now: Time,
+        reply: &EncodedReply,
+        data: &impl Serialize,
+        out: &mut Vec<Action>,
+    ) {
+        let content = Content::Data { data };
+        publish_encoded(reply, json(&Envelope { server: self.stamper.stamp(now), content }), out);
+    }
+
+    /// Publishes an error response.
+    pub(super) fn respond_error(
+        &mut self,
+        now: Time,
+        reply: &[u8],
+        code: u16,
+        description: String,
+        out: &mut Vec<Action>,
+    ) {
+        let error = ApiError { code, description };
+        let content: Content<()> = if code == BAD_REQUEST {
+            Content::Error { error }
+        } else {
+            Content::Refused { data: (), error }
+        };
+        publish(reply, json(&Envelope { server: self.stamper.stamp(now), content }), out);
+    }
+}
+
+/// Sets the status of a health report: `code` for any failure but a missing asset.
+fn with_status_code(mut health: Value, code: u16) -> Value {
+    if health["status_code"] != NOT_FOUND {
+        let code = if health["status"] == "ok" { 200 } else { code };
+        request::set(&mut health, "status_code", code);
+    }
+    health
+}
+
+fn publish_encoded(reply: &EncodedReply, payload: Vec<u8>, out: &mut Vec<Action>) {
+    let (header_len, body) = reply.encoding.encode(payload);
+    out.push(Action::Publish {
+        principal: Principal::Response,
+        account: AccountId::SYSTEM,
+        subject: reply.subject.to_vec(),
+        reply: None,
+        header_len,
+        body,
+    });
+}

@@ -1,0 +1,127 @@
+//! Anti-entropy between full account resolvers.
+//!
+//! A server publishes its digest periodically and when it discovers a peer. One member of a queue
+//! group responds, with all its JWTs if the digests differ. `nsc push` reaches all servers directly
+//! and does not depend on this.
+
+use std::time::Duration;
+
+use auth::permissions::Principal;
+use base::ids::AccountId;
+use ring::Time;
+
+use super::event::{Action, ClaimsRequest, ClaimsResponse, Query};
+use super::queries::Purpose;
+use super::state::Events;
+use super::topic::ClaimsTopic;
+
+/// The last token of the reply subject.
+pub(super) const INBOX: &str = "accounts";
+/// The initial backoff when the queue group delivers a request to its own sender.
+const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
+
+/// The requests that a resolver serves.
+#[derive(Clone, Copy, Debug)]
+pub enum ResolverApi {
+    /// Only updates.
+    Updates,
+    /// Also list and delete requests.
+    Cache,
+    /// All of them, and it synchronizes with its peers.
+    Full(ResolverSyncOptions),
+}
+
+impl ResolverApi {
+    pub(super) const fn serves(self, topic: ClaimsTopic) -> bool {
+        match topic {
+            ClaimsTopic::Update => true,
+            ClaimsTopic::List | ClaimsTopic::Delete => !matches!(self, Self::Updates),
+            ClaimsTopic::Lookup | ClaimsTopic::Pack => matches!(self, Self::Full(_)),
+        }
+    }
+}
+
+/// Resolver synchronization timing.
+#[derive(Clone, Copy, Debug)]
+pub struct ResolverSyncOptions {
+    /// The delay between a completed sync and the next.
+    pub interval: Duration,
+    /// The response timeout, after which the request is retried.
+    pub timeout: Duration,
+}
+
+/// Resolver synchronization state.
+#[derive(Debug)]
+pub(super) struct ResolverSync {
+    options: ResolverSyncOptions,
+    pub(super) due: Time,
+    backoff: Duration,
+    /// Received entries that await merging.
+    arrived: Vec<String>,
+}
+
+impl ResolverSync {
+    pub(super) const fn new(options: ResolverSyncOptions) -> Self {
+        Self { options, due: Time::ZERO, backoff: BACKOFF_INITIAL, arrived: Vec::new() }
+    }
+
+    /// Schedules an immediate sync.
+    pub(super) fn on_new_peer(&mut self, now: Time) {
+        (self.due, self.backoff) = (now, BACKOFF_INITIAL);
+    }
+
+    /// Backs off after this server received its own request.
+    pub(super) fn on_own_request(&mut self, now: Time) {
+        self.due = now + self.backoff;
+        self.backoff = (self.backoff * 2).min(self.options.interval);
+    }
+
+    /// Handles a response message; an empty one ends the pack.
+    pub(super) fn on_response(&mut self, now: Time, payload: &[u8]) {
+        self.backoff = BACKOFF_INITIAL;
+        if payload.is_empty() {
+            self.due = now + self.options.interval;
+        } else {
+            self.due = now + self.options.timeout;
+            self.arrived.push(String::from_utf8_lossy(payload).into_owned());
+        }
+    }
+}
+
+impl Events {
+    /// Starts a sync if one is due.
+    pub(super) fn sync_accounts(&mut self, now: Time, out: &mut Vec<Action>) {
+        let is_alone = self.peers.len() == 0;
+        let Some(resolver_sync) = self.resolver_sync.as_mut().filter(|it| it.due <= now) else {
+            return;
+        };
+        if is_alone {
+            resolver_sync.due = now + resolver_sync.options.interval;
+            return;
+        }
+        resolver_sync.due = now + resolver_sync.options.timeout;
+        self.queries.start(Query::Claims(ClaimsRequest::Digest), Purpose::ResolverSync, out);
+    }
+
+    /// Publishes the pack request with the local digest.
+    pub(super) fn send_digest(&self, response: ClaimsResponse, out: &mut Vec<Action>) {
+        let ClaimsResponse::Payloads(texts) = response else { return };
+        out.extend(texts.into_iter().map(|digest| Action::Publish {
+            principal: Principal::Server,
+            account: AccountId::SYSTEM,
+            subject: b"$SYS.REQ.CLAIMS.PACK".to_vec(),
+            reply: Some(self.inbox(INBOX)),
+            header_len: 0,
+            body: digest,
+        }));
+    }
+
+    /// Merges received JWTs as one batch, because every change updates all shards.
+    pub(super) fn merge_received(&mut self, out: &mut Vec<Action>) {
+        let arrived = self.resolver_sync.as_mut().map(|it| std::mem::take(&mut it.arrived));
+        if let Some(accounts) = arrived.filter(|accounts| !accounts.is_empty()) {
+            let request = ClaimsRequest::Merge { accounts };
+            self.queries.start(Query::Claims(request), Purpose::Claims(None), out);
+        }
+    }
+}

@@ -1,0 +1,403 @@
+//! The state machine, its timers and its unsolicited events.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use auth::account::Accounts;
+use auth::permissions::Principal;
+use base::ids::AccountId;
+use base::report::{AccountReport, ConnectionKind};
+use base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, Scope};
+use fastrand::Rng;
+use monitor::AccountStats;
+use ring::Time;
+
+use super::advisory::{Connected, Disconnected, LeafConnected};
+use super::connection_count::{CONNECTION_COUNT, ConnectionCount};
+use super::event::{Action, Event, Query, ServerMetadata, Statistics};
+use super::peers::Peers;
+use super::pending::PendingRequests;
+use super::queries::{Purpose, Queries, ReplyTo};
+use super::remote_counts::RemoteCounts;
+use super::request::{Content, Envelope, json};
+use super::resolver_sync::{ResolverApi, ResolverSync};
+use super::server_info::{Stamper, time};
+use super::statsz::Statsz;
+use super::topic::{self, ClaimsTopic, SCOPE_OF_ACCOUNTS, Topic};
+
+/// The initial heartbeat interval, which doubles after each heartbeat.
+const HEARTBEAT_FIRST: Duration = Duration::from_millis(250);
+/// The longest time between heartbeats.
+const HEARTBEAT_MAX: Duration = Duration::from_secs(10);
+/// The minimum interval for heartbeats that peers trigger.
+const HEARTBEAT_MIN: Duration = Duration::from_secs(1);
+/// Connection count changes are coalesced over this interval.
+const COUNTS_DEBOUNCE: Duration = Duration::from_millis(250);
+/// The interval at which nonzero counts are republished.
+const COUNTS_REFRESH: Duration = Duration::from_secs(30);
+/// Maximum accounts published per batch.
+const COUNTS_BATCH_MAX: usize = 256;
+
+/// The system events state machine.
+#[derive(Debug)]
+pub struct Events {
+    pub(super) stamper: Stamper,
+    pub(super) accounts: Arc<Accounts>,
+    /// The number of accounts that have their subscriptions.
+    subscribed: usize,
+    /// Topics by subscription id.
+    pub(super) topics: Vec<Topic>,
+    pub(super) random: Rng,
+    pub(super) peers: Peers,
+    pub(super) remote_counts: RemoteCounts,
+    pub(super) queries: Queries,
+    pub(super) pending: PendingRequests,
+    /// Set with a full resolver.
+    pub(super) resolver_sync: Option<ResolverSync>,
+    heartbeat: Heartbeat,
+    counts: Counts,
+}
+
+/// The STATSZ heartbeat schedule.
+#[derive(Debug)]
+struct Heartbeat {
+    due: Time,
+    interval: Duration,
+    last: Time,
+}
+
+/// The schedule of connection count advisories.
+#[derive(Debug)]
+struct Counts {
+    changed: BTreeSet<AccountId>,
+    /// When to publish `changed`.
+    due: Option<Time>,
+    /// The last publication.
+    last: Time,
+    /// The next full refresh.
+    refresh_at: Time,
+}
+
+impl Events {
+    /// The events of a server that starts now.
+    #[must_use]
+    pub fn new(server: ServerMetadata, accounts: Arc<Accounts>, seed: u64, now: Time) -> Self {
+        Self {
+            stamper: Stamper::new(server),
+            accounts,
+            subscribed: 0,
+            topics: Vec::new(),
+            random: Rng::with_seed(seed),
+            peers: Peers::default(),
+            remote_counts: RemoteCounts::default(),
+            queries: Queries::default(),
+            pending: PendingRequests::default(),
+            resolver_sync: None,
+            heartbeat: Heartbeat {
+                due: now + HEARTBEAT_FIRST,
+                interval: HEARTBEAT_FIRST,
+                last: Time::ZERO,
+            },
+            counts: Counts {
+                changed: BTreeSet::new(),
+                due: None,
+                last: Time::ZERO,
+                refresh_at: now + COUNTS_REFRESH,
+            },
+        }
+    }
+
+    /// Subscribes to the system API, including the requests of a `resolver`.
+    pub fn begin(&mut self, resolver: Option<ResolverApi>, out: &mut Vec<Action>) {
+        let server = &self.stamper.server;
+        let mut system = topic::of_the_system_account(&server.id, &server.name);
+        if let Some(ResolverApi::Full(options)) = resolver {
+            self.resolver_sync = Some(ResolverSync::new(options));
+        }
+        let is_served = |topic: ClaimsTopic| resolver.is_some_and(|api| api.serves(topic));
+        system.retain(|(topic, _)| !matches!(topic, Topic::Claims(it) if !is_served(*it)));
+        self.topics = topic::of_tenants().map(|(topic, _)| topic).collect();
+        for (topic, subject) in system {
+            let id = u32::try_from(self.topics.len()).unwrap_or(u32::MAX);
+            self.topics.push(topic);
+            let (account, scope) = (AccountId::SYSTEM, Scope::Cluster);
+            // One server's pack is sufficient.
+            let queue = (topic == Topic::Claims(ClaimsTopic::Pack)).then_some("responder");
+            out.push(Action::Subscribe { id, account, subject, queue, scope });
+        }
+        self.subscribe_accounts(out);
+    }
+
+    /// Subscribes to the tenant endpoints in new accounts.
+    fn subscribe_accounts(&mut self, out: &mut Vec<Action>) {
+        for (account, _) in self.accounts.iter().skip(self.subscribed) {
+            for (id, (_, endpoint)) in (0..).zip(topic::of_tenants()) {
+                if !endpoint.scope.admits(account) {
+                    continue;
+                }
+                let (subject, scope) = (endpoint.pattern.to_owned(), SCOPE_OF_ACCOUNTS);
+                out.push(Action::Subscribe { id, account, subject, queue: None, scope });
+            }
+        }
+        self.subscribed = self.accounts.len();
+    }
+
+    /// Handles an event.
+    pub fn handle(&mut self, now: Time, event: Event, out: &mut Vec<Action>) {
+        match event {
+            Event::Deliveries(deliveries) => {
+                for delivered in &deliveries {
+                    self.on_delivery(now, delivered, out);
+                }
+                self.merge_received(out);
+            }
+            Event::Accounts(accounts) => {
+                self.accounts = accounts;
+                self.subscribe_accounts(out);
+            }
+            Event::ServerMetadata(server) => self.stamper.server = *server,
+            Event::Changed(accounts) => self.on_changed(now, accounts),
+            Event::Clients(events) => {
+                for event in &events {
+                    self.publish_advisory(now, event, out);
+                }
+            }
+            Event::Traces(traces) => {
+                for trace in &traces {
+                    self.publish_trace(now, trace, out);
+                }
+            }
+            Event::Joined => self.advance_heartbeat(now + HEARTBEAT_FIRST),
+            Event::Left { id } => self.remove_peer(&id),
+            Event::QueryResult { query_id, response } => {
+                if let Some(purpose) = self.queries.complete(query_id, out) {
+                    self.on_query_result(now, purpose, response, out);
+                }
+            }
+            Event::LameDuck => self.publish_lifecycle_event(now, "LAMEDUCK", out),
+            Event::Shutdown => self.publish_lifecycle_event(now, "SHUTDOWN", out),
+        }
+    }
+
+    /// When to call [`expire`](Self::expire) next.
+    #[must_use]
+    pub fn deadline(&self) -> Time {
+        let soonest = self.heartbeat.due.min(self.counts.refresh_at);
+        let soonest = self.resolver_sync.as_ref().map_or(soonest, |it| it.due.min(soonest));
+        let soonest = self.counts.due.map_or(soonest, |due| due.min(soonest));
+        self.pending.deadline().map_or(soonest, |due| due.min(soonest))
+    }
+
+    /// Runs the timers that are due.
+    pub fn expire(&mut self, now: Time, out: &mut Vec<Action>) {
+        for (reply, sum) in self.pending.take_due(now) {
+            publish(&reply, sum.to_string().into_bytes(), out);
+        }
+        if self.heartbeat.due <= now {
+            self.beat(now, out);
+        }
+        self.sync_accounts(now, out);
+        let all = self.counts.refresh_at <= now;
+        if all {
+            self.counts.refresh_at = now + COUNTS_REFRESH;
+        }
+        if self.counts.due.is_some_and(|due| due <= now) || all {
+            self.count(now, all, out);
+        }
+    }
+
+    fn beat(&mut self, now: Time, out: &mut Vec<Action>) {
+        let heartbeat = &mut self.heartbeat;
+        heartbeat.interval = (heartbeat.interval * 2).min(HEARTBEAT_MAX);
+        heartbeat.due = now + heartbeat.interval;
+        heartbeat.last = now;
+        self.peers.expire(now);
+        self.remote_counts.expire(&self.accounts, now);
+        self.pending.expire_relays(now);
+        if !self.queries.is_measuring() {
+            self.queries.start(Query::Statistics, Purpose::Heartbeat, out);
+        }
+    }
+
+    /// Forgets a server that has left, and its connections.
+    pub(super) fn remove_peer(&mut self, id: &str) {
+        self.peers.remove(id);
+        self.remote_counts.remove(&self.accounts, id);
+    }
+
+    /// Publishes all connection counts soon, because a new server needs them for account limits.
+    pub(super) fn advance_counts(&mut self, now: Time) {
+        self.counts.refresh_at = self.counts.refresh_at.min(now + COUNTS_DEBOUNCE);
+    }
+
+    /// Brings the next heartbeat forward, to `at` at the earliest.
+    pub(super) fn advance_heartbeat(&mut self, at: Time) {
+        let soonest = at.max(self.heartbeat.last + HEARTBEAT_MIN);
+        self.heartbeat.due = self.heartbeat.due.min(soonest);
+    }
+
+    /// Publishes STATSZ to `replies`, or as a heartbeat for `None`.
+    pub(super) fn publish_statsz(
+        &mut self,
+        now: Time,
+        statistics: Statistics,
+        replies: Option<Vec<ReplyTo>>,
+        out: &mut Vec<Action>,
+    ) {
+        let statsz = Statsz::new(statistics, self.stamper.server.start, self.peers.len() + 1);
+        let to_all = || vec![self.subject_of("STATSZ").into_bytes().into()];
+        let principal = if replies.is_some() { Principal::Response } else { Principal::Server };
+        for reply in replies.unwrap_or_else(to_all) {
+            let content = Content::Statistics { statsz: &statsz };
+            let envelope = Envelope { server: self.stamper.stamp(now), content };
+            publish_as(principal, &reply, json(&envelope), out);
+        }
+    }
+
+    /// The subject of a server event.
+    fn subject_of(&self, what: &str) -> String {
+        format!("$SYS.SERVER.{}.{what}", self.stamper.server.id)
+    }
+
+    fn publish_lifecycle_event(&mut self, now: Time, what: &str, out: &mut Vec<Action>) {
+        let subject = self.subject_of(what);
+        publish_as(Principal::Server, subject.as_bytes(), json(&self.stamper.stamp(now)), out);
+    }
+
+    fn on_changed(&mut self, now: Time, mut accounts: BTreeSet<AccountId>) {
+        self.counts.changed.append(&mut accounts);
+        let soonest = now.max(self.counts.last + COUNTS_DEBOUNCE);
+        self.counts.due.get_or_insert(soonest);
+    }
+
+    /// Queries the connection counts of changed accounts, or of all.
+    fn count(&mut self, now: Time, all: bool, out: &mut Vec<Action>) {
+        if self.queries.is_counting() {
+            // The running query may miss later changes, so retry.
+            self.counts.due = Some(now + COUNTS_DEBOUNCE);
+            return;
+        }
+        (self.counts.due, self.counts.last) = (None, now);
+        let accounts = std::mem::take(&mut self.counts.changed);
+        self.queries.start(Query::Accounts, Purpose::Counts { accounts, all }, out);
+    }
+
+    /// Publishes connection count advisories.
+    pub(super) fn publish_counts(
+        &mut self,
+        now: Time,
+        mut wanted: BTreeSet<AccountId>,
+        all: bool,
+        reports: &[AccountReport],
+        out: &mut Vec<Action>,
+    ) {
+        if all {
+            let used = reports.iter().filter(|report| report.clients + report.leafs > 0);
+            wanted.extend(used.map(|report| report.account));
+        }
+        wanted.remove(&AccountId::GLOBAL);
+        for account in wanted.iter().take(COUNTS_BATCH_MAX) {
+            self.publish_count(now, &AccountReport::find(reports, *account), out);
+        }
+        if wanted.len() > COUNTS_BATCH_MAX {
+            self.on_changed(now, wanted.into_iter().skip(COUNTS_BATCH_MAX).collect());
+        }
+    }
+
+    fn publish_count(&mut self, now: Time, report: &AccountReport, out: &mut Vec<Action>) {
+        let id = self.event_id();
+        let accounts = Arc::clone(&self.accounts);
+        let name = accounts.name(report.account);
+        if !is_token(name) {
+            return;
+        }
+        for subject in [
+            format!("$SYS.SERVER.ACCOUNT.{name}.CONNS"),
+            format!("$SYS.ACCOUNT.{name}.SERVER.CONNS"),
+        ] {
+            let body = self.count_of(now, report, id.clone());
+            publish_as(Principal::Server, subject.as_bytes(), body, out);
+        }
+    }
+
+    /// Encodes a connection count advisory.
+    pub(super) fn count_of(&mut self, now: Time, report: &AccountReport, id: String) -> Vec<u8> {
+        json(&ConnectionCount {
+            r#type: CONNECTION_COUNT,
+            id,
+            timestamp: time(now),
+            server: self.stamper.stamp(now),
+            stats: AccountStats::new(&self.accounts, report),
+        })
+    }
+
+    /// Publishes a client advisory.
+    fn publish_advisory(&mut self, now: Time, event: &ClientEvent, out: &mut Vec<Action>) {
+        let ClientEvent { change, client } = event;
+        if !is_token(&client.account) {
+            return;
+        }
+        let (id, at) = (self.event_id(), client.end.map_or(now, |end| end.at));
+        let of_account = |what| format!("$SYS.ACCOUNT.{}.{what}", client.account);
+        let subject = match change {
+            ClientChange::Connected => of_account("CONNECT"),
+            ClientChange::Disconnected => of_account("DISCONNECT"),
+            ClientChange::Refused => self.subject_of("CLIENT.AUTH.ERR"),
+            ClientChange::RefusedByCallout(refusal) => {
+                let event = Disconnected::new(client, id, time(at), self.stamper.stamp(now));
+                return out.push(Action::Publish {
+                    principal: Principal::Server,
+                    account: refusal.account,
+                    subject: ACCOUNT_AUTH_ERRORS.into(),
+                    reply: None,
+                    header_len: 0,
+                    body: json(&event.with_reason(&refusal.reason)),
+                });
+            }
+        };
+        let server = self.stamper.stamp(now);
+        let body = if matches!(change, ClientChange::Connected) {
+            json(&Connected::new(client, id, time(at), server))
+        } else {
+            json(&Disconnected::new(client, id, time(at), server))
+        };
+        publish_as(Principal::Server, subject.as_bytes(), body, out);
+        let is_new_leaf =
+            matches!(change, ClientChange::Connected) && client.kind == ConnectionKind::Leafnode;
+        if is_new_leaf && self.stamper.server.has_gateways {
+            let event = LeafConnected { server: self.stamper.stamp(now), acc: &client.account };
+            let subject = of_account("LEAFNODE.CONNECT");
+            publish_as(Principal::Server, subject.as_bytes(), json(&event), out);
+        }
+    }
+
+    /// A unique event id.
+    pub(super) fn event_id(&mut self) -> String {
+        /// The length of a NUID.
+        const LEN: usize = 22;
+        (0..LEN).map(|_| self.random.alphanumeric()).collect()
+    }
+}
+
+/// Responds to a request in the system account.
+pub(super) fn publish(subject: &[u8], body: Vec<u8>, out: &mut Vec<Action>) {
+    publish_as(Principal::Response, subject, body, out);
+}
+
+fn publish_as(principal: Principal, subject: &[u8], body: Vec<u8>, out: &mut Vec<Action>) {
+    out.push(Action::Publish {
+        principal,
+        account: AccountId::SYSTEM,
+        subject: subject.to_vec(),
+        reply: None,
+        header_len: 0,
+        body,
+    });
+}
+
+/// Whether a name is safe to embed in a subject.
+pub(super) fn is_token(name: &str) -> bool {
+    !name.is_empty()
+        && !name.bytes().any(|byte| byte.is_ascii_whitespace() || byte.is_ascii_control())
+}

@@ -1,0 +1,64 @@
+//! Publishes message trace events.
+
+use std::collections::BTreeMap;
+
+use auth::permissions::Principal;
+use base::report::{MessageTrace, Step};
+use proto::headers;
+use ring::Time;
+use serde::Serialize;
+
+use super::encoding::Encoding;
+use super::event::Action;
+use super::request::json;
+use super::server_info::ServerInfo;
+use super::state::Events;
+
+/// A message's trace on this server.
+#[derive(Serialize)]
+struct TraceEvent<'a> {
+    server: ServerInfo<'a>,
+    request: Request,
+    /// The number of servers that the message was forwarded to.
+    #[serde(skip_serializing_if = "is_none")]
+    hops: usize,
+    events: &'a [Step],
+}
+
+/// The message.
+#[derive(Serialize)]
+struct Request {
+    header: BTreeMap<String, Vec<String>>,
+    msgsize: u32,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
+const fn is_none(count: &usize) -> bool {
+    *count == 0
+}
+
+impl Events {
+    /// Publishes a trace to its destination.
+    pub(super) fn publish_trace(&mut self, now: Time, trace: &MessageTrace, out: &mut Vec<Action>) {
+        let mut header = BTreeMap::<_, Vec<_>>::new();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        for (name, value) in headers::pairs(&trace.headers) {
+            header.entry(text(name)).or_default().push(text(value));
+        }
+        let event = TraceEvent {
+            server: self.stamper.stamp(now),
+            request: Request { header, msgsize: trace.size },
+            hops: trace.steps.iter().filter(|step| step.is_hop()).count(),
+            events: &trace.steps,
+        };
+        let (header_len, body) = Encoding::negotiate(&trace.headers).encode(json(&event));
+        out.push(Action::Publish {
+            principal: Principal::Delivery,
+            account: trace.account,
+            subject: trace.dest.to_vec(),
+            reply: None,
+            header_len,
+            body,
+        });
+    }
+}

@@ -1,0 +1,138 @@
+//! The `s2_best` match finder: hash chains over four-byte prefixes, newest first.
+//!
+//! The search depth is fixed and a sufficiently long match ends it, so highly repetitive input is
+//! no more expensive than other input.
+
+use super::matching::{
+    BlockTable, Match, Table, common_before, common_len, hash, load_u32, load_u64, low_half,
+};
+use super::writer::{Incompressible, Writer};
+
+/// Log2 of the number of chain heads.
+const BITS: u32 = 16;
+
+/// Maximum candidates compared per position.
+const CANDIDATES_MAX: usize = 48;
+
+/// A match of this many bytes is taken without looking for a longer one.
+const NICE_LENGTH: usize = 256;
+
+/// Maximum positions indexed inside one match.
+const INSERT_MAX: usize = 4096;
+
+/// The step grows by one for every `1 << SKIP_SHIFT` bytes without a match.
+const SKIP_SHIFT: usize = 9;
+
+/// Lookahead needed after a position: an eight-byte load at the next position.
+const MARGIN: usize = 8 + 2;
+
+/// Finds matches for [`Level::Best`](crate::Level::Best).
+pub(super) struct Best {
+    heads: Table<{ 1 << BITS }>,
+    /// For each position, the previous position with the same hash.
+    previous: Vec<u32>,
+}
+
+/// The chains while one block is encoded.
+struct Chains<'a> {
+    heads: BlockTable<'a, { 1 << BITS }>,
+    previous: &'a mut [u32],
+}
+
+impl Best {
+    pub(super) fn new() -> Self {
+        Self { heads: Table::new(), previous: Vec::new() }
+    }
+
+    /// Writes a whole block and returns its length.
+    #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
+    pub(super) fn encode(
+        &mut self,
+        plain: &[u8],
+        mut out: Writer<'_>,
+    ) -> Result<usize, Incompressible> {
+        if self.previous.len() < plain.len() {
+            self.previous.resize(plain.len(), 0);
+        }
+        let heads = self.heads.begin(plain.len() as u32);
+        let mut chains = Chains { heads, previous: &mut self.previous };
+        let end = plain.len().saturating_sub(MARGIN);
+        let (mut emitted, mut at) = (0, 0);
+        while at <= end {
+            let Some(mut found) = chains.find(plain, at, emitted, out.offset()) else {
+                at += 1 + ((at - emitted) >> SKIP_SHIFT);
+                continue;
+            };
+            // Lazy matching: defer while the next position has a better match.
+            while found.length < NICE_LENGTH && at < end {
+                at += 1;
+                match chains.find(plain, at, emitted, out.offset()) {
+                    Some(later) if later.gain > found.gain => found = later,
+                    Some(_) | None => break,
+                }
+            }
+            out.literal(plain, emitted, found.start)?;
+            out.copy(found.offset, found.length)?;
+            emitted = found.start + found.length;
+            let insert_end = emitted.min(end + 1).min(at + 1 + INSERT_MAX);
+            for position in at + 1..insert_end {
+                chains.insert(plain, position);
+            }
+            at = at.max(emitted);
+        }
+        out.literal(plain, emitted, plain.len())?;
+        out.finish()
+    }
+}
+
+impl Chains<'_> {
+    /// Finds the best match at `at` and inserts the position.
+    fn find(&mut self, plain: &[u8], at: usize, emitted: usize, repeat: usize) -> Option<Match> {
+        let bytes = Some(low_half(load_u64(plain, at)));
+        let mut best: Option<Match> = None;
+        let mut consider = |candidate: usize| -> usize {
+            let taken = best.map_or(0, |found| found.start + found.length);
+            // A candidate that differs at the end of the best match cannot be longer.
+            if load_u32(plain, candidate) != bytes
+                || (taken > at && plain.get(candidate + taken - at) != plain.get(taken))
+            {
+                return 0;
+            }
+            let length = common_len(plain, candidate, at);
+            let back = common_before(plain, candidate, at, emitted);
+            let found = Match::new(at - back, at - candidate, length + back, repeat);
+            if found.gain > best.map_or(0, |best| best.gain) {
+                best = Some(found);
+            }
+            length
+        };
+        if repeat != 0 {
+            consider(at - repeat);
+        }
+        let mut candidate = self.heads.at(slot(load_u64(plain, at)));
+        for _ in 0..CANDIDATES_MAX {
+            // Chain positions descend. Stale entries from earlier blocks read as out of range.
+            if candidate >= at || consider(candidate) >= NICE_LENGTH {
+                break;
+            }
+            let next = self.previous[candidate] as usize;
+            if next >= candidate {
+                break;
+            }
+            candidate = next;
+        }
+        self.insert(plain, at);
+        best
+    }
+
+    #[inline]
+    #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
+    fn insert(&mut self, plain: &[u8], position: usize) {
+        self.previous[position] = self.heads.swap(slot(load_u64(plain, position)), position) as u32;
+    }
+}
+
+#[inline]
+const fn slot(word: u64) -> usize {
+    hash::<4, BITS>(word)
+}

@@ -1,0 +1,113 @@
+//! The `s2_fast` match finder: one hash table and greedy matching.
+
+use super::matching::{Table, common_before, common_len, hash, load_u32, load_u64, low_half};
+use super::writer::{Incompressible, Writer};
+
+/// Log2 of the table size. At 64 KiB, the table fits in L2 cache alongside the block.
+const BITS: u32 = 14;
+
+/// A hash covers this many bytes: shorter matches are rarely worth a copy.
+const BYTES: u32 = 6;
+
+/// The step grows by one for every `1 << SKIP_SHIFT` bytes without a match.
+const SKIP_SHIFT: usize = 6;
+
+/// Lookahead needed after a position: an eight-byte load two positions ahead.
+const MARGIN: usize = 8 + 4;
+
+/// Finds matches for [`Level::Fast`](crate::Level::Fast).
+pub(super) struct Fast {
+    table: Table<{ 1 << BITS }>,
+}
+
+type BlockTable<'a> = super::matching::BlockTable<'a, { 1 << BITS }>;
+
+impl Fast {
+    pub(super) fn new() -> Self {
+        Self { table: Table::new() }
+    }
+
+    /// Writes a whole block and returns its length.
+    #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
+    pub(super) fn encode(
+        &mut self,
+        plain: &[u8],
+        mut out: Writer<'_>,
+    ) -> Result<usize, Incompressible> {
+        let mut table = self.table.begin(plain.len() as u32);
+        let end = plain.len().saturating_sub(MARGIN);
+        // The first byte is always a literal.
+        let (mut emitted, mut at) = (0, 1);
+        while let Some((start, offset)) = search(&mut table, plain, at, emitted, end, out.offset())
+        {
+            let back = common_before(plain, start - offset, start, emitted);
+            out.literal(plain, emitted, start - back)?;
+            let mut length = common_len(plain, start - offset, start);
+            emitted = start + length;
+            length += back;
+            let mut offset = offset;
+            loop {
+                out.copy(offset, length)?;
+                if emitted > end {
+                    break;
+                }
+                // Another match often follows at once.
+                let next = load_u64(plain, emitted - 2);
+                table.set(slot(next), emitted - 2);
+                let earlier = table.swap(slot(next >> 16), emitted);
+                if load_u32(plain, earlier) != Some(low_half(next >> 16)) {
+                    break;
+                }
+                offset = emitted - earlier;
+                length = common_len(plain, earlier, emitted);
+                emitted += length;
+            }
+            at = emitted + 1;
+        }
+        out.literal(plain, emitted, plain.len())?;
+        out.finish()
+    }
+}
+
+/// Finds the next match from `at`. Returns its position and offset.
+#[inline(always)]
+fn search(
+    table: &mut BlockTable<'_>,
+    plain: &[u8],
+    mut at: usize,
+    emitted: usize,
+    end: usize,
+    repeat: usize,
+) -> Option<(usize, usize)> {
+    // Without an offset to repeat, a run of one byte is as good a guess as any.
+    let repeat = repeat.max(1);
+    while at <= end {
+        let here = load_u64(plain, at);
+        let (first, second, third) = (slot(here), slot(here >> 8), slot(here >> 16));
+        // Stale entries read as beyond `at`. Mapping them to position 0 avoids a branch, and is
+        // safe because the bytes are compared anyway.
+        let known = |position: usize| if position < at { position } else { 0 };
+        let one = known(table.swap(first, at));
+        let two = known(table.swap(second, at + 1));
+        if load_u32(plain, at + 1 - repeat) == Some(low_half(here >> 8)) {
+            return Some((at + 1, repeat));
+        }
+        if load_u32(plain, one) == Some(low_half(here)) {
+            return Some((at, at - one));
+        }
+        if load_u32(plain, two) == Some(low_half(here >> 8)) {
+            return Some((at + 1, at + 1 - two));
+        }
+        let three = known(table.swap(third, at + 2));
+        if load_u32(plain, three) == Some(low_half(here >> 16)) {
+            return Some((at + 2, at + 2 - three));
+        }
+        at += 4 + ((at - emitted) >> SKIP_SHIFT);
+    }
+    None
+}
+
+#[inline(always)]
+const fn slot(word: u64) -> usize {
+    hash::<BYTES, BITS>(word)
+}

@@ -1,0 +1,471 @@
+//! Sans-I/O TLS on rustls's unbuffered API.
+//!
+//! [`Tls::open`] decrypts input, [`Tls::seal`] encrypts output, and [`Tls::take_output`] yields
+//! handshake records and alerts. Invariant: a connection buffers at most one record or handshake
+//! message, plus 64 KiB of output during the handshake. Between records it holds no buffer.
+
+mod chain;
+pub mod names;
+mod options;
+#[cfg(test)]
+pub(super) mod tests;
+pub mod user;
+mod verify;
+
+use std::fmt;
+
+use base::report::TlsReport;
+use rustls::client::UnbufferedClientConnection;
+use rustls::server::UnbufferedServerConnection;
+use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedStatus};
+use rustls::{AlertDescription, CertificateError, CommonState, InvalidMessage};
+use rustls_pki_types::ServerName;
+
+pub use chain::{Chain, ChainError};
+pub use verify::is_pinned;
+
+pub use options::{
+    HandshakeFirst, TlsAcceptor, TlsConnector, TlsFileError, TlsOptions, TlsVersion, check_pair,
+};
+
+/// Maximum buffered partial input: the largest handshake message.
+const INCOMING_MAX: usize = 64 << 10;
+/// Maximum plaintext buffered until the handshake completes.
+const EARLY_MAX: usize = 64 << 10;
+/// The plaintext capacity of a record, and its maximum overhead.
+pub(super) const RECORD_BYTES: usize = 16 << 10;
+const RECORD_EXTRA: usize = 64;
+
+/// One end of a TLS connection.
+pub struct Tls {
+    end: End,
+    /// A partial record or handshake message.
+    incoming: Vec<u8>,
+    /// Pending handshake records and alerts.
+    outgoing: Vec<u8>,
+    /// Plaintext buffered until the handshake completes.
+    early: Vec<u8>,
+    /// Whether `close_notify` was received.
+    peer_has_closed: bool,
+    /// Whether `close_notify` was sent.
+    has_closed: bool,
+    /// Whether a fatal error occurred. All further input is ignored.
+    is_broken: bool,
+}
+
+/// A client certificate whose chain and proof of possession a TLS handshake has verified. Only
+/// [`Tls::client_certificate`] creates one.
+#[derive(Clone, Copy, Debug)]
+pub struct VerifiedCertificate<'a>(&'a [u8]);
+
+impl<'a> VerifiedCertificate<'a> {
+    /// The end-entity certificate in DER.
+    #[must_use]
+    pub const fn der(self) -> &'a [u8] {
+        self.0
+    }
+}
+
+enum End {
+    Server(Box<UnbufferedServerConnection>),
+    Client(Box<UnbufferedClientConnection>),
+}
+
+/// A fatal TLS error. [`Tls::take_output`] then yields the alert for the peer.
+#[derive(Clone, Debug, PartialEq)]
+pub enum TlsError {
+    /// An invalid server name.
+    BadServerName {
+        /// The name.
+        name: String,
+    },
+    /// The bytes that arrived are not TLS.
+    NotTls,
+    /// The peer presented no certificate.
+    NoCertificate,
+    /// The peer's certificate failed verification.
+    BadCertificate(CertificateError),
+    /// The peer's certificate is valid but not pinned.
+    NotPinned,
+    /// The peer sent this fatal alert.
+    Refused(AlertDescription),
+    /// Too much output was buffered during the handshake.
+    HandshakeBufferFull,
+    /// Anything else that ends a TLS connection.
+    Broken(rustls::Error),
+}
+
+impl Tls {
+    /// Creates the server side.
+    ///
+    /// # Errors
+    /// If the system's random number generator fails.
+    pub fn accept(acceptor: &TlsAcceptor) -> Result<Self, TlsError> {
+        let connection = UnbufferedServerConnection::new(acceptor.config())?;
+        Ok(Self::new(End::Server(Box::new(connection))))
+    }
+
+    /// Creates the client side. The server's certificate must be valid for `server_name`.
+    ///
+    /// # Errors
+    /// If `server_name` is neither a DNS name nor an IP address.
+    pub fn connect(connector: &TlsConnector, server_name: &str) -> Result<Self, TlsError> {
+        let bad_name = |_| TlsError::BadServerName { name: server_name.to_owned() };
+        let bare = server_name.trim_start_matches('[').trim_end_matches(']');
+        let name = ServerName::try_from(bare.to_owned()).map_err(bad_name)?;
+        let connection = UnbufferedClientConnection::new(connector.config(), name)?;
+        let mut tls = Self::new(End::Client(Box::new(connection)));
+        // Produce the ClientHello.
+        tls.open(&mut Vec::new(), &[], &mut Vec::new())?;
+        Ok(tls)
+    }
+
+    const fn new(end: End) -> Self {
+        Self {
+            end,
+            incoming: Vec::new(),
+            outgoing: Vec::new(),
+            early: Vec::new(),
+            peer_has_closed: false,
+            has_closed: false,
+            is_broken: false,
+        }
+    }
+
+    fn state(&self) -> &CommonState {
+        match &self.end {
+            End::Server(connection) => connection,
+            End::Client(connection) => connection,
+        }
+    }
+
+    /// Whether the handshake is in progress. Output is buffered until it completes.
+    #[must_use]
+    pub fn is_handshaking(&self) -> bool {
+        self.state().is_handshaking()
+    }
+
+    /// Whether the peer sent `close_notify`.
+    #[must_use]
+    pub const fn peer_has_closed(&self) -> bool {
+        self.peer_has_closed
+    }
+
+    /// Whether handshake records or an alert are pending.
+    #[must_use]
+    pub const fn wants_write(&self) -> bool {
+        !self.outgoing.is_empty()
+    }
+
+    /// The negotiated version and the IANA name of the cipher suite.
+    #[must_use]
+    pub fn agreed(&self) -> (&'static str, &'static str) {
+        let state = self.state();
+        let version = match state.protocol_version() {
+            Some(rustls::ProtocolVersion::TLSv1_3) => "1.3",
+            Some(rustls::ProtocolVersion::TLSv1_2) => "1.2",
+            Some(_) | None => "",
+        };
+        let suite = state.negotiated_cipher_suite().and_then(|suite| suite.suite().as_str());
+        (version, suite.map_or("", |name| names::iana_name(name)))
+    }
+
+    /// A report for monitoring.
+    #[must_use]
+    pub fn report(&self) -> TlsReport {
+        let (version, cipher_suite) = self.agreed();
+        let certificates = self.peer_certificates().iter().map(verify::describe).collect();
+        TlsReport { version, cipher_suite, certificates }
+    }
+
+    /// The peer's certificate chain in DER, leaf first.
+    #[must_use]
+    pub fn peer_certificates(&self) -> &[rustls_pki_types::CertificateDer<'static>] {
+        self.state().peer_certificates().unwrap_or_default()
+    }
+
+    /// The certificate of an accepted peer, once the handshake is complete.
+    #[must_use]
+    pub fn client_certificate(&self) -> Option<VerifiedCertificate<'_>> {
+        let is_verified = matches!(self.end, End::Server(_)) && !self.is_handshaking();
+        self.peer_certificates().first().filter(|_| is_verified).map(|it| VerifiedCertificate(it))
+    }
+
+    /// Appends pending output to `wire`.
+    pub fn take_output(&mut self, wire: &mut Vec<u8>) {
+        wire.extend_from_slice(&self.outgoing);
+        self.outgoing = Vec::new();
+    }
+
+    /// Decrypts `wire` and appends the plaintext to `plain`. `scratch` is shared by all
+    /// connections.
+    ///
+    /// # Errors
+    /// On a protocol violation or a failed certificate verification.
+    pub fn open(
+        &mut self,
+        scratch: &mut Vec<u8>,
+        wire: &[u8],
+        plain: &mut Vec<u8>,
+    ) -> Result<(), TlsError> {
+        if self.peer_has_closed || self.is_broken {
+            // Ignore input after `close_notify` or a fatal error.
+            return Ok(());
+        }
+        scratch.clear();
+        scratch.extend_from_slice(&self.incoming);
+        scratch.extend_from_slice(wire);
+        self.incoming = Vec::new();
+        let was_handshaking = self.is_handshaking();
+        let opened = self.process(scratch, plain);
+        let used = match opened {
+            Ok(used) => used,
+            Err(error) => {
+                self.fail();
+                return Err(error.into());
+            }
+        };
+        if scratch.len() - used > INCOMING_MAX {
+            self.fail();
+            return Err(TlsError::NotTls);
+        }
+        self.incoming = scratch[used..].to_vec();
+        if was_handshaking && !self.is_handshaking() && !self.early.is_empty() {
+            let (early, mut sealed) = (std::mem::take(&mut self.early), Vec::new());
+            self.seal(&early, &mut sealed)?;
+            self.outgoing = sealed;
+        }
+        Ok(())
+    }
+
+    /// Marks the connection as failed and extracts only the alert. The remaining input has been
+    /// discarded, but rustls may still hold offsets into it.
+    fn fail(&mut self) {
+        self.is_broken = true;
+        while self.state().wants_write() {
+            let (outgoing, plain) = (&mut self.outgoing, &mut Vec::new());
+            let taken = match &mut self.end {
+                End::Server(it) => {
+                    it.process_tls_records(&mut []).state.map(|state| step(state, outgoing, plain))
+                }
+                End::Client(it) => {
+                    it.process_tls_records(&mut []).state.map(|state| step(state, outgoing, plain))
+                }
+            };
+            if !matches!(taken, Ok(Step::Again)) {
+                break;
+            }
+        }
+    }
+
+    /// Processes all complete records. Returns the bytes consumed.
+    fn process(&mut self, wire: &mut [u8], plain: &mut Vec<u8>) -> Result<usize, rustls::Error> {
+        let (mut used, outgoing) = (0, &mut self.outgoing);
+        loop {
+            let rest = &mut wire[used..];
+            let (more, step) = match &mut self.end {
+                End::Server(connection) => {
+                    let UnbufferedStatus { discard, state, .. } =
+                        connection.process_tls_records(rest);
+                    (discard, step(state?, outgoing, plain))
+                }
+                End::Client(connection) => {
+                    let UnbufferedStatus { discard, state, .. } =
+                        connection.process_tls_records(rest);
+                    (discard, step(state?, outgoing, plain))
+                }
+            };
+            used += more;
+            match step {
+                Step::Again => {}
+                Step::Closed => self.peer_has_closed = true,
+                Step::Wait => return Ok(used),
+            }
+        }
+    }
+
+    /// Encrypts `plain` and appends it to `wire`, after any pending output.
+    ///
+    /// # Errors
+    /// If too much is buffered during the handshake, or the keys are exhausted.
+    pub fn seal(&mut self, plain: &[u8], wire: &mut Vec<u8>) -> Result<(), TlsError> {
+        if self.is_broken {
+            self.take_output(wire);
+            return Ok(());
+        }
+        if self.is_handshaking() {
+            if self.early.len() + plain.len() > EARLY_MAX {
+                return Err(TlsError::HandshakeBufferFull);
+            }
+            self.early.extend_from_slice(plain);
+            self.take_output(wire);
+            return Ok(());
+        }
+        self.write(wire, &Content::Plain(plain))
+    }
+
+    /// Sends `close_notify`. Nothing may be sealed afterwards.
+    pub fn close(&mut self, wire: &mut Vec<u8>) {
+        let is_silent = std::mem::replace(&mut self.has_closed, true) || self.is_broken;
+        if !is_silent && !self.is_handshaking() {
+            // With exhausted keys, the connection closes without `close_notify`.
+            let _ = self.write(wire, &Content::CloseNotify);
+        }
+        self.take_output(wire);
+    }
+
+    /// Appends pending output, then the encrypted `content`.
+    fn write(&mut self, wire: &mut Vec<u8>, content: &Content<'_>) -> Result<(), TlsError> {
+        self.take_output(wire);
+        let mut capacity = content.capacity();
+        loop {
+            let incoming = &mut self.incoming;
+            let written = match &mut self.end {
+                End::Server(it) => {
+                    write(it.process_tls_records(incoming).state?, content, wire, capacity)?
+                }
+                End::Client(it) => {
+                    write(it.process_tls_records(incoming).state?, content, wire, capacity)?
+                }
+            };
+            match written {
+                Written::Done => return Ok(()),
+                Written::Retry { capacity: needed } => capacity = capacity.max(needed),
+            }
+        }
+    }
+}
+
+/// The content of an outgoing record.
+enum Content<'a> {
+    Plain(&'a [u8]),
+    CloseNotify,
+}
+
+impl Content<'_> {
+    /// An upper bound on the encrypted size.
+    const fn capacity(&self) -> usize {
+        let len = match self {
+            Self::Plain(plain) => plain.len(),
+            Self::CloseNotify => 0,
+        };
+        len + (len / RECORD_BYTES + 2) * RECORD_EXTRA
+    }
+}
+
+enum Written {
+    Done,
+    /// Other TLS output had to go first, or the buffer was too small.
+    Retry {
+        capacity: usize,
+    },
+}
+
+fn write<Data>(
+    state: ConnectionState<'_, '_, Data>,
+    content: &Content<'_>,
+    wire: &mut Vec<u8>,
+    capacity: usize,
+) -> Result<Written, rustls::Error> {
+    let ConnectionState::WriteTraffic(mut connection) = state else {
+        return match step(state, wire, &mut Vec::new()) {
+            Step::Again | Step::Closed => Ok(Written::Retry { capacity }),
+            Step::Wait => Err(rustls::Error::HandshakeNotComplete),
+        };
+    };
+    let before = wire.len();
+    wire.resize(before + capacity, 0);
+    let written = match content {
+        Content::Plain(plain) => connection.encrypt(plain, &mut wire[before..]),
+        Content::CloseNotify => connection.queue_close_notify(&mut wire[before..]),
+    };
+    wire.truncate(before + written.as_ref().map_or(0, |written| *written));
+    match written {
+        Ok(_) => Ok(Written::Done),
+        Err(EncryptError::InsufficientSize(size)) => {
+            Ok(Written::Retry { capacity: size.required_size })
+        }
+        Err(EncryptError::EncryptExhausted) => Err(rustls::Error::EncryptError),
+    }
+}
+
+/// What to do after handling a rustls connection state.
+enum Step {
+    Again,
+    /// The peer sent `close_notify`.
+    Closed,
+    /// Wait for more input or output.
+    Wait,
+}
+
+fn step<Data>(
+    state: ConnectionState<'_, '_, Data>,
+    outgoing: &mut Vec<u8>,
+    plain: &mut Vec<u8>,
+) -> Step {
+    match state {
+        ConnectionState::ReadTraffic(mut records) => {
+            while let Some(Ok(record)) = records.next_record() {
+                plain.extend_from_slice(record.payload);
+            }
+            Step::Again
+        }
+        ConnectionState::EncodeTlsData(mut data) => {
+            let (before, mut capacity) = (outgoing.len(), 0);
+            while let Err(EncodeError::InsufficientSize(size)) = {
+                outgoing.resize(before + capacity, 0);
+                data.encode(&mut outgoing[before..])
+            } {
+                capacity = size.required_size;
+            }
+            Step::Again
+        }
+        ConnectionState::TransmitTlsData(data) => {
+            data.done();
+            Step::Again
+        }
+        ConnectionState::PeerClosed => Step::Closed,
+        // 0-RTT data is never enabled.
+        _ => Step::Wait,
+    }
+}
+
+impl From<rustls::Error> for TlsError {
+    fn from(error: rustls::Error) -> Self {
+        match error {
+            rustls::Error::InvalidMessage(
+                InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion,
+            ) => Self::NotTls,
+            rustls::Error::NoCertificatesPresented => Self::NoCertificate,
+            rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
+                Self::NotPinned
+            }
+            rustls::Error::InvalidCertificate(error) => Self::BadCertificate(error),
+            rustls::Error::AlertReceived(alert) => Self::Refused(alert),
+            other => Self::Broken(other),
+        }
+    }
+}
+
+impl fmt::Display for TlsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::BadServerName { name } => write!(f, "tls: {name:?} is not a valid server name"),
+            Self::NotTls => f.write_str("tls: first record does not look like a TLS handshake"),
+            Self::NoCertificate => f.write_str("tls: client didn't provide a certificate"),
+            Self::BadCertificate(error) => write!(f, "tls: bad certificate of the peer: {error}"),
+            Self::NotPinned => f.write_str("tls: certificate not pinned"),
+            // Go reports an unknown CA in these words too.
+            Self::Refused(
+                alert @ (AlertDescription::BadCertificate | AlertDescription::UnknownCA),
+            ) => write!(f, "tls: refused by the peer: {alert:?} (bad certificate)"),
+            Self::Refused(alert) => write!(f, "tls: refused by the peer: {alert:?}"),
+            Self::HandshakeBufferFull => {
+                f.write_str("tls: too much data buffered during the handshake")
+            }
+            Self::Broken(error) => write!(f, "tls: {error}"),
+        }
+    }
+}
+
+impl std::error::Error for TlsError {}

@@ -1,0 +1,338 @@
+//! Certificate verification and pinning.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Write as _};
+use std::sync::Arc;
+
+use base::report::CertificateReport;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_name;
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use sha2::{Digest as _, Sha256};
+use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
+
+use super::{TlsFileError, user};
+
+/// The length of a hex SHA-256 digest.
+const PIN_LEN: usize = 64;
+
+/// Pinned public key digests. An empty set allows any key.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Pins(BTreeSet<String>);
+
+impl Pins {
+    pub(super) fn parse(pins: &[String]) -> Result<Self, TlsFileError> {
+        let parse = |pin: &String| {
+            let digits = pin.len() == PIN_LEN && pin.bytes().all(|byte| byte.is_ascii_hexdigit());
+            if digits {
+                Ok(pin.to_ascii_lowercase())
+            } else {
+                Err(TlsFileError::BadPin { pin: pin.clone() })
+            }
+        };
+        Ok(Self(pins.iter().map(parse).collect::<Result<_, _>>()?))
+    }
+
+    fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
+        if self.0.is_empty() || self.0.contains(&pin(certificate)?) {
+            Ok(())
+        } else {
+            Err(CertificateError::ApplicationVerificationFailure.into())
+        }
+    }
+}
+
+/// A report on a certificate for monitoring.
+pub(super) fn describe(certificate: &CertificateDer<'_>) -> CertificateReport {
+    let parsed = X509Certificate::from_der(certificate);
+    CertificateReport {
+        subject: parsed.map_or_else(|_| String::new(), |(_, it)| user::subject_text(it.subject())),
+        spki_sha256: pin(certificate).unwrap_or_default(),
+        cert_sha256: digest(certificate),
+    }
+}
+
+/// Whether a certificate's public key is one of these.
+#[must_use]
+pub fn is_pinned(certificate: &CertificateDer<'_>, pins: &[String]) -> bool {
+    pin(certificate).is_ok_and(|own| pins.iter().any(|pin| pin.eq_ignore_ascii_case(&own)))
+}
+
+/// The pin of a certificate's public key.
+pub(super) fn pin(certificate: &CertificateDer<'_>) -> Result<String, Error> {
+    Ok(digest(&ParsedCertificate::try_from(certificate)?.subject_public_key_info()))
+}
+
+fn digest(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(PIN_LEN);
+    for byte in Sha256::digest(bytes) {
+        // Writing to a string does not fail.
+        let _ = write!(text, "{byte:02x}");
+    }
+    text
+}
+
+/// The certificates in `ca_file`.
+///
+/// Many deployments use one self-signed CA certificate (`openssl req -x509`) as the leaf. Path
+/// validation rejects that, so a certificate listed here is trusted directly.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Anchors(BTreeSet<Box<[u8]>>);
+
+impl Anchors {
+    pub(super) fn add(&mut self, certificate: &CertificateDer<'_>) {
+        self.0.insert(certificate.as_ref().into());
+    }
+
+    /// The certificates with this subject.
+    fn named<'a>(&'a self, subject: &'a [u8]) -> impl Iterator<Item = CertificateDer<'a>> {
+        let all = self.0.iter().map(|der| CertificateDer::from(&**der));
+        all.filter(move |it| names(it).is_some_and(|(own, _)| own == subject))
+    }
+
+    /// Whether the certificate is itself a trust anchor. If so, checks its validity period and
+    /// extended key usage.
+    fn trusts(
+        &self,
+        certificate: &CertificateDer<'_>,
+        now: UnixTime,
+        is_client: bool,
+    ) -> Result<bool, Error> {
+        if !self.0.contains(certificate.as_ref()) {
+            return Ok(false);
+        }
+        let bad = || Error::from(CertificateError::BadEncoding);
+        let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| bad())?;
+        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        let now = ASN1Time::from_timestamp(now).map_err(|_| bad())?;
+        if now < parsed.validity().not_before {
+            return Err(CertificateError::NotValidYet.into());
+        }
+        if now > parsed.validity().not_after {
+            return Err(CertificateError::Expired.into());
+        }
+        let uses = parsed.extended_key_usage().map_err(|_| bad())?;
+        let is_permitted = uses.is_none_or(|uses| {
+            let own = if is_client { uses.value.client_auth } else { uses.value.server_auth };
+            uses.value.any || own
+        });
+        if is_permitted { Ok(true) } else { Err(CertificateError::InvalidPurpose.into()) }
+    }
+}
+
+/// Whether the chain's leaf certificate is valid for `name`.
+pub(super) fn is_for_name(chain: &[CertificateDer<'_>], name: &str) -> bool {
+    let parsed = chain.first().map(ParsedCertificate::try_from);
+    let name = ServerName::try_from(name);
+    matches!((parsed, name), (Some(Ok(parsed)), Ok(name)) if verify_server_name(&parsed, &name).is_ok())
+}
+
+/// Reports a bad signature as an unknown issuer. It occurs when an untrusted CA has the same name
+/// as a trusted one.
+fn map_unknown_issuer(error: Error) -> Error {
+    match error {
+        Error::InvalidCertificate(CertificateError::BadSignature) => {
+            CertificateError::UnknownIssuer.into()
+        }
+        other => other,
+    }
+}
+
+/// Verifies client certificates against the CAs and any pins.
+#[derive(Debug)]
+pub(super) struct ClientVerifier {
+    pub(super) inner: Arc<dyn ClientCertVerifier>,
+    pub(super) anchors: Anchors,
+    pub(super) pins: Pins,
+}
+
+impl ClientVerifier {
+    /// The certification path of `leaf`, up to its CA in `ca_file`.
+    ///
+    /// A client may present any certificates beside those that its path needs, and rustls does not
+    /// report which it used. The others are found by verifying without them.
+    pub(super) fn path(
+        &self,
+        leaf: &CertificateDer<'_>,
+        presented: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Vec<Vec<u8>> {
+        /// Bounds the number of verifications.
+        const INTERMEDIATES_MAX: usize = 8;
+        let mut path = vec![leaf.to_vec()];
+        let mut needed: Vec<_> = presented.iter().take(INTERMEDIATES_MAX).cloned().collect();
+        if self.inner.verify_client_cert(leaf, &needed, now).is_err() {
+            return path;
+        }
+        for index in (0..needed.len()).rev() {
+            let removed = needed.remove(index);
+            if self.inner.verify_client_cert(leaf, &needed, now).is_err() {
+                needed.insert(index, removed);
+            }
+        }
+        let issuer_of = |der: &[u8]| names(der).map(|(_, issuer)| issuer).unwrap_or_default();
+        let (mut unordered, mut issuer) = (needed.clone(), issuer_of(leaf));
+        while let Some(index) =
+            unordered.iter().position(|it| names(it).is_some_and(|(own, _)| own == issuer))
+        {
+            let next = unordered.remove(index);
+            issuer = issuer_of(&next);
+            path.push(next.to_vec());
+        }
+        // Several CAs may have the same name.
+        let is_root = |ca: &CertificateDer<'_>| {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates([ca.clone()]);
+            let provider = rustls::crypto::ring::default_provider().into();
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
+            verifier.build().is_ok_and(|it| it.verify_client_cert(leaf, &needed, now).is_ok())
+        };
+        let root = self.anchors.named(&issuer).find(|ca| **ca != **leaf && is_root(ca));
+        path.extend(root.map(|ca| ca.to_vec()));
+        path
+    }
+}
+
+/// The subject and the issuer of a certificate, in DER.
+fn names(certificate: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    Some((parsed.subject().as_raw().to_vec(), parsed.issuer().as_raw().to_vec()))
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.inner.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        if !self.anchors.trusts(end_entity, now, true)? {
+            let verified = self.inner.verify_client_cert(end_entity, intermediates, now);
+            verified.map_err(map_unknown_issuer)?;
+        }
+        self.pins.check(end_entity)?;
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.inner.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}
+
+/// Verifies server certificates on outbound connections.
+pub(super) struct ServerVerifier {
+    /// The trusted CAs; `None` with `insecure`.
+    trust: Option<(Arc<WebPkiServerVerifier>, Anchors)>,
+    /// Handshake signatures are always verified; otherwise a pin would prove nothing.
+    algorithms: WebPkiSupportedAlgorithms,
+    pins: Pins,
+}
+
+impl ServerVerifier {
+    pub(super) fn new(
+        roots: Arc<RootCertStore>,
+        anchors: Anchors,
+        provider: &Arc<CryptoProvider>,
+        pins: Pins,
+    ) -> Result<Self, rustls::client::VerifierBuilderError> {
+        let trust =
+            WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(provider)).build()?;
+        Ok(Self { trust: Some((trust, anchors)), ..Self::insecure(provider, pins) })
+    }
+
+    pub(super) fn insecure(provider: &CryptoProvider, pins: Pins) -> Self {
+        let algorithms = provider.signature_verification_algorithms;
+        Self { trust: None, algorithms, pins }
+    }
+}
+
+impl fmt::Debug for ServerVerifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServerVerifier")
+            .field("insecure", &self.trust.is_none())
+            .field("pins", &self.pins)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if let Some((trust, anchors)) = &self.trust {
+            if anchors.trusts(end_entity, now, false)? {
+                verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
+            } else {
+                let verified = trust.verify_server_cert(
+                    end_entity,
+                    intermediates,
+                    server_name,
+                    ocsp_response,
+                    now,
+                );
+                verified.map_err(map_unknown_issuer)?;
+            }
+        }
+        self.pins.check(end_entity)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

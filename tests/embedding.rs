@@ -1,0 +1,109 @@
+//! The embedding API. This is a binary of its own, because it counts the process's threads and
+//! descriptors.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use async_nats::jetstream::{self, stream};
+use ringmesh::{Options, Server};
+
+const ANY_PORT: &str = "listen: 127.0.0.1:-1";
+
+#[test]
+fn a_second_server_takes_over_the_port_and_the_store() {
+    let _alone = alone();
+    let directory = tempfile::tempdir().unwrap();
+    let store = format!("shards: 2, jetstream {{ store_dir: {:?} }}", directory.path());
+    let first = start(&format!("{ANY_PORT}, {store}"));
+    let url = first.url().to_owned();
+    block_on(async {
+        let jetstream = jetstream::new(async_nats::connect(&url).await.unwrap());
+        let config = stream::Config { name: "S".into(), ..stream::Config::default() };
+        jetstream.create_stream(config).await.unwrap();
+        jetstream.publish("S", "kept".into()).await.unwrap().await.unwrap();
+    });
+    let busy = Server::start(Options::parse(&format!("{ANY_PORT}, {store}")).unwrap());
+    assert!(busy.unwrap_err().to_string().contains("another server stores there"));
+    first.shutdown();
+
+    let second = start(&format!("listen: {}, {store}", url.strip_prefix("nats://").unwrap()));
+    assert_eq!(second.url(), url);
+    block_on(async {
+        let jetstream = jetstream::new(async_nats::connect(&url).await.unwrap());
+        let message = jetstream.get_stream("S").await.unwrap().get_raw_message(1).await.unwrap();
+        assert_eq!(message.payload, "kept");
+    });
+}
+
+#[test]
+fn a_server_leaves_no_thread_descriptor_or_signal_handler() {
+    let _alone = alone();
+    let directory = tempfile::tempdir().unwrap();
+    let config = format!(
+        "{ANY_PORT}, http: 127.0.0.1:-1, shards: 2, jetstream {{ store_dir: {:?} }}",
+        directory.path()
+    );
+    // The C library installs handlers of its own with the first thread.
+    std::thread::spawn(|| ()).join().unwrap();
+    let (handlers, descriptors) = (status("SigCgt"), open_descriptors());
+    for _ in 0..3 {
+        let server = start(&config);
+        assert_eq!(status("SigCgt"), handlers);
+        server.shutdown();
+    }
+    // Worker threads end when their queue closes, which `shutdown` does not wait for.
+    support::eventually("the server's threads and descriptors are gone", || {
+        server_threads().is_empty() && open_descriptors() == descriptors
+    });
+}
+
+#[test]
+fn errors_say_what_is_wrong() {
+    let _alone = alone();
+    let running = start(ANY_PORT);
+    let taken = format!("listen: {}", running.url().strip_prefix("nats://").unwrap());
+    for (config, expected) in [
+        ("port: 1\nprot: 2", "<config>:2:1: unknown field \"prot\""),
+        ("port: -1, log_file: /dev/null", "remove `log_file`"),
+        (&taken, "address already in use"),
+    ] {
+        let error = Options::parse(config).and_then(Server::start).unwrap_err().to_string();
+        assert!(error.contains(expected), "{config}: {error}");
+    }
+    let error = Options::from_file("/no/such.conf").unwrap_err().to_string();
+    assert!(error.contains("/no/such.conf"), "{error}");
+}
+
+fn start(config: &str) -> Server {
+    Server::start(Options::parse(config).unwrap()).unwrap()
+}
+
+/// Keeps the other tests from running, so that their resources are not counted.
+fn alone() -> MutexGuard<'static, ()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn block_on(future: impl Future<Output = ()>) {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future);
+}
+
+/// A line of `/proc/self/status`.
+fn status(key: &str) -> String {
+    let text = std::fs::read_to_string("/proc/self/status").unwrap();
+    text.lines().find(|line| line.starts_with(key)).unwrap().to_owned()
+}
+
+fn open_descriptors() -> usize {
+    std::fs::read_dir("/proc/self/fd").unwrap().count()
+}
+
+/// The names of all threads but the test harness's, which are named after the binary or a test.
+fn server_threads() -> Vec<String> {
+    let tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
+    let names = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("comm")).ok());
+    let is_harness =
+        |name: &str| ["embedding", "a_", "errors"].iter().any(|start| name.starts_with(start));
+    names.filter(|name| !is_harness(name)).collect()
+}
