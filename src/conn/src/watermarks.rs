@@ -36,8 +36,8 @@ pub fn marks(limits: &OutboundLimits) -> PendingWatermarks {
 }
 
 /// Whether a link is a route or gateway, which pauses publishers instead of overflowing.
-pub const fn is_route_or_gateway(link: &Link) -> bool {
-    link.account_queues.is_some() || link.is_gateway
+const fn is_route_or_gateway(link: &Link) -> bool {
+    link.account_queues.is_some() || link.kind.is_outbound_gateway()
 }
 
 impl EngineOptions {
@@ -47,7 +47,7 @@ impl EngineOptions {
 
     /// The `write_deadline` of a link.
     pub fn write_deadline_of(&self, link: &Link) -> Duration {
-        let own = self.leaf_write_limit.filter(|_| link.leaf.is_some());
+        let own = self.leaf_write_limit.filter(|_| link.kind.leaf().is_some());
         own.map_or_else(|| self.limits_of(link).write_deadline, |own| own.deadline)
     }
 
@@ -73,7 +73,7 @@ impl EngineOptions {
     /// batch.
     pub fn late_since(&self, link: &Link) -> Time {
         let closes_on_deadline = match self.leaf_write_limit {
-            Some(own) if link.leaf.is_some() => own.closes_on_deadline,
+            Some(own) if link.kind.leaf().is_some() => own.closes_on_deadline,
             _ if is_route_or_gateway(link) => self.routes.closes_on_deadline,
             _ => self.closes_on_deadline,
         };

@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use super::format::json_compact;
 use super::query::Query;
-use super::{ContentType, HttpReply, Monitor, Source, jsz};
+use super::{ContentType, HttpReply, Monitor, jsz};
 
 /// The parameters of a request.
 #[derive(Debug, Default, Deserialize)]

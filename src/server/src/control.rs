@@ -13,7 +13,7 @@ use auth::jwt::{self, Jwt};
 use base::close::CloseReason;
 use base::files::{self, Ports, PortsFile};
 use base::ids::ShardId;
-use base::report::{ReportRequest, ServerDetails, ShardReport};
+use base::report::{ReportRequest, ServerDetails};
 use config::{AccountOptions, ChangedOption, LeafRemote, Loaded, Options, Reloaded};
 use mesh::Event;
 use monitor::{MeshView, Monitor, Reports, Source};

@@ -59,9 +59,6 @@ use tls::Certificates;
 
 pub use embedded::Embedded;
 
-/// The name under which tools look for the program.
-pub(crate) const PEER_NAME: &str = "nats-server";
-
 /// Runs a server until shutdown. Returns the exit code.
 ///
 /// # Errors

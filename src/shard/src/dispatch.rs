@@ -436,7 +436,7 @@ impl Engine {
 pub(super) fn reported_kind(session: &Session, link: &Link) -> ReportedKind {
     match session.kind.protocol() {
         Protocol::Client | Protocol::Mqtt => ReportedKind::Client,
-        Protocol::Leaf => match &link.leaf {
+        Protocol::Leaf => match link.kind.leaf() {
             Some(leaf) if !leaf.is_hub => ReportedKind::Leafnode,
             None if session.kind == ConnectionKind::InboundLeaf => ReportedKind::Leafnode,
             Some(_) | None => ReportedKind::Hub,

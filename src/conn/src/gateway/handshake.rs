@@ -1,5 +1,6 @@
 //! The INFO exchange that registers inbound and outbound gateways.
 
+use routing::outbound::LinkKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,7 +153,12 @@ fn set_jetstream_boundary(
     info: &GatewayInfo,
 ) -> Option<&'static str> {
     let boundary = ctx.options().gateways.as_ref()?.info.jetstream_boundary(info);
-    ctx.links_mut().at_mut(slot)?.shares_jetstream = boundary.is_none();
+    match &mut ctx.links_mut().at_mut(slot)?.kind {
+        LinkKind::OutboundGateway { shares_jetstream, .. } => {
+            *shares_jetstream = boundary.is_none()
+        }
+        inbound => *inbound = LinkKind::InboundGateway { shares_jetstream: boundary.is_none() },
+    }
     boundary
 }
 
@@ -200,8 +206,9 @@ fn send_connect(ctx: &mut impl GatewayContext, slot: ConnSlot, connect: &RouteCo
 fn open_outbound(ctx: &mut impl GatewayContext, slot: ConnSlot, info: &GatewayInfo) {
     let (now, headers) = (ctx.now(), info.headers && ctx.options().headers);
     if let Some(link) = ctx.links_mut().at_mut(slot) {
-        (link.is_gateway, link.names_accounts, link.headers) = (true, true, headers);
-        link.supports_trace_only = info.proto >= MESSAGE_TRACES;
+        let supports_trace_only = info.proto >= MESSAGE_TRACES;
+        link.kind = LinkKind::OutboundGateway { shares_jetstream: false, supports_trace_only };
+        link.headers = headers;
     }
     let parts = ctx.parts();
     let Some(session) = parts.sessions.get_mut(slot) else { return };

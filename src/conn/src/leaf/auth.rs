@@ -11,6 +11,7 @@ use proto::client::ParseError;
 use proto::connect::Connect;
 use proto::leaf_handshake::{LeafConnect, Version};
 use proto::route_info::MESSAGE_TRACES;
+use routing::outbound::{LeafLink, LinkKind};
 use routing::router::UNNAMED;
 
 use super::context::LeafContext;
@@ -88,10 +89,10 @@ pub fn on_authenticated(ctx: &mut impl LeafContext, slot: ConnSlot) {
     leaf.has_joined = true;
     set_jetstream_scope(leaf, parts.options, account);
     let name = parts.router.origins.cluster_name(leaf.cluster);
-    let rules = Some(Box::new(link_rules(leaf, parts.options, account, name)));
     let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;
+    let rules = LeafLink { supports_trace_only, ..link_rules(leaf, parts.options, account, name) };
     if let Some(link) = parts.links.at_mut(slot) {
-        (link.leaf, link.supports_trace_only) = (rules, supports_trace_only);
+        link.kind = LinkKind::Leaf(Box::new(rules));
     }
     lift_decompression_limit(ctx, slot);
     let mut joined = login_info(ctx, account, permissions.as_deref());

@@ -192,7 +192,7 @@ fn reconcile(ctx: &mut impl LeafContext, slot: ConnSlot) {
 fn activate(ctx: &mut impl LeafContext, slot: ConnSlot, account: AccountId) {
     let parts = ctx.parts();
     let leaf = parts.sessions.get_mut(slot).and_then(|it| it.state.leaf_mut());
-    let link = parts.links.at_mut(slot).and_then(|it| it.leaf.as_mut());
+    let link = parts.links.at_mut(slot).and_then(|link| link.kind.leaf_mut());
     let (Some(leaf), Some(link)) = (leaf, link) else { return };
     if account == AccountId::SYSTEM {
         let domain = parts.options.own_domain().to_owned();

@@ -7,6 +7,7 @@
 //! The second INFO carries this server's permissions at the hub. They are enforced locally too,
 //! because the hub closes the connection on a violation.
 
+use routing::outbound::LinkKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -297,15 +298,16 @@ fn complete_handshake(
     leaf.granted = granted_subscriptions(&info);
     set_jetstream_scope(leaf, parts.options, account);
     let max_payload = Some(info.max_payload).filter(|max| *max > 0);
-    let rules = Some(Box::new(LeafLink {
+    let kind = LinkKind::Leaf(Box::new(LeafLink {
+        supports_trace_only: info.proto >= MESSAGE_TRACES,
         is_hub: !acts_as_hub,
         hub_cluster: Name::parse(info.cluster.as_bytes()).ok().map(Into::into),
         max_payload,
         ..link_rules(leaf, parts.options, account, parts.router.origins.cluster_name(cluster))
     }));
     if let Some(link) = parts.links.at_mut(slot) {
-        (link.leaf, link.headers) = (rules, info.headers && parts.options.headers);
-        link.supports_trace_only = info.proto >= MESSAGE_TRACES;
+        link.kind = kind;
+        link.headers = info.headers && parts.options.headers;
     }
     if let Some(session) = ctx.sessions().get(slot) {
         let (label, remote) = (ctx.label(session), &info.domain);

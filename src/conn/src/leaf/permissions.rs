@@ -51,6 +51,7 @@ pub(super) fn link_rules(
         denied: denied_subjects(leaf, options, account),
         max_payload: None,
         replication: None,
+        supports_trace_only: false,
     }
 }
 

@@ -41,7 +41,7 @@ pub fn on_message(
     } else {
         Policy::LEAF
     };
-    let Some(leaf) = ctx.links().at(slot).and_then(|link| link.leaf.as_ref()) else {
+    let Some(leaf) = ctx.links().at(slot).and_then(|link| link.kind.leaf()) else {
         return Ok(());
     };
     let cluster = leaf.cluster_name.clone();

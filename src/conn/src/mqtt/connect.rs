@@ -3,6 +3,7 @@
 //! The steps are: authenticate, create the account's streams, load the session, persist it, send
 //! CONNACK, and restore subscriptions. The connection is paused while it waits for JetStream.
 
+use routing::outbound::LinkKind;
 use std::time::Duration;
 
 use base::close::CloseReason;
@@ -172,7 +173,7 @@ pub(super) fn on_session_persisted(
 ) {
     let Some(slot) = live_session(ctx, &(account, hash.into())) else { return };
     // A client that is still connecting meets the conflict when it persists its own record.
-    let is_accepted = ctx.links().at(slot).is_some_and(|link| link.mqtt.is_some());
+    let is_accepted = ctx.links().at(slot).is_some_and(|link| link.kind.mqtt().is_some());
     let is_later = |it: &mut Mqtt| is_accepted && reply.seq > it.record_seq;
     if reply.error.is_none() && mqtt_mut(ctx, slot).is_some_and(is_later) {
         replace_session(ctx, slot);
@@ -388,7 +389,7 @@ fn accept(ctx: &mut impl MqttContext, slot: ConnSlot, session_present: bool) {
     let offline = ctx.registry().take_ids(&key);
     let offline = offline.filter(|_| session_present);
     if let Some(link) = ctx.links_mut().at_mut(slot) {
-        link.mqtt = Some(offline.unwrap_or_default());
+        link.kind = LinkKind::Mqtt(offline.unwrap_or_default());
     }
     check_keep_alive(ctx, ctx.links().token(slot));
     ctx.send(slot, |out| mqtt::connack(out, Connack::Accepted { session_present }));

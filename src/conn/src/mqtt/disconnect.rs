@@ -15,7 +15,7 @@ use super::state::Disconnected;
 pub fn detach_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
     let Some(client) = ctx.sessions_mut().get_mut(slot) else { return };
     let (account, Some(mut mqtt)) = (client.account, client.state.take_mqtt()) else { return };
-    let link = ctx.links_mut().at_mut(slot).and_then(|link| link.mqtt.take());
+    let link = ctx.links_mut().at_mut(slot).and_then(|link| link.kind.take_mqtt());
     let acks = link.as_ref().map(|link| link.acks().map(Into::into).collect());
     let key = (account, mqtt.hash.clone());
     // One lock, so that a successor on another shard finds either this holder or its packet ids.

@@ -374,7 +374,7 @@ pub fn on_request_timeout(ctx: &mut impl MqttContext, token: Token) {
 
 /// Closes a connection after a JetStream failure.
 pub(super) fn fail(ctx: &mut impl MqttContext, slot: ConnSlot, why: &str) {
-    let is_connecting = ctx.links().at(slot).is_some_and(|link| link.mqtt.is_none());
+    let is_connecting = ctx.links().at(slot).is_some_and(|link| link.kind.mqtt().is_none());
     let prefix = if is_connecting { "unable to connect: " } else { "" };
     let end = protocol_violation(ctx, slot, format_args!("{prefix}{why}"));
     ctx.close(slot, end);

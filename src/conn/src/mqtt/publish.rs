@@ -324,7 +324,7 @@ pub(super) fn on_ack_packet(
     let Some(account) = account_at(ctx, slot) else { return };
     match kind {
         AckKind::Acknowledged | AckKind::Completed => {
-            let link = ctx.links_mut().at_mut(slot).and_then(|link| link.mqtt.as_mut());
+            let link = ctx.links_mut().at_mut(slot).and_then(|link| link.kind.mqtt_mut());
             let ack = link.and_then(|link| link.answered(packet));
             if let Some(ack) = ack.filter(|ack| !ack.is_empty()) {
                 ack_delivery(ctx, account, &ack, b"");
@@ -342,7 +342,7 @@ pub(super) fn on_ack_packet(
 
 /// Handles PUBREC. The PUBREL goes through a stream so that it is redelivered after a reconnect.
 fn release_packet(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId, packet: u16) {
-    let link = ctx.links_mut().at_mut(slot).and_then(|link| link.mqtt.as_mut());
+    let link = ctx.links_mut().at_mut(slot).and_then(|link| link.kind.mqtt_mut());
     let ack = link.and_then(|link| {
         let ack = link.answered(packet)?;
         link.take(packet, b"");

@@ -105,7 +105,7 @@ fn write_retained(ctx: &mut impl MqttContext, slot: ConnSlot, message: &Stored, 
     }
     let qos = qos.unwrap_or_default().min(max_qos);
     // Retained messages have no JetStream acknowledgement subject.
-    let number = link.mqtt.as_mut().filter(|_| qos > Qos::AtMostOnce).map(|it| it.number(b""));
+    let number = link.kind.mqtt_mut().filter(|_| qos > Qos::AtMostOnce).map(|it| it.number(b""));
     let id = match number {
         None => 0,
         Some(Some((id, _))) => id,

@@ -88,7 +88,7 @@ pub(super) fn send_digests(ctx: &mut impl RouteContext, slot: ConnSlot) {
     let Some((link, pool)) = parts.links.writer(slot) else { return };
     for (account, digest) in digests {
         let name = parts.options.accounts.wire_name(account);
-        let name = link.names_accounts.then_some(name);
+        let name = link.kind.names_accounts().then_some(name);
         let capacity = digest_len_max(name);
         link.control_queue().write(pool, capacity, |out| encode_digest(out, name, &digest));
         route.digests_sent.insert(account);

@@ -1,5 +1,6 @@
 //! Route setup: TLS, compression and registration.
 
+use routing::outbound::{LinkKind, RouteLink};
 use std::net::SocketAddr;
 
 use base::close::CloseReason;
@@ -50,7 +51,7 @@ pub fn on_connected(
     let mut link = Link::new(socket, ctx.now(), !peer.ip().is_loopback());
     link.account_queues = Some(Box::new(AccountQueues::default()));
     link.estimator = (!peer.ip().is_loopback()).then(Box::default);
-    link.names_accounts = true;
+    link.kind = LinkKind::Route(RouteLink::default());
     if let Some(tls) = tls {
         link.wire = Wire::Sealed(Box::new(Transport::tls(tls)));
     }
@@ -148,11 +149,13 @@ pub(super) fn register(ctx: &mut impl RouteContext, token: Token, registration: 
     route.registration = Some(Box::new(registration));
     route.assign_accounts(&parts.options.accounts, parts.options.routes.pool_size);
     if let Some(link) = parts.links.at_mut(slot) {
-        link.names_accounts = route.names_accounts();
         link.headers = headers;
-        link.supports_queues_only = supports_queues_only;
-        link.supports_fences = supports_fences;
-        link.supports_trace_only = supports_trace_only;
+        link.kind = LinkKind::Route(RouteLink {
+            names_accounts: route.names_accounts(),
+            supports_queues_only,
+            supports_fences,
+            supports_trace_only,
+        });
     }
     lift_decompression_limit(ctx, slot);
     if may_be_retained(ctx, slot) {

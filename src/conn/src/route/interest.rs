@@ -37,7 +37,7 @@ pub(super) fn on_interest(ctx: &mut impl RouteContext, slot: ConnSlot, interest:
         return;
     }
     // The clients of other servers must not compete with a stream for its messages.
-    if key.is_fence() && !ctx.links().at(slot).is_some_and(|link| link.supports_fences) {
+    if key.is_fence() && !ctx.links().at(slot).is_some_and(|link| link.kind.supports_fences()) {
         return;
     }
     let weight = weight_of(interest, 0..=u32::MAX);
@@ -133,10 +133,10 @@ pub(super) fn write_interest(
     key: &InterestKey<'_>,
     weight: u32,
 ) {
-    if key.is_fence() && !link.supports_fences {
+    if key.is_fence() && !link.kind.supports_fences() {
         return;
     }
-    let account = link.names_accounts.then(|| accounts.wire_name(key.account));
+    let account = link.kind.names_accounts().then(|| accounts.wire_name(key.account));
     let capacity = interest_len_max(leafs, account, key.subject, key.queue);
     link.control_queue().write(pool, capacity, |out| {
         encode_interest(out, weight > 0, leafs, account, key.subject, key.queue, weight);

@@ -26,7 +26,7 @@ pub fn on_message(ctx: &mut impl RouteContext, slot: ConnSlot, frame: &Frame<'_>
     ctx.account_stats_mut(account).from_routes.count(1, routed.size.into());
     let groups = routed.queues.raw();
     let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
-    let names_fences = ctx.links().at(slot).is_some_and(|link| link.supports_fences);
+    let names_fences = ctx.links().at(slot).is_some_and(|link| link.kind.supports_fences());
     let is_redirected = routed.queues_only;
     let origin = Origin::Route { groups, is_redirected, leaf_cluster, names_fences };
     let Some(message) = frame.message(account, origin, Policy::ROUTE) else { return };

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use super::LinkKind;
 use super::link::Link;
 use super::queue::Queue;
 
@@ -29,10 +30,15 @@ pub struct Destination<'a> {
 /// Excludes the batch that is being sent.
 #[must_use]
 pub fn heaviest_subjects(link: &Link) -> Vec<(Destination<'_>, usize)> {
-    let framing = match link {
-        Link { mqtt: Some(_), .. } => Framing::Mqtt,
-        Link { leaf: Some(_), .. } => Framing::Lines { has_origin: false, has_account: false },
-        _ => Framing::Lines { has_origin: true, has_account: link.names_accounts },
+    let framing = match link.kind {
+        LinkKind::Mqtt(_) => Framing::Mqtt,
+        LinkKind::Leaf(_) => Framing::Lines { has_origin: false, has_account: false },
+        LinkKind::Client
+        | LinkKind::Route(_)
+        | LinkKind::OutboundGateway { .. }
+        | LinkKind::InboundGateway { .. } => {
+            Framing::Lines { has_origin: true, has_account: link.kind.names_accounts() }
+        }
     };
     let interval = link.pending_bytes().div_ceil(SAMPLES).max(1);
     let mut sampler = Sampler { framing, interval, offset: 0, bytes: BTreeMap::new() };

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use auth::permissions::Guard;
 use base::ids::{AccountId, ConnSlot};
-use base::subject::{Name, SharedName};
 use ring::{
     BULK_RECEIVE_BYTES_MAX, Batch, Op, OwnedSocket, RECEIVE_BYTES_MAX, Segment, Socket, Time, Token,
 };
@@ -19,7 +18,7 @@ use transport::Transport;
 
 use super::account_queues::AccountQueues;
 use super::bandwidth::{BandwidthEstimator, LowBandwidth};
-use super::mqtt::MqttLink;
+use super::kind::LinkKind;
 use super::pool::Pool;
 use super::queue::Queue;
 use super::registered::Eviction;
@@ -225,36 +224,6 @@ const BULK_INITIAL_BYTES: u32 = 64 << 10;
 /// A receive smaller than this ends bulk mode.
 const BULK_EXIT_BYTES: usize = 8 << 10;
 
-/// Link state specific to leaf node connections.
-#[derive(Debug, Default)]
-pub struct LeafLink {
-    /// The id of the remote cluster, used to avoid sending a message back to its origin.
-    pub cluster: u32,
-    /// The remote cluster's name, as sent to other servers; `None` for a hub.
-    pub cluster_name: Option<SharedName>,
-    /// Whether the remote is a hub. Every member of our cluster has its own connection to it.
-    pub is_hub: bool,
-    /// The cluster name that a hub has advertised, if any.
-    pub hub_cluster: Option<SharedName>,
-    /// Subject filters that must not be sent to the remote.
-    pub denied: Vec<String>,
-    /// The remote's `max_payload`, if it advertised one.
-    pub max_payload: Option<u32>,
-    /// The prefix of the replication subjects that cross despite `denied` and `max_payload`. Set
-    /// only in the system account, while the connection extends JetStream.
-    pub replication: Option<Box<str>>,
-}
-
-impl LeafLink {
-    /// Whether the remote is a hub that may be in the hub cluster `name`. A server without a
-    /// cluster name may be in any: nats-server does not advertise a generated one.
-    #[must_use]
-    pub(crate) fn may_belong_to_hub(&self, name: Option<&Name>) -> bool {
-        let names = name.zip(self.hub_cluster.as_deref());
-        self.cluster_name.is_none() && names.is_none_or(|(one, other)| one == other)
-    }
-}
-
 /// The socket, output queues and flow control state of one connection.
 pub struct Link {
     /// The socket's id.
@@ -271,22 +240,8 @@ pub struct Link {
     pub wire: Wire,
     /// The permissions of a client's user, if it has any.
     pub guard: Option<Box<Guard>>,
-    /// Rules for the messages that a leaf node gets; `None` for all other connections.
-    pub leaf: Option<Box<LeafLink>>,
-    /// Whether this is a gateway connection.
-    pub is_gateway: bool,
-    /// Whether JetStream's subjects cross this gateway.
-    pub shares_jetstream: bool,
-    /// MQTT state; `None` for all other connections.
-    pub mqtt: Option<Box<MqttLink>>,
-    /// Whether protocol lines to the peer include the account name.
-    pub names_accounts: bool,
-    /// Whether the peer supports messages flagged for queue groups only.
-    pub supports_queues_only: bool,
-    /// Whether the peer supports the fence groups of streams.
-    pub supports_fences: bool,
-    /// Whether the peer supports trace-only messages and does not deliver them.
-    pub supports_trace_only: bool,
+    /// The kind of peer, which decides how messages are encoded for it.
+    pub kind: LinkKind,
     /// The pending bytes last reported to the server-wide total.
     pub counted_bytes: usize,
     /// When pending output last made progress.
@@ -348,14 +303,7 @@ impl Link {
             estimator: None,
             wire: Wire::Plain,
             guard: None,
-            leaf: None,
-            is_gateway: false,
-            shares_jetstream: false,
-            mqtt: None,
-            names_accounts: false,
-            supports_queues_only: false,
-            supports_fences: false,
-            supports_trace_only: false,
+            kind: LinkKind::Client,
             counted_bytes: 0,
             progress_at: now,
             batch_at: now,

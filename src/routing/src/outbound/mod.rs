@@ -3,6 +3,7 @@
 mod account_queues;
 mod backlog;
 mod bandwidth;
+mod kind;
 mod link;
 mod mqtt;
 mod pool;
@@ -12,9 +13,10 @@ mod registered;
 pub use account_queues::AccountQueues;
 pub use backlog::{Destination, heaviest_subjects};
 pub use bandwidth::{BandwidthEstimator, LowBandwidth};
+pub use kind::{LeafLink, LinkKind, RouteLink};
 pub use link::{
-    Closing, LeafLink, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode,
-    ReceiveState, SendState, Wire,
+    Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode, ReceiveState,
+    SendState, Wire,
 };
 pub use mqtt::MqttLink;
 pub use pool::Pool;

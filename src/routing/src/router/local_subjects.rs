@@ -29,7 +29,7 @@ pub fn crosses_gateway(
     let stays_in_domain = is_jetstream_subject(account, subject)
         || is_mqtt_session_subject(subject)
         || subject.starts_with(OBJECTS);
-    !stays_in_domain || links.at(slot).is_some_and(|link| link.shares_jetstream)
+    !stays_in_domain || links.at(slot).is_some_and(|link| link.kind.shares_jetstream())
 }
 
 /// Whether a subject or filter lies within the MQTT session subjects.

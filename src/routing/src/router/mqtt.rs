@@ -155,7 +155,7 @@ impl FanOut<'_> {
             return ack.is_some();
         }
         self.load.note(slot, link, slow && !self.drop_for_slow);
-        let Some(mqtt) = &mut link.mqtt else { return false };
+        let Some(mqtt) = link.kind.mqtt_mut() else { return false };
         if !topic::write(subject, &mut mqtt.topic) {
             return false;
         }
@@ -185,7 +185,7 @@ impl FanOut<'_> {
             link.queue.share(pool, block, from, from + size as u32);
         }
         link.count_out(1, size as u64);
-        if let Some(mqtt) = &mut link.mqtt {
+        if let Some(mqtt) = link.kind.mqtt_mut() {
             mqtt.topic = topic;
         }
         self.subscriptions[id.index()].delivered += 1;
@@ -197,7 +197,7 @@ impl FanOut<'_> {
     fn release(&mut self, slot: ConnSlot, packet: Option<u16>, ack: Option<&[u8]>) -> bool {
         let (Some(packet), Some(ack)) = (packet, ack) else { return false };
         let Some((link, pool)) = self.links.writer(slot) else { return false };
-        if let Some(mqtt) = &mut link.mqtt {
+        if let Some(mqtt) = link.kind.mqtt_mut() {
             mqtt.take(packet, ack);
         }
         write_ack(link, pool, AckKind::Released, packet);

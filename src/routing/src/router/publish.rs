@@ -228,8 +228,8 @@ impl Router {
                 .map(|(_, name)| &**name);
             let only = message.origin.is_redirected();
             let link = links.at(*slot);
-            let is_leaf = link.is_some_and(|link| link.leaf.is_some());
-            let is_gateway = link.is_some_and(|link| link.is_gateway);
+            let is_leaf = link.is_some_and(|link| link.kind.leaf().is_some());
+            let is_gateway = link.is_some_and(|link| link.kind.is_outbound_gateway());
             let hop_body;
             let message = if message.traced.is_some() {
                 let Some((header_len, body)) = self.hops.add_hop(*slot, link, message) else {
@@ -302,7 +302,7 @@ impl Router {
             let groups = std::iter::once(group);
             let (accounts, leafs) = (&*self.accounts, message.origin.provenance().leaf_cluster());
             let names = Names { accounts, leafs, groups, only: true, has_plain: false };
-            if links.at(slot).is_some_and(|link| link.leaf.is_some()) {
+            if links.at(slot).is_some_and(|link| link.kind.leaf().is_some()) {
                 let limits = QueueLimits {
                     marks: &self.marks,
                     load: &mut self.load,
@@ -460,7 +460,7 @@ impl FanOut<'_> {
         let Some((link, pool)) = self.links.writer(slot) else {
             return self.refuse(id, Refusal::Closed);
         };
-        if link.mqtt.is_some() {
+        if link.kind.mqtt().is_some() {
             return if self.is_trace_only {
                 self.note_offer(id)
             } else {
@@ -644,11 +644,11 @@ fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     let account = names.accounts.wire_name(message.account);
     let mut head = RoutedHead {
         origin: names.leafs,
-        account: link.names_accounts.then_some(account),
+        account: link.kind.names_accounts().then_some(account),
         subject: message.subject,
         reply: message.reply,
         queues: names.groups.clone(),
-        queues_only: names.only && link.supports_queues_only,
+        queues_only: names.only && link.kind.supports_queues_only(),
         header_len: (header_len > 0).then_some(header_len),
         size,
     };
@@ -656,9 +656,9 @@ fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     loop {
         let queue = link.queue_of(message.account);
         write(queue, pool, head.len_max(), |out| head.encode(out), from, message);
-        let may_repeat = link.supports_queues_only || !names.has_plain;
+        let may_repeat = link.kind.supports_queues_only() || !names.has_plain;
         let Some(queues) = head.overflow().filter(|_| may_repeat) else { return true };
-        (head.queues, head.queues_only) = (queues, link.supports_queues_only);
+        (head.queues, head.queues_only) = (queues, link.kind.supports_queues_only());
     }
 }
 
@@ -674,7 +674,7 @@ pub(super) fn may_go_to_leaf(
     let Some(link) = links.at(slot).filter(|link| link.closing == Closing::No) else {
         return false;
     };
-    let Some(leaf) = &link.leaf else { return false };
+    let Some(leaf) = link.kind.leaf() else { return false };
     if message.origin.excluded() == Some(slot) || excluded.contains(leaf.cluster) {
         return false;
     }

@@ -154,7 +154,7 @@ impl Router {
                 return false;
             }
             let link = if is_route { None } else { links.at(slot) };
-            if link.is_some_and(|link| link.mqtt.is_some()) {
+            if link.is_some_and(|link| link.kind.mqtt().is_some()) {
                 return false;
             }
             if let Some(guard) = link.and_then(|link| link.guard.as_ref()) {
@@ -182,7 +182,8 @@ impl Router {
         template: &PublishTemplate<'_>,
     ) -> bool {
         let subscriptions = &self.subscriptions;
-        let names = |to: &Recipient| links.at(to.slot).is_some_and(|link| link.names_accounts);
+        let names =
+            |to: &Recipient| links.at(to.slot).is_some_and(|link| link.kind.names_accounts());
         let key = |to: &Recipient| {
             (to.is_route, to.is_route && names(to), &*subscriptions[to.subscription.index()].sid)
         };
@@ -237,8 +238,9 @@ impl Router {
                 many => self.repeat_to_many(links, repeated, head, many),
             };
             if members.first().is_some_and(|member| member.is_route) {
-                let is_gateway =
-                    |to: &&Recipient| links.at(to.slot).is_some_and(|it| it.is_gateway);
+                let is_gateway = |to: &&Recipient| {
+                    links.at(to.slot).is_some_and(|link| link.kind.is_outbound_gateway())
+                };
                 let gateways = members.iter().filter(is_gateway).count() * repeated.count;
                 delivered.routes += count;
                 delivered.gateways += count.min(gateways as u64);

@@ -99,7 +99,7 @@ impl Hops {
         let dot = if self.from.is_empty() { "" } else { "." };
         let name = format!("{}{dot}{}", self.from, self.count);
         let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
-        let is_withheld = is_trace_only && link.is_none_or(|link| !link.supports_trace_only);
+        let is_withheld = is_trace_only && link.is_none_or(|link| !link.kind.supports_trace_only());
         let header_len = message.header_len.unwrap_or(0);
         let hop_body = headers::with(message.body, header_len, headers::TRACE_HOP, name.as_bytes());
         self.sent.push(Hop { slot, name, is_withheld });

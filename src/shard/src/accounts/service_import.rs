@@ -185,7 +185,7 @@ impl Engine {
         // A subscriber in the client's own account also counts as a responder.
         let needs_responder =
             wants_responders && !self.router.has_interest(message.account, message.subject);
-        let hub = slot.and_then(|slot| self.links.at(slot)?.leaf.as_ref()?.hub_cluster.clone());
+        let hub = slot.and_then(|slot| self.links.at(slot)?.kind.leaf()?.hub_cluster.clone());
         let origin =
             slot.map_or(Origin::Internal, |it| origin_in_exporter(it, message, hub.as_deref()));
         let forwarded = Message {

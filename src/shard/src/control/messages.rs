@@ -15,10 +15,8 @@ use conn::gateway::RemoteCluster;
 use conn::leaf::Hub;
 use conn::route::RouteCommand;
 use ring::Token;
-use routing::router::Router;
 
 use crate::jetstream::host::JetStreamOpener;
-use crate::scheduling::backpressure;
 use crate::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand};
 
 /// The counters and registries that all shards share.

@@ -37,11 +37,10 @@ use std::time::Duration;
 
 use base::close::CloseReason;
 use base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use conn::watermarks::is_route_or_gateway;
-use conn::{Disconnect, EngineOptions, PauseReason, Publisher, Session, Timer};
+use conn::{Disconnect, PauseReason, Publisher, Session, Timer};
 use ring::{Time, Token};
 use routing::mailbox::{MessageSource, ShardMessage};
-use routing::outbound::{Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode};
+use routing::outbound::{Closing, Link, LinkTable, ReceiveMode};
 
 use super::full_routes::FullRoutes;
 use crate::Engine;
@@ -525,6 +524,8 @@ fn await_progress(links: &mut LinkTable, slow: &[Token]) {
 mod tests {
     use ring::OwnedSocket;
     use routing::outbound::BandwidthEstimator;
+
+    use routing::outbound::OutboundLimits;
 
     use super::*;
 

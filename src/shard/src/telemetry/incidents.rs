@@ -91,7 +91,7 @@ impl Incidents {
     ) {
         let (cid, kind, peer, account, name, user) = if let Some(session) = sessions.get(*slot) {
             let kind = dispatch::reported_kind(session, link).name();
-            let account = (!link.is_gateway).then_some(session.account);
+            let account = (!link.kind.is_outbound_gateway()).then_some(session.account);
             let names = session.metadata.as_deref().map(|it| (&*it.name, &*it.user));
             let (name, user) = names.unwrap_or_default();
             (session.cid, kind, session.peer, account, name, user)

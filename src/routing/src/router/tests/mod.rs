@@ -8,7 +8,7 @@ use base::subject::valid;
 use ring::{OwnedSocket, Time, Token};
 
 use super::{InterestKey, Message, Origin, Provenance, RemoteTarget, Router, fence};
-use crate::outbound::{Closing, LeafLink, Link, LinkTable, PendingWatermarks};
+use crate::outbound::{Closing, Link, LinkKind, LinkTable, PendingWatermarks, RouteLink};
 use crate::sublist::{Owner, Subscription};
 
 /// Unreachable watermarks.
@@ -243,7 +243,7 @@ fn a_fence_group_must_be_named_only_by_ringmesh_routes() {
 fn check_redirected(supports_queues_only: bool, expected: &str) {
     let mut shard = Shard::new(7);
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
-    (link.names_accounts, link.supports_queues_only) = (true, supports_queues_only);
+    link.kind = LinkKind::Route(RouteLink { supports_queues_only, ..RouteLink::default() });
     let route = shard.links.insert(link);
     for queue in [None, Some(GROUP)] {
         let key = InterestKey {
@@ -320,7 +320,7 @@ fn denied_queue_message_is_redirected_to_one_server_at_most() {
 /// A leaf node link with these permissions.
 fn leaf(rules: Rules) -> Link {
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
-    link.leaf = Some(Box::new(LeafLink::default()));
+    link.kind = LinkKind::Leaf(Box::default());
     link.guard = Some(Box::new(Guard::new(Permissions::new(rules).into(), 1)));
     link
 }

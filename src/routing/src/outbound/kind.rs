@@ -1,0 +1,168 @@
+//! What the router needs to know about the peer of a link to encode messages for it.
+
+use base::subject::{Name, SharedName};
+
+use super::mqtt::MqttLink;
+
+/// The kind of peer of a [`Link`](super::Link), with what its handshake has negotiated.
+#[derive(Default)]
+pub enum LinkKind {
+    /// A NATS client. MQTT clients, leaf nodes and gateways also have this kind until their
+    /// handshake is complete; no message is routed to them before that.
+    #[default]
+    Client,
+    /// An MQTT client that has been sent its CONNACK.
+    Mqtt(Box<MqttLink>),
+    /// A leaf node or a hub.
+    Leaf(Box<LeafLink>),
+    /// Another server of this cluster.
+    Route(RouteLink),
+    /// A connection to another cluster. It carries our messages and the peer's interest.
+    OutboundGateway {
+        /// Whether JetStream's subjects cross this gateway.
+        shares_jetstream: bool,
+        /// Whether the peer understands trace-only messages, and so does not deliver them.
+        supports_trace_only: bool,
+    },
+    /// A connection from another cluster. It carries the peer's messages and our interest.
+    InboundGateway {
+        /// Whether JetStream's subjects cross this gateway.
+        shares_jetstream: bool,
+    },
+}
+
+impl LinkKind {
+    /// The packet ids of an MQTT client.
+    #[must_use]
+    pub fn mqtt(&self) -> Option<&MqttLink> {
+        if let Self::Mqtt(mqtt) = self { Some(mqtt) } else { None }
+    }
+
+    /// The packet ids of an MQTT client.
+    pub fn mqtt_mut(&mut self) -> Option<&mut MqttLink> {
+        if let Self::Mqtt(mqtt) = self { Some(mqtt) } else { None }
+    }
+
+    /// Takes the packet ids of an MQTT client that is closing. Other kinds stay as they are.
+    pub fn take_mqtt(&mut self) -> Option<Box<MqttLink>> {
+        self.mqtt()?;
+        if let Self::Mqtt(mqtt) = std::mem::take(self) { Some(mqtt) } else { None }
+    }
+
+    /// The rules for messages to a leaf node or hub.
+    #[must_use]
+    pub fn leaf(&self) -> Option<&LeafLink> {
+        if let Self::Leaf(leaf) = self { Some(leaf) } else { None }
+    }
+
+    /// The rules for messages to a leaf node or hub.
+    pub fn leaf_mut(&mut self) -> Option<&mut LeafLink> {
+        if let Self::Leaf(leaf) = self { Some(leaf) } else { None }
+    }
+
+    /// Whether this is a gateway that messages are sent to.
+    #[must_use]
+    pub const fn is_outbound_gateway(&self) -> bool {
+        matches!(self, Self::OutboundGateway { .. })
+    }
+
+    /// Whether this is a gateway that JetStream's subjects cross.
+    #[must_use]
+    pub const fn shares_jetstream(&self) -> bool {
+        matches!(
+            self,
+            Self::OutboundGateway { shares_jetstream: true, .. }
+                | Self::InboundGateway { shares_jetstream: true }
+        )
+    }
+
+    /// Whether the control line of a message to the peer includes the account's name.
+    #[must_use]
+    pub const fn names_accounts(&self) -> bool {
+        matches!(
+            self,
+            Self::Route(RouteLink { names_accounts: true, .. }) | Self::OutboundGateway { .. }
+        )
+    }
+
+    /// See [`RouteLink::supports_queues_only`].
+    #[must_use]
+    pub const fn supports_queues_only(&self) -> bool {
+        matches!(self, Self::Route(RouteLink { supports_queues_only: true, .. }))
+    }
+
+    /// See [`RouteLink::supports_fences`].
+    #[must_use]
+    pub const fn supports_fences(&self) -> bool {
+        matches!(self, Self::Route(RouteLink { supports_fences: true, .. }))
+    }
+
+    /// Whether the peer is a server that understands trace-only messages. Any other peer would
+    /// deliver them.
+    #[must_use]
+    pub fn supports_trace_only(&self) -> bool {
+        match self {
+            Self::Leaf(leaf) => leaf.supports_trace_only,
+            Self::Route(route) => route.supports_trace_only,
+            Self::OutboundGateway { supports_trace_only, .. } => *supports_trace_only,
+            Self::Client | Self::Mqtt(_) | Self::InboundGateway { .. } => false,
+        }
+    }
+}
+
+/// What the two ends of a route have negotiated.
+#[derive(Clone, Copy, Debug)]
+pub struct RouteLink {
+    /// Whether control lines include the account's name. A route of a pinned account omits it.
+    pub names_accounts: bool,
+    /// Whether the peer understands messages that are flagged for queue groups only.
+    pub supports_queues_only: bool,
+    /// Whether the peer understands the fence groups of streams.
+    pub supports_fences: bool,
+    /// Whether the peer understands trace-only messages, and so does not deliver them.
+    pub supports_trace_only: bool,
+}
+
+impl Default for RouteLink {
+    /// A route before its handshake, which assumes the plain protocol.
+    fn default() -> Self {
+        Self {
+            names_accounts: true,
+            supports_queues_only: false,
+            supports_fences: false,
+            supports_trace_only: false,
+        }
+    }
+}
+
+/// Link state specific to leaf node connections.
+#[derive(Debug, Default)]
+pub struct LeafLink {
+    /// The id of the remote cluster, used to avoid sending a message back to its origin.
+    pub cluster: u32,
+    /// The remote cluster's name, as sent to other servers; `None` for a hub.
+    pub cluster_name: Option<SharedName>,
+    /// Whether the remote is a hub. Every member of our cluster has its own connection to it.
+    pub is_hub: bool,
+    /// The cluster name that a hub has advertised, if any.
+    pub hub_cluster: Option<SharedName>,
+    /// Subject filters that must not be sent to the remote.
+    pub denied: Vec<String>,
+    /// The remote's `max_payload`, if it advertised one.
+    pub max_payload: Option<u32>,
+    /// The prefix of the replication subjects that cross despite `denied` and `max_payload`. Set
+    /// only in the system account, while the connection extends JetStream.
+    pub replication: Option<Box<str>>,
+    /// Whether the remote understands trace-only messages, and so does not deliver them.
+    pub supports_trace_only: bool,
+}
+
+impl LeafLink {
+    /// Whether the remote is a hub that may be in the hub cluster `name`. A server without a
+    /// cluster name may be in any: nats-server does not advertise a generated one.
+    #[must_use]
+    pub(crate) fn may_belong_to_hub(&self, name: Option<&Name>) -> bool {
+        let names = name.zip(self.hub_cluster.as_deref());
+        self.cluster_name.is_none() && names.is_none_or(|(one, other)| one == other)
+    }
+}
