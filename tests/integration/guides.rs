@@ -98,7 +98,7 @@ impl Site {
 
     fn start(&mut self, host: &str) {
         let name = format!("server_name: {host}\n");
-        let config = self.configs.iter().find(|it| it.starts_with(&name));
+        let config = self.configs.iter().find(|config| config.starts_with(&name));
         let (_, config) = config.unwrap_or(&self.configs[0]).split_once('\n').unwrap();
         let config = self.localize(&config.replace("0.0.0.0", host));
         let config = config.replace(STORE_DIR, self.store_dir(host).to_str().unwrap());
@@ -145,7 +145,8 @@ impl Site {
             .stdin(Stdio::null())
             .output()
             .unwrap();
-        let text = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it)).concat();
+        let text =
+            [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes)).concat();
         (output.status.success(), text)
     }
 }

@@ -44,7 +44,7 @@ fn api(client: &mut Client, endpoint: &str, body: &Value) -> Value {
     let response = poll(|| {
         let response = client.request(&format!("$JS.API.{endpoint}"), &body.to_string());
         let response = (!response.is_no_responders()).then(|| response.json());
-        response.filter(|it| it["error"]["code"] != 503)
+        response.filter(|reply| reply["error"]["code"] != 503)
     });
     let response = response.expect("a response");
     assert!(response.get("error").is_none(), "{endpoint}: {response}");
@@ -394,8 +394,8 @@ fn a_cycle_of_service_imports_on_a_hub_and_its_leaf_node_does_not_loop() {
         let of_hub = ACCOUNTS.replace("ONE", "a").replace("TWO", "b");
         let hub = Broker::new(&format!("{of_hub}\n{cluster}\nleafnodes {{ listen: {{leaf}} }}"));
         let address = hub.address(support::Listener::Leaf);
-        let remotes =
-            ["a", "b"].map(|it| format!(r#"{{ url: "nats://{it}:p@{address}", account: {it} }}"#));
+        let remotes = ["a", "b"]
+            .map(|user| format!(r#"{{ url: "nats://{user}:p@{address}", account: {user} }}"#));
         let of_edge = ACCOUNTS.replace("ONE", "b").replace("TWO", "a");
         let config = format!("{of_edge}\nleafnodes {{ remotes: [{}] }}", remotes.join(", "));
         let edge = Broker::with_config(Kind::Ringmesh { shards: 2 }, &config);

@@ -87,7 +87,7 @@ fn step(step: &Value) -> String {
         "error",
     ];
     let texts = names.iter().filter_map(|name| step[name].as_str());
-    let unwanted = step["nointerest"].as_bool().filter(|it| *it).map(|_| "unwanted");
+    let unwanted = step["nointerest"].as_bool().filter(|is_set| *is_set).map(|_| "unwanted");
     texts.chain(unwanted).collect::<Vec<_>>().join(" ")
 }
 
@@ -199,9 +199,11 @@ fn trace_only_messages_are_not_delivered(kind: Kind) {
     a.publish("foo", "a real one");
     await_interest(&mut a, &mut subscriber);
     let received = subscriber.take_all();
-    let received: Vec<_> =
-        received.iter().filter(|it| it.subject == "foo" || it.subject == "news").collect();
-    assert_eq!(received.iter().map(|it| it.text()).collect::<Vec<_>>(), ["a real one"]);
+    let received: Vec<_> = received
+        .iter()
+        .filter(|message| message.subject == "foo" || message.subject == "news")
+        .collect();
+    assert_eq!(received.iter().map(|message| message.text()).collect::<Vec<_>>(), ["a real one"]);
     importer.flush();
     assert!(importer.take_all().is_empty());
 }
@@ -265,8 +267,10 @@ fn traceparent_enables_tracing(kind: Kind) {
     );
     a.publish_with_headers("four", &["traceparent: 00-1-2-01"], "");
     let summaries = listener.messages(2);
-    let summaries: Vec<_> =
-        summaries.iter().map(|it| summarize(&serde_json::from_str(&it.text()).unwrap())).collect();
+    let summaries: Vec<_> = summaries
+        .iter()
+        .map(|message| summarize(&serde_json::from_str(&message.text()).unwrap()))
+        .collect();
     assert_eq!(summaries, ["in pub A two", "in pub A four"]);
 }
 
@@ -360,10 +364,11 @@ fn each_import_of_a_chain_reports_its_own_subject(kind: Kind) {
     let traces = client.subscribe("traces");
     client.publish_with_headers("one", &["Nats-Trace-Dest: traces"], "");
     let trace = client.message_of(traces).json();
-    let imports = trace["events"].as_array().unwrap().iter().filter(|it| it["type"] == "si");
-    let mut steps: Vec<_> = imports.map(|it| [&it["from"], &it["to"]].map(Value::as_str)).collect();
+    let imports = trace["events"].as_array().unwrap().iter().filter(|event| event["type"] == "si");
+    let mut steps: Vec<_> =
+        imports.map(|import| [&import["from"], &import["to"]].map(Value::as_str)).collect();
     steps.sort_unstable();
-    assert_eq!(steps, [["one", "two"], ["two", "three"]].map(|it| it.map(Some)));
+    assert_eq!(steps, [["one", "two"], ["two", "three"]].map(|pair| pair.map(Some)));
 }
 
 fn the_egress_to_a_leaf_node_of_another_account_names_it(kind: Kind) {
@@ -383,8 +388,8 @@ fn the_egress_to_a_leaf_node_of_another_account_names_it(kind: Kind) {
     let traces = client.subscribe("traces");
     client.publish_with_headers("work", &["Nats-Trace-Dest: traces"], "");
     let mut hops = std::iter::repeat_with(|| client.message_of(traces).json());
-    let first = hops.find(|it| it["events"][0]["name"] == "pub").unwrap();
-    let egress = first["events"].as_array().unwrap().iter().find(|it| it["type"] == "eg");
+    let first = hops.find(|trace| trace["events"][0]["name"] == "pub").unwrap();
+    let egress = first["events"].as_array().unwrap().iter().find(|event| event["type"] == "eg");
     assert_eq!(egress.unwrap()["acc"], "B");
 }
 
@@ -435,7 +440,7 @@ fn a_trace_names_the_expectation_that_failed(kind: Kind) {
     ] {
         client.publish_with_headers("s", &["Nats-Trace-Dest: traces", header], "");
         let trace = client.message_of(traces).json();
-        let event = trace["events"].as_array().unwrap().iter().find(|it| it["type"] == "js");
+        let event = trace["events"].as_array().unwrap().iter().find(|event| event["type"] == "js");
         assert_eq!(event.unwrap()["error"], expected);
     }
 }

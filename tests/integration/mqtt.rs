@@ -731,8 +731,8 @@ fn sparkplug_births_are_retained_as_certificates(kind: Kind) {
         node.publish(&format!("spBv1.0/{topic}"), "no", (0, 0));
     }
     let births = ["spBv1.0/g/NBIRTH/n", "spBv1.0/g/DBIRTH/n/d"];
-    let certificates =
-        births.map(|it| format!("PUBLISH $sparkplug/certificates/{it} born qos 0 id 0 retained"));
+    let certificates = births
+        .map(|topic| format!("PUBLISH $sparkplug/certificates/{topic} born qos 0 id 0 retained"));
     for (birth, certificate) in births.iter().zip(&certificates) {
         node.publish(birth, "born", (0, 0));
         host.expect(certificate);
@@ -762,7 +762,7 @@ fn sparkplug_deaths_are_timestamped(kind: Kind) {
             fields.rotate_left(3);
         }
         assert_eq!((fields[0], &fields[7..]), (8, &b"\x12\x01m"[..]), "{payload:?}");
-        let millis = fields[1..7].iter().rfold(0_u64, |sum, it| sum << 7 | u64::from(it & 127));
+        let millis = fields[1..7].iter().rfold(0_u64, |sum, byte| sum << 7 | u64::from(byte & 127));
         let seconds = (millis / 1000).try_into().unwrap();
         assert!(support::jwt::now().abs_diff(seconds) < 3600, "{millis}");
     }

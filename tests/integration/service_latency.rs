@@ -135,7 +135,10 @@ fn the_responder_is_measured_on_its_own_server(kind: Kind) {
             parties.round_trip("all", &[]);
             parties.observer.flush();
             received.extend(parties.observer.take_all());
-            received.iter().find(|it| it.json()["responder"]["server"] == "far").map(|it| it.json())
+            received
+                .iter()
+                .find(|metric| metric.json()["responder"]["server"] == "far")
+                .map(|metric| metric.json())
         });
         assert_eq!(found.expect("no complete metric")["responder"]["name"], "svc");
     }

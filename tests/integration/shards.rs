@@ -48,7 +48,7 @@ fn send_on_each(leafs: &mut [Client], lines: &str) -> Vec<String> {
 }
 
 fn count(received: &[String], text: &str) -> Vec<usize> {
-    received.iter().map(|it| it.matches(text).count()).collect()
+    received.iter().map(|output| output.matches(text).count()).collect()
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn gateways_on_every_shard_carry_requests_and_queue_groups() {
         far.iter_mut().for_each(|member| await_interest(publisher, member));
         (0..10).for_each(|_| publisher.publish("work", ""));
         far.iter_mut().for_each(|member| await_interest(publisher, member));
-        assert_eq!(far.iter_mut().map(|it| it.take_all().len()).sum::<usize>(), 10);
+        assert_eq!(far.iter_mut().map(|member| member.take_all().len()).sum::<usize>(), 10);
     }
 }
 
@@ -215,8 +215,9 @@ fn request_with_a_new_inbox(requester: &mut Client, responder: &mut Client) {
 #[test]
 fn mqtt_clients_of_all_shards_reach_each_other() {
     let broker = start(MQTT);
-    let mut clients: [mqtt::Client; SHARDS] =
-        std::array::from_fn(|it| mqtt::Client::connect(&broker, &Options::new(&format!("c{it}"))));
+    let mut clients: [mqtt::Client; SHARDS] = std::array::from_fn(|number| {
+        mqtt::Client::connect(&broker, &Options::new(&format!("c{number}")))
+    });
     await_spread(&broker, "connections", SHARDS);
     clients.iter_mut().for_each(|client| client.subscribe("t", 0));
     for from in 0..SHARDS {

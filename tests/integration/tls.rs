@@ -396,7 +396,7 @@ fn the_server_sleeps_between_the_messages_of_encrypted_clients() {
         stream.write_all(b"PING\r\n").unwrap();
         // The server sends a PING of its own two seconds after CONNECT.
         let mut lines = std::iter::repeat_with(|| line(&mut stream).unwrap());
-        assert_eq!(lines.find(|it| it != "PING\r\n").unwrap(), "PONG\r\n");
+        assert_eq!(lines.find(|line| line != "PING\r\n").unwrap(), "PONG\r\n");
     }
     let text =
         http::text(TcpStream::connect(broker.monitor_address()).unwrap(), "/metrics").unwrap();

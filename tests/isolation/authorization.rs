@@ -377,7 +377,10 @@ fn mqtt_internals_do_not_disclose_a_denied_topic_to_a_leaf_node() {
     reader.expect("PUBLISH private secret qos 1 id 1");
     publisher.publish("end", "", (0, 0));
     let mut subjects = std::iter::repeat_with(|| leaf.message().subject);
-    assert_eq!(subjects.find(|it| it == "end" || it.starts_with("$MQTT.")).unwrap(), "end");
+    assert_eq!(
+        subjects.find(|subject| subject == "end" || subject.starts_with("$MQTT.")).unwrap(),
+        "end"
+    );
 }
 
 #[test]

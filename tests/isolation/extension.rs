@@ -88,7 +88,7 @@ fn only_an_unrestricted_system_leaf_node_exchanges_replication_messages() {
         leaf.flush();
         publish(&hub, "sys", "mark");
         let seen = subjects_until(&mut trusted, "mark");
-        assert!(seen.iter().all(|it| !it.contains("forged")), "{user} {fields}: {seen:?}");
+        assert!(seen.iter().all(|line| !line.contains("forged")), "{user} {fields}: {seen:?}");
         // A heartbeat is published while the leaf node is subscribed.
         subjects_until(&mut trusted, "$RM.D.all.");
         publish(&hub, user, "end");

@@ -149,7 +149,11 @@ fn only_a_valid_activation_opens_a_private_export() {
             &json!({"nats": {"imports": service_import(signer, &importer, &claims)}}),
         );
         let client = login(&fixture.broker, &importer);
-        assert_eq!(client.is_ok_and(|mut it| reaches(&mut it, &mut service)), is_valid, "{claims}");
+        assert_eq!(
+            client.is_ok_and(|mut client| reaches(&mut client, &mut service)),
+            is_valid,
+            "{claims}"
+        );
     }
 }
 

@@ -184,8 +184,10 @@ impl Fixture {
         let socket =
             self.broker.dial(if attempt.is_websocket { Listener::WebSocket } else { listener });
         socket.set_nodelay(true).unwrap();
-        match (attempt.is_websocket, attempt.certificate.map(|it| self.authority.client(Some(it))))
-        {
+        match (
+            attempt.is_websocket,
+            attempt.certificate.map(|name| self.authority.client(Some(name))),
+        ) {
             (false, None) => greeted(Client::new(socket)),
             (false, Some(tls)) => greeted(Client::new(socket)).start_tls(&tls),
             (true, None) => greeted(upgrade(socket, path)),
@@ -249,7 +251,9 @@ fn check(method: Method, native: [Tls; 3], websocket: Tls) {
     let setup = Setup { method, native, websocket };
     let fixture = Fixture::new(setup);
     let protocols = [Protocol::Nats, Protocol::Mqtt, Protocol::Leaf];
-    for (protocol, is_websocket) in protocols.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+    for (protocol, is_websocket) in
+        protocols.into_iter().flat_map(|protocol| [(protocol, false), (protocol, true)])
+    {
         let certificates: &[_] = match (is_websocket, websocket, native[protocol as usize]) {
             (true, Off, _) | (false, _, Off) => &[None],
             (true, ..) => &[Some("cert"), Some("both"), Some("stranger")],

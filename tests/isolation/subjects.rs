@@ -29,7 +29,9 @@ fn queue_groups_beyond_one_route_line_each_receive_the_message_once() {
     let cluster = Cluster::new(2, "");
     let (mut publisher, mut subscriber) = (cluster.client(0), cluster.client(1));
     let mut expected = vec![subscriber.subscribe("work")];
-    expected.extend((0..40).map(|it| subscriber.queue_subscribe("work", &format!("{it:04000}"))));
+    expected.extend(
+        (0..40).map(|number| subscriber.queue_subscribe("work", &format!("{number:04000}"))),
+    );
     await_interest(&mut publisher, &mut subscriber);
     publisher.publish("work", "");
     await_interest(&mut publisher, &mut subscriber);

@@ -400,8 +400,8 @@ const DURATION_NS_MAX: f64 = 86_400.0 * SECOND_NS as f64;
 /// Validates an output path before the run starts.
 fn new_file(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
-    let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
-    match directory.filter(|it| !it.is_dir()) {
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    match directory.filter(|parent| !parent.is_dir()) {
         Some(missing) => Err(format!("there is no directory {}", missing.display())),
         None if path.is_dir() => Err("it is a directory".into()),
         None => Ok(path),

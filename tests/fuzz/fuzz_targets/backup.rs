@@ -60,7 +60,7 @@ fn restore(harness: &mut Harness, archive: &[u8]) -> bool {
     let request = format!(r#"{{"config":{{"subjects":["s.>"],{}}}}}"#, config_for(archive));
     let response = harness.request(account, b"$JS.API.STREAM.RESTORE.S", request.as_bytes());
     let response = response.expect("a response");
-    let subject = response.split('"').find(|it| it.starts_with("$JS.")).expect(&response).as_bytes();
+    let subject = response.split('"').find(|part| part.starts_with("$JS.")).expect(&response).as_bytes();
     let mut encoder = Encoder::new();
     for plain in archive.chunks(archive.len() / 3 + 1) {
         let mut payload = Vec::new();
@@ -68,5 +68,5 @@ fn restore(harness: &mut Harness, archive: &[u8]) -> bool {
         let chunk = Publish { subject, reply: Some(b"in.chunk"), headers: &[], payload: &payload };
         harness.publish(account, chunk);
     }
-    harness.request(account, subject, b"").is_some_and(|it| it.contains(r#""config":"#))
+    harness.request(account, subject, b"").is_some_and(|response| response.contains(r#""config":"#))
 }

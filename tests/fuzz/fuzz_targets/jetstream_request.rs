@@ -64,7 +64,7 @@ fuzz_target!(|script: &[u8]| {
                 let mut fields = line.split(|byte| *byte == b'|');
                 let mut subjects = fields.next().unwrap_or_default().split(|byte| *byte == b' ');
                 let message = Publish {
-                    subject: subjects.next().filter(|it| *it != b"<").unwrap_or(&last_reply),
+                    subject: subjects.next().filter(|subject| *subject != b"<").unwrap_or(&last_reply),
                     reply: subjects.next().or(Some(b"in.reply")),
                     payload: fields.next().unwrap_or_default(),
                     headers: &header_block(fields),

@@ -45,11 +45,11 @@ fuzz_target!(|input: &[u8]| {
 fn check(sets: &[Value]) {
     let mut tokens: Vec<String> = Vec::new();
     for claims in sets.iter().take(TOKENS_MAX) {
-        let previous = tokens.last().filter(|it| it.len() <= NESTED_BYTES_MAX);
+        let previous = tokens.last().filter(|token| token.len() <= NESTED_BYTES_MAX);
         tokens.extend(sign(claims, previous.map_or("", String::as_str)));
     }
     let mut accounts: Vec<Jwt<jwt::Account>> =
-        tokens.iter().filter_map(|it| Jwt::decode_again(it).ok()).collect();
+        tokens.iter().filter_map(|token| Jwt::decode_again(token).ok()).collect();
     // A resolver holds one JWT for each account.
     accounts.sort_by(|one, other| one.subject.cmp(&other.subject));
     accounts.dedup_by(|one, other| one.subject == other.subject);
@@ -62,7 +62,7 @@ fn check(sets: &[Value]) {
         credentials.now = credentials.now + Duration::from_secs(NOW.unsigned_abs());
         let Verdict::Accepted(_) = auth.check(&credentials) else { continue };
         let user = Jwt::<jwt::User>::decode_again(token).expect("it has logged in");
-        let account = accounts.iter().find(|it| *it.subject == *user.issuer_account());
+        let account = accounts.iter().find(|account| *account.subject == *user.issuer_account());
         let account = account.expect("its account exists");
         assert_eq!(*account.issuer, *KEYS[0].1.public_key());
         let mut keys = account.claims.signing_keys.iter().map(jwt::SigningKey::key);

@@ -43,7 +43,9 @@ impl Damage {
             Self::Forge { frame, offset, mask } => {
                 let mut all = Vec::new();
                 for (path, _) in &files {
-                    all.extend(frames(path, &disk.content(path)).into_iter().map(|it| (path, it)));
+                    all.extend(
+                        frames(path, &disk.content(path)).into_iter().map(|frame| (path, frame)),
+                    );
                 }
                 let Some(index) = usize::from(frame).checked_rem(all.len()) else { return };
                 let (path, frame) = &all[index];

@@ -43,8 +43,11 @@ struct Subscription {
 
 impl Bus {
     fn subscribers(&self, account: AccountId, subject: &[u8]) -> Vec<u32> {
-        let all = self.subscriptions.values().filter(|it| it.account == account);
-        all.filter(|it| subject::matches(&it.filter, subject)).map(|it| it.id).collect()
+        let all =
+            self.subscriptions.values().filter(|subscription| subscription.account == account);
+        all.filter(|subscription| subject::matches(&subscription.filter, subject))
+            .map(|subscription| subscription.id)
+            .collect()
     }
 
     /// Returns whether JetStream subscribes to the message.
@@ -189,7 +192,7 @@ impl Harness {
     /// Crashes the server and damages its files. `None` if it then refuses to start.
     pub fn restart_damaged(self, damage: impl Iterator<Item = Damage>) -> Option<Self> {
         self.ring.kill();
-        damage.for_each(|it| it.apply(&self.ring.disk()));
+        damage.for_each(|damage| damage.apply(&self.ring.disk()));
         Self::start(self.world, None)
     }
 
@@ -257,7 +260,8 @@ impl Harness {
         const INBOX: &[u8] = b"in.request";
         let request = Publish { subject, reply: Some(INBOX), headers: &[], payload };
         let mut received = self.publish(account, request).into_iter();
-        let response = received.find(|it| it.account == account && *it.subject == *INBOX)?;
+        let response =
+            received.find(|message| message.account == account && *message.subject == *INBOX)?;
         let payload = &response.body[response.header_len as usize..response.body.len() - 2];
         Some(String::from_utf8_lossy(payload).into_owned())
     }

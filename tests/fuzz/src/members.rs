@@ -39,14 +39,16 @@ impl Default for Members {
         let world = SimWorld::with(SimOptions::default());
         let servers = [0, 1, 2].map(|number| {
             let mut server = Harness::start(world.clone(), Some(number)).expect("an empty store");
-            server.set_peers((0..3).filter(|it| *it != number).map(|it| format!("n{it}")));
+            server.set_peers(
+                (0..3).filter(|other| *other != number).map(|other| format!("n{other}")),
+            );
             server
         });
         let mut members = Self { servers, mutations: VecDeque::new(), world, requests: 0 };
         let config = r#"{"name":"S","subjects":["s.*"],"num_replicas":3}"#;
         let response =
             members.request(0, "$JS.API.STREAM.CREATE.S", config, Duration::from_secs(10));
-        assert!(response.as_ref().is_some_and(|it| it.contains("\"created\"")), "{response:?}");
+        assert!(response.as_ref().is_some_and(|text| text.contains("\"created\"")), "{response:?}");
         members
     }
 }
@@ -70,7 +72,8 @@ impl Members {
         self.requests += 1;
         let (inbox, account) = (format!("in.{}", self.requests), self.servers[0].tenants[tenant]);
         let (subject, payload) = (subject.as_bytes(), payload.as_bytes());
-        let server = self.servers.iter_mut().find(|it| it.is_subscribed(account, subject))?;
+        let server =
+            self.servers.iter_mut().find(|server| server.is_subscribed(account, subject))?;
         let reply = Some(inbox.as_bytes());
         server.enqueue(account, Publish { subject, reply, headers: &[], payload });
         Some(inbox)
@@ -82,7 +85,7 @@ impl Members {
         while self.world.now() < deadline {
             self.step();
             let mut received = self.servers.iter_mut().flat_map(Harness::take_received);
-            if let Some(response) = received.find(|it| *it.subject == *inbox.as_bytes()) {
+            if let Some(response) = received.find(|message| *message.subject == *inbox.as_bytes()) {
                 return Some(String::from_utf8_lossy(&response.body).into_owned());
             }
         }

@@ -284,7 +284,8 @@ pub(crate) fn run_scenario(broker: &Broker, fields: &str) -> String {
             "PUB $SYS.REQ.USER.AUTH 0\n",
         ] {
             let mut output = client.exchange(line);
-            let is_resolved = ["MSG ", "-ERR", "<closed>"].iter().any(|it| output.contains(it));
+            let is_resolved =
+                ["MSG ", "-ERR", "<closed>"].iter().any(|marker| output.contains(marker));
             if line.contains("USER.INFO") && !is_resolved {
                 // The response is asynchronous and may follow the PONG.
                 output += &client.await_text("}}\r\n");

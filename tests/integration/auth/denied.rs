@@ -100,8 +100,11 @@ fn check(kind: Kind, seed: u64, random: &mut fastrand::Rng, denied: &[Vec<String
     }
     let mut publisher = login("all");
     let subjects: Vec<_> = (0..40).map(|_| subject(random, false)).collect();
-    let lines: Vec<_> =
-        subjects.iter().enumerate().map(|(at, it)| format!("PUB {it} 2\n{at:02}")).collect();
+    let lines: Vec<_> = subjects
+        .iter()
+        .enumerate()
+        .map(|(at, subject)| format!("PUB {subject} 2\n{at:02}"))
+        .collect();
     assert_eq!(publisher.exchange(&lines.join("\n")), "");
     // Delivery counts by subscription and message.
     let mut had = BTreeMap::new();
@@ -116,10 +119,13 @@ fn check(kind: Kind, seed: u64, random: &mut fastrand::Rng, denied: &[Vec<String
         }
     }
     for (message, subject) in subjects.iter().enumerate() {
-        let may = |it: &&Subscription| {
-            subject_matches(&it.filter, subject) && !is_denied(&denied[it.user], subject, it.queue)
+        let may = |subscription: &&Subscription| {
+            subject_matches(&subscription.filter, subject)
+                && !is_denied(&denied[subscription.user], subject, subscription.queue)
         };
-        let count = |it: &Subscription| had.get(&(it.user, it.sid, message)).copied().unwrap_or(0);
+        let count = |subscription: &Subscription| {
+            had.get(&(subscription.user, subscription.sid, message)).copied().unwrap_or(0)
+        };
         let context = format!("seed {seed}, {subject}");
         for it in &accepted {
             let most = usize::from(may(&it));
@@ -132,8 +138,8 @@ fn check(kind: Kind, seed: u64, random: &mut fastrand::Rng, denied: &[Vec<String
         }
         // A queue group is identified by name, regardless of its members' filters.
         for queue in [Some("p"), Some("q")] {
-            let members = accepted.iter().filter(|it| it.queue == queue);
-            let expected = usize::from(members.clone().any(|it| may(&it)));
+            let members = accepted.iter().filter(|subscription| subscription.queue == queue);
+            let expected = usize::from(members.clone().any(|member| may(&member)));
             assert_eq!(members.map(count).sum::<usize>(), expected, "{context}: group {queue:?}");
         }
     }
@@ -175,6 +181,7 @@ fn the_only_permitted_member_gets_every_queue_message(kind: Kind) {
     let mut publisher = server.login("all", "p");
     publisher.send("PUB jobs.secret 0\r\n\r\n".repeat(MESSAGES));
     publisher.drain();
-    let counts: Vec<_> = members.iter_mut().map(|it| it.drain().matches("MSG ").count()).collect();
+    let counts: Vec<_> =
+        members.iter_mut().map(|member| member.drain().matches("MSG ").count()).collect();
     assert_eq!(counts, [vec![0; 16], vec![MESSAGES]].concat());
 }

@@ -397,8 +397,9 @@ fn servers_of_a_cluster_have_the_same_accounts(kind: Kind) {
             format!("listen: \"127.0.0.1:-1\", routes: [ \"nats://{}\" ]", port.address());
         let second = start(kind, "two", &dialling);
         let file = home.path().join("two").join(format!("{}.jwt", tree.account.public_key()));
-        let found =
-            support::poll(|| std::fs::read_to_string(&file).ok().filter(|it| *it == pushed));
+        let found = support::poll(|| {
+            std::fs::read_to_string(&file).ok().filter(|stored| *stored == pushed)
+        });
         assert!(found.is_some(), "{other}: {}", second.log());
         // Accounts take effect shortly after they are persisted.
         let client = support::poll(|| {

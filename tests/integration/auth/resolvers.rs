@@ -159,7 +159,7 @@ fn the_account_server_of_the_operator_is_the_default_resolver() {
 /// A server with all accounts, and one with a cache that has the options `cache`.
 fn full_and_cache(kind: Kind, tree: &Operator, accounts: &[&KeyPair], cache: &str) -> [Broker; 2] {
     let jwts: Vec<_> =
-        accounts.iter().map(|it| (*it, tree.account_jwt(it, "A", &json!({})))).collect();
+        accounts.iter().map(|key| (*key, tree.account_jwt(key, "A", &json!({})))).collect();
     let resolver = "resolver { type: full, dir: {dir} }\ncluster { name: C, listen: {route} }";
     let full = Broker::new(&tree.config(&jwts).replace("resolver: MEMORY", resolver));
     let routes = format!("routes: [ \"nats://{}\" ]", full.address(Listener::Route));
@@ -193,7 +193,7 @@ fn a_cache_evicts_files_by_limit_and_ttl() {
     // The system account takes an entry too, and must not do so in between.
     await_login(&cache, &tree.system);
     let mut clients = accounts.map(|account| await_login(&cache, account));
-    let files = accounts.map(|it| cache.dir().join(format!("{}.jwt", it.public_key())));
+    let files = accounts.map(|key| cache.dir().join(format!("{}.jwt", key.public_key())));
     assert_eq!(files.each_ref().map(|file| file.exists()), [false, true, true]);
     clients[0].flush();
 
@@ -242,8 +242,8 @@ fn a_reload_changes_the_url_of_the_resolver() {
     let tree = Operator::new();
     let servers = [(); 2].map(|()| AccountServer::start(&tree, None));
     servers[1].set(&tree.account, tree.account_jwt(&tree.account, "A", &json!({})));
-    let [old, new] =
-        servers.map(|it| config(&tree, &format!("resolver: URL(http://{}/accounts)", it.address)));
+    let [old, new] = servers
+        .map(|server| config(&tree, &format!("resolver: URL(http://{}/accounts)", server.address)));
     let broker = start(Kind::DEFAULT, &old);
     assert!(login(&broker, &tree.account, &json!({})).is_err());
     broker.reload(&new);

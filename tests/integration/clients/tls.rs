@@ -38,7 +38,7 @@ fn nats_py_speaks_tls(kind: Kind) {
     let broker = start(kind, &ca, "");
     let first = start(kind, &ca, "handshake_first: true");
     let [secure, first] =
-        [&broker, &first].map(|it| format!("tls://ann:secret@127.0.0.1:{}", it.port));
+        [&broker, &first].map(|server| format!("tls://ann:secret@127.0.0.1:{}", server.port));
     let more = [
         ("SECURE", secure.as_ref()),
         ("TLS_FIRST", first.as_ref()),

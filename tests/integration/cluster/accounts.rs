@@ -178,7 +178,9 @@ fn export_deny_applies_to_wildcard_interest() {
             assert!(here.has_no_responders(subjects[0]), "nobody gets what may not leave");
             await_interest(&mut here, &mut there);
             let messages = there.take_all();
-            let count = |subject: &str| messages.iter().filter(|it| it.subject == subject).count();
+            let count = |subject: &str| {
+                messages.iter().filter(|message| message.subject == subject).count()
+            };
             subjects.map(count)
         };
         assert_eq!(received(&cluster, ["no.1", "no.2"]), [0, 3]);

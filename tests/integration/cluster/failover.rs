@@ -18,7 +18,7 @@ fn direct_get(client: &mut Client, stream: &str, seq: u64) -> Option<String> {
     let sid = client.subscribe(&inbox);
     client.publish_with_reply(&subject, &inbox, json!({ "seq": seq }).to_string());
     let response = client.message_within(sid, Duration::from_secs(1));
-    response.filter(|it| it.status().is_none()).map(|it| it.text())
+    response.filter(|message| message.status().is_none()).map(|message| message.text())
 }
 
 #[test]

@@ -86,8 +86,9 @@ fn clients_are_counted_per_account() {
         assert_eq!(accountz["account_detail"]["client_connections"], 2);
         let accstatz = node.try_monitor("/accstatz").expect("/accstatz responds");
         let counts = accstatz["account_statz"].as_array().expect("accounts").iter();
-        let mut counts: Vec<_> =
-            counts.map(|it| (it["acc"].as_str().unwrap(), it["conns"].as_u64())).collect();
+        let mut counts: Vec<_> = counts
+            .map(|account| (account["acc"].as_str().unwrap(), account["conns"].as_u64()))
+            .collect();
         counts.sort_unstable();
         assert_eq!(counts, [("APP", Some(2)), ("OTHER", Some(1))]);
     });
@@ -108,11 +109,15 @@ fn check_account_counts(cluster: &Cluster, node: usize) {
     let client = || cluster.client_with(node, r#""user":"app","pass":"app""#);
     let counts = || {
         let accstatz = cluster.nodes[node].try_monitor("/accstatz?unused=1")?;
-        let app = accstatz["account_statz"].as_array()?.iter().find(|it| it["acc"] == "APP")?;
+        let app =
+            accstatz["account_statz"].as_array()?.iter().find(|account| account["acc"] == "APP")?;
         let (received, sent) = (&app["received"], &app["sent"]);
         let traffic = [&received["msgs"], &received["bytes"], &sent["msgs"], &sent["bytes"]];
         let here = [&app["conns"], &app["num_subscriptions"]];
-        Some((here.map(|it| it.as_u64().unwrap()), traffic.map(|it| it.as_u64().unwrap())))
+        Some((
+            here.map(|count| count.as_u64().unwrap()),
+            traffic.map(|count| count.as_u64().unwrap()),
+        ))
     };
     let mut subscriber = client();
     // nats-server includes each account's internal imports in the count.
@@ -189,7 +194,7 @@ fn accstatz_counts_messages_from_routes() {
     let received = || {
         let stats = cluster.nodes[1].monitor("/accstatz");
         let mut accounts = stats["account_statz"].as_array().unwrap().iter();
-        let received = &accounts.find(|it| it["acc"] == "$G").unwrap()["received"];
+        let received = &accounts.find(|account| account["acc"] == "$G").unwrap()["received"];
         received["routes"]["bytes"].as_u64().unwrap()
     };
     let before = received();
@@ -223,7 +228,7 @@ fn accstatz_counts_messages_to_routes_and_leaf_nodes() {
     publisher.flush();
     let stats = cluster.nodes[0].monitor("/accstatz");
     let mut accounts = stats["account_statz"].as_array().unwrap().iter();
-    let sent = &accounts.find(|it| it["acc"] == "$G").unwrap()["sent"];
+    let sent = &accounts.find(|account| account["acc"] == "$G").unwrap()["sent"];
     let parts = [sent, &sent["routes"], &sent["leafs"], &sent["gateways"]];
-    assert_eq!(parts.map(|it| it["bytes"].as_u64().unwrap() / 10_000), [11, 10, 1, 0]);
+    assert_eq!(parts.map(|part| part["bytes"].as_u64().unwrap() / 10_000), [11, 10, 1, 0]);
 }

@@ -251,7 +251,7 @@ fn producers_wait_for_a_stalled_route() {
     assert!(peak < 190 << 20, "{peak} bytes");
     drop(far);
     relay.set_flow(Direction::Back, Flow::Pass);
-    assert_eq!(publishers.map(|it| it.join().unwrap()), [REQUESTS / 2; 2]);
+    assert_eq!(publishers.map(|publisher| publisher.join().unwrap()), [REQUESTS / 2; 2]);
     near.js_ok("STREAM.INFO.S", "");
 }
 
@@ -438,7 +438,8 @@ fn connect_urls_are_reachable_from_other_hosts() {
             let cluster = plan.each(|_, node| node.top = format!("host: \"{host}\"")).start();
             poll(|| {
                 let urls = cluster.varz(1)["connect_urls"].as_array()?.clone();
-                let host = |url: &Value| url.as_str()?.rsplit_once(':').map(|it| it.0.to_owned());
+                let host =
+                    |url: &Value| url.as_str()?.rsplit_once(':').map(|parts| parts.0.to_owned());
                 let hosts: BTreeSet<_> = urls.iter().filter_map(host).collect();
                 hosts.contains("[fd00:95::1]").then_some(hosts)
             })

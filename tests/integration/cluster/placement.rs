@@ -32,7 +32,7 @@ pub(super) fn start(nodes: usize, options: &str) -> Cluster {
     let cluster = plan.start();
     for node in &cluster.nodes {
         eventually("a formed cluster", || {
-            node.try_monitor("/healthz").is_some_and(|it| it["status"] == "ok")
+            node.try_monitor("/healthz").is_some_and(|health| health["status"] == "ok")
                 && node.monitor("/jsz")["meta_cluster"]["cluster_size"] == nodes
         });
     }
@@ -62,11 +62,11 @@ fn servers(client: &mut Client, stream: &str) -> Vec<String> {
         let cluster =
             call(client, &format!("STREAM.INFO.{stream}"), &Value::Null)["cluster"].take();
         let replicas = cluster["replicas"].as_array().cloned().unwrap_or_default();
-        let names = replicas.iter().map(|it| &it["name"]).chain([&cluster["leader"]]);
+        let names = replicas.iter().map(|replica| &replica["name"]).chain([&cluster["leader"]]);
         let mut names: Vec<String> =
-            names.map(|it| it.as_str().map(Into::into)).collect::<Option<_>>()?;
+            names.map(|name| name.as_str().map(Into::into)).collect::<Option<_>>()?;
         names.sort();
-        (cluster["desired"].is_null() && replicas.iter().all(|it| it["current"] == true))
+        (cluster["desired"].is_null() && replicas.iter().all(|replica| replica["current"] == true))
             .then_some(names)
     });
     stable.expect("a stable membership")
@@ -345,8 +345,10 @@ fn consumers_of_replicated_streams_are_validated_and_reported() {
         let mut report = cluster.nodes[node].monitor("/jsz?acc=A&consumers=true");
         let streams = report["account_details"][0]["stream_detail"].take();
         let streams = streams.as_array().into_iter().flatten();
-        let mut consumers = streams.filter_map(|it| it["consumer_detail"].as_array()).flatten();
-        consumers.any(|it| it["name"] == "F" && it["delivered"]["stream_seq"] == 3)
+        let mut consumers =
+            streams.filter_map(|stream| stream["consumer_detail"].as_array()).flatten();
+        consumers
+            .any(|consumer| consumer["name"] == "F" && consumer["delivered"]["stream_seq"] == 3)
     };
     let mut pull = || puller.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.S.F", "pulled", "1");
     // An election would end a pull request.
@@ -381,7 +383,9 @@ fn memory_consumers_survive_a_leader_change() {
     let confirmed = puller.subscribe("confirmed");
     eventually("a confirmed acknowledgement", || {
         puller.publish_with_reply(&ack, "confirmed", "+ACK");
-        puller.message_within(confirmed, RETRY_INTERVAL).is_some_and(|it| it.status().is_none())
+        puller
+            .message_within(confirmed, RETRY_INTERVAL)
+            .is_some_and(|message| message.status().is_none())
     });
     step_down(&mut client, "S");
     let after = client.js_ok(info, "");
@@ -402,7 +406,8 @@ fn monitoring_shows_the_subscriptions_and_the_replication_of_streams() {
     eventually("the leader's subscription", || sum("/subsz?subs=true&test=S", "/total") == 1);
     let replicated = cluster.nodes.iter().any(|node| {
         let accounts = node.monitor("/accstatz?unused=true")["account_statz"].take();
-        let is_counted = |it: &Value| it["acc"] == "A" && it["sent"]["routes"]["msgs"] != 0;
+        let is_counted =
+            |account: &Value| account["acc"] == "A" && account["sent"]["routes"]["msgs"] != 0;
         accounts.as_array().unwrap().iter().any(is_counted)
     });
     assert!(replicated);
@@ -471,7 +476,8 @@ fn a_scale_down_keeps_the_leader() {
         let founder = leader(&mut client, name);
         let successor = poll(|| {
             call(&mut client, &format!("STREAM.LEADER.STEPDOWN.{name}"), &Value::Null);
-            Some(leader(&mut client, name)).filter(|it| it.is_string() && *it != founder)
+            Some(leader(&mut client, name))
+                .filter(|leader| leader.is_string() && *leader != founder)
         });
         assert_eq!(configure(&mut client, "UPDATE", name, json!({ "num_replicas": 1 })), None);
         successor.unwrap() == *servers(&mut client, name)[0]
@@ -485,7 +491,7 @@ fn a_leader_that_has_just_lost_its_quorum_names_the_offline_servers() {
     eventually("a placement error", || {
         let mut cluster = start(3, "");
         let leader = cluster.nodes[0].monitor("/jsz")["meta_cluster"]["leader"].take();
-        let Some(leader) = ["a", "b", "c"].iter().position(|it| leader == *it) else {
+        let Some(leader) = ["a", "b", "c"].iter().position(|server| leader == *server) else {
             return false;
         };
         let mut client = cluster.client(leader);

@@ -65,7 +65,8 @@ fn leader(cluster: &Cluster, observer: usize, before: Option<usize>) -> usize {
 /// Waits until a node has caught up and has a leader.
 #[track_caller]
 fn await_health(cluster: &Cluster, node: usize) {
-    let health = || cluster.nodes[node].try_monitor("/healthz").filter(|it| it["status"] == "ok");
+    let health =
+        || cluster.nodes[node].try_monitor("/healthz").filter(|health| health["status"] == "ok");
     assert!(poll(health).is_some(), "node {node} is not healthy");
 }
 
@@ -183,13 +184,13 @@ fn stream_info_reports_replicas_and_mirrors() {
         let info = request_until(&mut client, "$JS.API.STREAM.INFO.S", "", "\"alternates\":[");
         let mut info = without_names(serde_json::from_str(&info).unwrap());
         // Alternates are unordered.
-        info[1].as_array_mut().unwrap().sort_by_key(|it| it["name"].to_string());
+        info[1].as_array_mut().unwrap().sort_by_key(|entry| entry["name"].to_string());
         let name = &info[0]["name"];
         let cluster = json!({
             "name": name, "leader": null, "raft_group": null, "leader_since": null,
             "system_account": true, "traffic_account": "$SYS", "replicas": 2,
         });
-        let same = ["M", "S"].map(|it| json!({ "name": it, "cluster": name }));
+        let same = ["M", "S"].map(|stream| json!({ "name": stream, "cluster": name }));
         assert_eq!(info, json!([cluster, same]));
         let info = request_until(&mut client, "$JS.API.STREAM.INFO.M", "", "\"name\":\"M\"");
         assert!(!info.contains("alternates"), "{info}");

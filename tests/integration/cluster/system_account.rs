@@ -155,7 +155,7 @@ fn a_named_system_account_has_its_own_route_despite_no_system_account() {
     let config = "no_system_account: true, system_account: S, accounts { S {} }";
     let cluster = Cluster::new(2, config);
     support::eventually("a route for the account", || {
-        cluster.routez(0)["routes"].as_array().unwrap().iter().any(|it| it["account"] == "S")
+        cluster.routez(0)["routes"].as_array().unwrap().iter().any(|route| route["account"] == "S")
     });
 }
 
@@ -170,7 +170,7 @@ fn cluster_with_consumers() -> Cluster {
     let cluster = plan.start();
     for node in &cluster.nodes {
         support::eventually("a formed cluster", || {
-            node.try_monitor("/healthz").is_some_and(|it| it["status"] == "ok")
+            node.try_monitor("/healthz").is_some_and(|health| health["status"] == "ok")
                 && node.monitor("/jsz")["meta_cluster"]["cluster_size"] == 3
         });
     }

@@ -38,8 +38,8 @@ fn accountz_lists_mappings_exports_and_imports_like_nats_server() {
         let sorted = |list: &Value| {
             let mut list = list.as_array().unwrap().clone();
             // nats-server also lists the implicit imports of the system API.
-            list.retain(|it| it["account"] != "$SYS");
-            list.sort_by_key(|it| it["subject"].to_string());
+            list.retain(|entry| entry["account"] != "$SYS");
+            list.sort_by_key(|entry| entry["subject"].to_string());
             list
         };
         let (exporter, importer) = (detail("E"), detail("I"));
@@ -95,7 +95,7 @@ fn monitoring_shows_the_options_of_leaf_nodes(kind: Kind) {
     let leaf = start(kind, &format!("leafnodes {{ remotes: [ {remote} ] }}"));
     assert_eq!(leaf.monitor("/varz")["leaf"]["remotes"][0]["deny"], json!({"exports": ["x"]}));
     let listed = poll(|| {
-        Some(hub.monitor("/leafz")["leafs"][0].clone()).filter(|it| it["is_isolated"] == true)
+        Some(hub.monitor("/leafz")["leafs"][0].clone()).filter(|leaf| leaf["is_isolated"] == true)
     });
     assert_eq!(listed.unwrap()["websocket"], true);
     assert_eq!(hub.monitor("/varz")["write_timeout"], "close");

@@ -373,7 +373,8 @@ fn expired_messages_leave_a_delete_marker(kind: Kind) {
     let consumer = json!({"deliver_subject": "out", "opt_start_seq": 2, "deliver_policy": "by_start_sequence"});
     client.js_ok("CONSUMER.CREATE.S", json!({"stream_name": "S", "config": consumer}));
     client.publish("S", "expires");
-    let marker = std::iter::repeat_with(|| client.message_of(sid)).find(|it| it.payload.is_empty());
+    let marker = std::iter::repeat_with(|| client.message_of(sid))
+        .find(|message| message.payload.is_empty());
     assert_eq!(marker.unwrap().header("Nats-Marker-Reason"), Some("MaxAge"));
 }
 

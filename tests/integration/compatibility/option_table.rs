@@ -67,7 +67,7 @@ fn assert_none(problems: &[String]) {
 fn the_table_is_for_the_reference_version() {
     let broker = Broker::with_config(Kind::NatsServer, "http: \"127.0.0.1:-1\"");
     let line = format!("version {}", broker.monitor("/varz")["version"].as_str().unwrap());
-    assert!(TABLE.lines().any(|it| it == line), "run scripts/check-options for {line}");
+    assert!(TABLE.lines().any(|row| row == line), "run scripts/check-options for {line}");
 }
 
 /// Whether `name` has a test attribute or is listed in a macro that generates tests.

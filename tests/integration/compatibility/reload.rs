@@ -124,7 +124,7 @@ fn a_reload_enables_jetstream_unless_its_store_is_unusable() {
     assert!(client.has_no_responders("S"));
     broker.reload(ENABLED);
     for name in ["S", "T"] {
-        let ack = poll(|| Some(client.request(name, "")).filter(|it| !it.is_no_responders()));
+        let ack = poll(|| Some(client.request(name, "")).filter(|reply| !reply.is_no_responders()));
         assert_eq!(ack.unwrap().json()["seq"], 2);
     }
     client.js_ok("STREAM.CREATE.U", r#"{"name":"U"}"#);

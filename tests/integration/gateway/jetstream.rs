@@ -33,7 +33,7 @@ fn await_members(site: &Site, count: usize) {
 /// Repeats a request only if no server has received it.
 #[track_caller]
 fn request(client: &mut Client, subject: &str, payload: &str) -> Message {
-    poll(|| Some(client.request(subject, payload)).filter(|it| !it.is_no_responders()))
+    poll(|| Some(client.request(subject, payload)).filter(|reply| !reply.is_no_responders()))
         .expect("a responder")
 }
 

@@ -262,7 +262,7 @@ fn monitoring_shows_both_directions(kind: Kind) {
         let all = a.monitor_json(&format!("/gatewayz?acc_name=$G&subs={subs}"));
         let listed = all["outbound_gateways"]["B"]["accounts"][0][list].as_array().unwrap();
         assert_eq!(
-            listed.iter().filter(|it| **it == "x" || it["subject"] == "x").count(),
+            listed.iter().filter(|entry| **entry == "x" || entry["subject"] == "x").count(),
             2,
             "{all}"
         );

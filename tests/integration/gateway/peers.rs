@@ -322,7 +322,8 @@ fn remote_queue_delivery_prefers_the_lowest_rtt(kind: Kind) {
         urls[0], urls[1]
     );
     let site = Site::run(kind, &text);
-    let [mut far, mut near] = listeners.each_ref().map(|it| Client::new(it.accept().unwrap().0));
+    let [mut far, mut near] =
+        listeners.each_ref().map(|listener| Client::new(listener.accept().unwrap().0));
     far.send(format!("INFO {INFO}\r\n"));
     far.await_text("PING\r\n");
     let since = support::now();

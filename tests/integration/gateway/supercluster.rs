@@ -101,7 +101,11 @@ fn a_queue_group_prefers_its_own_cluster(kind: Kind) {
         for member in &mut far {
             await_interest(&mut requester, member);
         }
-        assert_eq!(far.iter_mut().map(|it| it.take_all().len()).sum::<usize>(), 20, "{kinds:?}");
+        assert_eq!(
+            far.iter_mut().map(|member| member.take_all().len()).sum::<usize>(),
+            20,
+            "{kinds:?}"
+        );
         near.queue_subscribe("work", "q");
         await_interest(&mut requester, &mut near);
         (0..20).for_each(|_| requester.publish("work", "near"));

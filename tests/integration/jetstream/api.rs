@@ -28,7 +28,7 @@ fn api_responses_match_nats_server(kind: Kind) {
     let mut wrong = Vec::new();
     files.sort_by_key(|file| file.as_ref().unwrap().path());
     let paths = files.into_iter().map(|file| file.unwrap().path());
-    for path in paths.filter(|path| path.extension().is_some_and(|it| it == "txt")) {
+    for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "txt")) {
         let text = std::fs::read_to_string(&path).unwrap();
         let config = Some(path.with_extension("conf")).filter(|path| path.exists());
         let (theirs, own) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -250,7 +250,7 @@ fn corrupt_store(count: u64, corrupt: u64) -> Broker {
     broker.stop();
     let mut files =
         support::files_containing(broker.dir(), format!("body {corrupt} of S").as_bytes());
-    files.retain(|(path, _)| path.iter().any(|it| it == "segments"));
+    files.retain(|(path, _)| path.iter().any(|part| part == "segments"));
     assert!(!files.is_empty(), "a segment has the message");
     for (path, at) in files {
         let mut bytes = std::fs::read(&path).unwrap();
@@ -473,11 +473,11 @@ fn drop_copy_progress(response: &mut String) {
     let retain = |object: &mut Value, keys: &[&str]| {
         object.as_object_mut().unwrap().retain(|key, _| keys.contains(&&**key));
     };
-    info.get_mut("state").into_iter().for_each(|it| retain(it, &["consumer_count"]));
+    info.get_mut("state").into_iter().for_each(|state| retain(state, &["consumer_count"]));
     // nats-server fills in the rest of an origin's entry when it connects.
-    info.get_mut("mirror").into_iter().for_each(|it| retain(it, &["name", "external"]));
+    info.get_mut("mirror").into_iter().for_each(|mirror| retain(mirror, &["name", "external"]));
     let sources = info.get_mut("sources").and_then(Value::as_array_mut).into_iter().flatten();
-    sources.for_each(|it| retain(it, &["name", "external"]));
+    sources.for_each(|source| retain(source, &["name", "external"]));
     *response = format!("{head}\n{info}");
 }
 
@@ -528,7 +528,8 @@ fn varying(before: &str, rest: &str) -> usize {
     if before.ends_with("\"active\":") {
         return digits;
     }
-    let header = before.rsplit('\n').next().and_then(|it| it.strip_prefix("Nats-Stream-Source: "));
+    let header =
+        before.rsplit('\n').next().and_then(|line| line.strip_prefix("Nats-Stream-Source: "));
     if header.is_some_and(|fields| fields.ends_with(' ') && fields.matches(' ').count() == 5) {
         return rest.find('\r').unwrap_or(0);
     }

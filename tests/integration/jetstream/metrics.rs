@@ -20,7 +20,8 @@ impl Scrape {
     /// The values of a metric whose labels contain `labels`, rounded towards zero.
     fn values(&self, name: &str, labels: &str) -> Vec<i64> {
         let prefix = format!("{name}{{");
-        let lines = self.0.lines().filter(|it| it.starts_with(&prefix) && it.contains(labels));
+        let lines =
+            self.0.lines().filter(|line| line.starts_with(&prefix) && line.contains(labels));
         let whole = |line: &str| line.rsplit(' ').next()?.split('.').next()?.parse().ok();
         lines.map(|line| whole(line).unwrap()).collect()
     }
@@ -112,7 +113,7 @@ fn one_account_cannot_crowd_out_another_or_inflate_the_responses() {
         Broker::new(&format!("{CONFIG}, accounts {{ {}, {} }}", account("a"), account("b")));
     let create = |client: &mut Client, name: &str, consumers: usize| {
         client.js_ok(&format!("STREAM.CREATE.{name}"), json!({"name": name, "storage": "memory"}));
-        (0..consumers).for_each(|it| add_consumer(client, name, &format!("{it}{name}")));
+        (0..consumers).for_each(|number| add_consumer(client, name, &format!("{number}{name}")));
     };
     // With its escapes, such a name counts twice, and a consumer four times.
     let mut greedy = broker.login("a", "p");
@@ -126,8 +127,9 @@ fn one_account_cannot_crowd_out_another_or_inflate_the_responses() {
     create(&mut broker.login("b", "p"), "S", 2);
 
     let scrape = Scrape::of(&broker);
-    let counts =
-        |name| ["a", "b"].map(|it| scrape.values(name, &format!("account=\"{it}\"")).len());
+    let counts = |name| {
+        ["a", "b"].map(|account| scrape.values(name, &format!("account=\"{account}\"")).len())
+    };
     assert_eq!(counts("jetstream_stream_last_seq"), [499, 1]);
     assert_eq!(counts("jetstream_consumer_num_pending"), [499, 2]);
     assert_eq!(scrape.values("ringmesh_jetstream_metrics_omitted", ""), [0, 11, 21, 0]);
@@ -173,14 +175,17 @@ fn metrics_show_the_loss_of_a_replica_and_of_the_quorum() {
 fn alert_rules_name_only_exported_metrics() {
     let cluster = Cluster::new(1, "jetstream { store_dir: {dir} }");
     let scrape = Scrape::of(&cluster.nodes[0]);
-    let exported = scrape.0.lines().filter_map(|it| it.strip_prefix("# TYPE ")?.split(' ').next());
+    let exported =
+        scrape.0.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let exported: BTreeSet<_> = exported.collect();
     let rules = std::fs::read_to_string(root().join("docs/examples/alerts.yml")).unwrap();
-    let words = rules.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
-    let is_metric =
-        |word: &&str| ["ringmesh_", "jetstream_", "gnatsd_"].iter().any(|it| word.starts_with(it));
+    let words =
+        rules.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+    let is_metric = |word: &&str| {
+        ["ringmesh_", "jetstream_", "gnatsd_"].iter().any(|prefix| word.starts_with(prefix))
+    };
     let named: BTreeSet<_> =
-        words.filter(is_metric).map(|it| it.trim_end_matches("_bucket")).collect();
+        words.filter(is_metric).map(|metric| metric.trim_end_matches("_bucket")).collect();
     assert!(named.len() > 10);
     assert_eq!(named.difference(&exported).collect::<Vec<_>>(), [&""; 0], "not exported");
 }
@@ -208,5 +213,5 @@ fn promtool_accepts_the_rules_and_the_metrics() {
     // Status 3 is for style, and the exporter's names break some conventions.
     assert!(matches!(output.status.code(), Some(0 | 3)), "{output:?}");
     let problems = String::from_utf8_lossy(&output.stderr);
-    assert!(!problems.lines().any(|it| it.starts_with("ringmesh_")), "{problems}");
+    assert!(!problems.lines().any(|line| line.starts_with("ringmesh_")), "{problems}");
 }

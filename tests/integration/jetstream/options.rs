@@ -217,7 +217,7 @@ fn sources_honour_their_start_times() {
         site.await_last("S", 6).await;
         let bodies = site.bodies("S", 6).await;
         let of =
-            |name| bodies.iter().filter(|it| it.starts_with(name)).cloned().collect::<Vec<_>>();
+            |name| bodies.iter().filter(|body| body.starts_with(name)).cloned().collect::<Vec<_>>();
         assert_eq!(
             (of("A"), of("B")),
             (texts(&["A.2", "A.3", "A.4"]), texts(&["B.3", "B.4", "B.5"]))
@@ -299,5 +299,5 @@ fn streams_are_replicated_across_domains() {
 }
 
 fn texts(all: &[&str]) -> Vec<String> {
-    all.iter().map(|it| (*it).to_owned()).collect()
+    all.iter().map(|text| (*text).to_owned()).collect()
 }

@@ -22,7 +22,7 @@ fn streams_and_consumers_survive_changes_of_the_shard_count() {
     for (round, shards) in (1..).zip([4, 1, 2]) {
         let mut broker = Broker::start(Kind::Ringmesh { shards }, &args);
         let mut client = broker.client();
-        for name in (0..STREAMS).map(|it| format!("S{it}")) {
+        for name in (0..STREAMS).map(|number| format!("S{number}")) {
             if round == 1 {
                 create(&mut client, &name);
                 let config = json!({ "durable_name": "C", "ack_policy": "explicit" });
@@ -51,7 +51,7 @@ fn streams_and_consumers_survive_changes_of_the_shard_count() {
 fn responses_follow_the_interest_of_their_stream_on_every_shard() {
     let broker = Broker::with_config(FOUR_SHARDS, "jetstream { store_dir: {dir} }");
     let mut clients = clients(&broker);
-    let names: Vec<_> = (0..STREAMS).map(|it| format!("S{it}")).collect();
+    let names: Vec<_> = (0..STREAMS).map(|number| format!("S{number}")).collect();
     for (at, name) in names.iter().enumerate() {
         create(&mut clients[at % 3], name);
         for (seq, client) in (1..).zip(&mut clients) {
@@ -120,7 +120,7 @@ fn another_account_reaches_streams_on_every_shard() {
         }"#;
     let broker = Broker::with_config(FOUR_SHARDS, config);
     let (mut owner, mut guest) = (broker.login("a", "p"), broker.login("b", "p"));
-    for name in (0..4).map(|it| format!("S{it}")) {
+    for name in (0..4).map(|number| format!("S{number}")) {
         create(&mut guest, &name);
         owner.request(&name, &name);
         guest.js_ok(
@@ -142,8 +142,8 @@ fn compression_shrinks_the_segments() {
         client.js_ok("STREAM.MSG.DELETE.S", json!({"seq": 4}));
         let files = support::files_containing(broker.dir(), b"RINGMESH");
         let files = files.into_iter().map(|(file, _)| file);
-        let segments =
-            files.filter(|file| file.parent().is_some_and(|it| it.ends_with("segments")));
+        let segments = files
+            .filter(|file| file.parent().is_some_and(|directory| directory.ends_with("segments")));
         segments.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>()
     };
     let (plain, compressed) = (segment_bytes("none"), segment_bytes("s2"));

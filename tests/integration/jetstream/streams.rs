@@ -173,7 +173,8 @@ fn a_batched_get_ends_with_a_status_when_its_stream_is_deleted() {
     let broker = Broker::new(CONFIG);
     let (mut client, sid) = request_large_batch(&broker);
     client.publish_with_reply("$JS.API.STREAM.DELETE.S", "elsewhere", "");
-    let status = std::iter::repeat_with(|| client.message_of(sid)).find_map(|it| it.status());
+    let status =
+        std::iter::repeat_with(|| client.message_of(sid)).find_map(|message| message.status());
     // On a slow disk the batch can finish first.
     assert!(matches!(status, Some(409 | 204)), "{status:?}");
 }

@@ -91,7 +91,10 @@ fn queue_permissions_do_not_disconnect_a_leaf_node(kind: Kind) {
         here.publish("secret", "");
         here.publish("jobs", "");
         await_interest(&mut here, &mut there);
-        assert_eq!(there.take_all().iter().map(|it| it.sid).collect::<Vec<_>>(), [allowed]);
+        assert_eq!(
+            there.take_all().iter().map(|message| message.sid).collect::<Vec<_>>(),
+            [allowed]
+        );
         let mut scripted = hub.leaf(r#""user":"l","pass":"p","name":"N""#);
         scripted.send("LS+ secret workers 1\r\n");
         scripted.drain();
@@ -161,7 +164,10 @@ fn a_restricted_leaf_node_responds_across_a_gateway(kind: Kind) {
     requester.publish("a.*", "");
     let seen = std::iter::repeat_with(|| spy.message().subject);
     let seen: Vec<_> = seen.take_while(|subject| subject != "a.*").collect();
-    assert!(kind == Kind::NatsServer || !seen.iter().any(|it| it.starts_with("_GR_")), "{seen:?}");
+    assert!(
+        kind == Kind::NatsServer || !seen.iter().any(|subject| subject.starts_with("_GR_")),
+        "{seen:?}"
+    );
 }
 
 fn a_remote_may_deny_all_exports(kind: Kind) {
@@ -193,7 +199,7 @@ fn leaf_nodes_cause_connection_events(kind: Kind) {
     let hub = Broker::with_config(kind, &format!("{LISTEN}{accounts}"));
     let mut system = hub.login("s", "p");
     let sids =
-        ["CONNECT", "DISCONNECT"].map(|it| system.subscribe(&format!("$SYS.ACCOUNT.A.{it}")));
+        ["CONNECT", "DISCONNECT"].map(|event| system.subscribe(&format!("$SYS.ACCOUNT.A.{event}")));
     system.flush();
     drop(hub.leaf(r#""user":"a","pass":"p","name":"N""#));
     for sid in sids {

@@ -80,7 +80,7 @@ fn mqtt_keeps_its_state_in_js_domain(kind: Kind) {
     const LOCAL: &str = "jetstream { store_dir: {dir}, domain: edge }";
     // A nats-server with JetStream does not tell its hub that it stores no sessions.
     let cases = if kind == Kind::NatsServer { &[""][..] } else { &["", LOCAL] };
-    for (of_hub, local) in HUBS.into_iter().flat_map(|it| cases.iter().map(move |js| (it, js))) {
+    for (of_hub, local) in HUBS.into_iter().flat_map(|hub| cases.iter().map(move |js| (hub, js))) {
         let hub = hub(of_hub, "hub", "mqtt { listen: {mqtt} }");
         let more = format!("mqtt {{ listen: {{mqtt}}, js_domain: hub }}\n{local}");
         let leaf = leaf(kind, &hub, &more, "$JS.hub.API.INFO");

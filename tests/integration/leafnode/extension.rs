@@ -46,7 +46,7 @@ fn cluster(
 ) -> Vec<Broker> {
     let mut servers: Vec<Broker> = Vec::new();
     for number in 0..size {
-        let seed = servers.first().map(|it| format!("nats://{}", it.address(Listener::Route)));
+        let seed = servers.first().map(|seed| format!("nats://{}", seed.address(Listener::Route)));
         let routes = Vec::from_iter(seed);
         let block = format!("cluster {{ name: {name}, listen: {{route}}, routes: {routes:?} }}");
         let more = format!("{block}\n{}", more(number));
@@ -64,8 +64,9 @@ fn hubs(jetstream: &str) -> Vec<Broker> {
 
 /// A remote of `account` that logs in as `user`, and tries the servers in order.
 fn remote(user: &str, account: &str, servers: [&Broker; 2]) -> String {
-    let mut urls =
-        servers.map(|it| format!("nats-leaf://{user}:p@{}", it.address(Listener::Leaf))).to_vec();
+    let mut urls = servers
+        .map(|server| format!("nats-leaf://{user}:p@{}", server.address(Listener::Leaf)))
+        .to_vec();
     urls.dedup();
     format!("{{ urls: {urls:?}, account: {account}, no_randomize: true }}")
 }
@@ -101,7 +102,7 @@ fn await_members<'a>(servers: impl IntoIterator<Item = &'a Broker>, count: usize
 /// Repeats a request only if no server has received it.
 #[track_caller]
 fn request(client: &mut Client, subject: &str, payload: &str) -> Message {
-    poll(|| Some(client.request(subject, payload)).filter(|it| !it.is_no_responders()))
+    poll(|| Some(client.request(subject, payload)).filter(|reply| !reply.is_no_responders()))
         .expect("a responder")
 }
 
@@ -125,7 +126,7 @@ fn use_everywhere(servers: &[&Broker], name: &str) {
     let config = json!({ "durable_name": "c", "ack_policy": "none" });
     let body = json!({ "stream_name": format!("KV_{name}"), "config": config });
     servers[0].client().js_ok(&format!("CONSUMER.CREATE.KV_{name}.c"), body);
-    let mut clients: Vec<_> = servers.iter().map(|it| it.client()).collect();
+    let mut clients: Vec<_> = servers.iter().map(|server| server.client()).collect();
     let inbox = new_inbox();
     for (seq, client) in (1..).zip(&mut clients) {
         let (key, value) = (format!("$KV.{name}.{seq}"), format!("value {seq}"));
@@ -139,7 +140,7 @@ fn use_everywhere(servers: &[&Broker], name: &str) {
         for subject in [get, "$JS.API.STREAM.NAMES".into(), "$JS.hub.API.STREAM.NAMES".into()] {
             client.publish_with_reply(&subject, &reply, "");
         }
-        assert!(client.messages(3).iter().all(|it| !it.is_no_responders()));
+        assert!(client.messages(3).iter().all(|reply| !reply.is_no_responders()));
     }
     // A duplicate would be ahead of these messages.
     support::client::await_interest_all(&mut clients);
@@ -171,7 +172,7 @@ fn a_leaf_cluster_extends_its_hub_and_outlives_it() {
     leaves[2].client().store("$KV.H.online", 6, "");
     assert_eq!(create(&leaves[2], "N", 3, &Value::Null)["name"], "edge");
     let leader = leaves[0].monitor("/jsz")["meta_cluster"]["leader"].take();
-    assert!(leader.as_str().is_none_or(|it| !it.starts_with("edge")), "{leader}");
+    assert!(leader.as_str().is_none_or(|name| !name.starts_with("edge")), "{leader}");
 }
 
 #[test]
@@ -283,7 +284,7 @@ fn an_account_bound_to_another_name_has_no_jetstream() {
         config("edge", WILL_EXTEND, &leafnodes(&[remote("sys", "SYS", hub), tenant]))
     };
     let [matching, other, rejected] =
-        ["a", "b", "nobody"].map(|it| with_tenant(remote(it, "A", hub)));
+        ["a", "b", "nobody"].map(|user| with_tenant(remote(user, "A", hub)));
     let mut leaf = start(ringmesh(1), &matching);
     await_members(hubs.iter().chain([&leaf]), 3);
     eventually("a confirmed account", || api_error(&leaf).is_null());
@@ -377,7 +378,7 @@ fn another_hub_receives_no_proof_of_membership() {
         socket.write_all(first.as_bytes()).ok()?;
         let mut received = vec![lines.next()?];
         socket.write_all(format!("INFO {info}\r\nPING\r\n").as_bytes()).ok()?;
-        received.extend(lines.find(|it| it == "PONG" || it.contains("ringmesh_member")));
+        received.extend(lines.find(|line| line == "PONG" || line.contains("ringmesh_member")));
         (received.len() == 2).then_some(received)
     };
     let received = poll(handshake).expect("a handshake");
@@ -457,7 +458,7 @@ fn a_leaf_node_extends_its_hub_in_operator_mode() {
 
     let jwt = tree.user_jwt(&tree.account, &none, &none);
     let [mut near, mut far] = [&leaf, &second]
-        .map(|it| it.connect(Listener::Client).jwt_handshake(&jwt, &tree.user).unwrap());
+        .map(|server| server.connect(Listener::Client).jwt_handshake(&jwt, &tree.user).unwrap());
     eventually("a confirmed account", || near.js("STREAM.NAMES", "")["error"].is_null());
     let created = near.js_ok("STREAM.CREATE.S", json!({ "name": "S" }));
     assert_eq!(created["cluster"]["leader"], "edge");

@@ -36,8 +36,8 @@ fn a_leaf_node_publishes_events_of_its_hub_connection(kind: Kind) {
         ),
     );
     let mut system = leaf.login("sys", "sys");
-    let [connects, disconnects] =
-        ["CONNECT", "DISCONNECT"].map(|it| system.subscribe(&format!("$SYS.ACCOUNT.APP.{it}")));
+    let [connects, disconnects] = ["CONNECT", "DISCONNECT"]
+        .map(|event| system.subscribe(&format!("$SYS.ACCOUNT.APP.{event}")));
     system.flush();
     let mut hub = Broker::with_config(kind, &format!("leafnodes {{ listen: {address} }}"));
     assert_eq!(system.message_of(connects).json()["client"]["kind"], "Leafnode");

@@ -184,7 +184,8 @@ fn leaf_node_reconnects_to_a_restarted_hub(kind: Kind) {
             count(&mut there, &mut here, "x");
             here.publish("kept", "once");
             await_interest(&mut here, &mut there);
-            let texts: Vec<_> = there.take_all().iter().map(|it| (it.sid, it.text())).collect();
+            let texts: Vec<_> =
+                there.take_all().iter().map(|message| (message.sid, message.text())).collect();
             assert_eq!(texts, [(kept, "once".to_owned())]);
         }
     }
@@ -533,7 +534,8 @@ fn mappings_apply_after_remote_deny_lists(kind: Kind) {
         here.publish("dev.b", "mapped");
         await_interest(&mut here, &mut there);
         let received = there.take_all();
-        let received: Vec<_> = received.iter().map(|it| (&*it.subject, it.text())).collect();
+        let received: Vec<_> =
+            received.iter().map(|message| (&*message.subject, message.text())).collect();
         assert_eq!(received, [("in.b", "mapped".to_owned())]);
     }
 }

@@ -384,7 +384,7 @@ fn permissions_apply_to_leaf_nodes(kind: Kind) {
     here.publish("open", "yes");
     // The wildcard also receives the probes of `await_interest`.
     let mut subjects = std::iter::repeat_with(|| there.message().subject);
-    assert_eq!(subjects.find(|it| !it.starts_with("_INBOX.")).unwrap(), "open");
+    assert_eq!(subjects.find(|subject| !subject.starts_with("_INBOX.")).unwrap(), "open");
     let raw = |name: &str| {
         let connect = format!(r#","user":"a","pass":"pa","name":"{name}","cluster":"{name}""#);
         let mut raw = hub.raw(&connect);

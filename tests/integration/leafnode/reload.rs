@@ -18,7 +18,7 @@ fn remotes(hub: &Broker, options: &str) -> String {
 
 fn leaf_ids(hub: &Broker) -> Vec<u64> {
     let leafz = hub.monitor("/leafz");
-    leafz["leafs"].as_array().unwrap().iter().map(|it| it["id"].as_u64().unwrap()).collect()
+    leafz["leafs"].as_array().unwrap().iter().map(|leaf| leaf["id"].as_u64().unwrap()).collect()
 }
 
 fn subjects(client: &mut Client) -> Vec<String> {

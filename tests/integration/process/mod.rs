@@ -532,7 +532,7 @@ fn logfile_max_num_limits_the_backups() {
     std::fs::write(&path, config).unwrap();
     let mut broker = Quiet::start(RINGMESH, &[text("-c"), text(&path)]);
     let files = || logs.path().read_dir().unwrap().map(|file| file.unwrap().path());
-    let is_ready = |path| std::fs::read_to_string(path).is_ok_and(|it| it.contains("is ready"));
+    let is_ready = |path| std::fs::read_to_string(path).is_ok_and(|log| log.contains("is ready"));
     assert!(poll(|| files().any(is_ready).then_some(())).is_some());
     broker.stop();
     assert_eq!(files().count(), 3);

@@ -30,8 +30,9 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
     }
     let list = std::fs::read(find(dir.path(), ".cdx.json").expect("a list")).unwrap();
     let list: serde_json::Value = serde_json::from_slice(&list).unwrap();
-    let has =
-        |name: &str| list["components"].as_array().unwrap().iter().any(|it| it["name"] == name);
+    let has = |name: &str| {
+        list["components"].as_array().unwrap().iter().any(|component| component["name"] == name)
+    };
     assert!(has("tokio") && has("ringmesh-ring") && !has("proptest"));
     match find(dir.path(), ".deb") {
         Some(package) => {
@@ -63,7 +64,11 @@ fn the_image_serves_as_another_user_under_the_paths_of_the_official_one() {
         command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
         command
     };
-    if !inside().args(["/nats-server", "--version"]).output().is_ok_and(|it| it.status.success()) {
+    if !inside()
+        .args(["/nats-server", "--version"])
+        .output()
+        .is_ok_and(|output| output.status.success())
+    {
         return skipped("the container image: chroot is not allowed here");
     }
     let mut command = inside();

@@ -23,7 +23,10 @@ fn a_client_that_stops_reading_stalls_and_becomes_a_slow_consumer() {
     assert_eq!(closed["reason"], "Slow Consumer (Pending Bytes)");
     assert_eq!(closed["cause"], "receiver", "{closed}");
     let subjects: Vec<_> = closed["subjects"].as_array().unwrap().iter().collect();
-    assert_eq!(subjects.iter().map(|it| &it["subject"]).collect::<Vec<_>>(), ["heavy", "light"]);
+    assert_eq!(
+        subjects.iter().map(|entry| &entry["subject"]).collect::<Vec<_>>(),
+        ["heavy", "light"]
+    );
     let incidents = slowz()["incidents"].as_array().unwrap().clone();
     assert_eq!([&incidents[0]["type"], &incidents[1]["type"]], ["slow_consumer", "stall"]);
     let port = stalled.socket().local_addr().unwrap().port();

@@ -179,7 +179,8 @@ fn restore(client: &mut Client, backup: &Value) -> bool {
     // The response waits only a second for the interest in that subject.
     let chunk = archive(backup);
     let ack = poll(|| {
-        Some(client.request_with_headers(subject, &[], &chunk)).filter(|it| !it.is_no_responders())
+        Some(client.request_with_headers(subject, &[], &chunk))
+            .filter(|reply| !reply.is_no_responders())
     });
     let is_restored = ack.expect("a responder").payload.is_empty()
         && client.request(subject, "").json().get("error").is_none();

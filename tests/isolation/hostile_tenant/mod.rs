@@ -62,12 +62,16 @@ fn mutations(template: &Value, value: &str) -> Vec<Value> {
         Value::String(_) => all.push(value.into()),
         Value::Array(items) => {
             for (index, item) in items.iter().enumerate() {
-                all.extend(mutations(item, value).into_iter().map(|it| with(template, index, it)));
+                all.extend(
+                    mutations(item, value).into_iter().map(|mutant| with(template, index, mutant)),
+                );
             }
         }
         Value::Object(fields) => {
             for (key, field) in fields {
-                all.extend(mutations(field, value).into_iter().map(|it| with(template, key, it)));
+                all.extend(
+                    mutations(field, value).into_iter().map(|mutant| with(template, key, mutant)),
+                );
                 if key.starts_with('?') {
                     all.push(json!({ value: field }));
                 }
@@ -176,7 +180,8 @@ fn check(attack: impl Fn(&Broker, &str)) {
     let mut owner = cluster.nodes[0].login("b", "p");
     owner.js_ok("STREAM.CREATE.VAULT", json!({"name": "VAULT", "subjects": ["steady"]}));
     // The subscribers of A make all its messages cross the routes, and verify their framing.
-    let [mut own, mut other, mut system] = ["a", "b", "sys"].map(|it| Observers::new(&cluster, it));
+    let [mut own, mut other, mut system] =
+        ["a", "b", "sys"].map(|user| Observers::new(&cluster, user));
     let (before, values) = (routes(&cluster), hostile_values());
     for (value, node) in values.iter().zip(cluster.nodes.iter().cycle()) {
         let _context = OnPanic(|| format!("{} bytes: {:.200}", value.len(), format!("{value:?}")));

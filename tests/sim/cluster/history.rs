@@ -93,7 +93,8 @@ impl History {
         assert_eq!(message.subject, subject, "{about}");
         let message_got = std::mem::take(&mut message.got);
         let queue = self.subs[at].queue.as_ref();
-        let in_group = |it: &&usize| queue.is_some() && self.subs[**it].queue.as_ref() == queue;
+        let in_group =
+            |index: &&usize| queue.is_some() && self.subs[**index].queue.as_ref() == queue;
         assert_eq!(message_got.iter().find(in_group), None, "the queue group has it: {about}");
         let message = self.messages.get_mut(&(publisher, number)).expect("it was just there");
         message.got = message_got;
@@ -111,7 +112,7 @@ impl History {
 
     /// A message that should have arrived and has not, if there is one.
     pub fn missing(&self) -> Option<String> {
-        let round = self.messages.values().filter(|it| it.sent_at > self.round_began);
+        let round = self.messages.values().filter(|message| message.sent_at > self.round_began);
         round.into_iter().find_map(|message| self.missing_of(message))
     }
 

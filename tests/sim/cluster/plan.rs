@@ -45,8 +45,8 @@ impl Plan {
         let (least, most) = if seed.is_multiple_of(64) { (12, NODES_MAX) } else { nodes };
         let nodes = match super::range("CLUSTER_SIM_NODES") {
             Some(requested) => {
-                let [least, most] =
-                    [requested.start, requested.end - 1].map(|it| usize::try_from(it).unwrap());
+                let [least, most] = [requested.start, requested.end - 1]
+                    .map(|count| usize::try_from(count).unwrap());
                 let most = rng.between(least, most);
                 rng.between(least, most)
             }

@@ -63,7 +63,7 @@ fn route_waits_for_a_full_mailbox() {
     const MESSAGES: usize = 30_000;
     let (mut cluster, peers) = start();
     let reports = cluster.reports(1);
-    let stopped = reports.iter().find(|it| it.routes_open == 0).unwrap().shard.index();
+    let stopped = reports.iter().find(|report| report.routes_open == 0).unwrap().shard.index();
     let subject = "s".repeat(400);
     peers[0].send(format!("PUB {subject} 0\r\n\r\n").repeat(MESSAGES).as_bytes());
     for _ in 0..500 {

@@ -142,5 +142,5 @@ fn check_no_leaks(server: &mut Server) {
 
 /// Prints the replay command if the test fails.
 fn replay_hint(number: u64) -> OnPanic<impl Fn() -> String> {
-    OnPanic(move || format!("SEED={number} STREAMS=1 cargo test --test sim input::"))
+    OnPanic(move || format!("SEED={number} STREAMS=1 cargo test -p ringmesh-sim input::"))
 }

@@ -1,6 +1,6 @@
 //! Single-server simulation: the guarantees of ARCHITECTURE.md hold for many clients under faults.
 //!
-//! A failure prints its seed; `SEED=n cargo test --test sim NAME` replays it. `SEEDS=n` sets the
+//! A failure prints its seed; `SEED=n cargo test -p ringmesh-sim NAME` replays it. `SEEDS=n` sets the
 //! number of seeds.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
@@ -16,7 +16,7 @@ use workload::{Kind, Stats, play};
 
 /// Prints the replay command if the test fails.
 fn replay_hint(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
-    OnPanic(move || format!("SEED={seed} cargo test --test sim {name}"))
+    OnPanic(move || format!("SEED={seed} cargo test -p ringmesh-sim {name}"))
 }
 
 /// Runs the seeds and returns their combined statistics; `None` when replaying a single seed.

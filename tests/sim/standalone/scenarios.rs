@@ -519,7 +519,8 @@ fn large_payloads_use_the_fixed_buffer_if_there_is_one() {
         let subs = [0, 1].map(|at| scenario.subscribe(at, "big"));
         for count in 1..=3 {
             scenario.publish(2, "big", 100_000);
-            scenario.wait("the message", |it| subs.iter().all(|sub| it.got(*sub) == count));
+            scenario
+                .wait("the message", |scenario| subs.iter().all(|sub| scenario.got(*sub) == count));
         }
         let counters = scenario.server.counters();
         let expected = if pool_bytes == 0 || refuses_pool { (0, 6) } else { (6, 0) };
@@ -564,7 +565,7 @@ fn slow_connections_do_not_keep_the_registered_pool() {
             scenario.flush(2);
         } else {
             (2..6).for_each(|at| scenario.clients[at].peer.resume());
-            scenario.wait("the backlog", |it| slow.iter().all(|sub| it.got(*sub) == 4));
+            scenario.wait("the backlog", |scenario| slow.iter().all(|sub| scenario.got(*sub) == 4));
         }
         scenario.server.end();
     }

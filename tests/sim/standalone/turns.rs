@@ -54,15 +54,15 @@ impl Bench {
 
     /// A counter of one shard.
     fn count(&mut self, shard: usize, of: fn(&ShardReport) -> u64) -> u64 {
-        of(self.server.reports().iter().find(|it| it.shard.index() == shard).unwrap())
+        of(self.server.reports().iter().find(|report| report.shard.index() == shard).unwrap())
     }
 
     /// Lets client 0 publish to changing subjects. Returns the mean messages per turn of a shard.
     fn flood(&mut self, shard: usize) -> u64 {
         const PAIRS: usize = 15_000;
-        let before = self.count(shard, |it| it.counters.turns);
+        let before = self.count(shard, |report| report.counters.turns);
         self.send(0, &"PUB bulk.a 4\r\nbulk\r\nPUB bulk.b 4\r\nbulk\r\n".repeat(PAIRS));
-        2 * PAIRS as u64 / (self.count(shard, |it| it.counters.turns) - before)
+        2 * PAIRS as u64 / (self.count(shard, |report| report.counters.turns) - before)
     }
 
     /// Runs only one shard, without advancing time.
@@ -136,7 +136,7 @@ fn subscriptions_are_removed_in_short_turns_beside_a_low_rate_connection() {
     let before = bench.server.counters().turns;
     bench.peers[0].reset();
     bench.server.run_for(LULL);
-    assert_eq!(bench.count(0, |it| it.subscriptions_open), 0);
+    assert_eq!(bench.count(0, |report| report.subscriptions_open), 0);
     assert!(bench.server.counters().turns - before > MANY / 50);
     bench.server.end();
 }
@@ -172,7 +172,7 @@ fn repeated_messages_without_recipients_are_matched_once() {
     let mut bench = Bench::new(1, 1);
     bench.send(0, "SUB own 1\r\n");
     assert_eq!(bench.send(0, &numbered("PUB own", 0..1_000)), "");
-    assert!(bench.count(0, |it| it.sublist.matches) < 10);
+    assert!(bench.count(0, |report| report.sublist.matches) < 10);
     assert_eq!(bench.server.counters().unrouted_msgs, 1_000);
     bench.server.end();
 }
@@ -187,7 +187,7 @@ fn runs_cross_shards_without_matching_each_message() {
         assert!(bench.send(at, "") == numbered("MSG run 1", 0..MESSAGES), "client {at}");
     }
     for shard in 0..3 {
-        let matches = bench.count(shard, |it| it.sublist.matches);
+        let matches = bench.count(shard, |report| report.sublist.matches);
         assert!(matches < MESSAGES as u64 / 100, "{matches} matches on shard {shard}");
     }
     let (counters, messages) = (bench.server.counters(), MESSAGES as u64);

@@ -92,13 +92,15 @@ pub fn delete(world: &mut World, index: usize) {
 /// skipped nothing.
 pub fn drain_consumers(world: &mut World) {
     let mut consumers = Vec::new();
-    for index in live_streams(world).into_iter().filter(|it| world.streams[*it].is_strict()) {
+    for index in live_streams(world).into_iter().filter(|index| world.streams[*index].is_strict()) {
         let all = world.streams[index].consumers.iter().enumerate();
-        consumers.extend(all.filter(|(_, it)| it.created.is_some()).map(|(at, _)| (index, at)));
+        consumers.extend(
+            all.filter(|(_, consumer)| consumer.created.is_some()).map(|(at, _)| (index, at)),
+        );
     }
     // A NAK delay ends later by as much as the clock of its leader was ahead.
     for machine in &world.machines {
-        machine.process.iter().for_each(|it| it.ring.jump_clock(world.skew));
+        machine.process.iter().for_each(|process| process.ring.jump_clock(world.skew));
     }
     world.skew *= 2;
     eventually(world, |world| {
@@ -142,20 +144,20 @@ fn healthy_reports(world: &mut World) -> Result<Vec<JetStreamReport>, String> {
     for server in 0..world.machines.len() {
         let machine = &mut world.machines[server];
         machine.start(&mut world.sim);
-        let process = machine.process.as_ref().filter(|it| it.is_running());
+        let process = machine.process.as_ref().filter(|process| process.is_running());
         let report =
             process.ok_or_else(|| format!("n{server} is shutting down"))?.report(&mut world.sim);
         // A removed server joins as a new member when it restarts. One that has found its WAL
         // corrupt while it was running repairs it during recovery.
         let needs_restart =
             |error: &str| error.contains("was removed") || error.contains(".wal: corrupt");
-        if report.problems.iter().any(|it| needs_restart(&it.error)) {
+        if report.problems.iter().any(|problem| needs_restart(&problem.error)) {
             world.kill(server, false);
         }
         reports.push(report);
     }
     let mut problems =
-        reports.iter().enumerate().filter_map(|(at, it)| Some((at, it.problems.first()?)));
+        reports.iter().enumerate().filter_map(|(at, report)| Some((at, report.problems.first()?)));
     match problems.next() {
         Some((server, problem)) => Err(format!("n{server}: {}", problem.error)),
         None => Ok(reports),
@@ -176,11 +178,12 @@ fn read_back(world: &mut World, index: usize) {
     eventually(world, |world| {
         let first = world.calls.len();
         requests.drain(..).for_each(|request| _ = world.send(index, request));
-        world
-            .run_until(TIMEOUT, |it| it.calls[first..].iter().rev().all(|it| it.outcome.is_some()));
-        let failed = world.calls[first..].iter().filter(|it| !it.has_read());
-        requests.extend(failed.map(|it| it.request.clone()));
-        requests.first().map_or(Ok(()), |it| Err(format!("S{index} {it:?} fails")))
+        world.run_until(TIMEOUT, |world| {
+            world.calls[first..].iter().rev().all(|call| call.outcome.is_some())
+        });
+        let failed = world.calls[first..].iter().filter(|call| !call.has_read());
+        requests.extend(failed.map(|call| call.request.clone()));
+        requests.first().map_or(Ok(()), |request| Err(format!("S{index} {request:?} fails")))
     });
 }
 
@@ -198,8 +201,8 @@ fn probe(world: &mut World, index: usize) -> Result<(), String> {
 fn compare_replicas(stream: &Stream, reports: &[JetStreamReport]) -> Result<(), String> {
     let name = &stream.name;
     let replicas: Vec<_> =
-        reports.iter().filter_map(|it| it.details.get("APP")?.streams.get(name)).collect();
-    let states: Vec<_> = replicas.iter().map(|it| summary(it)).collect();
+        reports.iter().filter_map(|report| report.details.get("APP")?.streams.get(name)).collect();
+    let states: Vec<_> = replicas.iter().map(|replica| summary(replica)).collect();
     if states.windows(2).any(|pair| pair[0] != pair[1]) {
         return Err(format!("the replicas of {name} differ: {}", json!(states)));
     }
@@ -218,17 +221,18 @@ fn compare_replicas(stream: &Stream, reports: &[JetStreamReport]) -> Result<(), 
 
 /// The state of a replica that does not depend on its role.
 fn summary(replica: &Value) -> Value {
-    let consumer = |it: &Value| {
-        let pairs = ["delivered", "ack_floor"].map(|pair| &it[pair]);
+    let consumer = |info: &Value| {
+        let pairs = ["delivered", "ack_floor"].map(|pair| &info[pair]);
         json!([
-            it["name"],
-            pairs.map(|it| [&it["stream_seq"], &it["consumer_seq"]]),
-            it["num_ack_pending"]
+            info["name"],
+            pairs.map(|pair| [&pair["stream_seq"], &pair["consumer_seq"]]),
+            info["num_ack_pending"]
         ])
     };
     let mut consumers: Vec<_> =
         replica["consumer_detail"].as_array().into_iter().flatten().map(consumer).collect();
     consumers.sort_by_key(Value::to_string);
-    let state = ["messages", "bytes", "first_seq", "last_seq"].map(|it| &replica["state"][it]);
+    let state =
+        ["messages", "bytes", "first_seq", "last_seq"].map(|field| &replica["state"][field]);
     json!([state, consumers])
 }

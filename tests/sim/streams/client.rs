@@ -97,12 +97,12 @@ impl Client {
 impl Response {
     fn new(message: &Delivered<'_>) -> Self {
         let from_subject = || message.subject.rsplit('.').next().unwrap().parse().unwrap();
-        let code = message.headers.and_then(|it| it.strip_prefix(b"NATS/1.0 "));
+        let code = message.headers.and_then(|headers| headers.strip_prefix(b"NATS/1.0 "));
         Self {
             request: message.sid.parse().unwrap_or_else(|_| from_subject()),
             subject: message.subject.to_owned(),
             reply: message.reply.map(str::to_owned),
-            status: code.map(|it| std::str::from_utf8(&it[..3]).unwrap().parse().unwrap()),
+            status: code.map(|code| std::str::from_utf8(&code[..3]).unwrap().parse().unwrap()),
             headers: String::from_utf8_lossy(message.headers.unwrap_or_default()).into(),
             payload: message.payload.to_vec(),
         }

@@ -101,7 +101,7 @@ impl Machine {
             return;
         };
         // A crash may tear the copy of the manifest that is being written.
-        let is_intact = found.errors.iter().all(|it| it.to_string().contains("manifest"));
+        let is_intact = found.errors.iter().all(|error| error.to_string().contains("manifest"));
         let is_complete = found.lost.is_empty() || self.faults.has_corrupt_peer;
         assert!(is_intact && is_complete, "{} has {found:?}", self.name);
     }
@@ -176,7 +176,8 @@ fn config(name: &str, ip: IpAddr, plan: &Plan) -> String {
     if plan.servers == 1 {
         return standalone;
     }
-    let routes = (0..plan.servers).map(|it| format!("\"nats://{}:{ROUTE_PORT}\"", ip_of(it)));
+    let routes =
+        (0..plan.servers).map(|number| format!("\"nats://{}:{ROUTE_PORT}\"", ip_of(number)));
     let routes = routes.collect::<Vec<_>>().join(", ");
     format!(
         "{standalone}

@@ -78,7 +78,7 @@ fn run_seeds(name: &str, usual: Range<u64>, plan: fn(u64) -> Plan) {
         match try_run(&plan(seed)) {
             Ok(covered) => coverage.merge(covered),
             Err(error) => {
-                eprintln!("replay: SEED={seed} cargo test --test sim {name} -- --nocapture");
+                eprintln!("replay: SEED={seed} cargo test -p ringmesh-sim {name} -- --nocapture");
                 failures.push(format!("SEED={seed}: {error:.300}"));
             }
         }

@@ -166,7 +166,9 @@ impl Nemesis {
                 }
                 machine.start(&mut world.sim);
             }
-            Repair::Resume => machine.process.iter_mut().for_each(|it| it.resume(&mut world.sim)),
+            Repair::Resume => {
+                machine.process.iter_mut().for_each(|process| process.resume(&mut world.sim))
+            }
             Repair::Disk => {
                 network.set_faults(self.plan.world.faults.clone());
                 machine.disk.set_free_space(None);
@@ -192,15 +194,22 @@ impl Nemesis {
             | Fault::PowerLossAtWrite
             | Fault::Shutdown => self.stop(world, fault, server),
             Fault::PowerLossEverywhere => {
-                (0..world.machines.len()).for_each(|it| self.stop(world, Fault::PowerLoss, it));
+                (0..world.machines.len())
+                    .for_each(|index| self.stop(world, Fault::PowerLoss, index));
             }
             Fault::Pause => {
-                world.machines[server].process.iter_mut().for_each(|it| it.pause(&mut world.sim));
+                world.machines[server]
+                    .process
+                    .iter_mut()
+                    .for_each(|process| process.pause(&mut world.sim));
                 self.schedule(world, server, Repair::Resume);
             }
             Fault::ClockJump => {
                 let span = random_span(&mut world.rng, Duration::from_secs(120));
-                world.machines[server].process.iter().for_each(|it| it.ring.jump_clock(span));
+                world.machines[server]
+                    .process
+                    .iter()
+                    .for_each(|process| process.ring.jump_clock(span));
                 world.skew += span;
             }
             Fault::FullDisk | Fault::NoSpace | Fault::StalledDisk | Fault::IoErrors => {
@@ -239,7 +248,7 @@ impl Nemesis {
                 machine.crash_at = Some(machine.disk.counts().mutations + writes)
             }
             Fault::PowerLossAtWrite => machine.disk.cut_power_after(writes),
-            Fault::Shutdown => machine.process.iter_mut().for_each(|it| it.shut_down()),
+            Fault::Shutdown => machine.process.iter_mut().for_each(|process| process.shut_down()),
             _ => world.kill(server, fault == Fault::PowerLoss),
         }
         self.schedule(world, server, Repair::Start);
@@ -260,7 +269,7 @@ impl Nemesis {
         tracing::info!("a bit flips in {} of n{victim}", path.display());
         if matches!(class, "seg" | "wal") {
             world.on_unreliable(victim);
-            world.machines.iter_mut().for_each(|it| it.faults.has_corrupt_peer = true);
+            world.machines.iter_mut().for_each(|machine| machine.faults.has_corrupt_peer = true);
         }
         world.run_for(Duration::from_millis(300));
         // Otherwise caches and the next checkpoint mostly hide it.
@@ -278,7 +287,7 @@ fn approach(world: &mut World) {
         return world.run_for(delay);
     }
     let streams = workload::live_streams(world).into_iter();
-    let writes: Vec<_> = streams.map(|it| workload::publish(world, it)).collect();
+    let writes: Vec<_> = streams.map(|index| workload::publish(world, index)).collect();
     let is_acknowledged = |world: &World, call: usize| {
         matches!(world.calls[call].outcome, Some(Ok(_)))
             && !world.streams[world.calls[call].stream].spec.is_memory
@@ -324,7 +333,8 @@ fn break_disk(world: &mut World, fault: Fault, server: usize) {
 
 pub fn partition(world: &mut World, fault: Fault, server: usize) {
     let (network, ip) = (world.sim.world(), world.machines[server].ip);
-    let mut others: Vec<_> = world.machines.iter().map(|it| it.ip).filter(|it| *it != ip).collect();
+    let mut others: Vec<_> =
+        world.machines.iter().map(|machine| machine.ip).filter(|machine| *machine != ip).collect();
     world.rng.shuffle(&mut others);
     let can_send = world.rng.happens(5_000);
     for other in others.into_iter().take(if fault == Fault::Partition { 1 } else { usize::MAX }) {

@@ -59,7 +59,9 @@ impl ShardThread {
     fn turn(&mut self) -> io::Result<()> {
         let Startup { shards, started, first } = &*self.startup;
         if started.get() == *shards {
-            self.listeners.drain(..).for_each(|(it, kind)| self.shard.listen(it, kind, *shards));
+            self.listeners
+                .drain(..)
+                .for_each(|(socket, kind)| self.shard.listen(socket, kind, *shards));
         }
         self.shard.turn(Duration::MAX)?;
         if !self.has_started && self.shard.engine_mut().has_started_jetstream() {
@@ -211,7 +213,7 @@ impl Process {
             let sender = sender.clone();
             ShardCommand::Report {
                 request: ReportRequest { jetstream: Some(details.clone()), ..Default::default() },
-                respond: Box::new(move |it| sender.send(it.jetstream.unwrap()).unwrap()),
+                respond: Box::new(move |report| sender.send(report.jetstream.unwrap()).unwrap()),
             }
         });
         let mut reports = Vec::new();

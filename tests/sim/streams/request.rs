@@ -82,7 +82,8 @@ impl Request {
                     on_stream("MSG.DELETE", json!({ "seq": seq, "no_erase": id % 4 != 0 }))
                 }
                 Removal::Purge { below, subject } => {
-                    let filter = subject.map(|it| stream.messages.subject(it)).unwrap_or_default();
+                    let filter =
+                        subject.map(|index| stream.messages.subject(index)).unwrap_or_default();
                     on_stream("PURGE", json!({ "seq": below.unwrap_or(0), "filter": filter }))
                 }
             },
@@ -234,7 +235,7 @@ fn publication(stream: &Stream, id: usize) -> Message {
     let write = &stream.messages.writes[id];
     let headers = [
         write.has_id.then(|| format!("Nats-Msg-Id: {id}\r\n")),
-        write.expected.map(|it| format!("Nats-Expected-Last-Subject-Sequence: {it}\r\n")),
+        write.expected.map(|seq| format!("Nats-Expected-Last-Subject-Sequence: {seq}\r\n")),
     ];
     Message {
         subject: stream.messages.subject(write.subject),

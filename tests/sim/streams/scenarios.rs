@@ -34,7 +34,8 @@ fn start() -> (World, usize) {
     audit::create(&mut world, 0);
     audit::insist(&mut world, 0, &Request::Publish(0));
     let info = audit::insist(&mut world, 0, &Request::Info);
-    let leader = world.machines.iter().position(|it| info["cluster"]["leader"] == it.name);
+    let leader =
+        world.machines.iter().position(|machine| info["cluster"]["leader"] == machine.name);
     (world, leader.unwrap())
 }
 
@@ -42,7 +43,7 @@ fn start() -> (World, usize) {
 fn depose(world: &mut World, leader: usize, request: &Request) {
     nemesis::partition(world, Fault::Isolate, leader);
     let first = world.calls.len();
-    while !world.calls[first..].iter().any(|it| matches!(it.outcome, Some(Ok(_)))) {
+    while !world.calls[first..].iter().any(|call| matches!(call.outcome, Some(Ok(_)))) {
         assert!(world.calls.len() < 500, "no new leader confirms {request:?}");
         world.send_to((leader + 1) % 3, 0, request.clone());
         world.run_for(20 * MILLISECOND);
@@ -105,7 +106,7 @@ fn a_follower_acknowledges_only_persisted_entries() {
     const WRITES: usize = 20;
     let (mut world, leader) = start();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
-    followers.iter().for_each(|it| world.machines[*it].disk.set_stalled(true));
+    followers.iter().for_each(|index| world.machines[*index].disk.set_stalled(true));
     for _ in 0..=WRITES {
         world.streams[0].messages.new_write(0, 0, &mut world.rng).has_id = true;
     }

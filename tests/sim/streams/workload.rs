@@ -28,7 +28,7 @@ pub fn prepare(world: &mut World) {
 }
 
 pub fn live_streams(world: &World) -> Vec<usize> {
-    (0..world.streams.len()).filter(|it| world.streams[*it].phase == Phase::Live).collect()
+    (0..world.streams.len()).filter(|index| world.streams[*index].phase == Phase::Live).collect()
 }
 
 /// A random stream that exists.
@@ -109,8 +109,8 @@ pub fn acknowledge_next(world: &mut World, ack: Option<Ack>) {
 
 fn is_congested(world: &World, index: usize) -> bool {
     let now = world.now();
-    let recent = world.calls.iter().rev().take_while(|it| now - it.sent_at <= TIMEOUT);
-    recent.filter(|it| it.stream == index && it.outcome.is_none()).count() >= CONCURRENCY_MAX
+    let recent = world.calls.iter().rev().take_while(|call| now - call.sent_at <= TIMEOUT);
+    recent.filter(|call| call.stream == index && call.outcome.is_none()).count() >= CONCURRENCY_MAX
 }
 
 fn bucket_request(world: &mut World, index: usize) -> Request {
@@ -133,7 +133,8 @@ fn stream_request(world: &mut World, index: usize) -> Request {
     // Recent messages are those that a crash or a failover could undo.
     let seq = last.saturating_sub(rng.below_u64(6)).max(1);
     let subject = rng.happens(5_000).then(|| rng.below(SUBJECTS));
-    let unresolved = messages.writes.iter().rposition(|it| it.has_id && it.revealed.is_none());
+    let unresolved =
+        messages.writes.iter().rposition(|write| write.has_id && write.revealed.is_none());
     match (rng.below(100), unresolved) {
         (0..25, _) if consumers[consumer].created.is_none() => Request::CreateConsumer(consumer),
         (0..25, _) => Request::Pull { consumer, batch: rng.between(1, 6) },

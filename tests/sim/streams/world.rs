@@ -172,7 +172,7 @@ impl World {
     fn on_exit(&mut self, server: usize) {
         self.calm_since = Some(self.next_tick());
         self.on_fault();
-        let volatile = self.streams.iter_mut().filter(|it| it.spec.is_memory);
+        let volatile = self.streams.iter_mut().filter(|stream| stream.spec.is_memory);
         volatile.for_each(|stream| stream.on_casualty(server));
     }
 
@@ -213,7 +213,7 @@ impl World {
     fn client(&mut self, server: usize, user: &'static str) -> Option<&Client> {
         let process = self.machines[server].process.as_ref()?.id;
         let known = self.clients.get(&(server, user));
-        if known.is_none_or(|it| it.process != process || it.is_closed()) {
+        if known.is_none_or(|client| client.process != process || client.is_closed()) {
             let client = Client::connect(self.sim.world(), &self.machines[server], user, self.tick);
             self.clients.insert((server, user), client?);
         }

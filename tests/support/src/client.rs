@@ -301,7 +301,8 @@ impl Client {
         self.publish_with_reply(subject, &inbox, "?");
         self.unsubscribe(sid);
         self.flush();
-        let found = self.pending.iter().any(|it| it.sid == sid && it.is_no_responders());
+        let found =
+            self.pending.iter().any(|message| message.sid == sid && message.is_no_responders());
         self.pending.retain(|message| message.sid != sid);
         found
     }
@@ -442,7 +443,7 @@ impl Client {
     #[track_caller]
     fn read_message(&mut self, has_headers: bool, args: &str) -> Option<Message> {
         let mut fields: Vec<_> = args.split_ascii_whitespace().collect();
-        let mut size = || fields.pop().and_then(|it| it.parse::<usize>().ok()).expect(args);
+        let mut size = || fields.pop().and_then(|field| field.parse::<usize>().ok()).expect(args);
         let total = size();
         let header_len = if has_headers { size() } else { 0 };
         let sid = if self.is_leaf { 0 } else { fields.remove(1).parse().expect(args) };

@@ -101,7 +101,7 @@ impl Client {
         let response = poll(|| {
             attempts += 1;
             self.publish_message(subject, &inbox, headers, payload.as_bytes());
-            self.message_within(sid, RESEND_INTERVAL).filter(|it| !it.is_no_responders())
+            self.message_within(sid, RESEND_INTERVAL).filter(|reply| !reply.is_no_responders())
         });
         self.unsubscribe(sid);
         if attempts > 1 {

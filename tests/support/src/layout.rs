@@ -33,7 +33,9 @@ pub fn layouts(nodes: usize) -> Vec<Layout> {
         match mix {
             "nats-server" => layouts.push(Layout(vec![Kind::NatsServer; nodes])),
             "ringmesh" => layouts.push(Layout((0..nodes).map(ringmesh).collect())),
-            "mixed" => layouts.extend((0..nodes).filter(|it| is_full() || *it == 1).map(mixed)),
+            "mixed" => {
+                layouts.extend((0..nodes).filter(|position| is_full() || *position == 1).map(mixed))
+            }
             _ => panic!("CLUSTER_MIXES: {mix:?} is not ringmesh, mixed or nats-server"),
         }
     }

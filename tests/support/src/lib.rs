@@ -74,7 +74,7 @@ pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
 pub fn cluster_dir() -> tempfile::TempDir {
     const TMPFS: &str = "/dev/shm";
     const FREE_BYTES_MIN: u64 = 4 << 30;
-    let free_bytes = rustix::fs::statvfs(TMPFS).map_or(0, |it| it.f_bavail * it.f_frsize);
+    let free_bytes = rustix::fs::statvfs(TMPFS).map_or(0, |stats| stats.f_bavail * stats.f_frsize);
     let is_usable = free_bytes >= FREE_BYTES_MIN && !is_full();
     let in_memory = is_usable.then(|| tempfile::tempdir_in(TMPFS).ok()).flatten();
     in_memory.unwrap_or_else(|| tempfile::tempdir().unwrap())
@@ -110,7 +110,9 @@ pub fn files_containing(
 ) -> Vec<(std::path::PathBuf, usize)> {
     let mut found = Vec::new();
     // A running server may remove files meanwhile.
-    for path in std::fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path()) {
+    for path in
+        std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+    {
         if path.is_dir() {
             found.extend(files_containing(&path, text));
         } else if let Ok(bytes) = std::fs::read(&path) {

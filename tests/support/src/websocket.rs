@@ -105,7 +105,7 @@ impl<S: Read + Write> WebSocket<S> {
         let mut payload = vec![0; len];
         self.stream.read_exact(&mut payload)?;
         if head[0] & 0x0f == 8 {
-            let code = payload.get(..2).map_or(0, |it| u16::from_be_bytes([it[0], it[1]]));
+            let code = payload.get(..2).map_or(0, |bytes| u16::from_be_bytes([bytes[0], bytes[1]]));
             let text = String::from_utf8(payload.get(2..).unwrap_or_default().to_vec()).unwrap();
             self.end = Some((code, text));
             return Ok(false);

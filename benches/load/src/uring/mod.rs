@@ -174,7 +174,9 @@ impl Run {
         }
         // The last acknowledgements must reach the server before its counts are verified.
         let deadline = sys::now_ns() + schedule.lost_after_ns;
-        while self.connections.iter().any(|it| it.is_writing()) && sys::now_ns() < deadline {
+        while self.connections.iter().any(|connection| connection.is_writing())
+            && sys::now_ns() < deadline
+        {
             poll_ring().await?;
         }
         self.fault.take().map_or(Ok(()), Err)

@@ -140,8 +140,10 @@ impl Consumer {
         }
         let is_drained = info["num_pending"] == 0 && info["num_ack_pending"] == 0;
         let floor = if is_drained { messages.last_seq.at(span.sent) } else { 0 };
-        for seq in messages.stored.range(..=floor.max(self.ack_floor.latest())).map(|it| *it.0) {
-            let is_settled = self.messages.get(&seq).is_some_and(|it| it.may_be_done)
+        for seq in
+            messages.stored.range(..=floor.max(self.ack_floor.latest())).map(|entry| *entry.0)
+        {
+            let is_settled = self.messages.get(&seq).is_some_and(|message| message.may_be_done)
                 || !self.matches(seq, messages)
                 || messages.may_be_removed(seq);
             assert!(is_settled, "{name} has skipped message {seq}");
@@ -149,6 +151,6 @@ impl Consumer {
     }
 
     fn matches(&self, seq: u64, messages: &Messages) -> bool {
-        self.filter.is_none() || messages.write_at(seq).map(|it| it.subject) == self.filter
+        self.filter.is_none() || messages.write_at(seq).map(|write| write.subject) == self.filter
     }
 }

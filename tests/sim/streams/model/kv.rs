@@ -31,9 +31,10 @@ impl Specification for Register {
     fn apply(operation: &Operation, current: &u64) -> (bool, u64) {
         match *operation {
             Operation::Read(revision) => (revision == *current, *current),
-            Operation::Write { revision, expected } => {
-                (revision > *current && expected.is_none_or(|it| it == *current), revision)
-            }
+            Operation::Write { revision, expected } => (
+                revision > *current && expected.is_none_or(|expected| expected == *current),
+                revision,
+            ),
         }
     }
 }
@@ -45,7 +46,7 @@ impl Register {
     }
 
     pub(super) fn check(&self, subject: usize, messages: &Messages) {
-        let reads = self.reads.iter().map(|(span, it)| (*span, Operation::Read(*it)));
+        let reads = self.reads.iter().map(|(span, seq)| (*span, Operation::Read(*seq)));
         let operations: Vec<_> = reads.chain(self.writes(subject, messages)).collect();
         let mut events = Vec::new();
         for (process, (span, operation)) in operations.iter().enumerate() {
@@ -53,7 +54,8 @@ impl Register {
             events.push((span.received, process, Action::Response(*operation)));
         }
         events.sort_by_key(|(tick, ..)| *tick);
-        let actions: Vec<_> = events.into_iter().map(|(_, process, it)| (process, it)).collect();
+        let actions: Vec<_> =
+            events.into_iter().map(|(_, process, action)| (process, action)).collect();
         assert!(
             actions.is_empty()
                 || WGLChecker::<Self>::is_linearizable(History::from_actions(actions)),
@@ -65,7 +67,9 @@ impl Register {
     /// The writes that somebody has observed. The others cannot explain any response.
     fn writes(&self, subject: usize, messages: &Messages) -> Vec<(Span, Operation)> {
         let (mut writes, mut first_unresolved) = (BTreeMap::new(), None::<Tick>);
-        for write in messages.writes.iter().filter(|it| it.subject == subject && it.attempts > 0) {
+        for write in
+            messages.writes.iter().filter(|write| write.subject == subject && write.attempts > 0)
+        {
             if let Some((revision, received)) = write.revealed {
                 writes.insert(revision, (Span { sent: write.sent, received }, write.expected));
             } else {
@@ -73,7 +77,9 @@ impl Register {
             }
         }
         // A rejected update reveals a revision, but not which of the unresolved writes has it.
-        for (Span { received, .. }, revision) in self.reads.iter().filter(|it| it.1 > 0).copied() {
+        for (Span { received, .. }, revision) in
+            self.reads.iter().filter(|read| read.1 > 0).copied()
+        {
             if let Some(sent) = first_unresolved.filter(|sent| *sent < received) {
                 writes.entry(revision).or_insert((Span { sent, received }, None));
             }

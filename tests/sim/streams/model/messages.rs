@@ -103,7 +103,9 @@ impl Messages {
         let id = payload.split(|byte| *byte == b' ').next().map(String::from_utf8_lossy);
         let id = id.and_then(|id| id.parse::<usize>().ok()).filter(|id| {
             let write = self.writes.get(*id);
-            write.is_some_and(|it| it.payload == payload && self.subject(it.subject) == subject)
+            write.is_some_and(|write| {
+                write.payload == payload && self.subject(write.subject) == subject
+            })
         });
         let id = id.unwrap_or_else(|| panic!("{name}: nobody has published what is at {seq}"));
         let was_removed = self.removed.get(&seq).is_some_and(|at| *at < span.sent);
@@ -142,7 +144,7 @@ impl Messages {
             Removal::Purge { below, subject } => (1..=self.last_seq.at(span.sent))
                 .filter(|seq| below.is_none_or(|below| *seq < below))
                 .filter(|seq| {
-                    subject.is_none() || self.write_at(*seq).map(|it| it.subject) == subject
+                    subject.is_none() || self.write_at(*seq).map(|write| write.subject) == subject
                 })
                 .collect(),
         };
@@ -162,7 +164,7 @@ impl Messages {
                     })
             }
         };
-        self.retained.is_some_and(|it| seq + it <= self.writes.len() as u64)
+        self.retained.is_some_and(|retained| seq + retained <= self.writes.len() as u64)
             || self.removals.iter().any(covers)
     }
 

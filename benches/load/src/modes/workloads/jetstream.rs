@@ -72,7 +72,7 @@ impl Stream {
         loop {
             let info = api.request(endpoint, &json!({}))?;
             let found = |pointer| info.pointer(pointer).unwrap_or(&Value::Null);
-            let Some((pointer, count)) = counts.iter().find(|(it, count)| found(it) != count)
+            let Some((pointer, count)) = counts.iter().find(|(key, count)| found(key) != count)
             else {
                 return Ok(());
             };

@@ -153,7 +153,9 @@ impl Requesters {
     fn number(&self, connection: usize, response: &Message<'_>) -> Result<u64, Fault> {
         let token = response.subject().rsplit(|&byte| byte == b'.').next();
         let number = token.and_then(|token| std::str::from_utf8(token).ok()?.parse().ok());
-        number.filter(|&it| self.sender(it) == connection).ok_or_else(|| unexpected(response))
+        number
+            .filter(|&number| self.sender(number) == connection)
+            .ok_or_else(|| unexpected(response))
     }
 }
 
