@@ -60,13 +60,13 @@ pub struct ServerKeys {
 /// Server metadata included in requests.
 #[derive(Clone, Debug, Default)]
 pub struct ServerDetails {
-    /// Its name.
+    /// The server's name.
     pub name: String,
-    /// Where it listens.
+    /// Where the server listens.
     pub host: String,
     /// The compatible nats-server version.
     pub version: String,
-    /// Its cluster; empty where there is none.
+    /// The server's cluster; empty where there is none.
     pub cluster: String,
     /// `server_tags`
     pub tags: Vec<String>,
@@ -74,7 +74,7 @@ pub struct ServerDetails {
 
 /// The configuration of one callout service.
 pub struct Callout {
-    /// The name of its account.
+    /// The name of the service's account.
     pub account: String,
     /// The service's public signing keys. The first is the subject of requests.
     pub signers: Vec<String>,
@@ -92,13 +92,13 @@ pub struct Callout {
 pub struct CalloutClient {
     /// The connection id.
     pub cid: u64,
-    /// Its address.
+    /// The client's address.
     pub address: IpAddr,
-    /// The kind of its connection.
+    /// The kind of the client's connection.
     pub connection: ConnectionTypes,
-    /// Its credentials.
+    /// The client's credentials.
     pub login: Login,
-    /// The nonce of its INFO.
+    /// The nonce of the client's INFO.
     pub nonce: Option<Box<str>>,
     /// `name` of CONNECT.
     pub name: Box<str>,
@@ -116,13 +116,13 @@ pub struct CalloutClient {
 
 /// The client's TLS session.
 pub struct CalloutClientTls {
-    /// Such as `1.3`.
+    /// The TLS version, such as `1.3`.
     pub version: &'static str,
     /// The cipher suite.
     pub cipher: &'static str,
-    /// The certificates that it presented. The handshake has not verified all of them.
+    /// The certificates that the client presented. The handshake has not verified all of them.
     pub certificates: Vec<CertificateDer<'static>>,
-    /// The TLS configuration of its listener, unless a reload has removed that.
+    /// The TLS configuration of the client's listener, unless a reload has removed that.
     pub acceptor: Option<TlsAcceptor>,
 }
 
@@ -143,9 +143,9 @@ pub struct Admission {
     pub account: Box<str>,
     /// The user name.
     pub user: Box<str>,
-    /// Its permissions; without, everything is allowed.
+    /// The user's permissions; `None` allows everything.
     pub permissions: Option<Arc<Permissions>>,
-    /// Its payload and subscription limits.
+    /// The user's payload and subscription limits.
     pub limits: SessionLimits,
     /// When the authorization expires.
     pub expiry: Option<Expiry>,
@@ -164,11 +164,11 @@ pub enum Denial {
     Jwt(JwtError),
     /// The response claims are invalid.
     Claims(&'static str),
-    /// It is for another client, or another server.
+    /// The response is for another client, or another server.
     Misdirected(&'static str),
     /// The signing key is unknown.
     Signer,
-    /// It claims to be issued for this account, which is not that of the service.
+    /// The response claims to be issued for this account, which is not that of the service.
     ResponseAccount(Box<str>),
     /// The service rejected the client with this error.
     Refused(Box<str>),
@@ -271,7 +271,8 @@ impl Callout {
         claims["jti"] =
             BASE32_NOPAD.encode(&Sha512_256::digest(claims.to_string().as_bytes())).into();
         let signed = jwt::sign(&self.keys.signing, &claims)?;
-        let (mut body, mut header_len) = (signed.into_bytes(), 0);
+        let mut body = signed.into_bytes();
+        let mut header_len = 0;
         if let Some(key) = &self.xkey {
             let sealed = self.keys.sealing.seal(&body, &XKey::from_public_key(key)?)?;
             let own = self.keys.sealing.public_key();
@@ -370,7 +371,8 @@ impl Callout {
         let permissions =
             permissions.map_err(|_| Denial::User("its permissions contain an invalid subject"))?;
         if user.subject != pending.user {
-            let (expected, found) = (pending.user.clone(), user.subject);
+            let expected = pending.user.clone();
+            let found = user.subject;
             return Err(Denial::OtherUser { expected, found });
         }
         if let Some(target_accounts) = &self.target_accounts {
@@ -380,7 +382,7 @@ impl Callout {
             return Err(Denial::ConnectionType);
         }
         if !rights.src.is_empty()
-            && !rights.src.iter().any(|it| contains(it, callout_client.address))
+            && !rights.src.iter().any(|network| contains(network, callout_client.address))
         {
             return Err(Denial::User("it does not allow this address"));
         }
@@ -523,7 +525,8 @@ impl CalloutClient {
         info.insert("kind".into(), kind.into());
         // The service may check the signature itself.
         let nonce = self.nonce.as_deref().filter(|_| self.login.signature.is_some());
-        let (user, jwt) = (self.claimed(), self.jwt());
+        let user = self.claimed();
+        let jwt = self.jwt();
         for (key, text) in [
             ("user", &*user),
             ("name_tag", jwt.as_ref().map_or("", |jwt| &jwt.name)),
@@ -571,9 +574,11 @@ fn insert_if_set(object: &mut Map<String, Value>, key: &str, text: &str) {
 impl CalloutClientTls {
     fn claims(&self, now: Time) -> Value {
         let mut claims = json!({ "version": self.version, "cipher": self.cipher });
-        let path =
-            self.acceptor.as_ref().map(|it| it.verified_path(&self.certificates, now - Time::ZERO));
-        let chain: Vec<String> = path.iter().flatten().map(|it| pem(it)).collect();
+        let path = self
+            .acceptor
+            .as_ref()
+            .map(|acceptor| acceptor.verified_path(&self.certificates, now - Time::ZERO));
+        let chain: Vec<String> = path.iter().flatten().map(|der| pem(der)).collect();
         if !chain.is_empty() {
             claims["verified_chains"] = json!([chain]);
         }
@@ -585,7 +590,7 @@ impl CalloutClientTls {
 fn pem(certificate: &[u8]) -> String {
     /// Bytes of a line of 64 characters.
     const LINE: usize = 48;
-    let lines: String = certificate.chunks(LINE).map(|it| BASE64.encode(it) + "\n").collect();
+    let lines: String = certificate.chunks(LINE).map(|line| BASE64.encode(line) + "\n").collect();
     format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
 }
 
@@ -607,7 +612,8 @@ mod tests {
 
     /// A callout, the service's keys and a client.
     fn service(is_encrypted: bool) -> (Callout, KeyPair, XKey, CalloutClient) {
-        let (issuer, sealing) = (KeyPair::new_account(), XKey::new());
+        let issuer = KeyPair::new_account();
+        let sealing = XKey::new();
         let callout = Callout {
             account: "AUTH".to_owned(),
             signers: vec![issuer.public_key()],
@@ -649,7 +655,8 @@ mod tests {
 
     /// A response that admits the request's user with `rights`.
     fn response(issuer: &KeyPair, request: &Value, rights: &Value) -> String {
-        let (key, user) = (issuer.public_key(), &request["nats"]["user_nkey"]);
+        let key = issuer.public_key();
+        let user = &request["nats"]["user_nkey"];
         let mut nats = json!({"type": "user", "version": 2});
         nats.as_object_mut().unwrap().extend(rights.as_object().unwrap().clone());
         let jwt = json!({"iss": key, "sub": user, "aud": "APP", "exp": 2000, "nats": nats});

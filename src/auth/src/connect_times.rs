@@ -39,7 +39,8 @@ pub(super) fn expiry(
 /// The end of a window, if it is open. One that starts after its end spans midnight.
 fn end_of(window: &Window, now: &Zoned) -> Result<Option<i64>, jiff::Error> {
     let parse = |text: &str| Time::strptime("%H:%M:%S", text);
-    let (start, end) = (parse(&window.start)?, parse(&window.end)?);
+    let start = parse(&window.start)?;
+    let end = parse(&window.end)?;
     let day = match (start <= now.time(), now.time() < end, start > end) {
         (true, true, _) | (_, true, true) => now.date(),
         (true, false, true) => now.date().tomorrow()?,

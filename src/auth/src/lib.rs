@@ -1,11 +1,35 @@
-//! Authentication: [`Authenticator::check`] turns [`Credentials`] into an [`Identity`], for every
-//! listener.
+//! Authentication, accounts and permissions: who a peer is, and what it may do.
+//!
+//! The crate makes decisions and leaves the networking to its callers. It builds on `base`, `proto`
+//! and the certificates of `transport`. `config` and `server` construct its types from the
+//! configuration, `shard` and `mesh` authenticate connections with them, and `routing` applies the
+//! permissions to each delivery.
+//!
+//! # Logging in
+//!
+//! [`Authenticator::check`] turns [`Credentials`] into a [`Verdict`], for every listener. An
+//! accepted peer gets an [`Identity`]: its account, permissions, limits and expiry.
 //!
 //! Plaintext secrets are compared inline. bcrypt takes about 100 ms and would stall a shard, so it
 //! is returned as a [`HashJob`] for a worker thread. After a reload, clients are
 //! [rechecked](Authenticator::recheck). The session enforces the authentication timeout.
 //!
-//! Invariant: secrets are compared in constant time and never logged.
+//! # Modules
+//!
+//! | item | contents |
+//! |---|---|
+//! | [`account`] | the account table, with each account's limits, imports and mappings |
+//! | [`permissions`] | publish and subscribe rules, and the principals of messages |
+//! | [`jwt`], [`Trust`] | operator mode: decoding JWTs, and admitting users by them |
+//! | [`callout`] | authentication by an external service |
+//! | [`UserKey`] | the credentials with which this server logs in to another |
+//!
+//! # Invariants
+//!
+//! - Secrets are compared in constant time and never logged.
+//! - An account keeps its id for the life of the process, across reloads.
+//! - A message that a rule denies never reaches the user, whatever wildcard or queue group it has
+//!   subscribed with.
 
 #![forbid(unsafe_code)]
 
@@ -81,15 +105,16 @@ pub struct User {
     pub name: String,
     /// The user signs the nonce, and has no password.
     pub has_nkey: bool,
-    /// Plain, or a bcrypt hash. When empty, the client must not send another one.
+    /// The password in plaintext, or its bcrypt hash. If it is empty, the client must send no
+    /// password.
     pub password: String,
-    /// The account that it belongs to.
+    /// The account that the user belongs to.
     pub account: AccountId,
-    /// Its permissions; without, everything is allowed.
+    /// The user's permissions; `None` allows everything.
     pub permissions: Option<Arc<Permissions>>,
     /// The allowed connection types.
     pub connection_types: ConnectionTypes,
-    /// A certificate is its only credential, so its name alone never logs it in.
+    /// A certificate is the user's only credential, so its name alone never logs it in.
     pub needs_certificate: bool,
 }
 
@@ -112,9 +137,9 @@ pub struct Credentials<'a> {
     pub certificate: Option<VerifiedCertificate<'a>>,
     /// The nonce sent in INFO.
     pub nonce: Option<&'a str>,
-    /// The kind of its connection.
+    /// The kind of the client's connection.
     pub connection: ConnectionTypes,
-    /// Its address.
+    /// The client's address.
     pub address: IpAddr,
     /// The current time.
     pub now: Time,
@@ -144,15 +169,15 @@ impl Default for Credentials<'_> {
 pub struct Identity {
     /// The user name; `None` for anonymous and token clients.
     pub user: Option<Box<str>>,
-    /// The name in its JWT; empty without one.
+    /// The name in the user's JWT; empty without one.
     pub display_name: Box<str>,
-    /// The account that it belongs to.
+    /// The account that the user belongs to.
     pub account: AccountId,
-    /// The tags in its JWT.
+    /// The tags in the user's JWT.
     pub tags: Vec<Box<str>>,
-    /// The key that has signed its JWT, if it has one.
+    /// The key that has signed the user's JWT, if it has one.
     pub issuer: Option<Box<str>>,
-    /// Its permissions; without, everything is allowed.
+    /// The user's permissions; `None` allows everything.
     pub permissions: Option<Arc<Permissions>>,
     /// User and account limits, in addition to the server's.
     pub limits: SessionLimits,
@@ -231,7 +256,7 @@ pub enum Verdict {
 pub enum Recheck {
     /// Nothing that affects the client has changed.
     Unchanged,
-    /// Still valid, possibly with new permissions.
+    /// The credentials are still valid, possibly with new permissions.
     Valid(Identity),
     /// The user is no longer in this account. Reconnecting may succeed.
     Moved,
@@ -260,7 +285,7 @@ pub struct HashJob {
 pub struct Authenticator {
     rule: Rule,
     certificates: CertificatePolicy,
-    /// Some user logs in with a key.
+    /// Whether any user logs in with an nkey.
     has_nkeys: bool,
     /// The identity of a client without credentials.
     anonymous: Option<Anonymous>,
@@ -421,7 +446,8 @@ impl Authenticator {
     pub fn user_may_publish(&self, user: &str, account: AccountId, subject: &[u8]) -> Option<bool> {
         let Rule::Users(users) = &self.rule else { return None };
         let entry = users.get(user)?;
-        let is_permitted = entry.permissions.as_ref().is_none_or(|it| it.may_publish(subject));
+        let is_permitted =
+            entry.permissions.as_ref().is_none_or(|permissions| permissions.may_publish(subject));
         Some(entry.account == account && is_permitted)
     }
 
@@ -437,6 +463,7 @@ impl Authenticator {
         credentials: &Credentials<'_>,
         account: AccountId,
     ) -> Recheck {
+        // The client logged in under another certificate policy, so it has to connect again.
         if (self.certificates.is_required && !earlier.certificates.is_required)
             || self.maps_certificate(credentials) != earlier.maps_certificate(credentials)
         {
@@ -445,6 +472,8 @@ impl Authenticator {
         if let (Rule::Jwts(now), Rule::Jwts(before)) = (&self.rule, &earlier.rule) {
             return now.recheck(before, credentials, account);
         }
+        // A client without credentials is rechecked as the user that it became under the earlier
+        // configuration.
         let credentials = match &earlier.anonymous {
             Some(Anonymous::User(name)) if credentials.is_empty() => {
                 let Credentials { connection, certificate, .. } = *credentials;
@@ -653,7 +682,8 @@ impl HashJob {
     /// Whether another job has the same hash and the same secret, and so the same outcome.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
-        let (own, theirs) = (self.secret.as_bytes(), other.secret.as_bytes());
+        let own = self.secret.as_bytes();
+        let theirs = other.secret.as_bytes();
         self.hash == other.hash && own.ct_eq(theirs).into()
     }
 
@@ -778,7 +808,7 @@ impl Rule {
         }
     }
 
-    /// One of several users.
+    /// The user of this name, if the rule is a user list.
     fn user(&self, name: &str) -> Option<&Entry> {
         match self {
             Self::Users(users) => users.get(name),

@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn accepts_both_base64_alphabets() {
-        let (pair, other) = (KeyPair::new_user(), KeyPair::new_user());
+        let pair = KeyPair::new_user();
+        let other = KeyPair::new_user();
         let key = KeyPair::from_public_key(&pair.public_key()).unwrap();
         let nonce = nonce(1, 2);
         let signed = |pair: &KeyPair, bytes: &[u8]| pair.sign(bytes).unwrap();

@@ -26,7 +26,7 @@ use crate::permissions::{self, Permissions, Responses, Rules};
 /// The trusted accounts.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Trust {
-    /// Those with a JWT are trusted.
+    /// All accounts. Only those with a JWT are trusted.
     accounts: Arc<Accounts>,
     /// Users must be signed with signing keys, not with their accounts' own.
     is_strict: bool,
@@ -39,7 +39,7 @@ pub struct Trust {
 /// An account that an operator has signed.
 #[derive(Debug)]
 pub struct JwtAccount {
-    /// Its JWT.
+    /// The account's JWT.
     pub jwt: Jwt<Account>,
     /// The period in which both this JWT and its operator's are valid.
     validity: Validity,
@@ -52,21 +52,21 @@ pub struct JwtAccount {
 pub enum JwtRejection {
     /// There is no JWT.
     Missing,
-    /// It cannot be decoded as a user JWT.
+    /// The token cannot be decoded as a user JWT.
     Invalid(JwtError),
-    /// It fails validation.
+    /// The JWT fails validation.
     User(Invalid),
     /// No such account is known.
     UnknownAccount,
-    /// Its account is not in `resolver_pinned_accounts`.
+    /// The user's account is not in `resolver_pinned_accounts`.
     NotPinned,
     /// The time of day is not allowed.
     ConnectTimes(&'static str),
-    /// The account did not sign it.
+    /// The account did not sign the JWT.
     UnknownIssuer,
-    /// It sets permissions or limits although its signing key is scoped.
+    /// The JWT sets permissions or limits although its signing key is scoped.
     HasOwnRights,
-    /// The JWT of its account or operator is outside its validity period.
+    /// The JWT of the user's account or operator is outside its validity period.
     Account(Invalid),
     /// The account disallows bearer tokens.
     IsBearer,
@@ -74,11 +74,11 @@ pub enum JwtRejection {
     ConnectionType,
     /// The nonce is not signed with the user's key.
     Signature(SignatureError),
-    /// The account has revoked it.
+    /// The account has revoked the JWT.
     Revoked,
     /// The source address is not allowed.
     Address,
-    /// Its permissions contain an invalid subject.
+    /// The JWT's permissions contain an invalid subject.
     Permissions,
 }
 
@@ -115,7 +115,8 @@ enum Signatures {
 }
 
 impl PartialEq for JwtAccount {
-    /// Compared for each client at a reload.
+    /// Compares signatures rather than claims, because a reload compares the account of every
+    /// client.
     fn eq(&self, other: &Self) -> bool {
         self.jwt.signature == other.jwt.signature && self.validity == other.validity
     }
@@ -163,7 +164,8 @@ impl Trust {
         Self { sentinel, ..self }
     }
 
-    /// The client's JWT, or the sentinel if it is none. An MQTT client's may be any password.
+    /// The client's JWT, or the sentinel if the client presented nothing that decodes as one. An
+    /// MQTT client's password takes the place of the JWT, and may be any text.
     pub(super) fn or_sentinel(&self, presented: Option<Box<str>>) -> Option<Box<str>> {
         let Some(sentinel) = &self.sentinel else { return presented };
         let is_jwt = |text: &str| Jwt::<User>::decode_again(text).is_ok();
@@ -229,7 +231,8 @@ impl Trust {
         }
     }
 
-    /// The checks, in nats-server's order.
+    /// Validates a user JWT and builds its identity. The checks run in nats-server's order, so that
+    /// the same one fails first.
     fn identity(
         &self,
         presented: &Credentials<'_>,
@@ -335,6 +338,8 @@ impl JwtAccount {
         user: &Jwt<User>,
         rights: &Rights,
     ) -> Result<Option<Arc<Permissions>>, JwtRejection> {
+        // `rights_of` returns either the user's own rights or a scoped key's template. Only
+        // templates are expanded.
         let is_scoped = !std::ptr::eq(rights, &raw const user.claims.rights);
         let [mut publish, mut subscribe] = [&rights.r#pub, &rights.sub].map(Clone::clone);
         if is_scoped {
@@ -381,8 +386,8 @@ pub(super) fn compile(
     subscribe: Lists,
 ) -> Result<Option<Arc<Permissions>>, InvalidSubject> {
     let subjects = publish.allow.iter().chain(&publish.deny);
-    let are_valid = subjects.into_iter().all(|it| is_valid_filter(it.as_bytes()))
-        && subscribe.allow.iter().chain(&subscribe.deny).all(|it| is_subscription(it));
+    let are_valid = subjects.into_iter().all(|entry| is_valid_filter(entry.as_bytes()))
+        && subscribe.allow.iter().chain(&subscribe.deny).all(|entry| is_subscription(entry));
     if !are_valid {
         return Err(InvalidSubject);
     }
@@ -453,11 +458,12 @@ mod tests {
     #[test]
     fn earliest_expiry_wins() {
         let first = |user, account| {
-            Expiry::first(user, account).map(|it| (it.at.nanos() / NANOS, it.is_account))
+            Expiry::first(user, account)
+                .map(|expiry| (expiry.at.nanos() / NANOS, expiry.is_account))
         };
         assert_eq!(first(None, None), None);
         assert_eq!(first(Some(5), None), Some((5, false)));
         assert_eq!(first(Some(5), Some(3)), Some((3, true)));
-        assert_eq!(first(Some(i64::MAX), None).map(|it| it.1), Some(false));
+        assert_eq!(first(Some(i64::MAX), None).map(|expiry| expiry.1), Some(false));
     }
 }

@@ -23,16 +23,17 @@ pub(super) struct TemplateContext<'a> {
 impl TemplateContext<'_> {
     /// Expands all templates; `None` if one is invalid or exceeds the limits.
     pub(super) fn expand(&self, lists: &Lists) -> Option<Lists> {
-        let (mut filled, mut budget) = (Lists::default(), WORK_MAX);
+        let mut filled = Lists::default();
+        let mut budget = WORK_MAX;
         for entry in &lists.allow {
             // An invalid expansion allows nothing.
             let subjects = self.subjects(entry, &mut budget)?;
-            filled.allow.extend(subjects.into_iter().filter(|it| is_subscription(it)));
+            filled.allow.extend(subjects.into_iter().filter(|subject| is_subscription(subject)));
         }
         for entry in &lists.deny {
             let subjects = self.subjects(entry, &mut budget)?;
             // Fail closed: never drop a deny rule.
-            if subjects.is_empty() || !subjects.iter().all(|it| is_subscription(it)) {
+            if subjects.is_empty() || !subjects.iter().all(|subject| is_subscription(subject)) {
                 return None;
             }
             filled.deny.extend(subjects);
@@ -95,12 +96,17 @@ impl TemplateContext<'_> {
         let is_safe = |value: &str| {
             !value.contains(' ') && (is_of_account || !has_wildcard(value.as_bytes()))
         };
-        Some(values.into_iter().map(|it| if is_safe(&it) { it } else { INVALID.into() }).collect())
+        Some(
+            values
+                .into_iter()
+                .map(|value| if is_safe(&value) { value } else { INVALID.into() })
+                .collect(),
+        )
     }
 }
 
 fn size(strings: &[impl AsRef<str>]) -> usize {
-    strings.iter().map(|it| it.as_ref().len() + STRING_COST).sum()
+    strings.iter().map(|text| text.as_ref().len() + STRING_COST).sum()
 }
 
 /// The text before the next template, the template, and the text behind it.

@@ -15,7 +15,8 @@ const NO: Credentials<'_> = Credentials {
 };
 
 fn user(name: &str, password: &str) -> User {
-    let (name, password) = (name.to_owned(), password.to_owned());
+    let name = name.to_owned();
+    let password = password.to_owned();
     User { name, password, ..User::default() }
 }
 
@@ -210,8 +211,10 @@ fn reload_keeps_clients_with_valid_credentials() {
         let account = AccountId::SYSTEM;
         AuthMethod::Users(vec![User { account, ..user("a", "s") }])
     };
-    let (hash, other) = (hashed("s"), hashed("x"));
-    let (a, t) = (login("a", "s"), token("s"));
+    let hash = hashed("s");
+    let other = hashed("x");
+    let a = login("a", "s");
+    let t = token("s");
     let cases = [
         (none(), none(), a, "unchanged"),
         (one("s"), one("s"), a, "unchanged"),

@@ -127,8 +127,10 @@ pub enum JsOp {
 impl JsOp {
     /// The subject patterns of the operation.
     pub fn patterns(self) -> impl Iterator<Item = &'static str> {
-        let rows = ENDPOINTS.iter().filter(move |it| it.operation == Operation::JetStream(self));
-        rows.map(|it| it.pattern)
+        let rows = ENDPOINTS
+            .iter()
+            .filter(move |endpoint| endpoint.operation == Operation::JetStream(self));
+        rows.map(|endpoint| endpoint.pattern)
     }
 
     /// Whether the stream or consumer itself subscribes to the request, in its own account.
@@ -144,9 +146,9 @@ impl JsOp {
 pub struct Endpoint {
     /// The request subject. Each `*` (at most two) is one name; a final `>` is an embedded subject.
     pub pattern: &'static str,
-    /// The accounts that may call it.
+    /// The accounts that may call the endpoint.
     pub scope: Scope,
-    /// Its handler.
+    /// The endpoint's handler.
     pub operation: Operation,
 }
 
@@ -274,13 +276,13 @@ impl Endpoint {
         let mut names = call.names.iter_mut();
         let mut rest = Some(subject);
         for expected in self.pattern.split('.') {
-            let remaining = rest.take().filter(|it| !it.is_empty())?;
+            let remaining = rest.take().filter(|rest| !rest.is_empty())?;
             if expected == ">" {
                 call.tail = Some(remaining);
                 break;
             }
             let mut parts = remaining.splitn(2, '.');
-            let token = parts.next().filter(|it| !it.is_empty())?;
+            let token = parts.next().filter(|token| !token.is_empty())?;
             rest = parts.next();
             if expected == "*" {
                 *names.next().expect("a pattern has at most two names") = Some(token);
@@ -302,7 +304,10 @@ pub fn resolve(account: AccountId, subject: &[u8]) -> Option<Call<'_>> {
         return None;
     }
     let subject = std::str::from_utf8(subject).ok()?;
-    ENDPOINTS.iter().filter(|it| it.scope.admits(account)).find_map(|it| it.capture(subject))
+    ENDPOINTS
+        .iter()
+        .filter(|endpoint| endpoint.scope.admits(account))
+        .find_map(|endpoint| endpoint.capture(subject))
 }
 
 #[cfg(test)]
@@ -315,7 +320,8 @@ mod tests {
             let subject = endpoint.pattern.replace(['*', '>'], "x");
             for account in [AccountId::GLOBAL, AccountId::SYSTEM] {
                 let matches = |subject: &str| {
-                    resolve(account, subject.as_bytes()).is_some_and(|it| it.endpoint == endpoint)
+                    resolve(account, subject.as_bytes())
+                        .is_some_and(|call| call.endpoint == endpoint)
                 };
                 assert_eq!(matches(&subject), endpoint.scope.admits(account), "{subject}");
                 assert!(!matches(subject.rsplit_once('.').unwrap().0), "{subject}");

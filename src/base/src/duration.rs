@@ -11,7 +11,8 @@ pub fn show(duration: Duration) -> String {
         1_000..1_000_000 => format!("{}µs", decimal(nanos, 3)),
         1_000_000..1_000_000_000 => format!("{}ms", decimal(nanos, 6)),
         _ => {
-            let (minutes, rest) = (nanos / 60_000_000_000, nanos % 60_000_000_000);
+            let minutes = nanos / 60_000_000_000;
+            let rest = nanos % 60_000_000_000;
             let seconds = decimal(rest, 9);
             match (minutes / 60, minutes % 60) {
                 (0, 0) => format!("{seconds}s"),

@@ -97,6 +97,7 @@ impl<'a> Reader<'a> {
     /// If the input is malformed.
     pub fn numbers(&mut self) -> Result<Vec<u64>, String> {
         let count = self.number()?;
+        // Each integer takes at least one byte, so a larger count means corrupt input.
         if count > self.0.len() as u64 {
             return Err("unexpected end of data".into());
         }

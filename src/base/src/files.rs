@@ -36,19 +36,19 @@ pub fn os_error(error: &io::Error) -> String {
 /// The contents of the ports file: URLs by listener. Disabled listeners are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Ports {
-    /// For clients.
+    /// The URLs for clients.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nats: Vec<String>,
-    /// For the monitor.
+    /// The URLs of the monitoring endpoints.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub monitoring: Vec<String>,
-    /// For routes.
+    /// The URLs for routes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cluster: Vec<String>,
-    /// For the profiler.
+    /// The URLs of the profiler.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub profile: Vec<String>,
-    /// For clients over websocket.
+    /// The URLs for WebSocket clients.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub websocket: Vec<String>,
 }

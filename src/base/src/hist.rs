@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-/// A histogram of latencies up to [`VALUE_MAX_NANOS`]. Larger values fall in the last bucket, but
+/// A histogram of latencies up to about 68 seconds. Larger values fall in the last bucket, but
 /// are exact in [`sum`](Self::sum_nanos) and [`max`](Self::max_nanos).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hist {

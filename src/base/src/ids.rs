@@ -97,7 +97,7 @@ macro_rules! slot {
                 Self(u32::try_from(index).expect("a table has fewer than 2^32 slots"))
             }
 
-            /// Its index in the table.
+            /// The slot's index in its table.
             #[must_use]
             #[inline]
             pub const fn index(self) -> usize {
@@ -154,19 +154,19 @@ impl ShardSet {
         Self(1 << shard.0)
     }
 
-    /// Whether it has no shard.
+    /// Whether the set has no shard.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// How many shards it has.
+    /// The number of shards in the set.
     #[must_use]
     pub const fn len(self) -> u32 {
         self.0.count_ones()
     }
 
-    /// Whether it has this shard.
+    /// Whether the set has this shard.
     #[must_use]
     pub const fn contains(self, shard: ShardId) -> bool {
         self.0 & 1 << shard.0 != 0
@@ -188,7 +188,7 @@ impl ShardSet {
         Self(self.0 & !other.0)
     }
 
-    /// Its shards, the lowest first.
+    /// The set's shards, the lowest first.
     pub fn iter(self) -> impl Iterator<Item = ShardId> {
         let mut left = self.0;
         std::iter::from_fn(move || {

@@ -89,7 +89,7 @@ pub struct JetStreamOptions {
     pub stream_limits: StreamLimits,
     /// The server is a member of a cluster, or extends a hub.
     pub is_replicated: bool,
-    /// Whether it extends a hub. The value at startup applies.
+    /// Whether the server extends a hub. The value at startup applies.
     pub extends_hub: bool,
     /// Accounts whose remotes may be bound to an account of another name at the hub. They have no
     /// JetStream while this server is an observer.
@@ -130,9 +130,9 @@ pub struct Peers {
 /// What leaf node connections need to know of this server's JetStream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExtensionStatus {
-    /// It extends a hub, and never votes in the metadata group.
+    /// The server extends a hub, and never votes in the metadata group.
     pub is_observer: bool,
-    /// The id of its JetStream cluster, which is never disclosed to clients or tenants.
+    /// The id of the server's JetStream cluster, which is never disclosed to clients or tenants.
     pub cluster: Option<u64>,
 }
 

@@ -1,4 +1,32 @@
-//! Types and utilities that every layer shares: ids, subjects, limits, timers and statistics.
+//! Types and utilities that every layer of the broker shares.
+//!
+//! This crate depends only on `ring`, for time, tokens and socket statistics. The protocol crates
+//! and everything above them use it. A type belongs here when two crates need it and neither should
+//! depend on the other.
+//!
+//! # Modules
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`subject`] | validated subjects, filters and names; wildcard matching; transforms |
+//! | [`ids`] | typed ids of shards, connections, accounts and table slots |
+//! | [`api`] | the table of JetStream and system request subjects |
+//! | [`limits`], [`close`] | protocol size limits; close reasons and `-ERR` texts |
+//! | [`work`] | the cost model that divides a turn of the event loop among connections |
+//! | [`timer`], [`slot_index`] | a timer wheel; a hash index that never rehashes much at once |
+//! | [`stats`], [`hist`], [`report`] | counters, histograms and the reports that shards send |
+//! | [`jetstream`], [`system`] | what other layers know of JetStream and the system account |
+//! | [`fields`] | the binary encoding of persisted stream and consumer state |
+//! | [`duration`], [`percent`], [`files`] | Go's durations; URL escapes; the pid and ports files |
+//!
+//! # Invariants
+//!
+//! - A [`Subject`](subject::Subject), [`Filter`](subject::Filter) or [`Name`](subject::Name) is
+//!   validated on construction. It is one bounded word of a protocol line, so encoders can write it
+//!   without checking it again.
+//! - A request subject reaches an API only if it matches a row of [`api::ENDPOINTS`] token for
+//!   token, so an extra token cannot bypass a deny rule.
+//! - Nothing here reads a clock. Callers pass the time in, which keeps simulations reproducible.
 
 #![forbid(unsafe_code)]
 

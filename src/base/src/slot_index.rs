@@ -117,7 +117,7 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
         self.len
     }
 
-    /// Whether there are none.
+    /// Whether the index has no slots.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len == 0

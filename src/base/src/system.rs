@@ -18,13 +18,13 @@ pub struct ClientEvent {
 /// The type of a [`ClientEvent`].
 #[derive(Debug)]
 pub enum ClientChange {
-    /// It has logged in.
+    /// The client has logged in.
     Connected,
-    /// It has disconnected.
+    /// The client has disconnected.
     Disconnected,
-    /// It has failed authentication.
+    /// The client has failed authentication.
     Refused,
-    /// An auth callout has rejected it. `Refused` follows.
+    /// An auth callout has rejected the client. `Refused` follows.
     RefusedByCallout(CalloutRefusal),
 }
 
@@ -40,17 +40,17 @@ pub struct CalloutRefusal {
 /// A command that concerns one client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientCommand {
-    /// Disconnects it.
+    /// Disconnects the client.
     Kick,
-    /// Sends it a lame duck INFO.
+    /// Sends the client a lame duck INFO.
     Warn,
 }
 
 /// How far the interest of an internal subscription is propagated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// To other shards and servers.
+    /// The interest is propagated to other shards and servers.
     Cluster,
-    /// Not at all, so only this shard's publishers reach it.
+    /// The interest is not propagated, so only this shard's publishers reach the subscription.
     Shard,
 }

@@ -79,7 +79,8 @@ impl<K: Copy> Wheel<K> {
         self.tick = target;
         self.cascade(passed, due);
         if self.is_empty() && self.entries.capacity() > ENTRIES_KEPT {
-            (self.entries, self.free) = (Vec::new(), NIL);
+            self.entries = Vec::new();
+            self.free = NIL;
         }
     }
 
@@ -124,6 +125,7 @@ impl<K: Copy> Wheel<K> {
             entry.next = std::mem::replace(&mut self.overdue, index);
             return;
         }
+        // The highest bit in which the two ticks differ selects the level.
         let depth = (entry.tick ^ self.tick).ilog2() as usize / SLOT_BITS;
         let slot = slot_of(entry.tick, depth);
         let level = &mut self.levels[depth];

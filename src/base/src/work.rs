@@ -6,23 +6,23 @@
 
 use std::cell::Cell;
 
-/// Parsing a message and looking up its subscribers.
+/// The cost of parsing a message and looking up its subscribers.
 pub const MESSAGE: u64 = 120;
-/// A message with the same control line as the previous one (the fast path).
+/// The cost of a message with the same control line as the previous one (the fast path).
 pub const REPEATED_MESSAGE: u64 = 8;
-/// Each matching subscription.
+/// The cost of each matching subscription.
 pub const MEMBER: u64 = 7;
-/// Each delivery to a recipient.
+/// The cost of each delivery to a recipient.
 pub const DELIVERY: u64 = 50;
-/// Each visited node of the subscription trie.
+/// The cost of each visited node of the subscription trie.
 pub const NODE: u64 = 25;
-/// Comparing one of a stream's subjects with a filter.
+/// The cost of comparing one of a stream's subjects with a filter.
 pub const SUBJECT: u64 = 50;
-/// A subscribe or unsubscribe, including interest propagation.
+/// The cost of a subscribe or unsubscribe, including interest propagation.
 pub const CHANGE: u64 = 2_000;
-/// Verifying a signature, and possibly a JWT, during authentication.
+/// The cost of verifying a signature, and possibly a JWT, during authentication.
 pub const SIGNATURE: u64 = 100_000;
-/// Any other operation, such as PING.
+/// The cost of any other operation, such as PING.
 pub const OPERATION: u64 = 60;
 /// Bytes received or sent per unit.
 const BYTES_PER_UNIT: u64 = 4;

@@ -131,6 +131,7 @@ impl Connect {
                 self.account_used |= new_account;
                 Ok(())
             }
+            // Clients have no use for these keys, but a value of the wrong type is still an error.
             "proxy_sig" | "remote_account" => read_text(map, &mut None),
             "import" | "export" => {
                 map.next_value::<Option<serde_json::Map<String, serde_json::Value>>>().map(drop)

@@ -26,7 +26,7 @@ const STATES: [(&[u8], usize); 10] = [
     (b"+OK", 1),
     (b"-ERR", 4),
 ];
-/// Its states when expecting the CR and the LF after a payload.
+/// nats-server's parser states when expecting the CR and the LF after a payload.
 const STATES_AT_END: [usize; 2] = [41, 42];
 
 /// Describes the invalid line at the start of `bytes`.

@@ -15,16 +15,16 @@ pub struct GatewayInfo {
     /// The server's public nkey.
     #[serde(deserialize_with = "lenient")]
     pub server_id: String,
-    /// Its name.
+    /// The server's name.
     #[serde(deserialize_with = "lenient")]
     pub server_name: String,
-    /// Its version.
+    /// The server's version.
     #[serde(deserialize_with = "lenient")]
     pub version: String,
     /// The server protocol version.
     #[serde(deserialize_with = "lenient")]
     pub proto: i64,
-    /// Its language.
+    /// The server's language.
     #[serde(deserialize_with = "lenient")]
     pub go: String,
     /// The advertised host.
@@ -42,7 +42,7 @@ pub struct GatewayInfo {
     /// Whether TLS is required.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub tls_required: bool,
-    /// Whether they must present a certificate.
+    /// Whether gateways must present a certificate.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub tls_verify: bool,
     /// The maximum payload.
@@ -66,7 +66,7 @@ pub struct GatewayInfo {
     /// Whether the server supports the `_GR_.` reply prefix.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_nrp: bool,
-    /// Whether it uses interest-only mode.
+    /// Whether the server uses interest-only mode.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_iom: bool,
     /// The server's part in JetStream; `None` for nats-server.
@@ -78,14 +78,15 @@ pub struct GatewayInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "role", rename_all = "snake_case")]
 pub enum JetStreamRole {
-    /// It has none, and relays that of others.
+    /// The server has no JetStream, and relays the JetStream traffic of others.
     Disabled,
-    /// It is a member of a replicated JetStream.
+    /// The server is a member of a replicated JetStream.
     Member {
-        /// Empty if there is none.
+        /// The JetStream domain; empty if there is none.
         domain: String,
     },
-    /// It has no `cluster` block, and keeps its streams to itself. So does any unknown role.
+    /// The server has no `cluster` block, and keeps its streams to itself. So does any unknown
+    /// role.
     #[serde(other)]
     Standalone,
 }
@@ -153,7 +154,7 @@ impl GatewayInfo {
         }
     }
 
-    /// Whether it is a switch to interest-only mode, which this server always uses anyway.
+    /// Whether this INFO is a switch to interest-only mode, which this server always uses anyway.
     #[must_use]
     pub const fn is_about_interest(&self) -> bool {
         matches!(self.gateway_cmd, INTEREST_BEGINS | INTEREST_ENDS)

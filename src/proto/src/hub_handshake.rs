@@ -13,7 +13,7 @@ pub struct HubInfo {
     /// The hub's public nkey.
     #[serde(deserialize_with = "lenient")]
     pub server_id: String,
-    /// Its name.
+    /// The hub's name.
     #[serde(deserialize_with = "lenient")]
     pub server_name: String,
     /// Whether messages may have headers.
@@ -22,7 +22,7 @@ pub struct HubInfo {
     /// The protocol level.
     #[serde(deserialize_with = "lenient")]
     pub proto: i64,
-    /// Its maximum payload.
+    /// The hub's maximum payload.
     #[serde(deserialize_with = "lenient")]
     pub max_payload: u32,
     /// Whether leaf nodes must use TLS.
@@ -34,28 +34,28 @@ pub struct HubInfo {
     /// The connection id on the hub.
     #[serde(deserialize_with = "lenient")]
     pub client_id: u64,
-    /// Its cluster.
+    /// The hub's cluster.
     #[serde(deserialize_with = "lenient")]
     pub cluster: String,
-    /// Whether it has JetStream enabled.
+    /// Whether the hub has JetStream enabled.
     #[serde(deserialize_with = "lenient")]
     pub jetstream: bool,
-    /// Its JetStream domain.
+    /// The hub's JetStream domain.
     #[serde(deserialize_with = "lenient")]
     pub domain: String,
-    /// Its compression mode.
+    /// The hub's compression mode.
     #[serde(deserialize_with = "lenient")]
     pub compression: String,
-    /// Whether it sends a second INFO after CONNECT.
+    /// Whether the hub sends a second INFO after CONNECT.
     #[serde(deserialize_with = "lenient")]
     pub info_on_connect: bool,
     /// Where else leaf nodes can connect.
     #[serde(deserialize_with = "lenient")]
     pub leafnode_urls: Vec<String>,
-    /// Where else they can connect by WebSocket.
+    /// Where else leaf nodes can connect by WebSocket.
     #[serde(deserialize_with = "lenient")]
     pub ws_connect_urls: Vec<String>,
-    /// This is that second INFO.
+    /// Whether this is the INFO that follows CONNECT.
     #[serde(deserialize_with = "lenient")]
     pub connect_info: bool,
     /// The bound account on the hub.
@@ -83,7 +83,7 @@ impl HubInfo {
         serde_json::from_slice(json).ok()
     }
 
-    /// Whether it comes from a leaf node listener, rather than a client or route listener.
+    /// Whether this INFO comes from a leaf node listener, rather than a client or route listener.
     #[must_use]
     pub const fn is_for_leafs(&self) -> bool {
         self.client_id > 0 && (self.info_on_connect || !self.leafnode_urls.is_empty())
@@ -115,26 +115,26 @@ pub struct HubConnect {
     pub auth_token: Option<String>,
     /// This server's public nkey.
     pub server_id: String,
-    /// Its JetStream domain.
+    /// The leaf node's JetStream domain.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub domain: String,
-    /// Its name.
+    /// The leaf node's name.
     pub name: String,
     /// The soliciting server acts as the hub.
     #[serde(skip_serializing_if = "is_default")]
     pub is_hub: bool,
-    /// Its cluster; its name, if it has none.
+    /// The leaf node's cluster; its name, if it has none.
     pub cluster: String,
     /// Whether messages may have headers.
     #[serde(skip_serializing_if = "is_default")]
     pub headers: bool,
-    /// Whether it has JetStream enabled.
+    /// Whether the leaf node has JetStream enabled.
     #[serde(skip_serializing_if = "is_default")]
     pub jetstream: bool,
-    /// Subjects that it accepts no messages for.
+    /// Subjects that the leaf node accepts no messages for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deny_pub: Vec<String>,
-    /// Whether it declines the interest of other leaf nodes.
+    /// Whether the leaf node declines the interest of other leaf nodes.
     #[serde(skip_serializing_if = "is_default")]
     pub isolate: bool,
     /// How the connection is compressed.

@@ -49,7 +49,7 @@ pub struct ServerInfo {
     pub auth_required: bool,
     /// Whether clients must use TLS.
     pub tls_required: bool,
-    /// Whether they must present a certificate.
+    /// Whether clients must present a certificate.
     pub tls_verify: bool,
     /// Whether TLS is optional.
     pub tls_available: bool,
@@ -92,14 +92,14 @@ pub struct ConnectInfo<'a> {
 /// A pre-rendered INFO line, without the per-client fields.
 #[derive(Clone, Debug)]
 pub struct InfoTemplate {
-    /// Up to `max_payload`.
+    /// The text before `max_payload`.
     head: Box<[u8]>,
     max_payload: u32,
-    /// Between `max_payload` and the client id.
+    /// The text between `max_payload` and the client id.
     limits_end: Box<[u8]>,
-    /// Between the nonce and the account.
+    /// The text between the nonce and the account.
     middle: Box<[u8]>,
-    /// After the account.
+    /// The text after the account.
     tail: Box<[u8]>,
     /// The server is in lame duck mode.
     lame_duck: bool,

@@ -57,22 +57,22 @@ pub struct LeafConnect {
     /// The server wants to be the hub.
     #[serde(deserialize_with = "lenient")]
     pub is_hub: bool,
-    /// It declines the interest of other leaf nodes.
+    /// The leaf node declines the interest of other leaf nodes.
     #[serde(deserialize_with = "lenient")]
     pub isolate: bool,
-    /// It has JetStream enabled.
+    /// The leaf node has JetStream enabled.
     #[serde(deserialize_with = "lenient")]
     pub jetstream: bool,
-    /// How it compresses the connection.
+    /// How the leaf node compresses the connection.
     #[serde(deserialize_with = "lenient")]
     pub compress_mode: String,
-    /// Subjects that it accepts no messages for.
+    /// Subjects that the leaf node accepts no messages for.
     #[serde(deserialize_with = "lenient")]
     pub deny_pub: Vec<String>,
     /// The protocol level.
     #[serde(deserialize_with = "lenient")]
     pub protocol: i64,
-    /// Its JetStream domain.
+    /// The leaf node's JetStream domain.
     #[serde(deserialize_with = "lenient")]
     pub domain: String,
     /// Set by a Ringmesh server that is configured to extend this server's JetStream.
@@ -95,7 +95,7 @@ pub enum ExtensionVerdict {
     Accepted,
     /// The hub has no JetStream.
     NoJetStream,
-    /// Its JetStream has no metadata group that others can join.
+    /// The hub's JetStream has no metadata group that others can join.
     Standalone,
     /// The domains differ.
     OtherDomain,
@@ -149,7 +149,7 @@ impl LeafConnect {
 pub struct LeafInfo {
     /// The server's public nkey.
     pub server_id: String,
-    /// Its name.
+    /// The server's name.
     pub server_name: String,
     /// The fields that are the same for all servers.
     #[serde(flatten)]
@@ -165,7 +165,7 @@ pub struct LeafInfo {
     /// Whether TLS is required.
     #[serde(skip_serializing_if = "is_default")]
     pub tls_required: bool,
-    /// Whether they must present a certificate.
+    /// Whether leaf nodes must present a certificate.
     #[serde(skip_serializing_if = "is_default")]
     pub tls_verify: bool,
     /// The maximum payload, in bytes.
@@ -190,7 +190,7 @@ pub struct LeafInfo {
     /// Where else leaf nodes can connect.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub leafnode_urls: Vec<String>,
-    /// Where else they can connect by WebSocket.
+    /// Where else leaf nodes can connect by WebSocket.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ws_connect_urls: Vec<String>,
     /// The result of authentication; in the second INFO only.
@@ -231,13 +231,13 @@ pub struct LeafBinding {
     /// Whether that is the system account.
     #[serde(rename = "acc_is_sys", skip_serializing_if = "is_default")]
     pub is_system: bool,
-    /// Its subscribe permissions.
+    /// The leaf node's subscribe permissions.
     #[serde(skip_serializing_if = "is_default")]
     pub import: SubjectRules,
-    /// Its publish permissions.
+    /// The leaf node's publish permissions.
     #[serde(skip_serializing_if = "is_default")]
     pub export: SubjectRules,
-    /// The response to its request to extend JetStream, if it made one.
+    /// The response to the leaf node's request to extend JetStream, if it made one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ringmesh_extension: Option<ExtensionVerdict>,
 }
@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn versions_have_an_order() {
         let version = |text| Version::parse(text);
-        assert_eq!(version("2.10.1").map(|it| it.to_string()).as_deref(), Some("2.10.1"));
+        assert_eq!(version("2.10.1").map(|parsed| parsed.to_string()).as_deref(), Some("2.10.1"));
         assert!(
             version("2.9.21-beta") < version("2.10.0") && version("2.8.0") == version("2.8.0+x")
         );

@@ -1,9 +1,35 @@
-//! Sans-io parsers and encoders for all wire protocols.
+//! Parsers and encoders for the wire protocols: NATS clients, routes, leaf nodes, gateways and
+//! MQTT.
 //!
-//! They are stateless. Parsers borrow the receive buffer, and encoders append to the caller's
-//! buffer.
+//! The crate does no I/O and keeps no connection state. A parser takes the bytes received so far,
+//! and returns an operation that borrows them, an error, or a request for more input. An encoder
+//! appends to the caller's buffer.
 //!
-//! Invariant: no input panics, and fragmentation does not change the parsed operations.
+//! It depends only on `base`. The connection handlers in `conn` and the cluster state machine in
+//! `mesh` decide what an operation means; `routing` encodes deliveries with it. TLS, WebSocket
+//! framing and compression are in `transport`.
+//!
+//! # Modules
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`client`], [`connect`] | parsing of a client's control lines, and of its CONNECT options |
+//! | [`encode`], [`info`] | what a server sends to clients: `MSG`, `-ERR` and INFO |
+//! | [`headers`] | reading and rewriting the header block of a message |
+//! | [`route`] | the operations that routes, leaf nodes and gateways exchange |
+//! | [`route_info`], [`gateway_handshake`] | the handshakes of routes and gateways |
+//! | [`leaf_handshake`], [`hub_handshake`] | inbound and outbound leaf node handshakes |
+//! | [`mqtt`] | MQTT 3.1.1 packets, topics and stored sessions |
+//! | [`diagnostics`], [`quote`], [`redact`] | logging of peer input: escaped, and without secrets |
+//!
+//! Start reading at [`client::next`].
+//!
+//! # Invariants
+//!
+//! - No input causes a panic.
+//! - How the input is fragmented does not change the operations that are parsed.
+//! - [`headers`] is the only header parser, so authorization sees every header that a later stage
+//!   acts on.
 
 #![forbid(unsafe_code)]
 

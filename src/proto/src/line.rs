@@ -42,7 +42,7 @@ pub(super) fn find_verb<V: Copy>(bytes: &[u8], verbs: &[VerbName<V>]) -> Opening
 pub(super) struct Line<'a> {
     /// The arguments without the line end.
     pub(super) args: &'a [u8],
-    /// Their length with the line end.
+    /// The length of the arguments with the line end.
     pub(super) len: usize,
 }
 
@@ -142,7 +142,7 @@ const CRLF: u16 = u16::from_le_bytes(*b"\r\n");
 
 struct ShortNumber {
     value: u32,
-    /// Where it ends.
+    /// The offset after the last digit.
     end: usize,
     /// The next two bytes.
     next: u16,

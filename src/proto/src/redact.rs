@@ -78,7 +78,8 @@ fn is_secret(string: &[u8]) -> bool {
 
 /// The length of the value that the JSON begins with.
 fn value_len(json: &[u8]) -> usize {
-    let (mut at, mut depth) = (0, 0);
+    let mut at = 0;
+    let mut depth = 0;
     while let Some(byte) = json.get(at) {
         match byte {
             b'"' if depth == 0 => return string_len(json),

@@ -1,4 +1,36 @@
-//! Subject matching, fan-out, outbound queues and the mailboxes between shards.
+//! The path of a message from its subject to its recipients' queues.
+//!
+//! A *shard* is a thread that serves a share of the server's connections. Each shard has its own
+//! [`Router`](router::Router), [`LinkTable`](outbound::LinkTable) and
+//! [`Mailboxes`](mailbox::Mailboxes), so matching and fan-out take no locks.
+//!
+//! The crate encodes deliveries with `proto`, seals them with `transport`, and checks them against
+//! the permissions of `auth`. It does no socket I/O and knows no sessions: the handlers in `conn`
+//! add and remove subscriptions, and the event loop in `shard` publishes messages and submits the
+//! queued bytes to the ring.
+//!
+//! # Modules
+//!
+//! In the order in which a message meets them:
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | [`sublist`] | finds the subscriptions of one account that match a subject |
+//! | [`router`] | picks queue group members, applies the forwarding rules, and encodes |
+//! | [`outbound`] | queues each connection's bytes, and detects slow recipients |
+//! | [`mailbox`] | carries messages and interest to the other shards |
+//!
+//! Start reading at [`Router::publish`](router::Router::publish). [`router::repeat`] is the fast
+//! path for messages that repeat a control line.
+//!
+//! # Invariants
+//!
+//! - The fast path delivers the same bytes to the same recipients as `publish`.
+//! - A message from a route is not forwarded to other routes, nor one from another shard to further
+//!   shards. The exception is a queue group message that finds no member and is redirected.
+//! - Messages, interest and barriers from one shard to another share one queue, so they arrive in
+//!   order.
+//! - Hash tables and the choice of queue group members are seeded, so simulations are reproducible.
 
 #![forbid(unsafe_code)]
 

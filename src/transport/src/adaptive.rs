@@ -39,7 +39,7 @@ const GOOD_NANOS: u64 = 60;
 
 /// A feedback controller that caps the compression level.
 #[derive(Debug)]
-pub struct AdaptiveLevel {
+pub(crate) struct AdaptiveLevel {
     /// The current cap.
     cap: Level,
     is_probing: bool,
@@ -83,17 +83,25 @@ impl Default for AdaptiveLevel {
 impl AdaptiveLevel {
     /// The level to use for `target`.
     #[must_use]
-    pub fn level(&self, target: Level) -> Level {
+    pub(crate) fn level(&self, target: Level) -> Level {
         target.min(self.cap)
     }
 
     /// Records that `plain` bytes were compressed to `wire` bytes in `elapsed`, at the current
     /// [`level`](Self::level).
-    pub fn record(&mut self, now: Time, target: Level, plain: u64, wire: u64, elapsed: Duration) {
+    pub(crate) fn record(
+        &mut self,
+        now: Time,
+        target: Level,
+        plain: u64,
+        wire: u64,
+        elapsed: Duration,
+    ) {
         let level = self.level(target);
         if level < target && !self.is_probing && now >= self.probe_at {
             self.window = Window::default();
-            (self.cap, self.is_probing) = (level.above(), true);
+            self.cap = level.above();
+            self.is_probing = true;
             return;
         }
         if level == Level::Uncompressed {
@@ -111,7 +119,8 @@ impl AdaptiveLevel {
     fn evaluate(&mut self, now: Time, level: Level, rating: Rating) {
         if self.is_probing {
             self.is_probing = false;
-            (self.stable_windows, self.bad_windows) = (0, 0);
+            self.stable_windows = 0;
+            self.bad_windows = 0;
             if rating == Rating::Good {
                 self.probe_at = now + RETRY_MIN;
             } else {
@@ -125,7 +134,8 @@ impl AdaptiveLevel {
             if self.stable_windows >= STABLE_WINDOWS {
                 self.backoff = RETRY_MIN;
             }
-            (self.stable_windows, self.bad_windows) = (0, 0);
+            self.stable_windows = 0;
+            self.bad_windows = 0;
             self.step_down(now, level);
         }
     }

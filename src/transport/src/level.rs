@@ -71,7 +71,7 @@ const BY_THRESHOLD: [Level; 3] = [Level::Uncompressed, Level::Fast, Level::Bette
 /// three it is [`Level::Best`]. A zero threshold skips its level. With one or two thresholds, the
 /// last one's level is the maximum.
 #[must_use]
-pub fn level_for_rtt(rtt: Duration, thresholds: &[Duration]) -> Level {
+pub(crate) fn level_for_rtt(rtt: Duration, thresholds: &[Duration]) -> Level {
     let below = thresholds.iter().position(|threshold| !threshold.is_zero() && rtt <= *threshold);
     let index = below.unwrap_or_else(|| match thresholds.len() {
         count @ (1 | 2) => count - 1,

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use ring::Time;
 
+use super::adaptive::AdaptiveLevel;
 use super::s2::{Decoder, Encoder, Progress, S2Error};
 use super::tls::{RECORD_BYTES, Tls, TlsError};
 use super::websocket::upgrade::Cookies;
 use super::websocket::{Deflate, FrameError, Limits, WebSocket};
-use super::{AdaptiveLevel, Compression, Level, Mode};
+use super::{Compression, Level, Mode};
 
 /// Scratch buffers and tables shared by all connections of a shard. They carry no connection state
 /// between calls.
@@ -69,9 +70,9 @@ pub struct TransportCounts {
 /// A fatal transport error.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TransportError {
-    /// TLS.
+    /// The TLS layer failed.
     Tls(TlsError),
-    /// S2.
+    /// The S2 stream is invalid or exceeds its budget.
     S2(S2Error),
     /// WebSocket framing.
     Frames(FrameError),
@@ -94,7 +95,7 @@ impl Transport {
     #[must_use]
     pub fn peer_has_closed(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.peer_has_closed())
-            || self.websocket.as_ref().is_some_and(|it| it.peer_has_closed())
+            || self.websocket.as_ref().is_some_and(|websocket| websocket.peer_has_closed())
     }
 
     /// Enables WebSocket framing. Output that is already sealed is unaffected.
@@ -347,8 +348,8 @@ impl Transport {
 
     /// Records that sealing the bytes counted since `before` took `elapsed`.
     pub fn record_compression(&mut self, now: Time, before: TransportCounts, elapsed: Duration) {
-        let (plain, wire) =
-            (self.counts.plain_out - before.plain_out, self.counts.wire_out - before.wire_out);
+        let plain = self.counts.plain_out - before.plain_out;
+        let wire = self.counts.wire_out - before.wire_out;
         if let Some(s2) = &mut self.s2
             && let Some(adaptive) = &mut s2.adaptive
         {
@@ -468,7 +469,8 @@ mod tests {
 
     impl Route {
         fn plain() -> Self {
-            let (near, far) = (Transport::plain(), Transport::plain());
+            let near = Transport::plain();
+            let far = Transport::plain();
             Self { scratch: Scratch::default(), near, far }
         }
 
@@ -477,10 +479,13 @@ mod tests {
             let options = ca.options(&["a.test"]);
             let near = Tls::connect(&TlsConnector::new(&options).unwrap(), "a.test").unwrap();
             let far = Tls::accept(&TlsAcceptor::new(&options).unwrap()).unwrap();
-            let (near, far) = (Transport::tls(near), Transport::tls(far));
+            let near = Transport::tls(near);
+            let far = Transport::tls(far);
             let mut route = Self { scratch: Scratch::default(), near, far };
             while route.near.wants_write() || route.far.wants_write() {
-                let (mut there, mut back, mut plain) = (Vec::new(), Vec::new(), Vec::new());
+                let mut there = Vec::new();
+                let mut back = Vec::new();
+                let mut plain = Vec::new();
                 route.near.take_output(&mut there);
                 let opened = route.far.open(&mut route.scratch, &there, &mut plain);
                 assert_eq!(opened, Ok(Progress::Done));
@@ -516,7 +521,8 @@ mod tests {
         let mut route = Route::tls();
         let bytes: Vec<u8> = (0..200_000_u32).map(|n| n.to_le_bytes()[0]).collect();
         let mut seal = |lens: &[usize]| {
-            let (mut rest, mut wire) = (&bytes[..], Vec::new());
+            let mut rest = &bytes[..];
+            let mut wire = Vec::new();
             let slices = lens.iter().map(|len| rest.split_off(..*len).unwrap());
             route.near.seal(&mut route.scratch, slices, &mut wire).unwrap();
             (route.open(&wire).unwrap(), route.scratch.staging.capacity())
@@ -581,7 +587,8 @@ mod tests {
                 assert!(route.open(&wire).as_ref() == Ok(&text), "{level:?}");
             }
             assert!(lengths[0] > text.len() && lengths[1] * 50 < text.len(), "{lengths:?}");
-            let (near, far) = (route.near.counts(), route.far.counts());
+            let near = route.near.counts();
+            let far = route.far.counts();
             assert_eq!(near.plain_out, 3 * text.len() as u64);
             assert_eq!((near.plain_out, near.wire_out), (far.plain_in, far.wire_in));
         }

@@ -37,9 +37,11 @@ impl LatencyTracking {
     /// # Errors
     /// The subject or the percentage is invalid.
     pub fn new(results: &str, sampling: Option<i64>) -> Result<Self, &'static str> {
-        let percent = |it: i64| u8::try_from(it).ok().filter(|it| (1..=100).contains(it));
-        let sampling = sampling.map(|it| percent(it).ok_or(BAD_SAMPLING)).transpose()?;
-        let results = SubjectBuf::new(results).ok().filter(|it| subject::is_valid_literal(it));
+        let percent =
+            |value: i64| u8::try_from(value).ok().filter(|value| (1..=100).contains(value));
+        let sampling = sampling.map(|value| percent(value).ok_or(BAD_SAMPLING)).transpose()?;
+        let results =
+            SubjectBuf::new(results).ok().filter(|results| subject::is_valid_literal(results));
         Ok(Self { results: results.ok_or("invalid publish subject")?, sampling })
     }
 }
@@ -53,7 +55,7 @@ pub struct StreamImport {
     pub exporter: Box<str>,
     /// Message traces may cross the account boundary.
     pub allow_trace: bool,
-    /// From the exporter's subjects to those of the importing account.
+    /// Maps the exporter's subjects to those of the importing account.
     inward: Transform,
     outward: Transform,
 }
@@ -116,7 +118,7 @@ pub struct ServiceImport {
     /// The export's latency tracking.
     pub latency: Option<Arc<LatencyTracking>>,
     subject: Box<str>,
-    /// From the importing account's subjects to those of the exporter.
+    /// Maps the importing account's subjects to those of the exporter.
     outward: Transform,
 }
 
@@ -127,7 +129,8 @@ impl ServiceImport {
     /// The subjects do not form a reversible transform.
     pub fn new(exporter: &str, subject: &str, local: &str) -> Result<Self, String> {
         let outward = Transform::reversible(subject, local)?.reverse();
-        let (exporter, responses) = (exporter.into(), ResponsePolicy::default());
+        let exporter = exporter.into();
+        let responses = ResponsePolicy::default();
         Ok(Self {
             exporter,
             subject: subject.into(),
@@ -205,7 +208,8 @@ mod tests {
             ("lit", ""),
         ] {
             let wanted = imports.iter().filter_map(|import| import.wanted_by(filter.as_bytes()));
-            let wanted: Vec<_> = wanted.map(|it| String::from_utf8(it.to_vec()).unwrap()).collect();
+            let wanted: Vec<_> =
+                wanted.map(|filter| String::from_utf8(filter.to_vec()).unwrap()).collect();
             assert_eq!(wanted.join(" "), expected, "{filter}");
         }
     }

@@ -21,7 +21,7 @@ pub struct Mapping {
 /// A weighted destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Destination {
-    /// As configured.
+    /// The destination subject, as configured.
     subject: Box<str>,
     /// The weight in percent.
     weight: u8,
@@ -36,7 +36,7 @@ pub struct WeightedDestination {
     pub subject: String,
     /// The weight in percent.
     pub weight: u8,
-    /// The cluster that it is scoped to; empty for the default.
+    /// The cluster that the destination is scoped to; empty for the default.
     pub cluster: String,
 }
 
@@ -89,10 +89,11 @@ impl Mapping {
     pub fn destinations(&self) -> impl Iterator<Item = WeightedDestination> {
         let scoped = self.by_cluster.iter().map(|(name, list)| (name.as_str(), list));
         let lists = [("", &self.destinations)].into_iter().chain(scoped);
-        let all = lists.flat_map(|(cluster, list)| list.iter().map(move |it| (cluster, it)));
-        all.filter(|(_, it)| it.weight > 0).map(|(cluster, it)| WeightedDestination {
-            subject: it.subject.to_string(),
-            weight: it.weight,
+        let all =
+            lists.flat_map(|(cluster, list)| list.iter().map(move |target| (cluster, target)));
+        all.filter(|(_, target)| target.weight > 0).map(|(cluster, target)| WeightedDestination {
+            subject: target.subject.to_string(),
+            weight: target.weight,
             cluster: cluster.to_owned(),
         })
     }
@@ -150,7 +151,7 @@ mod tests {
             let subject = find(&mapping, b"a").unwrap().apply(b"a", cluster, &mut random);
             let subject = subject
                 .unwrap()
-                .map_or_else(|| "a".into(), |it| String::from_utf8(it.to_vec()).unwrap());
+                .map_or_else(|| "a".into(), |mapped| String::from_utf8(mapped.to_vec()).unwrap());
             *found.entry(subject).or_default() += 1;
         }
         found

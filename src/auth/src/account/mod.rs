@@ -32,10 +32,10 @@ pub const IDS_MAX: usize = 65_000;
 /// An account's configuration and connection count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
-    /// Its name.
+    /// The account's name.
     pub name: Arc<str>,
     wire_name: NameBuf,
-    /// Its JWT, if that admits users at some time.
+    /// The account's JWT, if that admits users at some time.
     pub jwt: Option<Arc<JwtAccount>>,
     /// JetStream is enabled.
     pub jetstream: bool,
@@ -45,7 +45,7 @@ pub struct Account {
     pub storage: StorageLimits,
     /// Limits by replica count. If present, they replace `storage`.
     pub tiers: Tiers,
-    /// Its entry in `default_js_domain`.
+    /// The account's entry in `default_js_domain`.
     pub default_js_domain: Option<Box<str>>,
     /// Subject mappings.
     pub mappings: Vec<Mapping>,
@@ -68,7 +68,7 @@ pub struct Account {
 impl Account {
     /// The display name in its JWT, if any.
     fn title(&self) -> Option<&str> {
-        self.jwt.as_ref().map(|it| &*it.jwt.name).filter(|name| !name.is_empty())
+        self.jwt.as_ref().map(|signed| &*signed.jwt.name).filter(|name| !name.is_empty())
     }
 
     /// Whether the JetStream API without a domain prefix crosses its leaf node connections.
@@ -77,9 +77,9 @@ impl Account {
         self.default_js_domain.as_deref() == Some("")
     }
 
-    /// Whether it delegates the API of the server's own domain to leaf nodes in that domain. The
-    /// global account and those with a JWT never do: they can gain JetStream while a leaf node is
-    /// connected, and both sides would then respond.
+    /// Whether the account delegates the API of the server's own domain to leaf nodes in that
+    /// domain. The global account and those with a JWT never do: they can gain JetStream while a
+    /// leaf node is connected, and both sides would then respond.
     #[must_use]
     pub fn delegates_domain(&self, own: &str) -> bool {
         let is_fixed = self.jwt.is_none() && *self.name != *GLOBAL;
@@ -187,9 +187,9 @@ pub struct StorageLimits {
     pub max_storage: i64,
     /// Maximum streams. Here and below, 0 also means unlimited.
     pub max_streams: i64,
-    /// Consumers of each stream.
+    /// Maximum consumers of each stream.
     pub max_consumers: i64,
-    /// Unacknowledged messages per consumer.
+    /// Maximum unacknowledged messages per consumer.
     pub max_ack_pending: i64,
     /// `max_bytes` of a stream in memory.
     pub memory_max_stream_bytes: i64,
@@ -233,14 +233,14 @@ impl Default for StorageLimits {
 /// How a server learns of accounts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Discovery {
-    /// From its configuration.
+    /// All accounts are in the server's configuration.
     #[default]
     Configured,
-    /// They are pushed to it.
+    /// Accounts are pushed to the server.
     Pushed,
-    /// They are pushed to it, and a login looks a missing one up at the other servers.
+    /// Accounts are pushed to the server, and a login looks a missing one up at the other servers.
     Shared,
-    /// It looks them up when they are needed.
+    /// The server looks accounts up when they are needed.
     OnDemand,
 }
 
@@ -251,7 +251,7 @@ pub struct Accounts {
     by_name: Arc<BTreeMap<Arc<str>, AccountId>>,
     /// Whether there may be further accounts.
     pub discovery: Discovery,
-    /// How many of them have mappings or services.
+    /// How many accounts have mappings or services.
     with_rules: usize,
 }
 
@@ -259,8 +259,13 @@ impl Accounts {
     /// The two accounts that every server has.
     #[must_use]
     pub fn new(system: &str) -> Self {
-        let (list, by_name, discovery) = Default::default();
-        let mut accounts = Self { list, by_name, discovery, with_rules: 0 };
+        let mut accounts = Self {
+            list: Vec::new(),
+            by_name: Arc::default(),
+            discovery: Discovery::default(),
+            with_rules: 0,
+        };
+        // This order gives the two accounts the ids `AccountId::GLOBAL` and `AccountId::SYSTEM`.
         accounts.add(GLOBAL, false);
         accounts.add(system, false);
         accounts
@@ -274,7 +279,8 @@ impl Accounts {
     pub fn add(&mut self, name: &str, jetstream: bool) -> AccountId {
         if let Some(id) = self.by_name.get(name).copied() {
             let account = self.get_mut(id);
-            (account.jetstream, account.is_jetstream_refused) = (jetstream, false);
+            account.jetstream = jetstream;
+            account.is_jetstream_refused = false;
             return id;
         }
         let id =
@@ -306,13 +312,14 @@ impl Accounts {
     /// Whether an account exists and is [unconfirmed](Account::is_unconfirmed).
     #[must_use]
     pub fn is_unconfirmed(&self, id: AccountId) -> bool {
-        self.list.get(id.index()).is_some_and(|it| it.is_unconfirmed)
+        self.list.get(id.index()).is_some_and(|account| account.is_unconfirmed)
     }
 
     /// Marks an account as [unconfirmed](Account::is_unconfirmed), which disables its JetStream.
     pub fn set_unconfirmed(&mut self, id: AccountId) {
         let account = self.get_mut(id);
-        (account.jetstream, account.is_unconfirmed) = (false, true);
+        account.jetstream = false;
+        account.is_unconfirmed = true;
     }
 
     /// Whether ids are available for all new `names`. Ids of removed accounts are not reused.
@@ -334,13 +341,15 @@ impl Accounts {
     /// Sets the JetStream limits.
     pub fn limit(&mut self, id: AccountId, storage: StorageLimits, tiers: Tiers) {
         let account = self.get_mut(id);
-        (account.storage, account.tiers) = (storage, tiers);
+        account.storage = storage;
+        account.tiers = tiers;
     }
 
     /// Disables JetStream, until the account is added again.
     pub fn refuse_jetstream(&mut self, id: AccountId) {
         let account = self.get_mut(id);
-        (account.jetstream, account.is_jetstream_refused) = (false, true);
+        account.jetstream = false;
+        account.is_jetstream_refused = true;
     }
 
     /// Sets the JWT.
@@ -364,7 +373,8 @@ impl Accounts {
     /// Sets the limits of an account's connections.
     pub fn set_limits(&mut self, id: AccountId, limits: AccountLimits) {
         let account = self.get_mut(id);
-        (account.connections.max, account.leafs_max) = (limits.connections, limits.leafs);
+        account.connections.max = limits.connections;
+        account.leafs_max = limits.leafs;
         account.session_limits = limits.session;
     }
 
@@ -380,11 +390,15 @@ impl Accounts {
         streams: Vec<Arc<StreamImport>>,
         services: Vec<Arc<ServiceImport>>,
     ) {
-        self.change_rules(id, |account| (account.streams, account.services) = (streams, services));
+        self.change_rules(id, |account| {
+            account.streams = streams;
+            account.services = services;
+        });
     }
 
     fn change_rules(&mut self, id: AccountId, change: impl FnOnce(&mut Account)) {
-        let has_rules = |it: &Account| !it.mappings.is_empty() || !it.services.is_empty();
+        let has_rules =
+            |account: &Account| !account.mappings.is_empty() || !account.services.is_empty();
         let account = Arc::make_mut(&mut self.list[id.index()]);
         self.with_rules -= usize::from(has_rules(account));
         change(account);
@@ -435,7 +449,8 @@ impl Accounts {
     /// `name` or `name/display name`, for logs.
     #[must_use]
     pub fn label(&self, id: AccountId) -> String {
-        let (name, title) = (self.name(id), self.get(id).title());
+        let name = self.name(id);
+        let title = self.get(id).title();
         title.map_or_else(|| name.to_owned(), |title| format!("{name}/{title}"))
     }
 
@@ -444,13 +459,13 @@ impl Accounts {
         (0..).map(AccountId).zip(self.list.iter().map(Arc::as_ref))
     }
 
-    /// How many there are; at least two.
+    /// The number of accounts; at least two.
     #[must_use]
     pub fn len(&self) -> usize {
         self.list.len()
     }
 
-    /// Whether there are none, which is never.
+    /// Always false: the global account and the system account exist on every server.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()

@@ -26,7 +26,7 @@ pub struct Operator {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Account {
-    /// Limits of its clients.
+    /// The account's limits.
     pub limits: AccountLimits,
     /// Further keys that may sign users.
     pub signing_keys: Vec<SigningKey>,
@@ -101,9 +101,9 @@ pub enum SigningKey {
     Plain(Box<str>),
     /// Permissions and limits come from the key's template.
     Scoped {
-        /// The key.
+        /// The public signing key.
         key: Box<str>,
-        /// The rights.
+        /// The permissions and limits of every user that the key signs.
         #[serde(default = "unlimited", deserialize_with = "template")]
         template: Box<Rights>,
     },

@@ -44,17 +44,17 @@ pub struct Jwt<C> {
     pub validity: Validity,
     /// The signature, which also identifies the token.
     pub signature: Box<[u8]>,
-    /// The claims of its kind.
+    /// The claims that are specific to the token's type.
     pub claims: C,
 }
 
 /// The claims of one token type.
 pub trait Claims: DeserializeOwned {
-    /// `type` in its claims.
+    /// The value of `type` in the token's claims.
     const TYPE: &str;
-    /// The letter that its subject's key begins with.
+    /// The letter that the subject's key begins with.
     const SUBJECT: char;
-    /// The letters that its issuer's key may begin with.
+    /// The letters that the issuer's key may begin with.
     const ISSUERS: &[char];
 
     /// The part of [`Jwt::validate`] that is specific to this kind and independent of time.
@@ -138,7 +138,7 @@ impl<C: Claims> Jwt<C> {
         let [header, claims, signature] = [bytes(header)?, bytes(body)?, bytes(signature)?];
         let header: Header = serde_json::from_slice(&header).map_err(|_| JwtError::Header)?;
         let is_known =
-            ["ed25519", "ed25519-nkey"].iter().any(|it| header.alg.eq_ignore_ascii_case(it));
+            ["ed25519", "ed25519-nkey"].iter().any(|name| header.alg.eq_ignore_ascii_case(name));
         if !header.typ.eq_ignore_ascii_case("jwt") || !is_known {
             return Err(JwtError::Header);
         }

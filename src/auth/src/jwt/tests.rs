@@ -24,8 +24,10 @@ fn claims(account: &KeyPair, user: &KeyPair, nats: &Value) -> Value {
 
 #[test]
 fn decode_checks_signature_type_and_keys() {
-    let (account, other) = (KeyPair::new_account(), KeyPair::new_account());
-    let (user, operator) = (KeyPair::new_user(), KeyPair::new_operator());
+    let account = KeyPair::new_account();
+    let other = KeyPair::new_account();
+    let user = KeyPair::new_user();
+    let operator = KeyPair::new_operator();
     let nats = json!({"type": "user", "version": 2, "tags": null, "src": "1.0.0.0/8, ::/0"});
     let decode = |text: &str| Jwt::<User>::decode(text);
     let fits = claims(&account, &user, &nats);
@@ -58,8 +60,9 @@ fn decode_checks_signature_type_and_keys() {
 
 #[test]
 fn version_1_tokens_are_accepted() {
-    let (account, signer, user) =
-        (KeyPair::new_account(), KeyPair::new_account(), KeyPair::new_user());
+    let account = KeyPair::new_account();
+    let signer = KeyPair::new_account();
+    let user = KeyPair::new_user();
     let claims = json!({
         "iss": signer.public_key(), "sub": user.public_key(), "type": "user", "tags": ["a"],
         "issuer_account": account.public_key(), "nats": {"pub": {"allow": ["b"]}, "data": 7},

@@ -60,7 +60,7 @@ impl Validity {
     /// Checks that `now` lies in the period.
     ///
     /// # Errors
-    /// It lies before or after.
+    /// `now` is before or after the period.
     pub fn check(self, now: i64) -> Result<(), Invalid> {
         if self.expires_at.is_some_and(|end| now >= end) {
             Err(Invalid::Expired)
@@ -108,7 +108,7 @@ impl Revocations {
 /// The key with which an account has signed a token.
 #[derive(Clone, Copy, Debug)]
 pub enum Signer<'a> {
-    /// Its identity key or a plain signing key.
+    /// The account's identity key or a plain signing key.
     Unscoped,
     /// A scoped signing key, with its template.
     Scoped(&'a Rights),

@@ -35,11 +35,11 @@ struct Ends {
 /// Which entries match.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Found {
-    /// One without a queue group.
+    /// Whether an entry without a queue group matches.
     pub(super) plain: bool,
-    /// One with any queue group, if the search has one.
+    /// Whether an entry with any queue group matches. Set only if the search has a queue group.
     pub(super) has_queues: bool,
-    /// One that matches the search's queue group.
+    /// Whether an entry matches both the subject and the search's queue group.
     pub(super) names_queue: bool,
 }
 
@@ -55,7 +55,7 @@ impl Filters {
     /// Entries are a subject, or a subject and a queue group.
     pub(super) fn new(entries: &[String]) -> Self {
         let mut filters = Self::default();
-        // In token order, so that each new child is appended.
+        // Sort the entries by token, so that each new child is appended.
         let mut entries: Vec<_> = entries.iter().filter_map(|entry| parse(entry)).collect();
         let is_dot = |byte: &u8| *byte == b'.';
         entries.sort_by(|(one, _), (other, _)| one.split(is_dot).cmp(other.split(is_dot)));
@@ -129,6 +129,7 @@ impl Node {
         work::incur(work::NODE);
         self.rest.note(search.queue, found);
         let (token, tail) = split(subject);
+        // A `*` entry does not cover a final `>`, which also matches more than one token.
         let is_rest = search.covers && token == b">" && tail.is_none();
         if let Some(any) = self.any.as_ref().filter(|_| !is_rest) {
             any.find(tail, search, found);

@@ -42,7 +42,8 @@ impl Guard {
         &self.permissions
     }
 
-    /// Whether the connection may publish there.
+    /// Whether the connection may publish to `subject`. A response uses up part of its request's
+    /// allowance.
     pub fn publish(&mut self, subject: &[u8], now: Time) -> Publishing {
         if self.permissions.may_publish(subject) {
             return Publishing::Allowed;
@@ -54,9 +55,11 @@ impl Guard {
     /// Checks a subscription, and enables delivery filtering if part of it is denied.
     pub fn subscribe(&mut self, filter: &[u8], queue: Option<&[u8]>) -> bool {
         let may = self.permissions.may_subscribe(filter, queue);
+        // Subjects under these prefixes can stand for a denied subject without overlapping the deny
+        // list, so their deliveries are always checked.
         let is_aliased = [&b"$MQTT.>"[..], b"_GR_.>", b"$JS.*.API.>"]
             .iter()
-            .any(|it| subject::overlap(it, filter));
+            .any(|alias| subject::overlap(alias, filter));
         self.is_filtered |= may && (is_aliased || self.permissions.overlaps_denied(filter));
         may
     }

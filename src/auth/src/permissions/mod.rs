@@ -37,9 +37,9 @@ pub struct Rules {
 /// Allow and deny lists of subject filters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lists {
-    /// One of these has to match; an empty list allows everything.
+    /// One of these filters has to match; an empty list allows everything.
     pub allow: Vec<String>,
-    /// None of these may match.
+    /// None of these filters may match.
     pub deny: Vec<String>,
 }
 
@@ -78,6 +78,7 @@ impl Permissions {
     #[must_use]
     pub fn new(rules: Rules) -> Self {
         let mut publish = Side::new(&rules.publish);
+        // With `allow_responses`, a missing allow list allows nothing rather than everything.
         if rules.responses.is_some() {
             publish.allow.get_or_insert_default();
         }

@@ -89,7 +89,12 @@ mod tests {
 
     #[test]
     fn principals_are_listed_by_discriminant() {
-        assert!(Principal::ALL.iter().enumerate().all(|(index, it)| *it as usize == index));
+        assert!(
+            Principal::ALL
+                .iter()
+                .enumerate()
+                .all(|(index, principal)| *principal as usize == index)
+        );
     }
 
     #[test]

@@ -24,8 +24,9 @@ pub(super) struct Replies {
 
 /// The remaining responses for a reply subject.
 struct Allowance {
+    /// The sequence number of the latest request. Queue entries with another number are stale.
     number: u64,
-    /// Negative is unlimited.
+    /// The number of responses left; negative is unlimited.
     left: i64,
     arrived_at: Time,
 }
@@ -44,7 +45,8 @@ impl Replies {
         match self.by_subject.get_mut(reply) {
             Some(allowance) => {
                 allowance.left = if max < 0 { -1 } else { allowance.left.saturating_add(max) };
-                (allowance.number, allowance.arrived_at) = (number, now);
+                allowance.number = number;
+                allowance.arrived_at = now;
             }
             None => {
                 let allowance = Allowance { number, left: max, arrived_at: now };

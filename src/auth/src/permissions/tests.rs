@@ -233,7 +233,8 @@ fn universe() -> Vec<String> {
 #[test]
 fn trie_matches_the_reference_model() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let (cases, first) = (number("PERMISSION_CASES").unwrap_or(5_000), number("SEED").unwrap_or(0));
+    let cases = number("PERMISSION_CASES").unwrap_or(5_000);
+    let first = number("SEED").unwrap_or(0);
     let universe = universe();
     for seed in first..first + cases {
         let random = &mut fastrand::Rng::with_seed(seed);

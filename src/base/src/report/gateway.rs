@@ -13,7 +13,7 @@ pub struct GatewayReport {
     pub is_configured: bool,
     /// Interest by account.
     pub accounts: Vec<AccountInterest>,
-    /// The connection itself. Its name is the server's id.
+    /// The connection itself. Its `name` is the remote server's id.
     pub connection: ConnectionReport,
 }
 

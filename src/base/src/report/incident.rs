@@ -12,7 +12,7 @@ pub const INCIDENTS_MAX: usize = 256;
 /// A stall or a slow consumer. Texts that peers choose are truncated.
 #[derive(Clone, Debug)]
 pub struct Incident {
-    /// When it happened.
+    /// When the incident happened.
     pub at: Time,
     /// Why the connection was closed; `None` for a stall, which it survives.
     pub close_reason: Option<CloseReason>,
@@ -43,6 +43,6 @@ pub struct PendingSubject {
     pub account: Option<String>,
     /// The subject, or the MQTT topic.
     pub subject: String,
-    /// An estimate.
+    /// The estimated number of pending bytes.
     pub bytes: usize,
 }

@@ -8,21 +8,21 @@ use serde_json::Value;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an option of a request")]
 pub struct JetStreamRequest {
-    /// Per-account details.
+    /// Include the details of each account.
     pub accounts: bool,
-    /// Their streams.
+    /// Include the accounts' streams.
     pub streams: bool,
-    /// The streams' consumers.
+    /// Include the streams' consumers.
     pub consumers: bool,
-    /// The streams' configurations.
+    /// Include the streams' configurations.
     pub config: bool,
-    /// Only the streams that this server leads.
+    /// Include only the streams that this server leads.
     pub led_only: bool,
-    /// The state of the Raft groups.
+    /// Include the state of the Raft groups.
     pub raft: bool,
-    /// The problems of the streams.
+    /// Include the failed health checks of the streams.
     pub health: bool,
-    /// Of this account only; empty for all.
+    /// The only account to report; empty for all.
     pub account: String,
     /// The stream of that account to check; empty for all.
     pub stream: String,
@@ -35,9 +35,9 @@ pub struct JetStreamRequest {
 pub enum MissingAsset {
     /// The account is unknown, or has no JetStream.
     Account,
-    /// The stream.
+    /// The account has no such stream.
     Stream,
-    /// The consumer.
+    /// The stream has no such consumer.
     Consumer,
 }
 
@@ -57,15 +57,15 @@ pub struct JetStreamAccount {
     pub memory: u64,
     /// Bytes of messages in files.
     pub storage: u64,
-    /// Its memory limit; -1 for none.
+    /// The account's memory limit; -1 for none.
     pub max_memory: i64,
-    /// Its file storage limit; -1 for none.
+    /// The account's file storage limit; -1 for none.
     pub max_storage: i64,
     /// API requests.
     pub requests: u64,
     /// API errors.
     pub errors: u64,
-    /// Its streams by name, in nats-server's format.
+    /// The account's streams by name, in nats-server's format.
     pub streams: BTreeMap<String, Value>,
 }
 
@@ -97,7 +97,7 @@ pub struct JetStreamReport {
     pub consumers: u64,
     /// Messages.
     pub messages: u64,
-    /// Their bytes.
+    /// The total size of the stored messages.
     pub bytes: u64,
     /// The API level.
     pub level: u64,

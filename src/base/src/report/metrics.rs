@@ -91,29 +91,29 @@ pub struct ServerMetrics {
 /// One replica of a stream.
 #[derive(Clone, Debug, Default)]
 pub struct StreamMetrics {
-    /// Its group. Older streams have lower ones.
+    /// The id of the stream's group. Older streams have lower ids.
     pub group: u64,
-    /// Its account.
+    /// The stream's account.
     pub account: String,
-    /// Its name.
+    /// The stream's name.
     pub name: String,
-    /// The name of its leader's server; empty if there is none.
+    /// The name of the server that leads the stream; empty if there is none.
     pub leader: String,
-    /// The name of its Raft group; empty if it is not replicated.
+    /// The name of the stream's Raft group; empty if it is not replicated.
     pub raft_group: String,
     /// The configured number of replicas.
     pub replicas: usize,
-    /// Its messages.
+    /// The number of stored messages.
     pub messages: u64,
-    /// Their bytes.
+    /// The total size of the stored messages.
     pub bytes: u64,
     /// The first sequence.
     pub first_seq: u64,
     /// The last sequence.
     pub last_seq: u64,
-    /// The number of its consumers.
+    /// The number of the stream's consumers.
     pub consumer_count: u64,
-    /// Present on the leader.
+    /// What only the leader knows; `None` on a follower.
     pub led: Option<LeaderMetrics>,
 }
 
@@ -128,38 +128,38 @@ pub struct LeaderMetrics {
     pub max_bytes: i64,
     /// The other replicas.
     pub followers: Vec<FollowerMetrics>,
-    /// The number of its sources; 1 for a mirror.
+    /// The number of the stream's sources; 1 for a mirror.
     pub source_count: u64,
-    /// Empty until they are requested.
+    /// The sources and consumers; empty until [`MetricsRequest::Children`] requests them.
     pub children: Children,
 }
 
 /// A follower, as its leader sees it.
 #[derive(Clone, Debug)]
 pub struct FollowerMetrics {
-    /// The name of its server.
+    /// The name of the follower's server.
     pub name: String,
-    /// The committed log entries that it lacks.
+    /// The number of committed log entries that the follower lacks.
     pub lag: u64,
-    /// Whether it is a voter that keeps up.
+    /// Whether the follower is a voter that keeps up.
     pub is_current: bool,
-    /// Whether it has stopped responding.
+    /// Whether the follower has stopped responding.
     pub is_offline: bool,
 }
 
 /// The first sources and consumers of a stream.
 #[derive(Clone, Debug, Default)]
 pub struct Children {
-    /// Its sources, or its mirror's origin.
+    /// The stream's sources, or its mirror's origin.
     pub sources: Vec<SourceMetrics>,
-    /// Its consumers by name.
+    /// The stream's consumers by name.
     pub consumers: Vec<ConsumerMetrics>,
 }
 
 /// A source of a stream, or the origin of a mirror.
 #[derive(Clone, Debug, Default)]
 pub struct SourceMetrics {
-    /// Whether it is the origin of a mirror.
+    /// Whether this is the origin of a mirror.
     pub is_mirror: bool,
     /// The origin's name, API prefix and deliver prefix.
     pub labels: [String; 3],
@@ -172,9 +172,9 @@ pub struct SourceMetrics {
 /// A consumer.
 #[derive(Clone, Debug, Default)]
 pub struct ConsumerMetrics {
-    /// Its name.
+    /// The consumer's name.
     pub name: String,
-    /// The beginning of its description.
+    /// The beginning of the consumer's description.
     pub description: String,
     /// The last delivery.
     pub delivered: ConsumerPosition,
@@ -182,7 +182,7 @@ pub struct ConsumerMetrics {
     pub ack_floor: ConsumerPosition,
     /// Messages that await an acknowledgement.
     pub ack_pending: u64,
-    /// Those of them that were delivered more than once.
+    /// Unacknowledged messages that were delivered more than once.
     pub redelivered: u64,
     /// Waiting pull requests.
     pub waiting: u64,

@@ -79,7 +79,7 @@ pub struct Slots {
 pub struct ShardReport {
     /// The shard's number, from 0.
     pub shard: ShardId,
-    /// Its counters.
+    /// The shard's counters.
     pub counters: Counters,
     /// Open client connections.
     pub connections_open: u64,
@@ -91,9 +91,9 @@ pub struct ShardReport {
     pub subscriptions_open: u64,
     /// Subscriptions of other servers over the shard's routes and leaf connections.
     pub subscriptions_routed: u64,
-    /// Bytes queued for all its connections.
+    /// Bytes queued for all of the shard's connections.
     pub pending_bytes: u64,
-    /// The registered buffer pool of its ring.
+    /// The registered buffer pool of the shard's ring.
     pub registered_pool: PoolUsage,
     /// Publishers currently paused by backpressure.
     pub paused_publishers: u64,
@@ -150,33 +150,33 @@ pub struct AccountReport {
     pub clients: u64,
     /// Leaf nodes that are connected.
     pub leafs: u64,
-    /// Their subscriptions.
+    /// The subscriptions of the account's connections.
     pub subscriptions: u64,
-    /// Messages that they published.
+    /// Messages that the account's connections published.
     pub in_msgs: u64,
-    /// Payload bytes that they published.
+    /// Payload bytes that the account's connections published.
     pub in_bytes: u64,
-    /// Messages that they received.
+    /// Messages that the account's connections received.
     pub out_msgs: u64,
-    /// Payload bytes that they received.
+    /// Payload bytes that the account's connections received.
     pub out_bytes: u64,
-    /// Messages that the leaders of its streams sent to other replicas.
+    /// Messages that the leaders of the account's streams sent to other replicas.
     pub replicated_msgs: u64,
-    /// Their stored size.
+    /// The stored size of the replicated messages.
     pub replicated_bytes: u64,
     /// Connections closed as slow consumers.
     pub slow_consumers: u64,
     /// What routes have sent in this account. It is not part of `in_msgs` and `in_bytes`.
     pub from_routes: PeerTraffic,
-    /// What gateways have sent in this account. It is not part of them either.
+    /// What gateways have sent in this account. It is not part of `in_msgs` and `in_bytes`.
     pub from_gateways: PeerTraffic,
     /// The part of `in_msgs` and `in_bytes` that leaf node connections have sent.
     pub from_leafs: PeerTraffic,
     /// What was forwarded to routes in this account. It is not part of `out_msgs` and `out_bytes`.
     pub to_routes: PeerTraffic,
-    /// Likewise to gateways.
+    /// What was forwarded to gateways, counted like `to_routes`.
     pub to_gateways: PeerTraffic,
-    /// Likewise to leaf node connections.
+    /// What was forwarded to leaf node connections, counted like `to_routes`.
     pub to_leafs: PeerTraffic,
 }
 
@@ -185,7 +185,7 @@ pub struct AccountReport {
 pub struct PeerTraffic {
     /// Messages.
     pub msgs: u64,
-    /// Their header and payload bytes.
+    /// The header and payload bytes of the messages.
     pub bytes: u64,
 }
 
@@ -363,11 +363,11 @@ impl ConnectionKind {
 pub struct ServerDetails {
     /// The server's public nkey.
     pub server_id: String,
-    /// Its name; the id when none is configured.
+    /// The server's name; the id when none is configured.
     pub server_name: String,
     /// The nats-server version that is advertised; clients enable features by it.
     pub version: String,
-    /// Our own version.
+    /// The version of Ringmesh.
     pub ringmesh: String,
     /// The I/O backend.
     pub io: String,
@@ -499,60 +499,60 @@ pub struct ConnectionReport {
     pub kind: ConnectionKind,
     /// The peer's address.
     pub peer: SocketAddr,
-    /// When it was accepted.
+    /// When the connection was accepted.
     pub start: Time,
-    /// When it last published, received a message, subscribed or unsubscribed.
+    /// When the connection last published, received a message, subscribed or unsubscribed.
     pub last_activity: Time,
     /// When and why it ended; only for closed connections.
     pub end: Option<End>,
     /// The last measured round trip; zero when none was measured.
     pub rtt: Duration,
-    /// Bytes queued for it.
+    /// Bytes queued for the connection.
     pub pending_bytes: u64,
-    /// Messages it published.
+    /// Messages the connection published.
     pub in_msgs: u64,
-    /// Messages it received.
+    /// Messages the connection received.
     pub out_msgs: u64,
-    /// Payload bytes it published.
+    /// Payload bytes the connection published.
     pub in_bytes: u64,
-    /// Payload bytes it received.
+    /// Payload bytes the connection received.
     pub out_bytes: u64,
-    /// How often it was paused by backpressure.
+    /// How often the connection was paused by backpressure.
     pub stalls: u64,
-    /// How many subscriptions it has.
+    /// The number of the connection's subscriptions.
     pub subscriptions: u32,
     /// How a leaf node's connection is compressed now.
     pub compression: &'static str,
-    /// `name` of its CONNECT.
+    /// `name` of the client's CONNECT.
     pub name: String,
-    /// `lang` of its CONNECT.
+    /// `lang` of the client's CONNECT.
     pub lang: String,
-    /// `version` of its CONNECT.
+    /// `version` of the client's CONNECT.
     pub version: String,
     /// The protocol: `nats`, `websocket` or `mqtt`.
     pub client_type: &'static str,
     /// The MQTT client id, if any.
     pub mqtt_client: String,
-    /// TLS details, if it uses TLS.
+    /// TLS details, if the connection uses TLS.
     pub tls: Option<Box<TlsReport>>,
     /// The `user` from CONNECT, even if authentication is disabled. Tokens are redacted.
     pub authorized_user: String,
-    /// Its account; `$G` for the global one.
+    /// The connection's account; `$G` for the global one.
     pub account: String,
     /// The account's display name; empty if it has none.
     pub account_display_name: String,
-    /// The issuer of its JWT, if any.
+    /// The issuer of the user JWT, if any.
     pub issuer: String,
     /// The tags in the user JWT.
     pub tags: Vec<Box<str>>,
     /// The TLS handshake has preceded INFO.
     pub is_tls_first: bool,
-    /// A leaf node that receives no interest of other leaf nodes.
+    /// Whether this is a leaf node that receives no interest of other leaf nodes.
     pub is_isolated: bool,
-    /// A leaf node that is connected by WebSocket.
+    /// Whether this is a leaf node that is connected by WebSocket.
     pub is_websocket: bool,
-    /// The subscriptions that it had when it closed. Those of open connections are requested
-    /// separately.
+    /// The subscriptions that the connection had when it closed. Those of open connections are
+    /// requested separately.
     pub closed_subscriptions: Vec<SubscriptionReport>,
 }
 
@@ -586,9 +586,9 @@ pub struct HubSettings {
 /// The listener for leaf nodes, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LeafnodeSettings {
-    /// Its host.
+    /// The listener's host.
     pub host: String,
-    /// Its port.
+    /// The listener's port.
     pub port: u16,
     /// Seconds that a leaf node has to authenticate.
     pub auth_timeout: f64,
@@ -605,9 +605,9 @@ pub struct LeafnodeSettings {
 /// The listener for WebSockets, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WebSocketSettings {
-    /// Its host.
+    /// The listener's host.
     pub host: String,
-    /// Its port.
+    /// The listener's port.
     pub port: u16,
     /// The advertised address; empty if not configured.
     pub advertise: String,
@@ -636,11 +636,11 @@ pub struct WebSocketSettings {
 /// The MQTT listener, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MqttSettings {
-    /// The JetStream domain of its streams, if configured.
+    /// The JetStream domain of the MQTT streams, if configured.
     pub js_domain: String,
-    /// Its host.
+    /// The listener's host.
     pub host: String,
-    /// Its port.
+    /// The listener's port.
     pub port: u16,
     /// The listener's `no_auth_user`; empty if not configured.
     pub no_auth_user: String,
@@ -674,9 +674,9 @@ pub struct TlsReport {
 /// A peer certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateReport {
-    /// Its subject.
+    /// The certificate's subject.
     pub subject: String,
-    /// The digest of its public key, by which it may be pinned.
+    /// The digest of the certificate's public key, by which it may be pinned.
     pub spki_sha256: String,
     /// The digest of the certificate.
     pub cert_sha256: String,
@@ -694,20 +694,21 @@ pub struct End {
 /// One subscription of a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionReport {
-    /// Its account; `$G` for the global one.
+    /// The subscription's account; `$G` for the global one.
     pub account: String,
     /// The subject filter.
     pub subject: String,
     /// The queue group; empty when there is none.
     pub queue: String,
-    /// The client's id for it.
+    /// The id that the client gave the subscription.
     pub sid: String,
-    /// Messages delivered to it.
+    /// Messages delivered to the subscription.
     pub msgs: u64,
     /// The auto-unsubscribe limit; zero if there is none.
     pub max: u64,
-    /// The id of the client that it belongs to.
+    /// The id of the client that the subscription belongs to.
     pub cid: u64,
-    /// It stands for a subscription of that client in an account that imports a stream.
+    /// Whether this is a shadow: the stand-in, in an exporting account, for a subscription of a
+    /// client that imports the stream.
     pub is_shadow: bool,
 }

@@ -12,9 +12,9 @@ pub struct RouteReport {
     pub rid: u64,
     /// The other server's id.
     pub remote_id: String,
-    /// Its name.
+    /// The other server's name.
     pub remote_name: String,
-    /// This server dialled.
+    /// Whether this server dialled the connection.
     pub did_solicit: bool,
     /// Whether the route is configured rather than discovered.
     pub is_configured: bool,
@@ -30,15 +30,15 @@ pub struct RouteReport {
     pub rtt: Duration,
     /// How long a PING has been outstanding without any input from the peer.
     pub silence: Duration,
-    /// Bytes queued for it.
+    /// Bytes queued for the route.
     pub pending_bytes: u64,
     /// Messages that came in.
     pub in_msgs: u64,
-    /// Messages that were queued for it.
+    /// Messages that were queued for the route.
     pub out_msgs: u64,
     /// Bytes of headers and payload that came in.
     pub in_bytes: u64,
-    /// Bytes of headers and payload that were queued for it.
+    /// Bytes of headers and payload that were queued for the route.
     pub out_bytes: u64,
     /// The number of remote subscriptions.
     pub subscriptions: u32,

@@ -37,7 +37,7 @@ pub enum Step {
         acc: String,
         /// The subject.
         subj: String,
-        /// Why it was rejected.
+        /// Why the message was rejected.
         #[serde(skip_serializing_if = "str::is_empty")]
         error: String,
     },
@@ -95,7 +95,7 @@ pub enum Step {
         /// The subscription's queue group.
         #[serde(skip_serializing_if = "str::is_empty")]
         queue: String,
-        /// Why it was not delivered.
+        /// Why the message was not delivered.
         #[serde(skip_serializing_if = "str::is_empty")]
         error: &'static str,
     },
@@ -110,10 +110,10 @@ pub enum Step {
         /// The subject under which it is stored.
         #[serde(skip_serializing_if = "str::is_empty")]
         subject: String,
-        /// Whether it was discarded for lack of consumer interest.
+        /// Whether the message was discarded for lack of consumer interest.
         #[serde(rename = "nointerest", skip_serializing_if = "is_false")]
         is_unwanted: bool,
-        /// Why it was not stored.
+        /// Why the message was not stored.
         #[serde(skip_serializing_if = "str::is_empty")]
         error: String,
     },

@@ -75,7 +75,8 @@ pub fn overlap(one: &[u8], other: &[u8]) -> bool {
 /// The intersection of two valid filters; `None` if they are disjoint.
 pub fn intersection(one: &[u8], other: &[u8]) -> Option<Vec<u8>> {
     let is_dot = |byte: &u8| *byte == b'.';
-    let (mut ones, mut others) = (one.split(is_dot), other.split(is_dot));
+    let mut ones = one.split(is_dot);
+    let mut others = other.split(is_dot);
     let mut both = Vec::with_capacity(one.len().max(other.len()));
     loop {
         let (token, rest) = match (ones.next(), others.next()) {
@@ -217,7 +218,8 @@ fn split_token(subject: &[u8]) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-/// Called for every message; the first byte nearly always decides.
+/// Whether `subject` extends one of `prefixes`, which all start with `_` or `$`. This runs for
+/// every message, so the first byte is tested first.
 fn is_below_any(subject: &[u8], prefixes: &[&[u8]]) -> bool {
     matches!(subject, [b'_' | b'$', ..])
         && prefixes
@@ -389,7 +391,8 @@ mod tests {
             ("a.>", "a", false, false),
             ("a", "b", false, false),
         ] {
-            let (one, other) = (one.as_bytes(), other.as_bytes());
+            let one = one.as_bytes();
+            let other = other.as_bytes();
             assert_eq!(overlap(one, other), overlaps, "{one:?} {other:?}");
             assert_eq!(overlap(other, one), overlaps, "{other:?} {one:?}");
             assert_eq!(covers(one, other), covered, "{one:?} {other:?}");

@@ -97,8 +97,8 @@ impl Transform {
             Segment::Token(..) | Segment::Partition(..) | Segment::Random(_) => "*",
         });
         let index_of = |index| {
-            let is_it = |segment: &Segment| *segment == Segment::Token(index, Part::Whole);
-            self.dest.iter().position(is_it).unwrap_or(0)
+            let is_token = |segment: &Segment| *segment == Segment::Token(index, Part::Whole);
+            self.dest.iter().position(is_token).unwrap_or(0)
         };
         let segments = self.src.split('.').enumerate().map(|(index, token)| match token {
             "*" => Segment::Token(index_of(index), Part::Whole),
@@ -159,7 +159,9 @@ impl Transform {
                             work::incur(subject.len() as u64);
                             fnv(&[subject])
                         }
-                        indexes => fnv(&indexes.iter().map(|it| token(*it)).collect::<Vec<_>>()),
+                        indexes => {
+                            fnv(&indexes.iter().map(|index| token(*index)).collect::<Vec<_>>())
+                        }
                     };
                     write_number(hash.checked_rem(*buckets).unwrap_or(0), &mut found);
                 }
@@ -185,6 +187,7 @@ impl Transform {
     /// A filter that covers every result of a destination.
     #[must_use]
     pub fn filter_of(dest: &str) -> String {
+        // Only the kind of segment matters here, so any table of wildcard positions will do.
         let is_made = |token| !matches!(Segment::parse(token, &[0; 64]), Ok(Segment::Text(_)));
         let star = |token| if token != ">" && is_made(token) { "*" } else { token };
         dest.split('.').map(star).collect::<Vec<_>>().join(".")
@@ -292,12 +295,15 @@ impl Call {
             (_, [_, _, _, ..]) => return Err(too_many()),
             ("split", [star, delimiter]) => {
                 if delimiter.contains([' ', '.']) {
+                    // An empty string is never a number, so this returns the invalid-argument
+                    // error.
                     number("")?;
                 }
                 Self::Token(number(star)?, Part::Split((*delimiter).into()))
             }
             (name, [star, size]) => {
-                let (star, size) = (number(star)?, usize::try_from(number(size)?).unwrap_or(0));
+                let star = number(star)?;
+                let size = usize::try_from(number(size)?).unwrap_or(0);
                 Self::Token(star, sized(name, size))
             }
         }))

@@ -272,7 +272,7 @@ impl Subject {
         Ok((Self::new(subject)?, reply.map(Self::new).transpose()?))
     }
 
-    /// Whether it has neither wildcards nor empty tokens.
+    /// Whether the subject has neither wildcards nor empty tokens.
     #[must_use]
     pub fn is_literal(&self) -> bool {
         Filter::new(self).is_ok() && !super::has_wildcard(self)
@@ -308,7 +308,8 @@ impl From<&Name> for SharedName {
     }
 }
 
-/// Tests 8 or 16 bytes a step; the last step overlaps the one before it.
+/// Whether any byte is a space or an ASCII control character. Tests 8 or 16 bytes per step; the
+/// last step overlaps the one before it.
 #[inline(always)]
 const fn has_space_or_control(mut bytes: &[u8]) -> bool {
     const ONES: u64 = 0x0101_0101_0101_0101;
@@ -320,13 +321,16 @@ const fn has_space_or_control(mut bytes: &[u8]) -> bool {
     }
     /// Branch-free, so that it compiles to vector comparisons.
     const fn is_in_block(block: &[u8; 16]) -> bool {
-        let (mut found, mut index) = (false, 0);
+        let mut found = false;
+        let mut index = 0;
         while index < block.len() {
             found |= (block[index] <= b' ') | (block[index] == 0x7f);
             index += 1;
         }
         found
     }
+    // Fewer than 8 bytes are tested one by one, 16 or more in blocks, and the lengths between as
+    // two overlapping words.
     let (Some(first), Some(last)) = (bytes.first_chunk(), bytes.last_chunk()) else {
         while let [0x21..=0x7e | 0x80.., rest @ ..] = bytes {
             bytes = rest;

@@ -103,7 +103,7 @@ pub enum Step<'a> {
     Op {
         /// The operation.
         op: ClientOp<'a>,
-        /// Its length in bytes, with the line end.
+        /// The line's length in bytes, with the line end.
         line_len: usize,
     },
     /// More input is needed.
@@ -235,6 +235,8 @@ fn plain_publish(bytes: &[u8], max_control_line: usize) -> Option<(Publish<'_>, 
     const PUB: u32 = u32::from_le_bytes(*b"pub ");
     const HPUB: u32 = u32::from_le_bytes(*b"hpub");
     let verb = u32::from_le_bytes(*bytes.first_chunk()?);
+    // Setting bit 5 lowers the case of letters. It also turns NUL into a space, which is why the
+    // guard tests the separator again.
     let (publish, start, line_len) = match verb | 0x2020_2020 {
         PUB if bytes[3] == b' ' => plain_arguments(bytes, 4, plain_size)?,
         HPUB if bytes.get(4) == Some(&b' ') => plain_arguments(bytes, 5, plain_sizes)?,

@@ -87,14 +87,14 @@ pub enum AckKind {
     Acknowledged,
     /// PUBREC: a message of QoS 2 has arrived.
     Received,
-    /// PUBREL: it will not be sent again.
+    /// PUBREL: the QoS 2 message will not be sent again.
     Released,
-    /// PUBCOMP: its id may be used again.
+    /// PUBCOMP: the packet id may be used again.
     Completed,
 }
 
 impl AckKind {
-    /// The first byte of its packet.
+    /// The first byte of the packet: its type and fixed flags.
     const fn head(self) -> u8 {
         match self {
             Self::Acknowledged => 0x40,
@@ -299,7 +299,8 @@ fn publish(head: u8, mut rest: Cursor<'_>) -> Result<Publish<'_>, PacketError> {
     let qos = Qos::from_bits(head >> 1 & 3).ok_or(PacketError::Qos)?;
     let topic = rest.text()?;
     let id = if qos == Qos::AtMostOnce { 0 } else { rest.id()? };
-    let (is_retained, is_duplicate) = (head & 1 != 0, head & 8 != 0);
+    let is_retained = head & 1 != 0;
+    let is_duplicate = head & 8 != 0;
     Ok(Publish { topic, qos, is_retained, is_duplicate, id, payload: rest.0 })
 }
 
@@ -328,6 +329,7 @@ fn connect(mut rest: Cursor<'_>) -> Result<Connect<'_>, PacketError> {
         return Err(PacketError::Protocol);
     }
     let version = rest.byte()?;
+    // Protocol level 4 is MQTT 3.1.1.
     match version {
         4 => {}
         5.. => return Err(PacketError::Version(version)),
@@ -337,10 +339,12 @@ fn connect(mut rest: Cursor<'_>) -> Result<Connect<'_>, PacketError> {
     let has = |flag: u8| flags & flag != 0;
     let qos = Qos::from_bits(flags >> 3 & 3).ok_or(PacketError::Qos)?;
     let has_stray_will_flags = !has(WILL) && (qos != Qos::AtMostOnce || has(WILL_RETAINED));
+    // Bit 0 of the flags is reserved and must be zero.
     if has(1) || has_stray_will_flags || (has(PASSWORD) && !has(USER)) {
         return Err(PacketError::Flags);
     }
-    let (is_clean, keep_alive) = (has(CLEAN), rest.number()?);
+    let is_clean = has(CLEAN);
+    let keep_alive = rest.number()?;
     let client_id = rest.text()?;
     // The client id becomes a subject token.
     let is_invalid = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '.' | '*' | '>');
@@ -352,7 +356,8 @@ fn connect(mut rest: Cursor<'_>) -> Result<Connect<'_>, PacketError> {
     }
     let mut will = None;
     if has(WILL) {
-        let (topic, payload) = (rest.text()?, rest.bytes()?);
+        let topic = rest.text()?;
+        let payload = rest.bytes()?;
         topic::check(topic).map_err(PacketError::Topic)?;
         let is_retained = has(WILL_RETAINED);
         will = Some(Publish { topic, qos, is_retained, payload, ..Publish::default() });

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// The node hash of the server that wrote it.
+    /// The node hash of the server that wrote the record.
     pub origin: String,
     /// The client identifier.
     pub id: String,
@@ -36,11 +36,15 @@ impl Record {
         let is_id = |id: &str| {
             (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric())
         };
-        let is_filter =
-            |it: &str| subject::is_valid_filter(it.as_bytes()) && !it.starts_with("$MQTT");
+        let is_filter = |filter: &str| {
+            subject::is_valid_filter(filter.as_bytes()) && !filter.starts_with("$MQTT")
+        };
         self.filters.retain(|filter, _| is_filter(filter));
-        let (name_prefix, mut inboxes) = (format!("{hash}_"), BTreeSet::new());
+        let name_prefix = format!("{hash}_");
+        let mut inboxes = BTreeSet::new();
         self.consumers.retain(|key, consumer| {
+            // A filter that ends in `#` also matches its parent level, which takes a second
+            // consumer. That consumer's key has this suffix.
             let filter = key.strip_suffix(" fwc").unwrap_or(key);
             is_filter(filter)
                 && consumer.filter_subject.strip_prefix("$MQTT.msgs.") == Some(filter)
@@ -60,17 +64,17 @@ impl Record {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Consumer {
-    /// Its name.
+    /// The consumer's name.
     pub durable_name: String,
-    /// `new`.
+    /// The deliver policy: `new`.
     pub deliver_policy: String,
-    /// `explicit`.
+    /// The acknowledgement policy: `explicit`.
     pub ack_policy: String,
     /// The redelivery timeout, in nanoseconds.
     pub ack_wait: u64,
     /// The filter subject.
     pub filter_subject: String,
-    /// `instant`.
+    /// The replay policy: `instant`.
     pub replay_policy: String,
     /// The limit on unacknowledged messages.
     pub max_ack_pending: u16,
@@ -78,10 +82,10 @@ pub struct Consumer {
     pub deliver_subject: String,
     /// The replica count; 0 inherits the stream's.
     pub num_replicas: u8,
-    /// Nanoseconds of inactivity after which it is deleted; 0 for never.
+    /// Nanoseconds of inactivity after which the consumer is deleted; 0 for never.
     #[serde(skip_serializing_if = "is_zero")]
     pub inactive_threshold: u64,
-    /// It is kept in memory.
+    /// The consumer is kept in memory.
     #[serde(rename = "mem_storage", skip_serializing_if = "is_false")]
     pub is_in_memory: bool,
 }

@@ -33,7 +33,8 @@ pub fn stamp_death(subject: &[u8], payload: &[u8], unix_millis: u64) -> Option<V
         return None;
     }
     let mut stamped = Vec::with_capacity(payload.len() + 1 + VARINT_BYTES_MAX);
-    let (mut rest, mut is_stamped) = (payload, false);
+    let mut rest = payload;
+    let mut is_stamped = false;
     while !rest.is_empty() {
         let (key, after) = parse_field(rest)?;
         if key != u64::from(TIMESTAMP_KEY) {

@@ -7,22 +7,24 @@ use std::fmt;
 
 use base::subject::Bounds;
 
-/// Less than a subject may have, which leaves room for the prefixes of the MQTT streams.
+/// The size limits of a topic. They are lower than a subject's, which leaves room for the prefixes
+/// of the MQTT streams.
 pub(crate) const BOUNDS: Bounds =
     Bounds { bytes: Bounds::INPUT.bytes / 2, tokens: Bounds::INPUT.tokens / 4 };
 
 /// Why a topic is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TopicError {
-    /// It is empty.
+    /// The topic is empty.
     Empty,
-    /// It has a character that subjects cannot have, or a level that is a wildcard of subjects.
+    /// The topic has a character that subjects cannot have, or a level that is a wildcard of
+    /// subjects.
     Character,
     /// A topic name contains a wildcard.
     Wildcard,
     /// `#` is not the last level, or a wildcard is not a level of its own.
     Filter,
-    /// It exceeds [`BOUNDS`].
+    /// The topic is too long, or has too many levels.
     TooLong,
 }
 

@@ -19,9 +19,12 @@ pub struct Inbound<T> {
 impl<T> Inbound<T> {
     /// Charges a batch of `bytes` to a backlog; `None` if the backlog is full.
     pub fn new(list: Vec<T>, bytes: usize, waiting: &Arc<AtomicUsize>) -> Option<Self> {
-        // Relaxed: the channel synchronizes the data.
+        // Relaxed ordering suffices, because the channel that carries the batch synchronizes the
+        // data.
         let before = waiting.fetch_add(bytes, Ordering::Relaxed);
         let inbound = Self { list, bytes, waiting: Arc::clone(waiting) };
+        // A rejected batch is dropped here, which takes its charge back. The test uses the size
+        // before the charge, so an empty backlog accepts a batch of any size.
         (before < INBOUND_BYTES_MAX).then_some(inbound)
     }
 

@@ -48,7 +48,7 @@ pub enum ShardMessage {
         socket: OwnedSocket,
         /// The remote address.
         peer: SocketAddr,
-        /// The listener that accepted it.
+        /// The listener that accepted the connection.
         kind: ListenerKind,
     },
     /// An interest update.
@@ -59,7 +59,7 @@ pub enum ShardMessage {
         side: PeerSide,
         /// The interest, and the number of subscribers that it gains or loses.
         interest: WeightedInterest,
-        /// Whether it gains them.
+        /// Whether the subscribers are added, rather than removed.
         is_added: bool,
     },
     /// The directory entry of one of the sender's connections; `None` once it closes.
@@ -80,7 +80,7 @@ pub enum ShardMessage {
     Barrier {
         /// Identifies the barrier to the sender.
         token: Token,
-        /// How often it has been relayed after redirected messages.
+        /// How often the barrier has been relayed after redirected messages.
         hops: u8,
     },
     /// A barrier that also waits for the receiver's routes.
@@ -97,14 +97,14 @@ pub enum ShardMessage {
     Throttle {
         /// A connection of the receiving shard.
         publisher: Token,
-        /// Whether it must wait.
+        /// Whether the publisher must wait.
         is_throttled: bool,
     },
     /// An account has filled a route of the sending shard, or that route has drained.
     FullRoutes {
         /// The account with the largest backlog.
         account: AccountId,
-        /// Whether its producers must wait.
+        /// Whether the account's publishers must wait.
         is_full: bool,
     },
     /// The sender has applied this many option updates. Its later messages may name accounts that
@@ -127,9 +127,9 @@ pub enum ShardMessage {
 /// Correlates the no-responders reports for one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestId {
-    /// It went to one shard, whose report is final.
+    /// The request went to one shard, whose report is final.
     SingleShard,
-    /// It went to several shards, all of which must report.
+    /// The request went to several shards, all of which must report.
     Tracked(NonZeroU32),
 }
 
@@ -148,11 +148,11 @@ impl RequestId {
 
 /// A [tracked](MessageSource::request_id) request that had no responder.
 pub struct UnansweredRequest {
-    /// The client that published it.
+    /// The client that published the request.
     pub publisher: Token,
-    /// The account that it was published in.
+    /// The account of the request.
     pub account: AccountId,
-    /// The subject that it was published to.
+    /// The subject of the request.
     pub subject: SubjectBuf,
     /// The reply subject.
     pub reply: SubjectBuf,
@@ -201,9 +201,9 @@ pub enum PeerSide {
 /// The queue groups that another shard must serve, separated by spaces.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GroupLists<'a> {
-    /// By one of its clients, leaf nodes or gateways.
+    /// The groups to be served by one of that shard's clients, leaf nodes or gateways.
     pub clients: &'a [u8],
-    /// By one of the servers behind its routes.
+    /// The groups to be served by a server behind that shard's routes.
     pub routes: &'a [u8],
 }
 
@@ -230,7 +230,7 @@ pub struct MessageBatch {
     pub messages: u32,
     /// The offset of the last entry.
     last: usize,
-    /// The turn that posted them.
+    /// The start of the turn that posted the batch.
     pub posted_at: Time,
     /// The receiver's read offset.
     pub read: usize,
@@ -241,7 +241,8 @@ pub struct MessageBatch {
 /// The messages of one entry of a batch. Their bodies have the same length.
 #[derive(Clone, Copy)]
 pub struct Run<'a> {
-    /// Equal for entries with the same fields, whoever published them.
+    /// The entry's encoded fields, without the message count, the publisher's token and the bodies.
+    /// The receiver compares keys to recognize a repeated control line.
     pub key: &'a [u8],
     /// The bodies, back to back; at least one.
     pub bodies: &'a [u8],
@@ -262,15 +263,15 @@ pub struct BatchedMessage<'a> {
 pub struct MessageSource {
     /// The publisher, on its own shard.
     pub publisher: Token,
-    /// That shard.
+    /// The publisher's shard.
     pub home: ShardId,
-    /// It has disabled echo.
+    /// Whether the publisher has disabled echo.
     pub no_echo: bool,
     /// The request id, if a lack of responders must be reported.
     pub request_id: Option<RequestId>,
     /// The message was redirected, and is only for the named queue groups.
     pub is_redirected: bool,
-    /// How many shards have redirected it.
+    /// How many shards have redirected the message.
     pub hops: u8,
 }
 
@@ -285,12 +286,16 @@ impl MessageBatch {
     fn add(&mut self, source: MessageSource, message: &Message<'_>, groups: GroupLists<'_>) {
         self.last = self.bytes.len();
         let MessageSource { publisher, home, no_echo, request_id, is_redirected, hops } = source;
-        let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
+        let is_trace_only = message.traced.is_some_and(|traced| traced.is_trace_only);
+        // The flags byte holds these three in bits 0 to 2, and the principal from bit 4 up.
         let flags = [no_echo, is_redirected, is_trace_only];
         let flags = flags.iter().rev().fold(0, |flags, flag| flags << 1 | u32::from(*flag));
         let reply = message.reply.map(Subject::as_bytes).unwrap_or_default();
         let flags = flags | (message.principal as u32) << 4;
         let (provenance, cluster) = message.origin.provenance().encode();
+        // An entry is these 14 little-endian words followed by the variable-length parts. The first
+        // word is the message count, which `repeat` overwrites. `message` decodes the words in the
+        // same order.
         #[expect(clippy::cast_possible_truncation, reason = "a message's parts fit 32 bits")]
         let head = [
             1,
@@ -306,7 +311,7 @@ impl MessageBatch {
             message.header_len.unwrap_or(NONE),
             message.body.len() as u32,
             request_id.map_or(NONE, RequestId::encode),
-            message.traced.map_or(NONE, |it| it.number),
+            message.traced.map_or(NONE, |traced| traced.number),
         ];
         self.bytes.extend_from_slice(head.map(u32::to_le_bytes).as_flattened());
         let subject = message.subject.as_bytes();
@@ -346,7 +351,8 @@ impl MessageBatch {
         let [no_echo, is_redirected, is_trace_only] = [1, 2, 4].map(|flag| flags & flag != 0);
         #[expect(clippy::cast_possible_truncation, reason = "it was written from 16 bits")]
         let account = AccountId(word() as u16);
-        let (provenance, route_groups) = (word(), word());
+        let provenance = word();
+        let route_groups = word();
         let except = (no_echo && home == here).then_some(ConnSlot::of(publisher));
         let [subject, reply, groups, header_len, body, request_id, traced] =
             std::array::from_fn(|_| word());
@@ -395,8 +401,10 @@ pub struct Mailboxes<C> {
     pub shard: ShardId,
     /// When this turn began, for measurements.
     pub now: Time,
+    /// Indexed by shard, like `incoming`. This shard's own entry is `None`.
     outgoing: Vec<Option<Outgoing>>,
     incoming: Vec<Option<Incoming>>,
+    /// The sender whose queue is polled first by the next `next_message`.
     next_from: usize,
     control: mpsc::Receiver<C>,
 }
@@ -405,6 +413,7 @@ struct Outgoing {
     queue: Producer<ShardMessage>,
     /// Shard messages of this turn, and those that found the queue full.
     waiting: VecDeque<ShardMessage>,
+    /// The batch that messages are being added to.
     open: MessageBatch,
     /// The weight of the batches that the receiver has not taken yet.
     bytes: Arc<AtomicUsize>,
@@ -440,7 +449,8 @@ pub fn connect<C>(shards: u16) -> (Vec<Mailboxes<C>>, Vec<mpsc::Sender<C>>) {
             let (queue, other_end) = spsc::channel(MESSAGES_MAX);
             let bytes = Arc::new(AtomicUsize::new(0));
             let taken = Arc::clone(&bytes);
-            let (waiting, open) = (VecDeque::new(), MessageBatch::default());
+            let waiting = VecDeque::new();
+            let open = MessageBatch::default();
             let outgoing = Outgoing { queue, waiting, open, bytes, bell: None };
             all[from].outgoing[to] = Some(outgoing);
             all[to].incoming[from] = Some(Incoming { queue: other_end, bytes: taken });
@@ -493,9 +503,12 @@ impl<C> Mailboxes<C> {
         message: &Message<'_>,
         groups: GroupLists<'_>,
     ) {
+        // A message never returns to the leaf node that sent it, so leaf nodes count as publishers
+        // without echo.
         let no_echo =
             matches!(message.origin, Origin::Client { echo: false, .. } | Origin::Leaf { .. });
-        let (home, is_redirected) = (self.shard, message.origin.is_redirected());
+        let home = self.shard;
+        let is_redirected = message.origin.is_redirected();
         let source = MessageSource { publisher, home, no_echo, request_id, is_redirected, hops: 0 };
         self.post_from(shard, source, message, groups);
     }
@@ -537,8 +550,10 @@ impl<C> Mailboxes<C> {
         message: &Message<'_>,
         groups: GroupLists<'_>,
     ) {
-        let (home, request_id) = (self.shard, None);
-        let (no_echo, is_redirected) = (false, true);
+        let home = self.shard;
+        let request_id = None;
+        let no_echo = false;
+        let is_redirected = true;
         let source =
             MessageSource { publisher: route, home, no_echo, request_id, is_redirected, hops: 0 };
         self.post_from(shard, source, message, groups);
@@ -642,6 +657,8 @@ impl Incoming {
         let message = self.queue.pop()?;
         let ShardMessage::Batch(batch) = &message else { return Some((message, false)) };
         let before = self.bytes.fetch_sub(batch.weight, Ordering::Relaxed);
+        // Only the batch that crosses the halfway mark reports it, so the sender gets one `Drained`
+        // rather than one per batch.
         let has_drained = (before - batch.weight..before).contains(&(MAILBOX_BYTES_MAX / 2));
         Some((message, has_drained))
     }

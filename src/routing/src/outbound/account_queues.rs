@@ -98,6 +98,7 @@ impl AccountQueues {
     pub fn take(&mut self, pool: &mut Pool, bytes: usize, out: &mut Vec<Segment>) {
         let control = self.control.drain_to(pool, bytes, out);
         let mut taken = control;
+        // Counts consecutive accounts with nothing to send. A full round of them ends the loop.
         let mut idle = 0;
         while taken < bytes && idle < self.accounts.len() {
             self.cursor %= self.accounts.len();
@@ -143,8 +144,9 @@ mod tests {
 
     #[test]
     fn control_traffic_has_priority() {
-        let (mut queues, mut pool, mut out) =
-            (AccountQueues::default(), Pool::default(), Vec::new());
+        let mut queues = AccountQueues::default();
+        let mut pool = Pool::default();
+        let mut out = Vec::new();
         queues.queue(AccountId(0)).copy(&mut pool, b"message");
         queues.control.copy(&mut pool, b"PING ");
         assert_eq!(queues.pending_bytes(), 12);
@@ -155,8 +157,9 @@ mod tests {
 
     #[test]
     fn flooding_account_does_not_starve_others() {
-        let (mut queues, mut pool, mut out) =
-            (AccountQueues::default(), Pool::default(), Vec::new());
+        let mut queues = AccountQueues::default();
+        let mut pool = Pool::default();
+        let mut out = Vec::new();
         for _ in 0..100 {
             queues.queue(AccountId(0)).copy(&mut pool, &[b'a'; 40_000]);
         }
@@ -170,7 +173,8 @@ mod tests {
 
     #[test]
     fn small_messages_are_not_batched_with_a_large_segment() {
-        let (mut queues, mut pool) = (AccountQueues::default(), Pool::default());
+        let mut queues = AccountQueues::default();
+        let mut pool = Pool::default();
         let block = std::sync::Arc::new(ring::Block::Heap(vec![b'p'; 5000]));
         for _ in 0..3 {
             let queue = queues.queue(AccountId(0));
@@ -190,7 +194,8 @@ mod tests {
 
     #[test]
     fn control_traffic_does_not_starve_messages() {
-        let (mut queues, mut pool) = (AccountQueues::default(), Pool::default());
+        let mut queues = AccountQueues::default();
+        let mut pool = Pool::default();
         queues.queue(AccountId(0)).copy(&mut pool, &[b'a'; 20_000]);
         queues.queue(AccountId(1)).copy(&mut pool, b"b");
         let mut left = String::new();
@@ -205,7 +210,8 @@ mod tests {
 
     #[test]
     fn round_robin_order_survives_pruning() {
-        let (mut queues, mut pool) = (AccountQueues::default(), Pool::default());
+        let mut queues = AccountQueues::default();
+        let mut pool = Pool::default();
         for account in 0..33 {
             queues.queue(AccountId(account)).copy(&mut pool, b"few ");
         }
@@ -222,8 +228,9 @@ mod tests {
 
     #[test]
     fn control_line_and_payload_stay_together() {
-        let (mut queues, mut pool, mut out) =
-            (AccountQueues::default(), Pool::default(), Vec::new());
+        let mut queues = AccountQueues::default();
+        let mut pool = Pool::default();
+        let mut out = Vec::new();
         let block = std::sync::Arc::new(ring::Block::Heap(vec![b'p'; 100_000]));
         for account in [0, 1] {
             for _ in 0..3 {

@@ -69,7 +69,7 @@ impl<'a> Sampler<'a> {
             self.offset %= self.interval;
             match (previous.replace((bytes, is_shared)), is_shared) {
                 _ if samples == 0 => {}
-                // It may be a payload whose control line has been sent.
+                // A shared segment at the front may be a payload whose control line has been sent.
                 (None, true) => {}
                 (Some((before, false)), true) => self.sample_shared(before, bytes, samples),
                 (_, false) | (Some((_, true)), true) => self.sample_messages(bytes, samples),
@@ -79,9 +79,11 @@ impl<'a> Sampler<'a> {
 
     /// Samples a shared segment, which is a payload if `before` ends with a control line.
     fn sample_shared(&mut self, before: &'a [u8], bytes: &'a [u8], samples: usize) {
-        let (mut end, mut last) = (0, None);
+        let mut end = 0;
+        let mut last = None;
         for frame in self.framing.frames(before).take(MESSAGES_BEFORE_PAYLOAD_MAX * samples) {
-            (end, last) = (end + frame.len, frame.destination);
+            end += frame.len;
+            last = frame.destination;
         }
         if end == before.len() {
             self.sample_messages(bytes, samples);
@@ -122,7 +124,7 @@ enum Framing {
 /// A message or other protocol operation.
 struct Frame<'a> {
     destination: Option<Destination<'a>>,
-    /// Its length with the payload, which may lie beyond the parsed bytes. Never zero.
+    /// The frame's length with the payload, which may lie beyond the parsed bytes. Never zero.
     len: usize,
 }
 
@@ -191,8 +193,9 @@ mod tests {
         ];
         for (framing, head, expected, payload_len) in cases {
             let Frame { destination, len } = framing.frames(head).next().expect("a frame");
-            let words =
-                destination.iter().flat_map(|it| it.account.into_iter().chain([it.subject]));
+            let words = destination
+                .iter()
+                .flat_map(|target| target.account.into_iter().chain([target.subject]));
             assert_eq!(words.collect::<Vec<_>>().join(&b' '), expected.as_bytes());
             assert_eq!(len, head.len() + payload_len, "{expected}");
         }
@@ -201,7 +204,8 @@ mod tests {
     #[test]
     fn copied_messages_shared_runs_and_shared_payloads_are_all_counted() {
         let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
-        let (queue, pool) = (&mut link.queue, &mut Pool::default());
+        let queue = &mut link.queue;
+        let pool = &mut Pool::default();
         let block = |text: String| Arc::new(Block::Heap(text.into_bytes()));
         // A payload that imitates messages.
         let payload = block("MSG forged 1 2\r\nxx\r\n".repeat(500));

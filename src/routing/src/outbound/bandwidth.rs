@@ -62,7 +62,9 @@ impl BandwidthEstimator {
     pub fn record(&mut self, now: Time, bytes: usize, complete: bool, more: bool) {
         // The duration of the first send after an idle period is unknown.
         if !std::mem::replace(&mut self.has_backlog, more) {
-            (self.since, self.bytes, self.was_blocked) = (now, 0, !complete);
+            self.since = now;
+            self.bytes = 0;
+            self.was_blocked = !complete;
             return;
         }
         self.bytes += bytes as u64;
@@ -80,7 +82,9 @@ impl BandwidthEstimator {
             None if !self.was_blocked => None,
             Some(_) | None => Some(rate),
         };
-        (self.since, self.bytes, self.was_blocked) = (now, 0, false);
+        self.since = now;
+        self.bytes = 0;
+        self.was_blocked = false;
     }
 
     /// Records that the socket was polled for writability in `turn`.

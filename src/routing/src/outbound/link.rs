@@ -51,7 +51,7 @@ pub struct OutboundLimits {
 pub struct PendingWatermarks {
     /// Above this, a recipient is slow if its socket is full.
     pub high_water: usize,
-    /// Above this, it is slow regardless of its socket.
+    /// Above this, a recipient is slow regardless of its socket.
     pub hard_high_water: usize,
     /// Above this, messages are dropped unless a publisher is paused for the recipient.
     pub drop: usize,
@@ -86,7 +86,7 @@ impl PendingWatermarks {
 /// The shutdown state of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Closing {
-    /// Open.
+    /// The connection is open.
     #[default]
     No,
     /// Flushing queued output before shutting down the write side.
@@ -102,7 +102,7 @@ pub enum Closing {
 /// The state of a connection's receive operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReceiveState {
-    /// None is in flight.
+    /// No operation is in flight.
     #[default]
     Idle,
     /// A multishot receive, active until cancelled.
@@ -116,7 +116,7 @@ pub enum ReceiveState {
 /// The state of a connection's send operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SendState {
-    /// None is in flight.
+    /// No operation is in flight.
     #[default]
     Idle,
     /// A send or a poll for writability is in flight.
@@ -196,6 +196,7 @@ impl ReceiveMode {
     #[must_use]
     pub fn adapted(self, len: usize, rest: usize) -> Self {
         let Self::Bulk(max) = self else { return self };
+        // Shrink to what the budget covered, or double if the budget covered a full receive.
         let next = match len.saturating_sub(rest) {
             used if rest > 0 => used,
             used if used >= max as usize => used * 2,
@@ -243,7 +244,7 @@ pub struct Link {
     /// The kind of peer, which decides how messages are encoded for it.
     pub kind: LinkKind,
     /// The pending bytes last reported to the server-wide total.
-    pub counted_bytes: usize,
+    counted_bytes: usize,
     /// When pending output last made progress.
     pub progress_at: Time,
     /// When the current batch was first submitted.
@@ -258,7 +259,7 @@ pub struct Link {
     pub out_msgs: u64,
     /// Header and payload bytes queued so far.
     pub out_bytes: u64,
-    /// The peer understands message headers.
+    /// Whether the peer understands message headers.
     pub headers: bool,
     /// The shutdown state.
     pub closing: Closing,
@@ -278,7 +279,7 @@ pub struct Link {
     pub is_awaited: bool,
     /// Whether the link is on the flush list.
     pub dirty: bool,
-    /// A write-deadline timer is running.
+    /// Whether a write-deadline timer is running.
     pub timed: bool,
     /// Whether the peer is remote, so that zero-copy sends may pay off.
     zero_copy: bool,
@@ -460,6 +461,7 @@ impl Link {
         }
         let mut segments = pool.list();
         let usual = if self.refused { ROUTE_BATCH_BYTES } else { ROUTE_BATCH_BYTES_UNBLOCKED };
+        // The estimated bandwidth is in wire bytes, but the account queues hold plaintext.
         let ratio = self.wire.transport().map_or(1, |transport| transport.compression_ratio());
         let max = bandwidth.map_or(usual, |bandwidth| usual.min(bandwidth.batch_bytes() * ratio));
         account_queues.take(pool, max, &mut segments);
@@ -482,7 +484,7 @@ impl Link {
     /// Seals a client's next batch and records the cost of any compression.
     fn seal_and_measure(&mut self, pool: &mut Pool, clock: &dyn Fn() -> Time) {
         let counts = |link: &Self| {
-            let transport = link.wire.transport().filter(|it| it.level().is_some());
+            let transport = link.wire.transport().filter(|transport| transport.level().is_some());
             transport.map(Transport::counts)
         };
         let Some(before) = counts(self) else { return self.seal_next(pool) };
@@ -503,10 +505,14 @@ impl Link {
     /// Seals a client's next batch. The rest of the queue stays in plaintext.
     fn seal_next(&mut self, pool: &mut Pool) {
         let Some(transport) = self.wire.transport_mut() else { return };
+        // The partial batch is already sealed, and has to be sent before anything is sealed after
+        // it.
         if self.queue.has_partial_batch() {
             return;
         }
-        let (mut sealed, mut plain, mut taken) = (pool.list(), pool.list(), 0);
+        let mut sealed = pool.list();
+        let mut plain = pool.list();
+        let mut taken = 0;
         while taken < SEALED_BATCH_BYTES && self.queue.has_work() {
             let chunk = self.queue.drain_to(pool, SEALED_CHUNK_BYTES, &mut plain);
             let mut block = pool.block(chunk + SEALED_EXTRA_BYTES);
@@ -627,6 +633,7 @@ impl LinkTable {
         let entry = self.entries.get_mut(slot.index())?;
         let link = entry.link.take()?;
         self.pool.registered.zero_copy_links -= usize::from(link.zero_copy);
+        // The ring keeps only 24 bits of a token's generation.
         entry.generation = (entry.generation + 1) & 0x00ff_ffff;
         self.free.push(slot);
         Some(link)

@@ -22,9 +22,11 @@ impl MqttLink {
     /// or `None` if all ids are in use.
     pub fn number(&mut self, ack: &[u8]) -> Option<(u16, bool)> {
         let (message, is_redelivery) = split(ack);
+        // A redelivery of an unacknowledged message keeps its packet id, as MQTT requires. Only the
+        // ack subject changes.
         if is_redelivery
             && let Some((id, before)) =
-                self.in_flight.iter_mut().find(|(_, it)| split(it).0 == message)
+                self.in_flight.iter_mut().find(|(_, pending)| split(pending).0 == message)
         {
             *before = ack.into();
             return Some((*id, true));
@@ -33,6 +35,7 @@ impl MqttLink {
             return None;
         }
         loop {
+            // Packet ids run from 1 to `IDS`; 0 is not a valid id.
             self.last = self.last % IDS + 1;
             if !self.in_flight.contains_key(&self.last) {
                 self.in_flight.insert(self.last, ack.into());
@@ -74,10 +77,14 @@ impl MqttLink {
 /// `$JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.…`.
 fn split(ack: &[u8]) -> ((&[u8], &[u8]), bool) {
     let tokens = ack.split(|byte| *byte == b'.');
+    // The number of tokens before the consumer's name. The short form of the subject has nine
+    // tokens; the long form adds a domain and an account hash.
     let names = if tokens.clone().count() > 9 { 5 } else { 3 };
     let mut tokens = tokens.skip(names);
     let mut next = || tokens.next().unwrap_or_default();
-    let (consumer, deliveries, sequence) = (next(), next(), next());
+    let consumer = next();
+    let deliveries = next();
+    let sequence = next();
     ((consumer, sequence), !matches!(deliveries, b"" | b"1"))
 }
 

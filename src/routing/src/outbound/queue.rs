@@ -62,7 +62,8 @@ impl Queue {
 
     /// The segments after the current batch: their bytes, and whether they are shared.
     pub(super) fn queued(&self) -> impl Iterator<Item = (&[u8], bool)> {
-        let segments = self.segments.iter().map(|it| (it.as_slice(), shared_len(it) > 0));
+        let segments =
+            self.segments.iter().map(|segment| (segment.as_slice(), shared_len(segment) > 0));
         segments.chain([(&self.tail[..], false)])
     }
 
@@ -164,7 +165,8 @@ impl Queue {
         if self.segments.is_empty() {
             return None;
         }
-        let (mut bytes, mut count) = (0, 0);
+        let mut bytes = 0;
+        let mut count = 0;
         for segment in &self.segments {
             if bytes >= BATCH_BYTES_MAX || count == BATCH_SEGMENTS_MAX {
                 break;
@@ -184,7 +186,7 @@ impl Queue {
     #[must_use]
     pub(crate) fn first_bytes(&self) -> usize {
         let Some((first, others)) = self.segments.split_first() else { return self.tail.len() };
-        let payload = others.iter().take_while(|it| matches!(it, Segment::Shared { .. }));
+        let payload = others.iter().take_while(|segment| matches!(segment, Segment::Shared { .. }));
         first.len() + payload.map(Segment::len).sum::<usize>()
     }
 
@@ -199,7 +201,8 @@ impl Queue {
         out: &mut Vec<Segment>,
     ) -> usize {
         self.close_tail(pool);
-        let (mut taken, mut count) = (0, 0);
+        let mut taken = 0;
+        let mut count = 0;
         for segment in &self.segments {
             if taken >= bytes && !matches!(segment, Segment::Shared { .. }) {
                 break;
@@ -259,7 +262,8 @@ impl Queue {
 
     /// Drops everything that is not in flight.
     pub fn discard(&mut self, pool: &mut Pool) {
-        (self.pending_bytes, self.shared_bytes) = (0, 0);
+        self.pending_bytes = 0;
+        self.shared_bytes = 0;
         let segments = std::mem::take(&mut self.segments);
         pool.recycle(Batch::new(segments));
         pool.recycle_block(std::mem::take(&mut self.tail));
@@ -293,7 +297,8 @@ mod tests {
 
     #[test]
     fn empty_block_is_not_queued() {
-        let (mut queue, mut pool) = (Queue::default(), Pool::default());
+        let mut queue = Queue::default();
+        let mut pool = Pool::default();
         queue.append_block(&mut pool, Vec::new());
         assert!(!queue.has_work());
         queue.append_block(&mut pool, b"words".to_vec());
@@ -303,7 +308,8 @@ mod tests {
     #[test]
     fn order_is_preserved_across_segment_kinds_and_short_writes() {
         for step in [1, 7, 100, usize::MAX] {
-            let (mut queue, mut pool) = (Queue::default(), Pool::default());
+            let mut queue = Queue::default();
+            let mut pool = Pool::default();
             let block = Arc::new(Block::Heap(b"0123456789".to_vec()));
             queue.copy(&mut pool, b"one ");
             queue.push_static(&mut pool, b"two ");
@@ -318,7 +324,8 @@ mod tests {
 
     #[test]
     fn a_batch_is_bounded_and_the_rest_follows() {
-        let (mut queue, mut pool) = (Queue::default(), Pool::default());
+        let mut queue = Queue::default();
+        let mut pool = Pool::default();
         let chunk = vec![7_u8; 100_000];
         for _ in 0..30 {
             queue.copy(&mut pool, &chunk);
@@ -333,7 +340,8 @@ mod tests {
 
     #[test]
     fn control_lines_of_shared_payloads_use_small_blocks() {
-        let (mut queue, mut pool) = (Queue::default(), Pool::default());
+        let mut queue = Queue::default();
+        let mut pool = Pool::default();
         let block = Arc::new(Block::Heap(vec![7; 8 << 10]));
         for _ in 0..3 {
             queue.copy(&mut pool, b"head");
@@ -355,7 +363,8 @@ mod tests {
     #[test]
     fn static_segments_use_memory_proportional_to_their_length() {
         const PONG: &[u8] = b"PONG\r\n";
-        let (mut queue, mut pool) = (Queue::default(), Pool::default());
+        let mut queue = Queue::default();
+        let mut pool = Pool::default();
         let block = Arc::new(Block::Heap(vec![7; SHARE_BYTES_MIN]));
         for before in [0, 1, SMALL_BYTES, LARGE_BYTES - 1] {
             queue.copy(&mut pool, &vec![7; before]);
@@ -382,7 +391,8 @@ mod tests {
 
     #[test]
     fn blocks_are_recycled() {
-        let (mut queue, mut pool) = (Queue::default(), Pool::default());
+        let mut queue = Queue::default();
+        let mut pool = Pool::default();
         queue.copy(&mut pool, b"x");
         let batch = queue.take(&mut pool).expect("a batch");
         let address = batch.slices().next().expect("a slice").as_ptr();

@@ -33,16 +33,16 @@ pub struct RegisteredBlocks {
     is_exhausted: bool,
     /// The earliest time of the next eviction.
     evict_at: Time,
-    /// Statistics.
+    /// How often the pool was too small.
     pub counters: RegisteredCounters,
 }
 
 /// Cumulative counts of payloads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RegisteredCounters {
-    /// Those that found the pool exhausted.
+    /// Payloads that found the pool exhausted.
     pub misses: u64,
-    /// Those that were moved to the heap.
+    /// Payloads that were moved to the heap.
     pub evictions: u64,
 }
 
@@ -62,7 +62,8 @@ impl RegisteredBlocks {
     pub fn take_eviction_due(&mut self, now: Time) -> bool {
         let is_due = self.is_exhausted && now >= self.evict_at;
         if is_due {
-            (self.is_exhausted, self.evict_at) = (false, now + EVICTION_INTERVAL);
+            self.is_exhausted = false;
+            self.evict_at = now + EVICTION_INTERVAL;
         }
         is_due
     }

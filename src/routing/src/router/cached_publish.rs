@@ -14,17 +14,19 @@ pub struct CachedPublish {
     pub(crate) bytes: Vec<u8>,
     /// The payload size.
     pub size: u32,
-    /// The account in which its messages are published.
+    /// The account in which the messages are published.
     pub account: AccountId,
     /// The sublist generation for which the fields below are valid; `None` until computed.
     pub generation: Option<u64>,
     /// Whether the fast path applies.
     pub simple: bool,
-    /// The cost of one of its messages, in the unit of [`work`](base::work).
+    /// The cost of one message with this line, in the unit of [`work`](base::work).
     pub work: u64,
     /// The encoded outbound control lines, one per group.
     pub(crate) heads: Vec<u8>,
+    /// The recipients, grouped by the control line that they get.
     pub(crate) groups: Vec<RecipientGroup>,
+    /// The recipients on this shard, sorted so that each group is contiguous.
     pub members: Vec<Recipient>,
     /// The other shards that have recipients.
     pub shards: ShardSet,
@@ -32,20 +34,20 @@ pub struct CachedPublish {
 
 /// Recipients that get the same bytes.
 pub(crate) struct RecipientGroup {
-    /// Its range in `heads`.
+    /// The group's control line, as a range of `CachedPublish::heads`.
     pub(crate) head: Range<usize>,
-    /// Its range in `members`.
+    /// The group's recipients, as a range of `CachedPublish::members`.
     pub(crate) members: Range<usize>,
 }
 
 /// A subscription of a client or a route of this shard.
 #[derive(Clone, Copy)]
 pub struct Recipient {
-    /// Its link.
+    /// The slot of the recipient's link.
     pub(crate) slot: ConnSlot,
     /// The subscription.
     pub(crate) subscription: SubscriptionId,
-    /// It is a route or a gateway.
+    /// Whether the recipient is a route or a gateway, rather than a client.
     pub(crate) is_route: bool,
 }
 
@@ -54,7 +56,8 @@ impl CachedPublish {
     /// count and the length of one message.
     #[must_use]
     pub fn count(&self, bytes: &[u8], limit: usize) -> (usize, usize) {
-        let (line, size) = (&self.bytes[..], self.size as usize);
+        let line = &self.bytes[..];
+        let size = self.size as usize;
         let stride = line.len() + size + 2;
         let mut count = 0;
         let mut rest = bytes;
@@ -92,7 +95,8 @@ impl CachedPublish {
     pub fn remember(&mut self, line: &[u8], size: u32, account: AccountId) {
         self.bytes.clear();
         self.bytes.extend_from_slice(line);
-        (self.size, self.account) = (size, account);
+        self.size = size;
+        self.account = account;
         self.generation = None;
     }
 

@@ -33,7 +33,7 @@ pub enum Peer {
 #[derive(Default)]
 pub struct Directory {
     routes: Vec<RouteEntry>,
-    /// The nearest first.
+    /// The outbound gateways, in ascending order of round-trip time.
     gateways: Vec<GatewayEntry>,
 }
 
@@ -45,7 +45,7 @@ struct RouteEntry {
 }
 
 struct GatewayEntry {
-    /// The owner of its interest on this shard.
+    /// The owner of the gateway's interest on this shard.
     owner: Owner,
     hash: Box<str>,
     rtt: Duration,
@@ -63,14 +63,14 @@ impl Directory {
         let owner =
             if shard == here { Owner::Gateway(slot) } else { Owner::ShardGateway(shard, slot) };
         let before = self.routes.len() + self.gateways.len();
-        self.routes.retain(|it| (it.shard, it.slot) != (shard, slot));
-        self.gateways.retain(|it| it.owner != owner);
+        self.routes.retain(|route| (route.shard, route.slot) != (shard, slot));
+        self.gateways.retain(|gateway| gateway.owner != owner);
         match peer {
             Some(Peer::Route { hash, name }) => {
                 self.routes.push(RouteEntry { shard, slot, hash, name });
             }
             Some(Peer::Gateway { hash, rtt }) => {
-                let index = self.gateways.partition_point(|it| it.rtt <= rtt);
+                let index = self.gateways.partition_point(|gateway| gateway.rtt <= rtt);
                 self.gateways.insert(index, GatewayEntry { owner, hash, rtt });
             }
             None => return self.routes.len() + self.gateways.len() < before,
@@ -80,24 +80,27 @@ impl Directory {
 
     /// The routes to the server with this id hash.
     pub fn routes_to(&self, hash: &[u8]) -> impl Iterator<Item = (ShardId, ConnSlot)> {
-        let routes = self.routes.iter().filter(move |it| it.hash.as_bytes() == hash);
-        routes.map(|it| (it.shard, it.slot))
+        let routes = self.routes.iter().filter(move |route| route.hash.as_bytes() == hash);
+        routes.map(|route| (route.shard, route.slot))
     }
 
     /// Whether another member of this cluster has this name.
     #[must_use]
     pub fn has_member(&self, name: &str) -> bool {
-        self.routes.iter().any(|it| *it.name == *name)
+        self.routes.iter().any(|route| *route.name == *name)
     }
 
     /// The outbound gateways, the nearest first.
     pub(super) fn gateways(&self) -> impl Iterator<Item = Owner> {
-        self.gateways.iter().map(|it| it.owner)
+        self.gateways.iter().map(|gateway| gateway.owner)
     }
 
     /// The outbound gateway to the cluster with this name hash.
     pub(super) fn gateway_to(&self, hash: &[u8]) -> Option<Owner> {
-        self.gateways.iter().find(|it| it.hash.as_bytes() == hash).map(|it| it.owner)
+        self.gateways
+            .iter()
+            .find(|gateway| gateway.hash.as_bytes() == hash)
+            .map(|gateway| gateway.owner)
     }
 }
 
@@ -107,8 +110,11 @@ mod tests {
 
     #[test]
     fn gateways_of_all_shards_are_ordered_by_their_latest_rtt() {
-        let (here, there, slot) = (ShardId(0), ShardId(1), ConnSlot::at(7));
-        let (local, remote) = (Owner::Gateway(slot), Owner::ShardGateway(there, slot));
+        let here = ShardId(0);
+        let there = ShardId(1);
+        let slot = ConnSlot::at(7);
+        let local = Owner::Gateway(slot);
+        let remote = Owner::ShardGateway(there, slot);
         let gateway = |hash: &str, millis| {
             Some(Peer::Gateway { hash: hash.into(), rtt: Duration::from_millis(millis) })
         };

@@ -37,7 +37,7 @@ impl<'a> InterestKey<'a> {
         })
     }
 
-    /// Whether its queue group is a [`fence`] group.
+    /// Whether the queue group is a [`fence`] group.
     #[must_use]
     pub fn is_fence(&self) -> bool {
         self.queue.is_some_and(|name| fence::is_group(name))
@@ -74,13 +74,13 @@ impl WeightedInterest {
 }
 
 impl Subscription {
-    /// Its account, subject and queue group.
+    /// The subscription's account, subject and queue group.
     #[must_use]
     pub fn key(&self) -> InterestKey<'_> {
         InterestKey { account: self.account, subject: &self.subject, queue: self.queue.as_deref() }
     }
 
-    /// Its queue group membership, if any.
+    /// The subscription's queue group membership, if any.
     fn membership(&self) -> Option<QueueMembership<'_>> {
         let client = match self.owner {
             Owner::Client(index) | Owner::Import(Importer::Client(index)) => Some(index),
@@ -249,7 +249,8 @@ mod tests {
     #[test]
     fn remote_interest_is_keyed_by_owner_subject_and_group() {
         let mut router = router();
-        let (account, plain) = (AccountId::GLOBAL, None);
+        let account = AccountId::GLOBAL;
+        let plain = None;
         let a = InterestKey { account, subject: valid::filter(b"a"), queue: plain };
         let q =
             InterestKey { account, subject: valid::filter(b"a"), queue: Some(valid::name(b"q")) };

@@ -34,18 +34,18 @@ struct Entry {
 /// The subscriber counts of one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sum {
-    /// On this shard.
+    /// Subscribers on this shard.
     pub own: u32,
-    /// On other shards.
+    /// Subscribers on other shards.
     pub others: u32,
 }
 
 /// Which part of a sum changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// This shard's.
+    /// [`Sum::own`].
     Own,
-    /// The other shards'.
+    /// [`Sum::others`].
     Others,
 }
 
@@ -67,7 +67,9 @@ impl LocalInterest {
     /// An empty table.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        let (table, entries, free) = (SlotIndex::default(), Vec::new(), Vec::new());
+        let table = SlotIndex::default();
+        let entries = Vec::new();
+        let free = Vec::new();
         Self { table, entries, free, hasher: FixedState::with_seed(seed) }
     }
 
@@ -96,7 +98,7 @@ impl LocalInterest {
         let found = self.find(self.hash(key), key);
         found
             .and_then(|slot| self.entries[slot.index()].as_ref())
-            .map_or_else(Sum::default, |it| it.sum)
+            .map_or_else(Sum::default, |entry| entry.sum)
     }
 
     fn find(&self, hash: u32, key: InterestKey<'_>) -> Option<InterestSlot> {
@@ -135,7 +137,9 @@ impl LocalInterest {
         self.free.push(slot);
         if self.table.is_empty() {
             // Release the capacity.
-            (self.table, self.entries, self.free) = Default::default();
+            self.table = SlotIndex::default();
+            self.entries = Vec::new();
+            self.free = Vec::new();
         }
     }
 

@@ -7,7 +7,8 @@ use base::subject;
 use crate::outbound::LinkTable;
 use crate::sublist::{Owner, Subscription};
 
-/// Remote JetStream is addressed by its domain prefix instead.
+/// The JetStream API and the bucket subjects. Another domain's are addressed with its domain
+/// prefix.
 const STREAMS: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
 /// Replication traffic in the system account.
 const REPLICATION: [&str; 3] = ["$JSC.>", "$NRG.>", "$RM.>"];
@@ -45,12 +46,12 @@ pub(super) fn is_stored_here<'a>(
     subject: &[u8],
     mut subscribers: impl Iterator<Item = &'a Subscription>,
 ) -> bool {
-    let is_stream = |it: &Subscription| {
-        let may_be_stream = match it.owner {
+    let is_stream = |subscription: &Subscription| {
+        let may_be_stream = match subscription.owner {
             Owner::Internal(_) => true,
             // Remote interest does not distinguish a stream from a client, except by its subjects.
             Owner::Route(_) | Owner::ShardRoutes(_) | Owner::Shard(_) => {
-                it.subject.ends_with(b".C.>") || it.subject.ends_with(b".M.>")
+                subscription.subject.ends_with(b".C.>") || subscription.subject.ends_with(b".M.>")
             }
             Owner::Client(_)
             | Owner::Import(_)
@@ -61,7 +62,7 @@ pub(super) fn is_stored_here<'a>(
             | Owner::ShardLeafs(..)
             | Owner::ShardGateway(..) => false,
         };
-        may_be_stream && it.subject.starts_with(OBJECTS)
+        may_be_stream && subscription.subject.starts_with(OBJECTS)
     };
     subject.starts_with(OBJECTS) && subscribers.any(is_stream)
 }
@@ -72,7 +73,7 @@ pub fn jetstream_subjects(account: AccountId) -> impl Iterator<Item = &'static s
     STREAMS.iter().chain(replication).copied()
 }
 
-/// Whether a subject or filter lies within those filters.
+/// Whether a subject or filter lies within [`jetstream_subjects`].
 #[must_use]
 pub fn is_jetstream_subject(account: AccountId, subject: &[u8]) -> bool {
     subject.first() == Some(&b'$')

@@ -42,7 +42,7 @@ use slab::Slab;
 use crate::outbound::{Link, PendingWatermarks};
 use crate::sublist::{Chosen, Sublist, SublistStats, Subscription};
 
-pub use cached_publish::CachedPublish;
+pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};
 pub use interest::{InterestKey, WeightedInterest};
 pub use local::{LocalInterest, Part, Sum, must_announce};
@@ -59,7 +59,7 @@ pub use traced::{Hop, Hops, Offer, Refusal, Traced};
 /// A message that is being published.
 #[derive(Clone, Copy)]
 pub struct Message<'a> {
-    /// The account in which it was published.
+    /// The account in which the message was published.
     pub account: AccountId,
     /// The subject.
     pub subject: &'a Subject,
@@ -71,11 +71,11 @@ pub struct Message<'a> {
     pub body: &'a [u8],
     /// The shared block that starts with the body, if it has one.
     pub block: Option<&'a Arc<Block>>,
-    /// Where it came from.
+    /// Where the message came from.
     pub origin: Origin<'a>,
-    /// On whose authority it is published.
+    /// On whose authority the message is published.
     pub principal: Principal,
-    /// Its trace, if it is traced.
+    /// The message's trace, if it is traced.
     pub traced: Option<Traced>,
 }
 
@@ -112,36 +112,36 @@ impl<'a> Message<'a> {
 pub enum Origin<'a> {
     /// A client of this shard, by its link's slot.
     Client {
-        /// The slot.
+        /// The slot of the client's link.
         slot: ConnSlot,
-        /// Whether it receives its own messages.
+        /// Whether the client receives its own messages.
         echo: bool,
     },
     /// A route of this shard.
     Route {
         /// The queue groups to serve, separated by spaces.
         groups: &'a [u8],
-        /// It was redirected, so only these groups receive it.
+        /// Whether the message was redirected, in which case only the named groups receive it.
         is_redirected: bool,
-        /// The origin cluster, if it came from a leaf node.
+        /// The origin cluster, if the message came from a leaf node.
         leaf_cluster: Option<&'a Name>,
         /// The peer knows of [`fence`] groups, and has named those that the message is for.
         names_fences: bool,
     },
     /// A leaf node of this shard.
     Leaf {
-        /// Its link's slot.
+        /// The slot of the connection's link.
         slot: ConnSlot,
-        /// Its origin cluster; `None` for a hub.
+        /// The leaf node's origin cluster; `None` for a hub.
         cluster: Option<&'a Name>,
         /// The queue groups to serve, separated by spaces; `None` for all.
         groups: Option<&'a [u8]>,
     },
     /// A hub of this shard, whose request a service import has republished in another account.
     HubRequest {
-        /// Its link's slot.
+        /// The slot of the connection's link.
         slot: ConnSlot,
-        /// The name of its cluster, if it has one.
+        /// The name of the hub's cluster, if it has one.
         hub: Option<&'a Name>,
     },
     /// A gateway. The message is not forwarded to other gateways.
@@ -155,9 +155,9 @@ pub enum Origin<'a> {
         groups: &'a [u8],
         /// The queue groups for this shard's routes, separated by spaces.
         route_groups: &'a [u8],
-        /// It was redirected, so only these groups receive it.
+        /// Whether the message was redirected, in which case only the named groups receive it.
         is_redirected: bool,
-        /// How it entered the server.
+        /// How the message entered the server.
         provenance: Provenance<'a>,
         /// The publisher, if it is on this shard and has disabled echo.
         except: Option<ConnSlot>,
@@ -278,15 +278,16 @@ impl<'a> Origin<'a> {
 /// The state of the recipients that the current publisher has reached in this turn.
 #[derive(Debug, Default)]
 pub struct RecipientLoad {
-    /// At least one keeps up.
+    /// Whether at least one recipient keeps up.
     pub has_fast: bool,
-    /// The slow ones.
+    /// The recipients that are falling behind. At most 64 are recorded.
     pub slow: Vec<ConnSlot>,
-    /// At least one has a full socket, so its messages stay in memory.
+    /// Whether at least one recipient has a full socket, so its messages stay in memory.
     pub refused: bool,
     /// Routes above `max_pending` on which the publisher's account has the largest backlog.
     pub over: Vec<ConnSlot>,
-    /// An account whose JetStream queue they filled beyond its high-water mark.
+    /// An account whose JetStream queue the publisher's messages have filled beyond its high-water
+    /// mark.
     pub congested: Option<AccountId>,
     /// The [`work`](base::work) by which matching the last message exceeded its deliveries.
     pub excess_work: u64,
@@ -298,7 +299,8 @@ const LOAD_SLOW_MAX: usize = 64;
 impl RecipientLoad {
     /// Resets the state.
     pub fn clear(&mut self) {
-        (self.has_fast, self.refused) = (false, false);
+        self.has_fast = false;
+        self.refused = false;
         self.slow.clear();
         self.over.clear();
         self.congested = None;
@@ -329,7 +331,7 @@ impl RecipientLoad {
         }
     }
 
-    /// Whether one recipient at least keeps up, and no limit is near: the publisher need not wait.
+    /// Whether at least one recipient keeps up, and no limit is near: the publisher need not wait.
     #[must_use]
     pub const fn is_light(&self) -> bool {
         self.has_fast && !self.refused && self.over.is_empty() && self.congested.is_none()
@@ -353,9 +355,9 @@ pub struct RemoteTargets {
     pub groups: Vec<(RemoteTarget, SharedName)>,
     /// The queue groups named by the message for which a member was found.
     pub served: Vec<SharedName>,
-    /// Streams of other accounts that import it, for the caller to deliver to.
+    /// Streams of other accounts that import the message, for the caller to deliver to.
     pub importing_streams: Vec<ImportingStream>,
-    /// This shard's leaf nodes in other accounts that import it.
+    /// This shard's leaf nodes in other accounts that import the message.
     importing_leafs: Vec<shadows::ImportingLeaf>,
 }
 
@@ -418,14 +420,14 @@ pub struct Delivered {
     pub body: Box<[u8]>,
     /// The publisher, if it is a client of this shard.
     pub requester: Option<Box<Requester>>,
-    /// On whose authority it was published.
+    /// On whose authority the message was published.
     pub principal: Principal,
-    /// Its trace, if it is traced.
+    /// The message's trace, if it is traced.
     pub traced: Option<Traced>,
 }
 
 impl Delivered {
-    /// The bytes that it occupies while queued.
+    /// The bytes that the message occupies while queued.
     #[must_use]
     pub fn memory_size(&self) -> usize {
         let reply = self.reply.as_ref().map_or(0, |reply| reply.len());
@@ -440,13 +442,13 @@ pub struct Requester {
     pub cid: u64,
     /// The user name; empty if anonymous.
     pub user: Box<str>,
-    /// The name in its JWT; empty without one.
+    /// The name in the client's JWT; empty without one.
     pub display_name: Box<str>,
-    /// When its user expires.
+    /// When the client's user expires.
     pub expires_at: Option<ring::Time>,
-    /// The permissions of its user, if it has any.
+    /// The permissions of the client's user, if it has any.
     pub permissions: Option<Arc<Permissions>>,
-    /// How advisories describe it.
+    /// How advisories describe the client.
     pub details: ClientDetails,
 }
 
@@ -454,7 +456,7 @@ pub struct Requester {
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct ClientDetails {
-    /// Its IP address.
+    /// The client's IP address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<std::net::IpAddr>,
     /// `name` of CONNECT.
@@ -502,13 +504,13 @@ pub struct Router {
     pub inbox: Vec<Delivered>,
     /// When this turn began.
     pub now: ring::Time,
-    /// Record deliveries for protocol tracing.
+    /// Whether to record deliveries for protocol tracing.
     pub trace: bool,
     /// The delivery attempts of the last message, if it is traced.
     pub offers: Vec<Offer>,
     /// The hops of the last traced message.
     pub hops: Hops,
-    /// Drop messages for slow recipients (`no_fast_producer_stall`).
+    /// Whether to drop messages for slow recipients (`no_fast_producer_stall`).
     pub drop_for_slow: bool,
     /// Deliveries dropped by [`drop_for_slow`](Self::drop_for_slow).
     pub dropped: u64,
@@ -516,7 +518,7 @@ pub struct Router {
     pub origins: OriginClusters,
     /// The routes and outbound gateways of all shards.
     pub directory: Directory,
-    /// Gateways are configured.
+    /// Whether gateways are configured.
     pub has_gateways: bool,
     /// Gateway reply mappings.
     pub replies: Replies,
@@ -524,7 +526,7 @@ pub struct Router {
     new_interest: Option<Vec<SubscriptionId>>,
     /// Filters that route permissions deny for export.
     export_deny: Vec<String>,
-    /// For picking members of queue groups.
+    /// The random source for picking members of queue groups.
     random: fastrand::Rng,
     /// Queue members that have rejected the current message.
     refused: Vec<Chosen>,
@@ -578,7 +580,8 @@ impl Router {
 
     /// Updates the accounts. Existing ids are stable.
     pub fn set_accounts(&mut self, accounts: Arc<Accounts>) {
-        let (seed, is_cached) = (self.seed, self.is_cached);
+        let seed = self.seed;
+        let is_cached = self.is_cached;
         self.sublists.resize_with(accounts.len(), || {
             let mut sublist = Sublist::new(seed);
             sublist.set_cached(is_cached);

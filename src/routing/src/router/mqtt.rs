@@ -28,13 +28,13 @@ pub const RETAINED: &str = "$MQTT.rmsgs.";
 /// Where the messages of a subscription come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// From their publishers.
+    /// Messages come directly from their publishers, and are delivered with QoS 0.
     Publishers,
-    /// From the stream of QoS 1 and 2 messages.
+    /// Messages come from the stream of QoS 1 and 2 messages.
     Stream,
-    /// From that stream, for a filter that starts with a wildcard.
+    /// Like `Stream`, for a filter that starts with a wildcard.
     WideStream,
-    /// From the stream of PUBREL packets.
+    /// PUBREL packets come from their own stream.
     Releases,
 }
 
@@ -105,7 +105,8 @@ impl FanOut<'_> {
         let (prefix, qos) = match source {
             Source::Releases => return self.release(slot, number(block, RELEASE_HEADER), ack),
             Source::Publishers if is_wide && subject.first() == Some(&b'$') => return false,
-            // It will be delivered from the stream.
+            // The message is also stored, and the session's consumer will deliver it with its QoS.
+            // Delivering it here too would duplicate it.
             Source::Publishers
                 if !is_imported && wanted > Qos::AtMostOnce && published() > Qos::AtMostOnce =>
             {
@@ -124,6 +125,8 @@ impl FanOut<'_> {
         let is_match = !(is_wide && subject.first() == Some(&b'$'));
         let is_taken =
             is_match && is_allowed && self.write_mqtt(id, slot, message, subject, qos, ack);
+        // The client will never acknowledge a withheld message, so the server does. Otherwise the
+        // consumer would redeliver it.
         if let (Some(ack), false) = (ack, is_taken) {
             self.settled.push((message.account, ack.into()));
         }

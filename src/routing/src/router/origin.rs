@@ -27,18 +27,19 @@ const IMPORTERS_NAME: &Name = Name::from_static("_I_");
 /// derive from it, so they hold whichever shards the connections are on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Provenance<'a> {
-    /// From a client or the server itself.
+    /// The message came from a client or the server itself.
     Local,
-    /// Over a route, with the origin cluster if it came from a leaf node of that server.
+    /// The message came over a route. The value is the origin cluster if it came from a leaf node
+    /// of that server.
     Route(Option<&'a Name>),
-    /// From a leaf node of this origin cluster.
+    /// The message came from a leaf node of this origin cluster.
     Leaf(&'a Name),
-    /// From a hub, which sends it to each member of this server's cluster.
+    /// The message came from a hub, which sends it to each member of this server's cluster.
     Hub,
-    /// From a hub, through a service import. Each member imports it for its own subscribers. It has
-    /// the name of the hub's cluster, if that is known.
+    /// The message came from a hub, through a service import. Each member imports it for its own
+    /// subscribers. The value is the name of the hub's cluster, if that is known.
     HubRequest(Option<&'a Name>),
-    /// Over a gateway.
+    /// The message came over a gateway.
     Gateway,
 }
 
@@ -123,7 +124,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Whether it is the pseudo-cluster of all hubs.
+    /// Whether this is the pseudo-cluster of all hubs.
     #[must_use]
     pub const fn is_hub(&self) -> bool {
         self.name.is_none()
@@ -149,7 +150,7 @@ impl OriginClusters {
         let hubs = clusters.insert(Cluster { references: 1, ..Cluster::new(None, seed) });
         assert_eq!(hubs, HUBS as usize);
         let mut origins = Self { clusters, ids: BTreeMap::new(), seed };
-        // Nor is this one.
+        // The reference to the importers' cluster is never released either.
         assert_eq!(origins.acquire(Some(IMPORTERS_NAME)), IMPORTERS);
         origins
     }
@@ -228,7 +229,9 @@ impl OriginClusters {
     /// The name and interest of an origin cluster; `None` for hubs.
     #[must_use]
     pub fn interest_of(&self, id: u32) -> Option<(&Name, &LocalInterest)> {
-        self.clusters.get(id as usize).and_then(|it| Some((it.name.as_deref()?, &it.interest)))
+        self.clusters
+            .get(id as usize)
+            .and_then(|cluster| Some((cluster.name.as_deref()?, &cluster.interest)))
     }
 
     /// The ids of the origin clusters that are advertised over routes.

@@ -42,7 +42,7 @@ impl Router {
     pub(super) fn cache_permitted(&mut self, links: &LinkTable, message: &Message<'_>) {
         let Self { sublists, subscriptions, .. } = self;
         sublists[message.account.index()].cache_permissions(|member, queue| {
-            let owner = subscriptions.get(member.id.index()).map(|it| it.owner);
+            let owner = subscriptions.get(member.id.index()).map(|subscription| subscription.owner);
             let Some(Owner::Client(slot)) = owner else { return true };
             let guard = links.at(slot).and_then(|link| link.guard.as_ref());
             guard.is_none_or(|guard| !guard.withholds(message.subject, queue))

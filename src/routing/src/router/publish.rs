@@ -24,7 +24,8 @@ use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMat
 pub struct Delivery {
     /// Deliveries to this shard's clients.
     pub local: u32,
-    /// Their total size, which excludes headers for clients without header support.
+    /// The total size of those deliveries, which excludes headers for clients without header
+    /// support.
     pub local_bytes: u64,
     /// Deliveries to internal subscriptions, which the statistics do not count.
     pub own: u32,
@@ -34,7 +35,7 @@ pub struct Delivery {
     pub gateways: u32,
     /// The part of `routes` that went to leaf nodes.
     pub leafs: u32,
-    /// The shards to which it must be posted.
+    /// The shards to which the message must be posted.
     pub shards: ShardSet,
 }
 
@@ -107,7 +108,9 @@ impl Router {
         self.targets.clear();
         let inbox_len = self.inbox.len();
         let (subject, reply) = message.subject.delivered_as(message.reply);
-        let is_renamed = reply.map(|it| it.len()) != message.reply.map(|it| it.len());
+        // `delivered_as` only ever shortens the reply subject, so comparing lengths detects a
+        // change without comparing bytes.
+        let is_renamed = reply.map(|reply| reply.len()) != message.reply.map(|reply| reply.len());
         if is_renamed && let Some(reply) = message.reply {
             self.replies.expect(message.account, reply, self.now);
         }
@@ -115,7 +118,8 @@ impl Router {
         let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
         let plain = if message.origin.is_for_plain() { &matches.plain[..] } else { &[] };
         let matching = work::MESSAGE + matches.work + plain.len() as u64 * work::MEMBER;
-        let subscribers = plain.iter().filter_map(|it| self.subscriptions.get(it.id.index()));
+        let subscribers =
+            plain.iter().filter_map(|member| self.subscriptions.get(member.id.index()));
         let is_stored_here = is_stored_here(message.subject, subscribers);
         let mut fan_out = FanOut {
             subscriptions: &mut self.subscriptions,
@@ -139,7 +143,7 @@ impl Router {
             dropped: &mut self.dropped,
             bytes: 0,
             offers: (self.trace || message.traced.is_some()).then_some(&mut self.offers),
-            is_trace_only: message.traced.is_some_and(|it| it.is_trace_only),
+            is_trace_only: message.traced.is_some_and(|traced| traced.is_trace_only),
         };
         let mut local = fan_out.publish_to_plain(plain, matches.free(), is_stored_here, message);
         for queue in matches.queues.iter().filter(|_| !is_for_servers(message)) {
@@ -150,6 +154,8 @@ impl Router {
         if fan_out.is_checked && !is_renamed {
             self.cache_permitted(links, message);
         }
+        // The fan-out counts clients and internal subscriptions together. The growth of the inbox
+        // tells them apart.
         let own = u32::try_from(self.inbox.len() - inbox_len).unwrap_or(u32::MAX);
         let here = Delivery { local: local - own, local_bytes, own, ..Delivery::default() };
         self.finish_publish(links, message, here, matching)
@@ -171,7 +177,8 @@ impl Router {
             here.leafs += written;
         }
         let streams = u32::try_from(self.targets.importing_streams.len()).unwrap_or(u32::MAX);
-        let (size, own) = (message.body.len() as u64, here.own + streams);
+        let size = message.body.len() as u64;
+        let own = here.own + streams;
         let bytes = size + here.local_bytes + u64::from(routes + streams) * size;
         let delivering = u64::from(here.local + own + routes) * work::DELIVERY + work::bytes(bytes);
         self.work += matching + delivering;
@@ -188,7 +195,8 @@ impl Router {
         let mut written = 0;
         for leaf in &self.targets.importing_leafs {
             let imported = Message { account: leaf.account, subject: &leaf.subject, ..message };
-            let (groups, has_plain) = (leaf.groups.iter().map(|name| &**name), leaf.has_plain);
+            let groups = leaf.groups.iter().map(|name| &**name);
+            let has_plain = leaf.has_plain;
             let names =
                 Names { accounts: &self.accounts, leafs: None, groups, only: false, has_plain };
             let limits = QueueLimits {
@@ -211,6 +219,8 @@ impl Router {
         kinds: &mut Delivery,
     ) -> u32 {
         let RemoteTargets { routes, groups, .. } = &mut self.targets;
+        // Servers that only serve queue groups are appended, so the first `with_plain` entries are
+        // the ones with plain interest.
         let with_plain = routes.len();
         for (target, _) in groups.iter() {
             if let RemoteTarget::Route(slot) = target
@@ -252,14 +262,16 @@ impl Router {
                 };
                 write_to_leaf(links, *slot, message, &names, limits, self.now)
             } else if is_gateway {
-                let (marks, load) = (&self.route_marks, &mut self.load);
+                let marks = &self.route_marks;
+                let load = &mut self.load;
                 let prefixed =
                     |reply: &Subject| self.replies.with_prefix(message.account, reply, self.now);
                 let prefixed = message.reply.and_then(prefixed);
                 let message = Message { reply: prefixed.as_deref().or(message.reply), ..*message };
                 write_to_route(links, *slot, &message, &names, marks, load)
             } else {
-                let (marks, load) = (&self.route_marks, &mut self.load);
+                let marks = &self.route_marks;
+                let load = &mut self.load;
                 write_to_route(links, *slot, message, &names, marks, load)
             });
             written += count;
@@ -300,7 +312,8 @@ impl Router {
         let target = self.remote_members(links, message, group)?.choose(is_candidate, random)?;
         if let RemoteTarget::Route(slot) = target {
             let groups = std::iter::once(group);
-            let (accounts, leafs) = (&*self.accounts, message.origin.provenance().leaf_cluster());
+            let accounts = &*self.accounts;
+            let leafs = message.origin.provenance().leaf_cluster();
             let names = Names { accounts, leafs, groups, only: true, has_plain: false };
             if links.at(slot).is_some_and(|link| link.kind.leaf().is_some()) {
                 let limits = QueueLimits {
@@ -349,7 +362,7 @@ impl Router {
             return None;
         }
         let target = move |member: Member| match subscriptions.get(member.id.index())?.owner {
-            owner if owner.leaf_cluster().is_some_and(|it| excluded.contains(it)) => None,
+            owner if owner.leaf_cluster().is_some_and(|cluster| excluded.contains(cluster)) => None,
             owner if skips_routes && owner.is_routed() => None,
             Owner::Shard(shard) | Owner::ShardLeafs(shard, _) => Some(RemoteTarget::Shard(shard)),
             // Messages are never redirected across gateways.
@@ -518,7 +531,7 @@ impl FanOut<'_> {
         match owner {
             Owner::Internal(fence::INTEREST_ONLY) => {}
             Owner::Internal(id) => return self.publish_to_server(id, message),
-            _ if owner.leaf_cluster().is_some_and(|it| self.excluded.contains(it)) => {}
+            _ if owner.leaf_cluster().is_some_and(|cluster| self.excluded.contains(cluster)) => {}
             _ if owner.is_routed() && (self.skips_routes || !message.origin.may_leave()) => {}
             Owner::Gateway(_) | Owner::ShardGateway(..) if !message.origin.may_leave_cluster() => {}
             Owner::Gateway(slot) if !self.may_cross(slot, message) => {}
@@ -575,8 +588,9 @@ impl FanOut<'_> {
         if !self.has_capacity() || (self.is_trace_only && !is_for_stream) {
             return false;
         }
+        // This cheap upper bound avoids counting the account's entries in the common case.
         if self.inbox.len() * message.body.len() > COPIED_BYTES_MAX {
-            let copies = self.inbox.iter().filter(|it| it.account == message.account);
+            let copies = self.inbox.iter().filter(|queued| queued.account == message.account);
             if copies.count() * message.body.len() > COPIED_BYTES_MAX {
                 return false;
             }
@@ -656,9 +670,12 @@ fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     loop {
         let queue = link.queue_of(message.account);
         write(queue, pool, head.len_max(), |out| head.encode(out), from, message);
+        // Queue groups that do not fit one control line get another copy of the message. That is
+        // safe only if the copy cannot reach plain subscribers a second time.
         let may_repeat = link.kind.supports_queues_only() || !names.has_plain;
         let Some(queues) = head.overflow().filter(|_| may_repeat) else { return true };
-        (head.queues, head.queues_only) = (queues, link.kind.supports_queues_only());
+        head.queues = queues;
+        head.queues_only = link.kind.supports_queues_only();
     }
 }
 
@@ -684,7 +701,11 @@ pub(super) fn may_go_to_leaf(
     {
         return false;
     }
-    if leaf.replication.as_ref().is_some_and(|it| message.subject.starts_with(it.as_bytes())) {
+    if leaf
+        .replication
+        .as_ref()
+        .is_some_and(|prefix| message.subject.starts_with(prefix.as_bytes()))
+    {
         return true;
     }
     // The limit excludes the CRLF.

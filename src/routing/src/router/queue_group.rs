@@ -16,9 +16,9 @@ const REFUSALS_MAX: usize = 1024;
 #[derive(Clone, Copy)]
 #[expect(clippy::struct_excessive_bools, reason = "each kind of member is tested independently")]
 struct Allowed {
-    /// Those of this shard: clients and the server itself.
+    /// Members on this shard: clients and the server itself.
     here: bool,
-    /// Those of other shards.
+    /// Members on other shards.
     shards: bool,
     /// Servers behind routes of this shard.
     routes: bool,
@@ -35,7 +35,7 @@ enum Rank {
     Server,
     /// Clients of this cluster, and its servers themselves.
     Clients,
-    /// Its leaf nodes.
+    /// The leaf nodes of this cluster.
     Leafs,
     /// The cluster behind this gateway, which may be on another shard.
     Gateway(Owner),
@@ -145,6 +145,8 @@ impl FanOut<'_> {
             if self.links.is_open(client) {
                 self.refused.push(chosen);
             }
+            // Derive the next number from this one, so that retries do not advance the router's
+            // random sequence.
             random = fastrand::Rng::with_seed(random).u64(..);
         }
         for chosen in self.refused.drain(..) {
@@ -169,7 +171,8 @@ impl FanOut<'_> {
             _ if owner.is_leaf() => Rank::Leafs,
             _ => Rank::Clients,
         };
-        if rank != allowed.rank || owner.leaf_cluster().is_some_and(|it| self.excluded.contains(it))
+        if rank != allowed.rank
+            || owner.leaf_cluster().is_some_and(|cluster| self.excluded.contains(cluster))
         {
             return false;
         }
@@ -185,7 +188,8 @@ impl FanOut<'_> {
                 allowed.routes && self.links.is_open(slot)
             }
             Owner::Import(Importer::Leaf(slot, _)) => {
-                let (shadow, group) = ((member.id, slot), Some(&*queue.name));
+                let shadow = (member.id, slot);
+                let group = Some(&*queue.name);
                 allowed.here && self.rename_for_leaf(shadow, message, group).is_some()
             }
             Owner::Shard(_) | Owner::ShardLeafs(..) | Owner::ShardGateway(..) => allowed.shards,
@@ -233,8 +237,10 @@ impl FanOut<'_> {
 /// The location of the selected member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Selected {
+    /// A client or internal subscription of this shard, which has been given the message.
     Here,
-    /// In another account, and already recorded in the targets.
+    /// A stream or leaf node in an importing account, which is already recorded in the targets.
     Importer,
+    /// Another shard or server, to which the message has yet to be sent.
     Remote(RemoteTarget),
 }

@@ -24,13 +24,13 @@ const GROUPS_MAX: usize = 256;
 /// Messages to deliver: `count` of `stride` bytes each, from the beginning of `bytes`.
 #[derive(Clone, Copy)]
 pub struct Repeated<'a> {
-    /// The control line that all of them have, and its recipients.
+    /// The control line that all the messages share, and its recipients.
     pub last: &'a CachedPublish,
     /// The raw messages.
     pub bytes: &'a [u8],
     /// The number of messages.
     pub count: usize,
-    /// Bytes of each. They end with the payload and CRLF.
+    /// The length of each message in `bytes`. A message ends with its payload and CRLF.
     pub stride: usize,
 }
 
@@ -38,7 +38,9 @@ impl<'a> Repeated<'a> {
     /// The payloads, each with its CRLF.
     pub fn bodies(&self) -> impl ExactSizeIterator<Item = &'a [u8]> + use<'a> {
         let from = self.stride - (self.last.size as usize + CRLF.len());
-        self.bytes[..self.count * self.stride].chunks_exact(self.stride).map(move |it| &it[from..])
+        self.bytes[..self.count * self.stride]
+            .chunks_exact(self.stride)
+            .map(move |message| &message[from..])
     }
 
     /// Appends the messages as recipients with this head get them.
@@ -53,9 +55,9 @@ impl<'a> Repeated<'a> {
 /// The number of messages that were delivered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepeatedDelivery {
-    /// To clients.
+    /// Deliveries to clients.
     pub clients: u64,
-    /// To other servers.
+    /// Deliveries to other servers.
     pub routes: u64,
     /// The part of `routes` that went to gateways.
     pub gateways: u64,
@@ -64,7 +66,7 @@ pub struct RepeatedDelivery {
 /// The common parts of a line's messages.
 #[derive(Clone, Copy)]
 pub struct PublishTemplate<'a> {
-    /// The account in which they are published.
+    /// The account in which the messages are published.
     pub account: AccountId,
     /// The subject.
     pub subject: &'a Subject,
@@ -79,8 +81,9 @@ impl Router {
     pub fn has_reply_mapping(&mut self, last: &CachedPublish) -> bool {
         let mut words = last.bytes.split(|byte| matches!(byte, b' ' | b'\t' | b'\r'));
         let subject = words.by_ref().filter(|word| !word.is_empty()).nth(1);
-        subject
-            .is_some_and(|it| self.replies.prefixed_subject(last.account, it, self.now).is_some())
+        subject.is_some_and(|subject| {
+            self.replies.prefixed_subject(last.account, subject, self.now).is_some()
+        })
     }
 
     /// Computes the recipients of a line. The fast path applies if all are plain subscriptions of
@@ -118,7 +121,11 @@ impl Router {
         let crosses = |slot| crosses_gateway(links, slot, template.account, template.subject);
         let matches = self.sublists[template.account.index()].matches(template.subject);
         // A message from another server may be for a fence group that it does not name.
-        if matches.queues.iter().any(|it| origin.client().is_some() || fence::is_group(&it.name)) {
+        if matches
+            .queues
+            .iter()
+            .any(|queue| origin.client().is_some() || fence::is_group(&queue.name))
+        {
             return false;
         }
         for member in &matches.plain {
@@ -166,6 +173,7 @@ impl Router {
                 }
             }
             let known = |to: &Recipient| to.is_route && to.slot == slot;
+            // A server gets one copy, however many of its subscriptions match.
             if !is_route || !last.members.iter().any(known) {
                 last.members.push(Recipient { slot, subscription: member.id, is_route });
             }
@@ -195,9 +203,11 @@ impl Router {
             let size = last.size;
             if is_route {
                 let account = names_account.then(|| self.accounts.wire_name(template.account));
-                let (subject, reply) = (template.subject, template.reply);
+                let subject = template.subject;
+                let reply = template.reply;
                 let queues = std::iter::empty();
-                let (queues_only, header_len) = (false, None);
+                let queues_only = false;
+                let header_len = None;
                 RoutedHead {
                     origin: None,
                     account,
@@ -267,7 +277,7 @@ impl Router {
         let mut bodies = repeated.bodies();
         let mut left = count;
         while left > 0 {
-            // As many as fit in one block.
+            // Write as many messages at a time as fit in one block.
             let queue = link.queue_of(last.account);
             let some = left.min((queue.block_bytes() / each).max(1));
             queue.write(pool, some * each, |out| {

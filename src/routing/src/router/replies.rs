@@ -108,7 +108,8 @@ impl Replies {
             return;
         };
         *count += 1;
-        let (key, until) = (key(account, plain), now + KNOWN_AFTER);
+        let key = key(account, plain);
+        let until = now + KNOWN_AFTER;
         self.order.push_back((until, account, key.clone()));
         self.expected.insert(key, (reply.into(), until));
     }
@@ -122,7 +123,7 @@ impl Replies {
     fn remove_oldest(&mut self) {
         let Some((until, account, key)) = self.order.pop_front() else { return };
         self.counts.entry(account).and_modify(|count| *count -= 1);
-        // It may have been renewed.
+        // A later request may have renewed the mapping, which then has a later expiry and stays.
         if self.expected.get(&key).is_some_and(|(_, now)| *now == until) {
             self.expected.remove(&key);
         }

@@ -38,7 +38,7 @@ struct Shadow {
 /// A stream in another account that imports the message being routed.
 #[derive(Debug)]
 pub struct ImportingStream {
-    /// Its internal subscription id.
+    /// The stream's internal subscription id.
     pub subscription: u32,
     /// The importing account.
     pub account: AccountId,
@@ -55,7 +55,7 @@ pub(super) struct ImportingLeaf {
     pub(super) slot: ConnSlot,
     pub(super) account: AccountId,
     pub(super) subject: SubjectBuf,
-    /// The queue groups that it must serve.
+    /// The queue groups that the leaf node must serve.
     pub(super) groups: Vec<NameBuf>,
     pub(super) has_plain: bool,
 }
@@ -83,7 +83,7 @@ impl Shadows {
         id: SubscriptionId,
         message: &Message<'_>,
     ) -> Option<(&Shadow, SubjectBuf)> {
-        let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
+        let is_trace_only = message.traced.is_some_and(|traced| traced.is_trace_only);
         self.rename(id, message).filter(|(shadow, subject)| {
             !is_trace_only && Namespace::of(shadow.account, subject) == Namespace::Application
         })
@@ -162,7 +162,8 @@ impl FanOut<'_> {
                 let Some((shadow, subject)) = self.shadows.rename_for_server(id, message) else {
                     return false;
                 };
-                let (account, import) = (shadow.account, Arc::clone(&shadow.import));
+                let account = shadow.account;
+                let import = Arc::clone(&shadow.import);
                 let stream = ImportingStream { subscription, account, subject, import };
                 self.targets.importing_streams.push(stream);
                 true
@@ -182,7 +183,8 @@ impl FanOut<'_> {
         if message.traced.is_some()
             && let Some(offer) = self.offers.as_mut().and_then(|offers| offers.last_mut())
         {
-            (offer.subscription, offer.imported_as) = (id, Some(subject.as_bytes().into()));
+            offer.subscription = id;
+            offer.imported_as = Some(subject.as_bytes().into());
         }
         is_delivered
     }
@@ -211,7 +213,7 @@ impl FanOut<'_> {
         let renamed = self.rename_for_leaf((id, slot), message, queue);
         let Some((account, subject)) = renamed else { return false };
         let leafs = &mut self.targets.importing_leafs;
-        let known = leafs.iter().position(|it| it.slot == slot && it.subject == subject);
+        let known = leafs.iter().position(|leaf| leaf.slot == slot && leaf.subject == subject);
         let index = known.unwrap_or_else(|| {
             let groups = Vec::new();
             leafs.push(ImportingLeaf { slot, account, subject, groups, has_plain: false });

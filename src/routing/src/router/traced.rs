@@ -15,7 +15,7 @@ use crate::outbound::Link;
 pub struct Traced {
     /// The trace id on this shard; 0 if the trace is not reported.
     pub number: u32,
-    /// `Nats-Trace-Only` is set.
+    /// Whether `Nats-Trace-Only` is set.
     pub is_trace_only: bool,
 }
 
@@ -24,7 +24,7 @@ pub struct Traced {
 pub struct Offer {
     /// The subscription.
     pub subscription: SubscriptionId,
-    /// Why its client did not get the message.
+    /// Why the subscription's client did not get the message.
     pub refusal: Option<Refusal>,
     /// The subject in the importing account, for a stream import.
     pub imported_as: Option<Box<[u8]>>,
@@ -33,15 +33,15 @@ pub struct Offer {
 /// Why a client did not get a message that it subscribed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It is the publisher and has disabled echo.
+    /// The client is the publisher and has disabled echo.
     NoEcho,
     /// The subscription has reached its auto-unsubscribe limit.
     Exceeded,
-    /// Its connection is closing.
+    /// The client's connection is closing.
     Closed,
-    /// Its permissions deny the subject.
+    /// The client's permissions deny the subject.
     Denied,
-    /// It is a slow consumer.
+    /// The client is a slow consumer.
     Slow,
 }
 
@@ -66,14 +66,14 @@ pub struct Hops {
     pub from: String,
     /// The number of outgoing hops so far.
     pub count: u32,
-    /// The servers that it went to.
+    /// The servers that the message went to.
     pub sent: Vec<Hop>,
 }
 
 /// One outgoing hop.
 #[derive(Debug)]
 pub struct Hop {
-    /// Its link's slot.
+    /// The slot of the link to the next server.
     pub slot: ConnSlot,
     /// The hop id.
     pub name: String,
@@ -84,7 +84,8 @@ pub struct Hop {
 impl Hops {
     /// Starts numbering outgoing hops under the incoming hop id.
     pub fn begin(&mut self, from: String) {
-        (self.from, self.count) = (from, 0);
+        self.from = from;
+        self.count = 0;
     }
 
     /// Records a hop. Returns the header length and body with `Nats-Trace-Hop` set, or `None` if
@@ -98,7 +99,7 @@ impl Hops {
         self.count += 1;
         let dot = if self.from.is_empty() { "" } else { "." };
         let name = format!("{}{dot}{}", self.from, self.count);
-        let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
+        let is_trace_only = message.traced.is_some_and(|traced| traced.is_trace_only);
         let is_withheld = is_trace_only && link.is_none_or(|link| !link.kind.supports_trace_only());
         let header_len = message.header_len.unwrap_or(0);
         let hop_body = headers::with(message.body, header_len, headers::TRACE_HOP, name.as_bytes());

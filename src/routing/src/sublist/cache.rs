@@ -102,7 +102,8 @@ impl Cache {
 
     /// The slot of a subject, even if stale. Does not record a ghost entry.
     pub(super) fn find(&self, hash: u64, subject: &[u8]) -> Option<usize> {
-        let (set, tag) = (self.sets.get(set_index(hash))?, tag(hash));
+        let set = self.sets.get(set_index(hash))?;
+        let tag = tag(hash);
         (0..WAYS)
             .filter(|way| set.tags[*way] == tag)
             .map(|way| usize::from(set.slots[way]))
@@ -227,7 +228,7 @@ const WAYS: usize = 4;
 /// Permission sets cached per subject.
 const PUBLISHERS: usize = 4;
 
-/// A thousand subjects fill an eighth of the ways: hardly ever do five of them share a set.
+/// The number of sets. A thousand subjects fill an eighth of the ways, so a set rarely overflows.
 const SETS: usize = 2048;
 const SETS_MASK: u64 = 0x7ff;
 

@@ -61,7 +61,7 @@ pub struct Chosen {
     pub member: Member,
     /// The owning client, if it is a local client's subscription.
     pub client: Option<ConnSlot>,
-    /// The per-filter group that contains it.
+    /// The per-filter group that contains the member.
     group: u32,
 }
 
@@ -118,6 +118,7 @@ impl Groups {
     /// `stamp` must be unique per result.
     pub(super) fn collect(&mut self, first: u32, stamp: u64, found: &mut Matches) {
         let mut next = first;
+        // New groups are added at the head, so walk to the tail and collect backwards.
         while next != NIL && self.groups[next as usize].next != NIL {
             next = self.groups[next as usize].next;
         }

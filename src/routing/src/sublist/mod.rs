@@ -105,7 +105,9 @@ pub struct Sublist {
     publishers_of: Option<usize>,
     /// The cache slot of the last search, if it was a hit.
     latest: Option<usize>,
+    /// Buffers for trie traversals, kept so that matching does not allocate.
     walk: Walk,
+    /// The result of the last search that was not served from the cache.
     found: Matches,
     generation: u64,
     stats: SublistStats,
@@ -327,6 +329,7 @@ impl Sublist {
         found.clear();
         walk.run(trie, hashing, subject, |node| {
             found.plain.extend_from_slice(node.plain.as_slice());
+            // `num_matches` differs for every search, so it serves as the unique stamp.
             groups.collect(node.first_group, stats.num_matches, found);
         });
         found.work = walk.visited * work::NODE + found.len() as u64 * work::MEMBER;
@@ -404,7 +407,7 @@ impl Matches {
         }
     }
 
-    /// How many plain members and groups it holds, in all lists.
+    /// How many plain members and groups the result holds, in all lists.
     fn len(&self) -> usize {
         self.plain.len() + self.queues.iter().map(|queue| queue.groups.len()).sum::<usize>()
     }
@@ -432,18 +435,6 @@ impl QueueMatch {
 }
 
 impl SublistStats {
-    /// The cache hit rate, from 0 to 1.
-    #[must_use]
-    pub(crate) fn cache_hit_rate(&self) -> f64 {
-        ratio(self.cache_hits, self.num_matches)
-    }
-
-    /// The mean fan-out of the valid cached results.
-    #[must_use]
-    pub(crate) fn avg_fanout(&self) -> f64 {
-        ratio(self.total_fanout, self.num_cache)
-    }
-
     /// Adds another table's counters.
     pub fn merge(&mut self, other: &Self) {
         self.num_subscriptions += other.num_subscriptions;
@@ -462,7 +453,3 @@ const PRECHECKED_MEMBERS_MAX: usize = 64;
 
 /// An empty table keeps at most this many bytes of old results for their capacity.
 const RESULT_BYTES_KEPT: usize = 256 << 10;
-
-fn ratio(part: u64, whole: u64) -> f64 {
-    if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
-}

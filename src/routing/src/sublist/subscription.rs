@@ -44,7 +44,7 @@ pub enum Importer {
 }
 
 impl Owner {
-    /// Whether it is behind a route of any shard.
+    /// Whether the owner is behind a route of any shard.
     #[must_use]
     pub const fn is_routed(self) -> bool {
         matches!(
@@ -56,7 +56,7 @@ impl Owner {
         )
     }
 
-    /// Whether it is a leaf node or hub of any shard or cluster peer.
+    /// Whether the owner is a leaf node or hub of any shard or cluster peer.
     #[must_use]
     pub const fn is_leaf(self) -> bool {
         matches!(self, Self::Leaf(_)) || self.leaf_cluster().is_some()
@@ -81,7 +81,7 @@ impl Owner {
         }
     }
 
-    /// Whether it is behind the route in this slot.
+    /// Whether the owner is behind the route in this slot.
     #[must_use]
     pub fn is_behind(self, route: ConnSlot) -> bool {
         matches!(self, Self::Route(slot) | Self::RouteLeafs(slot, _) if slot == route)
@@ -91,9 +91,9 @@ impl Owner {
 /// One subscription.
 #[derive(Debug)]
 pub struct Subscription {
-    /// Its owner.
+    /// The subscription's owner.
     pub owner: Owner,
-    /// The account that it belongs to.
+    /// The account that the subscription belongs to.
     pub account: AccountId,
     /// The queue weight: how many subscribers it represents. 1 for a local client.
     pub weight: u32,

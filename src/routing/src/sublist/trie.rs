@@ -28,8 +28,11 @@ pub(super) struct Node {
     /// The first of the queue groups of the filter that ends here.
     pub(super) first_group: u32,
     parent: u32,
+    /// The number of literal children. They are found through `Trie::edges`.
     literals: u32,
+    /// The `*` child, or `NIL`.
     any_one: u32,
+    /// The `>` child, or `NIL`.
     any_rest: u32,
 }
 

@@ -224,6 +224,8 @@ impl MemberTree {
     }
 
     fn client_at(&self, except: Option<ConnSlot>, mut at: u32) -> Option<(ConnSlot, Member)> {
+        // `at` was drawn from a total without the excepted client, so step over that client's
+        // range.
         if let Some(position) = except.and_then(|client| self.position(client))
             && at >= self.sums.before(position)
         {
@@ -324,7 +326,8 @@ impl FenwickTree {
 
     /// The sum of the weights before `position`.
     fn before(&self, position: usize) -> u32 {
-        let (mut number, mut sum) = (position, 0);
+        let mut number = position;
+        let mut sum = 0;
         while number > 0 {
             sum += self.0[number - 1];
             number &= number - 1;
@@ -338,7 +341,8 @@ impl FenwickTree {
 
     /// The position whose weight range contains `at`, and the offset within that range.
     fn find(&self, mut at: u32) -> (usize, u32) {
-        let (mut position, mut step) = (0, self.0.len().next_power_of_two());
+        let mut position = 0;
+        let mut step = self.0.len().next_power_of_two();
         while step > 0 {
             if let Some(sum) = self.0.get(position + step - 1)
                 && *sum <= at

@@ -57,7 +57,8 @@ impl Best {
         let heads = self.heads.begin(plain.len() as u32);
         let mut chains = Chains { heads, previous: &mut self.previous };
         let end = plain.len().saturating_sub(MARGIN);
-        let (mut emitted, mut at) = (0, 0);
+        let mut emitted = 0;
+        let mut at = 0;
         while at <= end {
             let Some(mut found) = chains.find(plain, at, emitted, out.offset()) else {
                 at += 1 + ((at - emitted) >> SKIP_SHIFT);

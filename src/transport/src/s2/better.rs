@@ -47,7 +47,8 @@ impl Better {
         let length = plain.len() as u32;
         let mut tables = Tables { long: self.long.begin(length), short: self.short.begin(length) };
         let end = plain.len().saturating_sub(MARGIN);
-        let (mut emitted, mut at) = (0, 0);
+        let mut emitted = 0;
+        let mut at = 0;
         while let Some(found) = tables.search(plain, at, emitted, end, out.offset()) {
             out.literal(plain, emitted, found.start)?;
             out.copy(found.offset, found.length)?;

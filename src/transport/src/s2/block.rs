@@ -22,11 +22,13 @@ pub(super) fn plain_len(block: &[u8]) -> Result<Option<(u64, usize)>, S2Error> {
 
 /// Decodes the tags of a block, which must fill `plain` exactly.
 pub(super) fn decode(tags: &[u8], plain: &mut [u8]) -> Result<(), S2Error> {
-    let (mut read, mut written) = (0, 0);
+    let mut read = 0;
+    let mut written = 0;
     // Zero is an invalid offset, so a repeat before the first copy fails.
     let mut offset = 0_usize;
     while let Some(&tag) = tags.get(read) {
         read += 1;
+        // The low two bits select a literal (0), or a copy whose offset takes 1, 2 or 4 more bytes.
         let (length, extra) = match tag & 3 {
             0 => {
                 let (length, extra) = literal_len(tag, tags, read)?;
@@ -39,6 +41,7 @@ pub(super) fn decode(tags: &[u8], plain: &mut [u8]) -> Result<(), S2Error> {
             1 => {
                 let low = usize::from(*tags.get(read).ok_or(S2Error::CorruptBlock)?);
                 let new_offset = (usize::from(tag & 0xe0) << 3) | low;
+                // S2's extension of Snappy: offset zero repeats the previous copy's offset.
                 if new_offset == 0 {
                     repeat_len(tag, tags, read)?
                 } else {
@@ -121,6 +124,7 @@ fn copy_back(
         return Err(S2Error::CorruptBlock);
     }
     let from = written - offset;
+    // Short copies move whole 16-byte pieces. Any excess lands in output that later tags overwrite.
     if offset >= WIDE && length <= 4 * WIDE && plain.len() - written >= 4 * WIDE {
         let mut done = 0;
         while done < length {

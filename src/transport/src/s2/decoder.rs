@@ -145,6 +145,7 @@ impl Decoder {
         self.check_kind(kind)?;
         let length = usize::from(a) | usize::from(b) << 8 | usize::from(c) << 16;
         match kind {
+            // Chunk type 0xff is a stream identifier.
             0xff if length != S2.len() => return Err(S2Error::UnknownIdentifier),
             0xff => {}
             COMPRESSED | RAW if length < CHECKSUM_LEN => return Err(S2Error::ChunkTooShort),
@@ -170,6 +171,7 @@ impl Decoder {
         match kind {
             0xff => Ok(()),
             _other if self.format == Format::Unknown => Err(S2Error::NoIdentifier),
+            // The framing format reserves these types, and forbids skipping them.
             0x02..=0x7f => Err(S2Error::UnknownChunk { kind }),
             _known => Ok(()),
         }
@@ -194,7 +196,8 @@ impl Decoder {
 
     /// Decodes a complete chunk whose header has been validated.
     fn chunk(&mut self, chunk: &[u8], plain: &mut Vec<u8>) -> Result<(), S2Error> {
-        let (kind, body) = (chunk[0], &chunk[HEADER_LEN..]);
+        let kind = chunk[0];
+        let body = &chunk[HEADER_LEN..];
         if kind == IDENTIFIER[0] {
             self.format = match body {
                 body if body == S2 => Format::S2,

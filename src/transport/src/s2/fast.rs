@@ -37,7 +37,8 @@ impl Fast {
         let mut table = self.table.begin(plain.len() as u32);
         let end = plain.len().saturating_sub(MARGIN);
         // The first byte is always a literal.
-        let (mut emitted, mut at) = (0, 1);
+        let mut emitted = 0;
+        let mut at = 1;
         while let Some((start, offset)) = search(&mut table, plain, at, emitted, end, out.offset())
         {
             let back = common_before(plain, start - offset, start, emitted);
@@ -83,7 +84,9 @@ fn search(
     let repeat = repeat.max(1);
     while at <= end {
         let here = load_u64(plain, at);
-        let (first, second, third) = (slot(here), slot(here >> 8), slot(here >> 16));
+        let first = slot(here);
+        let second = slot(here >> 8);
+        let third = slot(here >> 16);
         // Stale entries read as beyond `at`. Mapping them to position 0 avoids a branch, and is
         // safe because the bytes are compared anyway.
         let known = |position: usize| if position < at { position } else { 0 };

@@ -155,6 +155,7 @@ impl<const SIZE: usize> Table<SIZE> {
     /// Starts a new block, invalidating all entries.
     pub(super) fn begin(&mut self, block_len: u32) -> BlockTable<'_, SIZE> {
         let base = self.base;
+        // If the base would overflow, stale entries could look current, so the table is cleared.
         let next = base.checked_add(block_len);
         let base = if next.is_some() {
             base

@@ -56,7 +56,7 @@ pub enum S2Error {
     UnknownIdentifier,
     /// A chunk of a type that must not be skipped.
     UnknownChunk {
-        /// Its type.
+        /// The chunk's type.
         kind: u8,
     },
     /// A chunk that is too short for what it must contain.

@@ -27,7 +27,8 @@ impl<'a> Writer<'a> {
     /// A block of `plain_len` plain bytes that may take up to `limit` bytes.
     pub(super) fn new(bytes: &'a mut [u8], plain_len: usize, limit: usize) -> Self {
         assert!(limit + SLACK <= bytes.len(), "the buffer holds what the limit allows");
-        let (mut at, mut left) = (0, plain_len as u64);
+        let mut at = 0;
+        let mut left = plain_len as u64;
         while left >= 0x80 {
             at = put(bytes, at, left & 0x7f | 0x80, 1);
             left >>= 7;

@@ -48,14 +48,20 @@ impl Chain {
         }
         let Some(((_, leaf), rest)) = chain.split_first() else { return Ok(()) };
         check_validity(1, leaf, now)?;
-        let issuers = rest.iter().filter(|(_, it)| it.subject().as_raw() == leaf.issuer().as_raw());
-        let results = issuers.map(|(number, it)| check_validity(*number, it, now));
+        let issuers =
+            rest.iter().filter(|(_, issuer)| issuer.subject().as_raw() == leaf.issuer().as_raw());
+        let results = issuers.map(|(number, issuer)| check_validity(*number, issuer, now));
+        // The file may hold several certificates of the issuer. One that is valid is enough.
         results.reduce(Result::or).unwrap_or(Ok(()))
     }
 }
 
-fn check_validity(number: usize, it: &X509Certificate<'_>, now: i64) -> Result<(), ChainError> {
-    let validity = it.validity();
+fn check_validity(
+    number: usize,
+    certificate: &X509Certificate<'_>,
+    now: i64,
+) -> Result<(), ChainError> {
+    let validity = certificate.validity();
     if now > validity.not_after.timestamp() {
         Err(ChainError::Expired(number, validity.not_after))
     } else if now < validity.not_before.timestamp() {
@@ -93,7 +99,9 @@ mod tests {
             params.not_after = date_time_ymd(until, 1, 1);
             CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
         };
-        let (valid, expired, other) = (ca("issuer", 2100), ca("issuer", 2000), ca("other", 2000));
+        let valid = ca("issuer", 2100);
+        let expired = ca("issuer", 2000);
+        let other = ca("other", 2000);
         let leaf = CertificateParams::default().signed_by(&KeyPair::generate().unwrap(), &valid);
         let leaf = leaf.unwrap();
         let check = |rest: [&CertificateDer<'static>; 2]| {

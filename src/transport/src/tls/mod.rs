@@ -188,7 +188,7 @@ impl Tls {
     #[must_use]
     pub fn client_certificate(&self) -> Option<VerifiedCertificate<'_>> {
         let is_verified = matches!(self.end, End::Server(_)) && !self.is_handshaking();
-        self.peer_certificates().first().filter(|_| is_verified).map(|it| VerifiedCertificate(it))
+        self.peer_certificates().first().filter(|_| is_verified).map(|der| VerifiedCertificate(der))
     }
 
     /// Appends pending output to `wire`.
@@ -231,7 +231,8 @@ impl Tls {
         }
         self.incoming = scratch[used..].to_vec();
         if was_handshaking && !self.is_handshaking() && !self.early.is_empty() {
-            let (early, mut sealed) = (std::mem::take(&mut self.early), Vec::new());
+            let early = std::mem::take(&mut self.early);
+            let mut sealed = Vec::new();
             self.seal(&early, &mut sealed)?;
             self.outgoing = sealed;
         }
@@ -243,14 +244,17 @@ impl Tls {
     fn fail(&mut self) {
         self.is_broken = true;
         while self.state().wants_write() {
-            let (outgoing, plain) = (&mut self.outgoing, &mut Vec::new());
+            let outgoing = &mut self.outgoing;
+            let plain = &mut Vec::new();
             let taken = match &mut self.end {
-                End::Server(it) => {
-                    it.process_tls_records(&mut []).state.map(|state| step(state, outgoing, plain))
-                }
-                End::Client(it) => {
-                    it.process_tls_records(&mut []).state.map(|state| step(state, outgoing, plain))
-                }
+                End::Server(server) => server
+                    .process_tls_records(&mut [])
+                    .state
+                    .map(|state| step(state, outgoing, plain)),
+                End::Client(client) => client
+                    .process_tls_records(&mut [])
+                    .state
+                    .map(|state| step(state, outgoing, plain)),
             };
             if !matches!(taken, Ok(Step::Again)) {
                 break;
@@ -260,7 +264,8 @@ impl Tls {
 
     /// Processes all complete records. Returns the bytes consumed.
     fn process(&mut self, wire: &mut [u8], plain: &mut Vec<u8>) -> Result<usize, rustls::Error> {
-        let (mut used, outgoing) = (0, &mut self.outgoing);
+        let mut used = 0;
+        let outgoing = &mut self.outgoing;
         loop {
             let rest = &mut wire[used..];
             let (more, step) = match &mut self.end {
@@ -321,11 +326,11 @@ impl Tls {
         loop {
             let incoming = &mut self.incoming;
             let written = match &mut self.end {
-                End::Server(it) => {
-                    write(it.process_tls_records(incoming).state?, content, wire, capacity)?
+                End::Server(server) => {
+                    write(server.process_tls_records(incoming).state?, content, wire, capacity)?
                 }
-                End::Client(it) => {
-                    write(it.process_tls_records(incoming).state?, content, wire, capacity)?
+                End::Client(client) => {
+                    write(client.process_tls_records(incoming).state?, content, wire, capacity)?
                 }
             };
             match written {
@@ -411,7 +416,8 @@ fn step<Data>(
             Step::Again
         }
         ConnectionState::EncodeTlsData(mut data) => {
-            let (before, mut capacity) = (outgoing.len(), 0);
+            let before = outgoing.len();
+            let mut capacity = 0;
             while let Err(EncodeError::InsufficientSize(size)) = {
                 outgoing.resize(before + capacity, 0);
                 data.encode(&mut outgoing[before..])

@@ -208,7 +208,8 @@ impl TlsOptions {
             }
             other => other.to_string(),
         };
-        let (cert_file, key_file) = (self.cert_file.clone(), self.key_file.clone());
+        let cert_file = self.cert_file.clone();
+        let key_file = self.key_file.clone();
         TlsFileError::BadPair { cert_file, key_file, reason }
     }
 
@@ -236,9 +237,9 @@ struct CertResolver(Vec<Arc<CertifiedKey>>);
 
 impl ResolvesServerCert for CertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let usable = |it: &&Arc<CertifiedKey>| {
-            it.key.choose_scheme(hello.signature_schemes()).is_some()
-                && hello.server_name().is_none_or(|name| is_for_name(&it.cert, name))
+        let usable = |certified: &&Arc<CertifiedKey>| {
+            certified.key.choose_scheme(hello.signature_schemes()).is_some()
+                && hello.server_name().is_none_or(|name| is_for_name(&certified.cert, name))
         };
         self.0.iter().find(usable).or_else(|| self.0.first()).cloned()
     }
@@ -360,8 +361,8 @@ pub(super) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, 
     Ok(certificates)
 }
 
-/// The parser's own messages quote the offending line. That is the whole private key if the file
-/// has lost its line breaks, so they must not reach the log.
+/// Converts a PEM error. The parser's own messages quote the offending line. That is the whole
+/// private key if the file has lost its line breaks, so they must not reach the log.
 fn unreadable(file: &Path, error: &pem::Error) -> TlsFileError {
     let reason = match error {
         pem::Error::Io(_) | pem::Error::NoItemsFound => error.to_string(),

@@ -72,7 +72,8 @@ impl Pair {
 
     /// Exchanges data in fragments until both sides are idle. Returns the plaintext each received.
     fn settle(&mut self, fragment: usize) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
-        let (mut accepted, mut connected) = (Vec::new(), Vec::new());
+        let mut accepted = Vec::new();
+        let mut connected = Vec::new();
         // An end that has failed may still have an alert for the other one.
         let mut failed = None;
         for _ in 0..10 {
@@ -100,7 +101,8 @@ impl Pair {
 #[test]
 fn handshake_completes_with_any_fragmentation() {
     let ca = TestCa::new();
-    let (accepts, connects) = (ca.options(&["a.test"]), ca.options(&["b.test"]));
+    let accepts = ca.options(&["a.test"]);
+    let connects = ca.options(&["b.test"]);
     for min_version in [TlsVersion::V1_2, TlsVersion::V1_3] {
         for fragment in [1, 7, 1000, usize::MAX] {
             let options = |options: &TlsOptions| TlsOptions { min_version, ..options.clone() };
@@ -116,7 +118,8 @@ fn handshake_completes_with_any_fragmentation() {
             assert!(!pair.connector.is_handshaking() && !pair.acceptor.is_handshaking());
 
             let bulk = vec![b'x'; 300_000];
-            let (mut wire, mut arrived) = (Vec::new(), Vec::new());
+            let mut wire = Vec::new();
+            let mut arrived = Vec::new();
             pair.acceptor.seal(&bulk, &mut wire).unwrap();
             assert!(wire.len() > bulk.len());
             wire.chunks(fragment).for_each(|bytes| {
@@ -149,9 +152,11 @@ fn a_peer_without_a_certificate_is_refused() {
 
 #[test]
 fn unknown_ca_is_rejected_by_both_sides() {
-    let (one, other) = (TestCa::new(), TestCa::new());
+    let one = TestCa::new();
+    let other = TestCa::new();
     let unknown = Err(TlsError::BadCertificate(CertificateError::UnknownIssuer));
-    let (ours, theirs) = (one.options(&["a.test"]), other.options(&["a.test"]));
+    let ours = one.options(&["a.test"]);
+    let theirs = other.options(&["a.test"]);
     // The server does not trust the client's CA.
     let trusting = TlsOptions { ca_file: ours.ca_file.clone(), ..theirs.clone() };
     assert_eq!(Pair::new(&ours, &trusting, "a.test").settle(usize::MAX), unknown);
@@ -186,7 +191,8 @@ fn server_name_is_verified() {
 #[test]
 fn only_pinned_keys_are_accepted() {
     let ca = TestCa::new();
-    let (accepts, connects) = (ca.options(&["a.test"]), ca.options(&["b.test"]));
+    let accepts = ca.options(&["a.test"]);
+    let connects = ca.options(&["b.test"]);
     let pin_of = |options: &TlsOptions| {
         use rustls_pki_types::pem::PemObject as _;
         pin(&rustls_pki_types::CertificateDer::from_pem_file(&options.cert_file).unwrap()).unwrap()
@@ -196,7 +202,8 @@ fn only_pinned_keys_are_accepted() {
         insecure,
         ..options.clone()
     };
-    let (ours, theirs) = (pin_of(&accepts), pin_of(&connects));
+    let ours = pin_of(&accepts);
+    let theirs = pin_of(&connects);
     let check = |accepts: &TlsOptions, connects: &TlsOptions, expected: Option<TlsError>| {
         assert_eq!(Pair::new(accepts, connects, "a.test").settle(usize::MAX).err(), expected);
     };
@@ -211,7 +218,8 @@ fn plaintext_input_is_rejected() {
     let ca = TestCa::new();
     let options = ca.options(&["a.test"]);
     let mut acceptor = Tls::accept(&TlsAcceptor::new(&options).unwrap()).unwrap();
-    let (mut plain, mut wire) = (Vec::new(), Vec::new());
+    let mut plain = Vec::new();
+    let mut wire = Vec::new();
     let connect = b"CONNECT {\"echo\":true,\"verbose\":false}\r\nPING\r\n";
     assert_eq!(acceptor.open(&mut Vec::new(), connect, &mut plain), Err(TlsError::NotTls));
     acceptor.take_output(&mut wire);
@@ -325,10 +333,12 @@ fn corrupt_handshakes_fail_cleanly() {
         }
         let noise = random.usize(..40);
         wire.extend(std::iter::repeat_with(|| random.u8(..)).take(noise));
-        let (mut tls, mut plain) = (Tls::accept(&acceptor).unwrap(), Vec::new());
+        let mut tls = Tls::accept(&acceptor).unwrap();
+        let mut plain = Vec::new();
         let fragment = random.usize(1..=wire.len());
-        let opened =
-            wire.chunks(fragment).try_for_each(|it| tls.open(&mut Vec::new(), it, &mut plain));
+        let opened = wire
+            .chunks(fragment)
+            .try_for_each(|chunk| tls.open(&mut Vec::new(), chunk, &mut plain));
         refused += usize::from(opened.is_err());
         // Every method must remain safe to call after an error.
         let mut output = Vec::new();

@@ -53,7 +53,7 @@ impl ServerNames {
         }
         let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
         let alternatives = certificate.subject_alternative_name().ok().flatten();
-        alternatives.iter().flat_map(|it| &it.value.general_names).any(|name| {
+        alternatives.iter().flat_map(|extension| &extension.value.general_names).any(|name| {
             matches!(name, GeneralName::DNSName(name)
                 if self.hosts.iter().any(|host| is_name_of(name, host)))
         })
@@ -77,11 +77,11 @@ pub fn find<'a>(
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let named = |name: &str| users.clone().find(|user| *user == name);
     let alternatives = certificate.subject_alternative_name().ok().flatten();
-    let alternatives = alternatives.map_or(&[][..], |it| &it.value.general_names);
+    let alternatives = alternatives.map_or(&[][..], |extension| &extension.value.general_names);
     let kinds: [fn(&GeneralName<'_>) -> Option<String>; 3] = [
-        |it| matches!(it, GeneralName::RFC822Name(_)).then(|| text_of(it)),
-        |it| matches!(it, GeneralName::DNSName(_)).then(|| text_of(it)),
-        |it| matches!(it, GeneralName::URI(_)).then(|| text_of(it)),
+        |name| matches!(name, GeneralName::RFC822Name(_)).then(|| text_of(name)),
+        |name| matches!(name, GeneralName::DNSName(_)).then(|| text_of(name)),
+        |name| matches!(name, GeneralName::URI(_)).then(|| text_of(name)),
     ];
     for kind in kinds {
         if let Some(user) = alternatives.iter().filter_map(kind).find_map(|name| named(&name)) {
@@ -137,8 +137,8 @@ fn oid(name: &str) -> &str {
 
 /// A subject's RDNs, the most specific first; `None` if a value is not a string.
 fn rdns_of(subject: &X509Name<'_>) -> Option<Vec<Rdn>> {
-    let attribute = |it: &x509_parser::x509::AttributeTypeAndValue<'_>| {
-        Some((it.attr_type().to_id_string(), it.as_str().ok()?.to_owned()))
+    let attribute = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| {
+        Some((attribute.attr_type().to_id_string(), attribute.as_str().ok()?.to_owned()))
     };
     let mut rdns = Vec::new();
     for rdn in subject.iter_rdn() {
@@ -154,8 +154,8 @@ fn values<'a>(subject: &'a X509Name<'_>, name: &str) -> impl Iterator<Item = &'a
     let id = KNOWN.iter().find(|(_, known)| *known == name).map_or("", |(id, _)| id);
     subject
         .iter_attributes()
-        .filter(move |it| it.attr_type().to_id_string() == id)
-        .filter_map(|it| it.as_str().ok())
+        .filter(move |attribute| attribute.attr_type().to_id_string() == id)
+        .filter_map(|attribute| attribute.as_str().ok())
 }
 
 /// A subject as Go writes it: known attributes only, always in the same order.
@@ -199,7 +199,9 @@ fn parse(text: &str) -> Option<Vec<Rdn>> {
 
 /// Splits at unescaped separators.
 fn split(text: &str, separator: char) -> Vec<&str> {
-    let (mut parts, mut from, mut is_escaped) = (Vec::new(), 0, false);
+    let mut parts = Vec::new();
+    let mut from = 0;
+    let mut is_escaped = false;
     for (at, c) in text.char_indices() {
         if c == separator && !is_escaped {
             parts.push(&text[from..at]);
@@ -217,7 +219,8 @@ fn unescaped(text: &str) -> Option<String> {
     if rest.peek() == Some(&b'#') {
         return None;
     }
-    let (mut bytes, mut kept) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut kept = 0;
     while let Some(byte) = rest.next() {
         if byte != b'\\' {
             bytes.push(byte);

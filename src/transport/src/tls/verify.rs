@@ -56,7 +56,8 @@ impl Pins {
 pub(super) fn describe(certificate: &CertificateDer<'_>) -> CertificateReport {
     let parsed = X509Certificate::from_der(certificate);
     CertificateReport {
-        subject: parsed.map_or_else(|_| String::new(), |(_, it)| user::subject_text(it.subject())),
+        subject: parsed
+            .map_or_else(|_| String::new(), |(_, parsed)| user::subject_text(parsed.subject())),
         spki_sha256: pin(certificate).unwrap_or_default(),
         cert_sha256: digest(certificate),
     }
@@ -97,7 +98,7 @@ impl Anchors {
     /// The certificates with this subject.
     fn named<'a>(&'a self, subject: &'a [u8]) -> impl Iterator<Item = CertificateDer<'a>> {
         let all = self.0.iter().map(|der| CertificateDer::from(&**der));
-        all.filter(move |it| names(it).is_some_and(|(own, _)| own == subject))
+        all.filter(move |candidate| names(candidate).is_some_and(|(own, _)| own == subject))
     }
 
     /// Whether the certificate is itself a trust anchor. If so, checks its validity period and
@@ -181,9 +182,11 @@ impl ClientVerifier {
             }
         }
         let issuer_of = |der: &[u8]| names(der).map(|(_, issuer)| issuer).unwrap_or_default();
-        let (mut unordered, mut issuer) = (needed.clone(), issuer_of(leaf));
-        while let Some(index) =
-            unordered.iter().position(|it| names(it).is_some_and(|(own, _)| own == issuer))
+        let mut unordered = needed.clone();
+        let mut issuer = issuer_of(leaf);
+        while let Some(index) = unordered
+            .iter()
+            .position(|candidate| names(candidate).is_some_and(|(own, _)| own == issuer))
         {
             let next = unordered.remove(index);
             issuer = issuer_of(&next);
@@ -195,7 +198,9 @@ impl ClientVerifier {
             roots.add_parsable_certificates([ca.clone()]);
             let provider = rustls::crypto::ring::default_provider().into();
             let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
-            verifier.build().is_ok_and(|it| it.verify_client_cert(leaf, &needed, now).is_ok())
+            verifier
+                .build()
+                .is_ok_and(|verifier| verifier.verify_client_cert(leaf, &needed, now).is_ok())
         };
         let root = self.anchors.named(&issuer).find(|ca| **ca != **leaf && is_root(ca));
         path.extend(root.map(|ca| ca.to_vec()));

@@ -251,6 +251,7 @@ impl WebSocket {
     fn parse_header(&mut self) -> Result<Frame, FrameError> {
         let [first, second, ref rest @ ..] = self.header;
         let is_masked = second & 0x80 != 0;
+        // Lengths 126 and 127 announce a 16-bit and a 64-bit length (RFC 6455, section 5.2).
         let missing = match second & 0x7f {
             126 => u64::from(u16::from_be_bytes([rest[0], rest[1]])),
             127 => rest[..8].iter().fold(0, |number, byte| number << 8 | u64::from(*byte)),
@@ -266,7 +267,8 @@ impl WebSocket {
         if first & 0x30 != 0 {
             return Err(FrameError::new("RSV2 and RSV3 must be clear"));
         }
-        let (is_final, is_compressed) = (first & FINAL != 0, first & COMPRESSED != 0);
+        let is_final = first & FINAL != 0;
+        let is_compressed = first & COMPRESSED != 0;
         if is_compressed && !self.compresses {
             let text = "compressed frame received without negotiated permessage-deflate";
             return Err(FrameError::new(text));
@@ -282,6 +284,7 @@ impl WebSocket {
         is_compressed: bool,
         len: u64,
     ) -> Result<Kind, FrameError> {
+        // Opcode 0 continues a message. 1 (text) and 2 (binary) start one, and are treated alike.
         let kind = match opcode {
             0 if self.message.is_none() || is_compressed => {
                 return Err(FrameError::new("invalid continuation frame"));
@@ -392,6 +395,8 @@ impl WebSocket {
             let last = if at + 1 == count { FINAL } else { 0 };
             let mask = next_mask(&mut self.mask_seed);
             write_frame(wire, first | last, fragment, mask);
+            // Only the first frame has the opcode and the compression bit; the rest are
+            // continuations.
             first = 0;
         }
         deflate.trim();
@@ -476,7 +481,8 @@ const fn header_len(second: u8) -> usize {
 /// Appends a frame.
 fn write_frame(wire: &mut Vec<u8>, first: u8, payload: &[u8], mask: Option<[u8; 4]>) {
     wire.push(first);
-    let (len, masked) = (payload.len(), if mask.is_some() { 0x80 } else { 0 });
+    let len = payload.len();
+    let masked = if mask.is_some() { 0x80 } else { 0 };
     match (u8::try_from(len), u16::try_from(len)) {
         (Ok(small @ ..=125), _) => wire.push(small | masked),
         (_, Ok(medium)) => {

@@ -21,11 +21,12 @@ fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
 #[track_caller]
 fn check(compresses: bool, wire: &[u8], expected: Result<&[u8], &str>) {
     for size in 1..=wire.len() {
-        let (mut end, mut plain) = (websocket(compresses), Vec::new());
+        let mut end = websocket(compresses);
+        let mut plain = Vec::new();
         let mut deflate = Deflate::default();
         let mut fragments = wire.chunks(size);
-        let opened =
-            fragments.try_for_each(|it| end.open(&mut deflate, it, &mut plain).map(|_| ()));
+        let opened = fragments
+            .try_for_each(|fragment| end.open(&mut deflate, fragment, &mut plain).map(|_| ()));
         let got = opened.map(|()| &*plain).map_err(|FrameError { text, .. }| text);
         assert_eq!(got, expected.map_err(str::to_owned), "in chunks of {size}");
     }
@@ -58,7 +59,9 @@ fn protocol_violations_are_reported_in_the_close_frame() {
         (frame(0x88, &[0, 99]), "invalid close status code 99"),
         (frame(0x88, &[3, 232, 0xff]), "invalid utf8 body in close frame"),
     ] {
-        let (mut end, mut plain, mut output) = (websocket(false), Vec::new(), Vec::new());
+        let mut end = websocket(false);
+        let mut plain = Vec::new();
+        let mut output = Vec::new();
         let error = end.open(&mut Deflate::default(), &wire, &mut plain).unwrap_err();
         assert_eq!(error.text, text);
         end.close(&mut output);
@@ -69,7 +72,8 @@ fn protocol_violations_are_reported_in_the_close_frame() {
 #[test]
 fn ping_and_close_are_echoed() {
     let mut end = websocket(false);
-    let (mut plain, mut output) = (Vec::new(), Vec::new());
+    let mut plain = Vec::new();
+    let mut output = Vec::new();
     let wire = [frame(0x89, b"abc"), frame(0x88, &[3, 232, b'x'])].concat();
     let _ = end.open(&mut Deflate::default(), &wire, &mut plain).unwrap();
     assert!(end.peer_has_closed() && plain.is_empty());
@@ -83,7 +87,8 @@ fn ping_and_close_are_echoed() {
 #[test]
 fn compressed_messages_round_trip() {
     check(true, &frame(0xc2, &[0x0a, 0xf0, 0xf4, 0x73, 0xe7, 0xe5, 0x02, 0x00]), Ok(b"PING\r\n"));
-    let (mut end, mut deflate) = (websocket(true), Deflate::default());
+    let mut end = websocket(true);
+    let mut deflate = Deflate::default();
     for size in [1, 64, 65, 5000, 900_000] {
         let text: Vec<u8> =
             (0..size).map(|at: usize| u8::try_from(at * at % 251).unwrap_or(0) / 8).collect();
@@ -93,7 +98,8 @@ fn compressed_messages_round_trip() {
         assert!(size < 5000 || wire.len() < size, "{size}: {}", wire.len());
         // As if the client had sent it.
         let negotiated = Negotiated { compresses: true, is_masked: false, ..Negotiated::default() };
-        let (mut other, mut back) = (WebSocket::new(negotiated, Vec::new(), LIMITS), Vec::new());
+        let mut other = WebSocket::new(negotiated, Vec::new(), LIMITS);
+        let mut back = Vec::new();
         assert_eq!(other.open(&mut deflate, &wire, &mut back).unwrap(), Progress::Done);
         assert!(back == text, "{size}");
     }
@@ -101,31 +107,36 @@ fn compressed_messages_round_trip() {
 
 #[test]
 fn decompression_bomb_is_rejected() {
-    let (mut end, mut deflate) = (websocket(true), Deflate::default());
+    let mut end = websocket(true);
+    let mut deflate = Deflate::default();
     let mut bomb = Vec::new();
     end.seal(&mut deflate, [&*vec![0; 50 << 20]], &mut bomb);
     assert!(bomb.len() < 500 << 10);
     let negotiated = Negotiated { compresses: true, is_masked: false, ..Negotiated::default() };
-    let (mut other, mut plain) = (WebSocket::new(negotiated, Vec::new(), LIMITS), Vec::new());
+    let mut other = WebSocket::new(negotiated, Vec::new(), LIMITS);
+    let mut plain = Vec::new();
     let error = other.open(&mut deflate, &bomb, &mut plain).unwrap_err();
     assert_eq!(error.text, "maximum payload exceeded");
     assert!(plain.capacity() < 3 << 20, "{}", plain.capacity());
     // The compressed size is limited too.
-    let (mut other, size) = (websocket(true), vec![0; 600 << 10]);
+    let mut other = websocket(true);
+    let size = vec![0; 600 << 10];
     let _ = other.open(&mut deflate, &frame(0x42, &size), &mut plain).unwrap();
     assert!(other.open(&mut deflate, &frame(0, &size), &mut plain).is_err());
 }
 
 #[test]
 fn highly_compressed_input_is_decoded_incrementally() {
-    let (mut end, mut deflate) = (websocket(true), Deflate::default());
+    let mut end = websocket(true);
+    let mut deflate = Deflate::default();
     let mut wire = Vec::new();
     for _ in 0..100 {
         end.seal(&mut deflate, [&*vec![7; 100_000]], &mut wire);
     }
     assert!(wire.len() < 50_000, "{}", wire.len());
     let negotiated = Negotiated { compresses: true, is_masked: false, ..Negotiated::default() };
-    let (mut other, mut plain) = (WebSocket::new(negotiated, Vec::new(), LIMITS), Vec::new());
+    let mut other = WebSocket::new(negotiated, Vec::new(), LIMITS);
+    let mut plain = Vec::new();
     let mut progress = other.open(&mut deflate, &wire[..20_000], &mut plain).unwrap();
     let mut all = plain.len();
     assert!(other.buffered_bytes() > 0);
@@ -143,7 +154,8 @@ fn highly_compressed_input_is_decoded_incrementally() {
 #[test]
 fn browsers_get_small_frames() {
     let negotiated = Negotiated { has_small_frames: true, ..Negotiated::default() };
-    let (mut end, mut wire) = (WebSocket::new(negotiated, Vec::new(), LIMITS), Vec::new());
+    let mut end = WebSocket::new(negotiated, Vec::new(), LIMITS);
+    let mut wire = Vec::new();
     end.seal(&mut Deflate::default(), [&*vec![7; 10_000]], &mut wire);
     assert_eq!(wire.len(), 10_000 + 3 * 4);
     assert_eq!([wire[0], wire[4100], wire[8200]], [2, 0, 0x80]);
@@ -223,7 +235,8 @@ fn invalid_upgrade_requests_are_rejected_with_a_reason() {
 #[test]
 fn cookies_hold_credentials() {
     let mut rules = Rules::default();
-    (rules.cookies.user, rules.cookies.pass) = ("u".to_owned(), "p".to_owned());
+    rules.cookies.user = "u".to_owned();
+    rules.cookies.pass = "p".to_owned();
     let request = REQUEST.replacen("Host", "Cookie: a=1; u=ann; p=\"x=y\"\r\nHost", 1);
     let Outcome::Upgraded(negotiated, _) = respond(request.as_bytes(), &rules) else {
         panic!("refused")
@@ -237,9 +250,11 @@ fn cookies_hold_credentials() {
 #[test]
 fn leaf_node_client_interoperates_with_the_server() {
     let rules = Rules { compression: true, leafnodes: true, ..Rules::default() };
-    let (key, text) = ([7; 16], b"LS+ a\r\n".repeat(100));
+    let key = [7; 16];
+    let text = b"LS+ a\r\n".repeat(100);
     for (compression, no_masking) in [(false, false), (false, true), (true, false), (true, true)] {
-        let (host, path) = ("hub:80".to_owned(), "/at/".to_owned());
+        let host = "hub:80".to_owned();
+        let path = "/at/".to_owned();
         let options = ClientHandshake { host, path, compression, no_masking };
         let request = options.request(&key);
         assert!(request.starts_with(b"GET /at/leafnode HTTP/1.1\r\nHost: hub:80\r\n"));
@@ -254,7 +269,8 @@ fn leaf_node_client_interoperates_with_the_server() {
         assert_eq!(negotiated.mask_seed.is_none(), no_masking);
         let mut leaf = WebSocket::new(negotiated, Vec::new(), LIMITS);
         leaf.keep(output.split_off(len));
-        let (mut plain, mut wire) = (Vec::new(), Vec::new());
+        let mut plain = Vec::new();
+        let mut wire = Vec::new();
         assert_eq!(leaf.open(&mut deflate, &[], &mut plain), Ok(Progress::Done));
         leaf.seal(&mut deflate, [&text[..]], &mut wire);
         assert_eq!(hub.open(&mut deflate, &wire, &mut plain), Ok(Progress::Done));

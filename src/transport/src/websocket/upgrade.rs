@@ -32,7 +32,7 @@ pub struct Rules {
 pub struct CookieNames {
     /// The user.
     pub user: String,
-    /// Its password.
+    /// The password.
     pub pass: String,
     /// The token.
     pub token: String,
@@ -54,15 +54,15 @@ pub struct Negotiated {
     /// Whether `permessage-deflate` is enabled.
     pub compresses: bool,
     /// Whether inbound frames must be masked.
-    pub is_masked: bool,
+    pub(crate) is_masked: bool,
     /// Large messages are split into several frames, which browsers handle faster.
-    pub has_small_frames: bool,
+    pub(crate) has_small_frames: bool,
     /// Whether the client requested the MQTT endpoint.
     pub is_mqtt: bool,
     /// The client is a leaf node.
     pub is_leaf: bool,
     /// The seed of the masking keys, if this side is the client and must mask its frames.
-    pub mask_seed: Option<u64>,
+    pub(crate) mask_seed: Option<u64>,
     /// Credentials from cookies.
     pub cookies: Cookies,
     /// The client address from `X-Forwarded-For`.
@@ -74,7 +74,7 @@ pub struct Negotiated {
 pub struct Cookies {
     /// The user.
     pub user: Option<Box<str>>,
-    /// Its password.
+    /// The password.
     pub pass: Option<Box<str>>,
     /// The token.
     pub token: Option<Box<str>>,
@@ -131,6 +131,7 @@ pub fn respond(bytes: &[u8], rules: &Rules) -> Outcome {
     }
 }
 
+/// An HTTP status line and the reason to log.
 type Refusal = (&'static str, &'static str);
 
 const BAD_REQUEST: &str = "400 Bad Request";
@@ -180,7 +181,7 @@ fn path<'a>(request: &Request<'_, 'a>) -> &'a str {
 fn check_origin(headers: &[Header<'_>], host: &str, rules: &Rules) -> Result<(), &'static str> {
     let Some(origin) = value(headers, "origin").or_else(|| value(headers, "sec-websocket-origin"))
     else {
-        // Not a browser.
+        // Browsers always send an origin, and the check only protects against browsers.
         return Ok(());
     };
     if !rules.same_origin && rules.allowed_origins.is_empty() {
@@ -225,11 +226,11 @@ impl fmt::Display for Origin {
 fn agree(request: &Request<'_, '_>, rules: &Rules) -> Negotiated {
     let headers = &*request.headers;
     let cookie = |name: &str| -> Option<Box<str>> {
-        let all = headers.iter().filter(|it| it.name.eq_ignore_ascii_case("cookie"));
+        let all = headers.iter().filter(|header| header.name.eq_ignore_ascii_case("cookie"));
         let mut pairs = all
-            .filter_map(|it| std::str::from_utf8(it.value).ok())
-            .flat_map(|it| it.split(';'))
-            .filter_map(|it| it.trim().split_once('='));
+            .filter_map(|header| std::str::from_utf8(header.value).ok())
+            .flat_map(|list| list.split(';'))
+            .filter_map(|pair| pair.trim().split_once('='));
         let (_, value) = pairs.find(|(own, _)| !name.is_empty() && *own == name)?;
         Some(value.trim_matches('"').into())
     };
@@ -260,11 +261,11 @@ const NO_MASKING: &str = "nats-no-masking";
 fn offers_compression(headers: &[Header<'_>]) -> bool {
     headers
         .iter()
-        .filter(|it| it.name.eq_ignore_ascii_case("sec-websocket-extensions"))
-        .filter_map(|it| std::str::from_utf8(it.value).ok())
-        .flat_map(|it| it.split(','))
-        .filter_map(|it| it.split(';').next())
-        .any(|it| it.trim().eq_ignore_ascii_case("permessage-deflate"))
+        .filter(|header| header.name.eq_ignore_ascii_case("sec-websocket-extensions"))
+        .filter_map(|header| std::str::from_utf8(header.value).ok())
+        .flat_map(|list| list.split(','))
+        .filter_map(|extension| extension.split(';').next())
+        .any(|name| name.trim().eq_ignore_ascii_case("permessage-deflate"))
 }
 
 fn accepted(key: &str, negotiated: &Negotiated, rules: &Rules) -> Vec<u8> {
@@ -307,7 +308,7 @@ fn refused(status: &str) -> Vec<u8> {
 }
 
 fn value<'a>(headers: &[Header<'a>], name: &str) -> Option<&'a str> {
-    let header = headers.iter().find(|it| it.name.eq_ignore_ascii_case(name))?;
+    let header = headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
     std::str::from_utf8(header.value).ok().map(str::trim)
 }
 
@@ -315,10 +316,10 @@ fn value<'a>(headers: &[Header<'a>], name: &str) -> Option<&'a str> {
 fn has_token(headers: &[Header<'_>], name: &str, token: &str) -> bool {
     headers
         .iter()
-        .filter(|it| it.name.eq_ignore_ascii_case(name))
-        .filter_map(|it| std::str::from_utf8(it.value).ok())
-        .flat_map(|it| it.split(','))
-        .any(|it| it.trim().eq_ignore_ascii_case(token))
+        .filter(|header| header.name.eq_ignore_ascii_case(name))
+        .filter_map(|header| std::str::from_utf8(header.value).ok())
+        .flat_map(|list| list.split(','))
+        .any(|entry| entry.trim().eq_ignore_ascii_case(token))
 }
 
 /// Client-side handshake options, for a leaf node connection to a hub.
@@ -344,7 +345,9 @@ impl ClientHandshake {
     /// Builds the upgrade request.
     #[must_use]
     pub fn request(&self, key: &Key) -> Vec<u8> {
-        let (path, host, key) = (self.path.trim_end_matches('/'), &self.host, BASE64.encode(key));
+        let path = self.path.trim_end_matches('/');
+        let host = &self.host;
+        let key = BASE64.encode(key);
         let mut text = format!(
             "GET {path}{LEAF_PATH} HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\n\
              Connection: Upgrade\r\nSec-WebSocket-Key: {key}\r\nSec-WebSocket-Version: 13\r\n"
@@ -386,6 +389,7 @@ impl ClientHandshake {
             return Err(INVALID);
         }
         let needs_no_mask = self.no_masking && value(headers, NO_MASKING) == Some("true");
+        // The masking keys come from an xorshift generator, whose seed must not be zero.
         let seed = key.iter().fold(1, |sum: u64, byte| sum.rotate_left(7) ^ u64::from(*byte));
         let negotiated = Negotiated {
             compresses: self.compression && offers_compression(headers),

@@ -66,7 +66,8 @@ impl Model {
 
     /// Replaces a user's permissions and removes denied subscriptions, like a reload.
     fn reload(&mut self, user: usize, random: &mut fastrand::Rng) {
-        let (publish, subscribe) = (lists(random, false), lists(random, true));
+        let publish = lists(random, false);
+        let subscribe = lists(random, true);
         self.rules[user] = Rules { publish, subscribe, responses: None };
         let permissions = Permissions::new(self.rules[user].clone());
         let mut guard = Guard::new(permissions.into(), 1);
@@ -83,7 +84,8 @@ impl Model {
     }
 
     fn subscribe(&mut self, user: usize, random: &mut fastrand::Rng) {
-        let (filter, queue) = (filter(random), pick(random, &[None, None, Some("g")]));
+        let filter = filter(random);
+        let queue = pick(random, &[None, None, Some("g")]);
         let guard = self.shard.links.at_mut(self.slots[user]).unwrap().guard.as_mut().unwrap();
         if guard.subscribe(filter.as_bytes(), queue.map(str::as_bytes)) {
             let group = queue.map(str::as_bytes);
@@ -94,7 +96,8 @@ impl Model {
 
     fn publish(&mut self, user: usize, subject: &str) {
         let Shard { router, links } = &mut self.shard;
-        let (slot, bytes) = (self.slots[user], subject.as_bytes());
+        let slot = self.slots[user];
+        let bytes = subject.as_bytes();
         let Lists { allow, deny } = &self.rules[user].publish;
         let may = (allow.is_empty() || has_match(allow, subject, None))
             && !has_match(deny, subject, None);
@@ -110,17 +113,19 @@ impl Model {
                 && !has_match(&self.rules[*user].subscribe.deny, subject, *queue)
         };
         let (plain, grouped): (Vec<_>, Vec<_>) =
-            self.subscriptions.iter().filter(wanted).partition(|it| it.3.is_none());
+            self.subscriptions.iter().filter(wanted).partition(|entry| entry.3.is_none());
         let before: Vec<u64> = links.iter().map(|(_, link)| link.out_msgs).collect();
         let message = Message { subject: valid::subject(bytes), ..message(Origin::Internal) };
         let delivery = router.publish(links, &message);
         let expected = plain.len() + usize::from(!grouped.is_empty());
         assert_eq!(delivery.local as usize, expected, "{subject}");
         for (user, (_, link)) in links.iter().enumerate() {
-            let count =
-                |list: &[&(_, usize, _, _)]| list.iter().filter(|it| it.1 == user).count() as u64;
+            let count = |list: &[&(_, usize, _, _)]| {
+                list.iter().filter(|entry| entry.1 == user).count() as u64
+            };
             let got = link.out_msgs - before[user];
-            let (least, most) = (count(&plain), count(&plain) + count(&grouped).min(1));
+            let least = count(&plain);
+            let most = count(&plain) + count(&grouped).min(1);
             assert!((least..=most).contains(&got), "user {user} got {got} on {subject}");
         }
     }
@@ -130,7 +135,8 @@ impl Model {
 #[test]
 fn cached_permissions_match_the_model() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let (cases, first) = (number("PERMISSION_CASES").unwrap_or(100), number("SEED").unwrap_or(0));
+    let cases = number("PERMISSION_CASES").unwrap_or(100);
+    let first = number("SEED").unwrap_or(0);
     for seed in first..first + cases {
         let random = &mut fastrand::Rng::with_seed(seed);
         let mut model = Model::new(random);

@@ -12,7 +12,8 @@ type Entry = (&'static [u8], Option<ConnSlot>, Member);
 
 /// A queue group with mixed filters and owners, after random insertions and removals.
 fn group(rng: &mut fastrand::Rng, members: u32) -> (Sublist, Vec<Entry>) {
-    let (mut list, mut entries) = (Sublist::new(rng.u64(..)), Vec::new());
+    let mut list = Sublist::new(rng.u64(..));
+    let mut entries = Vec::new();
     let membership = |client| Some(QueueMembership { group: valid::name(b"q"), client });
     for number in 0..members as usize * 2 {
         let id = SubscriptionId::at(number);
@@ -52,8 +53,8 @@ fn selection_is_proportional_to_weight() {
         let (matches, groups) = list.search(b"a.b");
         let mut chosen = BTreeMap::new();
         for random in 0..expected.values().sum::<u32>().max(1) {
-            if let Some(it) = groups.choose(&matches.queues[0], &eligible, random.into()) {
-                *chosen.entry(it.member.id).or_default() += 1;
+            if let Some(drawn) = groups.choose(&matches.queues[0], &eligible, random.into()) {
+                *chosen.entry(drawn.member.id).or_default() += 1;
             }
         }
         assert_eq!(chosen, expected, "seed {seed}");
@@ -72,13 +73,17 @@ fn excluded_client_is_not_selected_until_included_again() {
             groups.set_selectable(&chosen, false);
             out.push(chosen);
         }
-        let mut seats: Vec<_> = entries.iter().filter_map(|it| Some((it.0, it.1?))).collect();
+        let mut seats: Vec<_> =
+            entries.iter().filter_map(|entry| Some((entry.0, entry.1?))).collect();
         seats.sort_unstable();
         seats.dedup();
         assert_eq!(out.len(), seats.len(), "each client is met once in each filter");
         for chosen in &out {
             groups.set_selectable(chosen, true);
-            assert_eq!(groups.choose(queue, &eligible, 0).map(|it| it.client), Some(chosen.client));
+            assert_eq!(
+                groups.choose(queue, &eligible, 0).map(|drawn| drawn.client),
+                Some(chosen.client)
+            );
             groups.set_selectable(chosen, false);
         }
     }

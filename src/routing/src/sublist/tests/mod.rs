@@ -296,7 +296,7 @@ fn a_thousand_subjects_in_rotation_hit_the_cache() {
     assert_eq!(stats.num_matches, 10_000);
     assert!(stats.cache_hits > 7_900, "{stats:?}");
     assert!(stats.num_cache > 990, "{stats:?}");
-    assert_eq!((stats.max_fanout, stats.avg_fanout()), (1, 1.0));
+    assert_eq!((stats.max_fanout, stats.total_fanout), (1, stats.num_cache));
     list.insert(valid::filter(b"other"), None, local(2));
     assert_eq!(list.stats().num_cache, 0, "a change makes every result invalid");
 }
@@ -332,7 +332,8 @@ fn the_cache_stays_within_its_bytes() {
 #[test]
 fn reused_cache_slot_has_no_stale_members() {
     let mut list = Sublist::new(1);
-    let (mut rng, mut model) = (fastrand::Rng::with_seed(7), Model::default());
+    let mut rng = fastrand::Rng::with_seed(7);
+    let mut model = Model::default();
     for id in 0..60 {
         let filter = format!("{}.>", id % 20).into_bytes();
         let queue = (id % 3 > 0).then(|| vec![b'a' + rng.u8(..9)]);
@@ -403,7 +404,7 @@ fn stats_count_what_happened() {
     let mut both = expected;
     both.merge(&SublistStats { max_fanout: 1, total_fanout: 1, ..expected });
     assert_eq!((both.num_matches, both.max_fanout), (8, 2));
-    assert_eq!((both.cache_hit_rate(), both.avg_fanout()), (0.5, 1.5));
+    assert_eq!((both.cache_hits, both.num_cache, both.total_fanout), (4, 2, 3));
 }
 
 /// An empty table holds no node, group or name.
@@ -516,7 +517,8 @@ proptest! {
         seed: u64,
         steps in proptest::collection::vec(step(), 1..120),
     ) {
-        let (mut list, mut model) = (Sublist::new(seed), Model::default());
+        let mut list = Sublist::new(seed);
+        let mut model = Model::default();
         steps.into_iter().for_each(|step| run(&mut list, &mut model, step));
         empty(&mut list, &mut model);
     }
@@ -525,7 +527,8 @@ proptest! {
 #[test]
 fn sublist_matches_the_model_over_a_long_run() {
     let mut rng = fastrand::Rng::with_seed(20_260_511);
-    let (mut list, mut model) = (Sublist::new(rng.u64(..)), Model::default());
+    let mut list = Sublist::new(rng.u64(..));
+    let mut model = Model::default();
     let token = |rng: &mut fastrand::Rng| *rng.choice(["a", "b", "c", "*", "long"].iter()).unwrap();
     for round in 0..20_000 {
         let tokens: Vec<_> = (0..rng.usize(1..5)).map(|_| token(&mut rng)).collect();

@@ -18,7 +18,8 @@ fn seal(level: Level, plain: &[u8]) -> Vec<u8> {
 /// Decodes a stream in fragments, cycling through the given sizes.
 fn open(wire: &[u8], fragments: &[usize]) -> Result<Vec<u8>, S2Error> {
     let mut decoder = Decoder::new(usize::MAX);
-    let (mut plain, mut rest) = (Vec::new(), wire);
+    let mut plain = Vec::new();
+    let mut rest = wire;
     let mut sizes = fragments.iter().cycle();
     while !rest.is_empty() {
         let size = sizes.next().map_or(rest.len(), |size| (*size).clamp(1, rest.len()));

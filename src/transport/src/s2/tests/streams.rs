@@ -211,7 +211,9 @@ fn highly_compressed_input_is_decoded_incrementally() {
     let wire: Vec<_> = (0..20).flat_map(|_| seal(crate::Level::Fast, &zeros)).collect();
     assert!(wire.len() < 5000, "{}", wire.len());
     let mut decoder = Decoder::new(usize::MAX);
-    let (mut total, mut steps, mut plain) = (0, 0, Vec::new());
+    let mut total = 0;
+    let mut steps = 0;
+    let mut plain = Vec::new();
     let mut rest = &wire[..];
     loop {
         let progress = decoder.open(rest, &mut plain).unwrap();
