@@ -1,15 +1,47 @@
 //! JetStream: streams, consumers and the `$JS.API` request handlers.
 //!
-//! The module is sans-I/O. Every shard has a [`JetStream`] (`node`), which replicates streams and
-//! routes API requests. `streams` has the streams that the shard leads; their output goes to the
-//! [`MessageBus`] as ordinary messages and subscriptions.
+//! This crate gives NATS semantics to the partitions of `storage` and the Raft groups of
+//! `replication`. A stream is one partition, and only its leader runs the stream's code; followers
+//! apply log entries. The `shard` crate is the host, which drives JetStream once per turn.
+//! JetStream's options and its `Peers` are in [`base::jetstream`], so that connections, the mesh
+//! and the configuration do not depend on this crate.
 //!
-//! `api` handles requests, `stream::publish` stores messages, `consumer::deliver` delivers them and
-//! `consumer::acks` handles acknowledgements. `stream::table` persists their state, and `outbox`
-//! holds responses until it has committed.
+//! # Main types
 //!
-//! `limits` and `quotas` bound what an account can allocate. The work per turn is bounded too:
-//! long operations are `stream::tasks`, which `backlog` schedules.
+//! - Every shard has a [`JetStream`]: a replication node, the streams that the shard leads, and
+//!   the routing of API requests. Its documentation lists the steps of a turn.
+//! - [`SharedState`] is the little that the shards of a server share.
+//! - The host implements [`MessageBus`]. JetStream is sans-io, and reaches the rest of the server
+//!   through that trait, with ordinary subscriptions and messages.
+//! - [`convert`] turns the store of a stopped nats-server into a Ringmesh store. It blocks, and
+//!   runs before the shards start.
+//!
+//! # Modules
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `node` | [`JetStream`]: routes requests to leaders, and starts and stops streams |
+//! | `streams`, `core` | the streams that a shard serves, and the state that they share |
+//! | `api` | request handlers and response encoding |
+//! | `stream` | a stream on its leader: publishing, limits, tasks and persisted state |
+//! | `consumer` | delivery, acknowledgements and pull requests |
+//! | `mirror` | mirrors and sources |
+//! | `backup`, `jobs` | backup and restore in nats-server's formats, run in steps |
+//! | `outbox` | output that waits for a commit |
+//! | `backlog` | scheduling of streams that are busy with a long task |
+//! | `limits`, `ledger` | configured limits, and each account's usage |
+//! | `quotas`, `overload`, `margin` | per-account bounds on memory, backlog and a full disk |
+//! | `bus` | [`MessageBus`] and the ids of internal subscriptions |
+//!
+//! # Invariants
+//!
+//! - No response, advisory or delivery reveals a change that has not committed.
+//! - The leader of a replicated stream accepts only publishes that were routed after its election;
+//!   see [`routing::router::fence`], and `docs/replication.md` for the exceptions.
+//! - The response to a stream's creation, update or deletion follows its commit, and a barrier
+//!   behind the stream's interest through all shards and responsive routes.
+//! - Work that grows with a stream is a task with a budget per turn. No request observes a partial
+//!   removal, and recovery completes one that has begun.
 
 #![forbid(unsafe_code)]
 
@@ -18,9 +50,9 @@ mod backlog;
 mod backup;
 mod bus;
 mod consumer;
+pub mod convert;
 mod core;
 mod error;
-pub mod import;
 mod jobs;
 mod json;
 mod ledger;

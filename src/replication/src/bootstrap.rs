@@ -25,10 +25,10 @@ pub(crate) struct Identity {
     pub(crate) membership: Option<ClusterMembership>,
     /// Whether the cluster is known to have had an assignment. The server then never leaves it.
     pub(crate) is_bound: bool,
-    /// The most recently dissolved clusters that it belonged to. Its heartbeats advertise them to
-    /// members that missed the commit.
+    /// The most recently dissolved clusters that the server belonged to. Its heartbeats advertise
+    /// them to members that missed the commit of the dissolution.
     pub(crate) dissolved: Vec<u64>,
-    /// Whether it has become an observer. Its membership, if any, is then that of its hub.
+    /// Whether the server has become an observer. Its membership, if any, is then that of its hub.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(deserialize_with = "catalog::appended_flag")]
     pub(crate) is_observer: bool,
@@ -76,7 +76,8 @@ pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
     // The replica is discarded only in favour of one that has state.
     let is_usable = |peer: &&Heartbeat| peer.progress.applied > 0 && !has_forked(peer, own);
     let epochs = peers.electable().filter(is_usable).filter_map(|peer| peer.membership);
-    let latest = epochs.filter(|theirs| theirs.cluster == cluster).map(|it| it.epoch).max()?;
+    let latest =
+        epochs.filter(|theirs| theirs.cluster == cluster).map(|theirs| theirs.epoch).max()?;
     (latest > epoch).then_some(Step::Join { cluster, epoch: latest, is_bound: identity.is_bound })
 }
 
@@ -94,15 +95,17 @@ fn has_forked(peer: &Heartbeat, own: &Heartbeat) -> bool {
 /// A server whose streams cannot merge with this server's: one of another cluster with at least
 /// `servers_min` members, or one of a fork.
 pub(crate) fn rival(peers: &Peers, servers_min: usize) -> Option<&Heartbeat> {
-    conflict(peers).filter(|it| it.servers >= servers_min).or_else(|| fork(peers))
+    conflict(peers).filter(|rival| rival.servers >= servers_min).or_else(|| fork(peers))
 }
 
-/// A server of a history that has forked from this server's, unless that can be followed.
+/// An online server whose history has forked from this server's, so that this server must not
+/// follow it.
 fn fork(peers: &Peers) -> Option<&Heartbeat> {
     peers.online().find(|peer| !peer.known.is_empty() && has_forked(peer, peers.own()))
 }
 
-/// The server with the lowest id founds, which merely makes concurrent founders rare.
+/// Whether this server may found a cluster. Only the server with the lowest id does, which makes
+/// concurrent founders rare but does not rule them out.
 fn may_found(peers: &Peers) -> bool {
     let topology = peers.topology();
     let is_online = |name: &String| peers.electable().any(|peer| peer.profile.name == *name);
@@ -119,7 +122,8 @@ fn may_found(peers: &Peers) -> bool {
 /// has received a heartbeat from every peer, or one of them is an observer already.
 pub(crate) fn may_observe(peers: &Peers, now: Time) -> bool {
     let own = peers.own();
-    let is_precedent = |it: &Heartbeat| it.is_observer && it.profile.cluster == own.profile.cluster;
+    let is_precedent =
+        |peer: &Heartbeat| peer.is_observer && peer.profile.cluster == own.profile.cluster;
     let is_complete = || !misses_peers(peers) && peers.stable_for(now) >= SETTLE_TIME;
     peers.topology().has_hub
         && own.membership.is_none()
@@ -138,7 +142,7 @@ pub(crate) fn may_establish(peers: &Peers, catalog: &Catalog, now: Time) -> bool
     let has_joined =
         |name: &String| catalog.server_named(name).is_some_and(|server| peers.is_online(server.id));
     let mut remote =
-        peers.electable().filter(|it| it.profile.cluster != peers.own().profile.cluster);
+        peers.electable().filter(|peer| peer.profile.cluster != peers.own().profile.cluster);
     let settle_time = if topology.has_gateways { GATEWAY_SETTLE_TIME } else { SETTLE_TIME };
     !topology.inhibited
         && !is_alone(peers)
@@ -153,11 +157,12 @@ pub(crate) fn misses_peers(peers: &Peers) -> bool {
     let topology = peers.topology();
     let profiles = || peers.electable().map(|peer| &peer.profile);
     topology.absent > 0
-        || !topology.peers.iter().all(|name| profiles().any(|it| it.name == *name))
-        || !topology.clusters.iter().all(|name| profiles().any(|it| it.cluster == *name))
+        || !topology.peers.iter().all(|name| profiles().any(|profile| profile.name == *name))
+        || !topology.clusters.iter().all(|name| profiles().any(|profile| profile.cluster == *name))
 }
 
-/// Servers without JetStream do not count: they know nothing of its other members.
+/// Whether this server knows of no other JetStream server. Servers without JetStream do not count,
+/// because they know nothing of the cluster's JetStream members.
 pub(crate) fn is_alone(peers: &Peers) -> bool {
     peers.topology().peers.is_empty() && peers.electable().next().is_none()
 }
@@ -166,7 +171,8 @@ pub(crate) fn is_alone(peers: &Peers) -> bool {
 /// clusters cannot yield to each other, however stale their views. A hub outranks all.
 pub(crate) fn should_dissolve(peers: &Peers, phase: Phase) -> bool {
     let Some(ClusterMembership { cluster, .. }) = peers.own().membership else { return false };
-    let is_foreign = |peer: &&Heartbeat| peer.membership.is_some_and(|it| it.cluster != cluster);
+    let is_foreign =
+        |peer: &&Heartbeat| peer.membership.is_some_and(|theirs| theirs.cluster != cluster);
     let mut ranks = peers.electable().filter(is_foreign).filter_map(rank);
     phase < Phase::Used
         && (peers.topology().has_hub || ranks.any(|theirs| theirs > (phase, Reverse(cluster))))
@@ -175,8 +181,9 @@ pub(crate) fn should_dissolve(peers: &Peers, phase: Phase) -> bool {
 /// A server of another cluster with data, if this cluster has data, too.
 fn conflict(peers: &Peers) -> Option<&Heartbeat> {
     let (Phase::Used, own) = rank(peers.own())? else { return None };
-    let conflicts =
-        |peer: &&Heartbeat| rank(peer).is_some_and(|it| it.0 == Phase::Used && it.1 != own);
+    let conflicts = |peer: &&Heartbeat| {
+        rank(peer).is_some_and(|theirs| theirs.0 == Phase::Used && theirs.1 != own)
+    };
     peers.electable().filter(conflicts).max_by_key(|peer| peer.servers)
 }
 
@@ -189,12 +196,14 @@ pub(crate) fn has_lost_partner(peers: &Peers, catalog: &Catalog) -> bool {
     !own.is_observer && is_back_without_replica(peers, partner)
 }
 
+/// Whether `server` is online again, or a wiped successor under its name, with another metadata
+/// replica than the catalog records.
 fn is_back_without_replica(peers: &Peers, server: &Server) -> bool {
     peers.electable().any(|peer| {
         let is_wiped = peer.profile.name == server.profile.name && !peers.is_online(server.id);
         (peer.node == server.id || is_wiped)
             && history(peer) == history(peers.own())
-            && peer.membership.is_some_and(|it| it.metadata != server.metadata)
+            && peer.membership.is_some_and(|theirs| theirs.metadata != server.metadata)
     })
 }
 
@@ -210,7 +219,9 @@ pub(crate) fn has_lost_majority(peers: &Peers, catalog: &Catalog, voters: &[Repl
 /// Whether this server is bound to a cluster whose catalog no known server has. It founds no other,
 /// because a server that it has forgotten may still have the data.
 pub(crate) fn has_lost_catalog(peers: &Peers, now: Time) -> bool {
-    let is_empty = |it: &Heartbeat| it.progress.applied == 0 && it.progress.last == (0, 0);
+    let is_empty = |heartbeat: &Heartbeat| {
+        heartbeat.progress.applied == 0 && heartbeat.progress.last == (0, 0)
+    };
     peers.own().phase == Some(Phase::Used)
         && !peers.own().is_observer
         && peers.electable().chain([peers.own()]).all(is_empty)
@@ -229,7 +240,7 @@ pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog, now: Time) -> b
     };
     let merit = |peer: &&Heartbeat| {
         let listed = catalog.server(peer.node).map(|server| server.metadata);
-        (peer.progress.last, listed == peer.membership.map(|it| it.metadata), peer.node)
+        (peer.progress.last, listed == peer.membership.map(|theirs| theirs.metadata), peer.node)
     };
     !own.is_observer
         && !misses_peers(peers)
@@ -251,9 +262,10 @@ pub(crate) fn better_survivor(peers: &Peers) -> Option<&Heartbeat> {
 
 /// The cluster and the epoch. Log positions are comparable only within one.
 fn history(heartbeat: &Heartbeat) -> Option<(u64, u64)> {
-    heartbeat.membership.map(|it| (it.cluster, it.epoch))
+    heartbeat.membership.map(|membership| (membership.cluster, membership.epoch))
 }
 
+/// The precedence of the sender's cluster: a later phase wins, and then the lower cluster id.
 fn rank(heartbeat: &Heartbeat) -> Option<(Phase, Reverse<u64>)> {
     let phase = heartbeat.phase.filter(|phase| *phase != Phase::Dissolved)?;
     Some((phase, Reverse(heartbeat.membership?.cluster)))
@@ -261,8 +273,9 @@ fn rank(heartbeat: &Heartbeat) -> Option<(Phase, Reverse<u64>)> {
 
 /// How long the topology must be stable, so that servers learnt through gossip count.
 const SETTLE_TIME: Duration = Duration::from_millis(150);
-/// The same with gateways. It spans two heartbeats, because the server at the other end of a gateway
-/// may run no node although others of its cluster do.
+/// Replaces [`SETTLE_TIME`] with gateways. It spans two heartbeats, because the server at the other
+/// end of a gateway may run no node although others of its cluster do.
 const GATEWAY_SETTLE_TIME: Duration = Duration::from_millis(1200);
-/// The same before a recovery. Running members that the survivor does not know redial every second.
+/// How long the topology must be stable before an automatic recovery. Running members that the
+/// survivor does not know redial every second, and must have time to appear.
 const RECOVERY_SETTLE_TIME: Duration = Duration::from_secs(3);

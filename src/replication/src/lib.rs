@@ -1,11 +1,46 @@
-//! Replication and cluster metadata. It knows nothing of NATS.
+//! Replication and cluster metadata: Raft groups, and the catalog that places them on servers.
 //!
-//! Each shard has one [`Node`], which wraps the shard's store and its Raft [groups](group). Shard 0
-//! also has a replica of the [`Catalog`], which is the state of the metadata group. The metadata
-//! leader places groups on servers, and every node reconciles its replicas with the catalog. A
-//! standalone server is a cluster of one.
+//! This crate knows nothing of NATS. It replicates the partitions of `storage`, one Raft group for
+//! each, and `jetstream` is its *host*: the caller that passes in time and frames, carries frames
+//! to other servers, and reacts to [`Event`]s. A standalone server is a cluster of one. The design
+//! is described in `docs/raft.md` and `docs/replication.md`.
 //!
-//! Everything is sans-io and deterministic. The design is in `docs/replication.md`.
+//! # Main types
+//!
+//! - Each shard has one [`Node`], which owns the shard's store and its Raft
+//!   [`Groups`](group::Groups). The documentation of [`Node`] lists the steps of a turn.
+//! - The [`Catalog`] is the state of the *metadata group*, of which shard 0 of every server has a
+//!   replica. It holds a [`Server`] for each member of the cluster, and an [`Assignment`] for each
+//!   group, which says where the group's replicas belong.
+//! - The leader of the metadata group runs the *controller*, which places groups and replaces lost
+//!   replicas. Every node starts and stops its replicas to match the committed assignments.
+//!
+//! An *epoch* counts the times that a group was forced to continue without a quorum. Replicas of
+//! different epochs ignore each other.
+//!
+//! # Modules
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `node` | the host's interface; keeps a shard's replicas in line with the catalog |
+//! | [`group`] | Raft on top of partitions: elections, the log, snapshots, repair and links |
+//! | `catalog` | the records of the metadata group, their indexes and id allocation |
+//! | `controller` | the metadata leader's work: the registry, reconfiguration and recovery |
+//! | `placement` | the choice of servers for a group |
+//! | `bootstrap` | which cluster a server founds, joins or leaves |
+//! | `peers` | the liveness of servers, from their heartbeats |
+//! | `protocol` | the messages between nodes, other than Raft's |
+//!
+//! # Invariants
+//!
+//! - The host mutates a partition only between [`Event::Serving`] and [`Event::Stopped`].
+//! - A replica id never runs with less state than it had before. A replica that may have forgotten
+//!   a vote or an entry is replaced under a new id.
+//! - The controller keeps all work in progress in the catalog, so any leader can resume it.
+//! - A stream's partition is deleted only after its removal from the catalog has committed. One
+//!   that the catalog does not know is kept.
+//! - Clusters that both have data never merge.
+//! - The crate is sans-io, and its random choices are seeded, so simulations are reproducible.
 
 #![forbid(unsafe_code)]
 

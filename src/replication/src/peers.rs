@@ -33,20 +33,20 @@ pub(crate) struct Peer {
     pub(crate) report: Bytes,
     pub(crate) last_contact: Time,
     pub(crate) is_online: bool,
-    /// It has missed a heartbeat.
+    /// The peer has missed a heartbeat.
     is_suspect: bool,
-    /// A late heartbeat of this boot must not undo the restart.
+    /// The boot id before the peer's last restart. A late heartbeat with it must not undo the
+    /// restart.
     previous_boot: Option<u64>,
 }
 
 impl Peers {
     pub(crate) fn new(own: Heartbeat, now: Time) -> Self {
-        let (peers, twin, topology) = Default::default();
         Self {
             own,
-            peers,
-            twin,
-            topology,
+            peers: BTreeMap::new(),
+            twin: None,
+            topology: Topology::default(),
             topology_changed_at: now,
             started_at: now,
             expired_at: now,
@@ -59,7 +59,7 @@ impl Peers {
         &self.own
     }
 
-    /// Returns whether more than the progress has changed.
+    /// Replaces this server's heartbeat. Returns whether more than the progress has changed.
     pub(crate) fn set_own(&mut self, own: Heartbeat) -> bool {
         self.own.progress = own.progress;
         let has_changed = self.own != own;
@@ -106,7 +106,9 @@ impl Peers {
         let is_new = has_restarted || !peer.is_online;
         peer.heartbeat.progress = heartbeat.progress;
         self.version += u64::from(is_new || peer.heartbeat != heartbeat);
-        (peer.heartbeat, peer.last_contact, peer.is_online) = (heartbeat, now, true);
+        peer.heartbeat = heartbeat;
+        peer.last_contact = now;
+        peer.is_online = true;
         peer.is_suspect = false;
         if let Some(report) = report {
             peer.report = report;
@@ -214,7 +216,7 @@ impl Peers {
 
     /// The bytes that a server stores on disk and in memory.
     pub(crate) fn used_bytes(&self, node: NodeId) -> (u64, u64) {
-        let progress = self.heartbeat(node).map(|it| it.progress).unwrap_or_default();
+        let progress = self.heartbeat(node).map(|heartbeat| heartbeat.progress).unwrap_or_default();
         (progress.store_bytes, progress.memory_bytes)
     }
 }
@@ -232,7 +234,8 @@ mod tests {
 
     #[test]
     fn silence_during_a_pause_of_the_observer_does_not_count() {
-        let (mut peers, other) = (Peers::new(Heartbeat::default(), Time::ZERO), NodeId(2));
+        let mut peers = Peers::new(Heartbeat::default(), Time::ZERO);
+        let other = NodeId(2);
         peers.on_heartbeat(Time::ZERO, Heartbeat { node: other, ..Heartbeat::default() }, None);
         let is_online = [10_000, 10_500, 11_000, 11_500, 12_000].map(|millis| {
             peers.expire(Time::ZERO + Duration::from_millis(millis));

@@ -28,9 +28,11 @@ impl Placement<'_> {
     ) -> Result<Vec<NodeId>, PlacementError> {
         let mut error = PlacementError::default();
         let mut candidates: Vec<&Server> = (self.catalog.servers())
-            .filter(|it| it.state.takes_replicas() && it.profile.cluster == cluster)
-            .filter(|it| !kept.contains(&it.id) && !self.excluded.contains(&it.id))
-            .filter(|it| self.matches_tags(it, &mut error) && self.has_capacity(it, &mut error))
+            .filter(|server| server.state.takes_replicas() && server.profile.cluster == cluster)
+            .filter(|server| !kept.contains(&server.id) && !self.excluded.contains(&server.id))
+            .filter(|server| {
+                self.matches_tags(server, &mut error) && self.has_capacity(server, &mut error)
+            })
             .collect();
         candidates.sort_by_key(|server| self.rank(server));
         let mut chosen = kept.to_vec();
@@ -82,7 +84,7 @@ impl Placement<'_> {
     }
 
     pub(crate) fn matches_tags(&self, server: &Server, error: &mut PlacementError) -> bool {
-        let has = |tag: &str| server.profile.tags.iter().any(|it| it.eq_ignore_ascii_case(tag));
+        let has = |tag: &str| server.profile.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
         if has(EXCLUDE_TAG) {
             error.excluded = true;
             return false;
@@ -123,9 +125,11 @@ impl Placement<'_> {
         }
     }
 
-    /// Lower is better. Usage arrives late, so a burst of requests is spread by replica count.
+    /// The sort key of a candidate; lower is better. Usage reports arrive late, so the replica
+    /// count comes before free space, which spreads a burst of requests.
     fn rank(&self, server: &Server) -> impl Ord + use<> {
-        let (load, available) = (self.catalog.load(server.id), self.available_bytes(server));
+        let load = self.catalog.load(server.id);
+        let available = self.available_bytes(server);
         let ha_assets = if self.spec.replicas > 1 { load.ha_assets } else { 0 };
         let is_unusable = (!self.peers.is_online(server.id), self.peers.is_suspect(server.id));
         let is_evacuated = server.state == ServerState::Evacuated;

@@ -56,25 +56,25 @@ pub(crate) struct Heartbeat {
     pub(crate) boot: u64,
     pub(crate) profile: Profile,
     pub(crate) shards: u32,
-    /// The highest format that it supports.
+    /// The highest format that the sender supports.
     pub(crate) format: u32,
     pub(crate) membership: Option<ClusterMembership>,
-    /// The phase of its cluster. `None` until its metadata replica has that state.
+    /// The phase of the sender's cluster. `None` until its metadata replica has that state.
     pub(crate) phase: Option<Phase>,
-    /// The last clusters that it knows to have been dissolved.
+    /// The last clusters that the sender knows to have been dissolved.
     pub(crate) dissolved: Vec<u64>,
-    /// The number of members in its catalog.
+    /// The number of members in the sender's catalog.
     pub(crate) servers: usize,
-    /// The servers that its catalog has a record of, if its epoch is unattended. Appended by
-    /// [`Self::encode`].
+    /// The servers that the sender's catalog has a record of, if its epoch is unattended. Appended
+    /// by [`Self::encode`].
     #[serde(skip)]
     pub(crate) known: Vec<NodeId>,
     pub(crate) is_current: bool,
-    /// It knows of a server or a cluster whose heartbeats it does not receive.
+    /// The sender knows of a server or a cluster whose heartbeats it does not receive.
     pub(crate) misses_peers: bool,
     pub(crate) is_writable: bool,
     pub(crate) progress: Progress,
-    /// It never votes in the metadata group. Appended by [`Self::encode`].
+    /// The sender never votes in the metadata group. Appended by [`Self::encode`].
     #[serde(skip)]
     pub(crate) is_observer: bool,
 }
@@ -104,7 +104,8 @@ impl Heartbeat {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
     pub(crate) applied: u64,
-    /// The term and the index of the last entry that its metadata replica has, or had before damage.
+    /// The term and the index of the last entry that the sender's metadata replica has, or had
+    /// before damage.
     pub(crate) last: (u64, u64),
     pub(crate) store_bytes: u64,
     pub(crate) memory_bytes: u64,
@@ -135,9 +136,9 @@ impl ClusterMembership {
 /// A message between the controller and a shard. All are repeated until they have had an effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Control {
-    /// To the controller.
+    /// A shard's reports to the controller.
     Reports(Vec<(GroupId, Report)>),
-    /// From the controller at this address, which wants a [`Report::Position`] of each replica.
+    /// A request from the controller at this address for a [`Report::Position`] of each replica.
     Probes(Address, Vec<(GroupId, ReplicaId)>),
 }
 
@@ -154,12 +155,13 @@ pub(crate) enum Report {
 /// How much of its group's history a replica has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
-    /// The term and the index of its last entry.
+    /// The term and the index of the replica's last entry.
     pub(crate) last: (u64, u64),
-    /// The same, including the entries that it has dropped because they follow damage.
+    /// Like `last`, but including the entries that the replica has dropped because they follow
+    /// damage.
     pub(crate) last_seen: (u64, u64),
     pub(crate) applied: u64,
-    /// Both halves of its configuration. Empty if it is not running.
+    /// Both halves of the replica's configuration. Empty if it is not running.
     pub(crate) voters: [Vec<ReplicaId>; 2],
 }
 
@@ -223,7 +225,8 @@ mod tests {
     fn the_appendix_of_a_heartbeat_may_be_absent_but_not_malformed() {
         let plain = Heartbeat::default();
         let full = Heartbeat { is_observer: true, known: vec![NodeId(7)], ..plain.clone() };
-        let (short, long) = (plain.encode(None), full.encode(None));
+        let short = plain.encode(None);
+        let long = full.encode(None);
         assert_eq!(long, [&short[..], &[1, 1, 7]].concat());
         assert_eq!(Heartbeat::parse(&short), Some((plain, None)));
         assert_eq!(Heartbeat::parse(&[&long[..], b"later"].concat()), Some((full, None)));
@@ -237,7 +240,7 @@ mod tests {
         let record = encode(&Identity::default());
         for (flag, expected) in [(&[][..], Some(false)), (&[1], Some(true)), (&[2], None)] {
             let identity = catalog::decode::<Identity>(&[&record[..], flag].concat());
-            assert_eq!(identity.map(|it| it.is_observer), expected, "{flag:?}");
+            assert_eq!(identity.map(|identity| identity.is_observer), expected, "{flag:?}");
         }
     }
 }

@@ -18,7 +18,7 @@ use config::{
 };
 use conn::route::{RouteOptions, RouteTls, SubjectRule};
 use conn::{ClientLimits, EngineOptions, TraceOptions};
-use jetstream::import;
+use jetstream::convert;
 use mesh::ClientUrls;
 use proto::info::{
     COMPATIBLE_VERSION, GIT_COMMIT, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo,
@@ -351,7 +351,7 @@ pub(super) fn jetstream(
 fn default_max_storage(store_dir: &str) -> u64 {
     let path = Path::new(store_dir).ancestors().find(|path| path.exists());
     let free = path.and_then(|path| statvfs(path).ok()).map(|disk| disk.f_bavail * disk.f_frsize);
-    let used = import::disk_usage(&import::home(Path::new(store_dir)));
+    let used = convert::disk_usage(&convert::home(Path::new(store_dir)));
     free.map_or(u64::MAX, |free| (free + used) / 4 * 3)
 }
 

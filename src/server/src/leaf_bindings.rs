@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use config::{LeafRemote, Options, RemoteCredentials};
 use data_encoding::HEXLOWER;
-use jetstream::import;
+use jetstream::convert;
 use sha2::{Digest, Sha256};
 
 const DIRECTORY: &str = "confirmed-remotes";
@@ -31,7 +31,7 @@ impl Bindings {
     /// Reads the persisted confirmations. One that cannot be read is repeated by the hub.
     pub(super) fn load(options: &Options) -> Self {
         let Some(config) = &options.jetstream else { return Self::default() };
-        Self::load_from(import::home(Path::new(&config.store_dir)).join(DIRECTORY))
+        Self::load_from(convert::home(Path::new(&config.store_dir)).join(DIRECTORY))
     }
 
     fn load_from(directory: PathBuf) -> Self {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use config::StoreCommand;
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
-use jetstream::import::{self, Import, Progress, STORE};
+use jetstream::convert::{self, Conversion, Progress, STORE};
 use ring::file::LocalDisk;
 use storage::{Encryption, Verification};
 
@@ -29,8 +29,12 @@ pub fn run(command: &StoreCommand, encryption: Option<Encryption>) -> Result<(),
             };
             let sources: Vec<_> = sources.iter().map(|it| jetstream_directory(it)).collect();
             let encryption = encryption.as_ref();
-            run_import(Import { sources: &sources, target: &target, encryption }, *dry_run, &bar)
-                .map_err(|error| printable(&error.to_string()))?
+            run_conversion(
+                Conversion { sources: &sources, target: &target, encryption },
+                *dry_run,
+                &bar,
+            )
+            .map_err(|error| printable(&error.to_string()))?
         }
         StoreCommand::Verify { directory } => verify(directory, encryption, &bar)?,
     };
@@ -39,22 +43,22 @@ pub fn run(command: &StoreCommand, encryption: Option<Encryption>) -> Result<(),
     Ok(())
 }
 
-fn run_import(
-    import: Import<'_>,
+fn run_conversion(
+    conversion: Conversion<'_>,
     is_dry_run: bool,
     bar: &ProgressBar,
-) -> Result<String, import::Error> {
+) -> Result<String, convert::Error> {
     let mut report = |progress| match progress {
         Progress::Read(done, total) => advance(bar, done, total),
         Progress::Stream(text) => print(bar, &text),
         Progress::Warning(text) => print(bar, &format!("warning: {text}")),
     };
     if is_dry_run {
-        let count = import.dry_run(&mut report)?;
+        let count = conversion.dry_run(&mut report)?;
         return Ok(format!("{count} streams can be imported. Nothing was written"));
     }
-    let count = import.run(&mut report)?;
-    Ok(format!("Imported {count} streams into {}", import::home(import.target).display()))
+    let count = conversion.run(&mut report)?;
+    Ok(format!("Imported {count} streams into {}", convert::home(conversion.target).display()))
 }
 
 fn verify(
@@ -63,7 +67,7 @@ fn verify(
     bar: &ProgressBar,
 ) -> Result<String, String> {
     // The second is what the server logs as its store directory.
-    let homes = [import::home(&jetstream_directory(directory)), directory.into()];
+    let homes = [convert::home(&jetstream_directory(directory)), directory.into()];
     let home = homes.into_iter().find(|home| home.join(STORE).is_dir());
     let home = home.ok_or_else(|| format!("{} has no Ringmesh store", directory.display()))?;
     let _lock = super::streams::lock_stopped(&home)?;
@@ -89,7 +93,7 @@ fn verify(
 /// Accepts a `store_dir`, and also the directory that nats-server logs as its store directory.
 fn jetstream_directory(path: &Path) -> PathBuf {
     let inner = path.join(JETSTREAM);
-    let is_inner = path.ends_with(JETSTREAM) && path.is_dir() && !import::home(&inner).exists();
+    let is_inner = path.ends_with(JETSTREAM) && path.is_dir() && !convert::home(&inner).exists();
     if is_inner { path.into() } else { inner }
 }
 

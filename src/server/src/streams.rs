@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base::ids::ShardId;
 use base::jetstream::JetStreamOptions;
-use jetstream::import::{self, STORE};
+use jetstream::convert::{self, STORE};
 use jetstream::{JetStream, SharedState};
 use ring::Time;
 use ring::file::LocalDisk;
@@ -130,7 +130,8 @@ impl StoreDir {
     /// Locks the directory and lays it out for `shards` shards; `None` if JetStream is disabled.
     ///
     /// # Errors
-    /// The store is locked, incompatible or inaccessible, or is nats-server's and cannot be imported.
+    /// The store is locked, incompatible or inaccessible, or is nats-server's and cannot be
+    /// converted.
     pub(super) fn open(
         options: Option<Arc<JetStreamOptions>>,
         encryption: Option<&storage::Encryption>,
@@ -138,9 +139,9 @@ impl StoreDir {
     ) -> Result<Option<Self>, String> {
         let Some(options) = options else { return Ok(None) };
         tracing::info!("Starting JetStream");
-        import::at_startup(&options.store_dir, options.is_replicated, encryption)
+        convert::at_startup(&options.store_dir, options.is_replicated, encryption)
             .map_err(cannot_start)?;
-        let (path, lock) = acquire(&import::home(&options.store_dir), &options.domain)?;
+        let (path, lock) = acquire(&convert::home(&options.store_dir), &options.domain)?;
         tracing::info!("  Store Directory: \"{}\"", path.display());
         if let Some(encryption) = encryption {
             tracing::info!("  Encryption:      {}", encryption.algorithm);

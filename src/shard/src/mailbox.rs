@@ -95,7 +95,7 @@ impl Engine {
     }
 
     /// Makes the other shards apply an option update before they read what follows from it here.
-    pub(super) fn fence_options(&mut self) {
+    pub(super) fn post_options_barrier(&mut self) {
         self.incoming.options_applied += 1;
         let applied = self.incoming.options_applied;
         self.mail.post_all(self.mail.others(), || ShardMessage::OptionsApplied(applied));

@@ -90,7 +90,8 @@ impl Directory {
     /// # Errors
     /// If the directory has another format or key, or cannot be read.
     pub fn find_lost_manifest(disk: Arc<dyn Disk>, options: &Options) -> Result<Option<PathBuf>> {
-        let (fs, codec) = (Fs::new(disk), Codec::new(options.encryption.as_ref()));
+        let fs = Fs::new(disk);
+        let codec = Codec::new(options.encryption.as_ref());
         if read_layout(&fs, &options.directory)?.is_none() {
             return Ok(None);
         }
@@ -139,9 +140,10 @@ impl Directory {
         let io = Io::new(self.disk.clone());
         let salt = previous.map_or_else(
             || u64::from(crc32c::crc32c(path.as_os_str().as_encoded_bytes())),
-            |it| it.shard().wal_id,
+            |previous| previous.shard().wal_id,
         );
         let mut wal_id = fastrand::Rng::with_seed(self.options.seed ^ salt).u64(..);
+        // The id seeds the checksums and names the directory, so it must differ from the old WAL's.
         wal_id += u64::from(wal_id == salt);
         let wal = Wal::create(&io, &self.codec, &self.options, path, wal_id, 1)?;
         let start = wal.cursor_of(1);
@@ -154,18 +156,21 @@ impl Directory {
             wal_id,
             start,
             last_file: wal.last_file(),
-            subjects_root: previous.map(|it| it.shard().subjects_root.clone()).unwrap_or_default(),
+            subjects_root: previous
+                .map(|previous| previous.shard().subjects_root.clone())
+                .unwrap_or_default(),
             needs_scrub: false,
         };
         io.fs().sync_directory(path)?;
-        let sequence = previous.map_or(0, |it| it.sequence() + 1);
+        let sequence = previous.map_or(0, |previous| previous.sequence() + 1);
         Manifest::create(io.fs(), &self.codec, path, sequence, shard, partitions)
     }
 
     fn create(&self, fs: &Fs) -> Result<()> {
         let root = &self.options.directory;
         fs.replace(&readme_path(root), README.into())?;
-        // The caller may just have created them. Those that cannot be opened are older.
+        // The caller may just have created the ancestors, so their entries must become durable too.
+        // One that cannot be opened existed before, so errors are ignored.
         for ancestor in root.ancestors().skip(1) {
             let _ = fs.sync_directory(ancestor);
         }
@@ -211,7 +216,8 @@ impl Directory {
         fs.sync_directory(&root.join(SHARDS))
     }
 
-    /// Without a layout, shard directories must be those of an interrupted first start.
+    /// Checks that a directory without a layout file holds no data. Its shard directories may only
+    /// be those of an interrupted first start.
     fn check_unused(&self, fs: &Fs) -> Result<()> {
         let root = &self.options.directory;
         for name in fs.list_directories(&root.join(SHARDS))? {
@@ -255,8 +261,10 @@ pub(crate) fn shard_directories(fs: &Fs, root: &Path) -> Result<Vec<PathBuf>> {
     Ok((0..layout.shards).map(|shard| root.join(SHARDS).join(layout.name_of(shard))).collect())
 }
 
-/// The layout is in the file's name, so corruption of its contents loses nothing.
+/// Finds the current layout. The layout is in the file's name, so corruption of the file's contents
+/// loses nothing.
 fn read_layout(fs: &Fs, root: &Path) -> Result<Option<Layout>> {
+    // Journal files belong to another format, which must not be mistaken for an empty store.
     let sibling = root.parent().map(|parent| parent.join("journal"));
     for path in [root.to_owned(), root.join("journal")].into_iter().chain(sibling) {
         if fs.list(&path)?.iter().any(|name| name.ends_with(".journal")) {

@@ -81,7 +81,7 @@ impl Error {
         matches!(self, Self::Io { errno, .. } if *errno == Errno::NO_FILE)
     }
 
-    /// `ENFILE` or `EMFILE`, which pass.
+    /// Whether the error is `ENFILE` or `EMFILE`, both of which are temporary.
     pub(crate) const fn is_out_of_descriptors(&self) -> bool {
         matches!(self, Self::Io { errno: Errno(23) | Errno::NO_DESCRIPTORS, .. })
     }

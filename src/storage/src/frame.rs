@@ -53,7 +53,7 @@ pub struct Encryption {
     pub previous: Option<Box<str>>,
 }
 
-/// Where a frame belongs. Any two numbers will do if the reader knows them.
+/// The file id and offset of a frame. The checksum covers both, so a misdirected write is detected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) file: u64,
@@ -76,7 +76,7 @@ pub(crate) struct Frame {
     pub(crate) payload: Range<usize>,
     /// The length of the whole frame.
     pub(crate) len: usize,
-    /// It should be rewritten with the current key and algorithm.
+    /// The frame should be rewritten with the current key and algorithm.
     pub(crate) is_outdated: bool,
 }
 
@@ -128,6 +128,7 @@ impl Codec {
         Self(encryption.map(|encryption| {
             let key = derive(&encryption.key, Salt::default(), encryption.algorithm);
             let tag = key.seal_in_place_separate_tag(nonce(0), Aad::empty(), &mut []);
+            // The lowest bit is set because 0 means that there is no key.
             let fingerprint = u64_at(tag.expect("an empty message").as_ref(), 0) | 1;
             Arc::new(Keys { encryption: encryption.clone(), fingerprint, cached: Mutex::default() })
         }))
@@ -151,7 +152,8 @@ impl Codec {
 
     pub(crate) fn sealer(&self) -> Sealer {
         Sealer(self.0.as_ref().map(|keys| {
-            let (mut salt, algorithm) = (Salt::default(), keys.encryption.algorithm);
+            let mut salt = Salt::default();
+            let algorithm = keys.encryption.algorithm;
             SystemRandom::new().fill(&mut salt).expect("the system has random numbers");
             let key = derive(&keys.encryption.key, salt, algorithm);
             Arc::new(SealingKey { algorithm, salt, key, nonce: AtomicU64::new(0) })
@@ -183,12 +185,12 @@ impl Keys {
     fn decrypt(&self, algorithm: Algorithm, place: Place, frame: &mut [u8]) -> Option<bool> {
         let salt: Salt = array_at(frame, frame.len() - TRAILER + TAG);
         let cached = || self.cached.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = cached().iter().find(|it| it.salt == salt).cloned();
+        let known = cached().iter().find(|key| key.salt == salt).cloned();
         if let Some(known) = known {
             return decrypt(&known.key, place, frame).then_some(known.is_outdated);
         }
         let Encryption { key, previous, algorithm: current } = &self.encryption;
-        // A failed attempt destroys the ciphertext.
+        // A failed attempt destroys the ciphertext, so keep a copy for the previous key.
         let ciphertext = previous.is_some().then(|| frame.to_vec());
         let mut opening = OpeningKey {
             salt,
@@ -201,7 +203,8 @@ impl Keys {
             opening.is_outdated = true;
             decrypt(&opening.key, place, frame).then_some(())?;
         }
-        let (mut cached, is_outdated) = (cached(), opening.is_outdated);
+        let mut cached = cached();
+        let is_outdated = opening.is_outdated;
         cached.truncate(CACHED_KEYS_MAX - 1);
         cached.insert(0, Arc::new(opening));
         Some(is_outdated)
@@ -297,7 +300,9 @@ impl FileKind {
 
 impl Algorithm {
     fn of(number: u8) -> Option<Self> {
-        [Self::ChaCha20Poly1305, Self::Aes256Gcm].into_iter().find(|it| *it as u8 == number)
+        [Self::ChaCha20Poly1305, Self::Aes256Gcm]
+            .into_iter()
+            .find(|algorithm| *algorithm as u8 == number)
     }
 
     fn implementation(self) -> &'static aead::Algorithm {
@@ -368,7 +373,8 @@ fn checksum(place: Place, frame: &[u8]) -> u32 {
 fn decrypt(key: &LessSafeKey, place: Place, frame: &mut [u8]) -> bool {
     let aad = Aad::from(associated_data(place, frame));
     let (head, trailer) = frame.split_at_mut(frame.len() - TRAILER);
-    let (tag, number) = (Tag::from(array_at::<TAG>(trailer, 0)), u64_at(trailer, TAG + SALT));
+    let tag = Tag::from(array_at::<TAG>(trailer, 0));
+    let number = u64_at(trailer, TAG + SALT);
     key.open_in_place_separate_tag(nonce(number), aad, tag, &mut head[FRAME_HEADER..], 0..).is_ok()
 }
 
@@ -446,15 +452,16 @@ mod tests {
 
     #[test]
     fn an_unencrypted_frame_is_invalid_under_a_key() {
-        let (codec, mut frame) =
-            (codec(Algorithm::default(), "key", None), sealed(&Codec::default()));
+        let codec = codec(Algorithm::default(), "key", None);
+        let mut frame = sealed(&Codec::default());
         assert_eq!(codec.open(PLACE, &mut frame), Err(FrameError::Invalid));
         assert!(codec.for_file(0).open(PLACE, &mut frame).is_ok());
     }
 
     #[test]
     fn older_keys_and_algorithms_are_readable_and_outdated() {
-        let (aes, chacha) = (Algorithm::Aes256Gcm, Algorithm::ChaCha20Poly1305);
+        let aes = Algorithm::Aes256Gcm;
+        let chacha = Algorithm::ChaCha20Poly1305;
         let reader = codec(aes, "two", Some("one"));
         let writers = [reader.clone(), codec(aes, "one", None), codec(chacha, "two", None)];
         for (index, writer) in writers.iter().enumerate() {

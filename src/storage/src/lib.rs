@@ -1,10 +1,59 @@
-//! The storage engine. It knows nothing of NATS or Raft.
+//! The storage engine: durable and in-memory message logs that can be replicated.
 //!
-//! A [`Partition`] is a replicated state machine: messages by sequence, a subject index and a small
-//! key-value table. A volatile partition lives in memory. A durable one belongs to its shard's
-//! `Store`, which has the write-ahead log (WAL) and takes checkpoints.
+//! This crate knows nothing of NATS or Raft. It builds only on `ring`, for files and time.
+//! `replication` runs a Raft group for each partition, and `jetstream` keeps a stream in each. The
+//! disk format is described in `docs/storage.md`.
 //!
-//! Everything is sans-io and deterministic. The disk format is in `docs/storage.md`.
+//! # Main types
+//!
+//! - A [`Partition`] is a replicated state machine: messages by sequence, an index of their
+//!   subjects, and a small key-value table. It is either volatile, in memory only, or durable.
+//! - A [`Store`] holds the durable partitions of one shard. They share one write-ahead log (WAL),
+//!   and so one fsync per turn. *Checkpoints* move their changes to segment files, the subject
+//!   index and the manifest, which bounds memory and recovery time.
+//! - A [`Directory`] is a server's storage directory, from which each shard opens its store.
+//! - [`SnapshotSender`] and [`SnapshotReceiver`] copy a partition, or repair its corrupt ranges,
+//!   from one replica to another.
+//! - [`verify()`] checks a directory offline.
+//!
+//! The leader mutates its partition directly, and [`Partition::take_changes`] turns the mutations
+//! of one turn into a log entry. A [`Ticket`] tells when a mutation has committed and may be
+//! revealed. Followers and recovery [apply](Partition::apply) committed entries, and a deposed
+//! leader [rolls back](Partition::rollback).
+//!
+//! A running store is sans-io: the host submits the file operations of [`Store::take_ops`] and
+//! passes their completions to [`Store::complete`]. A read that misses the cache returns
+//! [`Pending`], and is retried when [`Store::take_ready`] names the partition. Opening a store
+//! blocks, and so do reads inside [`blocking`] and removals of messages that are not cached.
+//!
+//! # Modules
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `partition` | the state machine: reads, mutations, entries, rollback and snapshots |
+//! | `store` | a shard's partitions; schedules checkpoints, and tracks disk space and erasures |
+//! | `wal` | the shared log: group commit, file recycling and replay |
+//! | `segments` | messages by sequence on disk; caches, compaction, salvage and scrubbing |
+//! | `subjects` | the subject index, in memory or over one redb database per shard |
+//! | `checkpoint` | the protocol between the store and its partitions |
+//! | `manifest` | the last checkpoint of each partition, in two copies |
+//! | `directory` | the directory layout, and changes of the shard count |
+//! | `frame` | checksums, encryption and file headers |
+//! | `conversion` | the first start of an unencrypted store with a key |
+//! | `io` | file operations and background jobs |
+//! | `verify` | the offline check |
+//!
+//! # Invariants
+//!
+//! - An entry that was reported durable survives any crash, once and in order, or is reported as
+//!   lost ([`Partition::is_damaged`], [`Partition::lost`]).
+//! - A partition's log writes become durable in order; see [`LogMark`].
+//! - Only committed state is published in a checkpoint or leaves in a snapshot.
+//! - A segment file is unlinked only when no checkpoint and no log entry can still name it.
+//! - Every frame's checksum covers its file and offset, so misdirected and stale data is detected.
+//! - A failed fsync is never retried. The store [fails](Health::Failed) until a restart.
+//! - Time comes from the host, and random choices other than encryption salts from
+//!   [`Options::seed`], so simulations are reproducible.
 
 #![forbid(unsafe_code)]
 
@@ -30,8 +79,8 @@ pub use frame::{Algorithm, Encryption};
 pub use io::TOKEN_INDEX;
 pub use options::Options;
 pub use partition::{
-    Annotation, Applied, Export, Exported, Import, Imported, InvalidEntry, Partition, Settings,
-    Ticket,
+    Annotation, Applied, InstallProgress, InvalidEntry, Partition, SendProgress, Settings,
+    SnapshotReceiver, SnapshotSender, Ticket,
 };
 pub use store::{Health, Stats, Store};
 pub use types::{

@@ -4,7 +4,8 @@
 //! copies are written one after the other, so a crash tears at most one, and corruption of either
 //! loses nothing. A transaction is published once the first copy has it.
 //!
-//! It is the root of trust of an encrypted store: only the files that it names as unencrypted may be.
+//! The manifest is the root of trust of an encrypted store: only the files that it names as
+//! unencrypted may be.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ const TEMPORARY: &str = "manifest-new";
 /// The frame kind of a transaction.
 const TRANSACTION: u8 = 1;
 
-/// Its methods block.
+/// A shard's open manifest. All methods block.
 pub(crate) struct Manifest {
     directory: PathBuf,
     codec: Codec,
@@ -69,7 +70,7 @@ struct Copy {
     id: u64,
     sealer: Sealer,
     len: u64,
-    /// The length after its first transaction.
+    /// The copy's length after its first transaction.
     base_len: u64,
 }
 
@@ -109,11 +110,13 @@ impl Manifest {
         fs.remove(&directory.join(TEMPORARY))?;
         let loaded = load_copies(fs, codec, directory);
         let newest = choose(&loaded)?;
-        let sequences = loaded.each_ref().map(|it| it.as_ref().ok().map(|it| it.contents.sequence));
-        let was_outdated = loaded.iter().flatten().any(|it| it.is_outdated);
-        let predates_key = loaded.iter().flatten().any(|it| it.predates_key);
-        let (mut contents, mut copies, mut is_clean) =
-            (None, [None, None], sequences[0] == sequences[1]);
+        let sequences =
+            loaded.each_ref().map(|result| result.as_ref().ok().map(|copy| copy.contents.sequence));
+        let was_outdated = loaded.iter().flatten().any(|copy| copy.is_outdated);
+        let predates_key = loaded.iter().flatten().any(|copy| copy.predates_key);
+        let mut contents = None;
+        let mut copies = [None, None];
+        let mut is_clean = sequences[0] == sequences[1];
         for (index, loaded) in loaded.into_iter().enumerate() {
             let Some(loaded) = loaded.ok().filter(|_| sequences[index] == sequences[newest]) else {
                 continue;
@@ -121,10 +124,11 @@ impl Manifest {
             if loaded.has_invalid_tail {
                 loaded.copy.file.truncate(loaded.copy.len)?;
             }
-            // After a process crash it may only be in the page cache.
+            // After a process crash the copy may only be in the page cache.
             loaded.copy.file.sync()?;
             is_clean &= !loaded.has_invalid_tail;
-            (contents, copies[index]) = (Some(loaded.contents), Some(loaded.copy));
+            contents = Some(loaded.contents);
+            copies[index] = Some(loaded.copy);
         }
         fs.sync_directory(directory)?;
         let contents = contents.expect("the newest copy was loaded");
@@ -139,6 +143,7 @@ impl Manifest {
         };
         // An encrypted manifest cannot refer to the unencrypted WAL.
         if (!is_clean || was_outdated) && !predates_key {
+            // The newest copy is replaced last, so that a crash in between leaves it intact.
             unless_full(manifest.rewrite(fs, &[1 - newest, newest]))?;
         }
         Ok(manifest)
@@ -159,13 +164,14 @@ impl Manifest {
             newest => newest.ok(),
         };
         // Only the last transaction can be torn, and only in one copy.
-        let sequence = loaded.iter().flatten().map(|it| it.contents.sequence).max().unwrap_or(0);
+        let sequence =
+            loaded.iter().flatten().map(|copy| copy.contents.sequence).max().unwrap_or(0);
         errors.extend(loaded.iter().filter_map(|copy| {
             match copy {
                 Err(error) => Some(error.clone()),
-                Ok(it) => (it.has_invalid_tail
-                    && (newest.is_none() || it.contents.sequence + 1 < sequence))
-                    .then(|| FrameError::Invalid.at(it.copy.file.path(), it.copy.len)),
+                Ok(loaded) => (loaded.has_invalid_tail
+                    && (newest.is_none() || loaded.contents.sequence + 1 < sequence))
+                    .then(|| FrameError::Invalid.at(loaded.copy.file.path(), loaded.copy.len)),
             }
         }));
         Ok(newest.and_then(|index| loaded.into_iter().nth(index)?.ok()).map(|loaded| Self {
@@ -191,17 +197,18 @@ impl Manifest {
         &self.contents.shard
     }
 
-    /// Whether it was found with an old key.
+    /// Whether the manifest was encrypted with an old key when it was loaded.
     pub(crate) const fn was_outdated(&self) -> bool {
         self.was_outdated
     }
 
-    /// Whether it is unencrypted although there is a key. It must then be replaced, with its WAL.
+    /// Whether the manifest is unencrypted although there is a key. It must then be replaced, with
+    /// its WAL.
     pub(crate) const fn predates_key(&self) -> bool {
         self.predates_key
     }
 
-    /// The codec of its WAL, and of the batches that the entries there refer to.
+    /// The codec of the manifest's WAL, and of the batches that the entries there refer to.
     pub(crate) fn wal_codec(&self) -> Codec {
         if self.predates_key { Codec::default() } else { self.codec.clone() }
     }
@@ -212,8 +219,8 @@ impl Manifest {
         self.contents.partitions.iter().map(|(id, (state, image))| (*id, state, image))
     }
 
-    /// Publishes a transaction. `images` has those of partitions that may be new. After `DiskFull`
-    /// nothing was published; after any other error that is unknown.
+    /// Publishes a transaction. `images` has the images of partitions that may be new. After
+    /// `DiskFull` nothing was published; after any other error the outcome is unknown.
     pub(crate) fn commit(
         &mut self,
         shard: ShardState,
@@ -229,6 +236,7 @@ impl Manifest {
             let Some(copy) = slot else { continue };
             match copy.append(&payload) {
                 Ok(()) => is_published = true,
+                // The other copy has published the transaction. `compact` rewrites this one later.
                 Err(error) if error.is_disk_full() && is_published => *slot = None,
                 Err(error) => return Err(error),
             }
@@ -255,7 +263,8 @@ impl Manifest {
     }
 
     fn rewrite(&mut self, fs: &Fs, copies: &[usize]) -> Result<()> {
-        let (payload, temporary) = (self.contents.encode(), self.directory.join(TEMPORARY));
+        let payload = self.contents.encode();
+        let temporary = self.directory.join(TEMPORARY);
         for &index in copies {
             let path = self.directory.join(COPIES[index]);
             let id = self.contents.shard.wal_id ^ (self.contents.sequence << 1 | index as u64);
@@ -308,7 +317,7 @@ impl Contents {
     /// Applies an encoded transaction to `contents`, or starts from it.
     fn decode(contents: Option<Self>, payload: &[u8]) -> Result<Self, postcard::Error> {
         let ((sequence, shard), mut rest) = postcard::take_from_bytes(payload)?;
-        let partitions = contents.map(|it| it.partitions).unwrap_or_default();
+        let partitions = contents.map(|earlier| earlier.partitions).unwrap_or_default();
         let mut contents = Self { sequence, shard, partitions };
         while !rest.is_empty() {
             let update;
@@ -349,13 +358,14 @@ impl Copy {
     }
 }
 
-/// An unencrypted copy beside an encrypted one is left from the conversion, or is forged.
+/// Loads both copies. An unencrypted copy beside an encrypted one is rejected: it is left from the
+/// conversion, or is forged.
 fn load_copies(fs: &Fs, codec: &Codec, directory: &Path) -> [Result<Loaded>; 2] {
     let loaded = COPIES.map(|name| load(fs, codec, &directory.join(name)));
-    let is_converted = loaded.iter().flatten().any(|it| !it.predates_key);
+    let is_converted = loaded.iter().flatten().any(|copy| !copy.predates_key);
     loaded.map(|copy| match copy {
-        Ok(it) if it.predates_key && is_converted => {
-            Err(Error::corruption(it.copy.file.path(), 0, "it is not encrypted"))
+        Ok(loaded) if loaded.predates_key && is_converted => {
+            Err(Error::corruption(loaded.copy.file.path(), 0, "it is not encrypted"))
         }
         copy => copy,
     })
@@ -367,9 +377,13 @@ fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
     let id = FileKind::Manifest.parse_header(path, &bytes)?;
     let predates_key = codec.fingerprint() != 0 && is_unencrypted(&bytes[FILE_HEADER..]);
     let codec = if predates_key { &Codec::default() } else { codec };
-    let (mut contents, mut at, mut base_len, mut is_outdated) = (None, FILE_HEADER, None, false);
+    let mut contents = None;
+    let mut at = FILE_HEADER;
+    let mut base_len = None;
+    let mut is_outdated = false;
     while at < bytes.len() {
-        let (rest, offset) = (&mut bytes[at..], at as u64);
+        let rest = &mut bytes[at..];
+        let offset = at as u64;
         let frame = match codec.open(Place { file: id, offset }, rest) {
             Ok(frame) => frame,
             Err(FrameError::Invalid) => break,
@@ -390,7 +404,7 @@ fn load(fs: &Fs, codec: &Codec, path: &Path) -> Result<Loaded> {
 
 /// The index of the newest copy, unless a published transaction may be lost.
 fn choose(loaded: &[Result<Loaded>; 2]) -> Result<usize> {
-    for error in loaded.iter().filter_map(|it| it.as_ref().err()) {
+    for error in loaded.iter().filter_map(|result| result.as_ref().err()) {
         if matches!(error, Error::UnsupportedVersion { .. } | Error::WrongKey { .. }) {
             return Err(error.clone());
         }
@@ -419,7 +433,7 @@ fn encode(payload: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(value, payload).expect("encoding into memory cannot fail")
 }
 
-/// Whether it succeeded, with a full disk as the only other acceptable outcome.
+/// Turns a full disk into `Ok(false)` and success into `Ok(true)`. Other errors pass through.
 fn unless_full(result: Result<()>) -> Result<bool> {
     match result {
         Err(error) if error.is_disk_full() => Ok(false),

@@ -26,7 +26,7 @@ pub struct Options {
     pub wal_file_bytes_max: u64,
     /// The largest WAL block: a multiple of the page size, up to 1 MiB.
     pub wal_block_bytes: usize,
-    /// The log entries that stay in memory.
+    /// The bytes of log entries that stay in memory.
     pub entry_cache_bytes: u64,
     /// The WAL growth that starts a checkpoint. Three times as much is congestion.
     pub checkpoint_bytes: u64,

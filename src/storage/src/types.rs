@@ -13,7 +13,8 @@ pub const SEQ_MAX: u64 = 3 << 62;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PartitionId(pub u64);
 
-/// The data is being loaded. Retry when `Store::take_ready` names the partition.
+/// The data is being loaded. Retry when [`Store::take_ready`](crate::Store::take_ready) names the
+/// partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pending;
 
@@ -30,28 +31,28 @@ pub struct Meta {
     pub header_len: u32,
     /// The length of the body.
     pub body_len: u32,
-    /// Opaque; 0 takes no space.
+    /// The caller's expiry value, which this crate does not interpret; 0 takes no space.
     pub expires: u64,
-    /// Opaque.
+    /// The caller's flags, which this crate does not interpret.
     pub flags: u8,
 }
 
 /// A message to append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message<'a> {
-    /// Above the partition's last sequence, and at most [`SEQ_MAX`].
+    /// The sequence: above the partition's last one, and at most [`SEQ_MAX`].
     pub seq: u64,
     /// Nanoseconds since the Unix epoch. Lookups by time assume that it does not decrease.
     pub time: u64,
-    /// Less than 64 KiB.
+    /// The subject, shorter than 64 KiB.
     pub subject: &'a [u8],
     /// The length of the header block at the start of the body.
     pub header_len: u32,
-    /// Opaque; 0 takes no space.
+    /// The caller's expiry value, which this crate does not interpret; 0 takes no space.
     pub expires: u64,
-    /// Opaque.
+    /// The caller's flags, which this crate does not interpret.
     pub flags: u8,
-    /// Opaque, up to 64 MiB.
+    /// The headers and the payload, up to 64 MiB.
     pub body: &'a [u8],
 }
 
@@ -75,7 +76,7 @@ pub struct Totals {
 /// The messages of one subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubjectState {
-    /// Their number, at least 1.
+    /// The number of messages, at least 1.
     pub count: u64,
     /// The lowest sequence.
     pub first: u64,
@@ -86,11 +87,11 @@ pub struct SubjectState {
 /// How an iteration over subjects continues.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Visit {
-    /// With the next subject.
+    /// Continue with the next subject.
     Next,
-    /// With the first subject at or after this one, which must be above the current one.
+    /// Continue with the first subject at or after this one, which must be above the current one.
     Seek(Vec<u8>),
-    /// Not at all.
+    /// End the iteration.
     Stop,
 }
 
@@ -121,13 +122,13 @@ pub struct Lost {
 /// An entry of a partition's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its position in the log, from 1.
+    /// The entry's position in the log, from 1.
     pub index: u64,
     /// The term of the leader that proposed it.
     pub term: u64,
-    /// Opaque.
+    /// The caller's type of entry, which the log does not interpret.
     pub kind: u8,
-    /// Opaque to the log.
+    /// The payload, which the log does not interpret.
     pub data: Bytes,
 }
 

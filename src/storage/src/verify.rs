@@ -41,16 +41,19 @@ pub fn verify(
     options: &Options,
     on_progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Verification> {
-    let (fs, codec) = (Fs::new(Arc::new(ReadOnly(disk))), Codec::new(options.encryption.as_ref()));
+    let fs = Fs::new(Arc::new(ReadOnly(disk)));
+    let codec = Codec::new(options.encryption.as_ref());
     let verifier = Verifier::new(fs.clone(), codec.clone(), options);
-    let (mut result, mut states) = (Verification::default(), Vec::new());
+    let mut result = Verification::default();
+    let mut states = Vec::new();
     for path in directory::shard_directories(&fs, &options.directory)? {
         for log in result.verify_shard(&fs, &codec, options, &path)? {
             result.damaged_logs.extend(log.state.is_damaged.then_some(log.id));
             states.push((log.id, partition::segments_state(&log.image.lock()).to_vec()));
         }
     }
-    let (mut done, total) = (0, states.iter().map(|(_, state)| Verifier::bytes(state)).sum());
+    let mut done = 0;
+    let total = states.iter().map(|(_, state)| Verifier::bytes(state)).sum();
     on_progress(done, total);
     for (id, state) in &states {
         let verified = verifier.verify(*id, state, &mut |bytes| {

@@ -468,7 +468,7 @@ impl Stream {
         self.store_restored(core, message)
     }
 
-    /// Validates a message of a backup or an import, and records the progress of its source.
+    /// Validates a message of a backup or a conversion, and records the progress of its source.
     pub(crate) fn check_restored(
         &mut self,
         core: &Core,

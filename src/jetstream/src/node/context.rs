@@ -22,8 +22,8 @@ use crate::streams::Streams;
 
 /// How long a request waits for an election. Clients time out after 2 seconds or more.
 pub(super) const HOLD: Duration = Duration::from_millis(1500);
-/// Shards always acknowledge a fence, so a standalone server does not give up on a slow one.
-pub(super) const STANDALONE_FENCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Shards always acknowledge a barrier, so a standalone server does not give up on a slow one.
+pub(super) const STANDALONE_BARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Context {
     pub(super) now: Time,
@@ -133,9 +133,9 @@ impl Context {
     }
 
     /// Replies once no shard or server can act on this shard's earlier interest.
-    pub(super) fn reply_after_fence(&mut self, caller: Caller, timeout: Duration) {
-        let timeout = if self.is_clustered() { timeout } else { STANDALONE_FENCE_TIMEOUT };
-        self.responses.reply_after_fence(
+    pub(super) fn reply_after_barrier(&mut self, caller: Caller, timeout: Duration) {
+        let timeout = if self.is_clustered() { timeout } else { STANDALONE_BARRIER_TIMEOUT };
+        self.responses.reply_after_barrier(
             caller,
             Outcome::Done(0),
             Bytes::new(),

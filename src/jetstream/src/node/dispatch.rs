@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 
 use super::calls::Owner;
 use super::consumer_backup;
-use super::context::{Context, STANDALONE_FENCE_TIMEOUT};
+use super::context::{Context, STANDALONE_BARRIER_TIMEOUT};
 use super::envelope::{Caller, Envelope, Forwarded, Head, Method, Outcome};
 use super::frontend::Frontend;
 use super::metadata::{self, Metadata};
 use super::missing_accounts::MissingAccounts;
 use super::operations::Parsed;
-use super::replicas::{FENCE_TIMEOUT, Replicas};
+use super::replicas::{BARRIER_TIMEOUT, Replicas};
 use super::responses::Inbound;
 use super::usage::ShardUsage;
 use super::view;
@@ -25,7 +25,7 @@ use crate::bus::{API_ID, FORWARDED_ID, MessageBus};
 
 /// How long a response waits for routes to confirm a consumer's interest. Servers also retry a pull
 /// that is ahead of it.
-const CONSUMER_FENCE_TIMEOUT: Duration = Duration::from_millis(250);
+const CONSUMER_BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The roles of one shard.
 #[derive(Default)]
@@ -218,10 +218,10 @@ impl Handlers {
             return Ok(());
         }
         let is_here = ctx.transport.is_here(caller);
-        let fence = fence_timeout(op, is_here, ctx).filter(|_| stream.is_some());
+        let barrier = barrier_timeout(op, is_here, ctx).filter(|_| stream.is_some());
         let (group, from_catalog) =
             stream.map_or((None, Value::Null), |(group, data)| (Some(group), data));
-        let inbound = Inbound { caller, group, cluster, from_catalog, is_started: false, fence };
+        let inbound = Inbound { caller, group, cluster, from_catalog, is_started: false, barrier };
         ctx.responses.register(ctx.now, inbound, &mut message);
         if is_here {
             // It has been through this inbox already.
@@ -257,17 +257,17 @@ impl Handlers {
 
 /// How long a response may wait until the interest that its request has added is known everywhere.
 /// `None` if the client cannot be ahead of that interest.
-fn fence_timeout(op: JsOp, is_here: bool, ctx: &Context) -> Option<Duration> {
+fn barrier_timeout(op: JsOp, is_here: bool, ctx: &Context) -> Option<Duration> {
     let timeout = match op {
-        JsOp::StreamCreate | JsOp::StreamUpdate | JsOp::StreamRestore => FENCE_TIMEOUT,
+        JsOp::StreamCreate | JsOp::StreamUpdate | JsOp::StreamRestore => BARRIER_TIMEOUT,
         // Its own client gets the response after the interest.
-        JsOp::ConsumerCreate | JsOp::DurableCreate if !is_here => CONSUMER_FENCE_TIMEOUT,
+        JsOp::ConsumerCreate | JsOp::DurableCreate if !is_here => CONSUMER_BARRIER_TIMEOUT,
         _ => return None,
     };
     if ctx.is_clustered() {
         Some(timeout)
     } else {
-        (ctx.shards > 1).then_some(STANDALONE_FENCE_TIMEOUT)
+        (ctx.shards > 1).then_some(STANDALONE_BARRIER_TIMEOUT)
     }
 }
 

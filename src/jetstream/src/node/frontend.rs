@@ -4,7 +4,7 @@
 //! metadata leader, whose catalog is authoritative. Creating or updating a stream takes both: the
 //! metadata leader commits the change, and the stream's leader responds once it has applied it.
 //!
-//! The requests that name one stream form a lane and keep their order. A lane waits while its
+//! The requests that name one stream form a queue and keep their order. A queue waits while its
 //! stream is being changed or its leader is unknown. A change waits for the requests before it,
 //! which it would otherwise overtake on its way through the metadata leader.
 
@@ -50,20 +50,20 @@ pub(super) struct Frontend {
 #[derive(Default)]
 struct Tenant {
     in_flight: usize,
-    /// By stream name. A lane is in `ready` unless it waits for requests in flight.
-    lanes: BTreeMap<Box<str>, Lane>,
+    /// By stream name. A queue is in `ready` unless it waits for requests in flight.
+    queues: BTreeMap<Box<str>, RequestQueue>,
     ready: VecDeque<Box<str>>,
 }
 
 #[derive(Default)]
-struct Lane {
+struct RequestQueue {
     waiting: VecDeque<Routed>,
     in_flight: usize,
     /// It is in `ready`.
     is_ready: bool,
     /// A request in flight must finish before the next one starts.
     is_blocked: bool,
-    /// Its last request found no leader, so the time in the lane counts towards [`HOLD`].
+    /// Its last request found no leader, so the time in the queue counts towards [`HOLD`].
     is_failing: bool,
 }
 
@@ -72,10 +72,10 @@ struct Routed {
     message: Delivered,
     payload: Bytes,
     op: JsOp,
-    lane: Box<str>,
+    stream: Box<str>,
     arrived_at: Time,
     is_blocking: bool,
-    /// It no longer counts as in flight, and no longer blocks its lane.
+    /// It no longer counts as in flight, and no longer blocks its queue.
     is_released: bool,
     _permit: Permit,
 }
@@ -90,7 +90,7 @@ impl Frontend {
     ) {
         let Some((op, request)) = Request::parse(&message) else { return };
         let is_admin = message.account == AccountId::SYSTEM;
-        let lane: Box<str> = request.stream().into();
+        let stream: Box<str> = request.stream().into();
         if is_admin && !admin::is_authorized(&message, ctx) {
             return;
         }
@@ -102,7 +102,9 @@ impl Frontend {
             Route::Membership | Route::StepDown if !ctx.is_clustered() => {
                 return ctx.respond(&message, Err(NOT_CLUSTERED), bus);
             }
-            Route::Stream if self.is_local(&message, &lane, ctx) => return ctx.serve(message, bus),
+            Route::Stream if self.is_local(&message, &stream, ctx) => {
+                return ctx.serve(message, bus);
+            }
             Route::Stream | Route::StepDown | Route::Catalog | Route::Membership => {}
         }
         let (account, size) = (message.account, message.memory_size() + OVERHEAD_BYTES);
@@ -117,7 +119,7 @@ impl Frontend {
             message,
             payload,
             op,
-            lane,
+            stream,
             arrived_at: ctx.now,
             is_blocking: false,
             is_released: false,
@@ -161,7 +163,7 @@ impl Frontend {
     fn is_local(&self, message: &Delivered, name: &str, ctx: &Context) -> bool {
         let tenant = self.tenants.get(&message.account);
         !ctx.is_clustered()
-            && tenant.is_none_or(|it| !it.lanes.contains_key(name))
+            && tenant.is_none_or(|it| !it.queues.contains_key(name))
             && ctx.streams.stream_named(message.account, name).is_some()
     }
 
@@ -171,19 +173,19 @@ impl Frontend {
         while tenant.in_flight < IN_FLIGHT_MAX
             && let Some(name) = tenant.ready.pop_front()
         {
-            let lane = tenant.lanes.get_mut(&name).expect("a ready lane exists");
-            lane.is_ready = false;
-            let mut routed = lane.waiting.pop_front().expect("a ready lane has a request");
+            let queue = tenant.queues.get_mut(&name).expect("a ready queue exists");
+            queue.is_ready = false;
+            let mut routed = queue.waiting.pop_front().expect("a ready queue has a request");
             self.last_id += 1;
-            let since = if lane.is_failing { routed.arrived_at } else { ctx.now };
+            let since = if queue.is_failing { routed.arrived_at } else { ctx.now };
             routed.start(self.last_id, since + HOLD, ctx);
             tenant.in_flight += 1;
-            lane.in_flight += 1;
-            lane.is_blocked = routed.is_blocking;
+            queue.in_flight += 1;
+            queue.is_blocked = routed.is_blocking;
             tenant.schedule(name);
             self.in_flight.insert(self.last_id, routed);
         }
-        if tenant.in_flight == 0 && tenant.lanes.is_empty() {
+        if tenant.in_flight == 0 && tenant.queues.is_empty() {
             self.tenants.remove(&account);
         }
     }
@@ -226,7 +228,8 @@ impl Frontend {
             Outcome::Retry(_) | Outcome::Unavailable => {
                 routed.message.body = routed.payload.as_ref().into();
                 let is_offline = routed.op == JsOp::StreamInfo
-                    && find(account, &routed.lane, ctx).is_some_and(|it| view::is_offline(it, ctx));
+                    && find(account, &routed.stream, ctx)
+                        .is_some_and(|it| view::is_offline(it, ctx));
                 let error = if is_offline { STREAM_OFFLINE } else { UNAVAILABLE };
                 ctx.respond(&routed.message, Err(error), bus);
             }
@@ -250,36 +253,36 @@ impl Frontend {
         let account = routed.message.account;
         let tenant = self.tenants.get_mut(&account).expect("it has a request in flight");
         tenant.in_flight -= 1;
-        let lane = tenant.lanes.get_mut(&routed.lane).expect("it has a request in flight");
-        lane.in_flight -= 1;
+        let queue = tenant.queues.get_mut(&routed.stream).expect("it has a request in flight");
+        queue.in_flight -= 1;
         if routed.is_blocking {
-            (lane.is_blocked, lane.is_failing) = (false, has_failed);
+            (queue.is_blocked, queue.is_failing) = (false, has_failed);
         }
-        tenant.schedule(routed.lane.clone());
+        tenant.schedule(routed.stream.clone());
         self.advance(account, ctx);
     }
 }
 
 impl Tenant {
     fn push(&mut self, routed: Routed) {
-        let name = routed.lane.clone();
-        self.lanes.entry(name.clone()).or_default().waiting.push_back(routed);
+        let name = routed.stream.clone();
+        self.queues.entry(name.clone()).or_default().waiting.push_back(routed);
         self.schedule(name);
     }
 
-    /// Makes a lane ready if its next request may start, or removes it if it is idle.
+    /// Makes a queue ready if its next request may start, or removes it if it is idle.
     fn schedule(&mut self, name: Box<str>) {
-        let lane = self.lanes.get_mut(&name).expect("the lane exists");
-        let Some(next) = lane.waiting.front() else {
-            if lane.in_flight == 0 {
-                self.lanes.remove(&name);
+        let queue = self.queues.get_mut(&name).expect("the queue exists");
+        let Some(next) = queue.waiting.front() else {
+            if queue.in_flight == 0 {
+                self.queues.remove(&name);
             }
             return;
         };
         let would_overtake =
-            lane.in_flight > 0 && !name.is_empty() && route_of(next.op) == Route::Catalog;
-        if !lane.is_ready && !lane.is_blocked && !would_overtake {
-            lane.is_ready = true;
+            queue.in_flight > 0 && !name.is_empty() && route_of(next.op) == Route::Catalog;
+        if !queue.is_ready && !queue.is_blocked && !would_overtake {
+            queue.is_ready = true;
             self.ready.push_back(name);
         }
     }
@@ -288,9 +291,9 @@ impl Tenant {
 impl Routed {
     fn start(&mut self, id: u64, hold_until: Time, ctx: &mut Context) {
         let is_for_stream = matches!(route_of(self.op), Route::Stream | Route::StepDown);
-        let group = find(self.message.account, &self.lane, ctx).filter(|_| is_for_stream);
+        let group = find(self.message.account, &self.stream, ctx).filter(|_| is_for_stream);
         self.is_blocking =
-            !self.lane.is_empty() && !group.is_some_and(|it| ctx.calls.knows_leader(it));
+            !self.stream.is_empty() && !group.is_some_and(|it| ctx.calls.knows_leader(it));
         self.call(id, group.map(|group| (group, 0)), hold_until, ctx);
     }
 

@@ -123,7 +123,7 @@ impl SharedState {
 ///
 /// A turn is [`begin_turn`](Self::begin_turn), the packets, [`poll`](Self::poll), the messages and
 /// [`end_turn`](Self::end_turn). The host then takes the output: file operations, packets for other
-/// shards, forwarded requests and fences.
+/// shards, forwarded requests and barriers.
 pub struct JetStream {
     ctx: Context,
     handlers: Handlers,
@@ -417,15 +417,15 @@ impl JetStream {
         self.handlers.missing_accounts.take_due(&self.ctx)
     }
 
-    /// The number of a fence to start. Report with [`on_fence`](Self::on_fence) when all shards and
-    /// routes have applied the interest changes of this shard so far.
-    pub fn take_fence(&mut self) -> Option<u32> {
-        self.ctx.responses.take_fence()
+    /// The number of a barrier to start. Report with [`on_barrier`](Self::on_barrier) when all
+    /// shards and routes have applied the interest changes of this shard so far.
+    pub fn take_barrier(&mut self) -> Option<u32> {
+        self.ctx.responses.take_barrier()
     }
 
-    /// Handles a completed fence.
-    pub fn on_fence(&mut self, number: u32) {
-        self.ctx.responses.on_fence(number, &mut self.ctx.transport);
+    /// Handles a completed barrier.
+    pub fn on_barrier(&mut self, number: u32) {
+        self.ctx.responses.on_barrier(number, &mut self.ctx.transport);
     }
 
     /// Lets the store write from the ring's registered pool.

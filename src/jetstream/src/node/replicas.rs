@@ -23,7 +23,7 @@ use crate::stream::Role;
 use crate::streams::Stop;
 
 /// How long a response waits for routes to confirm the interest of a stream.
-pub(super) const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a shard waits for the removal of a deleted stream.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the end of a restore waits for a metadata leader. A new leader of the stream repeats it.
@@ -342,7 +342,7 @@ impl Replicas {
         for (group, caller, deadline) in std::mem::take(&mut self.removals) {
             if ctx.node.hosted(group).is_none() && !self.led.contains_key(&group) {
                 self.stop_reader(group, ctx, bus);
-                ctx.reply_after_fence(caller, FENCE_TIMEOUT);
+                ctx.reply_after_barrier(caller, BARRIER_TIMEOUT);
             } else if ctx.now < deadline {
                 self.removals.push((group, caller, deadline));
             } else {

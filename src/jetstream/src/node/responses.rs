@@ -22,8 +22,8 @@ use crate::bus::{MessageBus, PublishOutcome};
 /// A request that is still without a response after this time fails.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Fence numbers wrap here, to fit a token. The host has the higher ones.
-const FENCES_MAX: u32 = 1 << 23;
+/// Barrier numbers wrap here, to fit a token. The host has the higher ones.
+const BARRIERS_MAX: u32 = 1 << 23;
 
 /// A forwarded request in progress.
 pub(super) struct Inbound {
@@ -35,11 +35,12 @@ pub(super) struct Inbound {
     pub(super) from_catalog: Value,
     /// It has left the inbox, and may have had an effect.
     pub(super) is_started: bool,
-    /// How long its response may wait for a [fence](Responses::reply_after_fence), if it needs one.
-    pub(super) fence: Option<Duration>,
+    /// How long its response may wait for a [barrier](Responses::reply_after_barrier), if it needs
+    /// one.
+    pub(super) barrier: Option<Duration>,
 }
 
-struct Fenced {
+struct HeldReply {
     caller: Caller,
     outcome: Outcome,
     payload: Bytes,
@@ -54,10 +55,10 @@ pub(super) struct Responses {
     last_id: u64,
     /// The id, header length and body of each captured response.
     captured: Vec<(u64, u32, Bytes)>,
-    /// Replies by the number of the fence that they wait for.
-    fenced: BTreeMap<u32, Vec<Fenced>>,
-    /// The number of the fence that the shard starts next.
-    next_fence: u32,
+    /// Replies by the number of the barrier that they wait for.
+    held: BTreeMap<u32, Vec<HeldReply>>,
+    /// The number of the barrier that the shard starts next.
+    next_barrier: u32,
 }
 
 impl Responses {
@@ -67,8 +68,8 @@ impl Responses {
             inbound: BTreeMap::new(),
             last_id: 0,
             captured: Vec::new(),
-            fenced: BTreeMap::new(),
-            next_fence: 0,
+            held: BTreeMap::new(),
+            next_barrier: 0,
         }
     }
 
@@ -119,11 +120,11 @@ impl Responses {
     /// Sends the captured responses.
     pub(super) fn flush(&mut self, now: Time, transport: &mut Transport) {
         for (id, header_len, payload) in std::mem::take(&mut self.captured) {
-            let Some((Inbound { caller, fence, .. }, _)) = self.inbound.remove(&id) else {
+            let Some((Inbound { caller, barrier, .. }, _)) = self.inbound.remove(&id) else {
                 continue;
             };
-            match fence {
-                Some(timeout) => self.reply_after_fence(
+            match barrier {
+                Some(timeout) => self.reply_after_barrier(
                     caller,
                     Outcome::Done(header_len),
                     payload,
@@ -136,29 +137,29 @@ impl Responses {
 
     /// Replies once all shards and routes have applied this shard's interest changes so far. The
     /// deadline keeps an unresponsive route from delaying the API.
-    pub(super) fn reply_after_fence(
+    pub(super) fn reply_after_barrier(
         &mut self,
         caller: Caller,
         outcome: Outcome,
         payload: Bytes,
         deadline: Time,
     ) {
-        let waiting = self.fenced.entry(self.next_fence).or_default();
-        waiting.push(Fenced { caller, outcome, payload, deadline });
+        let waiting = self.held.entry(self.next_barrier).or_default();
+        waiting.push(HeldReply { caller, outcome, payload, deadline });
     }
 
-    /// The number of a fence that the shard must start.
-    pub(super) fn take_fence(&mut self) -> Option<u32> {
-        let number = self.next_fence;
-        self.fenced.contains_key(&number).then(|| {
-            self.next_fence = (number + 1) % FENCES_MAX;
+    /// The number of a barrier that the shard must start.
+    pub(super) fn take_barrier(&mut self) -> Option<u32> {
+        let number = self.next_barrier;
+        self.held.contains_key(&number).then(|| {
+            self.next_barrier = (number + 1) % BARRIERS_MAX;
             number
         })
     }
 
-    pub(super) fn on_fence(&mut self, number: u32, transport: &mut Transport) {
-        for Fenced { caller, outcome, payload, .. } in
-            self.fenced.remove(&number).unwrap_or_default()
+    pub(super) fn on_barrier(&mut self, number: u32, transport: &mut Transport) {
+        for HeldReply { caller, outcome, payload, .. } in
+            self.held.remove(&number).unwrap_or_default()
         {
             transport.reply(caller, outcome, payload);
         }
@@ -168,7 +169,7 @@ impl Responses {
         while let Some(oldest) = self.inbound.first_entry().filter(|it| it.get().1 <= now) {
             transport.reply(oldest.remove().0.caller, Outcome::Unavailable, Bytes::new());
         }
-        for waiting in self.fenced.values_mut() {
+        for waiting in self.held.values_mut() {
             for late in waiting.extract_if(.., |it| it.deadline <= now) {
                 transport.reply(late.caller, late.outcome, late.payload);
             }
@@ -176,11 +177,11 @@ impl Responses {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        self.fenced.values().flatten().map(|it| it.deadline).min()
+        self.held.values().flatten().map(|it| it.deadline).min()
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.captured.is_empty() && !self.fenced.contains_key(&self.next_fence)
+        self.captured.is_empty() && !self.held.contains_key(&self.next_barrier)
     }
 }
 

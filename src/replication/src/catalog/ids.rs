@@ -32,8 +32,9 @@ impl Ids {
     }
 
     pub(crate) fn is_allocated(&self, id: u64) -> bool {
-        let (tag, counter) = (id >> 48, id >> 16 & u64::from(u32::MAX));
-        self.series.iter().any(|it| u64::from(it.0) == tag && counter <= u64::from(it.1))
+        let tag = id >> 48;
+        let counter = id >> 16 & u64::from(u32::MAX);
+        self.series.iter().any(|&(used, last)| u64::from(used) == tag && counter <= u64::from(last))
     }
 
     /// Whether the catalog has lost no entries since it allocated `id`.

@@ -72,7 +72,8 @@ impl Catalog {
 
     /// The member with this name, or else a removed server that still has replicas.
     pub fn server_named(&self, name: &str) -> Option<&Server> {
-        let leaving = self.records().filter(|it| !it.is_gone && self.load(it.id).replicas > 0);
+        let leaving =
+            self.records().filter(|server| !server.is_gone && self.load(server.id).replicas > 0);
         self.servers().chain(leaving).find(|server| server.profile.name == name)
     }
 
@@ -103,14 +104,16 @@ impl Catalog {
 
     /// The assignments after `cursor`, for work that takes several turns.
     pub(crate) fn after(&self, cursor: GroupId) -> impl Iterator<Item = &Rc<Assignment>> {
-        self.assignments.range((Bound::Excluded(cursor), Bound::Unbounded)).map(|(_, it)| it)
+        self.assignments
+            .range((Bound::Excluded(cursor), Bound::Unbounded))
+            .map(|(_, assignment)| assignment)
     }
 
     /// The keys of all records.
     pub(crate) fn keys(&self) -> impl Iterator<Item = Vec<u8>> {
         let assignments = self.assignments.keys().map(|group| Record::Assignment(*group, None));
         let servers = self.servers.keys().map(|node| Record::Server(*node, None));
-        assignments.chain(servers).chain([Record::Header(Rc::default())]).map(|it| it.key())
+        assignments.chain(servers).chain([Record::Header(Rc::default())]).map(|record| record.key())
     }
 
     /// Applies a record, and returns the one that undoes it.
@@ -189,17 +192,17 @@ pub(crate) struct Header {
     pub(crate) epoch: u64,
 }
 
-/// The life cycle of a cluster. It only advances.
+/// The life cycle of a cluster. The phase never goes back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Phase {
     /// The founder waits for the initial members, and accepts no assignments.
     #[default]
     Forming,
-    /// It has never had an assignment, so it may still yield to another cluster.
+    /// The cluster has never had an assignment, so it may still yield to another cluster.
     Unused,
-    /// It has had an assignment.
+    /// The cluster has had an assignment.
     Used,
-    /// It has yielded instead. Its members start over.
+    /// The cluster has yielded to another one before its first assignment. Its members start over.
     Dissolved,
 }
 

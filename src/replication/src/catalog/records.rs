@@ -10,13 +10,13 @@ use crate::group::{GroupId, Member, NodeId, ReplicaId};
 /// A named group and the servers that hold it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
-    /// Its Raft group, for its whole life.
+    /// The id of the Raft group, which never changes.
     pub group: GroupId,
-    /// The scope of its name: the account.
+    /// The scope of `name`. JetStream uses the account.
     pub namespace: String,
-    /// Unique in its namespace.
+    /// The name, which is unique in its namespace.
     pub name: String,
-    /// Opaque.
+    /// The host's description of the group. This crate stores it without interpreting it.
     pub definition: Vec<u8>,
     /// Increases whenever the definition changes, from 1 and not always by 1.
     pub version: u64,
@@ -75,7 +75,7 @@ impl Assignment {
 pub struct Spec {
     /// The number of replicas, at least 1.
     pub replicas: usize,
-    /// On disk rather than in memory. It cannot change.
+    /// Whether the replicas are on disk rather than in memory. An update cannot change this.
     pub durable: bool,
     /// The bytes that each replica reserves on its server; 0 for none.
     pub reserved_bytes: u64,
@@ -88,14 +88,15 @@ pub struct Spec {
 /// One replica of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// Its identity and location.
+    /// The replica's identity and location.
     pub member: Member,
-    /// Its part in the reconfiguration in progress.
+    /// The replica's part in the reconfiguration in progress.
     pub stage: Stage,
-    /// Why it will never run again, if so.
+    /// Why the replica will never run again; `None` while it is intact.
     pub loss: Option<Loss>,
-    /// The boot id under which its server may create it. `None` while that server has been offline
-    /// since the placement, so that it is certain not to have run when the server returns.
+    /// The boot id under which the replica's server may create it. `None` while that server has
+    /// been offline since the placement, so the replica is certain not to have run when the server
+    /// returns.
     #[serde(with = "none_as_zero")]
     pub(crate) boot: Option<NonZeroU64>,
 }
@@ -109,22 +110,23 @@ impl Replica {
 /// The part of a replica in a reconfiguration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// It is a voter and stays one.
+    /// The replica is a voter and stays one.
     Member,
-    /// It is being added.
+    /// The replica is being added.
     Joining,
-    /// It is being removed, and keeps its data until that has committed.
+    /// The replica is being removed, and keeps its data until that has committed.
     Leaving,
 }
 
 /// Why a replica will never run again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Loss {
-    /// Its data is gone: its server was wiped, or it was in memory and its server restarted.
+    /// The data is gone: the server was wiped, or the replica was in memory and the server
+    /// restarted.
     Wiped,
-    /// It has data, but may have forgotten votes or entries.
+    /// The replica has data, but may have forgotten votes or entries.
     Damaged,
-    /// An operator removed it, or its server, while the server was offline.
+    /// An operator removed the replica, or its server, while the server was offline.
     Removed,
 }
 
@@ -151,9 +153,9 @@ pub enum DataLoss {
 /// How an epoch of a group starts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Seed {
-    /// Empty, with these voters. The first one campaigns.
+    /// The group starts empty, with these voters. The first one campaigns.
     Founders(Vec<Member>),
-    /// From the data of this replica, as the only voter.
+    /// The group continues from the data of this replica, which is the only voter.
     Survivor(ReplicaId),
 }
 
@@ -172,7 +174,8 @@ pub struct Profile {
     pub memory_bytes_max: u64,
     /// The most replicated groups that the server takes part in; 0 for no limit.
     pub ha_assets_max: usize,
-    /// A tag prefix in which the replicas of a group must differ. The metadata leader's applies.
+    /// A tag prefix in which the replicas of a group must differ. Placement uses the value that the
+    /// metadata leader has configured.
     pub unique_tag: String,
     /// The highest feature level that the host supports; see [`Catalog::level`](super::Catalog::level).
     pub level: u32,
@@ -181,25 +184,28 @@ pub struct Profile {
 /// A registered server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
-    /// Random, and persisted in its store.
+    /// The node id, which is random and persisted in the server's store.
     pub id: NodeId,
-    /// What it declared last.
+    /// The profile from the server's latest registration.
     pub profile: Profile,
-    /// Its number of shards.
+    /// The server's number of shards.
     pub shards: u32,
-    /// Whether it takes replicas.
+    /// Whether the server is a member, and whether it takes replicas.
     pub state: ServerState,
-    /// Whether its replicas are given up: it was replaced, or was offline when it was removed.
+    /// Whether the server's replicas are given up: it was replaced, or was offline when it was
+    /// removed.
     pub(crate) is_gone: bool,
-    /// Whether it has been assigned the replicas that were waiting for it when it registered.
+    /// Whether the server has been assigned the replicas that were waiting for it when it
+    /// registered.
     pub(crate) is_settled: bool,
-    /// Its last known boot id.
+    /// The server's last known boot id.
     pub(crate) boot: u64,
-    /// Its replica of the metadata group.
+    /// The server's replica of the metadata group.
     pub(crate) metadata: Member,
-    /// The highest catalog and protocol format that it supports.
+    /// The highest catalog and protocol format that the server supports.
     pub(crate) format: u32,
-    /// Whether it follows the catalog and takes replicas, but never votes in the metadata group.
+    /// Whether the server follows the catalog and takes replicas, but never votes in the metadata
+    /// group.
     #[serde(skip_serializing_if = "std::ops::Not::not", deserialize_with = "super::appended_flag")]
     pub is_observer: bool,
 }
@@ -207,15 +213,16 @@ pub struct Server {
 /// Whether a server takes replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerState {
-    /// It does.
+    /// The server is a member and takes replicas.
     Active,
-    /// It takes none until its replicas have been given new targets.
+    /// The server takes no replicas until those that it has have been given new targets.
     Evacuating,
-    /// An operator removed it. It may register again after a restart.
+    /// An operator removed the server. It may register again after a restart.
     Removed,
-    /// Another server has its name.
+    /// Another server has taken over this server's name.
     Replaced,
-    /// It was evacuated, and is the last choice until it restarts: it is probably being retired.
+    /// The server was evacuated. Until it restarts it is placement's last choice, because it is
+    /// probably being retired.
     Evacuated,
 }
 
@@ -236,11 +243,11 @@ impl ServerState {
 /// The replicas assigned to one server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Their number.
+    /// The number of replicas.
     pub replicas: usize,
-    /// Those of groups with more than one replica.
+    /// The number of intact replicas that belong to groups with more than one replica.
     pub ha_assets: usize,
-    /// The groups that it was chosen to lead first.
+    /// The number of groups that the server was chosen to lead first.
     pub leaders: usize,
     /// The bytes reserved on disk.
     pub store_bytes: u64,

@@ -81,7 +81,10 @@ impl Table {
         self.confirm();
         self.unread.extend(partition.take_changed_keys());
         let index = partition.committed();
-        if index < self.index.max(1) || partition.has_uncommitted() || partition.is_importing() {
+        if index < self.index.max(1)
+            || partition.has_uncommitted()
+            || partition.has_partial_snapshot()
+        {
             return false;
         }
         self.index = index;
@@ -92,8 +95,8 @@ impl Table {
         true
     }
 
-    /// Takes the uncommitted mutations out of the catalog, when the leadership ends. Those that
-    /// commit after all are read back.
+    /// Takes the uncommitted mutations out of the catalog when the leadership ends. Their keys are
+    /// marked unread, so mutations that commit after all are read back.
     pub(crate) fn abandon(&mut self) {
         self.confirm();
         while let Some((_, change)) = self.uncommitted.pop_back() {
@@ -138,7 +141,7 @@ impl Table {
         }
     }
 
-    /// Mutates the table. Only the serving leader may.
+    /// Mutates the table and the catalog. Only the serving leader may call this.
     pub(crate) fn write(&mut self, new: Record) {
         let partition = self.partition.clone().expect("the leader has a partition");
         match new.encode_value() {
@@ -149,6 +152,7 @@ impl Table {
         self.uncommitted.push_back((partition.ticket(), Change { old, new }));
     }
 
+    /// Moves the leader's mutations that have committed from `uncommitted` to `committed`.
     fn confirm(&mut self) {
         let committed = self.committed_ticket();
         let count = self.uncommitted.partition_point(|(ticket, _)| *ticket <= committed);

@@ -70,7 +70,8 @@ impl Controller<'_> {
         if assignment.definition != definition {
             assignment.version = self.next_version(assignment.version);
         }
-        (assignment.definition, assignment.spec) = (definition, spec);
+        assignment.definition = definition;
+        assignment.spec = spec;
         self.save(assignment);
         Ok(())
     }
@@ -82,7 +83,8 @@ impl Controller<'_> {
     }
 
     pub(crate) fn purge(&mut self, namespace: &str) -> Result<(), Error> {
-        let groups: Vec<_> = self.catalog().list(namespace).map(|it| it.group).collect();
+        let groups: Vec<_> =
+            self.catalog().list(namespace).map(|assignment| assignment.group).collect();
         groups.into_iter().try_for_each(|group| self.delete(group))
     }
 
@@ -100,8 +102,10 @@ impl Controller<'_> {
         spec.tags.extend_from_slice(tags);
         let (cluster, nodes) = match self.replace(&assignment, &spec, from) {
             Err(Error::Placement(error)) => {
-                let local =
-                    self.catalog().servers().filter(|it| it.profile.cluster == assignment.cluster);
+                let local = self
+                    .catalog()
+                    .servers()
+                    .filter(|server| server.profile.cluster == assignment.cluster);
                 let local: Vec<_> = local.map(|server| server.id).collect();
                 self.placement(&spec, &local)
                     .select_anywhere(&assignment.cluster)
@@ -118,7 +122,9 @@ impl Controller<'_> {
         let mut assignment = self.assignment(group)?;
         let Origin { spec, cluster, mut nodes } =
             assignment.origin.take().ok_or(Error::NotReconfiguring)?;
-        nodes.retain(|node| self.catalog().server(*node).is_some_and(|it| it.state.is_member()));
+        nodes.retain(|node| {
+            self.catalog().server(*node).is_some_and(|server| server.state.is_member())
+        });
         assignment.spec = Spec { reserved_bytes: assignment.spec.reserved_bytes, ..spec };
         assignment.cluster = cluster;
         self.retarget(&mut assignment, &nodes);
@@ -138,15 +144,17 @@ impl Controller<'_> {
     pub(crate) fn remove_peer(&mut self, group: GroupId, node: NodeId) -> Result<(), Error> {
         let mut assignment = self.assignment(group)?;
         let name = |node| self.catalog().server(node).map(|server| &server.profile.name);
-        let is_lost_there = |it: &Replica| it.loss.is_some() && name(it.member.node) == name(node);
+        let is_lost_there =
+            |replica: &Replica| replica.loss.is_some() && name(replica.member.node) == name(node);
         let was_lost = assignment.replicas.iter().any(is_lost_there);
         if !was_lost && self.peers.is_online(node) {
             return self.evacuate_peer(group, node);
         }
         if !self.peers.is_online(node) && assignment.replica_on(node).is_some() {
             // Without a replacement, only a group that has no quorum may shrink.
-            let is_online =
-                |it: &&Replica| it.loss.is_none() && self.peers.is_online(it.member.node);
+            let is_online = |replica: &&Replica| {
+                replica.loss.is_none() && self.peers.is_online(replica.member.node)
+            };
             let has_quorum =
                 2 * assignment.replicas.iter().filter(is_online).count() > assignment.spec.replicas;
             if has_quorum && target_nodes(&assignment).contains(&node) {
@@ -170,18 +178,20 @@ impl Controller<'_> {
     }
 
     pub(crate) fn evacuate_server(&mut self, node: NodeId) -> Result<(), Error> {
-        let server = self.catalog().server(node).filter(|it| it.state.is_member());
+        let server = self.catalog().server(node).filter(|server| server.state.is_member());
         let server = server.ok_or(Error::NotMember)?.clone();
         self.change_server(Server { state: ServerState::Evacuating, ..server });
         Ok(())
     }
 
     pub(crate) fn remove_server(&mut self, node: NodeId) -> Result<(), Error> {
-        let server = self.catalog().server(node).filter(|it| !it.is_gone);
+        let server = self.catalog().server(node).filter(|server| !server.is_gone);
         let server = server.ok_or(Error::NotMember)?.clone();
         let others = || self.catalog().electable().filter(|other| other.id != node);
         let online = others().filter(|other| self.peers.is_online(other.id)).count();
-        let silent_voters = others().filter(|it| self.votes(it) && !self.peers.is_online(it.id));
+        let silent_voters =
+            others().filter(|server| self.votes(server) && !self.peers.is_online(server.id));
+        // The online servers can all become voters, and must outnumber the voters that are silent.
         if online <= silent_voters.count() {
             return Err(Error::NoQuorum);
         }
@@ -191,10 +201,14 @@ impl Controller<'_> {
     }
 
     fn assignment(&self, group: GroupId) -> Result<Assignment, Error> {
-        self.catalog().get(group).map(|it| Assignment::clone(it)).ok_or(Error::NotFound)
+        self.catalog()
+            .get(group)
+            .map(|assignment| Assignment::clone(assignment))
+            .ok_or(Error::NotFound)
     }
 
-    /// A standalone server ignores placement constraints, as nats-server does.
+    /// Chooses the cluster and the servers of a new group. A standalone server ignores placement
+    /// constraints, as nats-server does.
     fn place(&self, spec: &Spec, preferred: Option<&str>) -> Result<(String, Vec<NodeId>), Error> {
         let own = self.peers.own();
         if spec.replicas == 0 {
@@ -225,13 +239,13 @@ impl Controller<'_> {
             })
         };
         let mut kept: Vec<_> = assignment.target().filter(may_stay).collect();
-        kept.sort_by_key(|it| {
-            let node = it.member.node;
-            (self.peers.is_suspect(node), it.stage != Stage::Member, Some(node) != leader)
+        kept.sort_by_key(|replica| {
+            let node = replica.member.node;
+            (self.peers.is_suspect(node), replica.stage != Stage::Member, Some(node) != leader)
         });
         let mut nodes = Vec::new();
-        for server in kept.iter().filter_map(|it| self.catalog().server(it.member.node)) {
-            // The old tags may have suspended the rule.
+        for server in kept.iter().filter_map(|replica| self.catalog().server(replica.member.node)) {
+            // The old tags may have suspended the `unique_tag` rule, so a move checks it again.
             if nodes.len() < spec.replicas && (!moves || placement.is_unique(server, &nodes)) {
                 nodes.push(server.id);
             }
@@ -269,9 +283,11 @@ impl Controller<'_> {
         staying.try_for_each(|node| self.check_space(spec, *node, growth))
     }
 
-    /// Compares reservations only: what the server stores may be this very group's.
+    /// Checks that `node` can reserve `bytes` more. Only reservations are compared, because the
+    /// bytes that the server stores may belong to this very group.
     fn check_space(&self, spec: &Spec, node: NodeId, bytes: u64) -> Result<(), Error> {
-        let (server, load) = (self.catalog().server(node), self.catalog().load(node));
+        let server = self.catalog().server(node);
+        let load = self.catalog().load(node);
         let free = server.map_or(0, |Server { profile, .. }| match spec.durable {
             true => profile.store_bytes_max.saturating_sub(load.store_bytes),
             false => profile.memory_bytes_max.saturating_sub(load.memory_bytes),
@@ -294,7 +310,7 @@ impl Controller<'_> {
 }
 
 fn give_up(assignment: &mut Assignment, is_gone: impl Fn(NodeId) -> bool) {
-    for replica in assignment.replicas.iter_mut().filter(|it| is_gone(it.member.node)) {
+    for replica in assignment.replicas.iter_mut().filter(|replica| is_gone(replica.member.node)) {
         replica.loss = Some(Loss::Removed);
     }
 }

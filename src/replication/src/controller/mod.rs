@@ -34,7 +34,7 @@ pub(crate) struct State {
     needs_scan: bool,
     /// The version of the peers that the registry was last compared with.
     peers_version: Option<u64>,
-    /// The servers that could take replicas at that time.
+    /// The servers that could take replicas as of `peers_version`.
     writable: Vec<NodeId>,
     next_tick: Time,
     /// The next slot of each server, which spreads its replicas over its shards.
@@ -112,8 +112,11 @@ impl Controller<'_> {
                 complete(&mut assignment);
             }
             Report::Lost(id, loss) => {
-                let mut intact = assignment.replicas.iter_mut().filter(|it| it.loss.is_none());
-                let Some(replica) = intact.find(|it| it.member.replica == id) else { return };
+                let mut intact =
+                    assignment.replicas.iter_mut().filter(|replica| replica.loss.is_none());
+                let Some(replica) = intact.find(|replica| replica.member.replica == id) else {
+                    return;
+                };
                 replica.loss = Some(loss);
             }
             Report::Position(replica, position) => {
@@ -149,7 +152,7 @@ impl Controller<'_> {
     }
 
     fn offline_servers(&self) -> impl Iterator<Item = NodeId> {
-        self.catalog().servers().map(|server| server.id).filter(|it| !self.peers.is_online(*it))
+        self.catalog().servers().map(|server| server.id).filter(|node| !self.peers.is_online(*node))
     }
 }
 

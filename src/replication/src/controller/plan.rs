@@ -28,13 +28,16 @@ impl Controller<'_> {
     pub(super) fn found(&mut self, assignment: &mut Assignment, nodes: &[NodeId]) {
         let replicas = nodes.iter().map(|node| self.new_replica(*node, Stage::Member));
         assignment.replicas = replicas.collect();
-        assignment.seed = Seed::Founders(assignment.replicas.iter().map(|it| it.member).collect());
+        assignment.seed =
+            Seed::Founders(assignment.replicas.iter().map(|replica| replica.member).collect());
         assignment.is_formed = false;
     }
 
     /// Writes an assignment, with a new revision if its target has changed.
     pub(super) fn save(&mut self, mut assignment: Assignment) {
-        let members = |it: &Assignment| it.target().map(|it| it.member).collect::<Vec<_>>();
+        let members = |assignment: &Assignment| {
+            assignment.target().map(|replica| replica.member).collect::<Vec<_>>()
+        };
         let old = self.catalog().get(assignment.group);
         if old.is_none_or(|old| members(old) != members(&assignment)) {
             assignment.revision = self.next_version(assignment.revision);

@@ -70,8 +70,9 @@ impl Recoveries {
 
 impl Controller<'_> {
     pub(super) fn track_recovery(&mut self, assignment: &Assignment) {
-        let lost = assignment.replicas.iter().filter(|it| it.loss.is_some()).count();
-        let former = assignment.replicas.iter().filter(|it| it.stage != Stage::Joining).count();
+        let lost = assignment.replicas.iter().filter(|replica| replica.loss.is_some()).count();
+        let former =
+            assignment.replicas.iter().filter(|replica| replica.stage != Stage::Joining).count();
         if lost == 0 {
             return self.state.recoveries.cancel(assignment.group);
         }
@@ -89,8 +90,11 @@ impl Controller<'_> {
                 continue;
             };
             self.state.recoveries.schedule(group, self.now + PROBE_INTERVAL);
-            for member in
-                assignment.replicas.iter().filter(|it| it.may_have_data()).map(|it| it.member)
+            for member in assignment
+                .replicas
+                .iter()
+                .filter(|replica| replica.may_have_data())
+                .map(|replica| replica.member)
             {
                 let Some(server) = self.catalog().server(member.node) else { continue };
                 let to =
@@ -111,7 +115,8 @@ impl Controller<'_> {
             return;
         }
         round.positions.insert(id, position);
-        let (mut assignment, nodes) = (current.clone(), target_nodes(current));
+        let mut assignment = current.clone();
+        let nodes = target_nodes(current);
         match judge(current, &round.positions) {
             Verdict::Wait => return,
             Verdict::Blocked if std::mem::replace(&mut round.has_warned, true) => return,
@@ -158,67 +163,82 @@ impl Controller<'_> {
         assignment.replicas.retain(|other| other.member.replica != survivor);
         self.begin_epoch(assignment);
         replica.member.replica = ReplicaId(self.allocate(0));
-        (replica.stage, replica.loss) = (Stage::Member, None);
+        replica.stage = Stage::Member;
+        replica.loss = None;
         assignment.seed = Seed::Survivor(replica.member.replica);
         assignment.replicas = vec![replica];
         self.retarget(assignment, &nodes);
     }
 
-    /// Replicas that could not be consulted keep their data: their servers may yet come back.
+    /// Raises the group's epoch. Durable replicas that could not be consulted are recorded as
+    /// abandoned and keep their data, because their servers may yet come back.
     fn begin_epoch(&self, assignment: &mut Assignment) {
-        let is_unreachable = |it: &&Replica| {
-            let node = it.member.node;
-            let is_away = it.loss == Some(Loss::Removed)
+        let is_unreachable = |replica: &&Replica| {
+            let node = replica.member.node;
+            let is_away = replica.loss == Some(Loss::Removed)
                 || !self.peers.is_online(node)
                 || self.catalog().server(node).is_none_or(|server| server.is_gone);
             assignment.spec.durable && is_away
         };
-        let unreachable: Vec<_> =
-            assignment.replicas.iter().filter(is_unreachable).map(|it| it.member).collect();
+        let unreachable: Vec<_> = assignment
+            .replicas
+            .iter()
+            .filter(is_unreachable)
+            .map(|replica| replica.member)
+            .collect();
         assignment.abandoned.extend(unreachable);
         assignment.abandoned.drain(..assignment.abandoned.len().saturating_sub(ABANDONED_MAX));
         assignment.epoch = self.next_version(assignment.epoch);
-        (assignment.origin, assignment.may_force) = (None, false);
+        assignment.origin = None;
+        assignment.may_force = false;
     }
 }
 
+/// Decides how a group with lost replicas continues, given the responses to the probes.
 fn judge(assignment: &Assignment, positions: &Positions) -> Verdict {
     let replicas = &assignment.replicas;
     // A silent replica may be the only one that has an acknowledged write.
-    if replicas.iter().any(|it| it.may_have_data() && !positions.contains_key(&it.member.replica)) {
+    if replicas
+        .iter()
+        .any(|replica| replica.may_have_data() && !positions.contains_key(&replica.member.replica))
+    {
         return Verdict::Wait;
     }
     let is_only_copy = assignment.spec.replicas == 1 && assignment.origin.is_none();
     let may_lose = is_only_copy || !assignment.spec.durable || assignment.may_force;
     let states = || positions.iter().filter_map(|(id, position)| Some((*id, position.as_ref()?)));
-    let is_intact = |id: &ReplicaId| assignment.replica(*id).is_some_and(|it| it.loss.is_none());
-    let Some((survivor, best)) = states().max_by_key(|(id, it)| (it.last, is_intact(id))) else {
+    let is_intact =
+        |id: &ReplicaId| assignment.replica(*id).is_some_and(|replica| replica.loss.is_none());
+    let Some((survivor, best)) =
+        states().max_by_key(|(id, position)| (position.last, is_intact(id)))
+    else {
         // The replicas that are not lost are then successors, which have received nothing.
-        let is_wiped = replicas.iter().all(|it| it.loss.is_none_or(|loss| loss == Loss::Wiped));
+        let is_wiped =
+            replicas.iter().all(|replica| replica.loss.is_none_or(|loss| loss == Loss::Wiped));
         return if may_lose || is_wiped { Verdict::RestartEmpty } else { Verdict::Blocked };
     };
     let intact = |voters: &[ReplicaId]| voters.iter().filter(|id| is_intact(id)).count();
     let survivors = || states().filter(|(id, _)| is_intact(id));
-    let latest = survivors().max_by_key(|(_, it)| it.applied);
+    let latest = survivors().max_by_key(|(_, position)| position.applied);
     if let Some((_, Position { voters, .. })) = latest {
         let mut halves = voters.iter().filter(|voters| !voters.is_empty());
+        // Each half of the configuration still has an intact majority, so Raft can recover alone.
         if halves.clone().all(|voters| 2 * intact(voters) > voters.len()) {
             return Verdict::Wait;
         }
         // Half of the voters intersect every quorum, so one of them has each committed entry.
         let complete =
-            |voters: &[ReplicaId]| survivors().filter(|it| voters.contains(&it.0)).count();
+            |voters: &[ReplicaId]| survivors().filter(|(id, _)| voters.contains(&id)).count();
         if halves.all(|voters| 2 * complete(voters) >= voters.len())
-            && let Some((survivor, _)) = survivors().max_by_key(|(_, it)| it.last)
+            && let Some((survivor, _)) = survivors().max_by_key(|(_, position)| position.last)
         {
             return Verdict::Force { survivor, is_lossless: true };
         }
     }
     let has_no_later_entries = |replica: &Replica| match replica.loss {
         None | Some(Loss::Wiped) => true,
-        Some(Loss::Damaged) => {
-            states().any(|(id, it)| id == replica.member.replica && it.last_seen <= best.last)
-        }
+        Some(Loss::Damaged) => states()
+            .any(|(id, position)| id == replica.member.replica && position.last_seen <= best.last),
         Some(Loss::Removed) => false,
     };
     let is_most_up_to_date = is_intact(&survivor) && replicas.iter().all(has_no_later_entries);
@@ -230,4 +250,5 @@ fn judge(assignment: &Assignment, positions: &Positions) -> Verdict {
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const PROBES_PER_TURN: usize = 256;
+/// The most abandoned partitions that an assignment records. The oldest are dropped first.
 const ABANDONED_MAX: usize = 16;

@@ -22,11 +22,19 @@ impl Controller<'_> {
     pub(crate) fn metadata_target(&self) -> Target {
         let voters = self.choose_voters();
         // A server that was given up serves its old replicas until it learns of that.
-        let learners =
-            self.catalog().records().filter(|it| !it.is_gone || self.peers.is_online(it.id));
-        let learners =
-            learners.map(|it| it.metadata).filter(|member| !voters.contains(member)).collect();
-        Target { version: self.table.partition().map_or(0, |it| it.committed()), voters, learners }
+        let learners = self
+            .catalog()
+            .records()
+            .filter(|server| !server.is_gone || self.peers.is_online(server.id));
+        let learners = learners
+            .map(|server| server.metadata)
+            .filter(|member| !voters.contains(member))
+            .collect();
+        Target {
+            version: self.table.partition().map_or(0, |partition| partition.committed()),
+            voters,
+            learners,
+        }
     }
 
     pub(super) fn update_registry(&mut self) {
@@ -43,7 +51,8 @@ impl Controller<'_> {
         self.state.writable = writable;
     }
 
-    /// Every assignment has now been reviewed since the last change of the registry.
+    /// Settles the servers and completes evacuations, now that every assignment has been reviewed
+    /// since the last change of the registry.
     pub(super) fn on_scan_complete(&mut self) {
         for mut server in self.catalog().records().cloned().collect::<Vec<_>>() {
             server.is_settled = true;
@@ -109,7 +118,7 @@ impl Controller<'_> {
         self.change_server(server);
     }
 
-    /// Replaces the member that has a new server's name. Returns false if that one is online, or
+    /// Replaces the member that has a new server's name. Returns false if that member is online, or
     /// belongs to another cluster.
     fn claim_name(&mut self, heartbeat: &Heartbeat) -> bool {
         let name = &heartbeat.profile.name;
@@ -122,7 +131,8 @@ impl Controller<'_> {
         true
     }
 
-    /// A holder that is online under another name is being renamed too, as in a swap.
+    /// Whether a member holds `name`. A holder that is online under another name does not count: it
+    /// is being renamed too, as when two servers swap names.
     fn is_name_taken(&self, name: &str) -> bool {
         self.holder_of(name).is_some_and(|holder| {
             self.peers.heartbeat(holder.id).is_none_or(|heartbeat| heartbeat.profile.name == name)
@@ -138,15 +148,16 @@ impl Controller<'_> {
     fn is_in_holders_cluster(&self, heartbeat: &Heartbeat) -> bool {
         self.holder_of(&heartbeat.profile.name).is_none_or(|holder| {
             let cluster = &holder.profile.cluster;
-            let mut others = self.catalog().servers().filter(|it| it.id != holder.id);
+            let mut others = self.catalog().servers().filter(|server| server.id != holder.id);
             let is_same = *cluster == heartbeat.profile.cluster;
             (holder.is_observer || !heartbeat.is_observer)
-                && (is_same || others.all(|it| it.profile.cluster != *cluster))
+                && (is_same || others.all(|server| server.profile.cluster != *cluster))
         })
     }
 
-    /// A removed server that was still handing its replicas over may come back with an empty store.
-    /// Its name then means the new member, so no operator could give the old identity up.
+    /// Gives up removed servers that have come back with an empty store while they were still
+    /// handing their replicas over. The name then refers to the new member, so no operator could
+    /// give up the old identity.
     fn replace_removed_servers(&mut self) {
         let is_replaced = |old: &&Server| {
             let has_successor = self.holder_of(&old.profile.name).is_some_and(|new| {
@@ -170,7 +181,7 @@ impl Controller<'_> {
                 && self.peers.offline_for(server.id, self.now) >= PRUNE_AFTER
         };
         let obsolete: Vec<_> =
-            self.catalog().records().filter(is_obsolete).map(|it| it.id).collect();
+            self.catalog().records().filter(is_obsolete).map(|server| server.id).collect();
         for node in obsolete {
             self.state.slots.remove(&node);
             self.table.write(Record::Server(node, None));
@@ -181,6 +192,8 @@ impl Controller<'_> {
         let mut header = self.catalog().header().clone();
         let epoch = self.peers.own().membership.map_or(0, |membership| membership.epoch);
         if header.epoch != epoch || header.ids == Ids::default() {
+            // A rescued catalog may have forgotten ids that it allocated, so it starts a new
+            // series.
             header.epoch = epoch;
             header.ids.start_series(self.state.rng.u16(..));
         }
@@ -193,16 +206,18 @@ impl Controller<'_> {
         // A forming cluster does not know its members yet.
         if self.is_ready() {
             let servers = || self.catalog().servers();
-            header.format = header.format.max(servers().map(|it| it.format).min().unwrap_or(0));
+            header.format =
+                header.format.max(servers().map(|server| server.format).min().unwrap_or(0));
             header.level =
-                header.level.max(servers().map(|it| it.profile.level).min().unwrap_or(0));
+                header.level.max(servers().map(|server| server.profile.level).min().unwrap_or(0));
         }
         self.table.put_header(header);
     }
 
     fn has_formed(&self) -> bool {
         let voters = self.catalog().servers().filter(|server| self.votes(server)).count();
-        let online = self.catalog().electable().filter(|it| self.peers.is_writable(it.id)).count();
+        let online =
+            self.catalog().electable().filter(|server| self.peers.is_writable(server.id)).count();
         voters >= online.min(VOTERS_MAX)
             && bootstrap::may_establish(self.peers, self.catalog(), self.now)
     }
@@ -217,9 +232,9 @@ impl Controller<'_> {
     fn choose_voters(&self) -> Vec<Member> {
         let is_absent = |node: NodeId| self.peers.offline_for(node, self.now) >= DEMOTE_AFTER;
         let (voting, mut spare): (Vec<_>, Vec<_>) =
-            self.catalog().electable().partition(|it| self.votes(it));
+            self.catalog().electable().partition(|server| self.votes(server));
         let (absent, mut voters): (Vec<_>, Vec<_>) =
-            voting.into_iter().partition(|it| is_absent(it.id));
+            voting.into_iter().partition(|server| is_absent(server.id));
         spare.retain(|server| self.peers.is_writable(server.id));
         while let Some(best) =
             (0..spare.len()).min_by_key(|at| voters_in_cluster(&voters, spare[*at]))
@@ -248,10 +263,13 @@ impl Controller<'_> {
 
 /// The number of voters in a server's cluster.
 fn voters_in_cluster(voters: &[&Server], server: &Server) -> usize {
-    voters.iter().filter(|it| it.profile.cluster == server.profile.cluster).count()
+    voters.iter().filter(|voter| voter.profile.cluster == server.profile.cluster).count()
 }
 
-/// Up to this size, the catalog survives the loss of any minority of the servers.
+/// The most voters in the metadata group. In a cluster up to this size, the catalog survives the
+/// loss of any minority of the servers.
 pub(crate) const VOTERS_MAX: usize = 15;
+/// How long a metadata voter may be offline before an online learner can take its place.
 const DEMOTE_AFTER: Duration = Duration::from_secs(10);
+/// How long a former member without replicas must be offline before its record is deleted.
 const PRUNE_AFTER: Duration = Duration::from_secs(60);

@@ -31,6 +31,7 @@ impl Controller<'_> {
         }
         assignment.may_force &= assignment.replicas.iter().any(|replica| replica.loss.is_some());
         let is_empty = !assignment.replicas.iter().any(Replica::may_have_data);
+        // The memory streams of a standalone server do not outlive the process.
         if is_empty && !assignment.spec.durable && self.is_standalone() {
             return self.table.write(Record::Assignment(assignment.group, None));
         }
@@ -74,7 +75,8 @@ impl Controller<'_> {
 
     /// Keeps the servers that may stay, and fills up as far as placement allows.
     fn choose_target(&self, assignment: &mut Assignment) -> Vec<NodeId> {
-        let (mut nodes, mut leaving) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut leaving = Vec::new();
         for node in assignment.target().filter_map(|replica| self.successor(replica)) {
             let state = self.catalog().server(node).map(|server| server.state);
             let list = if state.is_some_and(ServerState::takes_replicas) {
@@ -94,7 +96,8 @@ impl Controller<'_> {
         // Without a placement candidate, an evacuated server keeps its replica. A removed server
         // keeps it only if it is the last.
         for node in leaving {
-            let is_member = self.catalog().server(node).is_some_and(|it| it.state.is_member());
+            let is_member =
+                self.catalog().server(node).is_some_and(|server| server.state.is_member());
             if nodes.is_empty() || (is_member && nodes.len() < assignment.spec.replicas) {
                 nodes.push(node);
             }
@@ -107,8 +110,10 @@ impl Controller<'_> {
     }
 
     fn fill(&self, assignment: &Assignment, nodes: &mut Vec<NodeId>) {
-        let is_leaving = |it: &&Replica| it.loss.is_none() && it.stage == Stage::Leaving;
-        let leaving = assignment.replicas.iter().filter(is_leaving).map(|it| it.member.node);
+        let is_leaving =
+            |replica: &&Replica| replica.loss.is_none() && replica.stage == Stage::Leaving;
+        let leaving =
+            assignment.replicas.iter().filter(is_leaving).map(|replica| replica.member.node);
         let excluded: Vec<_> = leaving.chain(self.offline_servers()).collect();
         let placement = self.placement(&assignment.spec, &excluded);
         while nodes.len() < assignment.spec.replicas {
@@ -119,7 +124,8 @@ impl Controller<'_> {
         }
     }
 
-    /// The server that takes a replica's place: its own, or the one that has replaced that.
+    /// The server that takes a replica's place: the replica's own server, or the server that has
+    /// replaced it.
     fn successor(&self, replica: &Replica) -> Option<NodeId> {
         let server = self.catalog().server(replica.member.node)?;
         match (server.state, replica.loss) {

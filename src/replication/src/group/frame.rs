@@ -1,7 +1,7 @@
 //! Frames: messages batched and fragmented for the transport.
 //!
 //! A frame is a version byte, a postcard [`Header`], and fragments. A fragment is a byte with its
-//! lane and the flags `FIRST` and `LAST`, a little-endian `u32` length, and that many bytes.
+//! priority and the flags `FIRST` and `LAST`, a little-endian `u32` length, and that many bytes.
 
 use std::collections::VecDeque;
 
@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Address, DiskHealth};
 
-/// Messages are ordered within a lane. Earlier lanes overtake later ones.
+/// The priority class of a message. Messages keep their order within a class, and earlier classes
+/// overtake later ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lane {
+pub(super) enum Priority {
     /// Heartbeats, votes and acknowledgements.
     Control,
     /// Log entries.
@@ -21,11 +22,12 @@ pub(super) enum Lane {
     Bulk,
 }
 
-impl Lane {
+impl Priority {
     pub(super) const ALL: [Self; 3] = [Self::Control, Self::Entries, Self::Bulk];
 }
 
-/// Describes the sender. A frame without fragments is a heartbeat.
+/// The start of a frame, which describes the sending shard. A frame without fragments is a
+/// heartbeat.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) from: Address,
@@ -55,7 +57,7 @@ impl Header {
     }
 }
 
-/// The outgoing messages of one lane. Large parts are shared with the log, not copied.
+/// The outgoing messages of one priority. Large parts are shared with the log, not copied.
 #[derive(Default)]
 pub(super) struct Queue {
     parts: VecDeque<Bytes>,
@@ -70,7 +72,7 @@ impl Queue {
         self.lengths.is_empty()
     }
 
-    /// The bytes that it would take in frames.
+    /// The bytes that the queued messages would take in frames.
     pub(super) fn bytes(&self) -> usize {
         self.bytes + self.lengths.len() * FRAGMENT_HEADER_BYTES
     }
@@ -86,7 +88,7 @@ impl Queue {
     }
 
     /// Moves messages into `frame` until it has `frame_bytes`.
-    pub(super) fn fill(&mut self, lane: Lane, frame: &mut Vec<u8>, frame_bytes: usize) {
+    pub(super) fn fill(&mut self, priority: Priority, frame: &mut Vec<u8>, frame_bytes: usize) {
         while let Some(&length) = self.lengths.front() {
             let free = frame_bytes.saturating_sub(frame.len() + FRAGMENT_HEADER_BYTES);
             // A message that fits the next frame waits for it, which saves the receiver a copy.
@@ -96,7 +98,7 @@ impl Queue {
             let taken = length.min(free);
             let first = if self.is_mid_message { 0 } else { FIRST };
             self.is_mid_message = taken < length;
-            frame.push(lane as u8 | first | if self.is_mid_message { 0 } else { LAST });
+            frame.push(priority as u8 | first | if self.is_mid_message { 0 } else { LAST });
             frame.extend(u32::try_from(taken).expect("frames are small").to_le_bytes());
             self.copy(taken, frame);
             if self.is_mid_message {
@@ -122,33 +124,36 @@ impl Queue {
     }
 }
 
-/// The partly received message of each lane.
+/// The partly received message of each priority.
 #[derive(Default)]
-pub(super) struct Reassembly([Option<Vec<u8>>; Lane::ALL.len()]);
+pub(super) struct Reassembly([Option<Vec<u8>>; Priority::ALL.len()]);
 
 impl Reassembly {
     /// Appends the messages that `fragments` complete. Stops at the first malformed fragment.
     pub(super) fn parse(&mut self, mut fragments: Bytes, messages: &mut Vec<Bytes>) {
         let frame_bytes = fragments.len();
         while fragments.len() >= FRAGMENT_HEADER_BYTES {
-            let (flags, length) = (fragments.get_u8(), fragments.get_u32_le() as usize);
+            let flags = fragments.get_u8();
+            let length = fragments.get_u32_le() as usize;
             if length > fragments.len() {
                 return;
             }
             let data = fragments.split_to(length);
-            let Some(&lane) = Lane::ALL.get(usize::from(flags & LANE)) else { return };
-            let partial = &mut self.0[lane as usize];
+            let Some(&priority) = Priority::ALL.get(usize::from(flags & PRIORITY_MASK)) else {
+                return;
+            };
+            let partial = &mut self.0[priority as usize];
             if flags & FIRST != 0 && flags & LAST != 0 {
                 *partial = None;
                 // A small message that is retained must not pin a large frame.
-                let must_copy = lane != Lane::Control && length < frame_bytes / 4;
+                let must_copy = priority != Priority::Control && length < frame_bytes / 4;
                 messages.push(if must_copy { Bytes::copy_from_slice(&data) } else { data });
                 continue;
             }
             if flags & FIRST != 0 {
                 *partial = Some(Vec::new());
             }
-            partial.take_if(|message| message.len() + length > message_bytes_max(lane));
+            partial.take_if(|message| message.len() + length > message_bytes_max(priority));
             if let Some(message) = partial {
                 message.extend_from_slice(&data);
             }
@@ -159,18 +164,18 @@ impl Reassembly {
     }
 }
 
-const fn message_bytes_max(lane: Lane) -> usize {
-    match lane {
-        Lane::Control | Lane::Bulk => 16 << 20,
+const fn message_bytes_max(priority: Priority) -> usize {
+    match priority {
+        Priority::Control | Priority::Bulk => 16 << 20,
         // One entry holds all changes of a turn, which may include an atomic batch.
-        Lane::Entries => 2 << 30,
+        Priority::Entries => 2 << 30,
     }
 }
 
 const VERSION: u8 = 1;
 const HEADER_BYTES_MAX: usize = 48;
 const FRAGMENT_HEADER_BYTES: usize = 5;
-const LANE: u8 = 3;
+const PRIORITY_MASK: u8 = 3;
 const FIRST: u8 = 0x40;
 const LAST: u8 = 0x80;
 /// The smallest frame size in which a fragment always fits.

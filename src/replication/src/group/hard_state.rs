@@ -11,12 +11,13 @@ pub(super) struct HardState {
     pub(super) identity: Identity,
     pub(super) term: u64,
     pub(super) vote: u64,
-    /// A lower bound of the commit index, never ahead of the entries written before it.
+    /// A lower bound of the commit index. It never exceeds the entries that were written before
+    /// this state.
     pub(super) commit: u64,
     /// False until a replica that joins an existing group has a durable snapshot.
     pub(super) has_joined: bool,
     /// The lowest index that a snapshot may have. The log, which a snapshot replaces, holds nothing
-    /// committed beyond it, and a partial import holds nothing newer.
+    /// committed beyond this index, and a partly installed snapshot holds nothing newer.
     pub(super) snapshot_index_min: u64,
     /// The founding or forced membership. It holds until the partition has a later one.
     pub(super) membership: Membership,

@@ -9,7 +9,7 @@ use std::mem;
 use bytes::Bytes;
 use ring::Time;
 
-use super::frame::{FRAME_BYTES_MIN, Header, Lane, Queue, Reassembly};
+use super::frame::{FRAME_BYTES_MIN, Header, Priority, Queue, Reassembly};
 use super::{Address, Config, DiskHealth, Member, NodeId};
 
 pub(super) struct Links {
@@ -29,7 +29,7 @@ pub(super) struct Links {
 
 #[derive(Clone, Copy, Default)]
 struct Node {
-    /// 0 while unknown.
+    /// The server's shard count, or 0 while it is unknown.
     shards: u32,
     /// The bytes per turn that the transport takes, if it has a limit.
     credit: Option<usize>,
@@ -37,12 +37,12 @@ struct Node {
 
 #[derive(Default)]
 struct Link {
-    queues: [Queue; LANES],
+    queues: [Queue; PRIORITIES],
     reassembly: Reassembly,
     /// The last header received, and when.
     remote: Option<(Header, Time)>,
     sequence: u64,
-    /// A local group has a member there.
+    /// A local group has a member on the remote shard.
     is_watched: bool,
     is_down: bool,
     silent_ticks: u32,
@@ -85,7 +85,8 @@ impl Links {
         }
     }
 
-    /// Shard 0 stands in while the shard count is unknown; its heartbeat reveals the count.
+    /// The shard that hosts a member. Shard 0 stands in while the server's shard count is unknown;
+    /// its heartbeat reveals the count.
     pub(super) fn address(&self, member: &Member) -> Address {
         let shards = self.nodes.get(&member.node).map_or(1, |node| node.shards);
         Address { node: member.node, shard: crate::catalog::shard_of(member.partition, shards) }
@@ -111,7 +112,8 @@ impl Links {
 
     /// Announces this shard's condition at once.
     pub(super) fn set_condition(&mut self, health: DiskHealth, is_leaving: bool) {
-        (self.local.health, self.local.is_leaving) = (health, is_leaving);
+        self.local.health = health;
+        self.local.is_leaving = is_leaving;
         let active = self.links.iter().filter(|(_, link)| link.is_active());
         self.pending.extend(active.map(|(address, _)| *address));
     }
@@ -126,7 +128,7 @@ impl Links {
         if self.nodes.entry(node).or_default().credit.replace(bytes) == Some(0) && bytes > 0 {
             self.is_relieved = true;
             let waiting =
-                self.links.range(shards_of(node)).filter(|(_, link)| link.bytes(LANES) > 0);
+                self.links.range(shards_of(node)).filter(|(_, link)| link.bytes(PRIORITIES) > 0);
             self.pending.extend(waiting.map(|(address, _)| *address));
         }
     }
@@ -141,10 +143,15 @@ impl Links {
     }
 
     /// Queues a message to a member, and watches its shard from now on.
-    pub(super) fn send_to(&mut self, to: &Member, lane: Lane, parts: impl Iterator<Item = Bytes>) {
+    pub(super) fn send_to(
+        &mut self,
+        to: &Member,
+        priority: Priority,
+        parts: impl Iterator<Item = Bytes>,
+    ) {
         let address = self.address(to);
         self.watch(address);
-        let queue = &mut self.links.entry(address).or_default().queues[lane as usize];
+        let queue = &mut self.links.entry(address).or_default().queues[priority as usize];
         if queue.bytes() < QUEUE_BYTES_MAX {
             queue.push(parts);
             self.pending.insert(address);
@@ -154,7 +161,9 @@ impl Links {
     pub(super) fn watch(&mut self, address: Address) {
         let link = self.links.entry(address).or_default();
         if !link.is_watched {
-            (link.is_watched, link.is_down, link.silent_ticks) = (true, false, 0);
+            link.is_watched = true;
+            link.is_down = false;
+            link.silent_ticks = 0;
             self.needs_ticks = true;
         }
     }
@@ -163,7 +172,7 @@ impl Links {
     pub(super) fn retain(&mut self, needed: &BTreeSet<Address>) {
         self.links.retain(|address, link| {
             link.is_watched &= needed.contains(address);
-            link.is_watched || link.silent_ticks < UNUSED_TICKS || link.bytes(LANES) > 0
+            link.is_watched || link.silent_ticks < UNUSED_TICKS || link.bytes(PRIORITIES) > 0
         });
         for address in needed {
             self.watch(*address);
@@ -190,6 +199,7 @@ impl Links {
                 && previous.sequence.checked_add(1) == Some(header.sequence)
         });
         if !is_in_order {
+            // A frame was lost or the sender restarted, so partial messages cannot be completed.
             link.reassembly = Reassembly::default();
         }
         let health = previous.map_or(DiskHealth::Ok, |previous| previous.health);
@@ -199,7 +209,9 @@ impl Links {
         if mem::take(&mut link.is_down) || !is_in_order || has_new_health {
             self.changed.insert(from.node);
         }
-        if header.wants_heartbeats && previous.is_none_or(|it| it.boot_id != header.boot_id) {
+        if header.wants_heartbeats
+            && previous.is_none_or(|previous| previous.boot_id != header.boot_id)
+        {
             self.pending.insert(from);
         }
         link.silent_ticks = 0;
@@ -245,21 +257,22 @@ impl Links {
 
     pub(super) fn take_frames(&mut self, frames: &mut Vec<(Address, Bytes)>) {
         for address in mem::take(&mut self.pending) {
-            let (lanes, credit) = match self.credit(address.node) {
+            // Without credit only control messages leave, so that heartbeats and votes still flow.
+            let (classes, credit) = match self.credit(address.node) {
                 0 => (1, usize::MAX),
-                credit => (LANES, credit),
+                credit => (PRIORITIES, credit),
             };
             // Only a whole frame counts as a heartbeat, so a slow link needs small ones.
             let frame_bytes = (credit / FRAMES_PER_TURN).clamp(FRAME_BYTES_MIN, self.frame_bytes);
             let Some(link) = self.links.get_mut(&address) else { continue };
             let was_congested = link.is_congested();
             for _ in 0..FRAMES_PER_TURN {
-                frames.push((address, link.take_frame(self.local, lanes, frame_bytes)));
-                if link.bytes(lanes) == 0 {
+                frames.push((address, link.take_frame(self.local, classes, frame_bytes)));
+                if link.bytes(classes) == 0 {
                     break;
                 }
             }
-            if link.bytes(lanes) > 0 {
+            if link.bytes(classes) > 0 {
                 self.pending.insert(address);
             }
             self.is_relieved |= was_congested && !link.is_congested();
@@ -275,32 +288,33 @@ impl Link {
     }
 
     fn is_congested(&self) -> bool {
-        self.queues[Lane::Entries as usize].bytes() > CONGESTED_BYTES
+        self.queues[Priority::Entries as usize].bytes() > CONGESTED_BYTES
     }
 
-    /// The bytes queued in the first `lanes` lanes.
-    fn bytes(&self, lanes: usize) -> usize {
-        self.queues[..lanes].iter().map(Queue::bytes).sum()
+    /// The bytes queued in the `classes` highest priorities.
+    fn bytes(&self, classes: usize) -> usize {
+        self.queues[..classes].iter().map(Queue::bytes).sum()
     }
 
     fn go_down(&mut self) {
         self.is_down = true;
-        self.queues[Lane::Entries as usize] = Queue::default();
-        self.queues[Lane::Bulk as usize] = Queue::default();
+        self.queues[Priority::Entries as usize] = Queue::default();
+        self.queues[Priority::Bulk as usize] = Queue::default();
     }
 
-    fn take_frame(&mut self, local: Header, lanes: usize, frame_bytes: usize) -> Bytes {
+    fn take_frame(&mut self, local: Header, classes: usize, frame_bytes: usize) -> Bytes {
         self.sequence += 1;
         self.idle_ticks = 0;
         let header = Header { sequence: self.sequence, wants_heartbeats: self.is_watched, ..local };
-        let mut frame = header.encode(self.bytes(lanes).min(frame_bytes));
-        // Every eighth frame serves the lanes in reverse, so that a busy one cannot starve others.
+        let mut frame = header.encode(self.bytes(classes).min(frame_bytes));
+        // Every eighth frame reverses the priorities, so that a busy queue cannot starve others.
         let is_reversed = self.sequence.is_multiple_of(8);
-        for position in 0..lanes {
-            let lane = Lane::ALL[if is_reversed { (lanes - position) % lanes } else { position }];
-            let queue = &mut self.queues[lane as usize];
+        for position in 0..classes {
+            let priority =
+                Priority::ALL[if is_reversed { (classes - position) % classes } else { position }];
+            let queue = &mut self.queues[priority as usize];
             if !queue.is_empty() {
-                queue.fill(lane, &mut frame, frame_bytes);
+                queue.fill(priority, &mut frame, frame_bytes);
             }
         }
         frame.into()
@@ -311,15 +325,16 @@ const fn shards_of(node: NodeId) -> std::ops::RangeInclusive<Address> {
     Address { node, shard: 0 }..=Address { node, shard: u32::MAX }
 }
 
-const LANES: usize = Lane::ALL.len();
+const PRIORITIES: usize = Priority::ALL.len();
 /// An otherwise idle link sends a heartbeat every 100 ms.
 const HEARTBEAT_TICKS: u32 = 2;
 /// A link is down after 700 ms of silence.
 const DOWN_TICKS: u32 = 14;
+/// A link that no local group needs counts as unused after 10 s of silence.
 const UNUSED_TICKS: u32 = 200;
 /// Limits how long one turn copies, and how far it runs ahead of the host's backlog signal.
 const FRAMES_PER_TURN: usize = 4;
 const CONGESTED_BYTES: usize = 4 << 20;
-/// A lane that holds this much drops further messages.
+/// A queue that holds this much drops further messages.
 const QUEUE_BYTES_MAX: usize = 256 << 20;
 const LINKS_MAX: usize = 1 << 16;

@@ -29,7 +29,7 @@ pub(super) struct Log {
     backlog: Charge,
     /// A follower waits for entries that are being read from the WAL.
     is_loading: Cell<bool>,
-    /// Taken by the library when it starts.
+    /// The state that the library takes, once, when it starts.
     initial_state: Cell<Option<Box<RaftState>>>,
 }
 
@@ -192,12 +192,14 @@ impl raft::Storage for Log {
         Ok(self.last().0)
     }
 
-    /// Only the position. A follower that lacks it requests the data; see `replica::import`.
+    /// Returns only the snapshot's position. A follower that lacks it requests the data; see
+    /// `replica::receive_snapshot`.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
         let term = self.term_at(self.applied).filter(|_| self.applied > 0);
         let term = term.ok_or(StorageError::SnapshotTemporarilyUnavailable)?;
         let mut snapshot = Snapshot::default();
-        (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = (self.applied, term);
+        snapshot.mut_metadata().index = self.applied;
+        snapshot.mut_metadata().term = term;
         Ok(snapshot)
     }
 }

@@ -12,9 +12,9 @@ use super::{Member, ReplicaId, Target};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Membership {
-    /// The index from which it holds.
+    /// The log index from which this membership is in force.
     pub(super) index: u64,
-    /// The version of the target that it leads to.
+    /// The version of the target that this membership is a step toward.
     pub(super) version: u64,
     /// The index at which the group last grew from a single member. That member recorded its
     /// changes incompletely, so no entry up to here may be sent to another replica.
@@ -27,7 +27,7 @@ pub(super) struct Membership {
 struct Seat {
     member: Member,
     role: Suffrage,
-    /// It votes in the outgoing half of a joint configuration.
+    /// The member votes in the outgoing half of a joint configuration.
     is_outgoing: bool,
 }
 
@@ -45,7 +45,8 @@ impl Membership {
         Self::of_seats(index, 0, voters.iter().map(seat).collect())
     }
 
-    /// Of several seats for one replica, the first counts.
+    /// Builds a membership from unordered seats. Of several seats for one replica, the first
+    /// counts.
     fn of_seats(index: u64, version: u64, mut seats: Vec<Seat>) -> Self {
         seats.retain(|seat| seat.id() != 0);
         seats.sort_by_key(Seat::id);
@@ -75,7 +76,7 @@ impl Membership {
         self.seat(id).is_some_and(Seat::votes)
     }
 
-    /// Whether it still votes after a joint configuration has ended.
+    /// Whether the replica still votes after a joint configuration has ended.
     pub(super) fn remains_voter(&self, id: u64) -> bool {
         self.seat(id).is_some_and(|seat| seat.role == Suffrage::Voter)
     }
@@ -132,7 +133,11 @@ impl Membership {
 
     pub(super) fn leave_joint(&self) -> Self {
         let seats = self.seats.iter().filter(|seat| seat.role != Suffrage::Removed);
-        Self::of_seats(0, self.version, seats.map(|it| Seat::new(it.member, it.role)).collect())
+        Self::of_seats(
+            0,
+            self.version,
+            seats.map(|seat| Seat::new(seat.member, seat.role)).collect(),
+        )
     }
 
     /// The library's form of the step to `next`. `None` if that is not a legal step.

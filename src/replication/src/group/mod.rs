@@ -124,7 +124,7 @@ impl Groups {
     /// `replica`, which may be new. Its whole log commits. Entries that only others had are lost,
     /// and those others can rejoin only with empty partitions. Does nothing if it has that epoch.
     pub fn force(&mut self, group: GroupId, replica: ReplicaId, epoch: u64) {
-        self.update(group, |it, shard| it.force(replica, epoch, shard));
+        self.update(group, |local, shard| local.force(replica, epoch, shard));
     }
 
     /// Sets the membership that this replica works toward whenever it leads. It is not persisted:
@@ -161,7 +161,11 @@ impl Groups {
     /// Reports that a serving partition has been mutated. Cheap and idempotent.
     pub fn on_dirty(&mut self, partition: PartitionId) {
         let Some(group) = self.partitions.get(&partition) else { return };
-        if self.replicas.get_mut(group).is_some_and(|it| !mem::replace(&mut it.is_dirty, true)) {
+        if self
+            .replicas
+            .get_mut(group)
+            .is_some_and(|replica| !mem::replace(&mut replica.is_dirty, true))
+        {
             self.dirty.push(*group);
         }
     }
@@ -266,7 +270,7 @@ impl Groups {
             && self.ticking.is_empty()
             && shard.events.is_empty())
             || shard.links.has_work()
-            || (!shard.queued_exports.is_empty() && shard.can_start_export());
+            || (!shard.queued_snapshots.is_empty() && shard.can_start_snapshot());
         if has_work { Some(Time::ZERO) } else { self.needs_ticks().then_some(self.next_tick) }
     }
 
@@ -352,9 +356,9 @@ impl Groups {
                 self.activate(group);
             }
         }
-        if self.shard.can_start_export() {
+        if self.shard.can_start_snapshot() {
             for _ in 0..self.shard.limits.transfers.max(1) {
-                let Some(group) = self.shard.queued_exports.pop_first() else { break };
+                let Some(group) = self.shard.queued_snapshots.pop_first() else { break };
                 self.activate(group);
             }
         }
@@ -414,6 +418,6 @@ impl Groups {
 const TICK: Duration = Duration::from_millis(50);
 /// Links that no group needs any more are dropped every 30 s.
 const SWEEP_TICKS: u64 = 600;
-/// These two keep a turn short when thousands of groups wake at once.
+/// This limit and the next keep a turn short when thousands of groups wake at once.
 const TICKS_PER_POLL: usize = 256;
 const REPLICAS_PER_POLL: usize = 512;

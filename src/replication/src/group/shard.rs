@@ -20,7 +20,7 @@ pub(super) struct Shard {
     pub(super) health: DiskHealth,
     /// The server is shutting down.
     pub(super) is_leaving: bool,
-    /// The bytes that may still be applied, imported or exported in this call.
+    /// The bytes that may still be applied, installed from a snapshot or sent in one, in this call.
     pub(super) budget: u64,
     /// Bytes of applied entries in memory.
     pub(super) cache: Meter,
@@ -29,7 +29,7 @@ pub(super) struct Shard {
     /// Bytes of unacknowledged chunks.
     pub(super) catchup: Meter,
     /// The number of snapshots that are being sent.
-    pub(super) exports: Meter,
+    pub(super) snapshots: Meter,
     /// The number of repairs that are being sent. They have their own limit, because a leader does
     /// not serve until it is repaired.
     pub(super) repairs: Meter,
@@ -37,8 +37,8 @@ pub(super) struct Shard {
     pub(super) stalled: BTreeSet<GroupId>,
     /// Leaders that hold entries back until a link or a follower's disk has caught up.
     pub(super) throttled: BTreeSet<GroupId>,
-    /// Groups that wait for `exports` or `catchup` to fall below its limit.
-    pub(super) queued_exports: BTreeSet<GroupId>,
+    /// Groups that wait for `snapshots` or `catchup` to fall below its limit.
+    pub(super) queued_snapshots: BTreeSet<GroupId>,
 }
 
 impl Shard {
@@ -57,16 +57,16 @@ impl Shard {
             cache: Meter::default(),
             backlog: Meter::default(),
             catchup: Meter::default(),
-            exports: Meter::default(),
+            snapshots: Meter::default(),
             repairs: Meter::default(),
             stalled: BTreeSet::new(),
             throttled: BTreeSet::new(),
-            queued_exports: BTreeSet::new(),
+            queued_snapshots: BTreeSet::new(),
         }
     }
 
-    pub(super) fn can_start_export(&self) -> bool {
-        self.exports.total() < self.limits.transfers.max(1) as u64 && self.can_send_chunk()
+    pub(super) fn can_start_snapshot(&self) -> bool {
+        self.snapshots.total() < self.limits.transfers.max(1) as u64 && self.can_send_chunk()
     }
 
     pub(super) fn can_start_repair(&self) -> bool {

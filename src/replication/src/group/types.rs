@@ -39,11 +39,11 @@ pub struct Address {
 /// A replica and its location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// Its Raft id.
+    /// The replica's Raft id.
     pub replica: ReplicaId,
-    /// Its server.
+    /// The server that hosts the replica.
     pub node: NodeId,
-    /// Its `PartitionId`, from which its shard follows.
+    /// The replica's [`PartitionId`](storage::PartitionId), which determines its shard.
     pub partition: u64,
 }
 
@@ -53,7 +53,8 @@ pub struct Target {
     /// Grows with each new target. A leader ignores a target older than one that the group has
     /// already acted on.
     pub version: u64,
-    /// At least one. If the leader is not among them, the first that is current takes over.
+    /// The voters, of which there is at least one. If the leader is not among them, the first that
+    /// is current takes over.
     pub voters: Vec<Member>,
     /// Replicas that receive the log and never vote.
     pub learners: Vec<Member>,
@@ -111,9 +112,9 @@ impl Default for Limits {
 /// Describes a local replica to [`Groups::start`](super::Groups::start).
 #[derive(Clone, Debug)]
 pub struct ReplicaConfig {
-    /// Its group.
+    /// The replica's group.
     pub group: GroupId,
-    /// Its Raft id.
+    /// The replica's Raft id.
     pub replica: ReplicaId,
     /// Counts the group's forced reconfigurations. Replicas of different epochs ignore each other.
     pub epoch: u64,
@@ -129,27 +130,27 @@ pub struct ReplicaConfig {
 /// The identity that a durable partition has persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Its group.
+    /// The replica's group.
     pub group: GroupId,
-    /// Its Raft id.
+    /// The replica's Raft id.
     pub replica: ReplicaId,
-    /// Its epoch.
+    /// The epoch of the group; see [`ReplicaConfig::epoch`].
     pub epoch: u64,
 }
 
 /// The condition of a shard's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DiskHealth {
-    /// It accepts writes.
+    /// The disk accepts writes.
     #[default]
     Ok,
-    /// It is behind. Followers accept no more entries until it has caught up.
+    /// The disk is behind. Followers accept no more entries until it has caught up.
     Congested,
-    /// It has only its reserve left.
+    /// The disk has only its reserve left.
     Full,
     /// A write has been outstanding for seconds. `Groups` detects this by itself.
     Stalled,
-    /// It has returned an error.
+    /// The disk has returned an error.
     Failed,
 }
 
@@ -191,13 +192,13 @@ pub enum Event {
 /// Why a replica has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// It has lost log entries or votes.
+    /// The replica has lost log entries or votes.
     #[error("the replica has lost part of its Raft log")]
     LogLost,
     /// A committed entry is malformed, or was written by a newer version.
     #[error("a committed entry is invalid or has an unknown format")]
     InvalidEntry,
-    /// Its persisted Raft state is malformed or inconsistent.
+    /// The replica's persisted Raft state is malformed or inconsistent.
     #[error("the persisted Raft state is invalid")]
     InvalidState,
 }
@@ -205,34 +206,35 @@ pub enum Failure {
 /// The role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It waits for a snapshot or is receiving one.
+    /// The replica waits for a snapshot or is receiving one.
     Joining,
-    /// It receives the log and does not vote.
+    /// The replica receives the log and does not vote.
     Learner,
-    /// It is a voter that does not lead.
+    /// The replica is a voter that does not lead.
     Follower,
-    /// It is campaigning.
+    /// The replica is campaigning.
     Candidate,
-    /// It leads.
+    /// The replica leads.
     Leader,
-    /// It has stopped.
+    /// The replica has stopped.
     Failed(Failure),
 }
 
 /// The state of a local replica, for monitoring.
 #[derive(Clone, Debug)]
 pub struct Status {
-    /// Its identity.
+    /// The replica's identity.
     pub identity: Identity,
-    /// Its role.
+    /// The replica's role.
     pub role: Role,
     /// The leader, if one is known.
     pub leader: Option<Member>,
-    /// Whether it is between [`Event::Serving`] and [`Event::Stopped`].
+    /// Whether the replica is between [`Event::Serving`] and [`Event::Stopped`].
     pub serving: bool,
-    /// Whether it knows a leader, has applied what it knows to be committed, and has no gaps.
+    /// Whether the replica knows a leader, has applied what it knows to be committed, and has no
+    /// gaps.
     pub current: bool,
-    /// Whether it has stopped ticking.
+    /// Whether the replica has stopped ticking.
     pub hibernating: bool,
     /// The current term.
     pub term: u64,
@@ -257,12 +259,13 @@ pub struct Status {
 pub struct MemberStatus {
     /// The member.
     pub member: Member,
-    /// Whether it votes, in either half of a joint configuration.
+    /// Whether the member votes, in either half of a joint configuration.
     pub voter: bool,
-    /// The last index known to be in its log. Only the leader knows this of others.
+    /// The last index known to be in the member's log. Only the leader knows this of other members.
     pub matched: u64,
-    /// Whether it is reachable and has the committed entries. Only the leader knows this of others.
+    /// Whether the member is reachable and has the committed entries. Only the leader knows this of
+    /// other members.
     pub current: bool,
-    /// The time since the last frame from its shard; `None` if none was received.
+    /// The time since the last frame from the member's shard; `None` if none was received.
     pub silence: Option<Duration>,
 }

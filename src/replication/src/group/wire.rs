@@ -43,13 +43,15 @@ pub(super) enum Body {
 /// A message of the snapshot transfer or repair with the given id, which the receiver picks.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Transfer {
-    /// Requests an export as of `index_min` or later. The payload says what the receiver has.
+    /// Requests a transfer of the state as of `index_min` or later. The payload says what the
+    /// receiver has.
     Request { index_min: u64, is_repair: bool },
     /// The payload is chunk `number`, read from a state no newer than `commit`.
     Chunk { number: u64, commit: u64 },
     /// Acknowledges chunks. With `is_probe` it requests `Sent` or `Abort`.
     Ack { chunks: u64, is_probe: bool },
-    /// Follows this many chunks in their lane, which reveals the loss of the last ones.
+    /// The sender has sent this many chunks. The message is queued behind them, so it reveals the
+    /// loss of the last ones.
     Sent { chunks: u64 },
     /// The sender has no such transfer.
     Abort,
@@ -102,7 +104,8 @@ impl RaftBody {
             Err(_) => u64::from(message.context == CAMPAIGN_TRANSFER),
         };
         let entries = message.entries.iter();
-        let entries = entries.map(|it| (it.term, log::kind_of(it), it.data.len())).collect();
+        let entries =
+            entries.map(|entry| (entry.term, log::kind_of(entry), entry.data.len())).collect();
         let Message { commit, commit_term, reject, reject_hint, .. } = *message;
         Some(Self {
             kind,
@@ -135,8 +138,10 @@ impl RaftBody {
             _ => Bytes::copy_from_slice(&self.context.to_le_bytes()),
         };
         let mut message = Message { msg_type, log_term, index, context, ..Message::default() };
-        (message.commit, message.commit_term) = (commit, commit_term);
-        (message.reject, message.reject_hint) = (reject, reject_hint);
+        message.commit = commit;
+        message.commit_term = commit_term;
+        message.reject = reject;
+        message.reject_hint = reject_hint;
         for (index, (term, kind, length)) in (index + 1..).zip(self.entries) {
             let data = (length <= payload.len()).then(|| payload.split_to(length))?;
             message.entries.push(log::to_raft(storage::Entry { index, term, kind, data }));

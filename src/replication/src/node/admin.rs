@@ -28,8 +28,9 @@ impl Node {
     pub fn step_down(&mut self, group: GroupId, preferred: Option<NodeId>) -> Result<(), Error> {
         let status = self.status(group).filter(|status| status.serving).ok_or(Error::NotLeader)?;
         let voter_on = |node| {
-            let mut voters = status.members.iter().filter(|it| it.voter && it.member.node == node);
-            voters.next_back().map(|it| it.member.replica).ok_or(Error::NotMember)
+            let mut voters =
+                status.members.iter().filter(|voter| voter.voter && voter.member.node == node);
+            voters.next_back().map(|voter| voter.member.replica).ok_or(Error::NotMember)
         };
         let to = preferred.map(voter_on).transpose()?;
         self.shard.groups.transfer_leadership(group, to).then_some(()).ok_or(Error::NoSuccessor)

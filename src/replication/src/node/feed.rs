@@ -19,7 +19,7 @@ pub(super) struct Feed {
 #[derive(Debug, Default)]
 struct Queue {
     changes: BTreeMap<GroupId, Option<Rc<Assignment>>>,
-    /// The flags of the last state sent.
+    /// The `is_complete`, `is_current` and `is_recovered` flags of the last [`FeedState`] sent.
     sent: (bool, bool, bool),
 }
 
@@ -61,8 +61,9 @@ impl Feed {
         for (index, queue) in (0..).zip(&mut self.shards) {
             let count = if is_loaded { CHANGES_PER_TURN } else { 0 };
             let batch = std::iter::from_fn(|| queue.changes.pop_first()).take(count);
-            let changes: Vec<_> =
-                batch.map(|(group, it)| (group, it.map(Rc::unwrap_or_clone))).collect();
+            let changes: Vec<_> = batch
+                .map(|(group, assignment)| (group, assignment.map(Rc::unwrap_or_clone)))
+                .collect();
             let is_complete = is_loaded && queue.changes.is_empty();
             let is_recovered = is_recovered && (is_complete || !is_loaded);
             let flags = (is_complete, is_current && is_complete, is_recovered);

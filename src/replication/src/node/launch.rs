@@ -64,7 +64,9 @@ pub(super) fn force(shard: &mut Shard, wanted: Identity, partition: &Partition) 
     // If the Raft state is invalid, a new id discards it and keeps the data.
     let blank = Identity { epoch: old.map_or(0, |old| old.epoch), ..wanted };
     let mut attempts = old.into_iter().chain([blank]);
-    if !attempts.any(|it| shard.groups.start(config(it, Vec::new()), partition.clone()).is_ok()) {
+    if !attempts
+        .any(|identity| shard.groups.start(config(identity, Vec::new()), partition.clone()).is_ok())
+    {
         return false;
     }
     shard.groups.force(wanted.group, wanted.replica, wanted.epoch);
@@ -78,7 +80,8 @@ pub(super) fn config(identity: Identity, founders: Vec<Member>) -> ReplicaConfig
 
 /// The position of a running replica; `None` if it has no complete state.
 pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option<Position> {
-    let status = shard.groups.status(assignment.group).filter(|it| it.role != Role::Joining)?;
+    let status =
+        shard.groups.status(assignment.group).filter(|status| status.role != Role::Joining)?;
     let last = (status.last_term, status.last_index);
     Some(Position { last, last_seen: last, applied: status.applied, voters: status.voters })
 }
@@ -88,7 +91,7 @@ pub(super) fn stored_position(shard: &Shard, member: Member, epoch: u64) -> Opti
     let partition = shard.store.partition(PartitionId(member.partition))?;
     let index = partition.last_index().max(partition.applied());
     let term = partition.term(index).unwrap_or_else(|| partition.annotation().term);
-    let has_state = index > 0 && !partition.is_importing();
+    let has_state = index > 0 && !partition.has_partial_snapshot();
     let last_seen = partition.last_seen().unwrap_or_default().max((term, index));
     // The catalog was rescued, and does not know this epoch. Its terms are not comparable, so the
     // replica is the last choice, and only an operator may give it up.

@@ -60,13 +60,14 @@ impl Replicas {
     }
 
     pub(super) fn on_update(&mut self, update: Update) {
-        self.incoming
-            .extend(update.changes.into_iter().map(|(group, it)| (group, it.map(Rc::new))));
+        self.incoming.extend(
+            update.changes.into_iter().map(|(group, assignment)| (group, assignment.map(Rc::new))),
+        );
         self.feed = update.state;
         self.needs_sweep = self.feed.is_complete;
         if self.feed.is_current {
             for group in std::mem::take(&mut self.waiting) {
-                let assignment = self.entries.get(&group).map(|it| Rc::clone(&it.assignment));
+                let assignment = self.entries.get(&group).map(|entry| Rc::clone(&entry.assignment));
                 self.incoming.entry(group).or_insert(assignment);
             }
         }
@@ -120,7 +121,8 @@ impl Replicas {
         shard.events.push(event);
     }
 
-    /// Responds for the replicas whose state is known. Silence means that it is not.
+    /// Responds to the controller's probes for the replicas whose state is known. The others are
+    /// left out, so the controller keeps waiting for them.
     pub(super) fn handle_probes(
         &self,
         shard: &mut Shard,
@@ -136,7 +138,10 @@ impl Replicas {
     }
 
     pub(super) fn get(&self, group: GroupId) -> Option<&Rc<Assignment>> {
-        self.entries.get(&group).filter(|it| it.replica.is_some()).map(|it| &it.assignment)
+        self.entries
+            .get(&group)
+            .filter(|entry| entry.replica.is_some())
+            .map(|entry| &entry.assignment)
     }
 
     pub(super) fn assignments(&self) -> impl Iterator<Item = &Rc<Assignment>> {
@@ -145,7 +150,7 @@ impl Replicas {
 
     pub(super) fn assignments_from(&self, first: GroupId) -> impl Iterator<Item = &Rc<Assignment>> {
         let entries = self.entries.range(first..).map(|(_, entry)| entry);
-        entries.filter(|it| it.replica.is_some()).map(|it| &it.assignment)
+        entries.filter(|entry| entry.replica.is_some()).map(|entry| &entry.assignment)
     }
 
     pub(super) fn partition(&self, group: GroupId) -> Option<&Partition> {
@@ -168,7 +173,7 @@ impl Replicas {
     }
 
     pub(super) fn health(&self, shard: &Shard, group: GroupId) -> Result<(), Unhealthy> {
-        let replica = self.entries.get(&group).and_then(|it| it.replica.as_ref());
+        let replica = self.entries.get(&group).and_then(|entry| entry.replica.as_ref());
         let (Some((member, run)), Some(assignment)) = (replica, self.get(group)) else {
             return Err(Unhealthy::Behind);
         };
@@ -195,13 +200,15 @@ impl Replicas {
 
     fn reconcile(&mut self, shard: &mut Shard, group: GroupId, new: Option<Rc<Assignment>>) {
         let old = self.entries.remove(&group);
-        let old_claims = old.iter().flat_map(|it| it.assignment.members());
-        self.unclaimed.extend(old_claims.filter(|it| is_local(shard, it)).map(|it| it.partition));
+        let old_claims = old.iter().flat_map(|entry| entry.assignment.members());
+        self.unclaimed.extend(
+            old_claims.filter(|member| is_local(shard, member)).map(|member| member.partition),
+        );
         let has_new_definition = old
             .as_ref()
             .zip(new.as_ref())
             .is_some_and(|(old, new)| old.assignment.version != new.version);
-        let current = old.and_then(|it| it.replica);
+        let current = old.and_then(|entry| entry.replica);
         let Some(assignment) = new else {
             self.stop(shard, group, current, StopReason::Deleted);
             return self.reports.clear(group);
@@ -231,8 +238,9 @@ impl Replicas {
         current: Option<(Member, Run)>,
     ) -> Option<(Member, Run)> {
         let group = assignment.group;
-        let wanted =
-            assignment.replica_on(shard.view.node).filter(|it| is_local(shard, &it.member));
+        let wanted = assignment
+            .replica_on(shard.view.node)
+            .filter(|replica| is_local(shard, &replica.member));
         let is_survivor = |member: Member| assignment.seed == Seed::Survivor(member.replica);
         match (current, wanted.map(|replica| replica.member)) {
             (Some((old, run @ (Run::Running(_) | Run::Lost(_)))), Some(new)) if old == new => {
@@ -307,7 +315,7 @@ impl Replicas {
 
     fn position(&self, shard: &Shard, group: GroupId, id: ReplicaId) -> Option<Option<Position>> {
         let Entry { assignment, replica: local } = self.entries.get(&group)?;
-        let replica = assignment.replica(id).filter(|it| is_local(shard, &it.member))?;
+        let replica = assignment.replica(id).filter(|replica| is_local(shard, &replica.member))?;
         match local {
             Some((member, Run::Running(_))) if *member == replica.member => {
                 Some(launch::running_position(shard, assignment))
@@ -326,7 +334,11 @@ impl Replicas {
             self.unclaimed.iter().copied().filter(|id| ids.is_allocated(*id)).collect();
         for partition in removed {
             self.unclaimed.remove(&partition);
-            if shard.store.partition(PartitionId(partition)).is_some_and(|it| it.is_durable()) {
+            if shard
+                .store
+                .partition(PartitionId(partition))
+                .is_some_and(|partition| partition.is_durable())
+            {
                 shard.remove_later(partition);
             }
         }
@@ -344,7 +356,8 @@ impl Replicas {
 impl Entry {
     /// The report that this replica owes, and whether it is urgent.
     fn news(&self, shard: &Shard) -> Option<(Report, bool)> {
-        let (assignment, (member, run)) = (&self.assignment, self.replica.as_ref()?);
+        let assignment = &self.assignment;
+        let (member, run) = self.replica.as_ref()?;
         if let Run::Lost(loss) = run {
             return Some((Report::Lost(member.replica, *loss), true));
         }

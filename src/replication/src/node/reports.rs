@@ -17,7 +17,8 @@ pub(super) struct Reports {
 }
 
 impl Reports {
-    /// A report that is not urgent waits for the next retry, to share a commit with others.
+    /// Records a group's report. One that is not urgent waits for the next retry, to share a commit
+    /// with others.
     pub(super) fn set(&mut self, group: GroupId, report: Report, is_urgent: bool) {
         if self.pending.insert(group, report.clone()) != Some(report) && is_urgent {
             self.unsent.insert(group);
@@ -45,7 +46,7 @@ impl Reports {
         self.retry_at.get_or_insert(shard.now + RETRY_INTERVAL);
         let groups = std::iter::from_fn(|| self.unsent.pop_first()).take(BATCH_MAX);
         let batch: Vec<_> =
-            groups.filter_map(|it| Some((it, self.pending.get(&it)?.clone()))).collect();
+            groups.filter_map(|group| Some((group, self.pending.get(&group)?.clone()))).collect();
         if !batch.is_empty() {
             shard.send(Address { node: leader, shard: 0 }, Kind::Control, &Control::Reports(batch));
         }

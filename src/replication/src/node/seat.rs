@@ -16,11 +16,11 @@ pub(super) const METADATA: GroupId = GroupId(0);
 /// Why the metadata group continues from one replica.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rescue {
-    /// No other server can have more.
+    /// No other server can have later metadata.
     Safe,
-    /// It is the best that is known to be left of a majority.
+    /// The replica is the best that is known to be left after the loss of a majority.
     Unattended,
-    /// An operator has chosen it. That outranks the automatic rescues of other servers.
+    /// An operator has chosen the replica. That outranks the automatic rescues of other servers.
     Operator,
 }
 
@@ -30,7 +30,7 @@ pub(super) struct Seat {
     /// A partition without a group, whose hard state is the identity. It shares the WAL with the
     /// metadata replica, so the identity is durable before anything that is done under it.
     record: Partition,
-    /// Covers the last change of the identity.
+    /// The log mark that covers the last change of the identity.
     mark: LogMark,
     /// The last entry that a damaged metadata replica showed before it was renewed.
     last_seen: (u64, u64),
@@ -49,8 +49,10 @@ impl Seat {
         let identity: Identity = catalog::decode(&state).unwrap_or_else(fresh);
         let metadata = identity.membership.map(|membership| membership.metadata.partition);
         let partition = metadata.and_then(|id| shard.store.partition(PartitionId(id)));
-        let partition = partition.filter(|it| it.applied() > 0 || Groups::identity(it).is_some());
-        let ids: Vec<_> = shard.store.partitions().iter().map(|it| it.id().0).collect();
+        let partition = partition
+            .filter(|partition| partition.applied() > 0 || Groups::identity(partition).is_some());
+        let ids: Vec<_> =
+            shard.store.partitions().iter().map(|partition| partition.id().0).collect();
         let has_streams = identity.is_bound || ids.iter().any(|id| is_managed(*id));
         if !shard.options.clustered && partition.is_none() && has_streams {
             return Err(OpenError::CatalogLost);
@@ -159,7 +161,7 @@ impl Seat {
         };
         if has_started {
             // Until a snapshot replaces it, a damaged log shows how far the catalog had advanced.
-            if shard.groups.status(METADATA).is_some_and(|it| it.role != Role::Joining) {
+            if shard.groups.status(METADATA).is_some_and(|status| status.role != Role::Joining) {
                 partition.clear_damage();
             }
             shard.groups.watch(METADATA);
@@ -216,10 +218,12 @@ impl Seat {
         Some(membership)
     }
 
-    /// The low bits are random, so that concurrent rescues on two servers have one winner.
+    /// Begins a new metadata epoch under a new replica id. The epoch's low bits are random, so that
+    /// concurrent rescues on two servers have one winner.
     fn raise_epoch(&mut self, rescue: Rescue) -> Option<ClusterMembership> {
         let membership = self.identity.membership.as_mut()?;
         let low_bits = u64::from(self.rng.u16(2..));
+        // An operator's rescue skips further ahead, so that it outranks concurrent automatic ones.
         let skipped = if rescue == Rescue::Operator { 0xff_ffff } else { 0xffff };
         let epoch = (membership.epoch | skipped).saturating_add(1 + low_bits);
         membership.begin_epoch(epoch, rescue == Rescue::Unattended);

@@ -15,7 +15,7 @@ use crate::protocol::{self, Envelope, Kind, Local, View};
 pub(super) struct Shard {
     pub(super) options: Options,
     pub(super) store: Store,
-    /// Empty until the node id is known.
+    /// The Raft groups. There are none until the node id is known.
     pub(super) groups: Groups,
     pub(super) view: View,
     pub(super) now: Time,
@@ -120,7 +120,7 @@ impl Shard {
         self.groups.take_frames(&mut self.raft_frames);
         let header = Envelope { kind: Kind::Raft, cluster: self.view.cluster, boot: 0 }.encode();
         for (to, body) in self.raft_frames.drain(..) {
-            // Another member on this server is a lost one.
+            // A member on this same server can only be a lost replica, which needs no frames.
             if self.options.clustered && to.node != self.view.node {
                 frames.push(Frame { to: Destination::Remote(to), header, body });
             }

@@ -88,22 +88,24 @@ impl Node {
 
     /// Whether a member of the cluster is online. Always false on shards other than 0.
     pub fn is_online(&self, node: NodeId) -> bool {
-        self.catalog().server(node).is_some_and(|it| it.state.is_member())
-            && self.metadata.as_ref().is_some_and(|it| it.peers.is_online(node))
+        self.catalog().server(node).is_some_and(|server| server.state.is_member())
+            && self.metadata.as_ref().is_some_and(|metadata| metadata.peers.is_online(node))
     }
 
     /// The members of the cluster.
     pub fn servers(&self) -> Vec<ServerStatus<'_>> {
         let Some(Metadata { peers, usage, .. }) = &self.metadata else { return Vec::new() };
         let status = self.metadata_status();
-        let (commit, voters) = status.map(|it| (it.commit, it.voters.concat())).unwrap_or_default();
+        let (commit, voters) =
+            status.map(|status| (status.commit, status.voters.concat())).unwrap_or_default();
         let servers = self.catalog().servers().map(|server| {
-            let (peer, heartbeat) = (peers.get(server.id), peers.heartbeat(server.id));
+            let peer = peers.get(server.id);
+            let heartbeat = peers.heartbeat(server.id);
             let is_own = self.id() == Some(server.id);
-            let applied =
-                peer.map_or(if is_own { commit } else { 0 }, |it| it.heartbeat.progress.applied);
+            let applied = peer
+                .map_or(if is_own { commit } else { 0 }, |peer| peer.heartbeat.progress.applied);
             let last_contact =
-                peer.map(|it| it.last_contact).or_else(|| is_own.then_some(self.shard.now));
+                peer.map(|peer| peer.last_contact).or_else(|| is_own.then_some(self.shard.now));
             ServerStatus {
                 server,
                 online: heartbeat.is_some(),
@@ -112,7 +114,7 @@ impl Node {
                 voter: voters.contains(&server.metadata.replica),
                 current: heartbeat.is_some_and(|heartbeat| heartbeat.is_current),
                 lag: commit.saturating_sub(applied),
-                report: if is_own { &usage.report } else { peer.map_or(&[], |it| &it.report) },
+                report: if is_own { &usage.report } else { peer.map_or(&[], |peer| &peer.report) },
             }
         });
         servers.collect()

@@ -69,11 +69,12 @@ pub const FRAME_HEADER_BYTES: usize = 18;
 /// followed by the body. The two are separate so that the host copies the body only once.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// Its destination.
+    /// The frame's destination.
     pub to: Destination,
     /// The format version and the cluster id.
     pub header: [u8; FRAME_HEADER_BYTES],
-    /// For another server, its size follows that server's credit, and is about 512 KiB at most.
+    /// The payload. For another server, its size follows that server's credit, and is about 512 KiB
+    /// at most.
     pub body: Bytes,
 }
 
@@ -114,7 +115,8 @@ pub enum Event {
     QuorumLost(GroupId),
     /// Shard 0: this server leads the metadata group and accepts catalog mutations.
     MetadataServing,
-    /// Shard 0: it no longer does. Tickets and barriers are void: drop withheld responses.
+    /// Shard 0: this server no longer leads the metadata group. Tickets and barriers are void: drop
+    /// withheld responses.
     MetadataStopped,
     /// Shard 0: the metadata group has a new leader, or none.
     MetadataLeaderChanged(Option<NodeId>),
@@ -132,7 +134,7 @@ pub enum Event {
 pub enum StopReason {
     /// Another replica leads, or none does.
     LeadershipLost,
-    /// Its deletion has committed.
+    /// The group's deletion has committed.
     Deleted,
 }
 
@@ -141,9 +143,9 @@ pub enum StopReason {
 pub struct Create {
     /// The scope of the name.
     pub namespace: String,
-    /// Unique in the namespace.
+    /// The name, which must be unique in the namespace.
     pub name: String,
-    /// Opaque.
+    /// The host's description of the group. This crate stores it without interpreting it.
     pub definition: Vec<u8>,
     /// Resources and constraints.
     pub spec: Spec,
@@ -151,7 +153,7 @@ pub struct Create {
     pub preferred_cluster: Option<String>,
 }
 
-/// Why an operation was refused. It has changed nothing.
+/// Why an operation was refused. A refused operation has changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// This node does not lead the metadata group, or the group in question.
@@ -261,21 +263,21 @@ pub enum Unhealthy {
 /// A member of the cluster, as shard 0 of any server sees it.
 #[derive(Clone, Debug)]
 pub struct ServerStatus<'a> {
-    /// Its record.
+    /// The server's record in the catalog.
     pub server: &'a Server,
-    /// Whether its heartbeats arrive. True for this server.
+    /// Whether the server's heartbeats arrive. True for this server.
     pub online: bool,
-    /// Whether it is online and its disk is neither full, stalled nor failed.
+    /// Whether the server is online and its disk is neither full, stalled nor failed.
     pub writable: bool,
-    /// The time since its last heartbeat; `None` if there was none.
+    /// The time since the server's last heartbeat; `None` if there was none.
     pub silence: Option<Duration>,
-    /// Whether it votes in the metadata group.
+    /// Whether the server votes in the metadata group.
     pub voter: bool,
-    /// Whether it is online and reports a current catalog.
+    /// Whether the server is online and reports a current catalog.
     pub current: bool,
-    /// The committed metadata entries that it lacked at its last heartbeat.
+    /// The committed metadata entries that the server lacked at its last heartbeat.
     pub lag: u64,
-    /// Its last [`Usage::report`]; empty if there was none.
+    /// The server's last [`Usage::report`]; empty if there was none.
     pub report: &'a [u8],
 }
 
@@ -284,8 +286,9 @@ pub struct ServerStatus<'a> {
 pub struct Usage {
     /// Bytes stored on disk. Placement counts the larger of this and the reservations.
     pub store_bytes: u64,
-    /// Bytes stored in memory, likewise.
+    /// Bytes stored in memory. Placement counts the larger of this and the reservations.
     pub memory_bytes: u64,
-    /// Opaque, up to 256 KiB. Every server receives it within a second of a change.
+    /// The host's own report, up to 256 KiB, which this crate does not interpret. Every server
+    /// receives it within a second of a change.
     pub report: Bytes,
 }

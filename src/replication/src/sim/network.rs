@@ -12,9 +12,9 @@ pub(crate) struct Network {
     rng: fastrand::Rng,
     /// The one-way latency is between this and twice as much.
     pub(crate) latency: Duration,
-    /// Per pair of servers and direction.
+    /// The bandwidth of each direction between two servers.
     pub(crate) bytes_per_second: u64,
-    /// Of 1,000 frames.
+    /// How many of 1,000 frames are lost.
     pub(crate) loss: u32,
     pub(crate) sent_frames: u64,
     pub(crate) sent_bytes: u64,
@@ -54,7 +54,10 @@ impl Network {
 
     /// The next frame that has arrived, with its sender.
     pub(crate) fn receive(&mut self, now: Time) -> Option<(NodeId, Address, Bytes)> {
-        self.in_flight.first_entry().filter(|entry| entry.key().0 <= now).map(|it| it.remove())
+        self.in_flight
+            .first_entry()
+            .filter(|entry| entry.key().0 <= now)
+            .map(|entry| entry.remove())
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Time> {

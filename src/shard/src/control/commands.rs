@@ -54,7 +54,7 @@ impl Engine {
     }
 
     fn set_options(&mut self, options: Arc<EngineOptions>, recheck: bool, announce: bool) {
-        self.fence_options();
+        self.post_options_barrier();
         self.router.set_accounts(Arc::clone(&options.accounts));
         options.apply_to(&mut self.router);
         let before = std::mem::replace(&mut self.options, options);

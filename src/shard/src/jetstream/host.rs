@@ -38,8 +38,8 @@ pub(crate) struct JetStreamHost {
     steps_until: Time,
     /// Packets from other shards.
     packets: Vec<Bytes>,
-    /// The shards that have not passed each fence yet.
-    fences: BTreeMap<u32, usize>,
+    /// The shards that have not passed each barrier yet.
+    barriers: BTreeMap<u32, usize>,
     phase: Phase,
     /// Kept for a JetStream that a reload starts.
     registered_pool: Option<ring::RegisteredPool>,
@@ -65,10 +65,10 @@ enum Phase {
     Closed,
 }
 
-/// The token index of JetStream's fences, which no connection has.
-pub(crate) const FENCE: u32 = u32::MAX - 1;
-/// The fence that ends the startup.
-const STARTUP_FENCE: u32 = 1 << 23;
+/// The token index of JetStream's barriers, which no connection has.
+pub(crate) const BARRIER: u32 = u32::MAX - 1;
+/// The barrier that ends the startup.
+const STARTUP_BARRIER: u32 = 1 << 23;
 /// How long a shutdown waits for leadership transfers.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -146,9 +146,9 @@ impl JetStreamHost {
         self.packets.push(packet);
     }
 
-    /// Records that a shard and its routes have passed a fence.
-    pub(crate) fn on_fence_passed(&mut self, number: u32) {
-        self.fences.entry(number).and_modify(|left| *left -= 1);
+    /// Records that a shard and its routes have passed a barrier.
+    pub(crate) fn on_barrier_passed(&mut self, number: u32) {
+        self.barriers.entry(number).and_modify(|left| *left -= 1);
     }
 
     /// How many messages this turn handles.
@@ -167,7 +167,7 @@ impl JetStreamHost {
     pub(crate) fn is_idle(&self, full_routes: &FullRoutes) -> bool {
         !self.has_messages(full_routes)
             && self.packets.is_empty()
-            && !self.fences.values().any(|left| *left == 0)
+            && !self.barriers.values().any(|left| *left == 0)
             && self.jetstream.as_ref().is_none_or(|it| it.is_idle())
     }
 }
@@ -316,10 +316,10 @@ impl Engine {
         let phase = std::mem::take(&mut self.jetstream_host.phase);
         self.jetstream_host.phase = match phase {
             Phase::Recovering if jetstream.is_recovered() => {
-                self.start_fence(STARTUP_FENCE);
+                self.start_barrier(STARTUP_BARRIER);
                 Phase::Announcing
             }
-            Phase::Announcing if !self.jetstream_host.fences.contains_key(&STARTUP_FENCE) => {
+            Phase::Announcing if !self.jetstream_host.barriers.contains_key(&STARTUP_BARRIER) => {
                 Phase::Running
             }
             Phase::Resigning(deadline, done)
@@ -335,9 +335,9 @@ impl Engine {
     }
 
     /// Starts a barrier behind this shard's interest changes, through all shards and their routes.
-    fn start_fence(&mut self, number: u32) {
-        let token = Token::new(FENCE, number);
-        self.jetstream_host.fences.insert(number, self.mail.shards());
+    fn start_barrier(&mut self, number: u32) {
+        let token = Token::new(BARRIER, number);
+        self.jetstream_host.barriers.insert(number, self.mail.shards());
         self.mail.post_all(self.mail.others(), || ShardMessage::RoutesBarrier(token));
         self.begin_cluster_barrier(BarrierWaiter { shard: self.mail.shard, token });
     }
@@ -363,9 +363,9 @@ impl Engine {
         while let Some(message) = host.inbox.pop_replication() {
             jetstream.handle_replication(message);
         }
-        while let Some((&number, _)) = host.fences.iter().find(|(_, left)| **left == 0) {
-            host.fences.remove(&number);
-            jetstream.on_fence(number);
+        while let Some((&number, _)) = host.barriers.iter().find(|(_, left)| **left == 0) {
+            host.barriers.remove(&number);
+            jetstream.on_barrier(number);
         }
         jetstream.poll(self);
         self.enqueue_forwarded(&mut jetstream);
@@ -379,8 +379,8 @@ impl Engine {
         for (shard, packet) in jetstream.take_packets().filter(|it| it.0.index() < shards) {
             self.mail.post(shard, ShardMessage::JetStream(packet));
         }
-        if let Some(number) = jetstream.take_fence() {
-            self.start_fence(number);
+        if let Some(number) = jetstream.take_barrier() {
+            self.start_barrier(number);
         }
         for account in jetstream.take_missing_accounts() {
             self.emit(ShardEvent::MissingAccount(account));

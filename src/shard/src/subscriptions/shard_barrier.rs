@@ -15,7 +15,7 @@ use ring::Token;
 use routing::mailbox::ShardMessage;
 
 use crate::Engine;
-use crate::jetstream::host::FENCE;
+use crate::jetstream::host::BARRIER;
 
 /// The token index of relayed barriers, which no connection has.
 const RELAY: u32 = u32::MAX;
@@ -95,8 +95,8 @@ impl Engine {
 
     /// Handles a barrier acknowledgement.
     pub(crate) fn on_barrier_done(&mut self, from: ShardId, token: Token) {
-        if token.index == FENCE {
-            return self.jetstream_host.on_fence_passed(token.generation);
+        if token.index == BARRIER {
+            return self.jetstream_host.on_barrier_passed(token.generation);
         }
         if token.index != RELAY {
             let slot = ConnSlot::of(token);

@@ -30,8 +30,8 @@ pub(crate) enum Edit {
 
 /// A durable partition, as the store sees it.
 pub(crate) trait Participant {
-    /// The changes since the last published checkpoint, without copying bulk data. `None` means
-    /// not now: the state is between two indexes.
+    /// Captures the changes since the last published checkpoint, without copying bulk data. Returns
+    /// `None` while the state is between two indexes; the store tries again later.
     fn capture(&self) -> Option<Capture>;
 
     /// What the capture waits for.
@@ -62,9 +62,9 @@ pub(crate) struct Capture {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CaptureStatus {
-    /// Its index has not committed.
+    /// The capture's index has not committed.
     Uncommitted,
-    /// It has committed, and its segments are being synced.
+    /// The capture's index has committed, and its segments are being synced.
     Syncing,
     Ready,
 }

@@ -177,7 +177,7 @@ impl Fs {
 }
 
 impl File {
-    /// The path by which it was opened.
+    /// The path by which the file was opened.
     pub(crate) fn path(&self) -> &Path {
         &self.0.path
     }

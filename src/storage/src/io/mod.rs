@@ -184,7 +184,7 @@ impl Io {
 }
 
 impl<T> Task<T> {
-    /// The result, once.
+    /// Takes the result if the operation has completed. Later calls return `None`.
     pub(crate) fn take(&self) -> Option<Result<T>> {
         self.0.take()
     }

@@ -37,7 +37,7 @@ pub(super) struct Captured {
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Scalars {
     erasures: u64,
-    importing: Option<u64>,
+    partial_snapshot: Option<u64>,
     consistent_from: u64,
     subjects_stamp: u64,
 }
@@ -51,7 +51,8 @@ impl Partition {
         signals: &Signals,
         image: &Image,
     ) -> Result<Self> {
-        let (id, scalars) = (log.id(), parse::<Scalars>(image, SCALARS)?);
+        let id = log.id();
+        let scalars = parse::<Scalars>(image, SCALARS)?;
         let durable = Durable {
             segments: segments.open(id, segments_state(image))?,
             subjects: subjects.index(id, scalars.subjects_stamp),
@@ -67,7 +68,7 @@ impl Partition {
         let (index, term, data) = parse::<(u64, u64, Vec<u8>)>(image, ANNOTATION)?;
         state.history.annotate(Annotation { index, term, data: data.into() });
         state.load(log.checkpoint_index(), &scalars, image);
-        // Its first poll resumes background work.
+        // The partition's first poll resumes background work.
         signals.mark_ready(id);
         Ok(Self(Rc::new(RefCell::new(state))))
     }
@@ -86,7 +87,7 @@ impl Participant for Partition {
         let subjects = durable.subjects.freeze();
         let scalars = Scalars {
             erasures: state.erasures,
-            importing: state.importing,
+            partial_snapshot: state.partial_snapshot,
             consistent_from: state.consistent_from,
             subjects_stamp: subjects.stamp(),
         };
@@ -155,6 +156,8 @@ impl State {
             return self.commit_all(committed.index);
         }
         if !durable.log.cancel_capture() {
+            // The capture is already being written, so the return to a checkpoint must wait for
+            // that job. `end_checkpoint` completes the rollback.
             self.messages.durable_mut().is_reopening = true;
             self.consistent_from = self.consistent_from.max(committed.index);
             self.commit_all(captured.expect("a capture is being written"));
@@ -198,9 +201,10 @@ impl State {
     fn load(&mut self, index: u64, scalars: &Scalars, image: &Image) {
         self.signals.discard(self.table.replace(load_values(image)));
         self.table.delta = Some(Delta::default());
-        (self.settings, self.erasures) =
-            (self.messages.durable().segments.settings(), scalars.erasures);
-        (self.importing, self.consistent_from) = (scalars.importing, scalars.consistent_from);
+        self.settings = self.messages.durable().segments.settings();
+        self.erasures = scalars.erasures;
+        self.partial_snapshot = scalars.partial_snapshot;
+        self.consistent_from = scalars.consistent_from;
         self.changes = Changes::default();
         self.history.checkpoint = Some(index);
         self.history.reset(self.mark(index));

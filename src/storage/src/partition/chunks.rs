@@ -73,6 +73,8 @@ impl Chunks {
     pub(super) fn insert(&mut self, seq: u64, slot: Slot) {
         let (number, low) = split(seq);
         if number > self.newest_number {
+            // A chunk that was more than half full suggests a dense stream, so allocate the next at
+            // once.
             let capacity = if self.newest.len() > 128 { 256 } else { 0 };
             let before = std::mem::replace(&mut self.newest, Chunk::with_capacity(capacity));
             if !before.is_empty() {
@@ -119,7 +121,8 @@ impl Chunks {
         self.get(seq).map(|slot| (seq, slot)).or_else(|| self.from(seq).next())
     }
 
-    /// The end of the chunk of the live `seq` if that has no gaps, and otherwise `seq`.
+    /// The last sequence of the chunk that holds the live `seq` if the chunk has no gaps, and
+    /// otherwise `seq`.
     pub(super) fn dense_until(&self, seq: u64) -> u64 {
         if self.chunk(seq >> 8).is_some_and(|chunk| chunk.len() == 256) { seq | 0xff } else { seq }
     }

@@ -73,7 +73,8 @@ pub(crate) fn resolve_entry(
 ) -> Result<(Option<Bytes>, Verified), Error> {
     let Some((reference, input)) = parse(entry) else { return Ok(Default::default()) };
     let referenced = verifier.read_reference(id, &reference)?;
-    let (data, lost) = expand(0, input, &referenced).ok().map(|it| (it.data, it.lost)).unzip();
+    let (data, lost) =
+        expand(0, input, &referenced).ok().map(|expanded| (expanded.data, expanded.lost)).unzip();
     Ok((data, Verified { errors: referenced.errors, lost: lost.unwrap_or_default() }))
 }
 
@@ -85,8 +86,11 @@ fn parse(entry: &[u8]) -> Option<(Reference, Reader<'_>)> {
 
 /// The first sequence that an entry appends, and its effects without subjects and bodies.
 fn strip(entry: &[u8]) -> Option<(u64, Vec<u8>)> {
-    let (mut input, mut out, mut first) = (Reader(&entry[1..]), Vec::new(), None);
-    let (mut parsed, mut encoded) = (Previous::default(), Previous::default());
+    let mut input = Reader(&entry[1..]);
+    let mut out = Vec::new();
+    let mut first = None;
+    let mut parsed = Previous::default();
+    let mut encoded = Previous::default();
     while !input.0.is_empty() {
         let mut effect = Effect::parse(&mut input, &mut parsed).ok()?;
         if let Effect::Append(message) = &mut effect {
@@ -99,8 +103,10 @@ fn strip(entry: &[u8]) -> Option<(u64, Vec<u8>)> {
 }
 
 fn expand(index: u64, mut input: Reader<'_>, from: &Referenced) -> Result<Expanded, InvalidEntry> {
-    let (mut messages, mut out) = (from.messages().peekable(), vec![VERSION]);
-    let (mut parsed, mut encoded) = (Previous::default(), Previous::default());
+    let mut messages = from.messages().peekable();
+    let mut out = vec![VERSION];
+    let mut parsed = Previous::default();
+    let mut encoded = Previous::default();
     let mut lost: Vec<Lost> = Vec::new();
     while !input.0.is_empty() {
         let mut effect = Effect::parse(&mut input, &mut parsed)?;

@@ -17,13 +17,13 @@ pub(super) struct Durable {
     pub(super) segments: Segments,
     pub(super) subjects: DurableIndex,
     pub(super) subject_store: SubjectStore,
-    /// The number of ranges dropped since the start.
+    /// The number of corrupt ranges dropped since the partition was opened.
     pub(super) losses: Cell<u64>,
-    /// No later entry of the log refers to segments.
+    /// No log entry after this index refers to segments.
     pub(super) last_reference: Cell<u64>,
     /// The checkpoint in progress.
     pub(super) captured: Option<Captured>,
-    /// A rollback waits for the end of that checkpoint.
+    /// A rollback waits for the checkpoint in progress to end.
     pub(super) is_reopening: bool,
 }
 
@@ -44,7 +44,8 @@ impl Durable {
         self.segments.remove(seq).inspect(|meta| self.subjects.remove(&meta.subject, seq))
     }
 
-    /// Stores those of the ascending messages that are lost. The others were removed meanwhile.
+    /// Stores those of the ascending messages that lie in a lost range. The others were removed
+    /// meanwhile.
     pub(super) fn restore(&self, mut messages: Vec<Message<'_>>) {
         self.absorb_losses();
         let lost = self.segments.lost();
@@ -98,7 +99,8 @@ impl Durable {
         if !is_blocking() {
             return self.read_subjects(|index| index.subjects(from, visit));
         }
-        // A rebuild may interrupt it, and no subject must be visited twice.
+        // A rebuild may interrupt the visit, so track the position: no subject may be visited
+        // twice.
         let mut from = from.map(<[u8]>::to_vec);
         self.read_subjects(|index| {
             index.subjects(from.clone().as_ref().map(Vec::as_slice), &mut |subject, state| {
@@ -118,7 +120,8 @@ impl Durable {
         self.log.open_gates();
         self.subjects.poll();
         let has_more = !self.subject_store.is_congested() && self.rebuild_some();
-        // These change the state without an entry. The end of a checkpoint polls again.
+        // Background work changes the state without a log entry, so it must request a checkpoint
+        // itself. The end of a checkpoint polls again.
         let has_changed = self.segments.needs_checkpoint()
             || self.subjects.has_changes()
             || self.subjects.rebuild_from().is_some();

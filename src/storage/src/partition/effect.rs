@@ -128,8 +128,10 @@ fn parse_append<'a>(
     let flags = input.byte()?;
     let seq = previous.seq.wrapping_add(input.varint()?);
     let time = previous.time.wrapping_add(input.varint()?);
-    let (header_len, expires) = (input.varint()?, input.varint()?);
-    let (subject, body) = (input.bytes(SUBJECT_BYTES_MAX)?, input.bytes(BODY_BYTES_MAX)?);
+    let header_len = input.varint()?;
+    let expires = input.varint()?;
+    let subject = input.bytes(SUBJECT_BYTES_MAX)?;
+    let body = input.bytes(BODY_BYTES_MAX)?;
     let header_len = u32::try_from(header_len).ok().filter(|len| *len as usize <= body.len());
     let header_len = header_len.ok_or(ParseError::Invalid("headers longer than the body"))?;
     if !(1..=SEQ_MAX).contains(&seq) {

@@ -22,7 +22,8 @@ pub(super) struct History {
     proposed: VecDeque<(Mark, u64)>,
     pub(super) proposed_bytes: u64,
     pub(super) applied: u64,
-    /// By index, from the one in force at `checkpoint`, or else at the commit index.
+    /// Annotations in order of index, starting with the one in force at `checkpoint`, or else at
+    /// the commit index.
     annotations: VecDeque<Annotation>,
     /// The index of a durable partition's last checkpoint, to which a rollback may return.
     pub(super) checkpoint: Option<u64>,
@@ -53,14 +54,16 @@ impl History {
 
     /// Forgets all proposals. `mark` describes the current state.
     pub(super) fn reset(&mut self, mark: Mark) {
-        (self.committed, self.applied, self.proposed_bytes) = (mark, mark.index, 0);
+        self.committed = mark;
+        self.applied = mark.index;
+        self.proposed_bytes = 0;
         self.proposed.clear();
         self.trim_annotations();
     }
 
     pub(super) fn annotate(&mut self, annotation: Annotation) {
         self.annotations
-            .truncate(self.annotations.partition_point(|it| it.index < annotation.index));
+            .truncate(self.annotations.partition_point(|known| known.index < annotation.index));
         self.annotations.push_back(annotation);
         self.trim_annotations();
     }
@@ -70,7 +73,11 @@ impl History {
     }
 
     pub(super) fn annotation_at(&self, index: u64) -> Annotation {
-        self.annotations.iter().rfind(|it| it.index <= index).cloned().unwrap_or_default()
+        self.annotations
+            .iter()
+            .rfind(|annotation| annotation.index <= index)
+            .cloned()
+            .unwrap_or_default()
     }
 
     fn trim_annotations(&mut self) {

@@ -46,13 +46,13 @@ impl Partition {
         self.log().entries(range, max_bytes)
     }
 
-    /// Covers all entries, hard states and snapshots so far.
+    /// A mark that covers all entries, hard states and snapshots written so far.
     pub fn log_mark(&self) -> LogMark {
         self.log().mark()
     }
 
-    /// Writes up to this mark are durable. `Store::take_ready` names the partition when it
-    /// advances.
+    /// The mark up to which writes are durable. [`Store::take_ready`](crate::Store::take_ready)
+    /// names the partition when the mark advances.
     pub fn durable_mark(&self) -> LogMark {
         self.log().durable_mark()
     }
@@ -77,7 +77,8 @@ impl Partition {
     /// Clears the damage on a serving leader that has no peer to recover from. It skips the
     /// sequences that the lost entries may have used, and reports them as [`lost`](Self::lost).
     pub fn accept_damage(&self) {
-        let (before, at_risk) = (self.totals().last_seq, self.log().sequences_at_risk());
+        let before = self.totals().last_seq;
+        let at_risk = self.log().sequences_at_risk();
         self.skip_to(before.saturating_add(at_risk));
         let last = self.totals().last_seq;
         if last > before {

@@ -25,7 +25,7 @@ impl Messages {
     pub(super) fn as_durable(&self) -> Option<&Durable> {
         match self {
             Self::Volatile(_) => None,
-            Self::Durable(it) => Some(it),
+            Self::Durable(durable) => Some(durable),
         }
     }
 
@@ -34,73 +34,80 @@ impl Messages {
     }
 
     pub(super) fn durable_mut(&mut self) -> &mut Durable {
-        let Self::Durable(it) = self else { panic!("a durable partition") };
-        it
+        let Self::Durable(durable) = self else { panic!("a durable partition") };
+        durable
     }
 
     /// Includes a durable partition in the next checkpoint.
     #[inline]
     pub(super) fn mark_changed(&self) {
-        if let Self::Durable(it) = self {
-            it.log.mark_changed();
+        if let Self::Durable(durable) = self {
+            durable.log.mark_changed();
         }
     }
 
     #[inline]
     pub(super) fn totals(&self) -> Totals {
         match self {
-            Self::Volatile(it) => it.live.totals,
-            Self::Durable(it) => it.segments.totals(),
+            Self::Volatile(volatile) => volatile.live.totals,
+            Self::Durable(durable) => durable.segments.totals(),
         }
     }
 
     pub(super) fn get(&self, seq: u64) -> Result<Option<Meta>, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.chunks.get(seq).map(|slot| it.live.meta((seq, slot)))),
-            Self::Durable(it) => it.segments.get(seq),
+            Self::Volatile(volatile) => {
+                Ok(volatile.live.chunks.get(seq).map(|slot| volatile.live.meta((seq, slot))))
+            }
+            Self::Durable(durable) => durable.segments.get(seq),
         }
     }
 
     pub(super) fn next_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.chunks.next(seq).map(|found| it.live.meta(found))),
-            Self::Durable(it) => it.segments.next_from(seq),
+            Self::Volatile(volatile) => {
+                Ok(volatile.live.chunks.next(seq).map(|found| volatile.live.meta(found)))
+            }
+            Self::Durable(durable) => durable.segments.next_from(seq),
         }
     }
 
     pub(super) fn prev_from(&self, seq: u64) -> Result<Option<Meta>, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.chunks.prev(seq).map(|found| it.live.meta(found))),
-            Self::Durable(it) => it.segments.prev_from(seq),
+            Self::Volatile(volatile) => {
+                Ok(volatile.live.chunks.prev(seq).map(|found| volatile.live.meta(found)))
+            }
+            Self::Durable(durable) => durable.segments.prev_from(seq),
         }
     }
 
     pub(super) fn next_seq(&self, seq: u64) -> Result<Option<u64>, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.chunks.next(seq).map(|(seq, _)| seq)),
-            Self::Durable(it) => it.segments.next_seq(seq),
+            Self::Volatile(volatile) => Ok(volatile.live.chunks.next(seq).map(|(seq, _)| seq)),
+            Self::Durable(durable) => durable.segments.next_seq(seq),
         }
     }
 
-    /// A sequence up to which all from the live `seq` on are live too, found in constant time.
+    /// A sequence up to which there is no gap after the live `seq`. It is found in constant time,
+    /// so it need not be the highest.
     pub(super) fn dense_until(&self, seq: u64) -> u64 {
         match self {
-            Self::Volatile(it) => it.live.chunks.dense_until(seq),
-            Self::Durable(it) => it.segments.dense_until(seq),
+            Self::Volatile(volatile) => volatile.live.chunks.dense_until(seq),
+            Self::Durable(durable) => durable.segments.dense_until(seq),
         }
     }
 
     pub(super) fn contains(&self, seq: u64) -> Result<bool, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.chunks.get(seq).is_some()),
-            Self::Durable(it) => it.segments.contains(seq),
+            Self::Volatile(volatile) => Ok(volatile.live.chunks.get(seq).is_some()),
+            Self::Durable(durable) => durable.segments.contains(seq),
         }
     }
 
     pub(super) fn count_from(&self, seq: u64) -> Result<u64, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.count_from(seq)),
-            Self::Durable(it) => it.segments.count_from(seq),
+            Self::Volatile(volatile) => Ok(volatile.live.count_from(seq)),
+            Self::Durable(durable) => durable.segments.count_from(seq),
         }
     }
 
@@ -109,25 +116,28 @@ impl Messages {
             return Ok(None);
         }
         match self {
-            Self::Volatile(it) => Ok(it.live.chunks.nth_newest(n)),
-            Self::Durable(it) => it.segments.nth_newest(n - 1),
+            Self::Volatile(volatile) => Ok(volatile.live.chunks.nth_newest(n)),
+            Self::Durable(durable) => durable.segments.nth_newest(n - 1),
         }
     }
 
     pub(super) fn first_at(&self, time: u64) -> Result<u64, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.first_at(time)),
-            Self::Durable(it) => it.segments.first_at(time),
+            Self::Volatile(volatile) => Ok(volatile.live.first_at(time)),
+            Self::Durable(durable) => durable.segments.first_at(time),
         }
     }
 
     pub(super) fn read_body(&self, seq: u64, out: &mut Vec<u8>) -> Result<bool, Pending> {
         out.clear();
         match self {
-            Self::Volatile(it) => {
-                Ok(it.live.chunks.get(seq).map(|slot| out.extend_from_slice(&slot.body)).is_some())
-            }
-            Self::Durable(it) => it.segments.read_body(seq, out),
+            Self::Volatile(volatile) => Ok(volatile
+                .live
+                .chunks
+                .get(seq)
+                .map(|slot| out.extend_from_slice(&slot.body))
+                .is_some()),
+            Self::Durable(durable) => durable.segments.read_body(seq, out),
         }
     }
 
@@ -138,43 +148,49 @@ impl Messages {
         matches: &mut dyn FnMut(u64, &[u8]) -> bool,
     ) -> Scan {
         match self {
-            Self::Volatile(it) => it.live.scan(from, limit, matches),
-            Self::Durable(it) => it.segments.scan(from, limit, matches),
+            Self::Volatile(volatile) => volatile.live.scan(from, limit, matches),
+            Self::Durable(durable) => durable.segments.scan(from, limit, matches),
         }
     }
 
     pub(super) fn subject(&self, subject: &[u8]) -> Result<Option<SubjectState>, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.subjects.subject(subject)),
-            Self::Durable(it) => it.read_subjects(|index| index.subject(subject)),
+            Self::Volatile(volatile) => Ok(volatile.live.subjects.subject(subject)),
+            Self::Durable(durable) => durable.read_subjects(|index| index.subject(subject)),
         }
     }
 
     pub(super) fn subject_count(&self) -> Result<u64, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.subjects.subject_count()),
-            Self::Durable(it) => it.read_subjects(|index| index.subject_count()),
+            Self::Volatile(volatile) => Ok(volatile.live.subjects.subject_count()),
+            Self::Durable(durable) => durable.read_subjects(|index| index.subject_count()),
         }
     }
 
     pub(super) fn subject_next(&self, subject: &[u8], seq: u64) -> Result<Option<u64>, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.subjects.subject_next(subject, seq)),
-            Self::Durable(it) => it.read_subjects(|index| index.subject_next(subject, seq)),
+            Self::Volatile(volatile) => Ok(volatile.live.subjects.subject_next(subject, seq)),
+            Self::Durable(durable) => {
+                durable.read_subjects(|index| index.subject_next(subject, seq))
+            }
         }
     }
 
     pub(super) fn subject_prev(&self, subject: &[u8], seq: u64) -> Result<Option<u64>, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.subjects.subject_prev(subject, seq)),
-            Self::Durable(it) => it.read_subjects(|index| index.subject_prev(subject, seq)),
+            Self::Volatile(volatile) => Ok(volatile.live.subjects.subject_prev(subject, seq)),
+            Self::Durable(durable) => {
+                durable.read_subjects(|index| index.subject_prev(subject, seq))
+            }
         }
     }
 
     pub(super) fn subject_count_from(&self, subject: &[u8], seq: u64) -> Result<u64, Pending> {
         match self {
-            Self::Volatile(it) => Ok(it.live.subjects.subject_count_from(subject, seq)),
-            Self::Durable(it) => it.read_subjects(|index| index.subject_count_from(subject, seq)),
+            Self::Volatile(volatile) => Ok(volatile.live.subjects.subject_count_from(subject, seq)),
+            Self::Durable(durable) => {
+                durable.read_subjects(|index| index.subject_count_from(subject, seq))
+            }
         }
     }
 
@@ -184,8 +200,8 @@ impl Messages {
         visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
     ) -> Result<(), Pending> {
         match self {
-            Self::Volatile(it) => it.live.subjects.subjects(from, visit),
-            Self::Durable(it) => return it.visit_subjects(from, visit),
+            Self::Volatile(volatile) => volatile.live.subjects.subjects(from, visit),
+            Self::Durable(durable) => return durable.visit_subjects(from, visit),
         }
         Ok(())
     }
@@ -193,15 +209,15 @@ impl Messages {
     pub(super) fn lost(&self) -> Vec<Lost> {
         match self {
             Self::Volatile(_) => Vec::new(),
-            Self::Durable(it) => it.segments.lost(),
+            Self::Durable(durable) => durable.segments.lost(),
         }
     }
 
     #[inline]
     pub(super) fn append(&mut self, message: &Message<'_>) {
         match self {
-            Self::Volatile(it) => it.append(message),
-            Self::Durable(it) => it.append(message),
+            Self::Volatile(volatile) => volatile.append(message),
+            Self::Durable(durable) => durable.append(message),
         }
     }
 
@@ -212,67 +228,69 @@ impl Messages {
         undo: Option<Ticket>,
     ) -> Option<Meta> {
         match self {
-            Self::Volatile(it) => it.remove(seq, undo),
-            Self::Durable(it) => it.remove(seq, is_erasure),
+            Self::Volatile(volatile) => volatile.remove(seq, undo),
+            Self::Durable(durable) => durable.remove(seq, is_erasure),
         }
     }
 
     pub(super) fn clear(&mut self, undo: Option<Ticket>, signals: &Signals) {
         match self {
-            Self::Volatile(it) => it.clear(undo, signals),
-            Self::Durable(it) => {
-                it.segments.clear();
-                it.subjects.clear();
+            Self::Volatile(volatile) => volatile.clear(undo, signals),
+            Self::Durable(durable) => {
+                durable.segments.clear();
+                durable.subjects.clear();
             }
         }
     }
 
     pub(super) fn skip_to(&mut self, seq: u64) {
         match self {
-            Self::Volatile(it) => it.live.totals.last_seq = it.live.totals.last_seq.max(seq),
-            Self::Durable(it) => it.segments.skip_to(seq),
+            Self::Volatile(volatile) => {
+                volatile.live.totals.last_seq = volatile.live.totals.last_seq.max(seq)
+            }
+            Self::Durable(durable) => durable.segments.skip_to(seq),
         }
     }
 
     /// Sets the time of the last append, whose message a snapshot may no longer include.
     pub(super) fn set_last_time(&mut self, time: u64) {
         match self {
-            Self::Volatile(it) => it.live.totals.last_time = time,
-            Self::Durable(it) => it.segments.set_last_time(time),
+            Self::Volatile(volatile) => volatile.live.totals.last_time = time,
+            Self::Durable(durable) => durable.segments.set_last_time(time),
         }
     }
 
     pub(super) fn configure(&mut self, settings: Settings) {
-        if let Self::Durable(it) = self {
-            it.segments.configure(settings);
+        if let Self::Durable(durable) = self {
+            durable.segments.configure(settings);
         }
     }
 
     pub(super) fn mark_lost(&mut self, lost: Lost) {
-        if let Self::Durable(it) = self {
-            it.segments.mark_lost(lost);
+        if let Self::Durable(durable) = self {
+            durable.segments.mark_lost(lost);
         }
     }
 
     /// Records that an inclusive range holds no lost messages.
     pub(super) fn clear_lost(&mut self, first: u64, last: u64) {
-        if let Self::Durable(it) = self {
-            it.segments.clear_lost(first, last);
+        if let Self::Durable(durable) = self {
+            durable.segments.clear_lost(first, last);
         }
     }
 
     /// Drops the undo records up to `ticket`.
     pub(super) fn commit(&mut self, ticket: Ticket, signals: &Signals) {
-        if let Self::Volatile(it) = self {
-            it.commit(ticket, signals);
+        if let Self::Volatile(volatile) = self {
+            volatile.commit(ticket, signals);
         }
     }
 
     /// Hands the memory to the shard, which frees it incrementally.
     pub(super) fn discard(&mut self, signals: &Signals) {
-        if let Self::Volatile(it) = self {
-            it.clear(None, signals);
-            it.commit(Ticket(u64::MAX), signals);
+        if let Self::Volatile(volatile) = self {
+            volatile.clear(None, signals);
+            volatile.commit(Ticket(u64::MAX), signals);
         }
     }
 }

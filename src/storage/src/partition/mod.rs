@@ -12,13 +12,13 @@ mod delta;
 mod direct;
 mod durable;
 mod effect;
-mod export;
 mod history;
-mod import;
 mod log;
 mod messages;
 mod read;
+mod receive_snapshot;
 mod replicate;
+mod send_snapshot;
 mod signals;
 mod state;
 mod table;
@@ -36,9 +36,9 @@ use bytes::Bytes;
 
 pub(crate) use self::checkpoint::segments_state;
 pub(crate) use self::direct::resolve_entry;
-pub use self::export::{Export, Exported};
-pub use self::import::{Import, Imported};
 use self::messages::Messages;
+pub use self::receive_snapshot::{InstallProgress, SnapshotReceiver};
+pub use self::send_snapshot::{SendProgress, SnapshotSender};
 pub(crate) use self::signals::Signals;
 use self::state::State;
 use crate::types::PartitionId;
@@ -49,8 +49,9 @@ pub(crate) use codec::encode_varint;
 pub struct Partition(Rc<RefCell<State>>);
 
 impl Partition {
-    /// An empty, unreplicated partition in memory. `Store::attach` it to have it named by
-    /// `take_dirty`.
+    /// An empty, unreplicated partition in memory. Pass it to
+    /// [`Store::attach`](crate::Store::attach) to have it named by
+    /// [`Store::take_dirty`](crate::Store::take_dirty).
     pub fn volatile(id: PartitionId) -> Self {
         Self(Rc::new(RefCell::new(State::new(id, Messages::Volatile(Box::default())))))
     }
@@ -60,7 +61,7 @@ impl Partition {
         self.state().id
     }
 
-    /// Whether it is on disk.
+    /// Whether the partition is stored on disk.
     pub fn is_durable(&self) -> bool {
         self.state().messages.is_durable()
     }
@@ -107,11 +108,11 @@ pub struct Settings {
 /// What replication stores with checkpoints and snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Annotation {
-    /// The index from which it holds, until the next annotation.
+    /// The index from which the annotation is in force, until the next one.
     pub index: u64,
     /// The term of the entries from `index` on.
     pub term: u64,
-    /// Opaque: the membership.
+    /// The group's membership, which this crate does not interpret.
     pub data: Bytes,
 }
 

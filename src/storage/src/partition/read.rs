@@ -9,7 +9,7 @@ use super::Partition;
 use crate::types::{Lost, Meta, Pending, Scan, SubjectState, Totals, Visit};
 
 impl Partition {
-    /// The counters.
+    /// The partition's counters. They need no I/O.
     pub fn totals(&self) -> Totals {
         self.state().messages.totals()
     }
@@ -105,7 +105,7 @@ impl Partition {
 
     /// Whether reads by subject wait for work that grows with the partition.
     pub fn is_rebuilding_index(&self) -> bool {
-        self.state().messages.as_durable().is_some_and(|it| it.subjects.is_rebuilding())
+        self.state().messages.as_durable().is_some_and(|durable| durable.subjects.is_rebuilding())
     }
 
     /// The ranges dropped because of corruption, in order. They persist until repaired or cleared.
@@ -141,7 +141,7 @@ impl Partition {
         self.state_mut().table.watch(prefix);
     }
 
-    /// The watched keys that `apply`, an import or a rollback changed, in byte order.
+    /// The watched keys that `apply`, a snapshot or a rollback changed, in byte order.
     pub fn take_changed_keys(&self) -> Vec<Box<[u8]>> {
         self.state_mut().table.take_changed_keys()
     }

@@ -22,7 +22,7 @@ pub(super) struct Cursor {
 }
 
 impl Partition {
-    /// Covers every mutation so far.
+    /// A ticket that covers every mutation so far.
     pub fn ticket(&self) -> Ticket {
         self.state().ticket
     }
@@ -83,7 +83,7 @@ impl Partition {
     ///
     /// # Errors
     /// If the entry is malformed or does not fit the state, which it may have changed in part; or
-    /// if the partition has uncommitted changes or is importing.
+    /// if the partition has uncommitted changes or a partly installed snapshot.
     pub fn apply(
         &self,
         index: u64,
@@ -160,10 +160,11 @@ impl State {
         let committed = self.history.committed;
         self.generation += 1;
         self.table.roll_back();
-        (self.settings, self.erasures) = (committed.settings, committed.erasures);
+        self.settings = committed.settings;
+        self.erasures = committed.erasures;
         match &mut self.messages {
-            Messages::Volatile(it) => {
-                it.roll_back(committed.last_seq, committed.last_time, &self.signals);
+            Messages::Volatile(volatile) => {
+                volatile.roll_back(committed.last_seq, committed.last_time, &self.signals);
                 self.commit_all(committed.index);
             }
             Messages::Durable(_) => self.roll_back_durable(),
@@ -182,7 +183,9 @@ impl State {
         if index <= self.history.applied {
             return Ok(Applied::Done);
         }
-        if self.importing.is_some() || self.cursor.is_some_and(|cursor| cursor.index != index) {
+        if self.partial_snapshot.is_some()
+            || self.cursor.is_some_and(|cursor| cursor.index != index)
+        {
             return Err(InvalidEntry("a snapshot or another entry is incomplete"));
         }
         if self.messages.is_durable() && index != self.history.applied + 1 {
@@ -217,9 +220,12 @@ impl State {
         budget: &mut u64,
     ) -> Result<Applied, InvalidEntry> {
         let durable = self.messages.as_durable().ok_or(InvalidEntry("there are no segments"))?;
-        let resumed = self.expanded.take().filter(|it| it.index == index && self.cursor.is_some());
+        let resumed = self
+            .expanded
+            .take()
+            .filter(|expanded| expanded.index == index && self.cursor.is_some());
         let Some(expanded) =
-            resumed.map_or_else(|| durable.expand(index, data), |it| Ok(Some(it)))?
+            resumed.map_or_else(|| durable.expand(index, data), |expanded| Ok(Some(expanded)))?
         else {
             return Ok(Applied::Pending);
         };
@@ -261,7 +267,7 @@ impl State {
         Ok(Applied::Done)
     }
 
-    /// Only removals can be unfinished, and repeating them is harmless.
+    /// Applies one effect. Only a removal can be left unfinished, and repeating it is harmless.
     fn apply_effect(
         &mut self,
         effect: Effect<'_>,
@@ -323,7 +329,8 @@ impl State {
             // The log may hold a message that the segments never had.
             durable.log.erase();
         }
-        // Otherwise a repair that is under way could bring the messages back.
+        // The range no longer counts as lost, or a repair that is under way could bring the
+        // messages back.
         self.messages.clear_lost(first, last);
         Applied::Done
     }

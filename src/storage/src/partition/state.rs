@@ -16,13 +16,14 @@ pub(super) struct State {
     pub(super) messages: Messages,
     pub(super) table: Table,
     pub(super) settings: Settings,
-    /// The cumulative erasure count. An export compares it to detect missed erasures.
+    /// The cumulative erasure count. The sender of a snapshot compares it with the receiver's to
+    /// detect missed erasures.
     pub(super) erasures: u64,
     pub(super) history: History,
     pub(super) changes: Changes,
     /// The progress of an entry that is partly applied.
     pub(super) cursor: Option<Cursor>,
-    /// That entry with its messages, if it refers to segments.
+    /// The partly applied entry with its messages, if it refers to segments.
     pub(super) expanded: Option<Expanded>,
     pub(super) is_replicated: bool,
     /// The last mutation.
@@ -31,11 +32,11 @@ pub(super) struct State {
     pub(super) messages_ticket: Ticket,
     /// The leader's last removal.
     pub(super) removal_ticket: Ticket,
-    /// Changes when the state is replaced, which cancels exports and imports.
+    /// Changes when the state is replaced, which cancels transfers in both directions.
     pub(super) generation: u64,
     /// The index of a snapshot that is partly installed.
-    pub(super) importing: Option<u64>,
-    /// An import included removals up to this index.
+    pub(super) partial_snapshot: Option<u64>,
+    /// A snapshot or a repair has included removals up to this index.
     pub(super) consistent_from: u64,
     pub(super) signals: Signals,
 }
@@ -57,7 +58,7 @@ impl State {
             messages_ticket: Ticket(0),
             removal_ticket: Ticket(0),
             generation: 0,
-            importing: None,
+            partial_snapshot: None,
             consistent_from: 0,
             signals: Signals::detached(),
         }
@@ -113,14 +114,15 @@ impl State {
 
     #[inline]
     fn record(&mut self, effect: Effect<'_>) {
-        assert!(self.cursor.is_none() && self.importing.is_none(), "only a leader mutates");
+        assert!(self.cursor.is_none() && self.partial_snapshot.is_none(), "only a leader mutates");
         self.ticket.0 += 1;
         if !self.is_recording() {
             return;
         }
         match effect {
             Effect::Remove(..) | Effect::Erase(_) | Effect::Clear => {
-                (self.messages_ticket, self.removal_ticket) = (self.ticket, self.ticket);
+                self.messages_ticket = self.ticket;
+                self.removal_ticket = self.ticket;
             }
             Effect::Append(_) | Effect::Skip(_) | Effect::Configure(_) => {
                 self.messages_ticket = self.ticket;
@@ -166,7 +168,8 @@ impl State {
     /// Declares the current state to be the committed state at `index`.
     pub(super) fn commit_all(&mut self, index: u64) {
         self.changes = Changes::default();
-        (self.cursor, self.expanded) = (None, None);
+        self.cursor = None;
+        self.expanded = None;
         self.history.reset(self.mark(index));
         self.messages.mark_changed();
         self.trim_undo();

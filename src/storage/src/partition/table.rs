@@ -80,14 +80,15 @@ impl Table {
         // Every delivery and acknowledgement comes here. A range yields the shared key and the
         // value in one search.
         let mut from = self.values.range_mut::<[u8], _>((Bound::Included(key), Bound::Unbounded));
-        let (key, len) = if let Some((key, value)) = from.next().filter(|(it, _)| ***it == *key) {
-            value.extend_from_slice(bytes);
-            (Rc::clone(key), Some(value.len() - bytes.len()))
-        } else {
-            let key = Key::from(key);
-            self.values.insert(Rc::clone(&key), bytes.to_vec());
-            (key, None)
-        };
+        let (key, len) =
+            if let Some((key, value)) = from.next().filter(|(found, _)| ***found == *key) {
+                value.extend_from_slice(bytes);
+                (Rc::clone(key), Some(value.len() - bytes.len()))
+            } else {
+                let key = Key::from(key);
+                self.values.insert(Rc::clone(&key), bytes.to_vec());
+                (key, None)
+            };
         if let Some(delta) = &mut self.delta {
             delta.on_extend(&key, len);
         }
@@ -117,7 +118,7 @@ impl Table {
     }
 
     pub(super) fn commit(&mut self, ticket: Ticket) {
-        self.undo.drain(..self.undo.partition_point(|(it, ..)| *it <= ticket));
+        self.undo.drain(..self.undo.partition_point(|(other, ..)| *other <= ticket));
     }
 
     /// Undoes all uncommitted changes. Views already hold the earlier state of these keys.
@@ -142,7 +143,8 @@ impl Table {
     /// Replaces all values and returns the old ones. Existing views become invalid.
     pub(super) fn replace(&mut self, values: Values) -> Values {
         let old = std::mem::replace(&mut self.values, values);
-        (self.undo, self.views) = Default::default();
+        self.undo = VecDeque::new();
+        self.views = Vec::new();
         self.delta = self.delta.as_ref().map(|_| Delta::replaced());
         for prefix in &self.watched {
             let keys = with_prefix(&old, prefix).chain(with_prefix(&self.values, prefix));
@@ -203,7 +205,7 @@ impl Table {
     }
 
     pub(super) fn watch(&mut self, prefix: &[u8]) {
-        if !self.watched.iter().any(|it| **it == *prefix) {
+        if !self.watched.iter().any(|watched| **watched == *prefix) {
             self.watched.push(prefix.into());
         }
     }

@@ -23,30 +23,36 @@ fn append(partition: &Partition, body: &[u8]) {
     });
 }
 
-fn chunks(export: &mut Export, max_bytes: usize) -> Vec<Bytes> {
-    let next = || match export.poll(max_bytes) {
-        Exported::Chunk(chunk) | Exported::Last(chunk) => Some(chunk),
-        Exported::Pending | Exported::Aborted => None,
+fn chunks(sending: &mut SnapshotSender, max_bytes: usize) -> Vec<Bytes> {
+    let next = || match sending.poll(max_bytes) {
+        SendProgress::Chunk(chunk) | SendProgress::Last(chunk) => Some(chunk),
+        SendProgress::Pending | SendProgress::Aborted => None,
     };
     std::iter::from_fn(next).collect()
 }
 
-fn install(import: &mut Import, chunks: &[Bytes]) -> Result<Imported, InvalidEntry> {
-    chunks.iter().try_fold(Imported::Chunk, |_, chunk| import.apply(chunk, &mut { u64::MAX }))
+fn install(
+    receiving: &mut SnapshotReceiver,
+    chunks: &[Bytes],
+) -> Result<InstallProgress, InvalidEntry> {
+    chunks
+        .iter()
+        .try_fold(InstallProgress::Chunk, |_, chunk| receiving.apply(chunk, &mut { u64::MAX }))
 }
 
 /// Returns the bytes sent.
 fn transfer(sender: &Partition, receiver: &Partition) -> usize {
-    let mut import = receiver.begin_snapshot();
-    let chunks = chunks(&mut sender.export(&import.request()).unwrap(), 1000);
-    assert_eq!(install(&mut import, &chunks), Ok(Imported::Complete));
+    let mut receiving = receiver.begin_snapshot();
+    let chunks = chunks(&mut sender.send_snapshot(&receiving.request()).unwrap(), 1000);
+    assert_eq!(install(&mut receiving, &chunks), Ok(InstallProgress::Complete));
     assert_eq!(receiver.totals(), sender.totals());
     chunks.iter().map(Bytes::len).sum()
 }
 
 #[test]
 fn a_sole_member_records_nothing_and_can_gain_a_replica_at_any_time() {
-    let (leader, follower) = (Partition::volatile(PartitionId(1)), replicated());
+    let leader = Partition::volatile(PartitionId(1));
+    let follower = replicated();
     for index in [1, 2] {
         append(&leader, b"alone");
         assert_eq!((leader.has_changes(), leader.committed_ticket()), (false, leader.ticket()));
@@ -63,7 +69,8 @@ fn a_sole_member_records_nothing_and_can_gain_a_replica_at_any_time() {
 
 #[test]
 fn removals_between_appends_become_one_range_that_applies_in_steps() {
-    let (leader, follower) = (replicated(), replicated());
+    let leader = replicated();
+    let follower = replicated();
     (0..1000).for_each(|_| append(&leader, b""));
     let appends = leader.take_changes(1).unwrap();
     for seq in 1..=1000 {
@@ -81,31 +88,34 @@ fn removals_between_appends_become_one_range_that_applies_in_steps() {
 
 #[test]
 fn an_interrupted_snapshot_resumes_and_large_messages_span_chunks() {
-    let (leader, follower) = (Partition::volatile(PartitionId(1)), replicated());
+    let leader = Partition::volatile(PartitionId(1));
+    let follower = replicated();
     (0..10).for_each(|_| append(&leader, &[7; 10_000]));
-    let mut import = follower.begin_snapshot();
-    let chunks = chunks(&mut leader.export(&import.request()).unwrap(), 1000);
+    let mut receiving = follower.begin_snapshot();
+    let chunks = chunks(&mut leader.send_snapshot(&receiving.request()).unwrap(), 1000);
     assert!(chunks.iter().all(|chunk| chunk.len() <= 1010));
-    assert_eq!(install(&mut import, &chunks[..chunks.len() - 5]), Ok(Imported::Chunk));
-    assert!(follower.is_importing() && install(&mut import, &chunks[..1]).is_err());
+    assert_eq!(install(&mut receiving, &chunks[..chunks.len() - 5]), Ok(InstallProgress::Chunk));
+    assert!(follower.has_partial_snapshot() && install(&mut receiving, &chunks[..1]).is_err());
     assert!(transfer(&leader, &follower) < 11_000);
     assert!(transfer(&leader, &follower) < 100);
 }
 
 #[test]
 fn a_repeated_snapshot_skips_runs_of_messages_and_finds_the_gaps() {
-    let (leader, follower) = (Partition::volatile(PartitionId(1)), replicated());
+    let leader = Partition::volatile(PartitionId(1));
+    let follower = replicated();
     (0..100_000).for_each(|_| append(&leader, b""));
     transfer(&leader, &follower);
     [1, 256, 511, 70_000].into_iter().for_each(|seq| drop(leader.remove(seq)));
-    let mut export = leader.export(&follower.begin_snapshot().request()).unwrap();
-    assert_eq!(chunks(&mut export, 1000).len(), 1);
+    let mut sending = leader.send_snapshot(&follower.begin_snapshot().request()).unwrap();
+    assert_eq!(chunks(&mut sending, 1000).len(), 1);
     transfer(&leader, &follower);
 }
 
 #[test]
-fn watched_keys_are_reported_after_apply_import_and_rollback() {
-    let (leader, follower) = (replicated(), replicated());
+fn watched_keys_are_reported_after_apply_snapshot_and_rollback() {
+    let leader = replicated();
+    let follower = replicated();
     let changed = |partition: &Partition| partition.take_changed_keys().concat();
     [&leader, &follower].iter().for_each(|partition| partition.watch(b"a"));
     [b"a1", b"b1"].iter().for_each(|key| leader.put(*key, b"x"));
@@ -123,7 +133,8 @@ fn watched_keys_are_reported_after_apply_import_and_rollback() {
 #[test]
 fn a_large_partition_is_freed_over_many_turns() {
     for release in [drop, |partition: Partition| partition.clear()] {
-        let (partition, signals) = (Partition::volatile(PartitionId(1)), Signals::default());
+        let partition = Partition::volatile(PartitionId(1));
+        let signals = Signals::default();
         partition.attach(&signals);
         (0..50_000).for_each(|_| append(&partition, b""));
         release(partition);
@@ -144,16 +155,14 @@ fn mutated_entries_requests_and_chunks_never_panic() {
     let entry = leader.take_changes(1).unwrap();
     leader.commit(1);
     let request = replicated().begin_snapshot().request();
-    let chunk = chunks(&mut leader.export(&request).unwrap(), 1 << 20).remove(0);
+    let chunk = chunks(&mut leader.send_snapshot(&request).unwrap(), 1 << 20).remove(0);
     let mut random = fastrand::Rng::with_seed(1);
     let mut mutate = |bytes: &Bytes| {
         let mut bytes = bytes.to_vec();
         for _ in 0..random.usize(1..4) {
             let at = random.usize(..bytes.len());
-            let (byte, count) = (
-                [0xff, random.u8(..12), random.u8(..)][random.usize(..3)],
-                [1, 9][random.usize(..2)],
-            );
+            let byte = [0xff, random.u8(..12), random.u8(..)][random.usize(..3)];
+            let count = [1, 9][random.usize(..2)];
             bytes.splice(at..at + random.usize(..2), std::iter::repeat_n(byte, count));
         }
         Bytes::from(bytes)
@@ -162,6 +171,6 @@ fn mutated_entries_requests_and_chunks_never_panic() {
         let follower = replicated();
         follower.apply(1, &mutate(&entry), &mut { u64::MAX }).ok();
         install(&mut follower.begin_snapshot(), &[mutate(&chunk)]).ok();
-        leader.export(&mutate(&request)).map(|mut export| chunks(&mut export, 100)).ok();
+        leader.send_snapshot(&mutate(&request)).map(|mut sending| chunks(&mut sending, 100)).ok();
     }
 }

@@ -45,8 +45,10 @@ impl Request {
         if input.byte()? != VERSION {
             return Err(InvalidEntry("unknown version"));
         }
-        let (is_snapshot, index) = (input.byte()? != 0, input.varint()?);
-        let (last_seq, erasures) = (parse_seq(&mut input)?, input.varint()?);
+        let is_snapshot = input.byte()? != 0;
+        let index = input.varint()?;
+        let last_seq = parse_seq(&mut input)?;
+        let erasures = input.varint()?;
         let mut lost = Vec::<(u64, u64)>::new();
         while !input.0.is_empty() {
             let (first, last) = parse_range(&mut input)?;
@@ -60,7 +62,7 @@ impl Request {
     }
 }
 
-/// The sender's committed state when the export began.
+/// The sender's committed state when the transfer began.
 #[derive(Clone, Debug)]
 pub(super) struct Header {
     pub(super) is_snapshot: bool,
@@ -92,10 +94,17 @@ pub(super) enum Record<'a> {
 impl<'a> Record<'a> {
     pub(super) fn encode(&self, previous: &mut Previous, out: &mut Vec<u8>) {
         match self {
-            Self::Header(it) => {
-                out.extend([HEADER, VERSION, it.is_snapshot.into()]);
-                let Annotation { index, term, data } = &it.annotation;
-                for number in [it.index, it.last_seq, it.last_time, it.erasures, *index, *term] {
+            Self::Header(header) => {
+                out.extend([HEADER, VERSION, header.is_snapshot.into()]);
+                let Annotation { index, term, data } = &header.annotation;
+                for number in [
+                    header.index,
+                    header.last_seq,
+                    header.last_time,
+                    header.erasures,
+                    *index,
+                    *term,
+                ] {
                     encode_varint(out, number);
                 }
                 encode_bytes(out, data);
@@ -127,7 +136,8 @@ impl<'a> Record<'a> {
         Ok(match input.byte()? {
             HEADER => Self::Header(parse_header(input)?),
             ABSENT => {
-                let (is_erasure, (first, last)) = (input.byte()? != 0, parse_range(input)?);
+                let is_erasure = input.byte()? != 0;
+                let (first, last) = parse_range(input)?;
                 Self::Absent { first, last, is_erasure }
             }
             LOST => {

@@ -35,13 +35,15 @@ impl Volatile {
     pub(super) fn append(&mut self, message: &Message<'_>) {
         let Message { seq, time, subject, header_len, expires, flags, body } = *message;
         let subject = self.live.subjects.insert(subject, seq);
-        let (low, has_expiry) = (split(seq).1, expires != 0);
+        let low = split(seq).1;
+        let has_expiry = expires != 0;
         let slot = Slot { time, subject, body: body.into(), header_len, flags, has_expiry, low };
         self.live.insert(seq, expires, slot);
-        (self.live.totals.last_seq, self.live.totals.last_time) = (seq, time);
+        self.live.totals.last_seq = seq;
+        self.live.totals.last_time = time;
     }
 
-    /// With a ticket, the removal can be rolled back until it commits.
+    /// Removes a message. With an `undo` ticket, the removal can be rolled back until it commits.
     pub(super) fn remove(&mut self, seq: u64, undo: Option<Ticket>) -> Option<Meta> {
         let (meta, slot) = self.live.remove(seq)?;
         if let Some(ticket) = undo {
@@ -61,7 +63,8 @@ impl Volatile {
     }
 
     pub(super) fn commit(&mut self, ticket: Ticket, signals: &Signals) {
-        for (_, undo) in self.undo.drain(..self.undo.partition_point(|(it, _)| *it <= ticket)) {
+        for (_, undo) in self.undo.drain(..self.undo.partition_point(|(other, _)| *other <= ticket))
+        {
             if let Undo::Cleared(old) = undo {
                 signals.discard(*old);
             }
@@ -79,10 +82,13 @@ impl Volatile {
                 Undo::Cleared(old) => signals.discard(std::mem::replace(&mut self.live, *old)),
             }
         }
-        while let Some((seq, _)) = self.live.chunks.prev(u64::MAX).filter(|it| it.0 > last_seq) {
+        while let Some((seq, _)) =
+            self.live.chunks.prev(u64::MAX).filter(|&(seq, _)| seq > last_seq)
+        {
             self.live.remove(seq);
         }
-        (self.live.totals.last_seq, self.live.totals.last_time) = (last_seq, last_time);
+        self.live.totals.last_seq = last_seq;
+        self.live.totals.last_time = last_time;
     }
 }
 
@@ -143,7 +149,8 @@ impl Contents {
 
     pub(super) fn first_at(&self, time: u64) -> u64 {
         let end = self.totals.last_seq + 1;
-        let (mut low, mut high) = (self.totals.first_seq, end);
+        let mut low = self.totals.first_seq;
+        let mut high = end;
         while low < high {
             let middle = low.midpoint(high);
             match self.chunks.next(middle) {

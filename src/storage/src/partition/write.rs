@@ -8,7 +8,7 @@ impl Partition {
     /// Appends a message.
     pub fn append(&self, message: Message<'_>) {
         let state = &mut *self.state_mut();
-        // Followers would reject the entry.
+        // Followers would reject an entry that breaks these limits.
         assert!(state.messages.totals().last_seq < message.seq && message.seq <= SEQ_MAX);
         assert!(message.subject.len() <= SUBJECT_BYTES_MAX && message.body.len() <= BODY_BYTES_MAX);
         assert!(message.header_len as usize <= message.body.len());
@@ -38,18 +38,17 @@ impl Partition {
         }
     }
 
-    /// Covers every erasure so far.
+    /// A mark that covers every erasure so far, for [`is_erased`](Self::is_erased).
     pub fn erasure_mark(&self) -> ErasureMark {
-        self.state().messages.as_durable().map_or_else(ErasureMark::default, |it| ErasureMark {
-            log: it.log.erasures().0,
-            segments: it.segments.erasures().0,
+        self.state().messages.as_durable().map_or_else(ErasureMark::default, |durable| {
+            ErasureMark { log: durable.log.erasures().0, segments: durable.segments.erasures().0 }
         })
     }
 
     /// Whether no file holds a body that was erased before `mark`. Later erasures do not delay it.
     pub fn is_erased(&self, mark: ErasureMark) -> bool {
-        self.state().messages.as_durable().is_none_or(|it| {
-            mark.log <= it.log.erasures().1 && mark.segments <= it.segments.erasures().1
+        self.state().messages.as_durable().is_none_or(|durable| {
+            mark.log <= durable.log.erasures().1 && mark.segments <= durable.segments.erasures().1
         })
     }
 

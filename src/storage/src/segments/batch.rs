@@ -119,6 +119,7 @@ impl Records {
 
     /// The records from `seq` on.
     pub(super) fn starting_at(&self, seq: u64) -> &[Record] {
+        // Sequences are usually consecutive, which makes the position computable.
         let first = self.list.first().map_or(0, |record| record.seq);
         let guess = usize::try_from(seq.saturating_sub(first)).unwrap_or(usize::MAX);
         if self.list.get(guess).is_some_and(|record| record.seq == seq) {
@@ -141,11 +142,12 @@ impl Records {
         Meta { seq, time, subject, header_len, body_len, expires, flags }
     }
 
-    /// `bodies` must have the length [`bodies_len`](Self::bodies_len).
+    /// The batch's messages. `bodies` must have the length [`bodies_len`](Self::bodies_len).
     pub(super) fn messages<'a>(&'a self, bodies: &'a [u8]) -> impl Iterator<Item = Message<'a>> {
         self.list.iter().map(|record| {
             let Record { seq, time, expires, header_len, flags, .. } = *record;
-            let (subject, body) = (self.subject(record), &bodies[record.body()]);
+            let subject = self.subject(record);
+            let body = &bodies[record.body()];
             Message { seq, time, subject, header_len, expires, flags, body }
         })
     }
@@ -171,7 +173,8 @@ impl Records {
         let mut previous = (0, 0);
         for record in &self.list {
             let Record { subject_len, body_len, header_len, expires, flags, .. } = *record;
-            let (seq, time) = (record.seq - previous.0, record.time.wrapping_sub(previous.1));
+            let seq = record.seq - previous.0;
+            let time = record.time.wrapping_sub(previous.1);
             let stored = Stored { seq, time, subject_len, body_len, header_len, expires, flags };
             out = encode(&stored, out);
             previous = (record.seq, record.time);
@@ -183,12 +186,16 @@ impl Records {
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let (count, mut rest) = postcard::take_from_bytes::<usize>(bytes).ok()?;
         let mut list = Vec::with_capacity(count.min(rest.len()));
-        let (mut seq, mut time, mut subject_start, mut body_start) = (0_u64, 0_u64, 0_u32, 0_u32);
+        let mut seq = 0_u64;
+        let mut time = 0_u64;
+        let mut subject_start = 0_u32;
+        let mut body_start = 0_u32;
         for _ in 0..count {
             let stored: Stored;
             (stored, rest) = postcard::take_from_bytes(rest).ok()?;
             let Stored { subject_len, body_len, header_len, expires, flags, .. } = stored;
-            (seq, time) = (seq.checked_add(stored.seq)?, time.wrapping_add(stored.time));
+            seq = seq.checked_add(stored.seq)?;
+            time = time.wrapping_add(stored.time);
             list.push(Record {
                 seq,
                 time,
@@ -208,7 +215,7 @@ impl Records {
 }
 
 impl Record {
-    /// The position of its body among the batch's bodies.
+    /// The position of the message's body among the batch's bodies.
     pub(super) const fn body(&self) -> Range<usize> {
         self.body_start as usize..self.body_start as usize + self.body_len as usize
     }
@@ -237,7 +244,8 @@ impl std::ops::AddAssign for Usage {
 impl std::ops::SubAssign for Usage {
     fn sub_assign(&mut self, other: Self) {
         self.messages -= other.messages;
-        // These come from the manifest, and cannot be checked without reading all records.
+        // These two counters come from the manifest, and cannot be checked without reading all
+        // records, so they saturate.
         self.bytes = self.bytes.saturating_sub(other.bytes);
         self.with_headers = self.with_headers.saturating_sub(other.with_headers);
     }

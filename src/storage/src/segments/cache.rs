@@ -60,7 +60,9 @@ struct Slot<T> {
 impl Caches {
     pub(super) fn new(budget: u64) -> Self {
         Self {
-            directories: Cache::new(budget / 4, |it| it.capacity() * size_of::<Entry>()),
+            directories: Cache::new(budget / 4, |directory| {
+                directory.capacity() * size_of::<Entry>()
+            }),
             bitmaps: Cache::new(budget / 4, RoaringTreemap::serialized_size),
             records: Cache::new(budget / 2, Records::heap_bytes),
             bodies: Cache::new(budget, Vec::capacity),
@@ -92,7 +94,7 @@ impl Caches {
             Part::Resident(directory) => Some(directory.clone()),
             Part::Stored(extent) => self.directories.remove((segment.key, extent.offset)),
         };
-        for entry in directory.iter().flat_map(|it| it.iter()) {
+        for entry in directory.iter().flat_map(|entries| entries.iter()) {
             self.records.remove((segment.key, entry.offset));
             self.bodies.remove((segment.key, entry.offset));
         }
@@ -104,7 +106,8 @@ impl Caches {
             self.leases.pop_front();
         }
         self.floors.rotate_left(1);
-        self.floors[GRACE_TURNS - 1] = self.leases.front().map_or(self.records.turn, |it| it.0);
+        self.floors[GRACE_TURNS - 1] =
+            self.leases.front().map_or(self.records.turn, |&(turn, _)| turn);
         let floor = self.floors[0];
         self.directories.end_turn(floor);
         self.bitmaps.end_turn(floor);
@@ -171,13 +174,14 @@ impl<T> Cache<T> {
     }
 
     fn evict(&mut self, bytes_max: u64, used_before: u64) {
-        while self.bytes > bytes_max && self.slots.front().is_some_and(|it| it.1.used < used_before)
+        while self.bytes > bytes_max
+            && self.slots.front().is_some_and(|(_, slot)| slot.used < used_before)
         {
             self.bytes -= self.slots.pop_front().map_or(0, |(_, slot)| slot.bytes);
         }
     }
 
-    /// Beyond this, only entries used in the last few turns are protected.
+    /// The hard limit in bytes. Beyond it, only entries used in the last few turns are protected.
     const fn limit(&self) -> u64 {
         self.budget * 2
     }

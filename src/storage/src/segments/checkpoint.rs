@@ -30,7 +30,7 @@ pub(crate) struct Checkpoint {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Obsolete {
     pub(super) removal: Removal,
-    /// Its valid length, if known.
+    /// The file's valid length, or 0 if it is unknown.
     pub(super) len: u64,
     pub(super) epoch: u64,
 }
@@ -92,7 +92,8 @@ impl State {
     pub(super) fn checkpoint(&mut self, keep_references: bool) -> Checkpoint {
         let tail = self.take_tail();
         (0..self.segments.len()).for_each(|index| self.write_bitmap(index));
-        let segments: Vec<_> = self.segments.iter_mut().filter_map(|it| store(it, &tail)).collect();
+        let segments: Vec<_> =
+            self.segments.iter_mut().filter_map(|segment| store(segment, &tail)).collect();
         let mark = self.writer.sync(segments.iter().map(|segment| segment.summary.file));
         let tail = (tail.records.encode(), tail.bodies);
         let state = encode(&StoredImage { header: self.header(), segments, tail }, Vec::new());
@@ -107,7 +108,8 @@ impl State {
         debug_assert!(checkpoint.is_durable());
         self.shared.request_compaction(self.id);
         self.shared.schedule(self.id);
-        // Otherwise the entries that are yet to be applied bring about the next checkpoint.
+        // A checkpoint that keeps references releases nothing. The entries that are yet to be
+        // applied bring about the next one.
         let Some(before) = checkpoint.releases_before else { return };
         for obsolete in self.obsolete.extract_if(.., |obsolete| obsolete.epoch < before) {
             self.writer.remove(obsolete.removal);
@@ -132,7 +134,7 @@ impl State {
         self.clear();
         self.erasures += u64::from(header.is_erasing);
         let mut obsolete: BTreeMap<_, _> =
-            self.obsolete.drain(..).map(|it| (it.removal.file, it)).collect();
+            self.obsolete.drain(..).map(|old| (old.removal.file, old)).collect();
         for file in files {
             let needs_wipe = header.wipes.contains(file);
             let blocked_erasure = header.is_erasing.then_some(0);
@@ -140,7 +142,7 @@ impl State {
             obsolete.insert(*file, Obsolete { removal, len: 0, epoch: self.epoch });
         }
         for segment in segments {
-            let known_len = obsolete.remove(&segment.summary.file).map_or(0, |it| it.len);
+            let known_len = obsolete.remove(&segment.summary.file).map_or(0, |old| old.len);
             self.adopt(segment, known_len);
         }
         self.obsolete.extend(obsolete.into_values());
@@ -148,12 +150,13 @@ impl State {
         tail.messages().for_each(|message| self.append(&message));
         let Header { compress, retained_bytes_hint, .. } = header;
         self.settings = Settings { compress, retained_bytes_hint };
-        (self.last_seq, self.last_time, self.lost) =
-            (header.last_seq, header.last_time, header.lost);
+        self.last_seq = header.last_seq;
+        self.last_time = header.last_time;
+        self.lost = header.lost;
         self.retired_seq = self.last_seq;
         self.new_losses.clear();
         self.needs_checkpoint = !self.obsolete.is_empty()
-            || self.segments.iter().any(|it| matches!(it.phase, Phase::Recovered { .. }));
+            || self.segments.iter().any(|segment| matches!(segment.phase, Phase::Recovered { .. }));
         self.shared.request_compaction(self.id);
         self.shared.schedule(self.id);
     }
@@ -164,7 +167,8 @@ impl State {
         self.writer.cancel_all();
         self.obsolete.drain(..).for_each(|obsolete| self.writer.remove(obsolete.removal));
         self.shared.checkpoint_debt.update(|debt| debt - self.debt);
-        (self.debt, self.is_destroyed) = (0, true);
+        self.debt = 0;
+        self.is_destroyed = true;
         self.shared.schedule(self.id);
     }
 
@@ -182,7 +186,8 @@ impl State {
     }
 
     fn header(&self) -> Header {
-        let removals = self.obsolete.iter().map(|it| &it.removal).chain(self.writer.removals());
+        let removals =
+            self.obsolete.iter().map(|obsolete| &obsolete.removal).chain(self.writer.removals());
         Header {
             last_seq: self.last_seq,
             last_time: self.last_time,
@@ -190,7 +195,10 @@ impl State {
             retained_bytes_hint: self.settings.retained_bytes_hint,
             lost: self.lost.clone(),
             is_erasing: self.is_erasing(),
-            wipes: removals.filter(|it| it.needs_wipe).map(|it| it.file).collect(),
+            wipes: removals
+                .filter(|removal| removal.needs_wipe)
+                .map(|removal| removal.file)
+                .collect(),
         }
     }
 
@@ -221,7 +229,8 @@ impl State {
         compact.remove_range(..segment.summary.first);
         compact.optimize();
         if segment.phase == Phase::Sealed && bitmap.serialized_size() > INLINE_BITMAP_BYTES_MAX {
-            let extent = self.writer.append(&mut segment.summary, |it| it.bitmap(bitmap));
+            let extent =
+                self.writer.append(&mut segment.summary, |appender| appender.bitmap(bitmap));
             let mut caches = self.shared.caches.borrow_mut();
             caches.bitmaps.offer((segment.key, extent.offset), bitmap.clone());
             segment.bitmap = Some(Part::Stored(extent));
@@ -230,16 +239,17 @@ impl State {
 }
 
 impl Image {
-    /// An empty `bytes` is a new partition.
+    /// Decodes and validates the state of a checkpoint. Empty `bytes` stand for a new partition.
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         if bytes.is_empty() {
             return Some(Self::default());
         }
         let StoredImage { header, segments, tail } = postcard::from_bytes(bytes).ok()?;
         let segments: Vec<_> = segments.into_iter().map(load).collect::<Option<_>>()?;
-        let (records, bodies) = (Arc::new(Records::parse(&tail.0)?), tail.1);
-        let ranges = segments.iter().map(|it| (it.summary.first, it.summary.last));
-        let mut ranges = ranges.chain(records.all().iter().map(|it| (it.seq, it.seq)));
+        let records = Arc::new(Records::parse(&tail.0)?);
+        let bodies = tail.1;
+        let ranges = segments.iter().map(|segment| (segment.summary.first, segment.summary.last));
+        let mut ranges = ranges.chain(records.all().iter().map(|record| (record.seq, record.seq)));
         let end =
             ranges.try_fold(0, |end, (first, last)| (end < first && first <= last).then_some(last));
         let is_valid = records.bodies_len() == bodies.len()
@@ -259,7 +269,8 @@ fn store(segment: &mut Segment, tail: &Batch) -> Option<StoredSegment> {
     if let (Phase::Active, Part::Resident(directory)) = (segment.phase, &segment.directory) {
         stored.summary.usage -= tail.records.usage();
         let last = directory.last().filter(|_| stored.summary.usage.messages > 0)?;
-        (stored.summary.last, stored.summary.last_time) = (last.last, last.last_time);
+        stored.summary.last = last.last;
+        stored.summary.last_time = last.last_time;
         if let Some(Part::Resident(bitmap)) = stored.bitmap.take() {
             stored.set_live(stored.live_set(Some(bitmap)).to_bitmap());
         }
@@ -267,7 +278,7 @@ fn store(segment: &mut Segment, tail: &Batch) -> Option<StoredSegment> {
     segment.is_referenced = true;
     Some(StoredSegment {
         summary: stored.summary,
-        directory: StoredPart::new(&stored.directory, |it| encode_directory(it)),
+        directory: StoredPart::new(&stored.directory, |directory| encode_directory(directory)),
         bitmap: stored.bitmap.map(|bitmap| StoredPart::new(&bitmap, encode_bitmap)),
     })
 }
@@ -320,5 +331,5 @@ impl StoredPart {
     }
 }
 
-/// A smaller bitmap stays in the segment list, where it costs no fsync.
+/// A bitmap up to this size stays in the segment list, where it costs no fsync.
 const INLINE_BITMAP_BYTES_MAX: usize = if cfg!(test) { 40 } else { 128 };

@@ -57,7 +57,8 @@ impl Compaction {
     }
 
     pub(super) fn on_erase(&mut self, key: u64, erasure: Erasure) {
-        if let Some(running) = self.running.as_mut().filter(|it| it.inputs.contains(&key)) {
+        if let Some(running) = self.running.as_mut().filter(|running| running.inputs.contains(&key))
+        {
             running.output.on_erase(erasure);
         }
     }
@@ -85,22 +86,31 @@ impl State {
         let segments: Vec<_> = self.segments.range(range).cloned().collect();
         let inputs = segments.iter().map(|segment| segment.key).collect();
         let output = self.new_segment(segments[0].summary.first, Phase::Sealed);
-        let sources: Vec<_> =
-            segments.into_iter().map(|it| (self.writer.reader(&it.summary), it)).collect();
-        let (reader, summary) = (self.writer.reader(&output.summary), output.summary);
-        let (compress, limit) = (self.settings.compress, self.batch_limit());
+        let sources: Vec<_> = segments
+            .into_iter()
+            .map(|segment| (self.writer.reader(&segment.summary), segment))
+            .collect();
+        let reader = self.writer.reader(&output.summary);
+        let summary = output.summary;
+        let compress = self.settings.compress;
+        let limit = self.batch_limit();
         let task = self.io.spawn(Queue::Long, move |_| {
             let mut output = Output::create(reader, summary, compress)?;
             sources.iter().try_for_each(|(reader, segment)| output.copy(reader, segment, limit))?;
             output.finish()
         });
-        let (is_written, is_stale, _permit) = (false, false, permit.clone());
-        self.compaction.running =
-            Some(Running { inputs, output, task, is_written, is_stale, _permit });
+        self.compaction.running = Some(Running {
+            inputs,
+            output,
+            task,
+            is_written: false,
+            is_stale: false,
+            _permit: permit.clone(),
+        });
         self.shared.schedule(self.id);
     }
 
-    /// Returns whether work remains.
+    /// Advances the compaction in progress, or its retry. Returns whether work remains.
     pub(super) fn poll_compaction(&mut self) -> bool {
         let Some(mut running) = self.compaction.running.take() else {
             if self.compaction.retry_at.is_some()
@@ -114,7 +124,8 @@ impl State {
             Some(Ok((summary, footer))) => {
                 let Summary { needs_rewrite, needs_wipe, .. } = running.output.summary;
                 running.output.summary = Summary { needs_rewrite, needs_wipe, ..summary };
-                (running.output.directory, running.is_written) = (Part::Stored(footer), true);
+                running.output.directory = Part::Stored(footer);
+                running.is_written = true;
             }
             Some(Err(error)) => {
                 self.on_compaction_error(&running, &error);
@@ -137,7 +148,8 @@ impl State {
     /// Whether less than half of a segment is live, and rewriting it is worth the I/O.
     pub(super) fn is_sparse(&self, index: usize) -> bool {
         let segment = &self.segments[index];
-        let (live, len) = (segment.summary.live_bytes(), segment.summary.len);
+        let live = segment.summary.live_bytes();
+        let len = segment.summary.len;
         // A segment that is consumed from the front will soon be dropped as a whole.
         let factor = if index == 0 && segment.bitmap.is_none() { 16 } else { 2 };
         live * factor < len && len - live > self.small_bytes() / 4
@@ -145,10 +157,13 @@ impl State {
 
     /// The segments to compact next.
     fn plan(&self) -> Option<Range<usize>> {
-        let (count, small) = (self.segments.len(), self.small_bytes());
+        let count = self.segments.len();
+        let small = self.small_bytes();
         let summary = |index: usize| &self.segments[index].summary;
         let is_eligible = |index: usize| {
-            self.segments.get(index).is_some_and(|it| it.phase != Phase::Active && !it.is_damaged)
+            self.segments
+                .get(index)
+                .is_some_and(|segment| segment.phase != Phase::Active && !segment.is_damaged)
         };
         let is_small = |index: usize| is_eligible(index) && summary(index).len < small / 2;
         let is_due = |index: usize| {
@@ -165,7 +180,8 @@ impl State {
             let erasure = self.segments[*index].blocked_erasure().unwrap_or(u64::MAX);
             (summary(*index).live_bytes().saturating_sub(space), erasure)
         })?;
-        let (mut range, mut bytes) = (seed..seed + 1, summary(seed).live_bytes());
+        let mut range = seed..seed + 1;
+        let mut bytes = summary(seed).live_bytes();
         let target = self.segment_target().clamp(small, space);
         // Absorbing a neighbour that is no larger at most doubles the work.
         let absorbs = |index: usize, bytes: u64| {
@@ -174,9 +190,11 @@ impl State {
         };
         while range.len() < INPUTS_MAX {
             if let Some(live) = absorbs(range.end, bytes) {
-                (range.end, bytes) = (range.end + 1, bytes + live);
+                range.end += 1;
+                bytes += live;
             } else if let Some(live) = absorbs(range.start.wrapping_sub(1), bytes) {
-                (range.start, bytes) = (range.start - 1, bytes + live);
+                range.start -= 1;
+                bytes += live;
             } else {
                 break;
             }
@@ -196,7 +214,8 @@ impl State {
             return Ok(());
         };
         let mut output = running.output.clone();
-        let (mut bitmap, mut usage) = (RoaringTreemap::new(), Usage::default());
+        let mut bitmap = RoaringTreemap::new();
+        let mut usage = Usage::default();
         for index in &indexes {
             bitmap |= self.live_set(*index)?.to_bitmap();
             usage += self.segments[*index].summary.usage;
@@ -235,8 +254,15 @@ impl State {
 impl Output {
     fn create(reader: Reader, summary: Summary, compress: bool) -> Result<Self> {
         let file = reader.files.open_or_create(reader.partition, reader.file)?;
-        let (directory, batch, buffer) = Default::default();
-        Ok(Self { reader, file, summary, directory, batch, buffer, compress })
+        Ok(Self {
+            reader,
+            file,
+            summary,
+            directory: Directory::new(),
+            batch: Batch::default(),
+            buffer: Vec::new(),
+            compress,
+        })
     }
 
     fn copy(&mut self, reader: &Reader, segment: &Segment, limit: usize) -> Result<()> {
@@ -249,7 +275,8 @@ impl Output {
                     self.close_batch();
                 }
                 self.batch.push(&message);
-                (self.summary.last, self.summary.last_time) = (message.seq, message.time);
+                self.summary.last = message.seq;
+                self.summary.last_time = message.time;
             }
             if self.buffer.len() >= WRITE_BYTES { self.write() } else { Ok(()) }
         })
@@ -268,7 +295,8 @@ impl Output {
     }
 
     fn close_batch(&mut self) {
-        let (mut batch, compress) = (std::mem::take(&mut self.batch), self.compress);
+        let mut batch = std::mem::take(&mut self.batch);
+        let compress = self.compress;
         let entry = self.appender().batch(&batch, compress);
         self.directory.push(entry);
         batch.clear();
@@ -282,7 +310,8 @@ impl Output {
     }
 
     fn appender(&mut self) -> Appender<'_> {
-        let (sealer, partition) = (&self.reader.files.sealer, self.reader.partition);
+        let sealer = &self.reader.files.sealer;
+        let partition = self.reader.partition;
         Appender { sealer, partition, summary: &mut self.summary, out: &mut self.buffer }
     }
 }

@@ -40,11 +40,13 @@ impl State {
             return None;
         }
         self.close_batch(Batch::default());
-        let (start, mut spans) = (self.position(first), Vec::new());
+        let start = self.position(first);
+        let mut spans = Vec::new();
         for index in start..self.segments.len() {
             let directory = self.directory(index).ok()?;
             let entries = &directory[position(&directory, first)..];
-            let (offset, end) = (entries.first()?.offset, entries.last()?.end());
+            let offset = entries.first()?.offset;
+            let end = entries.last()?.end();
             spans.push(Span { file: self.segments[index].summary.file, offset, len: end - offset });
         }
         let reference = Some(Reference(spans)).filter(Reference::is_bounded)?;
@@ -73,8 +75,10 @@ impl Reference {
     pub(super) fn read(&self, mut reader_of: impl FnMut(u64) -> Reader) -> Result<Referenced> {
         let mut referenced = Referenced::default();
         for span in &self.0 {
-            let (reader, mut error) = (reader_of(span.file), None);
-            let (mut bytes, mut at) = (reader.read(span.offset, span.len)?, 0);
+            let reader = reader_of(span.file);
+            let mut error = None;
+            let mut bytes = reader.read(span.offset, span.len)?;
+            let mut at = 0;
             while at < bytes.len() {
                 let offset = span.offset + at as u64;
                 if let Some((entry, batch)) = find_batch(&reader, offset, &mut bytes[at..])? {

@@ -36,7 +36,8 @@ pub(super) fn position(directory: &[Entry], seq: u64) -> usize {
 
 /// Encodes each entry relative to the previous one, in about 11 bytes.
 pub(super) fn encode_directory(directory: &[Entry]) -> Vec<u8> {
-    let (mut out, mut previous) = (Vec::with_capacity(directory.len() * 12), ORIGIN);
+    let mut out = Vec::with_capacity(directory.len() * 12);
+    let mut previous = ORIGIN;
     for entry in directory {
         let stored: Stored = (
             entry.first - previous.last,
@@ -46,13 +47,15 @@ pub(super) fn encode_directory(directory: &[Entry]) -> Vec<u8> {
             entry.records_len,
             entry.bodies_len,
         );
-        (out, previous) = (encode(&stored, out), *entry);
+        out = encode(&stored, out);
+        previous = *entry;
     }
     out
 }
 
 pub(super) fn parse_directory(mut bytes: &[u8]) -> Option<Directory> {
-    let (mut directory, mut previous) = (Vec::new(), ORIGIN);
+    let mut directory = Vec::new();
+    let mut previous = ORIGIN;
     while !bytes.is_empty() {
         let stored: Stored;
         (stored, bytes) = postcard::take_from_bytes(bytes).ok()?;

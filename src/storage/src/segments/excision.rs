@@ -19,11 +19,11 @@ use super::state::State;
 use crate::frame::FILE_HEADER;
 use crate::io::{Queue, Task};
 
-/// The excision state of a partition. It excludes a compaction.
+/// The excision state of a partition. An excision and a compaction never run at the same time.
 #[derive(Default)]
 pub(super) struct Excision {
     running: Option<Running>,
-    /// It waits for a load, which must not let a compaction start.
+    /// The excision waits for a load, and no compaction may start meanwhile.
     is_loading: bool,
     retry_at: Option<Time>,
 }
@@ -31,7 +31,7 @@ pub(super) struct Excision {
 struct Running {
     key: u64,
     footer: Extent,
-    /// How many of the segment's erasures it completes.
+    /// How many of the segment's erasures this excision completes.
     count: usize,
     /// The ranges of the file to overwrite.
     gaps: Vec<Range<u64>>,
@@ -47,7 +47,8 @@ impl Excision {
 }
 
 impl State {
-    /// Returns whether work remains that no checkpoint will schedule.
+    /// Advances or starts an excision. Returns whether work remains that no checkpoint will
+    /// schedule.
     pub(super) fn poll_excision(&mut self) -> bool {
         if let Some(running) = &self.excision.running {
             match running.task.as_ref().map(Task::take) {
@@ -58,11 +59,12 @@ impl State {
             }
         }
         if self.excision.is_busy() {
-            (self.excision.running, self.excision.is_loading) = (None, false);
+            self.excision.running = None;
+            self.excision.is_loading = false;
             self.shared.request_compaction(self.id);
         }
         let is_needed = self.is_erasing() && !self.compaction.is_running();
-        let candidates = || self.segments.iter().position(|it| self.needs_excision(it));
+        let candidates = || self.segments.iter().position(|segment| self.needs_excision(segment));
         let Some(index) = is_needed.then(candidates).flatten() else { return false };
         if self.shared.is_due(&mut self.excision.retry_at)
             && let Err(miss) = self.replace_batches(index)
@@ -75,7 +77,7 @@ impl State {
 
     /// Whether a segment has erasures that only an excision has the space to complete.
     fn needs_excision(&self, segment: &Segment) -> bool {
-        segment.erasures.first().is_some_and(|it| it.seq.is_some())
+        segment.erasures.first().is_some_and(|erasure| erasure.seq.is_some())
             && segment.phase == Phase::Sealed
             && !segment.is_damaged
             && segment.summary.live_bytes() > self.usable_bytes()
@@ -88,28 +90,35 @@ impl State {
 
     /// Overwrites the gaps, if a checkpoint from before this epoch has made them obsolete.
     pub(super) fn release_excised(&mut self, before: u64) {
-        let is_due = |it: &mut Running| it.task.is_none() && it.epoch < before;
+        let is_due = |running: &mut Running| running.task.is_none() && running.epoch < before;
         let Some(mut running) = self.excision.running.take_if(is_due) else {
-            self.needs_checkpoint |= self.excision.running.iter().any(|it| it.task.is_none());
+            self.needs_checkpoint |=
+                self.excision.running.iter().any(|running| running.task.is_none());
             return;
         };
         // A salvage or a repair may have put the gaps to use. The excision then starts over.
-        let is_current = |it: &&Segment| {
-            !it.is_damaged && matches!(it.directory, Part::Stored(at) if at == running.footer)
+        let is_current = |segment: &&Segment| {
+            !segment.is_damaged
+                && matches!(segment.directory, Part::Stored(at) if at == running.footer)
         };
-        let segment = self.segments.iter().find(|it| it.key == running.key).filter(is_current);
-        let Some(file) = segment.map(|it| it.summary.file) else { return };
-        let (files, id, gaps) = (self.shared.files.clone(), self.id, running.gaps.split_off(0));
+        let segment =
+            self.segments.iter().find(|segment| segment.key == running.key).filter(is_current);
+        let Some(file) = segment.map(|segment| segment.summary.file) else { return };
+        let files = self.shared.files.clone();
+        let id = self.id;
+        let gaps = running.gaps.split_off(0);
         running.task = Some(self.io.spawn(Queue::Long, move |_| files.wipe(id, file, &gaps)));
         self.excision.running = Some(running);
     }
 
     /// Replaces the batches of as many erasures as are cached and fit on the disk.
     fn replace_batches(&mut self, index: usize) -> Result<(), Miss> {
-        let (live, directory) = (self.live_set(index)?.to_bitmap(), self.directory(index)?);
+        let live = self.live_set(index)?.to_bitmap();
+        let directory = self.directory(index)?;
         let (count, batches) = self.erased_batches(index, &directory)?;
         if count == 0 {
             self.excision.retry_at = Some(self.io.now() + RETRY_DELAY);
+            // Called for its side effect: it requests a turn at the time of the retry.
             self.shared.is_due(&mut self.excision.retry_at);
             return Ok(());
         }
@@ -126,7 +135,8 @@ impl State {
         }
         self.shared.caches.borrow_mut().recent = None;
         let segment = &mut self.segments[index];
-        let (key, end) = (segment.key, segment.summary.len);
+        let key = segment.key;
+        let end = segment.summary.len;
         let gaps = gaps(segment.directory_mut(), end);
         self.retired_seq = self.retired_seq.max(segment.summary.last);
         self.write_footer(index);
@@ -138,19 +148,23 @@ impl State {
         Ok(())
     }
 
-    /// A number of the segment's first erasures, and their batches by position in the directory.
+    /// How many of the segment's oldest erasures one excision can take, and their batches by
+    /// position in the directory.
     fn erased_batches(
         &mut self,
         index: usize,
         directory: &[Entry],
     ) -> Result<(usize, BTreeMap<usize, CachedBatch>), Miss> {
         let budget = self.usable_bytes().min(BYTES_MAX);
-        let (mut count, mut batches) = (0, BTreeMap::new());
+        let mut count = 0;
+        let mut batches = BTreeMap::new();
         let mut bytes = directory.len() as u64 * FOOTER_ENTRY_BYTES;
-        while let Some(seq) = self.segments[index].erasures.get(count).and_then(|it| it.seq) {
+        while let Some(seq) =
+            self.segments[index].erasures.get(count).and_then(|erasure| erasure.seq)
+        {
             let at = position(directory, seq);
             let entry =
-                directory.get(at).filter(|it| it.first <= seq && !batches.contains_key(&at));
+                directory.get(at).filter(|entry| entry.first <= seq && !batches.contains_key(&at));
             if let Some(entry) = entry {
                 // Nothing is copied of a batch with one message, which may be large.
                 bytes += if entry.first < entry.last { entry.len(true) } else { 0 };
@@ -171,7 +185,7 @@ impl State {
             self.excision.retry_at = Some(self.io.now() + RETRY_DELAY);
             return self.io.report(error);
         }
-        if let Some(segment) = self.segments.iter_mut().find(|it| it.key == key) {
+        if let Some(segment) = self.segments.iter_mut().find(|segment| segment.key == key) {
             segment.erasures.drain(..count);
             segment.summary.needs_wipe = !segment.erasures.is_empty();
             self.needs_checkpoint = true;

@@ -28,7 +28,8 @@ pub(super) struct Files {
 /// A descriptor that is held for the shard's blocking reads. They cannot wait until one is free,
 /// because the shard closes the connections that have taken them.
 pub(super) struct Spare {
-    /// Its files close at once.
+    /// A handle whose files close at once, so that the descriptor is free when the spare is
+    /// dropped.
     fs: Fs,
     path: PathBuf,
     file: RefCell<Option<File>>,
@@ -54,13 +55,16 @@ impl Files {
     /// The file numbers of all partitions, those of other shards included.
     pub(super) fn list(&self) -> Result<BTreeMap<PartitionId, Vec<u64>>> {
         let mut files = BTreeMap::<_, Vec<_>>::new();
-        for (partition, file) in self.fs.list(&self.directory)?.iter().filter_map(|it| parse(it)) {
+        for (partition, file) in
+            self.fs.list(&self.directory)?.iter().filter_map(|name| parse(name))
+        {
             files.entry(partition).or_default().push(file);
         }
         Ok(files)
     }
 
-    /// Returns `None` if the file does not exist.
+    /// Opens a segment file through the descriptor cache. Returns `None` if the file does not
+    /// exist.
     pub(super) fn open(
         &self,
         partition: PartitionId,
@@ -150,7 +154,8 @@ impl Files {
 
 impl Spare {
     pub(super) fn new(fs: &Fs, options: &Options) -> Self {
-        let (fs, path) = (Fs::new(fs.disk().clone()), readme_path(&options.directory));
+        let fs = Fs::new(fs.disk().clone());
+        let path = readme_path(&options.directory);
         let spare = Self { fs, path, file: RefCell::default() };
         spare.acquire();
         spare
@@ -160,7 +165,7 @@ impl Spare {
     pub(super) fn with_open<T>(&self, reader: &Reader, read: impl FnOnce() -> T) -> T {
         let Reader { files, partition, file, .. } = reader;
         let is_lent =
-            files.open(*partition, *file, false).is_err_and(|it| it.is_out_of_descriptors());
+            files.open(*partition, *file, false).is_err_and(|error| error.is_out_of_descriptors());
         let key = (*partition, *file, false);
         if is_lent {
             self.file.take();

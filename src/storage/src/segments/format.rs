@@ -47,19 +47,20 @@ pub(super) struct Appender<'a> {
 }
 
 impl Extent {
-    /// The extent of the same length that follows it.
+    /// The extent of the same length that follows this one.
     pub(super) fn next(self) -> Self {
         Self { offset: self.offset + u64::from(self.len), ..self }
     }
 }
 
 impl Appender<'_> {
-    /// `batch` must not be empty.
+    /// Appends a batch, which must not be empty, and returns its directory entry.
     pub(super) fn batch(&mut self, batch: &Batch, compress: bool) -> Entry {
         let records = self.frame(Kind::Records, &batch.records.encode(), compress);
         let bodies = self.frame(Kind::Bodies, &batch.bodies, compress);
         let all = batch.records.all();
-        let (first, last) = (all[0], all[all.len() - 1]);
+        let first = all[0];
+        let last = all[all.len() - 1];
         let entry = Entry {
             first: first.seq,
             last: last.seq,
@@ -96,7 +97,8 @@ impl Appender<'_> {
             Some(compressed) => (kind as u8 | COMPRESSED, Cow::Owned(compressed)),
             None => (kind as u8, Cow::Borrowed(payload)),
         };
-        let (start, offset) = (self.out.len(), self.summary.len);
+        let start = self.out.len();
+        let offset = self.summary.len;
         let sealer = self.sealer.for_file(self.summary.fingerprint);
         sealer.append(self.out, kind, Place { file, offset }, &payload);
         let len = to_u32(self.out.len() - start);

@@ -48,7 +48,7 @@ impl LiveSet {
         self.bitmap.as_ref().map_or(Some(self.last - n), select)
     }
 
-    /// Exactly the members.
+    /// A bitmap with exactly the live sequences.
     pub(super) fn to_bitmap(&self) -> RoaringTreemap {
         let mut bitmap = self.bitmap.as_deref().cloned().unwrap_or_default();
         if self.bitmap.is_none() {

@@ -38,7 +38,7 @@ pub(super) struct Loads {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Run {
     batches: usize,
-    /// The batches since it last read a body.
+    /// The number of batches since the reader last read a body.
     since_body: usize,
     /// Batches up to this sequence have been requested.
     ahead: u64,
@@ -105,8 +105,10 @@ impl State {
         seq: u64,
         wants_bodies: bool,
     ) -> Result<CachedBatch, Miss> {
-        let (key, phase) = (self.segments[index].key, self.segments[index].phase);
-        if phase == Phase::Active && self.open.records.all().first().is_some_and(|it| it.seq <= seq)
+        let key = self.segments[index].key;
+        let phase = self.segments[index].phase;
+        if phase == Phase::Active
+            && self.open.records.all().first().is_some_and(|record| record.seq <= seq)
         {
             return Ok((self.open.records.clone(), None));
         }
@@ -137,14 +139,16 @@ impl State {
     /// Starts the load that resolves a miss, unless it is in flight.
     pub(super) fn request(&mut self, Miss { index, request }: Miss) {
         let Some(request) = request else { return self.mark_damaged(index) };
-        let (key, summary) = (self.segments[index].key, &self.segments[index].summary);
+        let key = self.segments[index].key;
+        let summary = &self.segments[index].summary;
         let in_flight = &self.loads.in_flight;
         if in_flight.len() >= LOADS_MAX
             || in_flight.iter().any(|load| load.key == key && load.request.covers(&request))
         {
             return;
         }
-        let (mut reader, copy) = (self.writer.reader(summary), request.clone());
+        let mut reader = self.writer.reader(summary);
+        let copy = request.clone();
         reader.is_sequential = request.is_sequential(self.shared.options.batch_bytes as u64);
         let task = self.io.spawn(Queue::Short, move |_| copy.run(&reader));
         self.shared.loading_bytes.update(|bytes| bytes + request.len());
@@ -157,7 +161,8 @@ impl State {
     pub(super) fn resolve(&mut self, Miss { index, request }: Miss) -> Result<()> {
         self.io.blocking();
         let Some(request) = request else { return self.salvage_now(index) };
-        let (key, summary) = (self.segments[index].key, &self.segments[index].summary);
+        let key = self.segments[index].key;
+        let summary = &self.segments[index].summary;
         let reader = self.writer.reader(summary);
         let response = self.shared.spare.with_open(&reader, || request.run(&reader));
         self.on_loaded(key, response);
@@ -185,8 +190,12 @@ impl State {
         };
         let mut caches = self.shared.caches.borrow_mut();
         match response {
-            Response::Footer(offset, it) => caches.directories.insert((key, offset), Arc::new(it)),
-            Response::Bitmap(offset, it) => caches.bitmaps.insert((key, offset), Arc::new(it)),
+            Response::Footer(offset, directory) => {
+                caches.directories.insert((key, offset), Arc::new(directory))
+            }
+            Response::Bitmap(offset, bitmap) => {
+                caches.bitmaps.insert((key, offset), Arc::new(bitmap))
+            }
             Response::Batches(batches) => {
                 for Loaded { offset, records, bodies } in batches {
                     caches.records.insert((key, offset), Arc::new(records));
@@ -253,7 +262,8 @@ impl State {
     }
 
     fn prefetch(&mut self, index: usize, entries: &[Entry], with_bodies: bool) {
-        let (key, caches) = (self.segments[index].key, self.shared.caches.borrow());
+        let key = self.segments[index].key;
+        let caches = self.shared.caches.borrow();
         let is_missing = |entry: &&Entry| {
             !caches.records.contains((key, entry.offset))
                 || with_bodies && !caches.bodies.contains((key, entry.offset))
@@ -294,7 +304,8 @@ impl Request {
         })
     }
 
-    /// Whether `other` should wait for this request. If that is in vain, it is repeated.
+    /// Whether `other` should wait for this request. If the wait turns out to be in vain, the
+    /// reader's retry makes the request again.
     fn covers(&self, other: &Self) -> bool {
         let span = |entries: &[Entry]| -> RangeInclusive<u64> {
             entries[0].first..=entries[entries.len() - 1].first
@@ -308,7 +319,7 @@ impl Request {
         }
     }
 
-    /// Whether it continues a long run, whose next bytes are likely to be read too.
+    /// Whether the request continues a long run, whose next bytes are likely to be read too.
     fn is_sequential(&self, batch_bytes: u64) -> bool {
         matches!(self, Self::Batches { entries, with_bodies: true } if entries.len() > 1)
             && self.len() >= batch_bytes * SEQUENTIAL_BATCHES_MIN
@@ -324,7 +335,7 @@ impl Request {
     }
 }
 
-/// Further misses wait for one of these to complete.
+/// The most loads in flight per partition. Further misses wait for one of them to complete.
 const LOADS_MAX: usize = 64;
 /// Read-ahead starts with this batch of a run.
 const RUN_BATCHES_MIN: usize = 3;

@@ -70,7 +70,7 @@ impl Segments {
         self.read(|state| Ok(state.next(seq)?.map(|(_, seq)| seq)))
     }
 
-    /// A sequence up to which all from the live `seq` on are live too. It needs no I/O.
+    /// A sequence up to which there is no gap after the live `seq`. Finding it needs no I/O.
     pub(crate) fn dense_until(&self, seq: u64) -> u64 {
         self.0.borrow().dense_until(seq)
     }
@@ -83,7 +83,7 @@ impl Segments {
         self.read(|state| state.count_from(seq))
     }
 
-    /// The newest message is number 0.
+    /// The sequence of the `n`-th newest message, counting from 0.
     pub(crate) fn nth_newest(&self, n: u64) -> Result<Option<u64>, Pending> {
         self.read(|state| state.nth_newest(n))
     }
@@ -130,7 +130,7 @@ impl Segments {
         state.last_seq = state.last_seq.max(last_seq);
     }
 
-    /// Sets `Totals::last_time`, after an import whose last message had been removed.
+    /// Sets `Totals::last_time`, after a snapshot whose last message had been removed.
     pub(crate) fn set_last_time(&self, time: u64) {
         self.0.borrow_mut().last_time = time;
     }
@@ -143,8 +143,9 @@ impl Segments {
         self.0.borrow().settings
     }
 
-    /// Whether a segment file may still hold an erased message. It takes checkpoints to end that:
-    /// take one soon whenever this and [`needs_checkpoint`](Self::needs_checkpoint) hold.
+    /// Whether a segment file may still hold an erased message. Only checkpoints complete an
+    /// erasure, so take one soon whenever this and [`needs_checkpoint`](Self::needs_checkpoint)
+    /// hold.
     pub(crate) fn has_pending_erasure(&self) -> bool {
         self.0.borrow().is_erasing()
     }
@@ -258,7 +259,8 @@ impl Segments {
         }
     }
 
-    /// If the disk fails, this fails the store, so that nothing based on the result commits.
+    /// Runs `run`, resolving its misses with blocking reads. If the disk fails, this returns the
+    /// default and fails the store, so that nothing based on the result commits.
     fn run_blocking<T: Default>(&self, mut run: impl FnMut(&mut State) -> Result<T, Miss>) -> T {
         let mut state = self.0.borrow_mut();
         let mut is_first_miss = true;
@@ -282,7 +284,8 @@ impl Segments {
 
 /// Whether the state of a checkpoint names an encrypted file.
 pub(crate) fn is_encrypted(state: &[u8]) -> bool {
-    Image::parse(state).is_some_and(|it| it.segments.iter().any(|it| it.summary.fingerprint != 0))
+    Image::parse(state)
+        .is_some_and(|image| image.segments.iter().any(|segment| segment.summary.fingerprint != 0))
 }
 
 fn invalid_state(files: &files::Files) -> Error {

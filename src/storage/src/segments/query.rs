@@ -38,10 +38,13 @@ impl State {
         Ok(self.live_set(index)?.previous(seq).map(|previous| (index, previous)))
     }
 
-    /// The end of the segment of the live `seq` if that has no gaps, and otherwise `seq`.
+    /// The last sequence of the segment that holds the live `seq` if the segment has no gaps, and
+    /// otherwise `seq`.
     pub(super) fn dense_until(&self, seq: u64) -> u64 {
         let segment = self.segments.get(self.position(seq));
-        segment.filter(|it| it.summary.is_dense()).map_or(seq, |it| it.summary.last)
+        segment
+            .filter(|segment| segment.summary.is_dense())
+            .map_or(seq, |segment| segment.summary.last)
     }
 
     pub(super) fn meta(&mut self, found: Option<(usize, u64)>) -> Result<Option<Meta>, Miss> {
@@ -88,17 +91,21 @@ impl State {
     pub(super) fn first_at(&mut self, time: u64) -> Result<u64, Miss> {
         let index = self.segments.partition_point(|segment| segment.summary.last_time < time);
         let Some(segment) = self.segments.get(index) else { return Ok(self.last_seq + 1) };
-        let (directory, end) = (self.directory(index)?, segment.summary.last + 1);
-        let records = match directory.get(directory.partition_point(|it| it.last_time < time)) {
+        let directory = self.directory(index)?;
+        let end = segment.summary.last + 1;
+        let records = match directory.get(directory.partition_point(|entry| entry.last_time < time))
+        {
             Some(entry) => Some(self.records(index, entry.first)?),
             None => (index + 1 == self.segments.len()).then(|| self.open.records.clone()),
         };
-        let found = records.and_then(|it| it.all().iter().find(|it| it.time >= time).copied());
+        let found = records
+            .and_then(|records| records.all().iter().find(|record| record.time >= time).copied());
         let next = self.next(found.map_or(end, |record| record.seq))?;
         Ok(next.map_or(self.last_seq + 1, |(_, seq)| seq))
     }
 
-    /// Advances `from` and reduces `limit` as it goes, so that a retry continues after a miss.
+    /// Searches for a matching message. It advances `from` and reduces `limit` as it goes, so that
+    /// a retry continues after a miss.
     pub(super) fn scan(
         &mut self,
         from: &mut u64,
@@ -110,16 +117,19 @@ impl State {
             if *limit == 0 {
                 return Ok(Scan::Paused(seq));
             }
-            let (live, records) = (self.live_set(index)?, self.records(index, seq)?);
+            let live = self.live_set(index)?;
+            let records = self.records(index, seq)?;
             records.find(seq).ok_or_else(|| Miss::damaged(index))?;
-            for record in records.starting_at(seq).iter().filter(|it| live.contains(it.seq)) {
+            for record in records.starting_at(seq).iter().filter(|record| live.contains(record.seq))
+            {
                 if *limit == 0 {
                     return Ok(Scan::Paused(record.seq));
                 }
                 if matches(record.seq, records.subject(record)) {
                     return Ok(Scan::Found(records.meta(record)));
                 }
-                (*from, *limit) = (record.seq + 1, *limit - 1);
+                *from = record.seq + 1;
+                *limit -= 1;
             }
         }
         Ok(Scan::End)

@@ -22,7 +22,7 @@ pub(super) struct Reader {
     pub(super) files: Arc<Files>,
     pub(super) partition: PartitionId,
     pub(super) file: u64,
-    /// That of the key, as the manifest has it.
+    /// The fingerprint of the file's encryption key, as the manifest has it.
     pub(super) fingerprint: u64,
     /// The queued writes, oldest first, with their offsets.
     pub(super) queued: Vec<(u64, Bytes)>,
@@ -126,14 +126,16 @@ impl Reader {
         Ok(Loaded { offset: entry.offset, records, bodies: bodies.map(Cow::into_owned) })
     }
 
-    /// Bytes that are missing read as zeros, so a truncated or missing file fails its checksums.
+    /// Reads a range of the file, with the queued writes laid over it. Missing bytes read as zeros,
+    /// so a truncated or missing file fails its checksums.
     pub(super) fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; to_usize(len)];
         if let Some(file) = self.files.open(self.partition, self.file, self.is_sequential)? {
             file.read_into(offset, &mut bytes)?;
         }
         for (at, queued) in &self.queued {
-            let (start, end) = (offset.max(*at), (offset + len).min(at + queued.len() as u64));
+            let start = offset.max(*at);
+            let end = (offset + len).min(at + queued.len() as u64);
             if start < end {
                 bytes[to_usize(start - offset)..to_usize(end - offset)]
                     .copy_from_slice(&queued[to_usize(start - at)..to_usize(end - at)]);
@@ -186,7 +188,8 @@ impl Loaded {
     }
 }
 
-/// Reading smaller bodies that are not needed is cheaper than another request.
+/// One read spans unneeded bodies up to this size, which is cheaper than another request.
 const GAP_BYTES_MAX: u64 = 16 << 10;
-/// The buffer of a read stays in the CPU cache while it is verified and copied.
+/// The largest read of several batches. Its buffer stays in the CPU cache while it is verified and
+/// copied.
 const READ_BYTES_MAX: u64 = 256 << 10;

@@ -22,7 +22,8 @@ impl State {
         for other in self.lost.drain(start..end) {
             let is_repeated = other.first <= lost.first && lost.last <= other.last;
             lost.bytes = other.bytes.saturating_add(if is_repeated { 0 } else { lost.bytes });
-            (lost.first, lost.last) = (lost.first.min(other.first), lost.last.max(other.last));
+            lost.first = lost.first.min(other.first);
+            lost.last = lost.last.max(other.last);
         }
         self.lost.insert(start, lost);
         self.needs_checkpoint = true;
@@ -86,8 +87,10 @@ impl State {
 
     /// Inserts the messages that belong in one batch, or between two.
     fn insert_into(&mut self, index: usize, messages: &[Message<'_>]) -> Result<usize, Miss> {
-        let (live, directory) = (self.live_set(index)?, self.directory(index)?);
-        let (seq, at) = (messages[0].seq, position(&directory, messages[0].seq));
+        let live = self.live_set(index)?;
+        let directory = self.directory(index)?;
+        let seq = messages[0].seq;
+        let at = position(&directory, messages[0].seq);
         let covering = directory.get(at).filter(|entry| entry.first <= seq);
         let old = covering.map(|_| self.batch(index, seq, true)).transpose()?;
         let following = directory.get(at).map_or(u64::MAX, |entry| entry.first);
@@ -95,7 +98,7 @@ impl State {
         let messages = &messages[..messages.partition_point(|message| message.seq < end)];
         self.end_recovery(index);
         let mut merged: Vec<_> =
-            messages.iter().filter(|it| !live.contains(it.seq)).copied().collect();
+            messages.iter().filter(|message| !live.contains(message.seq)).copied().collect();
         if let Some((records, Some(bodies))) = &old {
             merged.extend(records.messages(bodies).filter(|message| live.contains(message.seq)));
             merged.sort_by_key(|message| message.seq);
@@ -113,7 +116,8 @@ impl State {
             let size = self.writer.reader(&segment.summary).size();
             let size_max = self.shared.options.segment_bytes + OVERSHOOT_BYTES_MAX;
             segment.summary.len = segment.summary.len.max(size.unwrap_or(size_max));
-            (segment.phase, segment.summary.needs_rewrite) = (Phase::Sealed, true);
+            segment.phase = Phase::Sealed;
+            segment.summary.needs_rewrite = true;
         }
     }
 
@@ -125,19 +129,26 @@ impl State {
         messages: impl Iterator<Item = Message<'a>>,
         mut live: RoaringTreemap,
     ) {
-        let (limit, compress) = (self.batch_limit(), self.settings.compress);
-        let (segment, mut messages) = (&mut self.segments[index], messages.peekable());
-        let (mut entries, mut added) = (Vec::new(), Usage::default());
+        let limit = self.batch_limit();
+        let compress = self.settings.compress;
+        let segment = &mut self.segments[index];
+        let mut messages = messages.peekable();
+        let mut entries = Vec::new();
+        let mut added = Usage::default();
         while messages.peek().is_some() {
             let mut batch = Batch::default();
-            while let Some(message) = messages.next_if(|it| batch.has_capacity(it, limit)) {
+            while let Some(message) = messages.next_if(|next| batch.has_capacity(next, limit)) {
                 let usage = batch.push(&message);
                 added += if live.insert(message.seq) { usage } else { Usage::default() };
             }
-            entries.push(self.writer.append(&mut segment.summary, |it| it.batch(&batch, compress)));
+            entries.push(
+                self.writer
+                    .append(&mut segment.summary, |appender| appender.batch(&batch, compress)),
+            );
         }
         if let Some(entry) = entries.last().filter(|entry| entry.last > segment.summary.last) {
-            (segment.summary.last, segment.summary.last_time) = (entry.last, entry.last_time);
+            segment.summary.last = entry.last;
+            segment.summary.last_time = entry.last_time;
         }
         segment.directory_mut().splice(replaced, entries);
         segment.summary.usage += added;

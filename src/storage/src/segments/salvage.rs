@@ -74,15 +74,15 @@ impl State {
     /// Salvages the segments that a rollback has restored although they overlap `lost`. Otherwise
     /// the loss that has caused a rollback would be forgotten, and never be repaired.
     pub(super) fn salvage_again(&mut self, mut lost: Vec<Lost>) {
-        lost.retain(|it| {
-            let known = self.lost.get(self.lost.partition_point(|known| known.last < it.last));
-            known.is_none_or(|known| known.first > it.first)
+        lost.retain(|range| {
+            let known = self.lost.get(self.lost.partition_point(|known| known.last < range.last));
+            known.is_none_or(|known| known.first > range.first)
         });
         // A salvage may drop its segment.
         for index in (0..self.segments.len()).rev() {
             let summary = &self.segments[index].summary;
-            let next = lost.get(lost.partition_point(|it| it.last < summary.first));
-            if next.is_some_and(|it| it.first <= summary.last)
+            let next = lost.get(lost.partition_point(|range| range.last < summary.first));
+            if next.is_some_and(|range| range.first <= summary.last)
                 && let Err(error) = self.salvage_now(index)
             {
                 self.on_salvage_error(error);
@@ -90,7 +90,7 @@ impl State {
         }
     }
 
-    /// Returns whether work remains.
+    /// Takes the result of a salvage, and starts the next. Returns whether work remains.
     pub(super) fn poll_salvage(&mut self) -> bool {
         if let Some((key, task)) = &self.salvage.running {
             let Some(result) = task.take() else { return true };
@@ -99,7 +99,7 @@ impl State {
             match (index, result) {
                 (Some(index), Ok(salvaged)) => self.on_salvaged(index, salvaged),
                 (Some(_), Err(error)) => self.on_salvage_error(error),
-                // Readers may be waiting for it.
+                // The segment was dropped meanwhile, and readers may be waiting for its salvage.
                 (None, _) => self.io.wake(),
             }
         }
@@ -141,7 +141,8 @@ impl State {
             self.drop_segment(index);
         } else {
             let summary = &mut segment.summary;
-            (summary.usage, summary.stored_weight) = (usage, stored_weight);
+            summary.usage = usage;
+            summary.stored_weight = stored_weight;
             summary.stored_bytes = directory.iter().map(|entry| entry.len(true)).sum();
             // The corrupt bytes should not stay on the disk for ever.
             summary.needs_rewrite = true;
@@ -177,8 +178,9 @@ pub(super) fn inspect(reader: &Reader, segment: &Segment) -> Result<Salvaged> {
 }
 
 impl Inspection<'_> {
-    /// Returns `None` if the data is corrupt. An I/O error counts as corruption only if it repeats
-    /// while other parts of the file can be read, so that an outage of the disk drops nothing.
+    /// Runs `read`, and returns `None` if the data is corrupt. An I/O error counts as corruption
+    /// only if it repeats while other parts of the file can be read, so that an outage of the disk
+    /// drops nothing.
     fn attempt<T>(&mut self, read: impl Fn() -> Result<T>) -> Result<Option<T>> {
         for attempt in 1.. {
             let error = match read() {
@@ -204,7 +206,8 @@ impl Inspection<'_> {
         let reader = self.reader;
         let read = || reader.batch(entry, true, &mut reader.read(entry.offset, entry.len(true))?);
         let Some(batch) = self.attempt(read)? else { return Ok(()) };
-        let (before, found) = (self.found.usage.messages, &mut self.found);
+        let before = self.found.usage.messages;
+        let found = &mut self.found;
         for record in batch.records.all().iter().filter(|record| live.contains(record.seq)) {
             found.live.insert(record.seq);
             found.usage += record.usage();
@@ -216,15 +219,18 @@ impl Inspection<'_> {
         Ok(())
     }
 
+    /// Finds the batches of a segment whose footer is corrupt, by trying every offset of the file.
     fn rebuild_directory(&mut self) -> Result<Directory> {
-        let (reader, len) = (self.reader, self.segment.summary.len);
+        let reader = self.reader;
+        let len = self.segment.summary.len;
         let mut bytes = Vec::new();
         for offset in (0..len).step_by(SCAN_BYTES) {
             let len = (len - offset).min(SCAN_BYTES as u64);
             let piece = self.attempt(|| reader.read(offset, len))?;
             bytes.extend(piece.unwrap_or_else(|| vec![0; to_usize(len)]));
         }
-        let (mut directory, mut at) = (Directory::new(), 0);
+        let mut directory = Directory::new();
+        let mut at = 0;
         while at < bytes.len() {
             let Some((entry, _)) = find_batch(reader, at as u64, &mut bytes[at..])? else {
                 at += 1;
@@ -243,14 +249,17 @@ impl Inspection<'_> {
     fn finish(mut self, live: &LiveSet) -> Salvaged {
         let missing = live.to_bitmap() - &self.found.live;
         let mut bytes = self.segment.summary.usage.bytes.saturating_sub(self.found.usage.bytes);
-        let (mut count, mut next) = (missing.len(), missing.min());
+        let mut count = missing.len();
+        let mut next = missing.min();
         while let Some(first) = next {
             let end = live::next(&self.found.live, first).unwrap_or(u64::MAX);
             let last = live::previous(&missing, end).expect("`first` is missing");
             let messages = missing.range_cardinality(first..=last);
             let share = bytes * messages / count;
             self.found.lost.push(Lost { first, last, bytes: share });
-            (bytes, count, next) = (bytes - share, count - messages, live::next(&missing, end));
+            bytes -= share;
+            count -= messages;
+            next = live::next(&missing, end);
             self.found.error.get_or_insert_with(|| self.reader.malformed(0));
         }
         self.found
@@ -271,14 +280,17 @@ pub(super) fn find_batch(
     let Some((first, last)) = batch.records.all().first().zip(batch.records.all().last()) else {
         return Ok(None);
     };
-    (entry.first, entry.last, entry.last_time) = (first.seq, last.seq, last.time);
+    entry.first = first.seq;
+    entry.last = last.seq;
+    entry.last_time = last.time;
     Ok(Some((entry, batch)))
 }
 
 fn plausible_batch(offset: u64, bytes: &[u8]) -> Option<Entry> {
     let records_len = frame_len(bytes).filter(|len| *len <= RECORDS_BYTES_MAX)?;
     let bodies = bytes.get(records_len..).filter(|_| bytes[4] & !COMPRESSED == Kind::Records as u8);
-    let (records_len, bodies_len) = (to_u32(records_len), to_u32(frame_len(bodies?)?));
+    let records_len = to_u32(records_len);
+    let bodies_len = to_u32(frame_len(bodies?)?);
     Some(Entry { first: 0, last: 0, last_time: 0, offset, records_len, bodies_len })
 }
 

@@ -70,7 +70,8 @@ impl Scrubber {
             let bytes = pass.on_step(partitions, *key, result);
             self.verified_bytes += bytes;
             let pause = Duration::from_micros(bytes * 1_000_000 / pass.bytes_per_second);
-            (self.running, self.due) = (None, Some(now + pause.max(PAUSE_MIN)));
+            self.running = None;
+            self.due = Some(now + pause.max(PAUSE_MIN));
         }
         if *self.due.get_or_insert_with(|| now + shared.options.scrub_delay) > now {
             return;
@@ -87,8 +88,10 @@ impl Scrubber {
     /// The first pass starts at a random segment and is followed by a full one, so that a server
     /// that restarts often still verifies everything.
     fn begin_pass(&mut self, shared: &Shared, partitions: &Partitions) -> Pass {
-        let (options, now) = (&shared.options, shared.io.now());
-        let (mut bytes, mut starts) = (0, Vec::new());
+        let options = &shared.options;
+        let now = shared.io.now();
+        let mut bytes = 0;
+        let mut starts = Vec::new();
         for (id, segments) in partitions {
             for segment in &segments.0.borrow().segments {
                 bytes += segment.summary.len;
@@ -106,7 +109,7 @@ impl Scrubber {
 }
 
 impl Pass {
-    /// Returns `None` at the end of the pass.
+    /// Starts the job that verifies the next piece. Returns `None` at the end of the pass.
     fn start_step(
         &mut self,
         shared: &Shared,
@@ -114,12 +117,17 @@ impl Pass {
     ) -> Option<(u64, Task<Step>)> {
         for (id, segments) in partitions.range(self.partition..) {
             if *id != self.partition {
-                (self.partition, self.seq) = (*id, 0);
+                self.partition = *id;
+                self.seq = 0;
             }
             let mut state = segments.0.borrow_mut();
             let segment = state.segments.get(state.position(self.seq));
-            let Some(segment) = segment.filter(|it| it.summary.len > 0).cloned() else { continue };
-            let (key, seq, reader) = (segment.key, self.seq, state.writer.reader(&segment.summary));
+            let Some(segment) = segment.filter(|segment| segment.summary.len > 0).cloned() else {
+                continue;
+            };
+            let key = segment.key;
+            let seq = self.seq;
+            let reader = state.writer.reader(&segment.summary);
             // After an error the salvage covers the rest of the segment.
             self.seq = segment.summary.last + 1;
             return Some((
@@ -130,14 +138,15 @@ impl Pass {
         None
     }
 
-    /// Returns the bytes that were verified.
+    /// Handles the result of a step, and returns the bytes that were verified.
     fn on_step(&mut self, partitions: &Partitions, key: u64, result: Result<Step>) -> u64 {
         match result {
             Ok(step) => {
                 self.seq = step.next_seq;
                 return step.bytes;
             }
-            // Otherwise every segment in turn would be unreadable until its salvage.
+            // A lack of descriptors is not damage. Treating it as such would make every segment in
+            // turn unreadable until its salvage.
             Err(error) if error.is_out_of_descriptors() => return 0,
             Err(_) => {}
         }
@@ -191,7 +200,8 @@ impl Verifier {
     }
 
     fn reader(&self, partition: PartitionId, file: u64, fingerprint: u64) -> Reader {
-        let (files, queued) = (self.0.clone(), Vec::new());
+        let files = self.0.clone();
+        let queued = Vec::new();
         Reader { files, partition, file, fingerprint, queued, is_sequential: false }
     }
 }
@@ -212,9 +222,11 @@ fn verify(reader: &Reader, segment: &Segment, seq: u64) -> Result<Step> {
     }
     let directory = reader.directory(segment)?;
     let rest = &directory[position(&directory, seq.max(segment.summary.first))..];
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     while count < rest.len() && bytes < STEP_BYTES {
-        (count, bytes) = (count + 1, bytes + rest[count].len(true));
+        bytes += rest[count].len(true);
+        count += 1;
     }
     reader.batches(&rest[..count], true, |_| Ok(()))?;
     let next_seq = rest.get(count).map_or(segment.summary.last + 1, |entry| entry.first);

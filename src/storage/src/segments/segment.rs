@@ -13,7 +13,7 @@ use super::live::LiveSet;
 /// A segment. It has at least one live message, and its range overlaps no other segment's.
 #[derive(Clone, Debug)]
 pub(super) struct Segment {
-    /// Identifies it in the caches. Unlike the file number, it changes in a rollback.
+    /// Identifies the segment in the caches. Unlike the file number, the key changes in a rollback.
     pub(super) key: u64,
     pub(super) summary: Summary,
     pub(super) phase: Phase,
@@ -24,11 +24,13 @@ pub(super) struct Segment {
     pub(super) is_referenced: bool,
     /// A read failed. Reads and removals wait until the segment has been salvaged.
     pub(super) is_damaged: bool,
-    /// The erased messages that its file may hold, oldest first. It needs a wipe if there is one.
+    /// The erased messages that the file may hold, oldest first. If there are any, the file needs a
+    /// wipe.
     pub(super) erasures: Vec<Erasure>,
 }
 
-/// The default stands for all those that preceded the checkpoint that was opened.
+/// An erased message. The default stands for all erasures that preceded the checkpoint that was
+/// opened.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Erasure {
     pub(super) number: u64,
@@ -54,7 +56,7 @@ pub(super) struct Summary {
     pub(super) stored_bytes: u64,
     /// The fingerprint of the encryption key. With 0, no frame of the file is encrypted.
     pub(super) fingerprint: u64,
-    /// It must be rewritten, however much of it is live.
+    /// The file must be rewritten, however much of it is live.
     pub(super) needs_rewrite: bool,
     /// The file holds an erased message, and must be overwritten before it is unlinked.
     pub(super) needs_wipe: bool,
@@ -64,8 +66,9 @@ pub(super) struct Summary {
 pub(super) enum Phase {
     /// The last segment, which takes appends. Its range includes the open batch.
     Active,
-    /// It was active in the checkpoint that was opened. Log entries may refer to bytes beyond its
-    /// valid length, so nothing is written to it until a checkpoint after `epoch` has finished.
+    /// The segment was active in the checkpoint that was opened. Log entries may refer to bytes
+    /// beyond its valid length, so nothing is written to it until a checkpoint after `epoch` has
+    /// finished.
     Recovered {
         epoch: u64,
     },
@@ -75,7 +78,7 @@ pub(super) enum Phase {
 /// A directory or a bitmap.
 #[derive(Clone, Debug)]
 pub(super) enum Part<T> {
-    /// It is not in the file, or has changed since it was written.
+    /// The value is not in the file, or has changed since it was written.
     Resident(Arc<T>),
     Stored(Extent),
 }
@@ -103,7 +106,8 @@ impl Segment {
 
     /// The first erasure whose message the file may hold.
     pub(super) fn blocked_erasure(&self) -> Option<u64> {
-        // The bytes beyond the valid length of a recovered segment may hold a copy of any.
+        // The bytes beyond the valid length of a recovered segment may hold a copy of any erased
+        // message.
         if matches!(self.phase, Phase::Recovered { .. }) {
             return Some(0);
         }

@@ -28,8 +28,8 @@ pub(super) struct State {
     pub(super) segments: VecDeque<Segment>,
     /// The newest messages of the active segment.
     pub(super) open: Batch,
-    /// The bytes of new bodies that are still cached. Reading a body renews it, so a partition
-    /// without readers neither evicts the data of others nor writes to cold memory.
+    /// How many more bytes of newly written bodies may be cached. Reading a body renews the credit,
+    /// so a partition without readers neither evicts the data of others nor writes to cold memory.
     pub(super) cache_credit: u64,
     pub(super) usage: Usage,
     pub(super) last_seq: u64,
@@ -40,8 +40,9 @@ pub(super) struct State {
     pub(super) new_losses: Vec<Lost>,
     /// The highest sequence of any segment that was dropped.
     pub(super) retired_seq: u64,
-    /// The number of the last erasure, and that up to which no file holds an erased message.
+    /// The number of the last erasure.
     pub(super) erasures: u64,
+    /// The number of the last erasure up to which no file holds an erased message.
     pub(super) erased: u64,
     /// The number of checkpoints that have begun.
     pub(super) epoch: u64,
@@ -116,10 +117,12 @@ impl State {
         if let Some(Part::Resident(bitmap)) = &mut segment.bitmap {
             Arc::make_mut(bitmap).insert(message.seq);
         }
-        (segment.summary.last, segment.summary.last_time) = (message.seq, message.time);
+        segment.summary.last = message.seq;
+        segment.summary.last_time = message.time;
         segment.summary.usage += usage;
         self.usage += usage;
-        (self.last_seq, self.last_time) = (message.seq, message.time);
+        self.last_seq = message.seq;
+        self.last_time = message.time;
         if self.open.len() >= limit {
             self.close_batch(Batch::default());
         }
@@ -129,7 +132,8 @@ impl State {
         let Some((index, live)) = self.locate(seq)? else { return Ok(None) };
         let records = self.records(index, seq)?;
         let record = records.find(seq).ok_or_else(|| Miss::damaged(index))?;
-        let (meta, usage) = (records.meta(record), record.usage());
+        let meta = records.meta(record);
+        let usage = record.usage();
         drop(records);
         self.usage -= usage;
         self.segments[index].summary.usage -= usage;
@@ -174,9 +178,12 @@ impl State {
         if batch.is_empty() {
             return;
         }
-        let (index, target) = (self.segments.len() - 1, self.segment_target());
-        let (segment, compress) = (&mut self.segments[index], self.settings.compress);
-        let entry = self.writer.append(&mut segment.summary, |it| it.batch(&batch, compress));
+        let index = self.segments.len() - 1;
+        let target = self.segment_target();
+        let segment = &mut self.segments[index];
+        let compress = self.settings.compress;
+        let entry =
+            self.writer.append(&mut segment.summary, |appender| appender.batch(&batch, compress));
         let mut caches = self.shared.caches.borrow_mut();
         caches.records.offer((segment.key, entry.offset), batch.records);
         if self.cache_credit > 0 {
@@ -205,7 +212,8 @@ impl State {
         let (Phase::Sealed, Part::Resident(directory)) = (segment.phase, &segment.directory) else {
             return;
         };
-        let extent = self.writer.append(&mut segment.summary, |it| it.footer(directory));
+        let extent =
+            self.writer.append(&mut segment.summary, |appender| appender.footer(directory));
         let mut caches = self.shared.caches.borrow_mut();
         caches.directories.offer((segment.key, extent.offset), directory.clone());
         segment.directory = Part::Stored(extent);
@@ -213,8 +221,8 @@ impl State {
 
     /// An empty segment whose first message will be `seq`.
     pub(super) fn new_segment(&self, seq: u64, phase: Phase) -> Segment {
-        let (file, fingerprint) =
-            (self.shared.next_number(), self.shared.files.codec.fingerprint());
+        let file = self.shared.next_number();
+        let fingerprint = self.shared.files.codec.fingerprint();
         let summary =
             Summary { file, first: seq, last: seq - 1, fingerprint, ..Summary::default() };
         Segment::new(self.shared.next_number(), summary, phase)
@@ -261,7 +269,8 @@ impl State {
         self.segments.iter().position(|segment| segment.key == key)
     }
 
-    /// Compression gains from larger batches, which still take few bytes to read.
+    /// The size at which a batch is closed. Compression gains from larger batches, which still take
+    /// few bytes to read.
     pub(super) fn batch_limit(&self) -> usize {
         self.shared.options.batch_bytes * if self.settings.compress { 4 } else { 1 }
     }
@@ -290,6 +299,7 @@ impl State {
                 segment.bitmap = None;
             }
         } else if let Some(Part::Resident(bitmap)) = &mut segment.bitmap {
+            // `live` shares the bitmap, so `make_mut` would copy it.
             drop(live);
             Arc::make_mut(bitmap).remove(seq);
             self.add_debt(BITMAP_DEBT * 2);
@@ -309,11 +319,12 @@ impl State {
 
     fn on_erase(&mut self, index: usize, seq: u64) {
         self.erasures += 1;
-        let (segment, number) = (&mut self.segments[index], self.erasures);
+        let segment = &mut self.segments[index];
+        let number = self.erasures;
         let erasure = Erasure { number, seq: Some(seq) };
         segment.on_erase(erasure);
         self.compaction.on_erase(segment.key, erasure);
-        self.obsolete.iter_mut().for_each(|it| it.removal.on_erase(number));
+        self.obsolete.iter_mut().for_each(|obsolete| obsolete.removal.on_erase(number));
         self.writer.on_erase(number);
         self.shared.request_compaction(self.id);
         self.shared.schedule(self.id);
@@ -321,7 +332,7 @@ impl State {
 
     fn complete_erasures(&mut self) {
         let blocked = (self.segments.iter().map(Segment::blocked_erasure))
-            .chain(self.obsolete.iter().map(|it| it.removal.blocked_erasure))
+            .chain(self.obsolete.iter().map(|obsolete| obsolete.removal.blocked_erasure))
             .chain([self.compaction.blocked_erasure(), self.writer.blocked_erasure()]);
         let erased = blocked.flatten().min().map_or(self.erasures, |first| first.saturating_sub(1));
         if erased > self.erased {

@@ -49,7 +49,7 @@ pub(super) struct Shared {
     last_number: Cell<u64>,
     /// The partitions to poll at the end of the turn.
     scheduled: RefCell<BTreeSet<PartitionId>>,
-    /// One of them has work to start.
+    /// A scheduled partition has work to start.
     has_work: Cell<bool>,
     compaction_requests: RefCell<BTreeSet<PartitionId>>,
     /// The earliest retry.
@@ -96,7 +96,7 @@ impl SegmentStore {
         state.restore(image, &self.unclaimed.remove(&id).unwrap_or_default());
         let segments = Segments(Rc::new(RefCell::new(state)));
         if let Some(destroyed) = self.partitions.insert(id, segments.clone()) {
-            // Its remaining files are orphans, which the next start removes.
+            // The destroyed partition's remaining files are orphans, which the next start removes.
             debug_assert!(destroyed.0.borrow().is_destroyed, "{id:?} is already open");
         }
         Ok(segments)
@@ -115,7 +115,12 @@ impl SegmentStore {
     pub(crate) fn is_outdated(&self) -> bool {
         let current = self.shared.files.codec.fingerprint();
         self.partitions.values().any(|partition| {
-            partition.0.borrow().segments.iter().any(|it| it.summary.fingerprint != current)
+            partition
+                .0
+                .borrow()
+                .segments
+                .iter()
+                .any(|segment| segment.summary.fingerprint != current)
         })
     }
 

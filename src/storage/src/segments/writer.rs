@@ -30,7 +30,7 @@ pub(super) struct Writer {
     /// Operations with their ascending ids.
     queue: VecDeque<(u64, Op)>,
     last_id: u64,
-    /// The id of the last sync. Somebody waits for everything up to it.
+    /// The id of the last sync. A [`SyncMark`] may wait for every operation up to it.
     last_sync: u64,
     /// The id of the last operation that succeeded.
     completed: Rc<Cell<u64>>,
@@ -40,7 +40,7 @@ pub(super) struct Writer {
     retry_at: Option<Time>,
     has_failed: bool,
     removals: VecDeque<Removal>,
-    /// The job for so many of the first removals.
+    /// The job that performs the first removals of the queue, and their number.
     removing: Option<(usize, Task<()>)>,
 }
 
@@ -55,9 +55,9 @@ pub(crate) struct SyncMark {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Removal {
     pub(super) file: u64,
-    /// Overwrite it first.
+    /// Whether to overwrite the file before it is unlinked.
     pub(super) needs_wipe: bool,
-    /// The first erasure whose message it may hold.
+    /// The first erasure whose message the file may hold.
     pub(super) blocked_erasure: Option<u64>,
 }
 
@@ -106,15 +106,18 @@ impl Writer {
         summary: &mut Summary,
         encode: impl FnOnce(&mut Appender<'_>) -> T,
     ) -> T {
-        let (file, start) = (summary.file, summary.len);
+        let file = summary.file;
+        let start = summary.len;
         let Buffer { file: buffered, offset, bytes, .. } = &self.buffer;
         if bytes.is_empty() || (*buffered, offset + bytes.len() as u64) != (file, start) {
             self.flush();
-            (self.buffer.file, self.buffer.offset) = (file, start);
+            self.buffer.file = file;
+            self.buffer.offset = start;
             self.buffer.bytes.reserve(std::mem::take(&mut self.buffer.capacity_hint));
         }
         *self.unsynced.entry(file).or_default() |= start == 0;
-        let (sealer, partition) = (&self.shared.files.sealer, self.partition);
+        let sealer = &self.shared.files.sealer;
+        let partition = self.partition;
         let out = &mut self.buffer.bytes;
         let result = encode(&mut Appender { sealer, partition, summary, out });
         self.shared.buffered_bytes.update(|bytes| bytes + summary.len - start);
@@ -146,7 +149,7 @@ impl Writer {
 
     /// Makes everything that was appended to `files` durable.
     pub(super) fn sync(&mut self, files: impl Iterator<Item = u64>) -> SyncMark {
-        let unsynced: Vec<_> = files.filter_map(|it| self.unsynced.remove_entry(&it)).collect();
+        let unsynced: Vec<_> = files.filter_map(|file| self.unsynced.remove_entry(&file)).collect();
         if !unsynced.is_empty() {
             self.flush();
             let with_directory = unsynced.iter().any(|(_, is_new)| *is_new);
@@ -201,7 +204,8 @@ impl Writer {
             }
             Op::Write { .. } | Op::Truncate { .. } | Op::Sync { .. } => None,
         });
-        let (files, partition) = (self.shared.files.clone(), self.partition);
+        let files = self.shared.files.clone();
+        let partition = self.partition;
         Reader {
             files,
             partition,
@@ -212,7 +216,8 @@ impl Writer {
         }
     }
 
-    /// Any file that awaits its removal may hold a message that was just erased.
+    /// Records an erasure. Any file that awaits its removal may hold the message that was just
+    /// erased.
     pub(super) fn on_erase(&mut self, number: u64) {
         self.removals.iter_mut().for_each(|removal| removal.on_erase(number));
     }
@@ -238,7 +243,8 @@ impl Writer {
             && let Some(result) = task.take()
         {
             self.removals.drain(..*count);
-            (self.removing, self.retry_at) = (None, None);
+            self.removing = None;
+            self.retry_at = None;
             result.unwrap_or_else(|error| self.io.report(error));
             self.io.wake();
         }
@@ -260,7 +266,8 @@ impl Writer {
             return;
         }
         let ops: Vec<_> = self.queue.iter().take(OPS_PER_JOB_MAX).cloned().collect();
-        let (files, partition) = (self.shared.files.clone(), self.partition);
+        let files = self.shared.files.clone();
+        let partition = self.partition;
         let completed = self.completed.get();
         let job = move |_: &Fs| write(&files, partition, &ops, completed);
         self.writing = Some(self.io.spawn(Queue::Write, job));
@@ -287,7 +294,9 @@ impl Writer {
             return;
         }
         let removals: Vec<_> = self.removals.iter().take(OPS_PER_JOB_MAX).copied().collect();
-        let (files, partition, count) = (self.shared.files.clone(), self.partition, removals.len());
+        let files = self.shared.files.clone();
+        let partition = self.partition;
+        let count = removals.len();
         let task = self.io.spawn(Queue::Long, move |_| remove(&files, partition, &removals));
         self.removing = Some((count, task));
     }
@@ -345,11 +354,15 @@ fn write(
     mut completed: u64,
 ) -> Result<Progress> {
     let open = |file: &u64| files.open_or_create(partition, *file);
-    let (mut unsynced, mut has_new_file, mut error) = (BTreeSet::new(), false, None);
+    let mut unsynced = BTreeSet::new();
+    let mut has_new_file = false;
+    let mut error = None;
     for (id, op) in ops {
         let result = match op {
-            Op::Write { file, offset, bytes } => open(file).and_then(|it| it.write(*offset, bytes)),
-            Op::Truncate { file, len } => open(file).and_then(|it| it.truncate(*len)),
+            Op::Write { file, offset, bytes } => {
+                open(file).and_then(|file| file.write(*offset, bytes))
+            }
+            Op::Truncate { file, len } => open(file).and_then(|file| file.truncate(*len)),
             Op::Sync { files, with_directory } => {
                 unsynced.extend(files);
                 has_new_file |= with_directory;

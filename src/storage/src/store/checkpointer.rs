@@ -24,9 +24,9 @@ pub(super) struct Checkpointer {
     io: Io,
     wal: Wal,
     subjects: SubjectStore,
-    /// Only the job locks it.
+    /// The manifest, which only the checkpoint's job locks.
     manifest: Arc<Mutex<Manifest>>,
-    /// What the manifest has.
+    /// The shard's state as the manifest has it.
     pub(super) shard: ShardState,
     phase: Phase,
     captures: BTreeMap<PartitionId, Capture>,
@@ -49,9 +49,9 @@ pub(super) struct Conditions {
 /// The result of a checkpoint.
 pub(super) struct Report {
     pub(super) is_published: bool,
-    /// The logs whose erasures it published, with the number of the last one.
+    /// The logs whose erasures the checkpoint published, with the number of the last one.
     pub(super) erased: Vec<(Log, u64)>,
-    /// The bytes of entries that it does not cover.
+    /// The bytes of entries that the checkpoint does not cover.
     pub(super) needed_bytes: u64,
     /// Some partition's state at the start was left out.
     pub(super) is_partial: bool,
@@ -66,8 +66,9 @@ enum Phase {
 }
 
 struct Collection {
-    /// Partitions to capture, and those that could not be captured at the first attempt.
+    /// The partitions that are yet to be captured.
     uncaptured: VecDeque<PartitionId>,
+    /// The partitions that could not be captured at an earlier attempt.
     refused: Vec<PartitionId>,
     /// Captures to wait for.
     awaited: VecDeque<PartitionId>,
@@ -78,7 +79,7 @@ struct Collection {
 /// A transaction that is being put together.
 struct Assembly {
     remaining: Vec<PartitionId>,
-    /// The first record that recovery needs after it.
+    /// The first record that recovery needs after this transaction.
     first_needed: u64,
     updates: Vec<Update>,
     images: BTreeMap<PartitionId, SharedImage>,
@@ -221,7 +222,7 @@ impl Checkpointer {
                 collection.refused.push(id);
             }
         }
-        // Looking only at the first keeps the cost of a turn independent of their number.
+        // Looking only at the first capture keeps the cost of a turn independent of their number.
         while let Some(id) = collection.awaited.front() {
             let is_awaited = members.get(id).is_some_and(|member| match self.status(member) {
                 None | Some(CaptureStatus::Ready) => false,
@@ -289,14 +290,16 @@ impl Checkpointer {
             updates.insert(position, Update::Remove(id));
         }
         for Member { log, .. } in
-            publication.removed.iter().filter(|it| it.log.has_unpublished_erasure())
+            publication.removed.iter().filter(|member| member.log.has_unpublished_erasure())
         {
             // The WAL still holds the body. A new partition with the same id takes precedence.
             publication.report.erased.insert(0, (log.clone(), log.erasures().0));
         }
         publication.is_rewrite = std::mem::take(&mut self.needs_rewrite);
-        let (shard, needs_rewrite) = (&mut publication.shard, publication.is_rewrite);
-        (shard.start, shard.last_file) = (self.wal.cursor_of(first_needed), self.wal.last_file());
+        let shard = &mut publication.shard;
+        let needs_rewrite = publication.is_rewrite;
+        shard.start = self.wal.cursor_of(first_needed);
+        shard.last_file = self.wal.last_file();
         shard.needs_scrub = needs_scrub || !publication.report.erased.is_empty();
         if updates.is_empty()
             && *shard == self.shard
@@ -306,7 +309,8 @@ impl Checkpointer {
             return Phase::Finishing(Box::new(publication));
         }
         let transaction = Transaction { shard: shard.clone(), updates, images, needs_rewrite };
-        let (manifest, writer) = (self.manifest.clone(), self.subjects.begin_checkpoint(frozen));
+        let manifest = self.manifest.clone();
+        let writer = self.subjects.begin_checkpoint(frozen);
         let task = self.io.spawn(Queue::Long, move |fs| {
             transaction.run(
                 fs,
@@ -342,7 +346,8 @@ impl Checkpointer {
 
     /// Whether a requested rewrite has not been completed.
     pub(super) const fn is_rewriting(&self) -> bool {
-        self.needs_rewrite || matches!(&self.phase, Phase::Writing(_, it) if it.is_rewrite)
+        self.needs_rewrite
+            || matches!(&self.phase, Phase::Writing(_, publication) if publication.is_rewrite)
     }
 
     /// Whether a removal waits for a checkpoint.
@@ -371,13 +376,14 @@ impl Assembly {
     }
 
     fn add(&mut self, member: &Member, capture: Option<Capture>) {
-        let (id, has_capture, report) =
-            (member.log.id(), capture.is_some(), &mut self.publication.report);
+        let id = member.log.id();
+        let has_capture = capture.is_some();
+        let report = &mut self.publication.report;
         report.is_partial |= !has_capture && member.log.holds_capture();
         if let Some(number) = member.log.captured_erasure().filter(|_| has_capture) {
             report.erased.push((member.log.clone(), number));
         }
-        let log = member.log.begin_publication(capture.as_ref().map(|it| it.index));
+        let log = member.log.begin_publication(capture.as_ref().map(|capture| capture.index));
         report.needed_bytes += log.needed_bytes;
         self.first_needed = self.first_needed.min(log.first_needed);
         let Some(state) = log.state else { return };
@@ -413,7 +419,8 @@ impl Publication {
 }
 
 impl Transaction {
-    /// Also returns whether the manifest was rewritten where that was due.
+    /// Writes the subject index, and then the manifest. Also returns whether the manifest was
+    /// rewritten where that was due.
     fn run(
         mut self,
         fs: &Fs,

@@ -44,9 +44,11 @@ impl Durable {
         now: Time,
         signals: &Signals,
     ) -> Result<Self> {
-        let (io, path) = (Io::new(directory.disk.clone()), directory.shard_directory(shard));
+        let io = Io::new(directory.disk.clone());
+        let path = directory.shard_directory(shard);
         io.set_now(now);
-        let (codec, options) = (&directory.codec, &directory.options);
+        let codec = &directory.codec;
+        let options = &directory.options;
         let (manifest, mut recovered, damage) = recover(directory, shard)?;
         // The entries of a removed partition are not applied, and may include an erasure.
         let needs_scrub = manifest.shard().needs_scrub
@@ -94,7 +96,7 @@ impl Durable {
         for (id, log) in recovered.logs {
             let member = self.open_member(Log::resume(&self.wal, log), signals)?;
             self.members.insert(id, member);
-            // Its subject index may have to be rebuilt.
+            // The partition's subject index may have to be rebuilt.
             signals.mark_ready(id);
         }
         Ok(())
@@ -186,7 +188,8 @@ impl Durable {
 /// Recovers a shard. A damaged WAL is replaced by one with what could be saved, and so is one that
 /// predates the key.
 fn recover(directory: &Directory, shard: usize) -> Result<(Manifest, Recovered, Vec<Error>)> {
-    let (fs, path) = (crate::io::Fs::new(directory.disk.clone()), directory.shard_directory(shard));
+    let fs = crate::io::Fs::new(directory.disk.clone());
+    let path = directory.shard_directory(shard);
     let (mut manifest, mut recovered) = directory.recover(&fs, &path)?;
     let mut damage = directory.damage.clone();
     if !recovered.damage.is_empty() || manifest.predates_key() {

@@ -28,8 +28,9 @@ pub(super) struct Erasures {
     waiting: Published,
     /// The last record that may be a relocated copy of an entry in `waiting`.
     last_record: u64,
-    /// The WAL's sealed bytes when the last scrub began, and when it ended.
+    /// The WAL's sealed bytes when the last scrub began.
     sealed_bytes: u64,
+    /// When the last scrub ended.
     ended_at: Option<Time>,
 }
 
@@ -53,7 +54,8 @@ impl Erasures {
 impl Durable {
     /// Starts a scrub after a restart. Until it ends, any partition may have a pending erasure.
     pub(super) fn resume_scrub(&mut self) {
-        let logs = self.members.values().map(|it| (it.log.clone(), it.log.on_scrub_resumed()));
+        let logs =
+            self.members.values().map(|member| (member.log.clone(), member.log.on_scrub_resumed()));
         self.erasures.on_published(logs.collect(), 0);
         self.begin_scrub();
     }
@@ -81,7 +83,7 @@ impl Durable {
         is_ready.then(|| ended_at.map_or(Time::ZERO, |at| at + self.erasure_pause()))
     }
 
-    /// The pause after a scrub, which depends on the WAL's growth since that began.
+    /// The pause after a scrub, which depends on how much the WAL has grown since the scrub began.
     pub(super) fn erasure_pause(&self) -> Duration {
         let growth = self.wal.sealed_bytes() - self.erasures.sealed_bytes;
         if self.schedule.is_closing {

@@ -36,7 +36,7 @@ pub struct Store {
 /// Whether a store should be given more data. Removals are always accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Health {
-    /// It should.
+    /// The store accepts more data.
     Ok,
     /// Writers must pause until the disk catches up.
     Congested,
@@ -105,8 +105,8 @@ impl Store {
     pub fn partitions(&self) -> Vec<Partition> {
         self.durable
             .iter()
-            .flat_map(|it| it.members.values())
-            .map(|it| it.partition.clone())
+            .flat_map(|durable| durable.members.values())
+            .map(|member| member.partition.clone())
             .collect()
     }
 
@@ -190,8 +190,8 @@ impl Store {
     /// When the next turn is due at the latest; in the past if there is work now.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
-        let has_ready =
-            !self.ready.is_empty() || self.durable.as_ref().is_some_and(|it| !it.ready.is_empty());
+        let has_ready = !self.ready.is_empty()
+            || self.durable.as_ref().is_some_and(|durable| !durable.ready.is_empty());
         if has_ready { Some(Time::ZERO) } else { self.next_work() }
     }
 
@@ -199,11 +199,14 @@ impl Store {
     /// means that the store may be dropped.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.durable.as_ref().is_none_or(|it| {
-            let is_settled =
-                !it.checkpointer.is_running() && it.wal.is_durable() && !it.is_checkpoint_due();
-            it.io.is_idle()
-                && (is_settled || it.failure.is_some() || (it.is_full() && !it.is_checkpoint_due()))
+        self.durable.as_ref().is_none_or(|durable| {
+            let is_settled = !durable.checkpointer.is_running()
+                && durable.wal.is_durable()
+                && !durable.is_checkpoint_due();
+            durable.io.is_idle()
+                && (is_settled
+                    || durable.failure.is_some()
+                    || (durable.is_full() && !durable.is_checkpoint_due()))
         })
     }
 
@@ -211,50 +214,52 @@ impl Store {
     /// that wait for a snapshot or a direct write.
     #[must_use]
     pub fn is_durable(&self) -> bool {
-        self.durable.as_ref().is_none_or(|it| it.wal.is_durable())
+        self.durable.as_ref().is_none_or(|durable| durable.wal.is_durable())
     }
 
     /// Whether the store should be given more data.
     #[must_use]
     pub fn health(&self) -> Health {
-        self.durable.as_ref().map_or(Health::Ok, |it| it.health())
+        self.durable.as_ref().map_or(Health::Ok, |durable| durable.health())
     }
 
     /// Whether even removals must pause, because the disk is full and a checkpoint is overdue.
     #[must_use]
     pub fn must_pause(&self) -> bool {
-        self.durable.as_ref().is_some_and(|it| it.failure.is_none() && it.is_using_up_margin())
+        self.durable
+            .as_ref()
+            .is_some_and(|durable| durable.failure.is_none() && durable.is_using_up_margin())
     }
 
     /// The size of the largest message that fits on the disk, where it may be written twice. The
     /// caller must reject a larger one, which would stall the WAL.
     #[must_use]
     pub fn message_bytes_max(&self) -> u64 {
-        self.durable.as_ref().map_or(u64::MAX, |it| it.space.free / 2)
+        self.durable.as_ref().map_or(u64::MAX, |durable| durable.space.free / 2)
     }
 
     /// The damage that recovery found in the WAL. The partitions that it may affect say so in
     /// [`Partition::is_damaged`], also after further restarts.
     #[must_use]
     pub fn damage(&self) -> &[Error] {
-        self.durable.as_ref().map_or(&[], |it| &it.damage)
+        self.durable.as_ref().map_or(&[], |durable| &durable.damage)
     }
 
-    /// The counters.
+    /// The store's counters.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        self.durable.as_ref().map_or_else(Stats::default, |it| Stats {
-            partitions: it.members.len(),
-            wal_writes: it.wal.stats(),
-            wal_file_bytes: it.wal.footprint(),
-            wal_replay_bytes: it.wal.bytes_since(it.checkpointer.shard.start),
-            checkpoints: it.schedule.checkpoints,
-            index_failures: it.subjects.failures(),
-            cache_bytes: it.segments.cached_bytes() + it.subjects.memory_bytes(),
-            blocking_reads: it.io.blocking_reads(),
-            free_bytes: it.space.free,
-            segment_cache_bytes: it.segments.cached_bytes(),
-            scrubbed_bytes: it.segments.scrubbed_bytes(),
+        self.durable.as_ref().map_or_else(Stats::default, |durable| Stats {
+            partitions: durable.members.len(),
+            wal_writes: durable.wal.stats(),
+            wal_file_bytes: durable.wal.footprint(),
+            wal_replay_bytes: durable.wal.bytes_since(durable.checkpointer.shard.start),
+            checkpoints: durable.schedule.checkpoints,
+            index_failures: durable.subjects.failures(),
+            cache_bytes: durable.segments.cached_bytes() + durable.subjects.memory_bytes(),
+            blocking_reads: durable.io.blocking_reads(),
+            free_bytes: durable.space.free,
+            segment_cache_bytes: durable.segments.cached_bytes(),
+            scrubbed_bytes: durable.segments.scrubbed_bytes(),
         })
     }
 
@@ -303,7 +308,8 @@ impl Store {
             if ops.is_empty() && self.next_work().is_none_or(|at| at > now) {
                 return;
             }
-            let Some(disk) = self.durable.as_ref().map(|it| it.io.fs().disk().clone()) else {
+            let Some(disk) = self.durable.as_ref().map(|durable| durable.io.fs().disk().clone())
+            else {
                 continue;
             };
             for (token, op) in ops.drain(..) {

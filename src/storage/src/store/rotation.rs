@@ -13,19 +13,22 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) enum Rotation {
     /// Some files may have another key or none. They are checked again at this time.
     Rewriting(Time),
-    /// None in use does, but the manifest may name some until this many checkpoints have completed.
+    /// No file in use has an old key, but the manifest may name some until this many checkpoints
+    /// have completed.
     Publishing(u64),
     Done,
 }
 
 impl Durable {
     pub(super) fn advance_rotation(&mut self) {
-        let (now, completed) = (self.io.now(), self.schedule.checkpoints);
+        let now = self.io.now();
+        let completed = self.schedule.checkpoints;
         self.rotation = match self.rotation {
             Rotation::Rewriting(due) if due <= now && self.has_outdated_files() => {
                 Rotation::Rewriting(now + CHECK_INTERVAL)
             }
             Rotation::Rewriting(due) if due <= now => {
+                // A running checkpoint may have captured the old files, so it does not count.
                 Rotation::Publishing(completed + 1 + u64::from(self.checkpointer.is_running()))
             }
             Rotation::Publishing(needed) if completed >= needed => Rotation::Done,

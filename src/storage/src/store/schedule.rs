@@ -36,7 +36,7 @@ pub(super) struct Schedule {
     idleness: Idleness,
     /// A burst of writes has ended, and its memory is to be freed after the next checkpoint.
     has_burst_ended: bool,
-    /// The running checkpoint is not for load, so it keeps no files for later.
+    /// The running checkpoint was not caused by write load, so it keeps no WAL files for reuse.
     is_quiet: bool,
     /// The entries that the last checkpoint did not cover.
     needed_bytes: u64,
@@ -105,9 +105,9 @@ impl Durable {
         } else {
             self.checkpoint_due_at()
         };
-        let can_relocate = |it: &Relocation| {
-            !it.logs.is_empty()
-                && !it.is_blocked
+        let can_relocate = |relocation: &Relocation| {
+            !relocation.logs.is_empty()
+                && !relocation.is_blocked
                 && self.wal.queued_bytes() < RELOCATION_QUEUE_BYTES
         };
         let relocation =
@@ -143,17 +143,20 @@ impl Durable {
     }
 
     pub(super) fn close(&mut self) {
-        (self.schedule.is_closing, self.schedule.not_before) = (true, None);
+        self.schedule.is_closing = true;
+        self.schedule.not_before = None;
         self.shrink();
     }
 
     fn track_idleness(&mut self) {
-        let (now, schedule) = (self.io.now(), &mut self.schedule);
+        let now = self.io.now();
+        let schedule = &mut self.schedule;
         if self.wal.changes() != schedule.began.changes {
             schedule.changed_at.get_or_insert(now);
         }
         if self.wal.appended_bytes() != schedule.appended_bytes {
-            (schedule.appended_bytes, schedule.appended_at) = (self.wal.appended_bytes(), None);
+            schedule.appended_bytes = self.wal.appended_bytes();
+            schedule.appended_at = None;
             schedule.idleness = Idleness::Busy;
         }
         let idle = now.since(*schedule.appended_at.get_or_insert(now));
@@ -202,6 +205,7 @@ impl Durable {
         Some(due.max(schedule.not_before.unwrap_or(Time::ZERO)))
     }
 
+    /// Whether the volume of writes calls for a checkpoint.
     fn is_loaded(&self) -> bool {
         let growth = self.wal.sealed_bytes() - self.schedule.began.sealed_bytes
             + self.segments.checkpoint_debt();
@@ -222,15 +226,17 @@ impl Durable {
             changes: self.wal.changes(),
             record: self.wal.next_record(),
         };
-        (schedule.changed_at, schedule.not_before) = (None, None);
+        schedule.changed_at = None;
+        schedule.not_before = None;
         self.wal.set_checkpoint_requested(false);
         self.wal.set_erasure_waiting(false);
         self.checkpointer.begin();
     }
 
     fn on_checkpoint(&mut self, report: Report) {
-        let (now, start, limit) =
-            (self.io.now(), self.checkpointer.shard.start, self.space.checkpoint_bytes());
+        let now = self.io.now();
+        let start = self.checkpointer.shard.start;
+        let limit = self.space.checkpoint_bytes();
         self.schedule.ended_at = Some(now);
         if report.is_published {
             self.schedule.checkpoints += 1;
@@ -244,6 +250,7 @@ impl Durable {
             .iter()
             .filter_map(|id| Some(self.members.get(id)?.log.clone()))
             .collect();
+        // Not `any`: every log must be trimmed.
         let has_changes = logs.iter().fold(false, |has_changes, log| log.trim() | has_changes);
         if has_changes || !report.is_published || self.subjects.has_garbage() {
             self.schedule.changed_at.get_or_insert(now);

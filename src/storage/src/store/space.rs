@@ -22,6 +22,7 @@ pub(super) struct Space {
     io: Io,
     reserve: Reserve,
     shards: u64,
+    /// The lower and the upper bound of [`Self::checkpoint_bytes`].
     checkpoint_bytes: (u64, u64),
     /// The free bytes at the last probe, and the store's appended bytes then.
     pub(super) free: u64,
@@ -81,7 +82,8 @@ impl Space {
     }
 
     pub(super) const fn on_disk_full(&mut self) {
-        (self.is_full, self.is_exhausted) = (true, true);
+        self.is_full = true;
+        self.is_exhausted = true;
     }
 
     /// Measures the free space again when that is due. `unflushed` bytes are still to be written.
@@ -97,7 +99,8 @@ impl Space {
             // Writers pause without available bytes, and only a full store probes without writes.
             self.is_full = self.is_exhausted || self.available(self.appended, needed) == 0;
         }
-        let (written, age) = (appended - self.appended, self.io.now().since(self.probed_at));
+        let written = appended - self.appended;
+        let age = self.io.now().since(self.probed_at);
         let is_due = (self.is_exhausted && self.has_reserve)
             || (self.is_full && age >= RETRY_INTERVAL)
             || (written > 0
@@ -113,14 +116,16 @@ impl Space {
     }
 
     fn start_probe(&mut self, appended: u64, unflushed: u64) {
-        (self.appended, self.probed_at) = (appended, self.io.now());
-        let (reserve, has_reserve) = (self.reserve.clone(), self.has_reserve);
+        self.appended = appended;
+        self.probed_at = self.io.now();
+        let reserve = self.reserve.clone();
+        let has_reserve = self.has_reserve;
         let is_exhausted = std::mem::take(&mut self.is_exhausted);
         let needed = self.margin() + unflushed + 2 * reserve.bytes;
         self.probe = Some(self.io.spawn(Queue::Allocation, move |fs| {
             if is_exhausted {
                 fs.remove(&reserve.path())?;
-                // What it freed is for removals, so it does not count.
+                // The space that the reserve freed is for removals, so it is not reported as free.
                 return Ok((0, false));
             }
             let free = fs.free_space(&reserve.directory)?;

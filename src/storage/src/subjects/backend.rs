@@ -44,7 +44,7 @@ struct State {
     header: Vec<u8>,
     /// The length as redb sees it. The file ends with the last page written.
     len: u64,
-    /// `None` once it is read-only.
+    /// `None` once the backend is read-only.
     sealer: Option<Sealer>,
     is_closed: bool,
     /// The first failure, of which redb would keep only the text.
@@ -80,7 +80,7 @@ impl PageFile {
         FileKind::Subjects.parse_header(path, &bytes[..FILE_HEADER])?;
         let markers = [MARKER_BYTES, 2 * MARKER_BYTES].into_iter().filter_map(|at| {
             let frame = codec.open(this.place(at as u64), &mut bytes[at..]).ok()?;
-            let payload = bytes[at..].get(frame.payload).filter(|it| it.len() == 16)?;
+            let payload = bytes[at..].get(frame.payload).filter(|payload| payload.len() == 16)?;
             Some((u64_at(payload, 0), u64_at(payload, 8)))
         });
         let latest = markers.max().filter(|(started, parent)| [started, parent].contains(&&commit));
@@ -92,15 +92,23 @@ impl PageFile {
     }
 
     fn new(file: File, codec: &Codec, id: u64, slot_bytes: usize) -> Self {
-        let (started, oldest_intact, size) = Default::default();
-        Self { file, codec: codec.clone(), id, slot_bytes, started, oldest_intact, size }
+        Self {
+            file,
+            codec: codec.clone(),
+            id,
+            slot_bytes,
+            started: AtomicU64::new(0),
+            oldest_intact: Mutex::new(0),
+            size: AtomicU64::new(0),
+        }
     }
 
     /// Invalidates all commits but `parent`, and returns the number of the next.
     pub(super) fn start_commit(&self, parent: u64, sealer: &Sealer) -> Result<u64> {
         *lock(&self.oldest_intact) = parent;
         let commit = self.started.fetch_add(1, Ordering::Relaxed) + 1;
-        let (at, mut frame) = ((1 + commit % 2) * MARKER_BYTES as u64, Vec::new());
+        let at = (1 + commit % 2) * MARKER_BYTES as u64;
+        let mut frame = Vec::new();
         let payload = [commit.to_le_bytes(), parent.to_le_bytes()].concat();
         sealer.append(&mut frame, KIND_MARKER, self.place(at), &payload);
         self.file.write(at, &frame)?;
@@ -128,14 +136,16 @@ impl PageFile {
         Error::corruption(self.file.path(), offset, reason.to_string())
     }
 
-    /// Every failure is corruption: the remedy for an unreadable page is the same.
+    /// Reads and verifies pages. Every failure is reported as corruption, because the remedy for an
+    /// unreadable page is the same: a rebuild.
     fn read_pages(&self, offset: u64, out: &mut [u8]) -> Result<()> {
         let mut at = self.slot_of(offset)?;
         let mut slots = vec![0; out.len().div_ceil(PAGE) * self.slot_bytes];
         self.read(at, &mut slots)?;
         for (page, slot) in out.chunks_mut(PAGE).zip(slots.chunks_mut(self.slot_bytes)) {
             let frame = self.codec.open(self.place(at), slot).ok();
-            let frame = frame.filter(|it| it.kind == KIND_PAGE && it.payload.len() == PAGE);
+            let frame =
+                frame.filter(|frame| frame.kind == KIND_PAGE && frame.payload.len() == PAGE);
             let frame = frame.ok_or_else(|| self.corruption(at, "checksum mismatch"))?;
             page.copy_from_slice(&slot[frame.payload][..page.len()]);
             at += self.slot_bytes as u64;
@@ -145,7 +155,8 @@ impl PageFile {
 
     fn write_pages(&self, offset: u64, data: &[u8], sealer: &Sealer) -> Result<()> {
         assert!(data.len().is_multiple_of(PAGE), "redb writes whole pages");
-        let (start, mut slots) = (self.slot_of(offset)?, Vec::new());
+        let start = self.slot_of(offset)?;
+        let mut slots = Vec::new();
         for page in data.chunks(PAGE) {
             let place = self.place(start + slots.len() as u64);
             sealer.append(&mut slots, KIND_PAGE, place, page);
@@ -175,7 +186,8 @@ impl PageFile {
 }
 
 impl Backend {
-    /// An empty header and length make a new database. Without a sealer it is read-only.
+    /// Creates a backend. An empty header and length make a new database, and without a sealer the
+    /// backend is read-only.
     pub(super) fn new(
         file: Arc<PageFile>,
         header: &[u8],
@@ -190,7 +202,8 @@ impl Backend {
     /// would read may have been reused.
     pub(super) fn detach(&self) {
         let mut state = lock(&self.state);
-        (state.sealer, state.is_closed) = (None, true);
+        state.sealer = None;
+        state.is_closed = true;
     }
 
     /// Refuses further writes, and returns the header and the length.
@@ -233,7 +246,8 @@ impl StorageBackend for Backend {
         Ok(())
     }
 
-    /// Nothing refers to the new pages until the manifest does, so one sync before that suffices.
+    /// Does nothing. No reader refers to the new pages until the manifest does, so one sync before
+    /// that suffices.
     fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }

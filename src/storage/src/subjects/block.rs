@@ -122,7 +122,8 @@ impl Block {
         let entries = &self.bytes[self.high.end..self.restarts];
         let from = |index: usize| &entries[read_u16(&self.bytes, self.restarts + 2 * index)..];
         let count = (self.bytes.len() - 2 - self.restarts) / 2;
-        let is_before = |index| parse_entry(&mut from(index)).is_some_and(|it| it.1 <= subject);
+        let is_before =
+            |index| parse_entry(&mut from(index)).is_some_and(|(_, suffix, _)| suffix <= subject);
         partition_point(count, is_before).checked_sub(1).map_or(entries, from)
     }
 }
@@ -161,7 +162,7 @@ impl Builder {
         if size > self.bytes_max && self.current.count > 0 {
             let low = subject[..=common_prefix(&self.current.last, subject)].to_vec();
             let full = std::mem::replace(&mut self.current, Encoder { low, ..Encoder::default() });
-            self.blocks.extend(self.previous.take().map(|it| it.finish(Some(&full.low))));
+            self.blocks.extend(self.previous.take().map(|encoder| encoder.finish(Some(&full.low))));
             self.previous = Some(full);
         }
         self.current.push(subject, value);
@@ -175,10 +176,11 @@ impl Builder {
     /// Ends the run at the exclusive bound `high`, and returns the remaining blocks.
     pub(super) fn finish(mut self, high: Option<&[u8]>) -> Vec<Block> {
         if self.current.size() < ROW_BYTES_MAX / 2
-            && let Some(previous) = self.previous.take_if(|it| it.size() <= ROW_BYTES_MAX)
+            && let Some(previous) = self.previous.take_if(|encoder| encoder.size() <= ROW_BYTES_MAX)
         {
             let first = Encoder { low: previous.low.clone(), ..Encoder::default() };
             let last = std::mem::replace(&mut self.current, first);
+            // A little over half of the total, so that the two blocks come out about equal.
             self.bytes_max = (previous.size() + last.size()) * 9 / 16;
             for encoder in [previous, last] {
                 let mut cursor = Cursor::new(&encoder.entries);
@@ -191,7 +193,7 @@ impl Builder {
                 }
             }
         }
-        self.blocks.extend(self.previous.map(|it| it.finish(Some(&self.current.low))));
+        self.blocks.extend(self.previous.map(|encoder| encoder.finish(Some(&self.current.low))));
         self.blocks.push(self.current.finish(high));
         self.blocks
     }
@@ -237,7 +239,9 @@ fn parse_entry<'a>(input: &mut &'a [u8]) -> Option<(usize, &'a [u8], &'a [u8])> 
     if input.is_empty() {
         return None;
     }
-    let (shared, suffix_len, value_len) = (parse_len(input), parse_len(input), parse_len(input));
+    let shared = parse_len(input);
+    let suffix_len = parse_len(input);
+    let value_len = parse_len(input);
     let (suffix, rest) = input.split_at(suffix_len);
     let (value, rest) = rest.split_at(value_len);
     *input = rest;

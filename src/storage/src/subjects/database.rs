@@ -51,12 +51,13 @@ pub(super) struct Root {
 /// The state of one partition's index.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// Also in the partition's checkpoint, which shows that the two belong together.
+    /// Identifies this state of the index. The partition's checkpoint has the same stamp, which
+    /// shows that the two belong together.
     pub(super) stamp: u64,
-    /// The prefix of its rows.
+    /// The key prefix of the partition's rows.
     pub(super) generation: u64,
     pub(super) subjects: u64,
-    /// The size of its rows.
+    /// The size of the partition's rows.
     pub(super) bytes: u64,
     pub(super) coverage: Coverage,
 }
@@ -66,9 +67,9 @@ pub(super) struct Record {
 pub(super) enum Coverage {
     #[default]
     Complete,
-    /// Those below a sequence: it is being rebuilt.
+    /// The index is being rebuilt, and has the messages below this sequence.
     Below(u64),
-    /// It must be rebuilt from the start.
+    /// The index must be rebuilt from the start.
     Unknown,
 }
 
@@ -128,7 +129,7 @@ impl Snapshot {
     pub(super) fn read(&self, generation: u64, address: &Address) -> Result<Row> {
         let row = match address {
             Address::Block(subject) => {
-                read_block(&self.rows, generation, subject).map(|it| Row::Block(Arc::new(it)))
+                read_block(&self.rows, generation, subject).map(|block| Row::Block(Arc::new(block)))
             }
             Address::Page(first) => {
                 read_page(&self.rows, generation, *first).map(|page| Row::Page(*first, page))
@@ -159,7 +160,8 @@ impl Transaction {
     ) -> Result<Self> {
         let file = PageFile::create(fs, &file_path(directory, file_number), codec, file_id)?;
         fs.sync_directory(directory)?;
-        let (slot_bytes, fingerprint) = (file.slot_bytes, codec.fingerprint());
+        let slot_bytes = file.slot_bytes;
+        let fingerprint = codec.fingerprint();
         let root = Root { file_number, file_id, slot_bytes, fingerprint, ..Root::default() };
         Self::new(file, codec, root, BTreeMap::new())
     }
@@ -217,7 +219,7 @@ impl Transaction {
             return Err(error);
         }
         let Self { mut root, records, mut transaction, backend, database } = self;
-        // Without it, opening the database would read the whole file.
+        // Without quick repair, opening the database would read the whole file.
         transaction.set_quick_repair(true);
         let commit = || {
             // A reader of the parent keeps redb from reusing its pages right after the commit.
@@ -254,7 +256,8 @@ pub(super) fn read_block(
     generation: u64,
     subject: &[u8],
 ) -> RedbResult<Block> {
-    let (first, key) = (block_key(generation, &[]), block_key(generation, subject));
+    let first = block_key(generation, &[]);
+    let key = block_key(generation, subject);
     let row = rows.range(&first[..]..=&key[..])?.next_back().ok_or_else(missing_row)??;
     let block = Block::new(&row.0.value()[first.len()..], row.1.value().into());
     if block.reaches(subject) { Ok(block) } else { Err(missing_row()) }
@@ -272,7 +275,8 @@ pub(super) fn block_key(generation: u64, low: &[u8]) -> Vec<u8> {
     [&generation.to_be_bytes()[..], &[0], low].concat()
 }
 
-/// A sequence has one subject, so the key needs none.
+/// The key of the page that begins with `first`. A sequence has only one subject, so the key need
+/// not include it.
 pub(super) fn page_key(generation: u64, first: u64) -> Vec<u8> {
     [&generation.to_be_bytes()[..], &[1], &first.to_be_bytes()].concat()
 }
@@ -295,7 +299,8 @@ fn open_database(backend: &Backend) -> RedbResult<Database> {
 }
 
 fn read_records(database: &Database) -> RedbResult<BTreeMap<u64, Record>> {
-    let (table, mut records) = (database.begin_read()?.open_table(RECORDS)?, BTreeMap::new());
+    let table = database.begin_read()?.open_table(RECORDS)?;
+    let mut records = BTreeMap::new();
     for row in table.iter()? {
         let (partition, record) = row?;
         let record = postcard::from_bytes(record.value());

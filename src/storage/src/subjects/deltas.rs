@@ -30,8 +30,12 @@ pub(super) struct Iter<'a> {
 
 impl Deltas {
     pub(super) fn new(seed: u64) -> Self {
-        let (entries, by_hash, in_order) = Default::default();
-        Self { entries, by_hash, in_order, hasher: FixedState::with_seed(seed) }
+        Self {
+            entries: Slab::new(),
+            by_hash: HashTable::new(),
+            in_order: BTreeMap::new(),
+            hasher: FixedState::with_seed(seed),
+        }
     }
 
     /// The estimated memory of an entry, in tables that are two thirds full.
@@ -62,7 +66,8 @@ impl Deltas {
 
     pub(super) fn remove(&mut self, subject: &[u8]) -> Option<Key> {
         let slot = self.in_order.remove(subject)?;
-        let hashed = self.by_hash.find_entry(widen(self.hash(subject)), |it| it.1 == slot);
+        let hashed =
+            self.by_hash.find_entry(widen(self.hash(subject)), |&(_, other)| other == slot);
         hashed.expect("every entry is hashed").remove();
         Some(self.entries.remove(slot as usize).0)
     }
@@ -75,7 +80,9 @@ impl Deltas {
 
     fn slot(&self, subject: &[u8]) -> Option<usize> {
         let hash = self.hash(subject);
-        let matches = |it: &(u32, u32)| it.0 == hash && *self.entries[it.1 as usize].0 == *subject;
+        let matches = |&(found, slot): &(u32, u32)| {
+            found == hash && *self.entries[slot as usize].0 == *subject
+        };
         self.by_hash.find(widen(hash), matches).map(|(_, slot)| *slot as usize)
     }
 
@@ -92,7 +99,7 @@ impl<'a> Iterator for Iter<'a> {
     }
 }
 
-/// The table uses the lowest and the highest bits.
+/// Repeats a 32-bit hash in both halves, because the table uses the lowest and the highest bits.
 fn widen(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }

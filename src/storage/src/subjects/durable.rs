@@ -84,7 +84,8 @@ impl DurableIndex {
         self.view(subject, |view| view.count_from(seq))
     }
 
-    /// Exact. It looks up the subjects that were changed blindly since the last call or checkpoint.
+    /// The exact number of subjects. This looks up the subjects that were changed blindly, that is
+    /// without reading their earlier state, since the last call or checkpoint.
     pub(crate) fn subject_count(&self) -> Result<u64, Pending> {
         drop(self.readable()?);
         self.state_mut().subject_count()
@@ -98,6 +99,7 @@ impl DurableIndex {
     ) -> Result<(), Pending> {
         let from = match from {
             Bound::Included(subject) => subject.to_vec(),
+            // The smallest key above `subject`.
             Bound::Excluded(subject) => [subject, &[0]].concat(),
             Bound::Unbounded => Vec::new(),
         };
@@ -128,13 +130,15 @@ impl DurableIndex {
         }
     }
 
-    /// There is no live message at or after [`rebuild_from`](Self::rebuild_from).
+    /// Ends a rebuild. There must be no live message at or after
+    /// [`rebuild_from`](Self::rebuild_from).
     pub(crate) fn finish_rebuild(&self) {
         self.state.borrow_mut().coverage = Coverage::Complete;
         self.wake();
     }
 
-    /// Whether a checkpoint would change it. A rebuild or a sweep does that without a log entry.
+    /// Whether a checkpoint would change the index. A rebuild or a sweep does that without a log
+    /// entry.
     pub(crate) fn has_changes(&self) -> bool {
         let state = self.state();
         !state.top.is_empty() || !state.frozen.is_empty() || state.coverage != state.base.coverage

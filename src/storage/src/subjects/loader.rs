@@ -36,7 +36,7 @@ pub(super) struct Loader {
     is_running: Cell<bool>,
     /// When to retry a job that could not be started.
     pub(super) retry_at: Cell<Option<Time>>,
-    /// What one job may load. It must not evict itself before it is used.
+    /// The bytes that one job may load. More could evict the job's own rows before they are used.
     job_bytes_max: usize,
     last_version: Cell<Version>,
 }
@@ -63,11 +63,12 @@ struct Response {
     served: Vec<(Source, Address)>,
     rows: Vec<(Version, Row)>,
     bytes: usize,
-    /// With the epoch of its database.
+    /// A read error, with the epoch of the database that returned it.
     error: Option<(u64, Error)>,
 }
 
-/// More outstanding rows than the cache holds would be evicted before they are used.
+/// The most outstanding requests. More rows than the cache holds would be evicted before they are
+/// used.
 const REQUESTS_MAX: usize = 4096;
 /// The requests of one job, which bounds the work of its completion.
 const JOB_REQUESTS_MAX: usize = 1024;
@@ -187,8 +188,9 @@ impl Loader {
         if self.is_running.replace(true) {
             return;
         }
-        let (queue, bytes_max, this) =
-            (self.queue.clone(), self.job_bytes_max, Rc::downgrade(self));
+        let queue = self.queue.clone();
+        let bytes_max = self.job_bytes_max;
+        let this = Rc::downgrade(self);
         let job = Job::new(move |_| serve(&queue, bytes_max));
         self.io.submit(FileOp::Job { queue: Queue::Short, job }, move |outcome| {
             let FileOutcome::Job { result } = outcome else { unreachable!("the outcome of a job") };
@@ -228,7 +230,8 @@ impl Loader {
 }
 
 fn serve(queue: &Mutex<VecDeque<Request>>, bytes_max: usize) -> Response {
-    let (mut response, mut loaded) = (Response::default(), Cache::new(usize::MAX));
+    let mut response = Response::default();
+    let mut loaded = Cache::new(usize::MAX);
     while response.bytes <= bytes_max && response.served.len() < JOB_REQUESTS_MAX {
         let Some(request) = lock(queue).pop_front() else { break };
         let read = || response.read(&request, &mut loaded, bytes_max);
@@ -241,13 +244,14 @@ fn serve(queue: &Mutex<VecDeque<Request>>, bytes_max: usize) -> Response {
 }
 
 impl Response {
-    /// `loaded` has the rows of this job, since many subjects share a block.
+    /// Serves one request. `loaded` has the rows that this job has read, since many subjects share
+    /// a block.
     fn read(&mut self, request: &Request, loaded: &mut Cache, bytes_max: usize) -> Result<()> {
         let Source { generation, version, .. } = request.source;
         let mut address = request.address.clone();
         loaded.register(version);
         for _ in 0..=request.read_ahead {
-            if matches!(&address, Address::Block(it) if loaded.block(version, it).is_some()) {
+            if matches!(&address, Address::Block(key) if loaded.block(version, key).is_some()) {
                 break;
             }
             let row = request.snapshot.read(generation, &address)?;

@@ -21,7 +21,7 @@ pub(super) struct Rows<'a, 't> {
 struct List {
     /// The first sequence and the length of each finished page.
     pages: Vec<(u64, u64)>,
-    /// The sequences after them.
+    /// The sequences after the finished pages.
     seqs: Vec<u64>,
     encoded: Vec<u8>,
 }
@@ -38,7 +38,8 @@ impl Rows<'_, '_> {
         let mut changes = deltas.iter_from(&[]).filter(|(_, delta)| !delta.is_empty()).peekable();
         let Some((first, _)) = changes.peek() else { return Ok(()) };
         let mut block = if self.record.bytes == 0 { Block::empty() } else { self.block(first)? };
-        let (mut out, mut list) = (Builder::new(&block.low), List::default());
+        let mut out = Builder::new(&block.low);
+        let mut list = List::default();
         loop {
             self.merge_block(&block, &mut changes, &mut out, &mut list)?;
             let absorbed = block.high().filter(|_| out.is_underfull());
@@ -95,8 +96,8 @@ impl Rows<'_, '_> {
 
     /// Leaves the new list in `list.encoded`, which is empty if no sequence remains.
     fn merge_list(&mut self, old: Postings<'_>, delta: &Delta, list: &mut List) -> RedbResult<()> {
-        let (mut added, mut removed) =
-            (delta.added.iter().peekable(), delta.removed.iter().peekable());
+        let mut added = delta.added.iter().peekable();
+        let mut removed = delta.removed.iter().peekable();
         list.pages.clear();
         list.seqs.clear();
         for (page, first) in old.firsts.iter().enumerate() {
@@ -151,7 +152,9 @@ impl Rows<'_, '_> {
 
     pub(super) fn put_blocks(&mut self, blocks: impl IntoIterator<Item = Block>) -> RedbResult<()> {
         let generation = self.record.generation;
-        blocks.into_iter().try_for_each(|it| self.put(&block_key(generation, &it.low), it.bytes()))
+        blocks
+            .into_iter()
+            .try_for_each(|block| self.put(&block_key(generation, &block.low), block.bytes()))
     }
 
     pub(super) fn put(&mut self, key: &[u8], value: &[u8]) -> RedbResult<()> {

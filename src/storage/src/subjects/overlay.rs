@@ -34,14 +34,15 @@ pub(super) enum Change {
 #[derive(Debug)]
 pub(super) struct Layer<D> {
     pub(super) deltas: D,
-    /// It hides all lower layers and the disk.
+    /// The layer hides all lower layers and the disk.
     pub(super) clears: bool,
-    /// The subjects that it added, less those that it emptied, except for `uncounted`.
+    /// The subjects that the layer added, less those that it emptied, except for `uncounted`.
     pub(super) net_subjects: i64,
-    /// The subjects that were changed blindly, each once.
+    /// The subjects that were changed blindly: without knowing their sequences in the lower layers.
+    /// Each is listed once.
     pub(super) uncounted: VecDeque<Key>,
-    /// Subjects were counted while a job held it, which their deltas do not show. It must not
-    /// change again.
+    /// Subjects were counted while a job held the layer, and their deltas do not show that. The
+    /// layer must not change again.
     pub(super) is_counted_apart: bool,
     /// The subjects from which a message was erased.
     pub(super) erased: Vec<Key>,
@@ -74,12 +75,13 @@ impl Delta {
         self.below == Some(self.removed.len())
     }
 
-    /// Its part of a view, which ends with it if it [is complete](Self::is_complete).
+    /// The delta's part of a view. A [complete](Self::is_complete) delta ends the view, so its
+    /// removals are left out.
     pub(super) fn changes(&self) -> Changes<'_> {
         (&self.added, if self.is_complete() { &NONE } else { &self.removed })
     }
 
-    /// 1 if it creates the subject, -1 if it empties it.
+    /// 1 if the delta creates the subject, -1 if it empties it, and otherwise 0.
     pub(super) fn net_subjects(&self, below: u64) -> i64 {
         i64::from(below + self.added.len() > self.removed.len()) - i64::from(below > 0)
     }
@@ -120,7 +122,8 @@ impl Layer<Deltas> {
         self.deltas.is_empty() && !self.clears
     }
 
-    /// `below` counts the subject's sequences in the lower layers, if that needs no read.
+    /// Records a change. `below` counts the subject's sequences in the lower layers, if that needs
+    /// no read.
     pub(super) fn apply(
         &mut self,
         change: Change,
@@ -134,7 +137,8 @@ impl Layer<Deltas> {
             return self.insert(subject.into(), delta);
         };
         let net = |delta: &Delta| delta.below.map_or(0, |below| delta.net_subjects(below));
-        let (net_before, bytes_before) = (net(delta), delta.bytes());
+        let net_before = net(delta);
+        let bytes_before = delta.bytes();
         delta.apply(change, seq);
         self.net_subjects += net(delta) - net_before;
         self.charge.adjust(bytes_before, delta.bytes());
@@ -178,7 +182,7 @@ impl<D> Layer<D> {
         }
     }
 
-    /// Releases its charge, and returns its memory for a worker to free.
+    /// Releases the layer's charge, and returns its memory for a worker to free.
     pub(super) fn into_garbage(self) -> Box<dyn Send>
     where
         D: Send + 'static,

@@ -26,7 +26,8 @@ pub(super) struct Postings<'a> {
 impl<'a> Packed<'a> {
     /// Consumes one list from `input`.
     pub(super) fn parse(input: &mut &'a [u8]) -> Self {
-        let (len, base) = (parse_len(input), parse_varint(input));
+        let len = parse_len(input);
+        let base = parse_varint(input);
         if len == 1 {
             return Self { len, base, width: 0, offsets: &[] };
         }
@@ -90,7 +91,8 @@ impl<'a> Postings<'a> {
         Self { tail, firsts: Packed::parse(&mut input), ends: Packed::parse(&mut input) }
     }
 
-    /// `pages` has the first sequence and the length of each page.
+    /// Appends the encoding of a posting list. `pages` has the first sequence and the length of
+    /// each page.
     pub(super) fn encode(pages: &[(u64, u64)], tail: &[u64], out: &mut Vec<u8>) {
         Packed::encode(tail, out);
         if pages.is_empty() {
@@ -131,7 +133,8 @@ impl<'a> Postings<'a> {
 
 /// The first index below `len` for which `is_before` is false, or `len`.
 pub(super) fn partition_point(len: usize, is_before: impl Fn(usize) -> bool) -> usize {
-    let (mut low, mut high) = (0, len);
+    let mut low = 0;
+    let mut high = len;
     while low < high {
         let middle = low + (high - low) / 2;
         if is_before(middle) {
@@ -149,7 +152,8 @@ const fn width_of(offset: u64) -> usize {
 
 #[inline]
 fn parse_varint(input: &mut &[u8]) -> u64 {
-    let (mut value, mut shift) = (0, 0);
+    let mut value = 0;
+    let mut shift = 0;
     loop {
         let byte = input[0];
         *input = &input[1..];

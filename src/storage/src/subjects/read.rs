@@ -31,7 +31,7 @@ struct Scan<'a> {
     stack: Stack<'a>,
     /// The rest of each layer, newest first.
     layers: Vec<Peekable<Iter<'a>>>,
-    /// Everything below it has been passed.
+    /// The scan has passed every subject below this one.
     position: Vec<u8>,
     /// The first of the emptied subjects that were passed since the last visit, and their number.
     emptied: Option<(Key, usize)>,
@@ -86,15 +86,18 @@ impl<'a> Stack<'a> {
                 return self.with_view(None, &changes, read);
             }
         }
-        let block = self.source.map(|it| self.loader.block(it, subject, 0)).transpose()?;
+        let block = self.source.map(|source| self.loader.block(source, subject, 0)).transpose()?;
         self.with_view(block.as_ref().and_then(|block| block.find(subject)), &changes, read)
     }
 
     /// The number of a subject's sequences, if that needs no read.
     pub(super) fn cached_count(self, subject: &[u8]) -> Option<u64> {
-        let (mut added, mut removed, mut below) = (0, 0, None);
+        let mut added = 0;
+        let mut removed = 0;
+        let mut below = None;
         for delta in self.layers().filter_map(|layer| layer.get(subject)) {
-            (added, removed) = (added + delta.added.len(), removed + delta.removed.len());
+            added += delta.added.len();
+            removed += delta.removed.len();
             below = delta.below;
             if below.is_some() {
                 break;
@@ -182,7 +185,8 @@ impl State {
 
     /// Looks up a batch of the subjects that were changed blindly.
     fn resolve_some(&mut self) -> Result<(), Pending> {
-        let (top, mut budget) = (self.frozen.len(), COUNTED_MAX);
+        let top = self.frozen.len();
+        let mut budget = COUNTED_MAX;
         let mut result = Ok(());
         for layer in top - self.stack().frozen.len()..=top {
             let uncounted = self.uncounted_of(layer);
@@ -202,7 +206,7 @@ impl State {
     }
 
     fn uncounted_of(&mut self, layer: usize) -> &mut VecDeque<Key> {
-        self.frozen.get_mut(layer).map_or(&mut self.top.uncounted, |it| &mut it.uncounted)
+        self.frozen.get_mut(layer).map_or(&mut self.top.uncounted, |frozen| &mut frozen.uncounted)
     }
 
     fn resolve(&mut self, layer: usize, subject: &[u8], below: u64) {
@@ -231,7 +235,8 @@ impl<'a> Scan<'a> {
         state: &State,
         visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
     ) -> Result<(), Pending> {
-        let (empty, mut exit) = (Block::empty(), Exit::Seek);
+        let empty = Block::empty();
+        let mut exit = Exit::Seek;
         loop {
             let read_ahead = match exit {
                 Exit::Stop => return Ok(()),
@@ -246,8 +251,10 @@ impl<'a> Scan<'a> {
 
     /// Positions the layers, beyond any range that is known to be empty. Returns the read-ahead.
     fn seek(&mut self, state: &State) -> usize {
-        let (ranges, position) = (state.empty_ranges.borrow(), &self.position[..]);
-        let known = ranges.iter().filter(|it| &*it.start <= position && position < &*it.end);
+        let ranges = state.empty_ranges.borrow();
+        let position = &self.position[..];
+        let known =
+            ranges.iter().filter(|range| &*range.start <= position && position < &*range.end);
         if let Some(range) = known.max_by_key(|range| &range.end) {
             self.position = range.end.to_vec();
             self.emptied.get_or_insert_with(|| (range.start.clone(), 0));
@@ -264,12 +271,17 @@ impl<'a> Scan<'a> {
         block: &Block,
         visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
     ) -> Result<Exit, Pending> {
-        let (mut cursor, mut changes) = (block.seek(&self.position), Vec::new());
+        let mut cursor = block.seek(&self.position);
+        let mut changes = Vec::new();
         let mut skipped = 0;
         loop {
-            let changed = self.layers.iter_mut().filter_map(|it| it.peek().map(|it| it.0)).min();
+            let changed = self
+                .layers
+                .iter_mut()
+                .filter_map(|layer| layer.peek().map(|&(subject, _)| subject))
+                .min();
             let (subject, stored) = match (cursor.entry(), changed) {
-                (Some((stored, value)), changed) if changed.is_none_or(|it| stored <= it) => {
+                (Some((stored, value)), changed) if changed.is_none_or(|next| stored <= next) => {
                     (stored, Some(value))
                 }
                 (_, Some(changed)) if block.reaches(changed) => (changed, None),
@@ -340,7 +352,7 @@ impl<'a> Scan<'a> {
             .empty_ranges
             .borrow()
             .iter()
-            .any(|it| &*it.start <= position && position < &*it.end))
+            .any(|range| &*range.start <= position && position < &*range.end))
     }
 
     fn move_past(&mut self, subject: &[u8]) {

@@ -12,7 +12,7 @@ pub(super) enum Sequences {
     #[default]
     Empty,
     One(u64),
-    /// A put inserts before it removes.
+    /// Two sequences are inline as well, because a KV put inserts before it removes.
     Two([u64; 2]),
     Many(Box<Lists>),
 }
@@ -58,7 +58,7 @@ impl Sequences {
     /// The number of sequences below `seq`.
     pub(super) fn count_below(&self, seq: u64) -> u64 {
         let Self::Many(many) = self else {
-            return self.inline().partition_point(|it| *it < seq) as u64;
+            return self.inline().partition_point(|other| *other < seq) as u64;
         };
         many.count_below(seq)
     }
@@ -66,19 +66,19 @@ impl Sequences {
     /// The lowest sequence at or after `seq`.
     pub(super) fn next_from(&self, seq: u64) -> Option<u64> {
         let Self::Many(many) = self else {
-            return self.inline().iter().copied().find(|it| *it >= seq);
+            return self.inline().iter().copied().find(|other| *other >= seq);
         };
         let list = many.lists.get(many.list_from(seq))?;
-        list.get(list.partition_point(|it| *it < seq)).copied()
+        list.get(list.partition_point(|other| *other < seq)).copied()
     }
 
     /// The highest sequence at or before `seq`.
     pub(super) fn prev_from(&self, seq: u64) -> Option<u64> {
         let Self::Many(many) = self else {
-            return self.inline().iter().copied().rfind(|it| *it <= seq);
+            return self.inline().iter().copied().rfind(|other| *other <= seq);
         };
         let list = &many.lists[many.lists.partition_point(|list| list[0] <= seq).checked_sub(1)?];
-        Some(list[list.partition_point(|it| *it <= seq) - 1])
+        Some(list[list.partition_point(|other| *other <= seq) - 1])
     }
 
     /// Inserts a sequence, which must not be present.
@@ -149,7 +149,7 @@ impl Lists {
         } else {
             self.len - self.lists.range(index..).map(len).sum::<u64>()
         };
-        before + list.partition_point(|it| *it < seq) as u64
+        before + list.partition_point(|other| *other < seq) as u64
     }
 
     fn insert(&mut self, seq: u64) {
@@ -164,7 +164,7 @@ impl Lists {
         }
         let index = self.list_from(seq);
         let list = &mut self.lists[index];
-        list.insert(list.partition_point(|it| *it < seq), seq);
+        list.insert(list.partition_point(|other| *other < seq), seq);
         if list.len() > 2 * LIST_MAX {
             let rest = list.split_off(LIST_MAX);
             self.lists.insert(index + 1, rest);
@@ -198,7 +198,8 @@ mod tests {
     #[test]
     fn sequences_behave_like_a_sorted_set() {
         let mut random = fastrand::Rng::with_seed(3);
-        let (mut model, mut ours) = (BTreeSet::new(), Sequences::Empty);
+        let mut model = BTreeSet::new();
+        let mut ours = Sequences::Empty;
         for round in 0..40_000_u64 {
             let seq = if random.bool() { round } else { random.u64(..=round) };
             if model.insert(seq) {

@@ -20,7 +20,7 @@ pub(super) struct State {
     pub(super) loader: Rc<Loader>,
     /// The size of all overlays of the shard.
     pub(super) overlay_bytes: Rc<Cell<usize>>,
-    /// For the hash tables, whose keys tenants choose.
+    /// The seed of the hash tables, whose keys tenants choose.
     seed: u64,
     /// The loader's epoch, as last seen.
     epoch: u64,
@@ -32,7 +32,7 @@ pub(super) struct State {
     /// The coverage of the base with the frozen layers.
     frozen_coverage: Coverage,
     pub(super) top: Layer<Deltas>,
-    /// Never `Unknown`.
+    /// Which messages the index has. Never `Unknown`.
     pub(super) coverage: Coverage,
     pub(super) sweep: Option<Sweep>,
     /// Ranges that scans found to have only emptied subjects, so that a retry gets further.
@@ -55,7 +55,7 @@ const FOLD_BYTES_MAX: usize = 256 << 10;
 const FREE_BYTES_MAX: usize = 16 << 10;
 
 impl State {
-    /// Without a record, the index is rebuilt.
+    /// Creates the state from a checkpoint's record. Without a record, the index is rebuilt.
     pub(super) fn new(
         loader: &Rc<Loader>,
         overlay_bytes: &Rc<Cell<usize>>,
@@ -104,7 +104,8 @@ impl State {
     pub(super) fn stack(&self) -> Stack<'_> {
         let mut stack = self.stack_below(self.frozen.len());
         if self.top.clears {
-            (stack.frozen, stack.source) = (&[], None);
+            stack.frozen = &[];
+            stack.source = None;
         }
         Stack { top: Some(&self.top.deltas), ..stack }
     }
@@ -127,10 +128,12 @@ impl State {
 
     pub(super) fn apply(&mut self, change: Change, subject: &[u8], seq: u64) {
         if change == Change::Insert {
-            self.empty_ranges.get_mut().retain(|it| subject < &*it.start || subject >= &*it.end);
+            self.empty_ranges
+                .get_mut()
+                .retain(|range| subject < &*range.start || subject >= &*range.end);
         }
-        let (source, clears) =
-            (Some(self.source).filter(|_| self.base.subjects > 0), self.top.clears);
+        let source = Some(self.source).filter(|_| self.base.subjects > 0);
+        let clears = self.top.clears;
         self.top.apply(change, subject, seq, || {
             if clears {
                 return Some(0);
@@ -143,7 +146,8 @@ impl State {
     pub(super) fn clear(&mut self, coverage: Coverage) {
         let erased = std::mem::take(&mut self.top.erased);
         self.replace_top(true);
-        (self.top.erased, self.coverage) = (erased, coverage);
+        self.top.erased = erased;
+        self.coverage = coverage;
         if coverage != Coverage::Complete {
             self.loader.wake(self.source.partition);
         }
@@ -153,7 +157,8 @@ impl State {
         self.drop_frozen();
         self.freezes += 1;
         self.replace_top(false);
-        (self.coverage, self.frozen_coverage) = (self.base.coverage, self.base.coverage);
+        self.coverage = self.base.coverage;
+        self.frozen_coverage = self.base.coverage;
         match self.coverage {
             Coverage::Complete => {}
             Coverage::Below(_) => self.loader.wake(self.source.partition),
@@ -185,10 +190,11 @@ impl State {
         if self.top.clears || self.top.charge.bytes() > FOLD_BYTES_MAX {
             return;
         }
-        let is_free =
-            |it: &mut FrozenLayer| !it.is_counted_apart && Arc::strong_count(&it.deltas) == 1;
+        let is_free = |layer: &mut FrozenLayer| {
+            !layer.is_counted_apart && Arc::strong_count(&layer.deltas) == 1
+        };
         let Some(below) = self.frozen.pop_if(is_free) else { return };
-        let below = below.map(|it| Arc::into_inner(it).expect("no job holds the layer"));
+        let below = below.map(|deltas| Arc::into_inner(deltas).expect("no job holds the layer"));
         let top = std::mem::replace(&mut self.top, below);
         for (subject, delta) in top.deltas.iter_from(&[]) {
             delta.added.iter().for_each(|seq| self.apply(Change::Insert, subject, seq));

@@ -61,9 +61,10 @@ impl SubjectStore {
         let snapshot = opened.and_then(|opened| {
             opened.inspect_err(|error| tracing::warn!("Rebuilding the subject index: {error}")).ok()
         });
-        let current = snapshot.as_ref().map(|it| it.root.file_number);
+        let current = snapshot.as_ref().map(|snapshot| snapshot.root.file_number);
         let _ = remove_files(io.fs(), directory, |number| Some(number) != current);
-        let unclaimed = snapshot.iter().flat_map(|it| it.records.keys().copied()).collect();
+        let unclaimed =
+            snapshot.iter().flat_map(|snapshot| snapshot.records.keys().copied()).collect();
         // A seed may repeat across shards and restarts, but stamps and file ids should not.
         let salt =
             crc32c::crc32c_append(crc32c::crc32c(root), directory.as_os_str().as_encoded_bytes());
@@ -114,17 +115,23 @@ impl SubjectStore {
     /// Whether a checkpoint has work even if no partition changed: the rows of a removed partition,
     /// an erased subject or an outdated key. It is not urgent.
     pub(crate) fn has_garbage(&self) -> bool {
-        self.0.loader.snapshot.borrow().as_ref().is_some_and(|it| {
-            self.0.unclaimed.borrow().iter().any(|partition| it.records.contains_key(partition))
-                || it.root.erasure_age > 0
-                || it.root.fingerprint != self.0.codec.fingerprint()
+        self.0.loader.snapshot.borrow().as_ref().is_some_and(|snapshot| {
+            self.0
+                .unclaimed
+                .borrow()
+                .iter()
+                .any(|partition| snapshot.records.contains_key(partition))
+                || snapshot.root.erasure_age > 0
+                || snapshot.root.fingerprint != self.0.codec.fingerprint()
         })
     }
 
     /// Whether the database has another key than the current one.
     pub(crate) fn is_outdated(&self) -> bool {
         let snapshot = self.0.loader.snapshot.borrow();
-        snapshot.as_ref().is_some_and(|it| it.root.fingerprint != self.0.codec.fingerprint())
+        snapshot
+            .as_ref()
+            .is_some_and(|snapshot| snapshot.root.fingerprint != self.0.codec.fingerprint())
     }
 
     /// Whether the overlays exceed their budget, so that writers and rebuilds must pause. The end
@@ -156,14 +163,16 @@ impl SubjectStore {
             drops_erased: false,
         };
         frozen.retain(|frozen| add_update(&mut writer, frozen));
-        let records = writer.snapshot.as_ref().map(|it| &it.records);
-        writer.dropped.retain(|partition| records.is_some_and(|it| it.contains_key(partition)));
+        let records = writer.snapshot.as_ref().map(|snapshot| &snapshot.records);
+        writer
+            .dropped
+            .retain(|partition| records.is_some_and(|records| records.contains_key(partition)));
         let epoch = self.0.loader.epoch.get();
         self.0.in_flight.replace(Some(InFlight { epoch, frozen, unclaimed }));
         writer
     }
 
-    /// The manifest durably has the root of the checkpoint that was begun last.
+    /// Completes the checkpoint that was begun last. The manifest must durably have its root.
     pub(crate) fn finish_checkpoint(&self, written: Written) {
         let InFlight { epoch, frozen, unclaimed } =
             self.0.in_flight.take().expect("a checkpoint was begun");
@@ -174,7 +183,7 @@ impl SubjectStore {
         if let Some(error) = written.corruption.as_ref().filter(|_| epoch == loader.epoch.get()) {
             loader.discard(error);
         }
-        let new = written.snapshot.as_ref().map(|it| it.root.file_number);
+        let new = written.snapshot.as_ref().map(|snapshot| snapshot.root.file_number);
         let has_new_file = new == Some(self.0.next_file.get()) || written.corruption.is_some();
         self.0.next_file.update(|number| number + u64::from(has_new_file));
         let old = if epoch == loader.epoch.get() {
@@ -211,15 +220,17 @@ impl SubjectStore {
             return Some(Record::default());
         }
         let snapshot = self.0.loader.snapshot.borrow();
-        snapshot.as_ref()?.records.get(&partition.0).copied().filter(|it| it.stamp == stamp)
+        snapshot.as_ref()?.records.get(&partition.0).copied().filter(|record| record.stamp == stamp)
     }
 
     /// Closes a replaced snapshot on a worker, and removes the files that are no longer in use.
     fn retire(&self, old: Option<Arc<Snapshot>>, has_new_file: bool) {
-        let number =
-            |snapshot: &Option<Arc<Snapshot>>| snapshot.as_ref().map(|it| it.root.file_number);
+        let number = |snapshot: &Option<Arc<Snapshot>>| {
+            snapshot.as_ref().map(|snapshot| snapshot.root.file_number)
+        };
         let current = number(&self.0.loader.snapshot.borrow());
-        let (is_replaced, next) = (has_new_file || number(&old) != current, self.0.next_file.get());
+        let is_replaced = has_new_file || number(&old) != current;
+        let next = self.0.next_file.get();
         if !is_replaced && old.as_ref().is_none_or(|old| Arc::strong_count(old) > 1) {
             return;
         }
@@ -234,7 +245,7 @@ impl SubjectStore {
     }
 }
 
-/// Returns whether the checkpoint changes the index.
+/// Adds a frozen index to the checkpoint's job. Returns whether the checkpoint changes the index.
 fn add_update(writer: &mut Writer, frozen: &Frozen) -> bool {
     let mut state = frozen.state.borrow_mut();
     state.refresh();

@@ -19,7 +19,7 @@ pub(super) struct Sweep {
 }
 
 enum Step {
-    /// With the first subject that may still have sequences in the range.
+    /// A range to remove, with the first subject that may still have sequences in it.
     Range(RangeInclusive<u64>, Vec<u8>),
     Change(Change, Key, u64),
 }

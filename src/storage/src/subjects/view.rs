@@ -73,7 +73,8 @@ impl View<'_> {
         Ok(added.chain(self.base_next_from(seq)?).min())
     }
 
-    /// The newest layer that mentions a candidate decides.
+    /// Whether a sequence that some layer has is still present. The newest layer that mentions it
+    /// decides.
     fn is_live(&self, candidate: u64) -> bool {
         let has = |seqs: &Sequences| seqs.next_from(candidate) == Some(candidate);
         let newest = self.changes.iter().find(|(added, removed)| has(added) || has(removed));
@@ -85,7 +86,7 @@ impl View<'_> {
         // Ranks at page boundaries need no page, so the search reads only one.
         let is_before = |page| {
             let first = self.base.first_of(page).unwrap_or(u64::MAX);
-            self.plus_changes(self.base.count_before(page), |it| it.count_below(first)) <= rank
+            self.plus_changes(self.base.count_before(page), |seqs| seqs.count_below(first)) <= rank
         };
         let pages = partition_point(self.base.pages_below(u64::MAX), is_before);
         let mut low = pages.checked_sub(1).and_then(|page| self.base.first_of(page)).unwrap_or(0);
@@ -109,7 +110,7 @@ impl View<'_> {
             None => 0,
             Some(_) if self.base.first_of(pages) == Some(seq) => self.base.count_before(pages),
             Some(page) => {
-                self.base.count_before(page) + self.read(page, |it| it.count_below(seq))? as u64
+                self.base.count_before(page) + self.read(page, |seqs| seqs.count_below(seq))? as u64
             }
         };
         Ok(self.plus_changes(base, |seqs| seqs.count_below(seq)))
@@ -120,7 +121,7 @@ impl View<'_> {
         let following = self.base.first_of(pages);
         match pages.checked_sub(1) {
             Some(page) if following != Some(seq) => {
-                Ok(self.read(page, |it| it.get(it.count_below(seq)))?.or(following))
+                Ok(self.read(page, |seqs| seqs.get(seqs.count_below(seq)))?.or(following))
             }
             Some(_) | None => Ok(following),
         }
@@ -129,7 +130,7 @@ impl View<'_> {
     fn base_prev_from(&self, seq: u64) -> Result<Option<u64>, Pending> {
         let end = seq.saturating_add(1);
         let Some(page) = self.base.pages_below(end).checked_sub(1) else { return Ok(None) };
-        self.read(page, |it| it.get(it.count_below(end) - 1))
+        self.read(page, |seqs| seqs.get(seqs.count_below(end) - 1))
     }
 
     fn read<T>(&self, page: usize, read: impl FnOnce(Packed<'_>) -> T) -> Result<T, Pending> {

@@ -79,7 +79,7 @@ impl VolatileIndex {
     }
 
     pub(crate) fn subject_count_from(&self, subject: &[u8], seq: u64) -> u64 {
-        self.subjects.get(subject).map_or(0, |it| it.seqs.len() - it.seqs.count_below(seq))
+        self.subjects.get(subject).map_or(0, |known| known.seqs.len() - known.seqs.count_below(seq))
     }
 
     /// Visits subjects in byte order. A seek never moves backwards.
@@ -89,7 +89,8 @@ impl VolatileIndex {
         visit: &mut dyn FnMut(&[u8], SubjectState) -> Visit,
     ) {
         let mut rest = self.subjects.range::<[u8], _>((from, Bound::Unbounded));
-        let (mut target, mut skipped) = (Vec::new(), 0);
+        let mut target = Vec::new();
+        let mut skipped = 0;
         while let Some((subject, known)) = rest.next() {
             if **subject < *target {
                 skipped += 1;
@@ -101,7 +102,10 @@ impl VolatileIndex {
             }
             match state(&known.seqs).map_or(Visit::Next, |state| visit(subject, state)) {
                 Visit::Next => target.clear(),
-                Visit::Seek(to) => (target, skipped) = (to, 0),
+                Visit::Seek(to) => {
+                    target = to;
+                    skipped = 0;
+                }
                 Visit::Stop => return,
             }
         }

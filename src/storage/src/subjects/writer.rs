@@ -66,7 +66,8 @@ impl Writer {
     pub(crate) fn run(self, fs: &Fs) -> Result<Written> {
         match self.write(fs) {
             Ok(snapshot) => {
-                let root = snapshot.as_ref().map(|it| encode(&it.root)).unwrap_or_default();
+                let root =
+                    snapshot.as_ref().map(|snapshot| encode(&snapshot.root)).unwrap_or_default();
                 Ok(Written { root, snapshot, corruption: None })
             }
             Err(error @ Error::Corruption { .. }) => {
@@ -81,17 +82,22 @@ impl Writer {
 
     fn write(&self, fs: &Fs) -> Result<Option<Arc<Snapshot>>> {
         let is_kept = |partition| !self.dropped.contains(partition);
-        let old = self.snapshot.as_ref().filter(|it| it.records.keys().any(is_kept));
+        let old = self.snapshot.as_ref().filter(|snapshot| snapshot.records.keys().any(is_kept));
         let new = match old {
             None if self.updates.is_empty() => return Ok(None),
-            None => self.create(fs)?.commit(|it| self.apply(it))?,
+            None => self.create(fs)?.commit(|transaction| self.apply(transaction))?,
             Some(old) if old.root.fingerprint != self.codec.fingerprint() => {
-                self.create(fs)?.commit(|it| copy(old, it).and_then(|()| self.apply(it)))?
+                self.create(fs)?.commit(|transaction| {
+                    copy(old, transaction).and_then(|()| self.apply(transaction))
+                })?
             }
             Some(old) if self.is_empty() && old.root.erasure_age == 0 => {
                 return Ok(Some(old.clone()));
             }
-            Some(old) => self.compact(fs, old.begin(&self.codec)?.commit(|it| self.apply(it))?)?,
+            Some(old) => self.compact(
+                fs,
+                old.begin(&self.codec)?.commit(|transaction| self.apply(transaction))?,
+            )?,
         };
         new.file().sync()?;
         Ok(Some(Arc::new(new)))
@@ -122,14 +128,15 @@ impl Writer {
 
     /// Copies the database if that is due. It is optional, so a full disk only postpones it.
     fn compact(&self, fs: &Fs, snapshot: Snapshot) -> Result<Snapshot> {
-        let live: u64 = snapshot.records.values().map(|it| RECORD_BYTES + it.bytes).sum();
+        let live: u64 = snapshot.records.values().map(|record| RECORD_BYTES + record.bytes).sum();
         let is_due = snapshot.root.garbage_bytes > live / 2
             || snapshot.file().size() > live * AMPLIFICATION_MAX + SLACK_BYTES
             || snapshot.root.erasure_age * ERASURE_BYTES > live;
         if !is_due || fs.free_space(&self.directory).is_ok_and(|free| free < 2 * live) {
             return Ok(snapshot);
         }
-        match self.create(fs).and_then(|new| new.commit(|it| copy(&snapshot, it))) {
+        match self.create(fs).and_then(|new| new.commit(|transaction| copy(&snapshot, transaction)))
+        {
             Err(error) if error.is_disk_full() => {
                 fs.remove(&file_path(&self.directory, self.new_file.0))?;
                 Ok(snapshot)
@@ -140,7 +147,8 @@ impl Writer {
 }
 
 impl Update {
-    /// Returns whether the file may hold an erased subject that is no longer in the index.
+    /// Applies the update. Returns whether the file may hold an erased subject that is no longer in
+    /// the index.
     fn apply(&self, transaction: &mut Transaction) -> Result<bool> {
         let old = transaction.records.get(&self.partition).copied();
         let mut record = old.filter(|_| !self.clears).unwrap_or_else(|| {
@@ -148,7 +156,8 @@ impl Update {
             transaction.root.generation += 1;
             Record { generation: transaction.root.generation, ..Record::default() }
         });
-        (record.stamp, record.coverage) = (self.stamp, self.coverage);
+        record.stamp = self.stamp;
+        record.coverage = self.coverage;
         let has_erased = transaction.with_rows(|table| {
             let mut rows = Rows { table, record: &mut record };
             self.layers.iter().try_for_each(|layer| rows.merge(layer))?;
@@ -183,10 +192,12 @@ fn copy(from: &Snapshot, to: &mut Transaction) -> Result<()> {
     Ok(())
 }
 
-/// Cuts the blocks anew, because their bounds may spell out subjects that are gone.
+/// Copies a partition's rows. The blocks are cut anew, because their bounds may spell out subjects
+/// that are gone.
 fn copy_rows(from: &Snapshot, to: &Transaction, record: &mut Record) -> Result<()> {
     let generation = record.generation;
-    let (mut out, mut low) = (Builder::new(&[]), Some(Key::from(&[][..])));
+    let mut out = Builder::new(&[]);
+    let mut low = Some(Key::from(&[][..]));
     while let Some(subject) = low {
         let Row::Block(block) = from.read(generation, &Address::Block(subject))? else {
             unreachable!("the address of a block")

@@ -22,7 +22,7 @@ pub(super) const BLOCK_HEADER_MAX: usize = 48 + 10 * LISTED_MAX;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct BlockHeader {
-    /// Consecutive.
+    /// The block's number. Blocks are numbered consecutively.
     pub(super) number: u64,
     /// The last block that was durable when this one was sealed. If recovery cannot read that
     /// block, it is corrupt rather than torn.
@@ -58,7 +58,7 @@ pub(super) enum Kind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RecordHeader {
-    /// Ascending within the WAL, from 1.
+    /// The record's number, ascending within the WAL from 1.
     pub(super) number: u64,
     /// The number of the partition's previous record, which shows whether a gap affects it.
     pub(super) previous: u64,
@@ -117,7 +117,7 @@ impl Assembler {
         let mut bytes = match self.partial.take() {
             _ if part.before == 0 => Vec::with_capacity(part.len + part.after),
             Some((partial, bytes)) if partial == number && bytes.len() == part.before => bytes,
-            // Its beginning is before the start of the replay, or in a gap.
+            // The record's beginning is before the start of the replay, or in a gap.
             _ => return None,
         };
         bytes.extend_from_slice(data);

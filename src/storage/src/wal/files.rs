@@ -140,6 +140,7 @@ impl Location {
     ) -> Result<WalFile> {
         let mut header = Pages::from(&FileKind::Wal.header(self.place(number, 0).file)[..]);
         header.extend_from_slice(&size.to_le_bytes());
+        // The complement validates the size, which the header's checksum does not cover.
         header.extend_from_slice(&(!size).to_le_bytes());
         header.pad();
         file.write(0, &header)?;
@@ -154,10 +155,12 @@ impl Location {
 impl WalFile {
     fn open(fs: &Fs, path: &Path, number: u64, access: Access) -> Result<Self> {
         let open = || match fs.open(path, access) {
+            // The file system does not support direct I/O.
             Err(Error::Io { errno: Errno::INVALID, .. }) => fs.open(path, Access::Cached),
             result => result,
         };
-        let ((file, size), (twin, _)) = (open()?, open()?);
+        let (file, size) = open()?;
+        let (twin, _) = open()?;
         Ok(Self { number, size: size - size % PAGE as u64, file, twin })
     }
 }
@@ -221,14 +224,15 @@ impl Files {
     /// Continues in the next file, if one is ready. The active file received `blocks` blocks.
     pub(super) fn rotate(&mut self, blocks: u64) -> bool {
         let Some(position) =
-            self.ready.iter().position(|it| it.number >= self.boundary).or_else(|| {
+            self.ready.iter().position(|file| file.number >= self.boundary).or_else(|| {
                 // On a full disk an old file is better than none.
                 (self.retry_at.is_some() && !self.ready.is_empty() && blocks > 0).then_some(0)
             })
         else {
             return false;
         };
-        let (now, filled) = (self.io.now(), self.active().size);
+        let now = self.io.now();
+        let filled = self.active().size;
         if !self.is_renewing() {
             let is_fast = now.since(self.rotated_at) < GROWTH_PERIOD;
             let is_bulk = filled / blocks.max(1) >= BULK_BLOCK_BYTES;
@@ -247,7 +251,8 @@ impl Files {
     /// Moves on to small files that never held a block.
     pub(super) fn renew(&mut self) {
         self.boundary = self.last_number + 1 + u64::from(self.preparing.is_some());
-        (self.size, self.preallocation) = (self.size_min, Preallocation::Written);
+        self.size = self.size_min;
+        self.preallocation = Preallocation::Written;
         self.filled_bytes = 0;
         let pool = std::mem::take(&mut self.pool);
         self.remove(pool);
@@ -262,7 +267,8 @@ impl Files {
         let count = self.used.iter().take_while(|file| file.number < first).count();
         let mut obsolete = std::mem::take(&mut self.pool);
         obsolete.extend(self.used.drain(..count));
-        let (size, mut pooled) = (self.next_size(), 0);
+        let size = self.next_size();
+        let mut pooled = 0;
         let is_kept = |file: &mut WalFile| {
             let fits = file.number >= self.boundary && file.size <= size && file.size > size / 2;
             pooled += if fits { file.size } else { 0 };
@@ -313,11 +319,13 @@ impl Files {
     fn on_prepared(&mut self, result: Result<WalFile>) {
         match result {
             Ok(file) => {
-                (self.last_number, self.retry_at) = (file.number, None);
+                self.last_number = file.number;
+                self.retry_at = None;
                 self.ready.push_back(file);
             }
             Err(error) => {
-                (self.size, self.retry_at) = (self.size_min, Some(self.io.now() + RETRY_INTERVAL));
+                self.size = self.size_min;
+                self.retry_at = Some(self.io.now() + RETRY_INTERVAL);
                 // The number that was in preparation is used again, now for a fresh file.
                 self.boundary = self.boundary.min(self.last_number + 1);
                 self.io.report(error);
@@ -326,9 +334,12 @@ impl Files {
     }
 
     fn prepare(&mut self) {
-        let (location, number, access) = (self.location.clone(), self.last_number + 1, self.access);
-        let (recycled, size, preallocation) =
-            (self.pool.pop(), self.next_size(), self.preallocation);
+        let location = self.location.clone();
+        let number = self.last_number + 1;
+        let access = self.access;
+        let recycled = self.pool.pop();
+        let size = self.next_size();
+        let preallocation = self.preallocation;
         self.preparing = Some(self.io.spawn(Queue::Allocation, move |fs| match recycled {
             Some(old) => location.install(fs, &old.file, number, old.size, access),
             None => location.create(fs, number, size, preallocation, access),
@@ -367,7 +378,8 @@ fn allocate(fs: &Fs, path: &Path, size: u64, preallocation: Preallocation) -> Re
     Ok(file)
 }
 
-/// The size in a file's header. A corrupt header loses nothing else, so it is no error.
+/// The size in a file's header, or `None` if that is corrupt. A corrupt header loses nothing else,
+/// so it is not an error.
 fn recorded_size(file: &File) -> Result<Option<u64>> {
     let mut header = Pages::zeroed(PAGE);
     file.read_into(0, &mut header)?;

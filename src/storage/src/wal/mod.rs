@@ -89,7 +89,8 @@ impl Wal {
         recovered: &mut Recovered,
     ) -> Result<Self> {
         recovered.sync(io.fs())?;
-        let (mut used, end) = (std::mem::take(&mut recovered.files), recovered.end);
+        let mut used = std::mem::take(&mut recovered.files);
+        let end = recovered.end;
         let ready = used.split_off(used.partition_point(|file| file.number <= end.file));
         let files = Files::new(io.clone(), recovered.location.clone(), options, used, ready);
         let blocks = std::mem::take(&mut recovered.blocks);

@@ -48,8 +48,9 @@ impl ReadPlan {
     /// The data of the records, by number.
     pub(super) fn run(mut self, codec: &Codec) -> Result<BTreeMap<u64, Bytes>> {
         self.records.sort_unstable();
-        let (mut found, mut assembler, mut pages) =
-            (BTreeMap::new(), Assembler::default(), Pages::default());
+        let mut found = BTreeMap::new();
+        let mut assembler = Assembler::default();
+        let mut pages = Pages::default();
         for (file, place, len) in self.blocks.values() {
             pages.grow(*len);
             let count = file.read_into(place.offset, &mut pages)?;

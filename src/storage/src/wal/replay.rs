@@ -23,13 +23,13 @@ pub(crate) struct RecoveredLog {
     pub(crate) state: LogState,
     pub(crate) image: SharedImage,
     pub(super) slots: BTreeMap<u64, Slot>,
-    /// Its last record in the replay, or 0.
+    /// The log's last record in the replay, or 0.
     seen: u64,
-    /// The bytes of gaps after that record which may have held its records.
+    /// The bytes of the gaps after `seen` that may have held records of this log.
     suspect_bytes: u64,
-    /// The highest term and index of its entries, usable or not.
+    /// The highest term and index of the log's entries, usable or not.
     last_seen: (u64, u64),
-    /// Whether it differs from the manifest.
+    /// Whether the log differs from the manifest.
     pub(crate) is_changed: bool,
 }
 
@@ -56,7 +56,8 @@ struct Replay {
 
 /// Replays a shard's WAL from the manifest's start position.
 pub(crate) fn recover(fs: &Fs, options: &Options, manifest: &Manifest) -> Result<Recovered> {
-    let (shard, codec) = (manifest.shard(), &manifest.wal_codec());
+    let shard = manifest.shard();
+    let codec = &manifest.wal_codec();
     let location = Location::new(manifest.directory(), shard.wal_id);
     let files = location.open_from(fs, shard.start.file, options.wal_access)?;
     let logs = manifest
@@ -123,7 +124,7 @@ impl Recovered {
     pub(super) fn sync(&self, fs: &Fs) -> Result<()> {
         for block in self.blocks.iter().filter(|block| block.at.block > self.confirmed) {
             let Some(WalFile { file, .. }) =
-                self.files.iter().find(|it| it.number == block.at.file)
+                self.files.iter().find(|file| file.number == block.at.file)
             else {
                 continue;
             };
@@ -138,7 +139,8 @@ impl Recovered {
 
 impl Replay {
     fn on_record(&mut self, record: Record) {
-        let (header, id) = (record.header, record.header.partition);
+        let header = record.header;
+        let id = record.header.partition;
         if self.logs.get(&id).is_some_and(|log| header.number <= log.state.since) {
             return;
         }
@@ -237,14 +239,15 @@ impl RecoveredLog {
         let is_first = self.seen == 0
             && (header.previous < first_record || header.previous <= self.state.since);
         if is_first || header.previous == self.seen {
-            // Earlier gaps held none of its records.
+            // The chain of this log's records is unbroken, so earlier gaps held none of them.
             self.suspect_bytes = 0;
         } else {
-            // It may depend on a lost record, for example one that replaced entries.
+            // The record may depend on a lost one, for example one that replaced entries.
             self.suspect_bytes += data.len() as u64 + 1;
             return self.distrust_if_stale(header.previous);
         }
-        (self.seen, self.is_changed) = (header.number, true);
+        self.seen = header.number;
+        self.is_changed = true;
         let is_new = header.number > self.state.last_record;
         self.state.last_record = self.state.last_record.max(header.number);
         match header.kind {
@@ -262,7 +265,8 @@ impl RecoveredLog {
         }
     }
 
-    /// The manifest's hard state may commit indexes whose entries a lost record replaced.
+    /// Drops the recovered entries if the manifest already reflects the lost record. Its hard state
+    /// may then commit indexes whose entries that record replaced.
     fn distrust_if_stale(&mut self, lost_record: u64) {
         if lost_record <= self.state.last_record {
             self.suspect_bytes +=

@@ -21,7 +21,7 @@ const SEARCH_BYTES_MAX: u64 = 3 * BLOCK_BYTES_MAX as u64;
 /// Durable blocks that cannot be read.
 pub(super) struct Gap {
     pub(super) error: Error,
-    /// An upper bound on their bytes.
+    /// An upper bound on the bytes of the blocks.
     pub(super) bytes: u64,
     /// The partitions that had records in them, if known.
     pub(super) partitions: Option<Vec<PartitionId>>,
@@ -87,7 +87,8 @@ impl<'a> Scanner<'a> {
     pub(super) fn scan(&mut self, file: &WalFile) -> Result<()> {
         let mut offset =
             if file.number == self.cursor.file { self.cursor.offset } else { FIRST_BLOCK };
-        let (mut window, mut last_valid) = (Window::default(), offset);
+        let mut window = Window::default();
+        let mut last_valid = offset;
         while offset < file.size && offset - last_valid < SEARCH_BYTES_MAX {
             if let Some(len) = self.read_block(file, offset, &mut window)? {
                 offset += len as u64;
@@ -143,7 +144,8 @@ impl<'a> Scanner<'a> {
             !pair[1].0.follows(pair[0].0.header.number, pair[0].0.checksum)
         };
         let chain = &orphans[orphans.windows(2).rposition(is_broken).map_or(0, |at| at + 1)..];
-        let (first, end) = (&chain[0].0, self.cursor);
+        let first = &chain[0].0;
+        let end = self.cursor;
         let count = first.header.number.saturating_sub(end.block);
         let is_in_file = first.file == end.file;
         (self.emit)(Found::Gap(Gap {
@@ -175,7 +177,8 @@ impl<'a> Scanner<'a> {
             record: self.cursor.record,
         };
         let record = last.as_ref().map_or(at.record, |part| part.record.number + 1);
-        let bytes_before = self.blocks.back().map_or(0, |it| it.bytes_before + it.len as u64);
+        let bytes_before =
+            self.blocks.back().map_or(0, |block| block.bytes_before + block.len as u64);
         let is_complete = last.is_none_or(|part| part.after == 0);
         self.blocks.push_back(BlockLocation {
             at,
@@ -211,7 +214,8 @@ impl Window {
     /// Up to `len` bytes at `offset`, which never decreases.
     fn read(&mut self, file: &WalFile, offset: u64, len: usize) -> Result<&mut [u8]> {
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        let (skipped, left) = (to_usize(offset - self.offset), to_usize(file.size - offset));
+        let skipped = to_usize(offset - self.offset);
+        let left = to_usize(file.size - offset);
         let len = len.min(left);
         if skipped + len > self.pages.len() {
             let kept = self.pages.len().saturating_sub(skipped);

@@ -42,13 +42,13 @@ pub(crate) struct Cursor {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BlockLocation {
     pub(super) at: Cursor,
-    /// With padding.
+    /// The block's length, with padding.
     pub(super) len: usize,
     /// The bytes of all earlier blocks since the WAL was opened.
     pub(super) bytes_before: u64,
-    /// The last record that began in it or before.
+    /// The last record that began in this block or an earlier one.
     pub(super) last_record: u64,
-    /// Whether that record ends in it.
+    /// Whether that record ends in this block.
     pub(super) is_complete: bool,
 }
 
@@ -57,7 +57,7 @@ pub(super) struct BlockLocation {
 pub struct WriteStats {
     /// Completed writes.
     pub count: u64,
-    /// Their bytes, with padding.
+    /// The bytes of those writes, with padding.
     pub bytes: u64,
     /// When the oldest write in flight was submitted. It shows a stalled disk.
     pub pending_since: Option<Time>,
@@ -117,7 +117,7 @@ enum WriteState {
 }
 
 impl Writer {
-    /// Continues at `cursor`. All before it is durable.
+    /// Continues a WAL at `cursor`. Everything before the cursor must be durable.
     pub(super) fn new(
         io: Io,
         options: &Options,
@@ -213,16 +213,19 @@ impl Writer {
                 self.on_written(index, pages, result);
             }
         }
-        while self.in_flight.front().is_some_and(|it| matches!(it.state, WriteState::Durable)) {
+        while self.in_flight.front().is_some_and(|write| matches!(write.state, WriteState::Durable))
+        {
             let Some(write) = self.in_flight.pop_front() else { break };
-            (self.durable_block, self.durable_record) = (write.block, write.record);
+            self.durable_block = write.block;
+            self.durable_record = write.record;
             write.partitions.into_iter().for_each(&mut wake);
         }
     }
 
     /// Stops writing for good.
     pub(super) fn fail(&mut self) {
-        (self.has_failed, self.queued_bytes) = (true, 0);
+        self.has_failed = true;
+        self.queued_bytes = 0;
         self.queue.clear();
     }
 
@@ -274,7 +277,8 @@ impl Writer {
     fn rotate(&mut self, blocks: u64) -> bool {
         let has_rotated = self.files.rotate(blocks);
         if has_rotated {
-            (self.cursor.file, self.cursor.offset) = (self.files.active().number, FIRST_BLOCK);
+            self.cursor.file = self.files.active().number;
+            self.cursor.offset = FIRST_BLOCK;
             self.blocks_in_file = 0;
         }
         has_rotated
@@ -289,14 +293,16 @@ impl Writer {
         }
         let space =
             usize::try_from(self.files.active().size - self.cursor.offset).unwrap_or(usize::MAX);
-        let (at, capacity) = (self.cursor, space.min(self.block_bytes));
+        let at = self.cursor;
+        let capacity = space.min(self.block_bytes);
         let mut pages = self.begin_block(capacity);
         let partitions = self.fill(&mut pages, capacity - (self.sealer.overhead() - FRAME_HEADER));
         pages.grow(pages.len() + self.sealer.overhead() - FRAME_HEADER);
         self.cursor.checksum =
             self.sealer.seal(&mut pages, BLOCK, self.files.location.place(at.file, at.offset));
         pages.pad();
-        let (len, last_record) = (pages.len(), self.cursor.record - 1);
+        let len = pages.len();
+        let last_record = self.cursor.record - 1;
         self.blocks.push_back(BlockLocation {
             at,
             len,
@@ -311,6 +317,7 @@ impl Writer {
         self.is_unconfirmed = !partitions.is_empty();
         self.previous_partitions = (partitions.len() <= LISTED_MAX).then(|| partitions.clone());
         let active = self.files.active();
+        // Consecutive blocks alternate between two descriptors; see `WalFile::twin`.
         let file = if at.block.is_multiple_of(2) { &active.file } else { &active.twin }.clone();
         self.in_flight.push_back(Write {
             block: at.block,
@@ -349,11 +356,13 @@ impl Writer {
 
     /// Moves queued records into the block, and returns their partitions.
     fn fill(&mut self, pages: &mut Pages, capacity: usize) -> Vec<PartitionId> {
-        let (mut partitions, mut buffer) = (Vec::new(), [0; PART_HEADER_MAX]);
+        let mut partitions = Vec::new();
+        let mut buffer = [0; PART_HEADER_MAX];
         while let Some(Record { header, data }) = self.queue.front()
             && pages.len() + PART_HEADER_MAX < capacity
         {
-            let (before, rest) = (self.sent, &data[self.sent..]);
+            let before = self.sent;
+            let rest = &data[self.sent..];
             let len = rest.len().min(capacity - pages.len() - PART_HEADER_MAX);
             let part = PartHeader { record: *header, before, len, after: rest.len() - len };
             pages.extend_from_slice(

@@ -13,9 +13,9 @@ use crate::server::{PowerCut, Server};
 /// The messages that a replica may lack.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Tolerance<'a> {
-    /// It has imported removals, up to this state at most.
+    /// A transfer has brought the replica removals, up to this state at most.
     pub(crate) ahead: Option<&'a Model>,
-    /// Its disk was damaged, so it may report messages as lost.
+    /// The replica's disk was damaged, so it may report messages as lost.
     pub(crate) may_lose: bool,
 }
 
@@ -71,12 +71,13 @@ impl Check<'_> {
     /// Reads every message, and returns the part of the model that exists.
     fn messages(&mut self, model: &Model, tolerance: Tolerance<'_>) -> Result<Model, Interrupted> {
         let mut present = Model { messages: BTreeMap::new(), ..model.clone() };
-        let (mut from, mut body) = (0, Vec::new());
-        while let Some(meta) = self.read(|it| it.next_from(from))? {
+        let mut from = 0;
+        let mut body = Vec::new();
+        while let Some(meta) = self.read(|partition| partition.next_from(from))? {
             let stored = model.messages.get(&meta.seq);
             let stored = stored.unwrap_or_else(|| panic!("{meta:?} should not exist"));
             assert_eq!(meta, stored.meta);
-            if self.read(|it| it.read_body(meta.seq, &mut body))? {
+            if self.read(|partition| partition.read_body(meta.seq, &mut body))? {
                 assert!(body == stored.body, "wrong body of {meta:?}");
                 present.messages.insert(meta.seq, stored.clone());
             }
@@ -85,7 +86,7 @@ impl Check<'_> {
         let lost = self.partition.lost();
         for seq in model.messages.keys().filter(|seq| !present.messages.contains_key(seq)) {
             let is_lost = lost.iter().any(|lost| (lost.first..=lost.last).contains(seq));
-            let is_removed = tolerance.ahead.is_some_and(|it| !it.messages.contains_key(seq));
+            let is_removed = tolerance.ahead.is_some_and(|ahead| !ahead.messages.contains_key(seq));
             assert!(is_lost || is_removed, "message {seq} is missing; lost: {lost:?}");
         }
         Ok(present)
@@ -109,7 +110,8 @@ impl Check<'_> {
         for (&seq, stored) in &model.messages {
             let new = SubjectState { count: 0, first: seq, last: seq };
             let state = expected.entry(stored.meta.subject.to_vec()).or_insert(new);
-            (state.count, state.last) = (state.count + 1, seq);
+            state.count += 1;
+            state.last = seq;
         }
         let mut found = Vec::<(Vec<u8>, SubjectState)>::new();
         self.read(|partition| {
@@ -123,39 +125,54 @@ impl Check<'_> {
         assert_eq!(found, expected.clone().into_iter().collect::<Vec<_>>());
         assert_eq!(self.read(Partition::subject_count)?, found.len() as u64);
         let subject = format!("s.{}", self.random.u32(..8)).into_bytes();
-        assert_eq!(self.read(|it| it.subject(&subject))?, expected.get(&subject).copied());
+        assert_eq!(
+            self.read(|partition| partition.subject(&subject))?,
+            expected.get(&subject).copied()
+        );
         Ok(())
     }
 
     /// Every other read, around one random message.
     fn lookups(&mut self, model: &Model) -> Result<(), Interrupted> {
         let all = &model.messages;
-        let Some(near) = self.random.choice(all.values()).map(|it| &it.meta) else { return Ok(()) };
-        let (seq, subject) = (near.seq + self.random.u64(..3) - 1, &*near.subject);
+        let Some(near) = self.random.choice(all.values()).map(|stored| &stored.meta) else {
+            return Ok(());
+        };
+        let seq = near.seq + self.random.u64(..3) - 1;
+        let subject = &*near.subject;
         let meta = |seq: Option<&u64>| seq.map(|seq| all[seq].meta.clone());
-        let (after, before) =
-            (|| all.range(seq..).map(|it| it.0), || all.range(..=seq).map(|it| it.0));
+        let after = || all.range(seq..).map(|(key, _)| key);
+        let before = || all.range(..=seq).map(|(key, _)| key);
         let has_subject = |seq: &&u64| *all[*seq].meta.subject == *subject;
-        assert_eq!(self.read(|it| it.get(seq))?, all.get(&seq).map(|it| it.meta.clone()));
-        assert_eq!(self.read(|it| it.contains(seq))?, all.contains_key(&seq));
-        assert_eq!(self.read(|it| it.next_seq(seq))?, after().next().copied());
-        assert_eq!(self.read(|it| it.prev_from(seq))?, meta(before().next_back()));
-        assert_eq!(self.read(|it| it.count_from(seq))?, after().count() as u64);
+        assert_eq!(
+            self.read(|partition| partition.get(seq))?,
+            all.get(&seq).map(|stored| stored.meta.clone())
+        );
+        assert_eq!(self.read(|partition| partition.contains(seq))?, all.contains_key(&seq));
+        assert_eq!(self.read(|partition| partition.next_seq(seq))?, after().next().copied());
+        assert_eq!(self.read(|partition| partition.prev_from(seq))?, meta(before().next_back()));
+        assert_eq!(self.read(|partition| partition.count_from(seq))?, after().count() as u64);
         let n = self.random.usize(1..all.len() + 2);
-        assert_eq!(self.read(|it| it.nth_newest(n as u64))?, all.keys().nth_back(n - 1).copied());
+        assert_eq!(
+            self.read(|partition| partition.nth_newest(n as u64))?,
+            all.keys().nth_back(n - 1).copied()
+        );
         let time = near.time + self.random.u64(..2);
         let first = all.keys().find(|seq| all[*seq].meta.time >= time).copied();
-        assert_eq!(self.read(|it| it.first_at(time))?, first.unwrap_or(model.last_seq + 1));
         assert_eq!(
-            self.read(|it| it.subject_next(subject, seq))?,
+            self.read(|partition| partition.first_at(time))?,
+            first.unwrap_or(model.last_seq + 1)
+        );
+        assert_eq!(
+            self.read(|partition| partition.subject_next(subject, seq))?,
             after().find(has_subject).copied()
         );
         assert_eq!(
-            self.read(|it| it.subject_prev(subject, seq))?,
+            self.read(|partition| partition.subject_prev(subject, seq))?,
             before().rfind(has_subject).copied()
         );
         let count = after().filter(has_subject).count() as u64;
-        assert_eq!(self.read(|it| it.subject_count_from(subject, seq))?, count);
+        assert_eq!(self.read(|partition| partition.subject_count_from(subject, seq))?, count);
         assert_eq!(self.scan(seq, subject)?, after().find(has_subject).copied());
         Ok(())
     }
@@ -163,7 +180,7 @@ impl Check<'_> {
     fn scan(&mut self, mut from: u64, subject: &[u8]) -> Result<Option<u64>, Interrupted> {
         self.read(|partition| {
             loop {
-                match partition.scan(from, 7, &mut |_, it| it == subject) {
+                match partition.scan(from, 7, &mut |_, other| other == subject) {
                     Scan::Found(meta) => return Ok(Some(meta.seq)),
                     Scan::End => return Ok(None),
                     Scan::Paused(next) => from = next,
@@ -178,8 +195,10 @@ impl Check<'_> {
 
     /// Waits for the erasures, and searches every file for what they have erased.
     pub(crate) fn erasures(&mut self, model: &Model) -> Result<(), PowerCut> {
-        let markers =
-            model.erased.iter().filter_map(|it| Some((it.meta.seq, it.body.get(..MARKER_BYTES)?)));
+        let markers = model
+            .erased
+            .iter()
+            .filter_map(|stored| Some((stored.meta.seq, stored.body.get(..MARKER_BYTES)?)));
         let markers: Vec<_> = markers.collect();
         if markers.is_empty() {
             return Ok(());

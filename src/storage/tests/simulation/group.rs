@@ -45,13 +45,13 @@ pub(crate) struct Leader {
 #[derive(Default)]
 pub(crate) struct Replica {
     pub(crate) partition: Option<Partition>,
-    /// Its log equals the true one up to here.
+    /// The replica's log equals the true one up to here.
     pub(crate) matched: usize,
     /// What it has promised to keep: entries up to an index, and a hard state.
     pub(crate) durable: (usize, u64),
     pub(crate) writes: VecDeque<(LogMark, usize, u64)>,
     pub(crate) hard_state: u64,
-    /// It must not append entries until the snapshot of this mark is durable.
+    /// The replica must not append entries until the snapshot of this mark is durable.
     pub(crate) snapshot_mark: LogMark,
     pub(crate) may_lose: bool,
     /// The commit index at the last chunk of a repair, which may have included those removals.
@@ -95,7 +95,8 @@ impl Group {
     /// Opens or creates the replica after a start, and checks that it has kept its promises.
     pub(crate) fn recover(&mut self, at: usize, server: &mut Server) -> Result<(), PowerCut> {
         let is_damaged = server.has_found_damage;
-        let (replica, store) = (&mut self.replicas[at], server.store(self.id));
+        let replica = &mut self.replicas[at];
+        let store = server.store(self.id);
         let partition = if self.is_durable {
             if store.partition(self.id).is_none() && replica.may_lose && is_damaged {
                 replica.durable = (0, 0);
@@ -107,7 +108,7 @@ impl Group {
             store.attach(&partition);
             partition
         };
-        count_if(partition.is_importing(), "recovery of a partial snapshot");
+        count_if(partition.has_partial_snapshot(), "recovery of a partial snapshot");
         partition.set_replicated(!self.is_alone || at == 1);
         replica.partition = Some(partition.clone());
         assert!(partition.applied() <= self.commit as u64, "an uncommitted state was persisted");
@@ -146,8 +147,10 @@ impl Group {
         assert!(matched >= replica.durable.0, "{matched} of {} entries remain", replica.durable.0);
         assert!(hard_state >= replica.durable.1, "the hard state was lost");
         // Raft acts on whatever it recovers, so that has to be durable.
-        (replica.matched, replica.durable) = (matched, (matched, hard_state));
-        (replica.writes, replica.snapshot_mark) = Default::default();
+        replica.matched = matched;
+        replica.durable = (matched, hard_state);
+        replica.writes = Default::default();
+        replica.snapshot_mark = Default::default();
         Ok(())
     }
 
@@ -169,20 +172,23 @@ impl Group {
 
     /// Elects the replica if it is eligible. Its log becomes the true one.
     pub(crate) fn elect(&mut self, at: usize) {
-        let (replica, partition) = (&self.replicas[at], self.partition(at));
+        let replica = &self.replicas[at];
+        let partition = self.partition(at);
         let has_committed = !self.is_durable || replica.durable.0 >= self.commit;
         let may_lead = at == 0 || !(replica.may_lose || self.is_alone);
-        if self.leader.is_some() || !has_committed || partition.is_importing() || !may_lead {
+        if self.leader.is_some() || !has_committed || partition.has_partial_snapshot() || !may_lead
+        {
             return;
         }
         let last = replica.matched.max(self.commit);
         self.log.truncate(last + 1);
         for replica in &mut self.replicas {
-            (replica.matched, replica.durable.0) =
-                (replica.matched.min(last), replica.durable.0.min(last));
+            replica.matched = replica.matched.min(last);
+            replica.durable.0 = replica.durable.0.min(last);
             replica.writes.iter_mut().for_each(|write| write.1 = write.1.min(last));
         }
-        (self.term, self.transfer) = (self.term + 1, None);
+        self.term += 1;
+        self.transfer = None;
         let model = self.log[last].1.clone();
         self.push(Bytes::new(), model.clone());
         self.leader =
@@ -190,7 +196,8 @@ impl Group {
     }
 
     fn push(&mut self, data: Bytes, model: Model) {
-        let (index, kind) = (self.log.len() as u64, self.random.u8(..));
+        let index = self.log.len() as u64;
+        let kind = self.random.u8(..);
         self.log.push((Entry { index, term: self.term, kind, data }, model));
     }
 
@@ -214,8 +221,11 @@ impl Group {
 
     pub(crate) fn accepts_entries(&self, at: usize) -> bool {
         let partition = self.partition(at);
-        !partition.is_importing()
-            && !self.transfer.as_ref().is_some_and(|it| it.to == at && it.is_snapshot)
+        !partition.has_partial_snapshot()
+            && !self
+                .transfer
+                .as_ref()
+                .is_some_and(|transfer| transfer.to == at && transfer.is_snapshot)
             && (!self.is_durable || partition.durable_mark() >= self.replicas[at].snapshot_mark)
     }
 
@@ -224,9 +234,10 @@ impl Group {
         if self.leader.is_none() || !self.accepts_entries(at) || (self.is_alone && at == 1) {
             return;
         }
-        let (partition, replica) = (self.partition(at), &mut self.replicas[at]);
+        let partition = self.partition(at);
+        let replica = &mut self.replicas[at];
         let entries: Vec<_> =
-            self.log[replica.matched + 1..].iter().map(|it| it.0.clone()).collect();
+            self.log[replica.matched + 1..].iter().map(|(entry, _)| entry.clone()).collect();
         replica.matched += entries.len();
         if self.is_durable && !entries.is_empty() {
             partition.append_entries(&entries);
@@ -240,20 +251,21 @@ impl Group {
     }
 
     pub(crate) fn acknowledge(&mut self, at: usize) {
-        let (partition, replica) = (self.partition(at), &mut self.replicas[at]);
+        let partition = self.partition(at);
+        let replica = &mut self.replicas[at];
         if !self.is_durable {
             replica.durable.0 = replica.matched;
         }
         while replica.writes.front().is_some_and(|write| write.0 <= partition.durable_mark()) {
-            replica.durable = replica.writes.pop_front().map_or((0, 0), |it| (it.1, it.2));
+            replica.durable = replica.writes.pop_front().map_or((0, 0), |write| (write.1, write.2));
         }
     }
 
     /// Commits some of what the leader has on disk.
     pub(crate) fn advance_commit(&mut self) {
         let Some(leader) = &self.leader else { return };
-        let (first, last) =
-            (leader.first_index.max(self.commit), self.replicas[leader.server].durable.0);
+        let first = leader.first_index.max(self.commit);
+        let last = self.replicas[leader.server].durable.0;
         if first <= last {
             self.commit = self.random.usize(first..=last).max(self.random.usize(first..=last));
         }
@@ -310,7 +322,7 @@ impl Group {
     /// Compares the replica with the model, unless it is between two states.
     pub(crate) fn check(&mut self, at: usize, server: &mut Server) -> Result<(), PowerCut> {
         let partition = self.partition(at);
-        if partition.is_importing() || partition.is_applying() {
+        if partition.has_partial_snapshot() || partition.is_applying() {
             return Ok(());
         }
         let (entry, committed) = &self.log[index(partition.committed())];
@@ -320,7 +332,10 @@ impl Group {
         let leader = self.leader.as_ref().filter(|_| self.is_serving(at));
         // The partition learns how far ahead it is only at the end of a repair.
         let is_repairing = index(partition.committed()) < self.replicas[at].repaired_at
-            && self.transfer.as_ref().is_some_and(|it| it.to == at && !it.is_snapshot);
+            && self
+                .transfer
+                .as_ref()
+                .is_some_and(|transfer| transfer.to == at && !transfer.is_snapshot);
         let ahead = (!partition.is_consistent() || is_repairing).then(|| &self.log[self.commit].1);
         let tolerance = Tolerance { ahead, may_lose: self.replicas[at].may_lose };
         let mut check = Check { server, partition: &partition, random: &mut self.random };
@@ -334,7 +349,10 @@ impl Group {
         server: &mut Server,
     ) -> Result<(), PowerCut> {
         let partition = self.partition(at);
-        if partition.is_importing() || partition.is_applying() || partition.has_uncommitted() {
+        if partition.has_partial_snapshot()
+            || partition.is_applying()
+            || partition.has_uncommitted()
+        {
             return Ok(());
         }
         // Unapplied entries that may refer to segment files keep those files.

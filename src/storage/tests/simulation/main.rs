@@ -27,7 +27,7 @@ fn committed_state_survives_every_fault() {
     let failed: Vec<u64> = seeds().filter(|seed| fails(*seed, |_| false)).take(10).collect();
     assert!(failed.is_empty(), "replay with SEED=n, for n in {failed:?}");
     let counts = coverage::take();
-    let is_complete = coverage::EXPECTED.iter().all(|it| counts.get(it) > Some(&0));
+    let is_complete = coverage::EXPECTED.iter().all(|name| counts.get(name) > Some(&0));
     assert!(is_complete || seeds().count() < 100, "{counts:?}");
     eprintln!("{counts:?}");
 }
@@ -54,7 +54,7 @@ fn fails(seed: u64, is_ignored: PathFilter) -> bool {
 }
 
 fn seeds() -> Range<u64> {
-    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().expect("a number"));
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let default = if std::env::var_os("RINGMESH_TEST_FULL").is_some() { 5000 } else { 100 };
     match (number("SEED"), number("STORAGE_SEEDS")) {
         (Some(first), count) => first..first + count.unwrap_or(1),

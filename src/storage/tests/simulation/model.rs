@@ -78,7 +78,9 @@ impl Model {
         let body_len = u32::try_from(len).expect("a small body");
         let header_len = if random.u8(..4) == 0 { random.u32(..=body_len) } else { 0 };
         let expires = if random.u8(..8) == 0 { random.u64(..) } else { 0 };
-        let (seq, time, flags) = (self.last_seq, self.last_time, random.u8(..));
+        let seq = self.last_seq;
+        let time = self.last_time;
+        let flags = random.u8(..);
         partition.append(Message {
             seq,
             time,

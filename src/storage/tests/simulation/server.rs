@@ -49,7 +49,9 @@ impl Server {
     pub(crate) fn open(&mut self, shards: usize) -> Result<(), PowerCut> {
         self.options.seed = self.random.u64(..);
         let stores = Directory::open(Arc::new(self.disk.clone()), self.options.clone(), shards)
-            .and_then(|it| (0..shards).map(|shard| Store::open(&it, shard, self.now)).collect());
+            .and_then(|directory| {
+                (0..shards).map(|shard| Store::open(&directory, shard, self.now)).collect()
+            });
         self.check_power()?;
         self.stores = stores.expect("recovery succeeds");
         self.has_found_damage |= self.stores.iter().any(|store| !store.damage().is_empty());
@@ -127,8 +129,9 @@ impl Server {
             _ => None,
         };
         let chosen = self.random.usize(..self.submitted.len());
-        let first = queue(&self.submitted[chosen])
-            .and_then(|it| self.submitted.iter().position(|other| queue(other) == Some(it)));
+        let first = queue(&self.submitted[chosen]).and_then(|wanted| {
+            self.submitted.iter().position(|other| queue(other) == Some(wanted))
+        });
         first.unwrap_or(chosen)
     }
 
@@ -153,7 +156,7 @@ impl Server {
     /// Waits until `Store::take_ready` names the partition.
     pub(crate) fn wait_ready(&mut self, id: PartitionId) -> Result<(), PowerCut> {
         self.ready.remove(&id);
-        self.run_until("a pending partition becomes ready", |it| it.ready.contains(&id))
+        self.run_until("a pending partition becomes ready", |server| server.ready.contains(&id))
     }
 
     /// Repeats a non-blocking read, but only when the partition has been reported as ready.
@@ -206,7 +209,7 @@ impl Server {
         }
         for (path, size) in self.disk.files() {
             let name = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".seg"));
-            let Some((partition, _)) = name.and_then(|it| it.split_once('-')) else { continue };
+            let Some((partition, _)) = name.and_then(|name| name.split_once('-')) else { continue };
             let left = segment_bytes_max.entry(partition.to_owned()).or_default();
             *left = left.checked_sub(size).unwrap_or_else(|| panic!("{path:?} is garbage"));
         }
@@ -215,6 +218,6 @@ impl Server {
 
     pub(crate) fn shut_down(&mut self) -> Result<(), PowerCut> {
         self.stores.iter_mut().for_each(Store::shut_down);
-        self.run_until("the shutdown ends", |it| it.stores.iter().all(Store::is_idle))
+        self.run_until("the shutdown ends", |server| server.stores.iter().all(Store::is_idle))
     }
 }

@@ -1,7 +1,9 @@
 //! Snapshot transfers and repairs from the leader to the other replica.
 
 use bytes::Bytes;
-use ringmesh_storage::{Export, Exported, Import, Imported, PartitionId, Pending};
+use ringmesh_storage::{
+    InstallProgress, PartitionId, Pending, SendProgress, SnapshotReceiver, SnapshotSender,
+};
 
 use crate::check::{Check, Tolerance};
 use crate::coverage::count_if;
@@ -11,8 +13,8 @@ use crate::server::{PowerCut, Server};
 pub(crate) struct Transfer {
     pub(crate) to: usize,
     pub(crate) is_snapshot: bool,
-    export: Export,
-    import: Import,
+    sending: SnapshotSender,
+    receiving: SnapshotReceiver,
     /// The chunk that is being installed.
     chunk: Option<Bytes>,
     chunk_bytes: usize,
@@ -29,17 +31,17 @@ impl Group {
         let sender = self.partition(1 - to);
         if is_snapshot
             && index(sender.committed()) < self.replicas[to].matched
-            && !receiver.is_importing()
+            && !receiver.has_partial_snapshot()
         {
             return;
         }
-        let import =
+        let receiving =
             if is_snapshot { Some(receiver.begin_snapshot()) } else { receiver.begin_repair(0) };
-        let Some(import) = import else { return };
-        let export = sender.export(&import.request()).expect("a valid request");
+        let Some(receiving) = receiving else { return };
+        let sending = sender.send_snapshot(&receiving.request()).expect("a valid request");
         let chunk_bytes = 64 << self.random.u32(..10);
         self.transfer =
-            Some(Transfer { to, is_snapshot, export, import, chunk: None, chunk_bytes });
+            Some(Transfer { to, is_snapshot, sending, receiving, chunk: None, chunk_bytes });
     }
 
     /// Moves one chunk, or a part of it.
@@ -47,28 +49,28 @@ impl Group {
         let Some(mut transfer) = self.transfer.take() else { return Ok(()) };
         let chunk = match transfer.chunk.take() {
             Some(chunk) => chunk,
-            None => match transfer.export.poll(transfer.chunk_bytes) {
-                Exported::Chunk(chunk) | Exported::Last(chunk) => chunk,
-                Exported::Aborted => return Ok(()),
-                Exported::Pending => {
+            None => match transfer.sending.poll(transfer.chunk_bytes) {
+                SendProgress::Chunk(chunk) | SendProgress::Last(chunk) => chunk,
+                SendProgress::Aborted => return Ok(()),
+                SendProgress::Pending => {
                     self.transfer = Some(transfer);
                     return Ok(());
                 }
             },
         };
-        let result = transfer.import.apply(&chunk, &mut self.random.u64(..20_000));
+        let result = transfer.receiving.apply(&chunk, &mut self.random.u64(..20_000));
         if !transfer.is_snapshot {
             self.replicas[transfer.to].repaired_at = self.commit;
         }
         servers.iter().try_for_each(Server::check_power)?;
         match result {
-            Ok(Imported::Chunk) => self.transfer = Some(transfer),
-            Ok(Imported::More | Imported::Pending) => {
+            Ok(InstallProgress::Chunk) => self.transfer = Some(transfer),
+            Ok(InstallProgress::More | InstallProgress::Pending) => {
                 self.transfer = Some(Transfer { chunk: Some(chunk), ..transfer });
             }
-            Ok(Imported::Complete) if transfer.is_snapshot => self.on_snapshot(&transfer),
-            Ok(Imported::Complete) => count_if(true, "repair"),
-            Err(error) => assert_eq!(error.0, "the import was cancelled"),
+            Ok(InstallProgress::Complete) if transfer.is_snapshot => self.on_snapshot(&transfer),
+            Ok(InstallProgress::Complete) => count_if(true, "repair"),
+            Err(error) => assert_eq!(error.0, "the transfer was cancelled"),
         }
         Ok(())
     }
@@ -81,29 +83,29 @@ impl Group {
         servers: &mut [Server; 2],
     ) -> Result<(), PowerCut> {
         let sender = self.partition(from);
-        if sender.has_uncommitted() || sender.is_applying() || sender.is_importing() {
+        if sender.has_uncommitted() || sender.is_applying() || sender.has_partial_snapshot() {
             return Ok(());
         }
         self.copied_seq = self.copied_seq.max(sender.committed_seq());
         let copy = servers[1 - from].store(id).create(id);
-        let mut import = copy.begin_snapshot();
-        let mut export = sender.export(&import.request()).expect("a valid request");
-        let mut progress = Imported::Chunk;
-        while progress != Imported::Complete {
-            let chunk = servers[from].read(self.id, || match export.poll(4096) {
-                Exported::Chunk(chunk) | Exported::Last(chunk) => Ok(Some(chunk)),
-                Exported::Pending => Err(Pending),
-                Exported::Aborted => Ok(None),
+        let mut receiving = copy.begin_snapshot();
+        let mut sending = sender.send_snapshot(&receiving.request()).expect("a valid request");
+        let mut progress = InstallProgress::Chunk;
+        while progress != InstallProgress::Complete {
+            let chunk = servers[from].read(self.id, || match sending.poll(4096) {
+                SendProgress::Chunk(chunk) | SendProgress::Last(chunk) => Ok(Some(chunk)),
+                SendProgress::Pending => Err(Pending),
+                SendProgress::Aborted => Ok(None),
             })?;
             let Some(chunk) = chunk else {
-                assert!(self.replicas[from].may_lose, "only corruption can abort the export");
-                import = copy.begin_snapshot();
-                export = sender.export(&import.request()).expect("a valid request");
+                assert!(self.replicas[from].may_lose, "only corruption can abort the transfer");
+                receiving = copy.begin_snapshot();
+                sending = sender.send_snapshot(&receiving.request()).expect("a valid request");
                 continue;
             };
             progress = servers[1 - from].read(id, || {
-                let progress = import.apply(&chunk, &mut { u64::MAX }).expect("a valid chunk");
-                if progress == Imported::Pending { Err(Pending) } else { Ok(progress) }
+                let progress = receiving.apply(&chunk, &mut { u64::MAX }).expect("a valid chunk");
+                if progress == InstallProgress::Pending { Err(Pending) } else { Ok(progress) }
             })?;
         }
         count_if(!copy.lost().is_empty(), "snapshot with losses");
@@ -111,16 +113,17 @@ impl Group {
         let tolerance = Tolerance { ahead, may_lose: self.replicas[from].may_lose };
         let server = &mut servers[1 - from];
         let mut check = Check { server, partition: &copy, random: &mut self.random };
-        check.run(&self.log[index(export.index())].1, tolerance)?;
+        check.run(&self.log[index(sending.index())].1, tolerance)?;
         server.store(id).remove(id);
         Ok(())
     }
 
     fn on_snapshot(&mut self, transfer: &Transfer) {
-        let (partition, replica) = (self.partition(transfer.to), &mut self.replicas[transfer.to]);
+        let partition = self.partition(transfer.to);
+        let replica = &mut self.replicas[transfer.to];
         count_if(true, "snapshot");
-        assert_eq!(partition.applied(), transfer.export.index());
-        assert_eq!(partition.annotation(), transfer.export.annotation());
+        assert_eq!(partition.applied(), transfer.sending.index());
+        assert_eq!(partition.annotation(), transfer.sending.annotation());
         replica.matched = index(partition.applied());
         replica.durable.0 = replica.durable.0.min(replica.matched);
         if self.is_durable {

@@ -91,8 +91,10 @@ impl World {
     }
 
     fn step(&mut self) -> Result<(), PowerCut> {
-        let (at, chosen) = (self.random.usize(..2), self.random.usize(..self.groups.len()));
-        let (group, server) = (&mut self.groups[chosen], &mut self.servers[at]);
+        let at = self.random.usize(..2);
+        let chosen = self.random.usize(..self.groups.len());
+        let group = &mut self.groups[chosen];
+        let server = &mut self.servers[at];
         match self.random.u32(..1030) {
             0..300 => self.lead(chosen),
             300..600 => self.replicate(chosen, at),
@@ -128,7 +130,8 @@ impl World {
     }
 
     fn replicate(&mut self, chosen: usize, at: usize) -> Result<(), PowerCut> {
-        let (group, server) = (&mut self.groups[chosen], &mut self.servers[at]);
+        let group = &mut self.groups[chosen];
+        let server = &mut self.servers[at];
         let is_healthy = matches!(server.store(group.id).health(), Health::Ok);
         if group.leads(at) || (is_healthy && self.random.u8(..4) == 0) {
             group.append(at);
@@ -140,7 +143,8 @@ impl World {
     }
 
     fn inject_fault(&mut self, chosen: usize, at: usize) -> Result<(), PowerCut> {
-        let (group, server) = (&mut self.groups[chosen], &mut self.servers[at]);
+        let group = &mut self.groups[chosen];
+        let server = &mut self.servers[at];
         match self.random.u32(..40) {
             0..3 if self.faults.crashes => server.disk.cut_power_after(self.random.u64(..40)),
             3..6 if self.faults.crashes => {
@@ -220,8 +224,8 @@ impl World {
 
     fn start(&mut self, at: usize) {
         self.set_full(at, false);
-        let (server, shards) =
-            (&mut self.servers[at], self.random.usize(1..4).min(self.random.usize(1..4)));
+        let server = &mut self.servers[at];
+        let shards = self.random.usize(1..4).min(self.random.usize(1..4));
         let result = server.open(shards).and_then(|()| {
             self.removed.iter().for_each(|id| server.store(*id).remove(*id));
             self.groups.iter_mut().try_for_each(|group| group.recover(at, server))
@@ -262,7 +266,7 @@ impl World {
         if group.transfer.is_none() {
             let partition = group.partition(at);
             let is_behind = group.is_alone && partition.committed() < group.commit as u64;
-            group.begin_transfer(at, partition.is_importing() || is_behind);
+            group.begin_transfer(at, partition.has_partial_snapshot() || is_behind);
         }
         (0..50).try_for_each(|_| group.continue_transfer(&self.servers))?;
         self.servers[at].advance(Duration::from_millis(20));

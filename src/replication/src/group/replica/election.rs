@@ -20,11 +20,11 @@ pub(super) struct Election {
     /// The term and leader that `observe_role` has last seen.
     observed: (u64, u64),
     leader_boot_id: u64,
-    /// Since the last message from the leader.
+    /// Ticks since the last message from the leader.
     silent_ticks: u32,
     leaderless_ticks: u32,
     has_reported_quorum_loss: bool,
-    /// Until the next campaign, while there is no leader.
+    /// Ticks until the next campaign, while there is no leader.
     countdown: u32,
     /// The leader has requested a campaign, to transfer its leadership.
     has_timeout_now: bool,
@@ -37,7 +37,8 @@ pub(super) struct Election {
 
 impl Election {
     pub(super) fn on_leader_contact(&mut self, boot_id: u64, commit: u64) {
-        (self.leader_boot_id, self.silent_ticks) = (boot_id, 0);
+        self.leader_boot_id = boot_id;
+        self.silent_ticks = 0;
         self.leader_commit = self.leader_commit.max(commit);
         self.recent_commit.get_or_insert(self.leader_commit);
     }
@@ -51,7 +52,8 @@ impl Election {
         self.has_timeout_now = true;
     }
 
-    /// The first founder usually campaigns before the others exist, and need not wait to repeat it.
+    /// Campaigns again at once in a new group. The first founder usually campaigns before the
+    /// others exist, and need not wait for its timer once one of them has started.
     pub(super) fn on_peer_started(&mut self, role: StateRole, term: u64) {
         if role == StateRole::PreCandidate && term == 1 {
             self.countdown = 0;
@@ -96,13 +98,15 @@ impl Replica {
         }
         let election = &mut self.election;
         election.observed = current;
-        (election.has_timeout_now, election.recent_commit, election.silent_ticks) =
-            (false, None, 0);
+        election.has_timeout_now = false;
+        election.recent_commit = None;
+        election.silent_ticks = 0;
         // A vote takes two disk writes in sequence. Repeated failures suggest that they are slow.
         let backoff = (election.leaderless_ticks / 4).min(2 * VOTE_TICKS);
         election.countdown = VOTE_TICKS + shard.rng.u32(0..=VOTE_TICKS + backoff);
         if current.1 != INVALID_ID {
-            (election.leaderless_ticks, election.has_reported_quorum_loss) = (0, false);
+            election.leaderless_ticks = 0;
+            election.has_reported_quorum_loss = false;
         }
         self.leadership = Leadership::default();
         self.wake();
@@ -148,6 +152,8 @@ impl Replica {
         let election = &mut self.election;
         election.leaderless_ticks = election.leaderless_ticks.saturating_add(1);
         if self.writes.is_empty() {
+            // The timer pauses during a write, so that a slow disk does not restart an election
+            // whose vote is still being persisted.
             election.countdown = election.countdown.saturating_sub(1);
         }
         let ticks = election.leaderless_ticks;
@@ -164,6 +170,7 @@ impl Replica {
             self.broadcast(|| Body::Wake, shard);
         }
         let is_hopeless = self.others().all(|member| shard.links.peer(member).is_down);
+        // No campaign can succeed while all links are down. A link that comes up wakes the replica.
         if ticks >= QUORUM_LOST_TICKS && is_hopeless && !self.is_sole_voter() {
             self.hibernate();
         }
@@ -190,7 +197,7 @@ impl Replica {
         let seed = self.group().0 ^ self.node.raft.term.rotate_left(32);
         let key = |id: u64| (fastrand::Rng::with_seed(seed ^ id.rotate_left(17)).u64(..), id);
         let voters = self.membership.voters().map(|member| member.replica.0);
-        voters.filter(|other| *other != excluded).map(|it| u32::from(key(it) < key(id))).sum()
+        voters.filter(|other| *other != excluded).map(|other| u32::from(key(other) < key(id))).sum()
     }
 
     pub(super) fn handle_vote_request(&mut self, message: Message, shard: &mut Shard) {
@@ -227,7 +234,9 @@ impl Replica {
         }
         if self.election.has_timeout_now {
             let msg_type = MessageType::MsgTimeoutNow;
-            let (from, to, term) = (raft.leader_id, raft.id, raft.term);
+            let from = raft.leader_id;
+            let to = raft.id;
+            let term = raft.term;
             self.step(Message { msg_type, from, to, term, ..Message::default() });
             self.election.has_timeout_now = false;
         } else {
@@ -266,8 +275,9 @@ const PREFERENCE_TICKS: u32 = 30;
 const VOTE_TICKS: u32 = 12;
 /// A follower that is not hibernating requests a heartbeat after 1 s without one.
 const WAKE_TICKS: u32 = 20;
-/// It gives up on a silent leader after 4 s, even if the link works.
+/// A follower gives up on a silent leader after 4 s, even if the link works.
 const SILENCE_TICKS: u32 = 80;
+/// A replica reports [`Event::QuorumLost`] after at most 5 s without a leader.
 const QUORUM_LOST_TICKS: u32 = 100;
 /// A follower is current if it lags by less than about this long.
 const LAG_TICKS: u32 = 10;

@@ -34,7 +34,9 @@ impl Replica {
             }
             Body::Raft(body) => {
                 let Some(mut message) = body.into_message(payload) else { return };
-                (message.from, message.to, message.term) = (from.replica.0, to.0, term);
+                message.from = from.replica.0;
+                message.to = to.0;
+                message.term = term;
                 self.handle_raft(message, header.boot_id, shard);
             }
             Body::Hibernate { commit } if is_from_leader && term == self.node.raft.term => {
@@ -48,10 +50,10 @@ impl Replica {
             Body::Wake => self.handle_wake(&from, shard),
             Body::Transfer(id, message) => match message {
                 Transfer::Request { .. } | Transfer::Ack { .. } | Transfer::Done => {
-                    self.handle_export_message(from, term, (id, message), payload, shard);
+                    self.handle_receiver_message(from, term, (id, message), payload, shard);
                 }
                 Transfer::Chunk { .. } | Transfer::Sent { .. } | Transfer::Abort => {
-                    self.handle_import_message(&from, (id, message), payload);
+                    self.handle_sender_message(&from, (id, message), payload);
                 }
             },
         }
@@ -60,6 +62,8 @@ impl Replica {
     fn admit_guest(&mut self, guest: Member) -> Member {
         if self.guests.len() == GUESTS_MAX {
             let leader = self.node.raft.leader_id;
+            // The oldest guest makes room, unless it is the leader, whom responses must still
+            // reach.
             self.guests.remove(usize::from(self.guests[0].replica.0 == leader));
         }
         self.guests.push(guest);
@@ -140,4 +144,5 @@ impl Replica {
     }
 }
 
+/// The most senders outside the membership whose location a replica remembers.
 const GUESTS_MAX: usize = 8;

@@ -18,9 +18,9 @@ use crate::group::{DiskHealth, Event, Member, ReplicaId};
 pub(super) struct Leadership {
     ticks: u32,
     pub(super) idle_ticks: u32,
-    /// For how long the links to a quorum have been down.
+    /// Ticks for which the links to a quorum have been down.
     isolated_ticks: u32,
-    /// For how long entries have been waiting without the commit index advancing.
+    /// Ticks for which entries have been waiting without the commit index advancing.
     pub(super) stalled_ticks: u32,
     /// The commit index at the last two ticks, the older one first.
     commits: [u64; 2],
@@ -71,7 +71,8 @@ impl Replica {
         }
     }
 
-    /// Bypasses `RawNode::propose`, which copies the data and parses membership entries.
+    /// Appends an entry and broadcasts it. This bypasses `RawNode::propose`, which copies the data
+    /// and parses membership entries.
     pub(super) fn append(&mut self, kind: u8, data: Bytes, shard: &mut Shard) {
         self.wake();
         self.pace(shard);
@@ -100,14 +101,16 @@ impl Replica {
     /// Sizes the window of each follower, and resumes those that were waiting.
     fn pace(&mut self, shard: &mut Shard) {
         let was_loading = self.node.store().take_is_loading();
-        let (applied, last_index) = (self.node.store().applied(), self.last_index());
+        let applied = self.node.store().applied();
+        let last_index = self.last_index();
         for member in self.membership.members() {
             let Some(progress) = self.progress(member).filter(|_| member.replica.0 != self.id())
             else {
                 continue;
             };
-            let (id, next, was_paused) =
-                (member.replica.0, progress.next_idx, progress.is_paused());
+            let id = member.replica.0;
+            let next = progress.next_idx;
+            let was_paused = progress.is_paused();
             let window = if !self.is_throttled(member, shard) {
                 // Messages with new entries are small and many, those with old ones full.
                 if next > applied { WINDOW_MESSAGES } else { CATCHUP_WINDOW_MESSAGES }
@@ -134,7 +137,8 @@ impl Replica {
         let peer = self.peer(member, shard);
         match peer.health {
             DiskHealth::Ok | DiskHealth::Congested => peer.is_down,
-            // Its reserve is for the metadata, and for removals that cannot commit without it.
+            // A full disk's reserve is for the metadata, and for removals that cannot commit
+            // without this follower.
             DiskHealth::Full => peer.is_down || !(self.is_watched || self.is_full(shard)),
             DiskHealth::Stalled | DiskHealth::Failed => true,
         }
@@ -151,9 +155,11 @@ impl Replica {
             || (self.membership.voters().any(is_full) && !self.membership.has_quorum(has_space))
     }
 
-    /// Filters probes, which the window does not limit and every heartbeat response repeats.
+    /// Whether an append may be sent. This filters probes, which the window does not limit and
+    /// which every heartbeat response would repeat.
     pub(super) fn admit_append(&mut self, to: &Member, message: &Message, shard: &Shard) -> bool {
-        let is_probe = self.progress(to).is_some_and(|it| it.state == ProgressState::Probe);
+        let is_probe =
+            self.progress(to).is_some_and(|progress| progress.state == ProgressState::Probe);
         if !is_probe || !self.is_leader() || message.msg_type != MessageType::MsgAppend {
             return true;
         }
@@ -182,15 +188,17 @@ impl Replica {
     pub(super) fn is_current(&self, member: &Member, shard: &Shard) -> bool {
         let index = self.leadership.commits[0];
         let progress = self.progress(member);
-        progress.is_some_and(|it| it.state == ProgressState::Replicate && it.matched >= index)
-            && !self.is_absent(member, shard)
+        progress.is_some_and(|progress| {
+            progress.state == ProgressState::Replicate && progress.matched >= index
+        }) && !self.is_absent(member, shard)
     }
 
     pub(super) fn tick_leader(&mut self, shard: &mut Shard) {
         if self.is_hibernating {
             return;
         }
-        let (commit, last_index) = (self.committed(), self.last_index());
+        let commit = self.committed();
+        let last_index = self.last_index();
         let reaches_quorum = self.reaches_quorum(shard);
         let state = &mut self.leadership;
         state.ticks = state.ticks.wrapping_add(1);
@@ -227,7 +235,9 @@ impl Replica {
         // Under load the next append carries the commit index.
         let is_uninformed = |member: &Member| {
             let progress = self.progress(member).filter(|_| !self.is_absent(member, shard));
-            progress.is_some_and(|it| it.committed_index < it.matched.min(self.committed()))
+            progress.is_some_and(|progress| {
+                progress.committed_index < progress.matched.min(self.committed())
+            })
         };
         if self.leadership.idle_ticks == 2 && self.others().any(is_uninformed) {
             self.node.ping();
@@ -235,8 +245,9 @@ impl Replica {
         if self.leadership.ticks.is_multiple_of(OFFER_TICKS) {
             // An offer or its response may have been lost.
             let offered = self.others().filter(|member| {
-                self.progress(member).is_some_and(|it| it.state == ProgressState::Snapshot)
-                    && self.exports.iter().all(|export| export.to != **member)
+                self.progress(member)
+                    .is_some_and(|progress| progress.state == ProgressState::Snapshot)
+                    && self.outgoing.iter().all(|transfer| transfer.to != **member)
             });
             for id in offered.map(|member| member.replica.0).collect::<Vec<_>>() {
                 self.node.report_snapshot(id, SnapshotStatus::Failure);
@@ -248,14 +259,15 @@ impl Replica {
         let last = self.last_index();
         let is_settled = |member: &Member| {
             let progress = self.progress(member);
-            progress.is_some_and(|it| it.matched == last && it.committed_index == last)
-                || self.is_absent(member, shard)
+            progress.is_some_and(|progress| {
+                progress.matched == last && progress.committed_index == last
+            }) || self.is_absent(member, shard)
         };
         self.applied == last
             && self.leadership.handover.is_none()
             && !(self.is_unfit(shard) && self.successor(None, shard).is_some())
             && !self.reads.is_pending()
-            && self.exports.is_empty()
+            && self.outgoing.is_empty()
             && self.others().all(is_settled)
     }
 
@@ -280,7 +292,8 @@ impl Replica {
 
     /// The voter to hand over to: `wanted`, or else the best.
     fn successor(&self, wanted: Option<ReplicaId>, shard: &Shard) -> Option<u64> {
-        // A full disk is better than none.
+        // A leader that is leaving, or whose disk is worse than full, accepts a successor with a
+        // full disk.
         let must_leave = shard.is_leaving || self.health(shard) != DiskHealth::Full;
         let is_eligible = |member: &&Member| {
             let peer = self.peer(member, shard);
@@ -289,14 +302,16 @@ impl Replica {
                 && !peer.is_leaving
                 && (peer.health < DiskHealth::Full || (must_leave && self.is_unfit(shard)))
                 && !self.is_absent(member, shard)
-                && self.progress(member).is_some_and(|it| it.state != ProgressState::Snapshot)
+                && self
+                    .progress(member)
+                    .is_some_and(|progress| progress.state != ProgressState::Snapshot)
         };
         let preference = |member: &&Member| {
             let voters = self.target.iter().flat_map(|target| &target.voters);
             let position = voters.clone().position(|voter| voter == *member);
             // The target's order counts only if this replica is being replaced.
             let is_replaced = !self.membership.remains_voter(self.id());
-            let matched = self.progress(member).map_or(0, |it| it.matched);
+            let matched = self.progress(member).map_or(0, |progress| progress.matched);
             let seed = self.group().0 ^ member.replica.0.rotate_left(17) ^ self.node.raft.term;
             (
                 !self.is_current(member, shard),
@@ -341,13 +356,16 @@ pub(super) const HEARTBEAT_TICKS: usize = 5;
 pub(super) const CHECK_QUORUM_TICKS: usize = 80;
 /// The limit on unacknowledged append messages per follower.
 const WINDOW_MESSAGES: usize = 256;
-/// The same for a follower that is catching up.
+/// Replaces [`WINDOW_MESSAGES`] for a follower that is catching up.
 pub(super) const CATCHUP_WINDOW_MESSAGES: usize = 8;
 /// A leader steps down when the links to a quorum have been down for 800 ms.
 const ISOLATED_TICKS: u32 = 16;
 /// A group hibernates after 1 s without proposals or reads.
 const IDLE_TICKS: u32 = 20;
+/// A leadership transfer is aborted after 2 s, and an automatic one is retried 2 s later.
 const HANDOVER_TICKS: u32 = 40;
+/// An unanswered snapshot offer is repeated every 2 s.
 const OFFER_TICKS: u32 = 40;
+/// A probe of this size is repeated at most once in [`PROBE_TICKS`].
 const LARGE_PROBE_BYTES: usize = 64 << 10;
 const PROBE_TICKS: u32 = 20;

@@ -3,13 +3,13 @@
 //! Input only changes the state. [`Replica::advance`] then does everything that has become possible.
 
 mod election;
-mod export;
-mod import;
 mod inbound;
 mod leader;
 mod pipeline;
+mod receive_snapshot;
 mod reconfigure;
 mod repair;
+mod send_snapshot;
 mod service;
 mod status;
 
@@ -21,7 +21,7 @@ use raft::eraftpb;
 use raft::{RaftState, RawNode, StateRole};
 use storage::{Entry, LogMark, Partition, PartitionId};
 
-use super::frame::Lane;
+use super::frame::Priority;
 use super::hard_state::HardState;
 use super::links::Peer;
 use super::log::Log;
@@ -32,11 +32,11 @@ use super::{
     DiskHealth, Event, Failure, GroupId, Identity, Member, ReplicaConfig, ReplicaId, Target,
 };
 use election::Election;
-use export::Outgoing;
-use import::Incoming;
 use leader::Leadership;
 use pipeline::Write;
+use receive_snapshot::Incoming;
 use repair::Repair;
+use send_snapshot::Outgoing;
 use service::{Reads, Service};
 
 pub(super) struct Replica {
@@ -46,7 +46,8 @@ pub(super) struct Replica {
     membership: Membership,
     target: Option<Target>,
     failure: Option<Failure>,
-    /// The last committed index that the partition has. Below the log's after a rollback.
+    /// The last committed index that the partition has applied. After a rollback it is below the
+    /// log's applied index.
     applied: u64,
     /// The index and term of the last entry that the partition got by mutation, until it commits.
     speculative: Option<(u64, u64)>,
@@ -54,7 +55,8 @@ pub(super) struct Replica {
     replay: VecDeque<Entry>,
     /// Readies that are not durable yet.
     writes: VecDeque<Write>,
-    /// The last write of the term or vote, and of any part of the hard state.
+    /// The log marks of the last write of the term or vote, and of the last write of any part of
+    /// the hard state.
     marks: (LogMark, LogMark),
     /// No membership entry has a higher index.
     membership_index_max: u64,
@@ -62,15 +64,16 @@ pub(super) struct Replica {
     reads: Reads,
     election: Election,
     leadership: Leadership,
-    exports: Vec<Outgoing>,
-    import: Option<Box<Incoming>>,
+    outgoing: Vec<Outgoing>,
+    incoming: Option<Box<Incoming>>,
     repair: Option<Box<Repair>>,
     /// Senders that the membership does not include, so that responses find them.
     guests: Vec<Member>,
     is_hibernating: bool,
     is_watched: bool,
-    /// Whether it is in the shard's queue of replicas to advance, and of those to propose.
+    /// Whether the replica is in the shard's queue of replicas to advance.
     pub(super) is_active: bool,
+    /// Whether the replica is in the shard's queue of replicas with changes to propose.
     pub(super) is_dirty: bool,
 }
 
@@ -100,8 +103,8 @@ impl Replica {
             reads: Reads::default(),
             election: Election::default(),
             leadership: Leadership::default(),
-            exports: Vec::new(),
-            import: None,
+            outgoing: Vec::new(),
+            incoming: None,
             repair: None,
             guests: Vec::new(),
             is_hibernating: false,
@@ -128,7 +131,7 @@ impl Replica {
         if epoch <= self.hard.identity.epoch || replica.0 == 0 {
             return;
         }
-        if self.partition.is_importing() {
+        if self.partition.has_partial_snapshot() {
             return self.fail(Failure::InvalidState, shard);
         }
         if self.failure.is_some() {
@@ -141,14 +144,17 @@ impl Replica {
         self.resign(shard);
         self.persist(shard);
         let member = Member { replica, node: shard.node, partition: self.partition.id().0 };
-        // Its index makes the replica skip every membership entry that the log holds.
+        // The membership's index makes the replica skip every membership entry that the log holds.
         self.membership = Membership::of_voters(self.last_index(), &[member]);
         let identity = Identity { replica, epoch, ..self.hard.identity };
         self.hard = HardState {
             term: self.node.raft.term + 1,
             ..HardState::new(identity, self.membership.clone())
         };
-        (self.target, self.failure, self.import, self.repair) = (None, None, None, None);
+        self.target = None;
+        self.failure = None;
+        self.incoming = None;
+        self.repair = None;
         let log = mem::take(self.node.mut_store());
         self.restart_node(log, shard);
         self.save_vote();
@@ -158,7 +164,7 @@ impl Replica {
     /// Replaces the `RawNode` by one that starts from the hard state and `log`.
     fn restart_node(&mut self, log: Log, shard: &mut Shard) {
         self.writes.clear();
-        self.exports.clear();
+        self.outgoing.clear();
         shard.stalled.remove(&self.group());
         match start_node(&self.hard, &self.membership, log, shard) {
             Ok(node) => {
@@ -179,14 +185,14 @@ impl Replica {
             if self.failure.is_some() {
                 break;
             }
-            self.advance_import(shard);
+            self.advance_incoming(shard);
             if self.is_leader() {
                 self.advance_leader(shard);
             } else {
                 self.advance_election(shard);
             }
             self.advance_service(shard);
-            self.advance_exports(shard);
+            self.advance_outgoing(shard);
             if !self.node.has_ready() {
                 self.evict(shard);
                 return shard.budget == 0 && self.has_work();
@@ -196,7 +202,7 @@ impl Replica {
     }
 
     fn has_work(&self) -> bool {
-        self.applied < self.committed() || self.import.is_some() || !self.exports.is_empty()
+        self.applied < self.committed() || self.incoming.is_some() || !self.outgoing.is_empty()
     }
 
     pub(super) fn tick(&mut self, shard: &mut Shard) {
@@ -204,8 +210,8 @@ impl Replica {
             return;
         }
         self.tick_writes(shard);
-        self.tick_exports(shard);
-        self.tick_import(shard);
+        self.tick_outgoing(shard);
+        self.tick_incoming(shard);
         self.tick_repair();
         if self.is_leader() {
             self.tick_leader(shard);
@@ -216,8 +222,8 @@ impl Replica {
 
     pub(super) fn needs_ticks(&self) -> bool {
         let is_busy = !self.writes.is_empty()
-            || !self.exports.is_empty()
-            || self.import.is_some()
+            || !self.outgoing.is_empty()
+            || self.incoming.is_some()
             || self.repair.is_some();
         self.failure.is_none()
             && !(self.is_alone() && self.is_leader())
@@ -259,8 +265,10 @@ impl Replica {
         tracing::error!("Raft group {:016x} stops its replica here: {failure}", self.group().0);
         self.become_follower();
         self.observe_role(shard);
-        (self.failure, self.import, self.repair) = (Some(failure), None, None);
-        self.exports.clear();
+        self.failure = Some(failure);
+        self.incoming = None;
+        self.repair = None;
+        self.outgoing.clear();
         self.writes.clear();
         shard.stalled.remove(&self.group());
         shard.events.push_back(Event::Failed(self.group(), failure));
@@ -283,7 +291,7 @@ impl Replica {
 
     fn send(&self, to: &Member, body: Body, shard: &mut Shard) {
         let head = self.envelope(to, self.node.raft.term, body);
-        shard.links.send_to(to, Lane::Control, [head].into_iter());
+        shard.links.send_to(to, Priority::Control, [head].into_iter());
     }
 
     fn broadcast(&self, body: impl Fn() -> Body, shard: &mut Shard) {
@@ -294,8 +302,10 @@ impl Replica {
 
     fn envelope(&self, to: &Member, term: u64, body: Body) -> Bytes {
         let Identity { group, replica: from, epoch } = self.hard.identity;
-        let partition =
-            self.membership.member(from.0).map_or_else(|| self.partition.id().0, |it| it.partition);
+        let partition = self
+            .membership
+            .member(from.0)
+            .map_or_else(|| self.partition.id().0, |member| member.partition);
         Envelope { group, epoch, to: to.replica, from, partition, term, body }.encode()
     }
 
@@ -371,6 +381,7 @@ fn recover(config: &ReplicaConfig, partition: &Partition) -> Result<(HardState, 
             let identity = Identity { epoch: stored.identity.epoch, ..identity };
             Ok((HardState { identity, ..stored }, false))
         }
+        // The partition belonged to another replica id, so this replica joins as a new member.
         Some(HardState { term, snapshot_index_min, .. }) => {
             Ok((HardState { term, snapshot_index_min, ..joiner() }, true))
         }
@@ -388,8 +399,8 @@ fn current_membership(hard: &HardState, partition: &Partition) -> Result<Members
         [] => None,
         data => Some(Membership::parse(data).ok_or(Failure::InvalidState)?),
     };
-    let membership =
-        membership.filter(|it| it.index > hard.membership.index || !hard.membership.is_valid());
+    let membership = membership
+        .filter(|stored| stored.index > hard.membership.index || !hard.membership.is_valid());
     Some(membership.unwrap_or_else(|| hard.membership.clone()))
         .filter(Membership::is_valid)
         .ok_or(Failure::InvalidState)

@@ -4,7 +4,7 @@ use raft::eraftpb::{ConfChangeV2, Message, MessageType};
 use storage::{Applied, Entry, LogMark};
 
 use super::Replica;
-use crate::group::frame::Lane;
+use crate::group::frame::Priority;
 use crate::group::log::{self, KIND_CHANGES, KIND_MEMBERSHIP};
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
@@ -15,11 +15,11 @@ use crate::group::{Event, Failure, Member};
 pub(super) struct Write {
     number: u64,
     mark: LogMark,
-    /// To be sent once it is durable.
+    /// The messages to send once the write is durable.
     messages: Vec<Message>,
-    /// For how long it has been the oldest.
+    /// Ticks for which this has been the oldest outstanding write.
     ticks: u32,
-    /// For how much of that time its entries have been committed.
+    /// How many of those ticks passed with committed entries missing from the local disk.
     outpaced_ticks: u32,
 }
 
@@ -29,7 +29,7 @@ impl Replica {
         self.complete_writes(shard);
         while self.node.has_ready() {
             let mut ready = self.node.ready();
-            assert!(ready.snapshot().is_empty(), "snapshots are installed by `import`");
+            assert!(ready.snapshot().is_empty(), "snapshots are installed by `receive_snapshot`");
             self.reads.on_confirmed(ready.take_read_states());
             let entries: Vec<Entry> =
                 ready.take_entries().into_iter().map(log::from_raft).collect();
@@ -83,7 +83,8 @@ impl Replica {
 
     pub(super) fn tick_writes(&mut self, shard: &mut Shard) {
         // Writes behind a snapshot wait for a whole checkpoint.
-        let (is_installing, group) = (self.is_installing(), self.group());
+        let is_installing = self.is_installing();
+        let group = self.group();
         let is_committed = self.committed() > self.node.raft.raft_log.persisted;
         if let Some(write) = self.writes.front_mut().filter(|_| !is_installing) {
             write.outpaced_ticks = write.outpaced_ticks.saturating_add(is_committed.into());
@@ -100,11 +101,13 @@ impl Replica {
         self.writes.front().is_some_and(|write| write.outpaced_ticks >= OUTPACED_TICKS)
     }
 
-    /// Writes in an order of which every prefix is a valid state.
+    /// Writes the term and vote, the entries and the commit index, in an order of which every
+    /// prefix is a valid state after a crash.
     fn write(&mut self, entries: &[Entry]) {
         let raft = &self.node.raft;
         if (raft.term, raft.vote) != (self.hard.term, self.hard.vote) {
-            (self.hard.term, self.hard.vote) = (raft.term, raft.vote);
+            self.hard.term = raft.term;
+            self.hard.vote = raft.vote;
             self.save_vote();
         }
         for run in entries.chunk_by(|_, next| next.kind != KIND_MEMBERSHIP) {
@@ -116,7 +119,8 @@ impl Replica {
             }
             self.node.mut_store().append(run);
         }
-        // Otherwise the commit index is not worth a write: a leader announces it again.
+        // For other groups and entries the commit index is not worth a write, because a leader
+        // announces it again.
         if (self.is_watched && !self.is_alone()) || self.membership_index_max > self.hard.commit {
             self.save_commit(self.committed());
         }
@@ -151,20 +155,21 @@ impl Replica {
 
     fn send_raft(&mut self, mut message: Message, shard: &mut Shard) {
         let Some(to) = self.locate(message.to) else { return };
-        let lane = match message.msg_type {
+        let priority = match message.msg_type {
             MessageType::MsgAppend if !self.admit_append(&to, &message, shard) => return,
-            MessageType::MsgAppend => Lane::Entries,
+            MessageType::MsgAppend => Priority::Entries,
             MessageType::MsgHeartbeat => {
-                // Its `commit` is limited to what the follower has. This shows how far it lags.
+                // A heartbeat's `commit` is capped at what the follower has, so `index` carries the
+                // real commit index, from which the follower learns how far it lags.
                 message.index = self.committed();
-                Lane::Control
+                Priority::Control
             }
-            _ => Lane::Control,
+            _ => Priority::Control,
         };
         let Some(body) = RaftBody::new(&message) else { return };
         let head = self.envelope(&to, message.term, Body::Raft(body));
         let data = message.entries.into_iter().map(|entry| entry.data);
-        shard.links.send_to(&to, lane, [head].into_iter().chain(data));
+        shard.links.send_to(&to, priority, [head].into_iter().chain(data));
     }
 
     /// Applies committed entries within the shard's budget.
@@ -204,6 +209,7 @@ impl Replica {
                 break;
             }
             let Some(entry) = self.committed_entry(index, shard)? else { break };
+            // The leader's partition already has the changes of its own entries.
             if is_own {
                 self.partition.commit(index);
                 self.speculative.take_if(|(last, _)| *last == index);
@@ -223,7 +229,7 @@ impl Replica {
         Ok(())
     }
 
-    /// `None` while it is being read.
+    /// The committed entry at `index`, or `None` while it is being read from the WAL.
     fn committed_entry(&mut self, index: u64, shard: &Shard) -> Result<Option<Entry>, Failure> {
         let log = self.node.store();
         if self.replay.is_empty() {
@@ -280,7 +286,7 @@ impl Replica {
         let steps = if next.is_joint() || self.membership.is_joint() {
             vec![change]
         } else {
-            let single = |it| ConfChangeV2 { changes: vec![it].into(), ..Default::default() };
+            let single = |step| ConfChangeV2 { changes: vec![step].into(), ..Default::default() };
             change.changes.into_iter().map(single).collect()
         };
         for step in steps {
@@ -288,7 +294,7 @@ impl Replica {
         }
         self.membership = next;
         self.leadership.has_reached_target = false;
-        self.exports.retain(|export| self.membership.member(export.to.replica.0).is_some());
+        self.outgoing.retain(|transfer| self.membership.member(transfer.to.replica.0).is_some());
         if !self.is_alone() {
             self.partition.set_replicated(true);
         }
@@ -303,18 +309,21 @@ impl Replica {
         }
         // Dropping the entries that follow a snapshot would only start the next one. They are sent
         // after the transfer, so the higher limit stays until the cache has drained.
-        let (total, limit) = (shard.cache.total(), shard.limits.cache_bytes);
-        let is_raised = self.exports.iter().any(|export| !export.is_repair)
+        let total = shard.cache.total();
+        let limit = shard.limits.cache_bytes;
+        let is_raised = self.outgoing.iter().any(|transfer| !transfer.is_repair)
             || (self.leadership.is_cache_raised && total > limit);
         self.leadership.is_cache_raised = is_raised;
         let limit = if is_raised { limit * SNAPSHOT_CACHE_FACTOR } else { limit };
         let is_tight = total > limit / 2;
         let mut bytes_max = cached.saturating_sub(total.saturating_sub(limit));
         let index = if self.is_leader() {
-            let needy = self.others().filter(|it| !is_tight || !shard.links.peer(it).is_down);
+            let needy =
+                self.others().filter(|member| !is_tight || !shard.links.peer(member).is_down);
             needy.map(|member| self.needed_after(member)).min().unwrap_or(u64::MAX)
         } else {
-            // As the next leader, it could spare a follower that is slightly behind a snapshot.
+            // A follower keeps a small cache: as the next leader, it could then spare a replica
+            // that is slightly behind a snapshot.
             bytes_max = bytes_max.min(if is_tight { 0 } else { FOLLOWER_CACHE_BYTES });
             0
         };
@@ -324,7 +333,7 @@ impl Replica {
     /// The index after which a follower needs entries.
     fn needed_after(&self, member: &Member) -> u64 {
         let progress = self.node.raft.prs().get(member.replica.0);
-        progress.map_or(u64::MAX, |it| it.matched.max(it.pending_snapshot))
+        progress.map_or(u64::MAX, |progress| progress.matched.max(progress.pending_snapshot))
     }
 }
 

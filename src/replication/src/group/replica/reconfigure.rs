@@ -23,7 +23,7 @@ impl Replica {
             return;
         }
         if self.membership.is_joint() {
-            // Otherwise `advance_handover` finds a successor first.
+            // A leader that is being removed waits until `advance_handover` has found a successor.
             if self.membership.remains_voter(self.id()) {
                 self.propose_membership(&self.membership.leave_joint(), shard);
             }
@@ -50,16 +50,18 @@ impl Replica {
 
     /// The target, unless it is older than the membership, as it may be on a new leader.
     pub(super) fn current_target(&self) -> Option<&Target> {
-        self.target.as_ref().filter(|it| it.version >= self.membership.version)
+        self.target.as_ref().filter(|target| target.version >= self.membership.version)
     }
 
     /// The step that promotes the current learners of a growing group while another one is absent.
     /// Until then, writes would be acknowledged by fewer replicas than are available.
     fn partial_growth(&self, target: &Target, shard: &Shard) -> Option<Membership> {
-        let (voters, waiting): (Vec<Member>, Vec<Member>) = (target.voters.iter())
-            .partition(|it| self.membership.is_voter(it.replica.0) || self.is_current(it, shard));
+        let (voters, waiting): (Vec<Member>, Vec<Member>) =
+            (target.voters.iter()).partition(|voter| {
+                self.membership.is_voter(voter.replica.0) || self.is_current(voter, shard)
+            });
         let removes_none = self.membership.voters().all(|voter| voters.contains(voter));
-        if !removes_none || !waiting.iter().any(|it| self.is_absent(it, shard)) {
+        if !removes_none || !waiting.iter().any(|voter| self.is_absent(voter, shard)) {
             return None;
         }
         let learners = [waiting, target.learners.clone()].concat();
@@ -72,8 +74,9 @@ impl Replica {
 
     /// Whether the group stays available under `next`.
     fn is_ready_for(&self, next: &Membership, shard: &Shard) -> bool {
-        let is_current = |it: &Member| it.replica.0 == self.id() || self.is_current(it, shard);
-        let mut promoted = next.voters().filter(|it| !self.membership.is_voter(it.replica.0));
+        let is_current =
+            |voter: &Member| voter.replica.0 == self.id() || self.is_current(voter, shard);
+        let mut promoted = next.voters().filter(|voter| !self.membership.is_voter(voter.replica.0));
         next.is_valid()
             && (!next.is_joint() || (promoted.all(is_current) && next.has_quorum(is_current)))
     }

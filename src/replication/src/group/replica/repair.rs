@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Replica;
-use super::import::REPAIR_SILENT_TICKS;
+use super::receive_snapshot::REPAIR_SILENT_TICKS;
 use crate::group::shard::Shard;
 use crate::group::{Event, Member, ReplicaId};
 
@@ -63,7 +63,7 @@ impl Replica {
         if ranges.is_empty() {
             return false;
         }
-        let Some(repair) = self.repair.as_ref().filter(|it| it.covers(&ranges)) else {
+        let Some(repair) = self.repair.as_ref().filter(|repair| repair.covers(&ranges)) else {
             return true;
         };
         let target = self.current_target();
@@ -73,7 +73,10 @@ impl Replica {
                 && target.is_none_or(|target| target.voters.contains(member));
             (is_permanent || repair.idle_ticks < IDLE_TICKS_MAX)
                 && !repair.exhausted.contains(&member.replica)
-                && !self.exports.iter().any(|it| it.to == *member && !it.is_repair)
+                && !self
+                    .outgoing
+                    .iter()
+                    .any(|outgoing| outgoing.to == *member && !outgoing.is_repair)
         })
     }
 
@@ -86,7 +89,7 @@ impl Replica {
         }
         let mut repair = self.repair.take().unwrap_or_default();
         if !repair.covers(&ranges) {
-            self.import = None;
+            self.incoming = None;
             *repair = Repair { ranges, ..Repair::default() };
         }
         if !self.others().all(|member| repair.exhausted.contains(&member.replica)) {
@@ -102,17 +105,17 @@ impl Replica {
     pub(super) fn request_repair(&mut self, shard: &mut Shard) {
         let Some(mut repair) = self.repair.take() else { return };
         let candidates: Vec<Member> = (self.others().copied())
-            .filter(|it| repair.cursor(it) != SEARCHED && !shard.links.peer(it).is_down)
+            .filter(|member| repair.cursor(member) != SEARCHED && !shard.links.peer(member).is_down)
             .collect();
         if !candidates.is_empty() {
             repair.attempts += 1;
             let peer = candidates[repair.attempts % candidates.len()];
             // The ranges after the cursor may have been removed or repaired meanwhile.
-            let import = self.partition.begin_repair(repair.cursor(&peer));
-            if let Some(import) = import.or_else(|| self.partition.begin_repair(0)) {
-                (repair.requested, repair.next_page) =
-                    (self.unrepaired_ranges(), import.next_page());
-                self.request(peer, import, true, shard);
+            let receiver = self.partition.begin_repair(repair.cursor(&peer));
+            if let Some(receiver) = receiver.or_else(|| self.partition.begin_repair(0)) {
+                repair.requested = self.unrepaired_ranges();
+                repair.next_page = receiver.next_page();
+                self.request(peer, receiver, true, shard);
             }
         }
         self.repair = Some(repair);
@@ -134,7 +137,8 @@ impl Replica {
         }
     }
 
-    /// A page of ranges is requested again until the peer has nothing more for it.
+    /// Ends one repair transfer. A page of ranges is requested again until the peer has nothing
+    /// more for it.
     pub(super) fn finish_repair(&mut self, peer: &Member, shard: &mut Shard) {
         let remaining = self.unrepaired_ranges();
         match &mut self.repair {
@@ -153,7 +157,9 @@ impl Replica {
 
 /// Whether one of `ranges` includes all of `range`.
 fn contains(ranges: &[(u64, u64)], range: (u64, u64)) -> bool {
-    ranges.get(ranges.partition_point(|it| it.1 < range.1)).is_some_and(|it| it.0 <= range.0)
+    ranges
+        .get(ranges.partition_point(|&(_, last)| last < range.1))
+        .is_some_and(|&(first, _)| first <= range.0)
 }
 
 /// The cursor of a peer that has been searched to the end.

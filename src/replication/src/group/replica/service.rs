@@ -53,7 +53,8 @@ impl Replica {
     }
 
     pub(in crate::group) fn is_congested(&self, shard: &Shard) -> bool {
-        let (bytes, limit) = (self.partition.uncommitted_bytes(), shard.limits.backlog_bytes);
+        let bytes = self.partition.uncommitted_bytes();
+        let limit = shard.limits.backlog_bytes;
         bytes > limit / 4 || (bytes > 0 && shard.backlog.total() > limit)
     }
 
@@ -79,7 +80,7 @@ impl Replica {
             (Service::Idle, None) if self.can_serve(shard) => {
                 self.service = Service::Serving;
                 if self.partition.is_damaged() {
-                    // It was forced. Clients may have seen sequences that it has forgotten.
+                    // The replica was forced. Clients may have seen sequences that it has forgotten.
                     self.partition.accept_damage();
                     self.append_changes(shard);
                 }
@@ -109,7 +110,8 @@ impl Replica {
         }
     }
 
-    /// A leader's log ends with an entry of its own term, so everything earlier is applied.
+    /// Whether the host may start to serve. A leader's log ends with an entry of its own term, so
+    /// once that entry is applied, everything earlier is too.
     fn can_serve(&self, shard: &Shard) -> bool {
         // A restart forgets the commit index. If the disk fails before the new term's first entry
         // is durable, the known committed state may lack acknowledged writes, and is not served.
@@ -122,13 +124,15 @@ impl Replica {
             && !self.partition.is_applying()
     }
 
-    /// The only member of a group keeps serving reads after its disk has failed.
+    /// Whether the replica may only serve reads. The only member of a group keeps doing so after
+    /// its disk has failed.
     pub(super) fn is_read_only(&self, shard: &Shard) -> bool {
         self.is_alone() && self.health(shard) == DiskHealth::Failed
     }
 
     fn advance_reads(&mut self, shard: &mut Shard) {
-        let (group, reads) = (self.group(), &mut self.reads);
+        let group = self.group();
+        let reads = &mut self.reads;
         if reads.confirmed > reads.reported {
             reads.reported = reads.confirmed;
             shard.events.push_back(Event::ReadConfirmed(group, reads.confirmed));
@@ -183,7 +187,8 @@ impl Replica {
         true
     }
 
-    /// Entries that remain in the log are applied like any others if they commit.
+    /// Discards the partition's uncommitted changes. Entries that remain in the log are applied
+    /// like any others if they commit.
     pub(super) fn roll_back(&mut self) {
         assert_eq!(self.service, Service::Idle, "the host must let go of the partition first");
         self.applied = self.partition.rollback();

@@ -1,4 +1,4 @@
-//! Monitoring.
+//! The status reports of a replica, for monitoring.
 
 use raft::StateRole;
 
@@ -59,7 +59,11 @@ impl Replica {
         } else {
             let progress = self.progress(member).filter(|_| self.is_leader());
             let current = self.is_leader() && self.is_current(member, shard);
-            (progress.map_or(0, |it| it.matched), current, shard.links.peer(member).last_contact)
+            (
+                progress.map_or(0, |progress| progress.matched),
+                current,
+                shard.links.peer(member).last_contact,
+            )
         };
         let voter = self.membership.is_voter(member.replica.0);
         let silence = last_contact.map(|at| shard.now.since(at));

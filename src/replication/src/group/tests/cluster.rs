@@ -72,7 +72,7 @@ impl Cluster {
 
     /// Creates a group whose first server is the preferred leader.
     pub(super) fn create(&mut self, servers: &[usize], is_durable: bool) -> usize {
-        let founders: Vec<Member> = servers.iter().map(|it| self.new_member(*it)).collect();
+        let founders: Vec<Member> = servers.iter().map(|server| self.new_member(*server)).collect();
         self.groups.push(Group {
             is_durable,
             model: Model::default(),
@@ -123,7 +123,8 @@ impl Cluster {
         state.epoch += 1;
         state.model.forget_history();
         state.members.retain(|server, _| *server == survivor);
-        let (member, epoch) = (state.members[&survivor], state.epoch);
+        let member = state.members[&survivor];
+        let epoch = state.epoch;
         self.process(survivor).groups.force(id(group), member.replica, epoch);
         self.process(survivor).services.remove(&id(group));
         self.reassign(group);
@@ -151,7 +152,8 @@ impl Cluster {
     }
 
     pub(super) fn boot(&mut self, server: usize) {
-        let (limits, seed) = (self.limits.clone(), self.rng.u64(..));
+        let limits = self.limits.clone();
+        let seed = self.rng.u64(..);
         self.servers[server].boot(node(server), limits, self.is_tiny, seed, self.now);
         (0..self.groups.len()).for_each(|group| self.reconcile(group));
     }
@@ -167,7 +169,7 @@ impl Cluster {
 
     /// Reports to the other servers that their connections to `server` have closed.
     pub(super) fn disconnect(&mut self, server: usize) {
-        for process in self.servers.iter_mut().filter_map(|it| it.process.as_mut()) {
+        for process in self.servers.iter_mut().filter_map(|server| server.process.as_mut()) {
             process.groups.on_disconnect(node(server));
         }
     }
@@ -197,7 +199,9 @@ impl Cluster {
     pub(super) fn serving(&self, group: usize) -> Vec<usize> {
         let serves = |server: &usize| {
             let process = self.servers[*server].process.as_ref();
-            process.and_then(|it| it.services.get(&id(group))).is_some_and(|it| !it.is_draining)
+            process
+                .and_then(|process| process.services.get(&id(group)))
+                .is_some_and(|service| !service.is_draining)
         };
         (0..self.servers.len()).filter(serves).collect()
     }
@@ -245,7 +249,8 @@ impl Cluster {
     /// Returns the simulated time that it took, in milliseconds.
     #[track_caller]
     pub(super) fn run_until(&mut self, is_done: impl Fn(&Self) -> bool) -> u128 {
-        let (start, end) = (self.now, self.now + Duration::from_secs(60));
+        let start = self.now;
+        let end = self.now + Duration::from_secs(60);
         while !is_done(self) {
             assert!(self.step(end), "timed out:\n{}", self.describe());
         }
@@ -257,7 +262,9 @@ impl Cluster {
         for (group, state) in self.groups.iter().enumerate().take(8) {
             lines.push(format!("group {group}: stable {}, {:?}", state.is_stable, state.target));
             for server in 0..self.servers.len() {
-                lines.extend(self.status(server, group).map(|it| format!("  {server}: {it:?}")));
+                lines.extend(
+                    self.status(server, group).map(|status| format!("  {server}: {status:?}")),
+                );
             }
         }
         lines.join("\n")
@@ -269,7 +276,8 @@ impl Cluster {
         let next = servers.chain(self.network.next_deadline()).min().unwrap_or(Time::MAX);
         self.now = next.max(self.now + TURN).min(end).max(self.now);
         while let Some((_, to, frame)) = self.network.receive(self.now) {
-            let server = usize::try_from(to.node.0).ok().and_then(|it| self.servers.get_mut(it));
+            let server =
+                usize::try_from(to.node.0).ok().and_then(|index| self.servers.get_mut(index));
             if let Some(process) = server.and_then(|server| server.process.as_mut()) {
                 process.inbox.push(frame);
             }
@@ -306,7 +314,7 @@ impl Cluster {
                 Some(Event::Committed(group)) => self.acknowledge(server, group),
                 Some(Event::ReadConfirmed(group, number)) => {
                     let Some(service) = process.services.get_mut(&group) else { continue };
-                    let count = service.reads.partition_point(|it| it.0 <= number);
+                    let count = service.reads.partition_point(|read| read.0 <= number);
                     for (_, is_fresh) in service.reads.drain(..count) {
                         assert!(is_fresh, "a stale read was confirmed");
                         self.confirmed_reads += 1;
@@ -321,7 +329,7 @@ impl Cluster {
         let process = self.servers[server].process.as_mut().unwrap();
         let Some(service) = process.services.get_mut(&group) else { return };
         let committed = process.partitions[&group].committed_ticket();
-        let count = service.writes.partition_point(|it| it.0 <= committed);
+        let count = service.writes.partition_point(|write| write.0 <= committed);
         for (_, version) in service.writes.drain(..count) {
             self.groups[index(group)].model.acknowledge(version);
         }
@@ -341,7 +349,9 @@ impl Cluster {
             Event::TargetReached(group) => {
                 let state = &mut self.groups[index(group)];
                 let Target { voters, learners, .. } = &state.target;
-                state.members.retain(|_, it| voters.contains(it) || learners.contains(it));
+                state
+                    .members
+                    .retain(|_, member| voters.contains(member) || learners.contains(member));
                 state.is_stable = true;
                 self.reconcile(index(group));
             }
@@ -387,9 +397,12 @@ impl Cluster {
     }
 
     fn is_settled(&self, group: usize) -> bool {
-        let (state, serving) = (&self.groups[group], self.serving(group));
+        let state = &self.groups[group];
+        let serving = self.serving(group);
         let &[leader] = &serving[..] else { return false };
-        let Some(last) = self.status(leader, group).map(|it| it.last_index) else { return false };
+        let Some(last) = self.status(leader, group).map(|status| status.last_index) else {
+            return false;
+        };
         let is_complete = |server: &usize| {
             self.status(*server, group).is_none_or(|status| {
                 let partition = self.partition(*server, group);

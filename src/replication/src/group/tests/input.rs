@@ -6,7 +6,7 @@ use storage::Entry;
 
 use super::cluster::{Cluster, id, node};
 use super::scenarios::cluster;
-use crate::group::frame::{Header, Lane, Queue, Reassembly};
+use crate::group::frame::{Header, Priority, Queue, Reassembly};
 use crate::group::wire::{Body, Envelope, RaftBody, Transfer};
 use crate::group::{Address, DiskHealth, Event, Failure, ReplicaId, log};
 use crate::sim::for_each_seed;
@@ -40,7 +40,8 @@ fn proposals_have_no_encoding() {
 fn an_invalid_entry_stops_the_replica() {
     let mut cluster = cluster(0, 1, false, true);
     let status = cluster.status(1, 0).unwrap();
-    let (index, term) = (status.last_index, status.term);
+    let index = status.last_index;
+    let term = status.term;
     let msg_type = MessageType::MsgAppend;
     let mut message =
         Message { msg_type, index, log_term: term, commit: index + 1, ..Message::default() };
@@ -59,12 +60,13 @@ fn an_invalid_entry_stops_the_replica() {
 #[test]
 fn messages_are_fragmented_and_keep_their_order() {
     let sent = [Bytes::from(vec![7; 100_000]), Bytes::new(), Bytes::from_static(b"x")];
-    let (mut queue, mut reassembly) = (Queue::default(), Reassembly::default());
+    let mut queue = Queue::default();
+    let mut reassembly = Reassembly::default();
     sent.iter().for_each(|message| queue.push([message.clone()]));
     let mut received = Vec::new();
     while !queue.is_empty() {
         let mut frame = Vec::new();
-        queue.fill(Lane::Entries, &mut frame, 1000);
+        queue.fill(Priority::Entries, &mut frame, 1000);
         assert!(frame.len() <= 1000);
         reassembly.parse(frame.into(), &mut received);
     }
@@ -73,7 +75,8 @@ fn messages_are_fragmented_and_keep_their_order() {
 
 /// Delivers a frame and all that follow from it, without the checks of the model.
 fn exchange(cluster: &mut Cluster, server: usize, frame: Bytes) -> Vec<Event> {
-    let (now, mut events) = (cluster.now, Vec::new());
+    let now = cluster.now;
+    let mut events = Vec::new();
     let mut frames = vec![(Address { node: node(server), shard: 0 }, frame)];
     for _ in 0..4 {
         for (to, frame) in std::mem::take(&mut frames) {
@@ -111,14 +114,18 @@ fn random_frame(rng: &mut fastrand::Rng, cluster: &Cluster, server: usize) -> Ve
         MsgTimeoutNow,
     ];
     let mut message = Message { msg_type: kinds[rng.usize(..kinds.len())], ..Message::default() };
-    (message.index, message.log_term) = (near(rng, status.last_index), near(rng, status.last_term));
-    (message.commit, message.commit_term) =
-        (near(rng, status.commit) / rng.u64(1..4), near(rng, status.term));
-    (message.reject, message.reject_hint) = (rng.bool(), near(rng, status.last_index));
+    message.index = near(rng, status.last_index);
+    message.log_term = near(rng, status.last_term);
+    message.commit = near(rng, status.commit) / rng.u64(1..4);
+    message.commit_term = near(rng, status.term);
+    message.reject = rng.bool();
+    message.reject_hint = near(rng, status.last_index);
     let metadata = message.mut_snapshot().mut_metadata();
-    (metadata.index, metadata.term) = (near(rng, status.last_index), near(rng, status.term));
+    metadata.index = near(rng, status.last_index);
+    metadata.term = near(rng, status.term);
     for _ in 0..rng.u32(..3) {
-        let (term, kind) = (near(rng, status.term), u8::from(rng.u32(..30) == 0));
+        let term = near(rng, status.term);
+        let kind = u8::from(rng.u32(..30) == 0);
         message.entries.push(log::to_raft(Entry { index: 0, term, kind, data: Bytes::new() }));
     }
     let index = near(rng, status.last_index);
@@ -145,10 +152,12 @@ fn frame(from: u64, to: u64, term: u64, body: Body, payload: Bytes) -> Vec<u8> {
         is_leaving: false,
         wants_heartbeats: false,
     };
-    let (from, to) = (ReplicaId(from), ReplicaId(to));
+    let from = ReplicaId(from);
+    let to = ReplicaId(to);
     let envelope = Envelope { group: id(0), epoch: 0, to, from, partition: 0, term, body };
-    let (mut queue, mut frame) = (Queue::default(), header.encode(0));
+    let mut queue = Queue::default();
+    let mut frame = header.encode(0);
     queue.push([envelope.encode(), payload]);
-    queue.fill(Lane::Control, &mut frame, 1 << 20);
+    queue.fill(Priority::Control, &mut frame, 1 << 20);
     frame
 }

@@ -34,11 +34,14 @@ impl Model {
         bytes: usize,
         messages_max: usize,
     ) -> usize {
-        let (id, parent) = (self.versions.len(), version_of(partition));
-        let mut version = parent.map(|it| self.versions[it].clone()).unwrap_or_default();
-        (version.parent, version.depth) = (parent, version.depth + 1);
+        let id = self.versions.len();
+        let parent = version_of(partition);
+        let mut version = parent.map(|parent| self.versions[parent].clone()).unwrap_or_default();
+        version.parent = parent;
+        version.depth += 1;
         let seq = version.depth as u64;
-        let (subject, body) = (format!("s.{}", id % 7), &body(id, bytes));
+        let subject = format!("s.{}", id % 7);
+        let body = &body(id, bytes);
         let subject = subject.as_bytes();
         partition.append(Message {
             seq,
@@ -94,7 +97,8 @@ impl Model {
     /// Returns false if the partition has lost messages.
     pub(super) fn check_messages(&self, partition: &Partition) -> bool {
         let Some(id) = version_of(partition) else { return true };
-        let (expected, mut found) = (&self.versions[id].messages, Vec::new());
+        let expected = &self.versions[id].messages;
+        let mut found = Vec::new();
         for (seq, (id, bytes)) in expected {
             if !blocking(|| partition.read_body(*seq, &mut found)) {
                 assert!(!partition.lost().is_empty(), "message {seq} is missing");

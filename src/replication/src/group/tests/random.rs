@@ -76,7 +76,8 @@ fn use_groups(cluster: &mut Cluster) {
 }
 
 fn inject_fault(cluster: &mut Cluster) {
-    let (group, other) = (cluster.rng.usize(..GROUPS), cluster.rng.usize(..SERVERS));
+    let group = cluster.rng.usize(..GROUPS);
+    let other = cluster.rng.usize(..SERVERS);
     let leader = cluster.serving(group).pop().filter(|_| cluster.rng.bool());
     let server = leader.unwrap_or_else(|| cluster.rng.usize(..SERVERS));
     let is_up = cluster.servers[server].process.is_some();
@@ -89,7 +90,7 @@ fn inject_fault(cluster: &mut Cluster) {
             (0..SERVERS).for_each(|server| cluster.boot(server));
         }
         6 => cluster.isolate(server),
-        7 => (0..SERVERS).for_each(|it| cluster.network.cut(node(it), node(server))),
+        7 => (0..SERVERS).for_each(|other| cluster.network.cut(node(other), node(server))),
         8 => cluster.network.cut(node(server), node(other)),
         9 => cluster.network.loss = cluster.rng.u32(..200),
         10 => {
@@ -140,8 +141,9 @@ fn crash(cluster: &mut Cluster, server: usize) {
         cluster.boot(server);
     }
     for group in lost {
-        let is_intact = |it: &usize| {
-            cluster.status(*it, group).is_some() && !cluster.partition(*it, group).is_importing()
+        let is_intact = |server: &usize| {
+            cluster.status(*server, group).is_some()
+                && !cluster.partition(*server, group).has_partial_snapshot()
         };
         let survivor = (0..SERVERS).find(is_intact).unwrap();
         cluster.force(group, survivor);
@@ -151,7 +153,8 @@ fn crash(cluster: &mut Cluster, server: usize) {
 fn heal(cluster: &mut Cluster) {
     cluster.network.heal();
     for server in 0..SERVERS {
-        (cluster.servers[server].drive.is_stalled, cluster.servers[server].health) = (false, None);
+        cluster.servers[server].drive.is_stalled = false;
+        cluster.servers[server].health = None;
         cluster.servers[server].drive.disk.set_free_space(None);
         if cluster.servers[server].has_disk_errors {
             cluster.crash(server, true);
@@ -168,17 +171,20 @@ fn expect_progress(cluster: &mut Cluster, group: usize) {
     cluster.settle(group);
     cluster.run(5000);
     cluster.settle(group);
-    let (writes, reads) = (cluster.groups[group].model.acknowledged, cluster.confirmed_reads);
+    let writes = cluster.groups[group].model.acknowledged;
+    let reads = cluster.confirmed_reads;
     cluster.write(group, 10);
     cluster.read(group);
     let is_sole_voter = cluster.groups[group].target.voters.len() == 1;
-    cluster.run_until(|it| {
-        it.groups[group].model.acknowledged > writes
-            && (is_sole_voter || it.confirmed_reads > reads)
+    cluster.run_until(|cluster| {
+        cluster.groups[group].model.acknowledged > writes
+            && (is_sole_voter || cluster.confirmed_reads > reads)
     });
     cluster.settle(group);
-    let sleeps = |it: &Cluster, server| it.status(server, group).is_none_or(|it| it.hibernating);
-    cluster.run_until(|it| (0..SERVERS).all(|server| sleeps(it, server)));
+    let sleeps = |cluster: &Cluster, server| {
+        cluster.status(server, group).is_none_or(|status| status.hibernating)
+    };
+    cluster.run_until(|cluster| (0..SERVERS).all(|server| sleeps(cluster, server)));
 }
 
 fn pick(cluster: &mut Cluster, count: usize) -> Vec<usize> {

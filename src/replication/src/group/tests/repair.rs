@@ -81,9 +81,9 @@ fn a_repair_does_not_wait_for_a_replica_that_gets_no_entries() {
         while !is_intact(&cluster) {
             cluster.process(0);
             cluster.run(10);
-            cluster.run_until(|it| it.partition(0, 0).lost().is_empty());
+            cluster.run_until(|cluster| cluster.partition(0, 0).lost().is_empty());
         }
-        cluster.run_until(|it| it.serving(0) == [0]);
+        cluster.run_until(|cluster| cluster.serving(0) == [0]);
     }
 }
 
@@ -105,7 +105,7 @@ fn a_scale_down_waits_for_the_repair_of_the_leader() {
     cluster.network.bytes_per_second = 20_000;
     (1..=20).for_each(|seq| _ = can_read(&cluster, seq));
     cluster.assign(0, &[0], &[]);
-    cluster.run_until(|it| it.groups[0].is_stable);
+    cluster.run_until(|cluster| cluster.groups[0].is_stable);
     assert_eq!(cluster.partition(0, 0).lost(), []);
 }
 
@@ -127,8 +127,8 @@ fn a_repair_does_not_wait_for_the_snapshots_of_other_groups() {
     damage_segments(&cluster, 0, 0);
     assert!(!is_intact(&cluster));
     cluster.process(0);
-    assert!(cluster.run_until(|it| it.partition(0, 0).lost().is_empty()) < 2000);
-    assert!([1, 2].into_iter().all(|group| cluster.partition(2, group).is_importing()));
+    assert!(cluster.run_until(|cluster| cluster.partition(0, 0).lost().is_empty()) < 2000);
+    assert!([1, 2].into_iter().all(|group| cluster.partition(2, group).has_partial_snapshot()));
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_peer_that_lacked_a_range_is_tried_again() {
     cluster.network.cut(node(0), node(2));
     cluster.network.cut(node(2), node(0));
     cluster.boot(2);
-    cluster.run_until(|it| it.partition(0, 0).lost().is_empty());
+    cluster.run_until(|cluster| cluster.partition(0, 0).lost().is_empty());
 }
 
 /// A group whose leader, server 0, has lost a range in which server 1 has missed removals. Server 1
@@ -188,7 +188,7 @@ fn a_stale_replica_is_the_last_resort_of_a_repair() {
     let mut cluster = cluster_with_damage_and_a_stale_replica();
     assert_eq!(cluster.serving(0), []);
     cluster.assign(0, &[0, 1], &[]);
-    cluster.run_until(|it| it.serving(0).len() == 1 && it.groups[0].is_stable);
+    cluster.run_until(|cluster| cluster.serving(0).len() == 1 && cluster.groups[0].is_stable);
     cluster.run(1000);
     assert_eq!(cluster.partition(0, 0).totals(), cluster.partition(1, 0).totals());
     assert!(cluster.partition(0, 0).totals().messages >= 224);
@@ -206,7 +206,7 @@ fn cluster_with_many_lost_ranges(last: [usize; 2]) -> Cluster {
         let disk = &cluster.servers[server].drive.disk;
         let mut bodies: BTreeSet<_> = (0..last).step_by(2).map(|id| body(id, 8)).collect();
         let files = disk.files().into_iter();
-        for (path, _) in files.filter(|it| it.0.extension() == Some("seg".as_ref())) {
+        for (path, _) in files.filter(|file| file.0.extension() == Some("seg".as_ref())) {
             let content = disk.content(&path);
             let found = content.windows(8).enumerate().filter(|(_, word)| bodies.remove(*word));
             found.for_each(|(at, _)| disk.damage(&path, at));

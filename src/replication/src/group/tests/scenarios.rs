@@ -26,7 +26,7 @@ pub(super) fn cluster(seed: u64, groups: usize, is_durable: bool, is_tiny: bool)
 pub(super) fn commit(cluster: &mut Cluster, group: usize, bytes: usize) -> u128 {
     let before = cluster.groups[group].model.acknowledged;
     cluster.write(group, bytes);
-    cluster.run_until(|it| it.groups[group].model.acknowledged > before)
+    cluster.run_until(|cluster| cluster.groups[group].model.acknowledged > before)
 }
 
 pub(super) fn count(cluster: &Cluster, matches: impl Fn(&Event) -> bool) -> usize {
@@ -53,7 +53,7 @@ fn a_sole_durable_voter_serves_at_once_after_a_restart() {
     commit(&mut cluster, 0, 10);
     cluster.crash(0, true);
     cluster.boot(0);
-    assert!(cluster.run_until(|it| it.serving(0) == [0]) < 45);
+    assert!(cluster.run_until(|cluster| cluster.serving(0) == [0]) < 45);
     cluster.settle(0);
 }
 
@@ -80,7 +80,8 @@ fn failover_is_fast_and_spreads_the_leaders() {
                 cluster.run(1);
                 cluster.disconnect(0);
             }
-            let millis = cluster.run_until(|it| (0..100).all(|group| it.serving(group).len() == 1));
+            let millis = cluster
+                .run_until(|cluster| (0..100).all(|group| cluster.serving(group).len() == 1));
             assert!(millis < limit, "{millis} ms with hint {has_hint}");
             let led = (0..100).filter(|group| cluster.serving(*group) == [1]).count();
             assert!((20..80).contains(&led), "{led} with hint {has_hint}");
@@ -95,10 +96,11 @@ fn idle_groups_cost_no_traffic_and_reads_no_writes() {
     let bytes = cluster.network.sent_bytes;
     cluster.run(1000);
     assert!(cluster.network.sent_bytes - bytes < 2000);
-    let writes = |it: &Cluster| ALL.map(|server| it.servers[server].drive.disk.counts().mutations);
+    let writes =
+        |cluster: &Cluster| ALL.map(|server| cluster.servers[server].drive.disk.counts().mutations);
     let before = writes(&cluster);
     cluster.read(7);
-    assert!(cluster.run_until(|it| it.confirmed_reads == 1) < 2);
+    assert!(cluster.run_until(|cluster| cluster.confirmed_reads == 1) < 2);
     cluster.run(3000);
     assert_eq!(writes(&cluster), before);
     assert!(ALL.iter().all(|server| cluster.status(*server, 7).unwrap().hibernating));
@@ -128,8 +130,8 @@ fn a_hibernating_leader_that_is_cut_off_stops_serving() {
         } else {
             cluster.isolate(0);
         }
-        assert!(cluster.run_until(|it| matches!(it.serving(0)[..], [1 | 2])) < 2000);
-        cluster.run_until(|it| it.events.contains(&(0, Event::QuorumLost(id(0)))));
+        assert!(cluster.run_until(|cluster| matches!(cluster.serving(0)[..], [1 | 2])) < 2000);
+        cluster.run_until(|cluster| cluster.events.contains(&(0, Event::QuorumLost(id(0)))));
     }
 }
 
@@ -149,10 +151,13 @@ fn a_shutdown_drains_and_transfers_leadership() {
     let mut cluster = cluster(0, 5, true, false);
     (0..5).for_each(|group| cluster.write(group, 10));
     cluster.process(0).groups.shut_down();
-    let is_done = |it: &Cluster| it.servers[0].process.as_ref().unwrap().groups.is_shut_down();
+    let is_done =
+        |cluster: &Cluster| cluster.servers[0].process.as_ref().unwrap().groups.is_shut_down();
     assert!(cluster.run_until(is_done) < 50);
     cluster.crash(0, false);
-    assert!(cluster.run_until(|it| (0..5).all(|group| it.serving(group).len() == 1)) < 50);
+    assert!(
+        cluster.run_until(|cluster| (0..5).all(|group| cluster.serving(group).len() == 1)) < 50
+    );
     assert!(cluster.groups.iter().all(|group| group.model.acknowledged == 1));
 }
 
@@ -164,7 +169,8 @@ fn a_leader_with_a_bad_disk_hands_over() {
         cluster.servers[0].health = health;
         cluster.servers[0].drive.is_stalled = health != Some(DiskHealth::Full);
         cluster.write(0, 10);
-        cluster.run_until(|it| (0..2).all(|group| matches!(it.serving(group)[..], [1 | 2])));
+        cluster
+            .run_until(|cluster| (0..2).all(|group| matches!(cluster.serving(group)[..], [1 | 2])));
         let last_index = cluster.status(0, 0).unwrap().last_index;
         commit(&mut cluster, 0, 10);
         cluster.run(100);
@@ -196,7 +202,8 @@ fn full_disks_still_elect_a_leader_and_commit() {
 #[test]
 fn a_leader_reports_when_its_quorum_needs_a_full_disk() {
     let mut cluster = cluster(0, 1, true, false);
-    let (full, ok) = (Some(DiskHealth::Full), None);
+    let full = Some(DiskHealth::Full);
+    let ok = None;
     for (server, health, changes) in [(1, full, 0), (2, full, 1), (1, ok, 2)] {
         cluster.servers[server].health = health;
         cluster.run(3000);
@@ -223,7 +230,8 @@ fn a_replica_catches_up_over_a_slow_link_under_load() {
         cluster.run(3000);
         cluster.network.heal();
         cluster.network.bytes_per_second = 100_000;
-        let (start, bytes) = (cluster.now, cluster.network.sent_bytes);
+        let start = cluster.now;
+        let bytes = cluster.network.sent_bytes;
         cluster.run(500);
         assert!(!cluster.status(2, 0).unwrap().current);
         while !cluster.status(2, 0).unwrap().current {
@@ -247,16 +255,19 @@ fn the_entries_that_follow_a_snapshot_stay_cached_up_to_four_times_the_limit() {
         cluster.run(3000);
         cluster.network.heal();
         cluster.network.bytes_per_second = 100_000;
-        let applied = |it: &Cluster, server| it.status(server, 0).unwrap().applied;
-        let is_importing = |it: &Cluster| it.partition(2, 0).is_importing();
+        let applied = |cluster: &Cluster, server| cluster.status(server, 0).unwrap().applied;
+        let has_partial_snapshot =
+            |cluster: &Cluster| cluster.partition(2, 0).has_partial_snapshot();
         let snapshot = applied(&cluster, 0);
-        cluster.run_until(is_importing);
+        cluster.run_until(has_partial_snapshot);
         cluster.run(500);
         (0..writes).for_each(|_| _ = commit(&mut cluster, 0, 4000));
-        assert!(is_importing(&cluster));
-        cluster.run_until(|it| applied(it, 2) >= snapshot);
-        cluster.run_until(|it| is_importing(it) || applied(it, 2) == applied(it, 0));
-        assert_eq!(is_importing(&cluster), needs_another, "{writes} writes");
+        assert!(has_partial_snapshot(&cluster));
+        cluster.run_until(|cluster| applied(cluster, 2) >= snapshot);
+        cluster.run_until(|cluster| {
+            has_partial_snapshot(cluster) || applied(cluster, 2) == applied(cluster, 0)
+        });
+        assert_eq!(has_partial_snapshot(&cluster), needs_another, "{writes} writes");
         cluster.settle(0);
     }
 }
@@ -338,16 +349,19 @@ fn a_damaged_wal_costs_a_replica_its_id_and_reuses_no_sequence() {
         let body = body(8, 8);
         for (path, _) in disk.files() {
             // Both groups have written this body.
-            for (at, _) in disk.content(&path).windows(8).enumerate().filter(|it| it.1 == body) {
+            for (at, _) in
+                disk.content(&path).windows(8).enumerate().filter(|(_, window)| *window == body)
+            {
                 disk.damage(&path, at);
             }
         }
         cluster.boot(0);
-        cluster.run_until(|it| count(it, |event| matches!(event, Event::Failed(..))) == 2);
+        cluster
+            .run_until(|cluster| count(cluster, |event| matches!(event, Event::Failed(..))) == 2);
         cluster.settle(0);
         assert_eq!(cluster.partition(0, 0).totals().messages, 20);
         assert!(!cluster.partition(0, 0).is_damaged());
-        cluster.run_until(|it| it.events.contains(&(0, Event::DataLost(id(1)))));
+        cluster.run_until(|cluster| cluster.events.contains(&(0, Event::DataLost(id(1)))));
         assert!(cluster.partition(0, 1).totals().last_seq >= 20);
     });
 }
@@ -369,12 +383,13 @@ fn a_sole_member_serves_committed_messages_after_its_disk_fails() {
 #[test]
 fn nothing_commits_before_a_follower_has_persisted_it() {
     let mut cluster = cluster(0, 1, true, false);
-    (cluster.servers[1].drive.is_stalled, cluster.servers[2].drive.is_stalled) = (true, true);
+    cluster.servers[1].drive.is_stalled = true;
+    cluster.servers[2].drive.is_stalled = true;
     cluster.write(0, 10);
     cluster.run(10_000);
     assert_eq!(cluster.groups[0].model.acknowledged, 0);
     cluster.servers[2].drive.is_stalled = false;
-    cluster.run_until(|it| it.groups[0].model.acknowledged == 1);
+    cluster.run_until(|cluster| cluster.groups[0].model.acknowledged == 1);
 }
 
 #[test]

@@ -114,7 +114,8 @@ impl Server {
 
     pub(super) fn end_turn(&mut self, now: Time) -> Vec<(Address, Bytes)> {
         let process = self.process.as_mut().unwrap();
-        let (mut ops, mut frames) = (Vec::new(), Vec::new());
+        let mut ops = Vec::new();
+        let mut frames = Vec::new();
         process.store.end_turn(now);
         process.store.take_ops(now, &mut ops);
         for (token, op) in ops {

@@ -77,9 +77,11 @@ impl Metadata {
         if self.is_dirty {
             return Some(Time::ZERO);
         }
-        let leadership =
-            self.leadership.as_ref().filter(|it| !it.is_draining && self.table.is_loaded());
-        let controller = leadership.and_then(|it| it.controller.next_deadline());
+        let leadership = self
+            .leadership
+            .as_ref()
+            .filter(|leadership| !leadership.is_draining && self.table.is_loaded());
+        let controller = leadership.and_then(|leadership| leadership.controller.next_deadline());
         controller.into_iter().chain(shard.options.clustered.then_some(self.next_heartbeat)).min()
     }
 
@@ -116,7 +118,7 @@ impl Metadata {
             }
             group::Event::Stopped(_) => self.stop_leading(shard),
             group::Event::Draining(_) => {
-                self.leadership.iter_mut().for_each(|it| it.is_draining = true)
+                self.leadership.iter_mut().for_each(|leadership| leadership.is_draining = true)
             }
             group::Event::ReadConfirmed(_, read) if self.is_leader() => {
                 shard.events.push(Event::CatalogReadConfirmed(read));
@@ -155,7 +157,10 @@ impl Metadata {
         shard: &mut Shard,
         run: impl FnOnce(&mut Controller<'_>) -> Result<T, Error>,
     ) -> Result<(T, Ticket), Error> {
-        let leadership = self.leadership.as_mut().filter(|it| it.is_announced && !it.is_draining);
+        let leadership = self
+            .leadership
+            .as_mut()
+            .filter(|leadership| leadership.is_announced && !leadership.is_draining);
         let is_open = self.table.catalog().header().phase.is_open(shard.options.clustered);
         let leadership = leadership.filter(|_| is_open && shard.groups.is_serving(METADATA));
         let result = run(&mut leadership.ok_or(Error::NotLeader)?.with(
@@ -212,7 +217,8 @@ impl Metadata {
 
     fn lead(&mut self, shard: &mut Shard) {
         let may_write = self.table.is_loaded() && shard.groups.is_serving(METADATA);
-        let leadership = self.leadership.as_mut().filter(|it| may_write && !it.is_draining);
+        let leadership =
+            self.leadership.as_mut().filter(|leadership| may_write && !leadership.is_draining);
         let Some(leadership) = leadership else { return };
         let status = shard.groups.status(METADATA);
         leadership.voters =
@@ -220,7 +226,7 @@ impl Metadata {
         let mut controller = leadership.with(&mut self.table, &self.peers, shard.now);
         let target = controller.poll().then(|| controller.metadata_target());
         let is_ready = controller.is_ready();
-        if let Some(target) = target.filter(|it| !it.voters.is_empty())
+        if let Some(target) = target.filter(|target| !target.voters.is_empty())
             && (&target.voters, &target.learners) != (&leadership.target.0, &leadership.target.1)
         {
             leadership.target = (target.voters.clone(), target.learners.clone());
@@ -243,7 +249,8 @@ impl Metadata {
         let leader = shard.groups.leader(METADATA).map(|member| member.node);
         let leader =
             leader.filter(|node| if *node == shard.view.node { self.is_leader() } else { is_open });
-        let servers = self.feed.servers.values().map(|it| (it.id, it.profile.name.clone()));
+        let servers =
+            self.feed.servers.values().map(|server| (server.id, server.profile.name.clone()));
         // Two processes with the same replica ids could vote twice. Without a cluster id, neither
         // exchanges Raft messages.
         let membership = self.seat.identity().membership.filter(|_| self.peers.twin().is_none());
@@ -297,6 +304,8 @@ impl Leadership {
 
 /// Whether a standalone server lacks the peers that its metadata group needs.
 fn is_detached(shard: &Shard, status: Option<&Status>) -> bool {
-    let is_alone = |it: &Status| it.voters[0] == [it.identity.replica] && it.voters[1].is_empty();
+    let is_alone = |status: &Status| {
+        status.voters[0] == [status.identity.replica] && status.voters[1].is_empty()
+    };
     !shard.options.clustered && status.is_some_and(|status| !is_alone(status))
 }

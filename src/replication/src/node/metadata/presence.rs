@@ -18,10 +18,13 @@ use crate::protocol::{ClusterMembership, Heartbeat, Kind, Local, Progress};
 impl Metadata {
     pub(in crate::node) fn handle_heartbeat(&mut self, shard: &mut Shard, now: Time, body: &[u8]) {
         let Some((heartbeat, report)) = Heartbeat::parse(body) else { return };
-        let (version, node, shards) = (self.peers.version(), heartbeat.node, heartbeat.shards);
+        let version = self.peers.version();
+        let node = heartbeat.node;
+        let shards = heartbeat.shards;
         let had_twin = self.peers.twin().is_some();
         if self.peers.on_heartbeat(now, heartbeat, report.map(Bytes::from)) {
-            (self.next_heartbeat, self.next_report) = (now, now);
+            self.next_heartbeat = now;
+            self.next_report = now;
             // Frames to a shard that no longer exists would get no response.
             shard.groups.set_node(node, shards);
             shard.send_to_other_shards(&Local::Connected(node, shards));
@@ -54,7 +57,9 @@ impl Metadata {
         if self.seat.is_observer(shard) {
             return Err(Error::Invalid("this server extends a hub: send the request to the hub"));
         }
-        let is_usable = |it: &storage::Partition| it.applied() > 0 && !it.is_importing();
+        let is_usable = |partition: &storage::Partition| {
+            partition.applied() > 0 && !partition.has_partial_snapshot()
+        };
         if !self.table.partition().is_some_and(is_usable) {
             return Err(Error::Invalid("this server has no replica of the metadata"));
         }
@@ -68,20 +73,20 @@ impl Metadata {
     }
 
     pub(in crate::node) fn health(&self, shard: &Shard) -> Result<(), Unhealthy> {
-        let (own, status) =
-            (self.feed.servers.get(&shard.view.node), shard.groups.status(METADATA));
+        let own = self.feed.servers.get(&shard.view.node);
+        let status = shard.groups.status(METADATA);
         if self.table.has_unknown_records() {
             Err(Unhealthy::Format)
         } else if let Some(name) = self.peers.twin() {
             Err(Unhealthy::Twin(name.into()))
         } else if is_detached(shard, status.as_ref()) {
             Err(Unhealthy::Detached)
-        } else if own
-            .is_some_and(|it| it.state == ServerState::Removed && it.boot == shard.options.boot_id)
-        {
+        } else if own.is_some_and(|server| {
+            server.state == ServerState::Removed && server.boot == shard.options.boot_id
+        }) {
             Err(Unhealthy::Removed)
         } else if own
-            .is_some_and(|it| it.state == ServerState::Replaced || self.has_namesake(shard))
+            .is_some_and(|server| server.state == ServerState::Replaced || self.has_namesake(shard))
         {
             Err(Unhealthy::NameTaken)
         } else if let Some(rival) = bootstrap::rival(&self.peers, self.peers.own().servers) {
@@ -92,7 +97,9 @@ impl Metadata {
             Err(Unhealthy::MetadataLost)
         } else if shard.view.leader.is_none() {
             Err(Unhealthy::NoMetadataLeader)
-        } else if self.is_registered(shard) && status.is_some_and(|it| is_full_member(shard, &it)) {
+        } else if self.is_registered(shard)
+            && status.is_some_and(|status| is_full_member(shard, &status))
+        {
             Ok(())
         } else {
             Err(Unhealthy::MetadataBehind)
@@ -101,21 +108,25 @@ impl Metadata {
 
     /// Whether this server was renamed to the name of another member.
     fn has_namesake(&self, shard: &Shard) -> bool {
-        let mut others = self.feed.servers.values().filter(|it| it.id != shard.view.node);
-        others.any(|it| it.state.is_member() && it.profile.name == shard.options.profile.name)
+        let mut others = self.feed.servers.values().filter(|server| server.id != shard.view.node);
+        others.any(|server| {
+            server.state.is_member() && server.profile.name == shard.options.profile.name
+        })
     }
 
     pub(super) fn update_heartbeat(&mut self, shard: &Shard) {
-        let (identity, status) = (self.seat.identity(), shard.groups.status(METADATA));
+        let identity = self.seat.identity();
+        let status = shard.groups.status(METADATA);
         let applied = status.as_ref().map_or(0, |status| status.applied);
-        self.has_replayed |= status.as_ref().is_some_and(|it| {
+        self.has_replayed |= status.as_ref().is_some_and(|status| {
             // The only member does not persist its commit index: its whole log commits.
-            let is_alone = it.members.len() == 1 && shard.disk_health() != DiskHealth::Failed;
-            it.applied >= if is_alone { it.last_index } else { it.commit }
+            let is_alone = status.members.len() == 1 && shard.disk_health() != DiskHealth::Failed;
+            status.applied >= if is_alone { status.last_index } else { status.commit }
         });
-        let last = status.as_ref().map_or((0, 0), |it| (it.last_term, it.last_index));
+        let last = status.as_ref().map_or((0, 0), |status| (status.last_term, status.last_index));
         let last = last.max(self.seat.last_seen());
-        let has_state = applied > 0 || status.as_ref().is_some_and(|it| it.role != Role::Joining);
+        let has_state =
+            applied > 0 || status.as_ref().is_some_and(|status| status.role != Role::Joining);
         let phase = if identity.is_bound { Phase::Used } else { self.feed.header.phase };
         let is_unattended = identity.membership.is_some_and(ClusterMembership::is_unattended);
         let Usage { store_bytes, memory_bytes, .. } = self.usage;
@@ -128,7 +139,7 @@ impl Metadata {
             membership: identity.membership,
             phase: (has_state || identity.is_bound).then_some(phase),
             dissolved: identity.dissolved.clone(),
-            servers: self.feed.servers.values().filter(|it| it.state.is_member()).count(),
+            servers: self.feed.servers.values().filter(|server| server.state.is_member()).count(),
             known: self.feed.servers.keys().copied().filter(|_| is_unattended).collect(),
             is_current: self.is_registered(shard) && shard.view.leader.is_some(),
             misses_peers: bootstrap::misses_peers(&self.peers),
@@ -201,7 +212,8 @@ impl Metadata {
         let catalog = self.table.catalog();
         // Each half of the configuration is this server, alone or with the partner.
         let is_in_every_quorum = |Status { voters, identity, .. }| {
-            let is_listed = |id: &ReplicaId| catalog.servers().any(|it| it.metadata.replica == *id);
+            let is_listed =
+                |id: &ReplicaId| catalog.servers().any(|server| server.metadata.replica == *id);
             let mut halves = voters.iter().filter(|half| !half.is_empty());
             voters.iter().any(|half| half.len() == 2)
                 && halves.all(|half| half.contains(&identity.replica) && half.iter().all(is_listed))
@@ -213,9 +225,9 @@ impl Metadata {
     }
 
     fn has_lost_majority(&self, shard: &Shard) -> bool {
-        let status = shard.groups.status(METADATA).filter(|it| it.leader.is_none());
-        status.is_some_and(|it| {
-            bootstrap::has_lost_majority(&self.peers, self.table.catalog(), &it.voters[0])
+        let status = shard.groups.status(METADATA).filter(|status| status.leader.is_none());
+        status.is_some_and(|status| {
+            bootstrap::has_lost_majority(&self.peers, self.table.catalog(), &status.voters[0])
         })
     }
 

@@ -94,8 +94,9 @@ fn members_that_a_stale_survivor_does_not_know_keep_their_data() {
         cluster.run_for(seconds(5));
         cluster.fill(group);
         cluster.run_for(seconds(2));
-        let members =
-            |it: &Cluster| added.map(|server| it.node(server).catalog().servers().count());
+        let members = |cluster: &Cluster| {
+            added.map(|server| cluster.node(server).catalog().servers().count())
+        };
         let epoch = cluster.assignment(group).epoch;
         cluster.kill_all();
         (0..2).for_each(|server| cluster.wipe(server));
@@ -213,7 +214,7 @@ fn clusters_with_data_never_merge() {
     cluster.start(stranger);
     cluster.run_for(seconds(1));
     let create = |node: &mut crate::Node| node.create(super::cluster::request("T", &durable(1)));
-    assert_eq!(cluster.submit(stranger, |node| create(node).map(|it| it.1)), Ok(true));
+    assert_eq!(cluster.submit(stranger, |node| create(node).map(|(_, ticket)| ticket)), Ok(true));
     cluster.servers[stranger].routes = Some(vec![0]);
     cluster.restart(stranger);
     cluster.run_for(seconds(5));
@@ -284,11 +285,11 @@ fn empty_cluster_waits_for_the_heartbeats_of_a_connected_one() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
     let west = [0; 3].map(|_| cluster.add(ALL));
-    west.iter().for_each(|it| cluster.servers[*it].profile.cluster = "west".into());
+    west.iter().for_each(|server| cluster.servers[*server].profile.cluster = "west".into());
     cluster.partition(&west);
     cluster.start_all();
     cluster.run_for(seconds(10));
-    assert!(west.iter().all(|it| !cluster.node(*it).is_metadata_leader()));
+    assert!(west.iter().all(|server| !cluster.node(*server).is_metadata_leader()));
     cluster.network.heal();
     cluster.settle();
     assert!(cluster.node(west[0]).catalog().get(group).is_some());
@@ -340,7 +341,7 @@ fn server_suspends_replication_while_a_copy_of_its_store_runs() {
         cluster.run_for(Duration::from_millis(500));
     }
     assert_eq!(cluster.node(2).health(), Err(Unhealthy::Twin("copy".into())));
-    let mut replicas = cluster.servers[2].shards.iter().filter_map(|it| it.node.status(group));
+    let mut replicas = cluster.servers[2].shards.iter().filter_map(|host| host.node.status(group));
     assert!(replicas.next().unwrap().leader.is_none());
     cluster.fill(group);
     cluster.settle();

@@ -122,15 +122,16 @@ impl Cluster {
     }
 
     pub(super) fn metadata_leader(&self) -> Option<usize> {
-        let leaders = self.up().into_iter().filter(|it| self.node(*it).is_metadata_leader());
-        leaders.max_by_key(|it| {
-            self.node(*it).metadata_status().map(|it| (it.identity.epoch, it.term))
+        let leaders =
+            self.up().into_iter().filter(|server| self.node(*server).is_metadata_leader());
+        leaders.max_by_key(|server| {
+            self.node(*server).metadata_status().map(|status| (status.identity.epoch, status.term))
         })
     }
 
     pub(super) fn leader(&self, group: GroupId) -> Option<usize> {
         let serves =
-            |server: &Server| server.shards.iter().any(|it| it.serving.contains_key(&group));
+            |server: &Server| server.shards.iter().any(|host| host.serving.contains_key(&group));
         self.servers.iter().position(serves)
     }
 
@@ -140,8 +141,9 @@ impl Cluster {
 
     /// The servers that host a replica of the group.
     pub(super) fn holders(&self, group: GroupId) -> Vec<usize> {
-        let holds =
-            |it: &usize| self.servers[*it].shards.iter().any(|it| it.node.hosted(group).is_some());
+        let holds = |server: &usize| {
+            self.servers[*server].shards.iter().any(|host| host.node.hosted(group).is_some())
+        };
         self.up().into_iter().filter(holds).collect()
     }
 
@@ -251,11 +253,19 @@ impl Cluster {
         let leader = self.metadata_leader().unwrap();
         let catalog = self.servers[leader].shards[0].node.catalog();
         for (group, name) in &self.model.streams {
-            assert_eq!(catalog.find("A", name).map(|it| it.group), Some(*group), "{name} is lost");
+            assert_eq!(
+                catalog.find("A", name).map(|assignment| assignment.group),
+                Some(*group),
+                "{name} is lost"
+            );
         }
         assert!(self.model.deleted.iter().all(|group| catalog.get(*group).is_none()));
         for host in self.servers.iter().flat_map(|server| &server.shards) {
-            let versions = host.node.catalog().assignments().map(|it| (it.group, it.version));
+            let versions = host
+                .node
+                .catalog()
+                .assignments()
+                .map(|assignment| (assignment.group, assignment.version));
             assert_eq!(host.versions, versions.collect(), "a change was not announced");
             for assignment in host.node.hosted_groups() {
                 let partition = host.node.partition(assignment.group).unwrap();
@@ -267,8 +277,8 @@ impl Cluster {
     /// The partitions of streams on a server's disk.
     pub(super) fn stored(&mut self, server: usize) -> usize {
         let stored =
-            self.servers[server].shards.iter_mut().flat_map(|it| it.node.store().partitions());
-        stored.filter(|it| it.is_durable() && is_managed(it.id().0)).count()
+            self.servers[server].shards.iter_mut().flat_map(|host| host.node.store().partitions());
+        stored.filter(|partition| partition.is_durable() && is_managed(partition.id().0)).count()
     }
 
     fn convergence(&self) -> Result<(), String> {
@@ -276,7 +286,9 @@ impl Cluster {
         for server in self.up() {
             for host in &self.servers[server].shards {
                 host.node.health().map_err(|error| format!("server {server}: {error}"))?;
-                let is_stale = |it: &&Rc<Assignment>| catalog.get(it.group) != Some(it);
+                let is_stale = |assignment: &&Rc<Assignment>| {
+                    catalog.get(assignment.group) != Some(assignment)
+                };
                 if let Some(stale) = host.node.hosted_groups().find(is_stale) {
                     return Err(format!("server {server} hosts an old version of {stale}"));
                 }
@@ -288,9 +300,9 @@ impl Cluster {
                 return Err(format!("the catalog of server {server} differs"));
             }
         }
-        catalog
-            .assignments()
-            .try_for_each(|it| self.group_convergence(it).map_err(|why| format!("{why}: {it:x?}")))
+        catalog.assignments().try_for_each(|assignment| {
+            self.group_convergence(assignment).map_err(|why| format!("{why}: {assignment:x?}"))
+        })
     }
 
     fn group_convergence(&self, assignment: &Assignment) -> Result<(), String> {
@@ -300,15 +312,15 @@ impl Cluster {
         }
         let mut last_seqs = BTreeSet::new();
         for server in
-            self.up().into_iter().filter(|it| assignment.replica_on(self.id(*it)).is_some())
+            self.up().into_iter().filter(|server| assignment.replica_on(self.id(*server)).is_some())
         {
             let shard = self.node(server).shard_of(group, self.id(server)).unwrap();
             let host = &self.servers[server].shards[shard as usize];
             host.node.group_health(group).map_err(|error| format!("server {server}: {error}"))?;
-            let (status, partition) =
-                (host.node.status(group).unwrap(), host.node.partition(group).unwrap());
-            let members: BTreeSet<_> = status.members.iter().map(|it| it.member).collect();
-            if members != assignment.replicas.iter().map(|it| it.member).collect()
+            let status = host.node.status(group).unwrap();
+            let partition = host.node.partition(group).unwrap();
+            let members: BTreeSet<_> = status.members.iter().map(|member| member.member).collect();
+            if members != assignment.replicas.iter().map(|replica| replica.member).collect()
                 || partition.has_uncommitted()
             {
                 return Err(format!("server {server} has other members or uncommitted changes"));
@@ -322,14 +334,20 @@ impl Cluster {
         let hosts = self
             .up()
             .into_iter()
-            .flat_map(|it| self.servers[it].shards.iter().map(move |host| (it, host)));
+            .flat_map(|server| self.servers[server].shards.iter().map(move |host| (server, host)));
         let lines = hosts.flat_map(|(server, host)| {
-            let groups = host.node.hosted_groups().filter_map(|it| host.node.status(it.group));
-            groups.chain(host.node.metadata_status()).map(move |it| {
-                let (id, role, term, voters) = (it.identity, it.role, it.term, it.voters);
+            let groups = host
+                .node
+                .hosted_groups()
+                .filter_map(|assignment| host.node.status(assignment.group));
+            groups.chain(host.node.metadata_status()).map(move |status| {
+                let id = status.identity;
+                let role = status.role;
+                let term = status.term;
+                let voters = status.voters;
                 format!(
                     "{server}: {id:x?} {role:?} term {term} {}/{} {voters:x?}\n",
-                    it.applied, it.last_index
+                    status.applied, status.last_index
                 )
             })
         });
@@ -342,7 +360,7 @@ impl Cluster {
         let Some(next) = servers
             .chain(self.network.next_deadline())
             .min()
-            .filter(|it| *it <= end && self.now < end)
+            .filter(|due| *due <= end && self.now < end)
         else {
             self.now = self.now.max(end);
             return false;
@@ -385,10 +403,11 @@ impl Cluster {
 
     /// Whether leaf node connections carry frames between two servers.
     fn is_extended(&self, a: usize, b: usize) -> bool {
-        let [one, other] = [a, b].map(|it| &self.servers[it]);
-        let has_hub = || self.servers.iter().any(|it| it.is_up() && !it.is_leaf);
-        let takes_part =
-            |it: &Server| it.is_up() && (!it.is_leaf || it.shards[0].node.is_observer());
+        let [one, other] = [a, b].map(|server| &self.servers[server]);
+        let has_hub = || self.servers.iter().any(|server| server.is_up() && !server.is_leaf);
+        let takes_part = |server: &Server| {
+            server.is_up() && (!server.is_leaf || server.shards[0].node.is_observer())
+        };
         (one.is_leaf || other.is_leaf)
             && one.profile.cluster != other.profile.cluster
             && takes_part(one)
@@ -399,11 +418,11 @@ impl Cluster {
     /// Connects servers along their routes, and then to whom those are connected to.
     fn connect(&mut self) {
         let up: Vec<_> =
-            self.up().into_iter().filter(|it| self.servers[*it].routes.is_some()).collect();
+            self.up().into_iter().filter(|other| self.servers[*other].routes.is_some()).collect();
         self.links.retain(|(a, b)| up.contains(a) && up.contains(b));
         for _ in 0..up.len().min(4) {
             for (a, b) in up.iter().flat_map(|a| up.iter().map(move |b| (*a, *b))) {
-                let is_route = self.servers[a].routes.iter().flatten().any(|it| *it == b);
+                let is_route = self.servers[a].routes.iter().flatten().any(|other| *other == b);
                 let is_gossip = up
                     .iter()
                     .any(|via| self.links.contains(&(a, *via)) && self.links.contains(&(*via, b)));
@@ -415,11 +434,13 @@ impl Cluster {
         for a in up {
             let connected: Vec<_> = self.links.range((a, 0)..(a + 1, 0)).map(|(_, b)| *b).collect();
             // The servers of other clusters are behind gateways, which reveal no names.
-            let profiles = connected.iter().map(|it| &self.servers[*it].profile);
+            let profiles = connected.iter().map(|server| &self.servers[*server].profile);
             let own = &self.servers[a].profile.cluster;
-            let (local, remote): (Vec<_>, Vec<_>) = profiles.partition(|it| it.cluster == *own);
-            let peers = local.into_iter().map(|it| it.name.clone()).collect();
-            let clusters: Vec<_> = remote.into_iter().map(|it| it.cluster.clone()).collect();
+            let (local, remote): (Vec<_>, Vec<_>) =
+                profiles.partition(|profile| profile.cluster == *own);
+            let peers = local.into_iter().map(|profile| profile.name.clone()).collect();
+            let clusters: Vec<_> =
+                remote.into_iter().map(|profile| profile.cluster.clone()).collect();
             let server = &mut self.servers[a];
             server
                 .discovered
@@ -427,7 +448,8 @@ impl Cluster {
             let absent = server.discovered.len() - connected.len() - 1;
             let now = self.now;
             let has_gateways = !clusters.is_empty();
-            let (inhibited, has_hub) = (server.is_leaf, server.is_leaf);
+            let inhibited = server.is_leaf;
+            let has_hub = server.is_leaf;
             let topology = Topology { peers, absent, clusters, has_gateways, inhibited, has_hub };
             self.node_mut(a).set_topology(now, topology);
         }

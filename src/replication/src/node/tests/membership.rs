@@ -60,7 +60,8 @@ fn cancelled_move_returns_to_the_origin_at_any_stage() {
 fn peer_removal_needs_a_replacement() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
-    let (live, dead) = (cluster.id(0), cluster.id(1));
+    let live = cluster.id(0);
+    let dead = cluster.id(1);
     assert!(matches!(
         cluster.mutate(|node| node.remove_peer(group, live)),
         Err(Error::Placement(_))
@@ -122,7 +123,7 @@ fn cluster_grows_to_seven_and_shrinks_to_three() {
         cluster.run_for(seconds(1));
     }
     cluster.settle();
-    assert!(cluster.node(0).servers().iter().map(|it| it.voter).eq([true; 3]));
+    assert!(cluster.node(0).servers().iter().map(|server| server.voter).eq([true; 3]));
     cluster.kill(cluster.metadata_leader().unwrap());
     cluster.fill(group);
     cluster.create("T", &durable(3));
@@ -174,12 +175,14 @@ fn step_down_honours_the_preferred_server() {
     let group = cluster.create("S", &durable(3));
     for _ in 0..3 {
         cluster.settle();
-        let (from, metadata_from) =
-            (cluster.leader(group).unwrap(), cluster.metadata_leader().unwrap());
-        let (to, metadata_to) = ((from + 1) % 3, (metadata_from + 1) % 3);
-        let (id, metadata_id) = (cluster.id(to), cluster.id(metadata_to));
+        let from = cluster.leader(group).unwrap();
+        let metadata_from = cluster.metadata_leader().unwrap();
+        let to = (from + 1) % 3;
+        let metadata_to = (metadata_from + 1) % 3;
+        let id = cluster.id(to);
+        let metadata_id = cluster.id(metadata_to);
         let host =
-            cluster.servers[from].shards.iter_mut().find(|it| it.serving.contains_key(&group));
+            cluster.servers[from].shards.iter_mut().find(|host| host.serving.contains_key(&group));
         host.unwrap().node.step_down(group, Some(id)).unwrap();
         cluster.node_mut(metadata_from).step_down_metadata(Some(metadata_id)).unwrap();
         cluster.run_for(Duration::from_millis(300));
@@ -195,7 +198,7 @@ fn offline_voter_gives_way_to_a_learner() {
     let mut cluster = Cluster::started(0, VOTERS_MAX + 1);
     let servers = cluster.node(0).servers();
     let voter = (0..=VOTERS_MAX)
-        .find(|it| servers.iter().any(|s| s.voter && s.server.id == cluster.id(*it)));
+        .find(|index| servers.iter().any(|s| s.voter && s.server.id == cluster.id(*index)));
     cluster.kill(voter.unwrap());
     cluster.run_for(seconds(15));
     let servers = cluster.node(cluster.up()[0]).servers();
@@ -210,7 +213,7 @@ fn usage_reports_reach_every_server() {
     cluster.run_for(seconds(1));
     for server in 0..3 {
         assert_eq!(
-            cluster.node(server).servers().iter().filter(|it| it.report == b"used").count(),
+            cluster.node(server).servers().iter().filter(|peer| peer.report == b"used").count(),
             1
         );
     }
@@ -226,12 +229,12 @@ fn leader_with_a_stale_catalog_does_not_undo_a_reconfiguration() {
     cluster.create("first", &volatile(5));
     let group = cluster.create("S", &durable(3));
     cluster.settle();
-    let (leader, metadata_leader) =
-        (cluster.leader(group).unwrap(), cluster.metadata_leader().unwrap());
+    let leader = cluster.leader(group).unwrap();
+    let metadata_leader = cluster.metadata_leader().unwrap();
     let stale = cluster
         .holders(group)
         .into_iter()
-        .find(|it| ![leader, metadata_leader].contains(it))
+        .find(|server| ![leader, metadata_leader].contains(server))
         .unwrap();
     cluster.deaf = Some(stale);
     cluster.update(group, &durable(5)).unwrap();
@@ -335,7 +338,8 @@ fn server_of_another_cluster_does_not_replace_its_namesake() {
     cluster.kill(0);
     let namesake = cluster.add(Some(&[1, 2]));
     let profile = &mut cluster.servers[namesake].profile;
-    (profile.name, profile.cluster) = ("n0".into(), "west".into());
+    profile.name = "n0".into();
+    profile.cluster = "west".into();
     cluster.start(namesake);
     cluster.run_for(seconds(5));
     assert_eq!(cluster.node(namesake).health(), Err(Unhealthy::NameTaken));
@@ -375,7 +379,8 @@ fn absent_server_does_not_keep_a_growing_group_on_one_replica() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(1));
     let first = cluster.holders(group)[0];
-    let (second, absent) = ((first + 1) % 3, (first + 2) % 3);
+    let second = (first + 1) % 3;
+    let absent = (first + 2) % 3;
     cluster.kill(absent);
     cluster.run_for(seconds(3));
     cluster.update(group, &durable(3)).unwrap();
@@ -400,6 +405,6 @@ fn destination_of_a_move_is_healthy_while_the_source_is_down() {
     cluster.mutate(|node| node.evacuate_server(id)).unwrap();
     cluster.run_for(seconds(5));
     let shards = cluster.servers.iter().flat_map(|server| &server.shards);
-    let hosts = shards.filter(|it| it.node.hosted(group).is_some());
-    assert!(hosts.map(|it| it.node.group_health(group)).eq([Ok(())]));
+    let hosts = shards.filter(|host| host.node.hosted(group).is_some());
+    assert!(hosts.map(|host| host.node.group_health(group)).eq([Ok(())]));
 }

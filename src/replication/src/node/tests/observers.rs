@@ -21,7 +21,8 @@ fn add(cluster: &mut Cluster, name: &str, count: usize) -> Range<usize> {
 /// A hub and a leaf cluster, which are not started yet.
 fn extended(seed: u64, hubs: usize, leaves: usize) -> (Cluster, Range<usize>, Range<usize>) {
     let mut cluster = Cluster::new(seed, 0, None);
-    let (hubs, leaves) = (add(&mut cluster, "hub", hubs), add(&mut cluster, "edge", leaves));
+    let hubs = add(&mut cluster, "hub", hubs);
+    let leaves = add(&mut cluster, "edge", leaves);
     (cluster, hubs, leaves)
 }
 
@@ -32,9 +33,10 @@ fn at_edge(replicas: usize) -> Spec {
 #[track_caller]
 fn assert_voters(cluster: &Cluster, expected: Range<usize>) {
     let servers = cluster.node(cluster.metadata_leader().unwrap()).servers();
-    let mut voters: Vec<_> = servers.iter().filter(|it| it.voter).map(|it| it.server.id).collect();
+    let mut voters: Vec<_> =
+        servers.iter().filter(|server| server.voter).map(|server| server.server.id).collect();
     let mut expected: Vec<_> = expected.map(|server| cluster.id(server)).collect();
-    [&mut voters, &mut expected].into_iter().for_each(|it| it.sort());
+    [&mut voters, &mut expected].into_iter().for_each(|ids| ids.sort());
     assert_eq!(voters, expected);
 }
 
@@ -69,7 +71,7 @@ fn observers_take_replicas_but_neither_found_nor_vote() {
         cluster.kill(0);
         cluster.run_for(seconds(12));
         let servers = cluster.node(cluster.metadata_leader().unwrap()).servers();
-        assert!(servers.iter().all(|it| it.voter != it.server.is_observer));
+        assert!(servers.iter().all(|server| server.voter != server.server.is_observer));
         cluster.kill_all();
         leaves.clone().for_each(|server| cluster.start(server));
         cluster.fill(group);
@@ -93,13 +95,13 @@ fn wiped_hub_is_neither_adopted_nor_blocked_by_its_observers() {
         hubs.clone().for_each(|server| cluster.wipe(server));
         cluster.start_all();
         let request = super::cluster::request("T", &durable(1));
-        cluster.mutate(|node| node.create(request.clone()).map(|it| it.1)).unwrap();
+        cluster.mutate(|node| node.create(request.clone()).map(|(_, ticket)| ticket)).unwrap();
         cluster.run_for(seconds(5));
         assert!(hubs.clone().all(|server| cluster.node(server).health().is_ok()));
         assert_ne!(cluster.node(0).cluster_id(), old);
         assert_eq!(cluster.node(0).catalog().servers().count(), 2);
-        assert!(leaves.clone().all(|it| cluster.node(it).cluster_id() == old));
-        assert!(leaves.clone().all(|it| cluster.node(it).health().is_err()));
+        assert!(leaves.clone().all(|leaf| cluster.node(leaf).cluster_id() == old));
+        assert!(leaves.clone().all(|leaf| cluster.node(leaf).health().is_err()));
 
         // The leaf cluster can continue on its own.
         cluster.kill_all();

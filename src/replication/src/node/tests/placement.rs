@@ -20,7 +20,8 @@ fn cluster_with(count: usize, configure: impl Fn(usize, &mut crate::Profile)) ->
 fn refusals_name_their_reasons() {
     let mut cluster = cluster_with(3, |_, profile| profile.ha_assets_max = 1);
     let mut refusal = |spec: Spec| {
-        let text = cluster.try_create(&format!("{spec:?}"), &spec).err().map(|it| it.to_string());
+        let text =
+            cluster.try_create(&format!("{spec:?}"), &spec).err().map(|error| error.to_string());
         text.map(|text| text.strip_prefix("no suitable peers for placement").unwrap().to_owned())
     };
     let cases = [
@@ -61,8 +62,9 @@ fn replicas_and_leaders_are_spread() {
     let mut cluster = Cluster::started(0, 5);
     let groups: Vec<_> = (0..20).map(|n| cluster.create(&format!("S{n}"), &volatile(3))).collect();
     for server in 0..5 {
-        let leads = groups.iter().filter(|it| cluster.leader(**it) == Some(server)).count();
-        let holds = groups.iter().filter(|it| cluster.holders(**it).contains(&server)).count();
+        let leads = groups.iter().filter(|group| cluster.leader(**group) == Some(server)).count();
+        let holds =
+            groups.iter().filter(|group| cluster.holders(**group).contains(&server)).count();
         assert!((3..=5).contains(&leads) && holds == 12, "{server}: {leads} of {holds}");
     }
 }

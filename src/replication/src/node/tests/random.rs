@@ -55,17 +55,20 @@ fn load(cluster: &mut Cluster) {
 
 /// Sends one request to a server that believes that it leads the metadata group.
 fn operate(cluster: &mut Cluster) {
-    let leaders = cluster.up().into_iter().filter(|it| cluster.node(*it).is_metadata_leader());
+    let leaders =
+        cluster.up().into_iter().filter(|server| cluster.node(*server).is_metadata_leader());
     let Some(leader) = cluster.rng.clone().choice(leaders.collect::<Vec<_>>()) else { return };
     let replicas = cluster.rng.usize(1..=cluster.servers.len().min(5));
     let server = cluster.rng.choice(cluster.up()).unwrap();
     let id = cluster.id(server);
     let group = cluster.rng.choice(groups(cluster)).filter(|_| cluster.rng.u8(..6) > 0);
-    let Some(assignment) = group.and_then(|it| cluster.node(leader).catalog().get(it).cloned())
+    let Some(assignment) =
+        group.and_then(|group| cluster.node(leader).catalog().get(group).cloned())
     else {
         return create(cluster, leader, replicas);
     };
-    let (group, spec) = (assignment.group, Spec { replicas, ..assignment.spec.clone() });
+    let group = assignment.group;
+    let spec = Spec { replicas, ..assignment.spec.clone() };
     let _ = match cluster.rng.u8(..12) {
         0 => return delete(cluster, leader, group),
         1..=4 => cluster
@@ -108,7 +111,8 @@ fn delete(cluster: &mut Cluster, leader: usize, group: GroupId) {
 
 fn disturb(cluster: &mut Cluster) {
     let count = cluster.servers.len();
-    let (server, other) = (cluster.rng.usize(..count), cluster.rng.usize(..count));
+    let server = cluster.rng.usize(..count);
+    let other = cluster.rng.usize(..count);
     match cluster.rng.u8(..19) {
         0..=2 => cluster.kill(server),
         3 | 4 => cluster.restart(server),

@@ -15,7 +15,7 @@ impl Cluster {
             disk.files().into_iter().filter(|(path, _)| path.to_string_lossy().contains("wal"))
         {
             if let Some(at) =
-                disk.content(&path).windows(8).position(|it| it == value.to_le_bytes())
+                disk.content(&path).windows(8).position(|window| window == value.to_le_bytes())
             {
                 return disk.damage(&path, at);
             }
@@ -41,7 +41,7 @@ fn each_server_is_wiped_in_turn() {
                 groups.into_iter().for_each(|group| cluster.fill(group));
             }
             assert_eq!(cluster.node(0).servers().len(), count);
-            assert!(groups.iter().all(|it| cluster.assignment(*it).data_loss.is_none()));
+            assert!(groups.iter().all(|group| cluster.assignment(*group).data_loss.is_none()));
         });
     }
 }
@@ -119,7 +119,7 @@ fn cluster_that_was_wiped_in_turn_reports_that_no_catalog_is_left() {
     assert!((0..3).all(|server| cluster.node(server).health() == Err(Unhealthy::MetadataLost)));
     (0..3).for_each(|server| cluster.wipe(server));
     cluster.start_all();
-    cluster.wait(|it| it.metadata_leader().ok_or_else(|| "no new cluster".into()));
+    cluster.wait(|cluster| cluster.metadata_leader().ok_or_else(|| "no new cluster".into()));
 }
 
 #[test]
@@ -225,7 +225,8 @@ fn isolated_leader_acknowledges_no_creation() {
     let mut cluster = Cluster::started(0, 3);
     let leader = cluster.metadata_leader().unwrap();
     cluster.partition(&[leader]);
-    let create = |node: &mut crate::Node| node.create(request("S", &durable(3))).map(|it| it.1);
+    let create =
+        |node: &mut crate::Node| node.create(request("S", &durable(3))).map(|(_, ticket)| ticket);
     assert_eq!(cluster.submit(leader, create), Ok(false));
     assert!(cluster.node(leader).catalog().find("A", "S").is_none());
     cluster.create("S", &volatile(1));
@@ -317,7 +318,7 @@ fn damaged_metadata_still_shows_later_entries_after_a_restart() {
     }
     cluster.node_mut(2).rescue().unwrap();
     cluster.model.streams.retain(|_, name| name == "S");
-    cluster.wait(|it| it.node(0).health().map_err(|error| error.to_string()));
+    cluster.wait(|cluster| cluster.node(0).health().map_err(|error| error.to_string()));
 }
 
 #[test]
@@ -332,7 +333,7 @@ fn rescue_is_refused_while_another_survivor_has_a_later_catalog() {
     cluster.run_for(seconds(2));
     assert_eq!(cluster.node_mut(0).rescue(), Err(Error::Behind("n1".into())));
     cluster.node_mut(1).rescue().unwrap();
-    cluster.wait(|it| it.node(0).catalog().get(missed).map(drop).ok_or_else(String::new));
+    cluster.wait(|cluster| cluster.node(0).catalog().get(missed).map(drop).ok_or_else(String::new));
 }
 
 #[test]

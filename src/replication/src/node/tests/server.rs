@@ -16,7 +16,7 @@ pub(super) struct Server {
     pub(super) shard_count: u32,
     /// The servers that it is configured to connect to; `None` if it is standalone.
     pub(super) routes: Option<Vec<usize>>,
-    /// It is a leaf node, whose frames reach other clusters only while it is an observer.
+    /// The server is a leaf node, whose frames reach other clusters only while it is an observer.
     pub(super) is_leaf: bool,
     pub(super) drive: Drive,
     /// Empty while it is down.
@@ -49,10 +49,19 @@ impl Server {
             memory_bytes_max: 1 << 30,
             ..Profile::default()
         };
-        let (shards, discovered, outcomes) = Default::default();
         let shard_count = 1 + u32::try_from(seed % 3).unwrap();
-        let (is_leaf, drive) = (false, Drive::new(seed));
-        Self { profile, shard_count, routes, is_leaf, drive, shards, discovered, outcomes }
+        let is_leaf = false;
+        let drive = Drive::new(seed);
+        Self {
+            profile,
+            shard_count,
+            routes,
+            is_leaf,
+            drive,
+            shards: Default::default(),
+            discovered: Default::default(),
+            outcomes: Default::default(),
+        }
     }
 
     pub(super) fn is_up(&self) -> bool {
@@ -78,15 +87,14 @@ impl Server {
             };
             let store = Store::open(&directory, shard as usize, now).unwrap();
             let node = Node::open(options, store, now)?;
-            let (inbox, serving, draining, mutations, versions) = Default::default();
             self.shards.push(Host {
                 node,
-                inbox,
+                inbox: Default::default(),
                 is_touched: true,
-                serving,
-                draining,
-                mutations,
-                versions,
+                serving: Default::default(),
+                draining: Default::default(),
+                mutations: Default::default(),
+                versions: Default::default(),
             });
         }
         Ok(())
@@ -110,7 +118,8 @@ impl Server {
             self.shards[shard as usize].node.store().complete(token, outcome);
             self.shards[shard as usize].is_touched = true;
         }
-        let (mut frames, mut ops) = (Vec::new(), Vec::new());
+        let mut frames = Vec::new();
+        let mut ops = Vec::new();
         for (shard, host) in (0..).zip(&mut self.shards) {
             if host.next_deadline().is_some_and(|due| due <= now) {
                 host.turn(now, model, &mut self.outcomes);
@@ -135,7 +144,8 @@ impl Host {
         let Some(writes) = writes else { return };
         let partition = self.node.partition(group).unwrap();
         model.next_value += 1;
-        let (seq, body) = (partition.totals().last_seq + 1, &model.next_value.to_le_bytes());
+        let seq = partition.totals().last_seq + 1;
+        let body = &model.next_value.to_le_bytes();
         partition.append(Message {
             seq,
             time: seq,

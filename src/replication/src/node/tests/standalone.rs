@@ -60,7 +60,9 @@ fn deletion_frees_the_name_the_reservation_and_the_disk() {
     let large = Spec { reserved_bytes: 900 << 20, ..durable(1) };
     cluster.create("S", &large);
     assert_eq!(cluster.try_create("S", &durable(1)), Err(Error::Exists));
-    assert!(matches!(cluster.try_create("T", &large), Err(Error::Placement(it)) if it.no_storage));
+    assert!(
+        matches!(cluster.try_create("T", &large), Err(Error::Placement(error)) if error.no_storage)
+    );
     cluster.mutate(|node| node.purge("A")).unwrap();
     cluster.model.streams.clear();
     cluster.create("S", &large);

@@ -22,7 +22,7 @@ fn cold_get_reads_a_footer_and_one_batch() {
     let mut shard = cold(50_000, 128);
     for seq in [7, 20_000, 31_000, 49_000] {
         let before = shard.disk.counts().read_bytes;
-        assert!(shard.wait(|it| it.get(seq)).is_some());
+        assert!(shard.wait(|segments| segments.get(seq)).is_some());
         assert_eq!(shard.body(seq), Some(body(seq, 128)));
         assert!(shard.disk.counts().read_bytes - before < 24 << 10);
     }
@@ -40,7 +40,8 @@ fn small_store_is_scrubbed_within_seconds_of_its_start() {
 fn replay_reads_each_byte_once_and_rarely_waits() {
     for (count, len) in [(8000, 1024), (100, 128 << 10)] {
         let mut shard = cold(count, len);
-        let (before, mut waits) = (shard.disk.counts().read_bytes, 0);
+        let before = shard.disk.counts().read_bytes;
+        let mut waits = 0;
         for seq in 1..=count {
             waits += u64::from(shard.segments.next_from(seq).is_err());
             waits += u64::from(shard.segments.read_body(seq, &mut Vec::new()).is_err());
@@ -124,11 +125,13 @@ fn caches_do_not_grow_with_the_messages_that_were_removed() {
 
 #[test]
 fn compression_shrinks_json() {
-    let (mut shard, mut rng) = (shard(), fastrand::Rng::with_seed(1));
+    let mut shard = shard();
+    let mut rng = fastrand::Rng::with_seed(1);
     shard.segments.configure(Settings { compress: true, retained_bytes_hint: None });
     for seq in 1..=500 {
         let reading = |_| {
-            let (sensor, value) = (rng.u32(..100), f64::from(rng.u32(..400)) / 10.0);
+            let sensor = rng.u32(..100);
+            let value = f64::from(rng.u32(..400)) / 10.0;
             format!(r#"{{"sensor": "a{sensor}", "temperature": {value}, "unit": "C"}}, "#)
         };
         let body: String = (0..32).map(reading).collect();

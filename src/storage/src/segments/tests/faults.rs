@@ -20,7 +20,8 @@ fn stored(count: u64) -> Shard {
 /// Reads everything, checks it against the totals and the losses, and returns the number lost.
 fn count_lost(shard: &mut Shard, count: u64) -> u64 {
     (1..=count).for_each(|seq| drop(shard.body(seq)));
-    let (lost, totals) = (shard.segments.lost(), shard.segments.totals());
+    let lost = shard.segments.lost();
+    let totals = shard.segments.totals();
     for seq in 1..=count {
         let is_lost = lost.iter().any(|lost| (lost.first..=lost.last).contains(&seq));
         assert_eq!(shard.body(seq), (!is_lost).then(|| body(seq, LEN)), "{seq} of {lost:?}");
@@ -159,7 +160,8 @@ fn erased_body_leaves_every_file() {
 fn erase_overwrites_the_old_file() {
     let mut shard = stored(400);
     let holds = |content: Vec<u8>| content.windows(LEN).any(|window| window == body(1, LEN));
-    let (path, _) = shard.files().into_iter().find(|it| holds(shard.disk.content(&it.0))).unwrap();
+    let (path, _) =
+        shard.files().into_iter().find(|file| holds(shard.disk.content(&file.0))).unwrap();
     let (file, len) = shard.io.fs().open(&path, Access::Cached).unwrap();
     shard.segments.erase(1);
     shard.quiesce();

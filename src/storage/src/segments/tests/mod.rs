@@ -52,8 +52,9 @@ impl Shard {
     }
 
     fn lose_power(self) -> Self {
-        let (disk, options, manifest) =
-            (self.disk.clone(), self.options.clone(), self.manifest.clone());
+        let disk = self.disk.clone();
+        let options = self.options.clone();
+        let manifest = self.manifest.clone();
         drop(self);
         disk.lose_power();
         Self::open(disk, options, manifest)
@@ -151,7 +152,7 @@ impl Shard {
 
     fn files(&self) -> Vec<(PathBuf, u64)> {
         let mut files = self.disk.files();
-        files.retain(|(path, _)| path.extension().is_some_and(|it| it == "seg"));
+        files.retain(|(path, _)| path.extension().is_some_and(|extension| extension == "seg"));
         files
     }
 
@@ -161,7 +162,7 @@ impl Shard {
 
     fn holds(&self, bytes: &[u8]) -> bool {
         let holds = |content: &[u8]| content.windows(bytes.len()).any(|window| window == bytes);
-        holds(&self.manifest) || self.files().iter().any(|it| holds(&self.disk.content(&it.0)))
+        holds(&self.manifest) || self.files().iter().any(|file| holds(&self.disk.content(&file.0)))
     }
 
     fn verify(&self) -> Verified {

@@ -31,9 +31,9 @@ struct Run {
 
 #[test]
 fn segments_match_the_model() {
-    let number = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().unwrap());
-    let seeds =
-        number("SEED").map_or_else(|| 0..number("SEGMENT_SEEDS").unwrap_or(40), |it| it..it + 1);
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let seeds = number("SEED")
+        .map_or_else(|| 0..number("SEGMENT_SEEDS").unwrap_or(40), |seed| seed..seed + 1);
     for seed in seeds {
         let result = std::panic::catch_unwind(|| Run::new(seed).run());
         assert!(result.is_ok(), "replay with SEED={seed}");
@@ -46,10 +46,19 @@ impl Run {
         options.encryption = seed.is_multiple_of(5).then(Encryption::default);
         options.segment_bytes <<= seed % 4 * 2;
         options.cache_bytes >>= seed % 7;
-        let (model, checkpointed, capture, references) = Default::default();
         options.reserve_bytes = 0;
-        let (shard, rng, may_corrupt) = (Shard::new(options), Rng::with_seed(seed), seed % 3 == 1);
-        Self { shard, rng, model, checkpointed, capture, references, may_corrupt }
+        let shard = Shard::new(options);
+        let rng = Rng::with_seed(seed);
+        let may_corrupt = seed % 3 == 1;
+        Self {
+            shard,
+            rng,
+            model: Default::default(),
+            checkpointed: Default::default(),
+            capture: Default::default(),
+            references: Default::default(),
+            may_corrupt,
+        }
     }
 
     fn run(mut self) {
@@ -73,11 +82,13 @@ impl Run {
     }
 
     fn append(&mut self) {
-        let (rng, model, mut appended) = (&mut self.rng, &mut self.model, Vec::new());
+        let rng = &mut self.rng;
+        let model = &mut self.model;
+        let mut appended = Vec::new();
         for _ in 0..rng.u32(1..20) {
             let gap = [1 << 40, 70_000, 3, 2].get(rng.usize(..200)).unwrap_or(&1);
-            (model.last_seq, model.last_time) =
-                (model.last_seq + gap, model.last_time + rng.u64(..3));
+            model.last_seq += gap;
+            model.last_time += rng.u64(..3);
             let meta = Meta {
                 seq: model.last_seq,
                 time: model.last_time,
@@ -99,11 +110,13 @@ impl Run {
     }
 
     fn remove(&mut self) {
-        let (is_front, step) = (self.rng.u8(..4) == 0, self.rng.usize(1..3));
+        let is_front = self.rng.u8(..4) == 0;
+        let step = self.rng.usize(1..3);
         let from = if is_front { 0 } else { self.some_seq() };
         let seqs = self.model.messages.range(from..).map(|(seq, _)| *seq).step_by(step);
         for seq in seqs.take(self.rng.usize(..25)).chain([from]).collect::<Vec<_>>() {
-            let (segments, is_erasure) = (&self.shard.segments, self.rng.u8(..100) == 0);
+            let segments = &self.shard.segments;
+            let is_erasure = self.rng.u8(..100) == 0;
             let removed = if is_erasure { segments.erase(seq) } else { segments.remove(seq) };
             let expected = self.model.messages.remove(&seq);
             let was_lost = self.take_losses() && removed.is_none();
@@ -117,7 +130,8 @@ impl Run {
         let metas = self.model.absent.range(from..).map(|(_, meta)| meta.clone());
         let metas: Vec<_> = metas.take(self.rng.usize(..30)).collect();
         let bodies: Vec<_> = metas.iter().map(body_of).collect();
-        let messages: Vec<_> = metas.iter().zip(&bodies).map(|it| to_message(it.0, it.1)).collect();
+        let messages: Vec<_> =
+            metas.iter().zip(&bodies).map(|(meta, body)| to_message(meta, body)).collect();
         self.shard.segments.insert(&messages);
         // A loss during the insertion may have come before or after any of its messages.
         let mut has_lost = self.take_losses();
@@ -129,28 +143,41 @@ impl Run {
     }
 
     fn query(&mut self) {
-        let (seq, n) = (self.some_seq(), self.rng.usize(..self.model.messages.len() + 2));
+        let seq = self.some_seq();
+        let n = self.rng.usize(..self.model.messages.len() + 2);
         let time = self.rng.u64(..self.model.last_time + 2);
-        let next = |model: &Model| model.messages.range(seq..).next().map(|it| it.1.clone());
+        let next = |model: &Model| model.messages.range(seq..).next().map(|(_, meta)| meta.clone());
         match self.rng.u8(..10) {
-            0 => self.check(|it| it.get(seq), |it| it.messages.get(&seq).cloned()),
-            1 => self.check(|it| it.next_from(seq), next),
-            2 => self.check(|it| it.next_seq(seq), |it| next(it).map(|meta| meta.seq)),
-            3 => self.check(|it| it.contains(seq), |it| it.messages.contains_key(&seq)),
-            4 => self.check(|it| it.count_from(seq), |it| it.messages.range(seq..).count() as u64),
-            5 => self
-                .check(|it| it.nth_newest(n as u64), |it| it.messages.keys().rev().nth(n).copied()),
+            0 => {
+                self.check(|segments| segments.get(seq), |model| model.messages.get(&seq).cloned())
+            }
+            1 => self.check(|segments| segments.next_from(seq), next),
+            2 => self
+                .check(|segments| segments.next_seq(seq), |model| next(model).map(|meta| meta.seq)),
+            3 => self.check(
+                |segments| segments.contains(seq),
+                |model| model.messages.contains_key(&seq),
+            ),
+            4 => self.check(
+                |segments| segments.count_from(seq),
+                |model| model.messages.range(seq..).count() as u64,
+            ),
+            5 => self.check(
+                |segments| segments.nth_newest(n as u64),
+                |model| model.messages.keys().rev().nth(n).copied(),
+            ),
             6 => self.check(
-                |it| it.prev_from(seq),
-                |it| it.messages.range(..=seq).next_back().map(|it| it.1.clone()),
+                |segments| segments.prev_from(seq),
+                |model| model.messages.range(..=seq).next_back().map(|(_, meta)| meta.clone()),
             ),
             7 => self.check(
-                |it| it.first_at(time),
-                |it| {
-                    it.messages
+                |segments| segments.first_at(time),
+                |model| {
+                    model
+                        .messages
                         .values()
-                        .find(|it| it.time >= time)
-                        .map_or(it.last_seq + 1, |it| it.seq)
+                        .find(|meta| meta.time >= time)
+                        .map_or(model.last_seq + 1, |meta| meta.seq)
                 },
             ),
             8 => self.check_scan(seq),
@@ -159,7 +186,8 @@ impl Run {
     }
 
     fn check_scan(&mut self, start: u64) {
-        let (mut from, limit) = (start, self.rng.usize(1..40));
+        let mut from = start;
+        let limit = self.rng.usize(1..40);
         let scan = |segments: &super::Segments| loop {
             match segments.scan(from, limit, &mut |_, subject| subject == b"aaa") {
                 Scan::Found(meta) => return Ok(Some(meta)),
@@ -172,7 +200,9 @@ impl Run {
             }
         };
         let is_match = |meta: &&Meta| *meta.subject == *b"aaa";
-        self.check(scan, |it| it.messages.range(start..).map(|it| it.1).find(is_match).cloned());
+        self.check(scan, |model| {
+            model.messages.range(start..).map(|(_, meta)| meta).find(is_match).cloned()
+        });
     }
 
     fn check_body(&mut self, seq: u64) {
@@ -223,7 +253,8 @@ impl Run {
             }
             Some(_) if self.rng.u8(..10) == 0 => {}
             Some((checkpoint, model)) if checkpoint.is_durable() => {
-                (self.shard.manifest, self.checkpointed) = (checkpoint.state().to_vec(), model);
+                self.shard.manifest = checkpoint.state().to_vec();
+                self.checkpointed = model;
                 self.shard.segments.finish_checkpoint(&checkpoint);
             }
             unfinished => self.capture = unfinished,
@@ -256,7 +287,8 @@ impl Run {
 
     fn rollback(&mut self) {
         self.shard.segments.rollback(&self.shard.manifest);
-        (self.model, self.capture) = (self.checkpointed.clone(), None);
+        self.model = self.checkpointed.clone();
+        self.capture = None;
         self.check_references();
     }
 
@@ -264,7 +296,8 @@ impl Run {
         self.shard.submit();
         self.shard.ops.drain(..).for_each(|(_, op)| self.shard.disk.interrupt(op));
         self.shard = self.shard.lose_power();
-        (self.model, self.capture) = (self.checkpointed.clone(), None);
+        self.model = self.checkpointed.clone();
+        self.capture = None;
         self.check_references();
         self
     }
@@ -274,7 +307,8 @@ impl Run {
             let referenced = self.shard.segments.read_reference(&reference).unwrap();
             let found = referenced.messages().skip_while(|message| message.seq < metas[0].seq);
             let bodies: Vec<_> = metas.iter().map(body_of).collect();
-            let is_intact = found.eq(metas.iter().zip(&bodies).map(|it| to_message(it.0, it.1)));
+            let is_intact =
+                found.eq(metas.iter().zip(&bodies).map(|(meta, body)| to_message(meta, body)));
             assert!(is_intact || !mark.is_durable() || self.may_corrupt);
         }
     }

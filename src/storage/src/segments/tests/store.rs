@@ -35,7 +35,8 @@ impl Server {
     }
 
     fn lose_power(self) -> Self {
-        let (disk, options) = (self.disk.clone(), self.options.clone());
+        let disk = self.disk.clone();
+        let options = self.options.clone();
         drop(self);
         disk.lose_power();
         Self::open(disk, options)
@@ -52,7 +53,8 @@ impl Server {
 
     /// Logs one entry with so many messages, and returns whether it became durable.
     fn publish(&mut self, count: u64) -> bool {
-        let (first, index) = (self.partition.totals().last_seq + 1, self.partition.applied() + 1);
+        let first = self.partition.totals().last_seq + 1;
+        let index = self.partition.applied() + 1;
         (first..first + count).for_each(|seq| self.partition.append(message(seq, &body(seq, LEN))));
         let data = self.partition.take_changes(index).unwrap();
         self.partition.append_entries(&[Entry { index, term: 1, kind: 0, data }]);
@@ -79,14 +81,16 @@ impl Server {
     fn copies(&self, seq: u64) -> Vec<(PathBuf, usize)> {
         let body = body(seq, LEN);
         let find = |(path, _): (PathBuf, u64)| {
-            let at = self.disk.content(&path).windows(64).position(|it| it == &body[..64])?;
+            let at =
+                self.disk.content(&path).windows(64).position(|window| window == &body[..64])?;
             Some((path, at))
         };
         self.disk.files().into_iter().filter_map(find).collect()
     }
 
     fn verify(&self) -> Verification {
-        let (before, mut progress) = (self.disk.counts().mutations, (1, 0));
+        let before = self.disk.counts().mutations;
+        let mut progress = (1, 0);
         let on_progress = &mut |done, total| progress = (done, total);
         let result =
             crate::verify(Arc::new(self.disk.clone()), &self.options, on_progress).unwrap();
@@ -112,7 +116,8 @@ fn bulk_data_bypasses_the_wal_only_if_unreplicated() {
 #[test]
 fn power_loss_during_direct_writes_loses_nothing_acknowledged() {
     for mutations in 0..120 {
-        let (mut server, mut acknowledged) = (Server::new(mutations), 0);
+        let mut server = Server::new(mutations);
+        let mut acknowledged = 0;
         server.disk.cut_power_after(mutations);
         for count in [8, 1, 3, 20, 1, 1, 5].into_iter().cycle() {
             if !server.publish(count) {
@@ -175,9 +180,10 @@ fn verify_reports_corruption_in_every_kind_of_file() {
         assert_eq!((intact.partitions, intact.errors, intact.lost), (1, vec![], vec![]));
         let has_name = |path: &PathBuf| path.to_str().unwrap().ends_with(name);
         let mut copies = server.copies(7).into_iter().chain(server.copies(51));
-        let file =
-            || server.disk.files().into_iter().find(|it| has_name(&it.0)).map(|it| (it.0, 3));
-        let (path, at) = copies.find(|it| has_name(&it.0)).or_else(file).unwrap();
+        let file = || {
+            server.disk.files().into_iter().find(|file| has_name(&file.0)).map(|file| (file.0, 3))
+        };
+        let (path, at) = copies.find(|file| has_name(&file.0)).or_else(file).unwrap();
         server.disk.damage(&path, at);
         let verified = server.verify();
         assert_eq!(verified.errors.len(), 1, "{name}: {verified:?}");

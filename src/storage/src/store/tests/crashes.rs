@@ -39,7 +39,7 @@ struct World {
 
 #[test]
 fn durable_writes_survive_crashes() {
-    let seeds = std::env::var("WAL_SEEDS").map_or(60, |it| it.parse().unwrap());
+    let seeds = std::env::var("WAL_SEEDS").map_or(60, |text| text.parse().unwrap());
     let failed: Vec<_> = (0..seeds).filter(|seed| fails(*seed, |_| false)).take(3).collect();
     assert!(failed.is_empty(), "{failed:?}");
 }
@@ -47,15 +47,15 @@ fn durable_writes_survive_crashes() {
 #[test]
 fn every_class_of_fsync_is_needed() {
     fn name(path: &Path) -> &str {
-        path.file_name().and_then(|it| it.to_str()).unwrap_or_default()
+        path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
     }
     let classes: [fn(&Path) -> bool; 8] = [
-        |path| path.extension().is_some_and(|it| it == "wal"),
+        |path| path.extension().is_some_and(|extension| extension == "wal"),
         |path| name(path) == "new",
         |path| name(path).starts_with("wal-"),
         |path| ["manifest-a", "manifest-b"].contains(&name(path)),
         |path| name(path) == "manifest-new",
-        |path| path.parent().is_some_and(|it| name(it) == "shards"),
+        |path| path.parent().is_some_and(|parent| name(parent) == "shards"),
         |path| name(path) == "shards",
         |path| name(path) == "store",
     ];
@@ -70,7 +70,8 @@ fn fails(seed: u64, is_ignored: fn(&Path) -> bool) -> bool {
         let server =
             Server::with(Options { encryption, ..Options::tiny("/store".into(), seed) }, 1);
         server.disk.ignore_syncs(is_ignored);
-        let (models, rng) = (BTreeMap::new(), Rng::with_seed(seed));
+        let models = BTreeMap::new();
+        let rng = Rng::with_seed(seed);
         let mut world =
             World { server, models, in_flight: Vec::new(), rng, term: 1, has_errors: false };
         for _ in 0..1500 {
@@ -110,7 +111,7 @@ impl World {
             _ => self.turn(),
         }
         let has_failed =
-            self.server.stores.iter().any(|it| matches!(it.health(), Health::Failed(_)));
+            self.server.stores.iter().any(|store| matches!(store.health(), Health::Failed(_)));
         assert!(!has_failed || self.has_errors || self.server.disk.is_off());
         if has_failed || self.server.disk.is_off() {
             self.restart();
@@ -142,7 +143,7 @@ impl World {
         };
         partition.append_entries(std::slice::from_ref(&entry));
         self.write(partition, |version| {
-            version.entries.retain(|it| it.index < index);
+            version.entries.retain(|entry| entry.index < index);
             version.entries.push(entry);
         });
     }
@@ -185,20 +186,21 @@ impl World {
         for _ in 0..self.rng.usize(..=self.in_flight.len()) {
             let any = self.rng.usize(..self.in_flight.len());
             let first = queue(&self.in_flight[any])
-                .and_then(|it| self.in_flight.iter().position(|op| queue(op) == Some(it)));
+                .and_then(|wanted| self.in_flight.iter().position(|op| queue(op) == Some(wanted)));
             let (shard, token, op) = self.in_flight.remove(first.unwrap_or(any));
             self.server.stores[shard].complete(token, self.server.disk.run(op));
         }
         for (id, model) in &mut self.models {
             let mark = self.server.partition(*id).durable_mark();
-            let count = model.versions.partition_point(|(it, _)| *it <= mark);
+            let count = model.versions.partition_point(|(other, _)| *other <= mark);
             model.is_created |= count > 0;
             model.versions.drain(..count.saturating_sub(1));
         }
     }
 
     fn restart(&mut self) {
-        let (disk, mut shards) = (self.server.disk.clone(), self.server.stores.len());
+        let disk = self.server.disk.clone();
+        let mut shards = self.server.stores.len();
         let mut queues = Vec::new();
         for (shard, _, op) in std::mem::take(&mut self.in_flight) {
             let queue =
@@ -242,13 +244,14 @@ impl World {
             let applied = usize::try_from(partition.applied()).unwrap();
             assert!(applied <= model.committed && !partition.is_damaged());
             let tail = entries(&partition, partition.applied() + 1);
-            let is_match = |it: &Version| {
-                it.entries.get(applied..) == Some(&tail) && it.hard_state == partition.hard_state()
+            let is_match = |version: &Version| {
+                version.entries.get(applied..) == Some(&tail)
+                    && version.hard_state == partition.hard_state()
             };
             let version = model
                 .versions
                 .into_iter()
-                .map(|(_, it)| it)
+                .map(|(_, version)| version)
                 .rfind(is_match)
                 .expect("a recent version");
             let expected = Partition::volatile(id);

@@ -6,7 +6,7 @@ use ring::file::Access;
 
 use super::{A, B, Server};
 use crate::io::Fs;
-use crate::{Error, Exported, Health, Partition, blocking};
+use crate::{Error, Health, Partition, SendProgress, blocking};
 
 /// Five messages in each of two partitions, all only in the WAL, and confirmed.
 fn stopped_server() -> Server {
@@ -35,7 +35,8 @@ fn a_corrupt_block_damages_only_its_partitions_until_that_is_cleared() {
         server.restart();
         assert!(matches!(server.stores[0].damage(), [Error::Corruption { .. }]), "{marker}");
         server.restart();
-        let (a, b) = (server.partition(A), server.partition(B));
+        let a = server.partition(A);
+        let b = server.partition(B);
         assert_eq!((a.is_damaged(), a.totals().messages), (false, 5));
         assert_eq!((b.is_damaged(), b.last_index()), (true, intact));
         b.clear_damage();
@@ -107,13 +108,13 @@ fn a_snapshot_is_aborted_if_its_sender_finds_corruption_meanwhile() {
     server.shut_down();
     server.restart();
     let sender = server.partition(A);
-    let import = Partition::volatile(B).begin_snapshot();
-    let mut export = sender.export(&import.request()).unwrap();
+    let receiving = Partition::volatile(B).begin_snapshot();
+    let mut sending = sender.send_snapshot(&receiving.request()).unwrap();
     server.disk.damage(&server.files(".seg")[0].0, 600);
     assert!(!blocking(|| sender.read_body(1, &mut Vec::new())));
-    assert_eq!(export.poll(1 << 20), Exported::Aborted);
-    let mut export = sender.export(&import.request()).unwrap();
-    assert_ne!(export.poll(1 << 20), Exported::Aborted, "known losses are passed on");
+    assert_eq!(sending.poll(1 << 20), SendProgress::Aborted);
+    let mut sending = sender.send_snapshot(&receiving.request()).unwrap();
+    assert_ne!(sending.poll(1 << 20), SendProgress::Aborted, "known losses are passed on");
 }
 
 #[test]

@@ -78,7 +78,8 @@ impl Disk for Scarce {
 
 fn reopen(server: &mut Server) -> Arc<Scarce> {
     server.lose_power();
-    let ((is_armed, has_failed), free) = (Default::default(), AtomicUsize::new(1 << 20));
+    let (is_armed, has_failed) = Default::default();
+    let free = AtomicUsize::new(1 << 20);
     let disk = Arc::new(Scarce { disk: server.disk.clone(), is_armed, has_failed, free });
     let directory = Directory::open(disk.clone(), server.options.clone(), 1).unwrap();
     server.stores.push(Store::open(&directory, 0, server.now).unwrap());

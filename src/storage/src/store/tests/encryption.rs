@@ -31,7 +31,8 @@ fn fs(server: &Server) -> Fs {
 
 /// The messages that contain `text`.
 fn count(server: &mut Server, text: &[u8]) -> usize {
-    let (partition, mut body) = (server.partition(A), Vec::new());
+    let partition = server.partition(A);
+    let mut body = Vec::new();
     let has =
         |seq: &u64| blocking(|| partition.read_body(*seq, &mut body)) && body.starts_with(text);
     (1..=40).filter(has).count()
@@ -39,8 +40,8 @@ fn count(server: &mut Server, text: &[u8]) -> usize {
 
 /// Replaces the frames of a segment or a WAL file with unencrypted ones of the same length.
 fn decrypt_frames(server: &Server, path: &Path) {
-    let (codec, mut bytes) =
-        (Codec::new(server.options.encryption.as_ref()), server.disk.content(path));
+    let codec = Codec::new(server.options.encryption.as_ref());
+    let mut bytes = server.disk.content(path);
     let file = crate::frame::u64_at(&bytes, 20);
     for at in 0..bytes.len() {
         let place = Place { file, offset: at as u64 };
@@ -64,7 +65,9 @@ fn a_key_can_be_added_at_every_crash_point() {
         server.restart();
         assert_eq!(count(&mut server, b"secret"), 32, "cut {cut}");
         server.wait(Duration::from_secs(5));
-        assert!(server.stores.iter().all(|it| it.has_current_key() && it.damage().is_empty()));
+        assert!(
+            server.stores.iter().all(|store| store.has_current_key() && store.damage().is_empty())
+        );
         assert_eq!(server.find(b"secret"), None, "cut {cut}");
         server.restart();
         assert_eq!(count(&mut server, b"secret"), 32, "cut {cut}");
@@ -88,8 +91,8 @@ fn unencrypted_frames_in_segments_and_the_wal_are_not_served() {
 
 #[test]
 fn an_unencrypted_copy_of_the_manifest_is_ignored() {
-    let (mut server, mut forger) =
-        (stopped_server(Some("key"), b"secret"), stopped_server(None, b"forged"));
+    let mut server = stopped_server(Some("key"), b"secret");
+    let mut forger = stopped_server(None, b"forged");
     for _ in 0..20 {
         forger.restart();
         let partition = forger.partition(A);
@@ -105,7 +108,8 @@ fn an_unencrypted_copy_of_the_manifest_is_ignored() {
 #[test]
 fn an_unencrypted_manifest_cannot_name_encrypted_files() {
     let mut server = stopped_server(Some("key"), b"secret");
-    let (fs, codec) = (fs(&server), Codec::new(server.options.encryption.as_ref()));
+    let fs = fs(&server);
+    let codec = Codec::new(server.options.encryption.as_ref());
     let real = Manifest::open(&fs, &codec, Path::new(SHARD), 0).unwrap();
     let partitions =
         real.partitions().map(|(id, state, image)| (id, (state.clone(), image.clone())));

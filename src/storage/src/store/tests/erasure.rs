@@ -17,7 +17,8 @@ fn an_erasure_completes_while_later_ones_arrive() {
     let mut server = Server::new();
     let partition = server.create(A);
     (1..=600).for_each(|seq| server.publish(&partition, &marker(seq).repeat(4)));
-    let (mut pending, mut ops) = (VecDeque::new(), Vec::new());
+    let mut pending = VecDeque::new();
+    let mut ops = Vec::new();
     // The last segment first, and then always the earliest ones.
     for (turn, seq) in std::iter::once(600).chain(1..500).enumerate() {
         partition.erase(seq);
@@ -45,8 +46,10 @@ fn an_erasure_completes_while_later_ones_arrive() {
 #[test]
 fn erasures_renew_a_busy_wal_at_a_bounded_rate() {
     let mut server = Server::with(Options::new("/store".into(), 1), 1);
-    let (eraser, busy) = (server.create(A), server.create(B));
-    let (mut completions, start) = (BTreeSet::new(), server.now);
+    let eraser = server.create(A);
+    let busy = server.create(B);
+    let mut completions = BTreeSet::new();
+    let start = server.now;
     let mut marks = Vec::new();
     for seq in 1..=1000 {
         append(&eraser, &marker(seq));
@@ -75,7 +78,8 @@ fn an_erasure_completes_after_its_partition_is_removed() {
         server.stores[0].remove(A);
         if crashes {
             // The WAL has the removal, and the manifest does not.
-            let (store, mut ops) = (&mut server.stores[0], Vec::new());
+            let store = &mut server.stores[0];
+            let mut ops = Vec::new();
             store.take_ops(server.now, &mut ops);
             for (_, op) in ops {
                 let ring::Op::File(op) = op else { unreachable!() };
@@ -144,7 +148,8 @@ fn an_erasure_in_place_survives_power_loss_at_any_point() {
         partition.erase(800);
         let is_committed = server.commit(&partition) && !server.disk.is_off();
         server.wait(Duration::from_millis(300));
-        let (is_erased, has_survived) = (!partition.has_pending_erasure(), !server.disk.is_off());
+        let is_erased = !partition.has_pending_erasure();
+        let has_survived = !server.disk.is_off();
         server.restart();
         assert!(!is_erased || server.find(&marker(800)).is_none(), "{mutations}");
         let missing = missing(&server.partition(A));

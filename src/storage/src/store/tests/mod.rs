@@ -172,7 +172,8 @@ fn apply(partition: &Partition, entry: &Entry) {
 }
 
 fn entries(partition: &Partition, from: u64) -> Vec<Entry> {
-    let (mut entries, end) = (Vec::new(), partition.last_index() + 1);
+    let mut entries = Vec::new();
+    let end = partition.last_index() + 1;
     while let next = from + entries.len() as u64
         && next < end
     {
@@ -202,7 +203,7 @@ fn one_turn_of_many_partitions_shares_one_fsync() {
         partition.commit(propose(partition));
     }
     server.run();
-    assert!(partitions.iter().all(|it| it.durable_mark() == it.log_mark()));
+    assert!(partitions.iter().all(|partition| partition.durable_mark() == partition.log_mark()));
     assert_eq!(server.disk.counts().syncs - before, 1);
     server.shut_down();
     assert!(server.disk.counts().syncs - before < 30, "a checkpoint does not sync each of them");
@@ -260,7 +261,7 @@ fn a_changed_shard_count_keeps_everything_at_every_crash_point() {
         for id in 0..6 {
             let partition = server.partition(PartitionId(id));
             assert_eq!(partition.hard_state(), id.to_le_bytes()[..1], "cut {cut}");
-            assert_eq!(blocking(|| partition.subject(b"s")).map(|it| it.count), Some(2));
+            assert_eq!(blocking(|| partition.subject(b"s")).map(|state| state.count), Some(2));
             assert!(!partition.is_damaged());
         }
         assert_eq!(server.files("manifest").len(), 4);
@@ -274,7 +275,8 @@ fn a_changed_shard_count_keeps_everything_at_every_crash_point() {
 fn erasure_destroys_the_copies_in_the_wal_and_the_manifest() {
     for (filler, has_stuck_neighbour) in [(0, false), (200, false), (200, true)] {
         let mut server = Server::new();
-        let (partition, neighbour) = (server.create(A), server.create(B));
+        let partition = server.create(A);
+        let neighbour = server.create(B);
         server.publish(&partition, b"a secret body");
         if has_stuck_neighbour {
             append(&neighbour, b"uncommitted");
@@ -339,8 +341,8 @@ fn the_old_journal_is_refused() {
 fn a_real_disk_works_with_direct_and_synchronous_writes() {
     let home = tempfile::tempdir().unwrap();
     let mut options = Options::tiny(home.path().join("a/b"), 1);
-    (options.wal_access, options.wal_durable) =
-        (ring::file::Access::Direct, ring::file::Durable::Synced);
+    options.wal_access = ring::file::Access::Direct;
+    options.wal_durable = ring::file::Durable::Synced;
     for round in 0..2 {
         let directory =
             Directory::open(Arc::new(ring::file::LocalDisk), options.clone(), 1).unwrap();

@@ -8,7 +8,8 @@ use crate::{Health, Options, PartitionId};
 #[test]
 fn a_partition_without_quorum_does_not_pin_the_wal() {
     let mut server = Server::new();
-    let (stuck, busy) = (server.create(A), server.create(B));
+    let stuck = server.create(A);
+    let busy = server.create(B);
     server.publish(&stuck, b"committed");
     append(&stuck, b"uncommitted");
     propose(&stuck);
@@ -88,7 +89,7 @@ fn a_64_mb_volume_fills_and_recovers_without_a_restart() {
             }
             server.wait(Duration::from_millis(1));
         }
-        let stored: u64 = partitions.iter().map(|it| it.totals().bytes).sum();
+        let stored: u64 = partitions.iter().map(|partition| partition.totals().bytes).sum();
         assert!(stored > 40_000_000, "{stored}");
         for partition in &partitions {
             partition.clear();
@@ -197,9 +198,11 @@ fn a_lookup_that_cannot_start_is_retried_after_a_pause() {
     server.shut_down();
     server.restart();
     server.wait(Duration::from_secs(5));
-    let (partition, mut ops) = (server.partition(A), Vec::new());
+    let partition = server.partition(A);
+    let mut ops = Vec::new();
     assert!(partition.subject(b"s").is_err());
-    let (store, now) = (&mut server.stores[0], server.now);
+    let store = &mut server.stores[0];
+    let now = server.now;
     store.take_ops(now, &mut ops);
     let (token, ring::Op::File(job)) = ops.remove(0) else { panic!("a job") };
     store.complete(token, job.refused(ring::Errno(11)));
@@ -208,5 +211,5 @@ fn a_lookup_that_cannot_start_is_retried_after_a_pause() {
     store.take_ops(now, &mut ops);
     assert!(ops.is_empty());
     server.wait(Duration::from_secs(1));
-    assert_eq!(partition.subject(b"s").unwrap().map(|it| it.count), Some(1));
+    assert_eq!(partition.subject(b"s").unwrap().map(|state| state.count), Some(1));
 }

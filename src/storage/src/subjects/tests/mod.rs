@@ -25,7 +25,8 @@ struct Shard {
 
 impl Shard {
     fn open(disk: Arc<dyn Disk>, options: Options, root: Vec<u8>) -> Self {
-        let (io, codec) = (Io::new(disk), Codec::new(options.encryption.as_ref()));
+        let io = Io::new(disk);
+        let codec = Codec::new(options.encryption.as_ref());
         io.fs().replace(&options.directory.join("manifest"), Vec::new()).unwrap();
         let store = SubjectStore::open(&io, &codec, &options, &options.directory, &root);
         Self { io, store, options, root }
@@ -75,8 +76,8 @@ impl Shard {
             let last = all.last().cloned();
             index.subjects(
                 last.as_deref().map_or(Bound::Unbounded, Bound::Excluded),
-                &mut |it, _| {
-                    all.push(it.to_vec());
+                &mut |subject, _| {
+                    all.push(subject.to_vec());
                     Visit::Next
                 },
             )
@@ -102,7 +103,7 @@ fn disk_use(disk: &SimDisk) -> u64 {
 }
 
 fn is_on_disk(disk: &SimDisk, text: &[u8]) -> bool {
-    let has = |path: &Path| disk.content(path).windows(text.len()).any(|it| it == text);
+    let has = |path: &Path| disk.content(path).windows(text.len()).any(|window| window == text);
     disk.files().iter().any(|(path, _)| has(path))
 }
 
@@ -115,7 +116,8 @@ fn a_start_and_a_cold_lookup_read_a_few_pages() {
     let stamp = shard.checkpoint(&[&index])[0];
     drop(index);
     let shard = shard.reopen();
-    let (index, before) = (shard.index(stamp), disk.counts());
+    let index = shard.index(stamp);
+    let before = disk.counts();
     assert_eq!(index.subject_count(), Ok(50_000));
     index.insert(b"blind", 50_001);
     index.remove(&key(7), 7);
@@ -133,19 +135,20 @@ fn the_lookups_of_a_turn_share_one_job() {
     let index = shard.index(0);
     fill(&index, 20_000);
     shard.checkpoint(&[&index]);
-    (1..500).for_each(|it| assert_eq!(index.subject(&key(it * 37)), Err(Pending)));
+    (1..500).for_each(|seq| assert_eq!(index.subject(&key(seq * 37)), Err(Pending)));
     let mut ops = Vec::new();
     shard.io.take_ops(&mut ops);
     let Ok([(token, ring::Op::File(op))]) = <[_; 1]>::try_from(ops) else { panic!("one job") };
     shard.io.complete(token, shard.io.fs().disk().run(op));
-    (1..500).for_each(|it| assert_eq!(index.subject(&key(it * 37)), Ok(only(it * 37))));
+    (1..500).for_each(|seq| assert_eq!(index.subject(&key(seq * 37)), Ok(only(seq * 37))));
 }
 
 #[test]
 fn the_file_follows_the_data() {
     let disk = SimDisk::new(1);
     let mut shard = Shard::new(&disk);
-    let (small, large) = (shard.index(0), shard.store.index(PartitionId(2), 0));
+    let small = shard.index(0);
+    let large = shard.store.index(PartitionId(2), 0);
     shard.checkpoint(&[&small, &large]);
     assert_eq!(disk_use(&disk), 0);
     fill(&small, 10);
@@ -193,7 +196,8 @@ fn a_new_key_encrypts_the_index_without_a_rebuild() {
     drop(index);
     assert!(is_on_disk(&disk, b"$KV.B"));
     for (new, previous) in [("one", None), ("two", Some("one")), ("two", None)] {
-        let (key, previous) = (new.into(), previous.map(Into::into));
+        let key = new.into();
+        let previous = previous.map(Into::into);
         shard.options.encryption = Some(Encryption { key, previous, ..Encryption::default() });
         shard = shard.reopen();
         let index = shard.index(stamp);
@@ -208,7 +212,8 @@ fn a_root_whose_pages_may_have_been_reused_is_refused() {
     let mut shard = Shard::new(&SimDisk::new(1));
     let index = shard.index(0);
     fill(&index, 1000);
-    let (stamp, root) = (shard.checkpoint(&[&index])[0], shard.root.clone());
+    let stamp = shard.checkpoint(&[&index])[0];
+    let root = shard.root.clone();
     for seq in 1001..1003 {
         index.insert(b"more", seq);
         shard.checkpoint(&[&index]);
@@ -262,7 +267,8 @@ fn a_checkpoint_survives_power_loss_only_with_its_syncs() {
             let index = shard.index(0);
             fill(&index, 100);
             let stamp = shard.checkpoint(&[&index])[0];
-            let (options, root) = (shard.options.clone(), shard.root.clone());
+            let options = shard.options.clone();
+            let root = shard.root.clone();
             drop((index, shard));
             disk.lose_power();
             let index = Shard::open(Arc::new(disk), options, root).index(stamp);

@@ -35,7 +35,7 @@ struct Simulation {
 
 #[test]
 fn the_index_agrees_with_a_model_under_faults() {
-    let seeds = std::env::var("SUBJECT_SEEDS").map_or(6, |it| it.parse().unwrap());
+    let seeds = std::env::var("SUBJECT_SEEDS").map_or(6, |text| text.parse().unwrap());
     for seed in 0..seeds {
         let result = std::panic::catch_unwind(|| Simulation::new(seed).run());
         assert!(result.is_ok(), "seed {seed}");
@@ -44,7 +44,8 @@ fn the_index_agrees_with_a_model_under_faults() {
 
 impl Simulation {
     fn new(seed: u64) -> Self {
-        let (disk, mut options) = (SimDisk::new(seed), Options::tiny("/store".into(), seed));
+        let disk = SimDisk::new(seed);
+        let mut options = Options::tiny("/store".into(), seed);
         options.encryption =
             (seed % 4 == 3).then(|| Encryption { key: "key".into(), ..Encryption::default() });
         let shard = Shard::open(Arc::new(disk.clone()), options, Vec::new());
@@ -55,7 +56,8 @@ impl Simulation {
             lost: Messages::new(),
             published: (0, Messages::new()),
         };
-        let (replicas, random) = ((0..2).map(replica).collect(), fastrand::Rng::with_seed(seed));
+        let replicas = (0..2).map(replica).collect();
+        let random = fastrand::Rng::with_seed(seed);
         Self { random, disk, shard, replicas, has_damage: seed % 3 == 2 }
     }
 
@@ -132,8 +134,10 @@ impl Simulation {
 
     fn restart(self) -> Self {
         let Self { mut random, disk, shard, replicas, has_damage } = self;
-        let kept: Vec<_> = replicas.into_iter().map(|it| (it.published, it.last_seq)).collect();
-        let (options, root) = (shard.options.clone(), shard.root.clone());
+        let kept: Vec<_> =
+            replicas.into_iter().map(|replica| (replica.published, replica.last_seq)).collect();
+        let options = shard.options.clone();
+        let root = shard.root.clone();
         drop(shard);
         if random.bool() {
             disk.lose_power();
@@ -166,23 +170,29 @@ impl Simulation {
 
     /// Compares the durable index, and a volatile one, with the model.
     fn check(&mut self, id: usize) {
-        let (mut model, mut volatile) = (BTreeMap::new(), VolatileIndex::default());
+        let mut model = BTreeMap::new();
+        let mut volatile = VolatileIndex::default();
         for (seq, subject) in &self.replicas[id].messages {
             model.entry(&subject[..]).or_insert_with(BTreeSet::new).insert(*seq);
             volatile.insert(subject, *seq);
         }
-        let (replica, mut random) = (&self.replicas[id], self.random.fork());
-        let (index, none) = (&replica.index, BTreeSet::new());
+        let replica = &self.replicas[id];
+        let mut random = self.random.fork();
+        let index = &replica.index;
+        let none = BTreeSet::new();
         for _ in 0..40 {
-            let (subject, seq) = (subject(&mut random), replica.some_seq(&mut random));
-            let (seqs, mode) = (model.get(&subject[..]).unwrap_or(&none), random.u8(..8) == 0);
+            let subject = subject(&mut random);
+            let seq = replica.some_seq(&mut random);
+            let seqs = model.get(&subject[..]).unwrap_or(&none);
+            let mode = random.u8(..8) == 0;
             let found = (
                 self.read(id, mode, || index.subject(&subject)),
                 self.read(id, mode, || index.subject_next(&subject, seq)),
                 self.read(id, mode, || index.subject_prev(&subject, seq)),
                 self.read(id, mode, || index.subject_count_from(&subject, seq)),
             );
-            let (next, prev) = (seqs.range(seq..).next(), seqs.range(..=seq).next_back());
+            let next = seqs.range(seq..).next();
+            let prev = seqs.range(..=seq).next_back();
             let count = seqs.range(seq..).count() as u64;
             assert_eq!(found, (state(seqs), next.copied(), prev.copied(), count));
             assert_eq!(volatile.subject_count_from(&subject, seq), count);
@@ -205,11 +215,12 @@ impl Simulation {
         volatile: &VolatileIndex,
         seeks: bool,
     ) {
-        let after = |subject: &[u8]| match subject.last().filter(|it| seeks && *it % 8 == 0) {
+        let after = |subject: &[u8]| match subject.last().filter(|byte| seeks && *byte % 8 == 0) {
             Some(_) => [&subject[..subject.len().min(4)], b"~"].concat(),
             None => [subject, &[0]].concat(),
         };
-        let (mut expected, mut from) = (Vec::new(), Vec::new());
+        let mut expected = Vec::new();
+        let mut from = Vec::new();
         for (subject, seqs) in model {
             if **subject >= *from {
                 expected.push((subject.to_vec(), state(seqs).unwrap()));
@@ -220,13 +231,18 @@ impl Simulation {
             found.push((subject.to_vec(), state));
             if seeks { Visit::Seek(after(subject)) } else { Visit::Next }
         };
-        let (mut found, mut in_memory): (Vec<(Vec<u8>, _)>, _) = (Vec::new(), Vec::new());
+        let mut found: Vec<(Vec<u8>, _)> = Vec::new();
+        let mut in_memory = Vec::new();
         self.read(id, false, || {
             let from = found.last().map(|(last, _)| after(last)).unwrap_or_default();
             let index = &self.replicas[id].index;
-            index.subjects(Bound::Included(&from), &mut |it, state| visit(&mut found, it, state))
+            index.subjects(Bound::Included(&from), &mut |subject, state| {
+                visit(&mut found, subject, state)
+            })
         });
-        volatile.subjects(Bound::Unbounded, &mut |it, state| visit(&mut in_memory, it, state));
+        volatile.subjects(Bound::Unbounded, &mut |subject, state| {
+            visit(&mut in_memory, subject, state)
+        });
         assert!(found == expected && in_memory == expected);
     }
 
@@ -251,7 +267,8 @@ impl Simulation {
 
 impl Replica {
     fn mutate(&mut self, random: &mut fastrand::Rng) {
-        let (from, count) = (self.some_seq(random), random.usize(..1200));
+        let from = self.some_seq(random);
+        let count = random.usize(..1200);
         match random.u8(..40) {
             0..20 => (0..count).for_each(|_| self.append(random)),
             20..25 => self.remove(0, count / 2, |_| true),
@@ -263,7 +280,8 @@ impl Replica {
                 self.revert(Messages::new());
             }
             35 | 36 => {
-                let last = self.messages.range(from..).take(count).last().map_or(from, |it| *it.0);
+                let last =
+                    self.messages.range(from..).take(count).last().map_or(from, |(seq, _)| *seq);
                 self.index.drop_range(from, last);
                 let mut lost = self.messages.split_off(&from);
                 self.messages.append(&mut lost.split_off(&(last + 1)));
@@ -288,7 +306,8 @@ impl Replica {
 
     fn remove(&mut self, from: u64, count: usize, mut matches: impl FnMut(&[u8]) -> bool) {
         let range = self.messages.range(from..).take(count);
-        let seqs: Vec<u64> = range.filter(|(_, it)| matches(it)).map(|(seq, _)| *seq).collect();
+        let seqs: Vec<u64> =
+            range.filter(|(_, subject)| matches(subject)).map(|(seq, _)| *seq).collect();
         for seq in seqs {
             let subject = self.messages.remove(&seq).unwrap();
             if seq % 1000 == 0 {
@@ -303,14 +322,17 @@ impl Replica {
     }
 
     fn revert(&mut self, messages: Messages) {
-        (self.messages, self.lost) = (messages, Messages::new());
+        self.messages = messages;
+        self.lost = Messages::new();
     }
 
     /// What a partition does when it is ready.
     fn step(&self, rebuilt_max: usize) {
         if let Some(from) = self.index.rebuild_from() {
             let mut rest = self.messages.range(from..);
-            rest.by_ref().take(rebuilt_max).for_each(|(seq, it)| self.index.rebuild(it, *seq));
+            rest.by_ref()
+                .take(rebuilt_max)
+                .for_each(|(seq, subject)| self.index.rebuild(subject, *seq));
             if rest.next().is_none() {
                 self.index.finish_rebuild();
             }

@@ -19,7 +19,8 @@ pub(crate) struct LogState {
     pub(crate) last_record: u64,
     pub(crate) is_damaged: bool,
     pub(crate) sequences_at_risk: u64,
-    /// While it is damaged: the highest term and index in the WAL, including those after a gap.
+    /// While the log is damaged: the highest term and index in the WAL, including those after a
+    /// gap.
     pub(crate) last_seen: (u64, u64),
 }
 
@@ -29,7 +30,7 @@ pub(crate) struct Publication {
     pub(crate) state: Option<LogState>,
     /// The first record that recovery needs after this checkpoint.
     pub(crate) first_needed: u64,
-    /// The bytes of the entries that it does not cover.
+    /// The bytes of the entries that the checkpoint does not cover.
     pub(crate) needed_bytes: u64,
 }
 
@@ -47,12 +48,12 @@ pub(super) enum CaptureState {
     None,
     Held,
     Writing {
-        /// The mark of the reset that it publishes.
+        /// The mark of the reset that the capture publishes, if any.
         reset: Option<u64>,
     },
 }
 
-/// The number of the last erasure that has reached each stage. They never ascend in this order.
+/// The number of the last erasure that has reached each stage. No field exceeds the one before it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Erasure {
     requested: u64,
@@ -62,7 +63,7 @@ pub(super) struct Erasure {
     scrubbed: u64,
 }
 
-/// For the partition.
+/// The methods that the partition calls.
 impl Log {
     /// The index of the last published checkpoint.
     pub(crate) fn checkpoint_index(&self) -> u64 {
@@ -166,7 +167,7 @@ pub(super) enum Repair {
     Captured,
 }
 
-/// For the store.
+/// The methods that the store calls.
 impl Log {
     pub(crate) fn image(&self) -> SharedImage {
         self.0.image.clone()
@@ -191,7 +192,8 @@ impl Log {
 
     pub(crate) fn on_captured(&self) {
         let mut state = self.0.state.borrow_mut();
-        (state.capture, state.is_changed) = (CaptureState::Held, false);
+        state.capture = CaptureState::Held;
+        state.is_changed = false;
         state.erasure.captured = state.erasure.requested;
         if state.repair == Repair::Requested {
             state.repair = Repair::Captured;
@@ -209,7 +211,8 @@ impl Log {
 
     /// Whether enough of the log is durable to publish the state at `index`.
     pub(crate) fn can_publish(&self, index: u64) -> bool {
-        let (mut state, durable) = (self.0.state.borrow_mut(), self.0.wal.durable_record());
+        let mut state = self.0.state.borrow_mut();
+        let durable = self.0.wal.durable_record();
         state.settle(durable);
         if state.reset.is_some() {
             return state.unsynced.is_empty() && state.term(index).is_some();
@@ -232,14 +235,18 @@ impl Log {
         let mut next = state.durable.clone();
         let reset = state.reset.as_ref().filter(|_| index.is_some()).map(|reset| reset.mark);
         if let Some(index) = index {
-            (next.index, next.term) = (index, state.term(index).expect("`can_publish` holds"));
+            next.index = index;
+            next.term = state.term(index).expect("`can_publish` holds");
             state.capture = CaptureState::Writing { reset };
             if state.repair == Repair::Captured {
-                (next.is_damaged, next.sequences_at_risk, next.last_seen) = (false, 0, (0, 0));
+                next.is_damaged = false;
+                next.sequences_at_risk = 0;
+                next.last_seen = (0, 0);
             }
         }
         if reset.is_some() {
-            (next.since, next.hard_state) = (state.last_record, state.hard_state.to_vec());
+            next.since = state.last_record;
+            next.hard_state = state.hard_state.to_vec();
         }
         let first_needed = if reset.is_some() { u64::MAX } else { state.first_needed(next.index) };
         let needed_bytes = state.slots_after(next.index).map(|slot| slot.len() + 64).sum();
@@ -257,17 +264,19 @@ impl Log {
         state.capture = CaptureState::None;
         state.erasure.published = state.erasure.captured;
         let durable = &mut state.durable;
-        (durable.index, durable.term, durable.since) =
-            (published.index, published.term, published.since);
-        (durable.is_damaged, durable.sequences_at_risk) =
-            (published.is_damaged, published.sequences_at_risk);
+        durable.index = published.index;
+        durable.term = published.term;
+        durable.since = published.since;
+        durable.is_damaged = published.is_damaged;
+        durable.sequences_at_risk = published.sequences_at_risk;
         durable.last_seen = published.last_seen;
         if !published.is_damaged {
             state.repair = Repair::None;
         }
         if let Some(mark) = reset {
             state.durable.hard_state.clone_from(&published.hard_state);
-            (state.durable_mark, state.pin) = (mark, None);
+            state.durable_mark = mark;
+            state.pin = None;
             state.reset.take_if(|pending| pending.mark == mark);
             self.release_deferred(&mut state);
         }
@@ -286,7 +295,7 @@ impl Log {
         erasure.published
     }
 
-    /// Neither the WAL nor the manifest holds a body of the erasures up to `number`.
+    /// Records that neither the WAL nor the manifest holds a body of the erasures up to `number`.
     pub(crate) fn on_scrubbed(&self, number: u64) {
         self.0.state.borrow_mut().erasure.scrubbed = number;
     }
@@ -329,7 +338,8 @@ impl State {
     }
 
     fn abandon_capture(&mut self) {
-        (self.capture, self.is_changed) = (CaptureState::None, true);
+        self.capture = CaptureState::None;
+        self.is_changed = true;
         self.erasure.captured = self.erasure.published;
         if self.repair == Repair::Captured {
             self.repair = Repair::Requested;

@@ -30,7 +30,7 @@ pub(in crate::wal) struct Slot {
     data: Option<Bytes>,
     len: u32,
     kind: u8,
-    /// It is in the eviction queue.
+    /// The entry is in the eviction queue.
     is_enrolled: bool,
 }
 
@@ -57,7 +57,8 @@ impl Log {
         if !range.is_empty() && state.slot(range.start).is_some_and(|slot| slot.data.is_none()) {
             self.start_read(&mut state, range.clone(), max_bytes)?;
         }
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for index in range {
             let Some(slot) = state.slot_mut(index) else { break };
             bytes += slot.len();
@@ -90,7 +91,7 @@ impl Log {
         let mut state = self.0.state.borrow_mut();
         for Entry { index, term, kind, data } in entries.iter().cloned() {
             if let Some(record) =
-                state.slot(index).map(|slot| slot.record).filter(|it| *it < before)
+                state.slot(index).map(|slot| slot.record).filter(|record| *record < before)
             {
                 state.pin(record);
                 self.submit(&mut state, Kind::Relocated { index, term, kind }, data, 0);
@@ -100,7 +101,8 @@ impl Log {
     }
 
     pub(super) fn enroll(&self, index: u64, slot: &mut Slot) {
-        let (wal, bytes) = (&self.0.wal.0, slot.len() + OVERHEAD_BYTES);
+        let wal = &self.0.wal.0;
+        let bytes = slot.len() + OVERHEAD_BYTES;
         slot.is_enrolled = true;
         wal.cached_bytes.update(|cached| cached + bytes);
         wal.cache.borrow_mut().push_back(Cached {
@@ -121,7 +123,9 @@ impl Log {
             return Err(Pending);
         }
         let wal = &self.0.wal.0;
-        let (mut plan, mut wanted, mut bytes) = (ReadPlan::default(), Vec::new(), 0);
+        let mut plan = ReadPlan::default();
+        let mut wanted = Vec::new();
+        let mut bytes = 0;
         for index in range {
             let Some(slot) = state.slot(index).filter(|slot| slot.data.is_none()) else { break };
             wanted.push((index, slot.record));
@@ -161,7 +165,7 @@ impl Log {
         for &(index, record) in wanted {
             let is_covered = index <= state.durable.index;
             let Some(slot) =
-                state.slot_mut(index).filter(|it| it.record == record && it.data.is_none())
+                state.slot_mut(index).filter(|slot| slot.record == record && slot.data.is_none())
             else {
                 continue;
             };
@@ -169,7 +173,7 @@ impl Log {
             if slot.data.is_some() {
                 self.activate(state);
             } else if is_covered {
-                // Only a lagging follower wanted it, and a snapshot serves as well.
+                // Only a lagging follower wanted the entry, and a snapshot serves it as well.
                 state.compact(index);
             } else {
                 let wal = &self.0.wal.0;
@@ -239,7 +243,8 @@ impl Cached {
         else {
             return;
         };
-        (slot.data, slot.is_enrolled) = (None, false);
+        slot.data = None;
+        slot.is_enrolled = false;
         if self.record < log.wal.first_readable() && self.index <= state.durable.index {
             state.compact(self.index);
         }

@@ -129,7 +129,7 @@ impl Log {
         for &Entry { index, term, kind, ref data } in entries {
             assert!(index <= state.last_index() + 1, "log entries are consecutive");
             if index <= state.covered_index() {
-                // It is committed, so it is the entry that the checkpoint covers.
+                // The entry is committed, so it equals the one that the checkpoint covers.
                 continue;
             }
             state.truncate(index);
@@ -236,7 +236,8 @@ impl Log {
         let record = wal.0.writer.borrow_mut().append(self.0.id, state.last_record, kind, data);
         state.settle(wal.durable_record());
         state.unsynced.push_back(Unsynced { record, mark, hard_state });
-        (state.last_record, state.is_touched) = (record, true);
+        state.last_record = record;
+        state.is_touched = true;
         if let Some((_, until @ UNWRITTEN)) = &mut state.pin
             && state.deferred.is_empty()
         {
@@ -262,7 +263,8 @@ impl Log {
 
 impl State {
     fn must_defer(&self, kind: Kind) -> bool {
-        let is_gated = |index| self.gates.iter().any(|it| it.0 == index && !it.1.is_durable());
+        let is_gated =
+            |index| self.gates.iter().any(|gate| gate.0 == index && !gate.1.is_durable());
         self.reset.is_some() || matches!(kind, Kind::Entry { index, .. } if is_gated(index))
     }
 

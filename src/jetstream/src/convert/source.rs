@@ -1,4 +1,4 @@
-//! The streams and consumers to import, and the choice among their replicas.
+//! The streams and consumers to convert, and the choice among their replicas.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -208,7 +208,7 @@ impl SourceStream {
         Ok(summary.last_seq)
     }
 
-    /// Warns of messages that Ringmesh cannot store. They do not stop the import, because any
+    /// Warns of messages that Ringmesh cannot store. They do not stop the conversion, because any
     /// publisher could then prevent it for all accounts.
     pub(super) fn report_skipped(
         &self,

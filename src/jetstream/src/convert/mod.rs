@@ -27,9 +27,9 @@ use self::target::Staging;
 pub use self::target::{STORE, disk_usage, home};
 use self::writer::Writer;
 
-/// What to import. Directories are those named `jetstream`, below a `store_dir`.
+/// What to convert. Directories are those named `jetstream`, below a `store_dir`.
 #[derive(Clone, Copy, Debug)]
-pub struct Import<'a> {
+pub struct Conversion<'a> {
     /// The directory of a single server, or those of all servers of a cluster.
     pub sources: &'a [PathBuf],
     /// The directory of the server that will serve the streams. They are stored beside it, in its
@@ -39,7 +39,7 @@ pub struct Import<'a> {
     pub encryption: Option<&'a Encryption>,
 }
 
-/// What an import reports while it runs.
+/// What a conversion reports while it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// The bytes of message blocks that are done, and their total.
@@ -50,7 +50,7 @@ pub enum Progress {
     Warning(String),
 }
 
-/// Why an import has failed. Its text includes the remedy.
+/// Why a conversion has failed. Its text includes the remedy.
 #[derive(Debug)]
 pub enum Error {
     /// A file is inaccessible.
@@ -65,7 +65,7 @@ pub enum Error {
     Unsupported(PathBuf, String),
     /// The file system has too little space: the bytes required and those available, if known.
     NoSpace(PathBuf, Option<(u64, u64)>),
-    /// The import must not run here; the text says why, and what to do.
+    /// The conversion must not run here; the text says why, and what to do.
     Refused(PathBuf, &'static str),
     /// The new store has failed.
     Store(String),
@@ -83,8 +83,8 @@ const MOUNT_POINT: &str = "this nats-server store is a volume of its own, and th
 const CHANGED: &str = "the files have changed during the import. Stop nats-server first";
 const EMPTY: &str = "no nats-server streams are stored here. Name the server's store_dir";
 
-impl Import<'_> {
-    /// Imports all streams, or continues an import that was killed. Returns their number.
+impl Conversion<'_> {
+    /// Converts all streams, or continues a conversion that was killed. Returns their number.
     ///
     /// # Errors
     /// See [`Error`]. Nothing of the new store remains.
@@ -143,11 +143,11 @@ impl Import<'_> {
     }
 }
 
-/// Imports the nats-server store in `directory` at the start of a server, unless there is none or
+/// Converts the nats-server store in `directory` at the start of a server, unless there is none or
 /// that was done before.
 ///
 /// # Errors
-/// As [`Import::run`], and if the server or the store is part of a cluster.
+/// As [`Conversion::run`], and if the server or the store is part of a cluster.
 pub fn at_startup(
     directory: &Path,
     is_clustered: bool,
@@ -168,8 +168,8 @@ pub fn at_startup(
         return Err(Error::Refused(directory.into(), MOUNT_POINT));
     }
     tracing::info!("  Importing the nats-server store in \"{}\"", directory.display());
-    let import = Import { sources: &[directory.into()], target: directory, encryption };
-    let count = import.run(&mut |progress| match progress {
+    let conversion = Conversion { sources: &[directory.into()], target: directory, encryption };
+    let count = conversion.run(&mut |progress| match progress {
         Progress::Read(..) => {}
         Progress::Stream(text) => tracing::info!("  Imported {text}"),
         Progress::Warning(text) => tracing::warn!("  {text}"),
@@ -181,7 +181,7 @@ pub fn at_startup(
 fn warn_if_changed(directory: &Path) {
     if Layout::read(directory).is_ok_and(|it| !it.is_empty())
         && let Ok(fingerprint) = layout::fingerprint(&[directory.into()])
-        && !target::was_imported(directory, &fingerprint)
+        && !target::was_converted(directory, &fingerprint)
     {
         tracing::warn!(
             "The nats-server store in \"{}\" has changed since the import, and is ignored. To \

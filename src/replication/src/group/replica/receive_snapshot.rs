@@ -8,11 +8,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
-use storage::{Import, Imported, LogMark};
+use storage::{InstallProgress, LogMark, SnapshotReceiver};
 
-use super::export::WINDOW_CHUNKS;
+use super::send_snapshot::WINDOW_CHUNKS;
 use super::{Replica, open_log};
-use crate::group::frame::Lane;
+use crate::group::frame::Priority;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
 use crate::group::wire::{Body, INDEX_MAX, Transfer};
@@ -33,10 +33,10 @@ pub(super) struct Incoming {
 enum Stage {
     /// The leader has offered a snapshot that this replica needs.
     Offered,
-    Receiving(Box<Import>),
+    Receiving(Box<SnapshotReceiver>),
     /// The snapshot is complete, and durable at this mark.
     Installing(LogMark),
-    /// It starts over at the next tick.
+    /// The transfer starts over at the next tick.
     Failed,
 }
 
@@ -51,25 +51,29 @@ impl Replica {
     /// Whether only a snapshot can continue the partition's state.
     pub(super) fn needs_snapshot(&self) -> bool {
         !self.hard.has_joined
-            || self.import.as_ref().is_some_and(|import| !import.is_repair)
-            || self.partition.is_importing()
+            || self.incoming.as_ref().is_some_and(|incoming| !incoming.is_repair)
+            || self.partition.has_partial_snapshot()
     }
 
     pub(super) fn is_installing(&self) -> bool {
-        self.import.as_ref().is_some_and(|import| matches!(import.stage, Stage::Installing(_)))
+        self.incoming
+            .as_ref()
+            .is_some_and(|incoming| matches!(incoming.stage, Stage::Installing(_)))
     }
 
     pub(super) fn handle_snapshot_offer(&mut self, mut message: Message) {
-        let (index, term) = (message.index, message.log_term);
+        let index = message.index;
+        let term = message.log_term;
         if index < self.committed() || self.node.raft.raft_log.match_term(index, term) {
             // The library then only acknowledges the commit index.
             self.node.raft.raft_log.commit_to(index);
             let metadata = message.mut_snapshot().mut_metadata();
-            (metadata.index, metadata.term) = (index, term);
+            metadata.index = index;
+            metadata.term = term;
             self.step(message);
         } else if let Some(leader) = self.leader() {
             self.raise_snapshot_index(index);
-            self.import = Some(Box::new(Incoming::new(leader, 0, false, Stage::Offered)));
+            self.incoming = Some(Box::new(Incoming::new(leader, 0, false, Stage::Offered)));
         }
     }
 
@@ -80,58 +84,67 @@ impl Replica {
         }
     }
 
-    /// Snapshots come from the leader, so they end with its term.
+    /// Cancels snapshot transfers, but not repairs. Snapshots come from the leader, so they end
+    /// with its term.
     pub(super) fn cancel_snapshot_transfers(&mut self) {
-        self.exports.retain(|export| export.is_repair);
+        self.outgoing.retain(|transfer| transfer.is_repair);
         if !self.is_installing() {
-            self.import.take_if(|import| !import.is_repair);
+            self.incoming.take_if(|incoming| !incoming.is_repair);
         }
     }
 
-    pub(super) fn handle_import_message(
+    pub(super) fn handle_sender_message(
         &mut self,
         from: &Member,
         (id, message): (u64, Transfer),
         payload: Bytes,
     ) {
-        let Some(import) = self.import.as_mut().filter(|it| it.id == id && it.from == *from) else {
+        let Some(incoming) =
+            self.incoming.as_mut().filter(|incoming| incoming.id == id && incoming.from == *from)
+        else {
             return;
         };
-        if !matches!(import.stage, Stage::Receiving(_)) {
+        if !matches!(incoming.stage, Stage::Receiving(_)) {
             return;
         }
-        import.silent_ticks = 0;
-        let received = import.installed_chunks + import.chunks.len() as u64;
+        incoming.silent_ticks = 0;
+        let received = incoming.installed_chunks + incoming.chunks.len() as u64;
         match message {
             Transfer::Chunk { number, commit }
                 if number == received
                     && commit <= INDEX_MAX
-                    && import.chunks.len() < WINDOW_CHUNKS =>
+                    && incoming.chunks.len() < WINDOW_CHUNKS =>
             {
-                import.chunks.push_back((payload, commit));
+                incoming.chunks.push_back((payload, commit));
                 if let Some(repair) = &mut self.repair {
                     repair.on_chunk(from);
                 }
             }
             Transfer::Sent { chunks } if chunks == received => {}
-            _ => import.stage = Stage::Failed,
+            _ => incoming.stage = Stage::Failed,
         }
     }
 
-    pub(super) fn advance_import(&mut self, shard: &mut Shard) {
+    pub(super) fn advance_incoming(&mut self, shard: &mut Shard) {
         if !self.needs_snapshot() {
             self.update_repair(shard);
         }
-        let is_offered = self.import.as_ref().is_some_and(|it| matches!(it.stage, Stage::Offered));
-        if is_offered || (self.import.is_none() && self.needs_snapshot()) {
+        let is_offered =
+            self.incoming.as_ref().is_some_and(|incoming| matches!(incoming.stage, Stage::Offered));
+        if is_offered || (self.incoming.is_none() && self.needs_snapshot()) {
             self.request_snapshot(shard);
-        } else if self.import.is_none() && self.repair.is_some() {
+        } else if self.incoming.is_none() && self.repair.is_some() {
             self.request_repair(shard);
         }
-        if self.import.as_ref().is_some_and(|it| matches!(it.stage, Stage::Receiving(_))) {
+        if self
+            .incoming
+            .as_ref()
+            .is_some_and(|incoming| matches!(incoming.stage, Stage::Receiving(_)))
+        {
             self.install_chunks(shard);
         }
-        if let Some(Stage::Installing(mark)) = self.import.as_ref().map(|import| &import.stage)
+        if let Some(Stage::Installing(mark)) =
+            self.incoming.as_ref().map(|incoming| &incoming.stage)
             && self.is_durable(*mark)
         {
             self.finish_snapshot(shard);
@@ -144,18 +157,18 @@ impl Replica {
             self.roll_back();
         }
         self.repair = None;
-        self.exports.clear();
+        self.outgoing.clear();
         self.raise_snapshot_index(self.committed());
-        let import = self.partition.begin_snapshot();
+        let receiver = self.partition.begin_snapshot();
         self.applied = self.partition.committed();
         self.replay.clear();
-        self.request(leader, import, false, shard);
+        self.request(leader, receiver, false, shard);
     }
 
     pub(super) fn request(
         &mut self,
         from: Member,
-        import: Import,
+        receiver: SnapshotReceiver,
         is_repair: bool,
         shard: &mut Shard,
     ) {
@@ -164,16 +177,20 @@ impl Replica {
             if is_repair { self.partition.applied() } else { self.hard.snapshot_index_min };
         let body = Body::Transfer(id, Transfer::Request { index_min, is_repair });
         let head = self.envelope(&from, self.node.raft.term, body);
-        shard.links.send_to(&from, Lane::Control, [head, import.request()].into_iter());
-        self.import =
-            Some(Box::new(Incoming::new(from, id, is_repair, Stage::Receiving(Box::new(import)))));
+        shard.links.send_to(&from, Priority::Control, [head, receiver.request()].into_iter());
+        self.incoming = Some(Box::new(Incoming::new(
+            from,
+            id,
+            is_repair,
+            Stage::Receiving(Box::new(receiver)),
+        )));
     }
 
     fn install_chunks(&mut self, shard: &mut Shard) {
-        let mut incoming = self.import.take().expect("the caller has checked the stage");
+        let mut incoming = self.incoming.take().expect("the caller has checked the stage");
         let before = incoming.installed_chunks;
         let mut is_complete = false;
-        while let (Stage::Receiving(import), Some((chunk, commit))) =
+        while let (Stage::Receiving(receiver), Some((chunk, commit))) =
             (&mut incoming.stage, incoming.chunks.front())
             && shard.budget > 0
             && !is_complete
@@ -181,14 +198,14 @@ impl Replica {
             if !incoming.is_repair {
                 self.raise_snapshot_index(*commit);
             }
-            match import.apply(chunk, &mut shard.budget) {
-                Ok(Imported::Chunk) => {
+            match receiver.apply(chunk, &mut shard.budget) {
+                Ok(InstallProgress::Chunk) => {
                     incoming.chunks.pop_front();
                     incoming.installed_chunks += 1;
                 }
-                Ok(Imported::More) => shard.budget = 0,
-                Ok(Imported::Pending) => break,
-                Ok(Imported::Complete) => is_complete = true,
+                Ok(InstallProgress::More) => shard.budget = 0,
+                Ok(InstallProgress::Pending) => break,
+                Ok(InstallProgress::Complete) => is_complete = true,
                 Err(error) => {
                     tracing::warn!(
                         "Raft group {:016x} restarts a transfer: {error}",
@@ -203,7 +220,7 @@ impl Replica {
             self.send(&incoming.from, Body::Transfer(incoming.id, ack), shard);
         }
         match (is_complete, incoming.is_repair) {
-            (false, _) => self.import = Some(incoming),
+            (false, _) => self.incoming = Some(incoming),
             (true, false) => self.restore(incoming, shard),
             (true, true) => {
                 self.send(&incoming.from, Body::Transfer(incoming.id, Transfer::Done), shard);
@@ -216,7 +233,7 @@ impl Replica {
     fn restore(&mut self, mut incoming: Box<Incoming>, shard: &mut Shard) {
         incoming.stage = Stage::Installing(self.log_mark());
         incoming.chunks.clear();
-        self.import = Some(incoming);
+        self.incoming = Some(incoming);
         let membership = Membership::parse(&self.partition.annotation().data);
         let is_recent = self.partition.committed() >= self.committed();
         let (Some(membership), Ok(log), true) =
@@ -226,7 +243,8 @@ impl Replica {
         };
         // `persist` has just run, so the hard state has the current term and vote.
         let leader = self.node.raft.leader_id;
-        (self.membership, self.applied) = (membership, log.applied());
+        self.membership = membership;
+        self.applied = log.applied();
         self.restart_node(log, shard);
         if self.failure.is_none() {
             let term = self.node.raft.term;
@@ -236,8 +254,9 @@ impl Replica {
     }
 
     fn finish_snapshot(&mut self, shard: &mut Shard) {
-        let Some(incoming) = self.import.take() else { return };
-        (self.hard.has_joined, self.hard.commit) = (true, self.applied);
+        let Some(incoming) = self.incoming.take() else { return };
+        self.hard.has_joined = true;
+        self.hard.commit = self.applied;
         self.hard.membership = Membership::default();
         if self.partition.is_damaged() {
             self.partition.clear_damage();
@@ -245,8 +264,11 @@ impl Replica {
         self.save();
         self.send(&incoming.from, Body::Transfer(incoming.id, Transfer::Done), shard);
         let raft = &mut self.node.raft;
-        let (from, to, term) = (raft.id, raft.leader_id, raft.term);
-        let (msg_type, index) = (MessageType::MsgAppendResponse, self.applied);
+        let from = raft.id;
+        let to = raft.leader_id;
+        let term = raft.term;
+        let msg_type = MessageType::MsgAppendResponse;
+        let index = self.applied;
         raft.msgs.push(Message {
             msg_type,
             from,
@@ -262,25 +284,26 @@ impl Replica {
         self.update_repair(shard);
     }
 
-    pub(super) fn tick_import(&mut self, shard: &mut Shard) {
-        let Some(import) = &mut self.import else { return };
-        import.ticks = import.ticks.wrapping_add(1);
-        import.silent_ticks = import.silent_ticks.saturating_add(1);
+    pub(super) fn tick_incoming(&mut self, shard: &mut Shard) {
+        let Some(incoming) = &mut self.incoming else { return };
+        incoming.ticks = incoming.ticks.wrapping_add(1);
+        incoming.silent_ticks = incoming.silent_ticks.saturating_add(1);
         // A snapshot's sender is monitored as the leader.
-        let is_silent =
-            import.silent_ticks >= REPAIR_SILENT_TICKS || shard.links.peer(&import.from).is_down;
-        match import.stage {
+        let is_silent = incoming.silent_ticks >= REPAIR_SILENT_TICKS
+            || shard.links.peer(&incoming.from).is_down;
+        match incoming.stage {
             Stage::Offered => {}
-            Stage::Failed if import.is_repair => {
+            Stage::Failed if incoming.is_repair => {
                 // The pause keeps a peer that refuses from being flooded.
-                self.import.take_if(|import| import.ticks.is_multiple_of(PROBE_TICKS));
+                self.incoming.take_if(|incoming| incoming.ticks.is_multiple_of(PROBE_TICKS));
             }
-            Stage::Failed => import.stage = Stage::Offered,
-            Stage::Receiving(_) if import.is_repair && is_silent => self.import = None,
+            Stage::Failed => incoming.stage = Stage::Offered,
+            Stage::Receiving(_) if incoming.is_repair && is_silent => self.incoming = None,
             Stage::Receiving(_) | Stage::Installing(_) => {
-                if import.ticks.is_multiple_of(PROBE_TICKS) {
-                    let ack = Transfer::Ack { chunks: import.installed_chunks, is_probe: true };
-                    let (from, body) = (import.from, Body::Transfer(import.id, ack));
+                if incoming.ticks.is_multiple_of(PROBE_TICKS) {
+                    let ack = Transfer::Ack { chunks: incoming.installed_chunks, is_probe: true };
+                    let from = incoming.from;
+                    let body = Body::Transfer(incoming.id, ack);
                     self.send(&from, body, shard);
                 }
             }
@@ -288,6 +311,7 @@ impl Replica {
     }
 }
 
+/// The receiver of a transfer probes the sender every 500 ms.
 const PROBE_TICKS: u32 = 10;
 /// A repair turns to the next peer after 10 s without a response.
 pub(super) const REPAIR_SILENT_TICKS: u32 = 200;

@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raft::{ProgressState, SnapshotStatus};
-use storage::{Export, Exported};
+use storage::{SendProgress, SnapshotSender};
 
 use super::Replica;
 use crate::group::Member;
-use crate::group::frame::Lane;
+use crate::group::frame::Priority;
 use crate::group::meter::Charge;
 use crate::group::shard::Shard;
 use crate::group::wire::{Body, Transfer};
@@ -28,12 +28,12 @@ pub(super) struct Outgoing {
 
 enum Stage {
     Queued { request: Bytes },
-    Running { export: Box<Export>, _slot: Charge },
+    Running { sender: Box<SnapshotSender>, _slot: Charge },
     Sent,
 }
 
 impl Replica {
-    pub(super) fn handle_export_message(
+    pub(super) fn handle_receiver_message(
         &mut self,
         from: Member,
         term: u64,
@@ -41,16 +41,17 @@ impl Replica {
         payload: Bytes,
         shard: &mut Shard,
     ) {
-        let at = self.exports.iter().position(|export| export.to == from && export.id == id);
+        let at = self.outgoing.iter().position(|transfer| transfer.to == from && transfer.id == id);
         match (message, at) {
             (Transfer::Request { index_min, is_repair }, _) => {
-                self.exports.retain(|export| export.to != from);
+                self.outgoing.retain(|transfer| transfer.to != from);
                 let may_send = is_repair || (self.is_leader() && term == self.node.raft.term);
                 if !may_send || self.membership.member(from.replica.0).is_none() {
                     return self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
                 }
-                let (stage, window) = (Stage::Queued { request: payload }, VecDeque::new());
-                let export = Outgoing {
+                let stage = Stage::Queued { request: payload };
+                let window = VecDeque::new();
+                let transfer = Outgoing {
                     to: from,
                     id,
                     is_repair,
@@ -61,14 +62,14 @@ impl Replica {
                     silent_ticks: 0,
                     ticks: 0,
                 };
-                self.queue_export(export);
+                self.queue_transfer(transfer);
             }
             (Transfer::Ack { chunks, is_probe }, Some(at)) => {
-                let export = &mut self.exports[at];
-                export.silent_ticks = 0;
-                let sent = export.sent_chunks;
-                while export.window.len() as u64 > sent.saturating_sub(chunks) {
-                    export.window.pop_front();
+                let transfer = &mut self.outgoing[at];
+                transfer.silent_ticks = 0;
+                let sent = transfer.sent_chunks;
+                while transfer.window.len() as u64 > sent.saturating_sub(chunks) {
+                    transfer.window.pop_front();
                 }
                 if is_probe {
                     self.send_bulk(
@@ -82,7 +83,7 @@ impl Replica {
             (Transfer::Ack { is_probe: true, .. }, None) => {
                 self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
             }
-            (Transfer::Done, Some(at)) if self.exports.remove(at).is_repair => {}
+            (Transfer::Done, Some(at)) if self.outgoing.remove(at).is_repair => {}
             (Transfer::Done, Some(_)) => {
                 self.node.report_snapshot(from.replica.0, SnapshotStatus::Finish);
             }
@@ -90,17 +91,17 @@ impl Replica {
         }
     }
 
-    fn queue_export(&mut self, export: Outgoing) {
-        if !export.is_repair {
+    fn queue_transfer(&mut self, transfer: Outgoing) {
+        if !transfer.is_repair {
             self.wake();
             // The receiver knows that this index is committed. A new leader that needs the receiver
             // for its quorum could not find that out, and so could never serve the request.
-            if export.index_min <= self.last_index() {
-                self.node.raft.raft_log.commit_to(export.index_min);
+            if transfer.index_min <= self.last_index() {
+                self.node.raft.raft_log.commit_to(transfer.index_min);
             }
-            self.pause_follower(&export.to, self.committed());
+            self.pause_follower(&transfer.to, self.committed());
         }
-        self.exports.push(export);
+        self.outgoing.push(transfer);
     }
 
     fn pause_follower(&mut self, member: &Member, snapshot_index: u64) {
@@ -117,36 +118,39 @@ impl Replica {
         shard: &mut Shard,
     ) {
         let head = self.envelope(to, self.node.raft.term, Body::Transfer(id, message));
-        shard.links.send_to(to, Lane::Bulk, [head, data].into_iter());
+        shard.links.send_to(to, Priority::Bulk, [head, data].into_iter());
     }
 
-    pub(super) fn advance_exports(&mut self, shard: &mut Shard) {
-        if self.exports.is_empty() {
+    pub(super) fn advance_outgoing(&mut self, shard: &mut Shard) {
+        if self.outgoing.is_empty() {
             return;
         }
-        self.unblock_exports(shard);
+        self.unblock_snapshots(shard);
         let awaits_repair = self.awaits_repair();
-        for mut export in std::mem::take(&mut self.exports) {
-            let is_deferred =
-                awaits_repair && !export.is_repair && matches!(export.stage, Stage::Queued { .. });
-            if is_deferred || self.advance_export(&mut export, shard).is_some() {
-                self.exports.push(export);
+        for mut transfer in std::mem::take(&mut self.outgoing) {
+            let is_deferred = awaits_repair
+                && !transfer.is_repair
+                && matches!(transfer.stage, Stage::Queued { .. });
+            if is_deferred || self.advance_transfer(&mut transfer, shard).is_some() {
+                self.outgoing.push(transfer);
             } else {
-                self.send(&export.to, Body::Transfer(export.id, Transfer::Abort), shard);
+                self.send(&transfer.to, Body::Transfer(transfer.id, Transfer::Abort), shard);
             }
         }
     }
 
-    /// Only committed state is exported, so roll back speculative changes that cannot commit
-    /// without the receiver.
-    fn unblock_exports(&mut self, shard: &mut Shard) {
+    /// Rolls back speculative changes that cannot commit without a snapshot's receiver. A snapshot
+    /// holds only committed state, so the transfer and the commit would otherwise wait for each
+    /// other.
+    fn unblock_snapshots(&mut self, shard: &mut Shard) {
         let stalled_ticks = self.leadership.stalled_ticks;
-        if stalled_ticks < 2 || self.exports.iter().all(|export| export.is_repair) {
+        if stalled_ticks < 2 || self.outgoing.iter().all(|transfer| transfer.is_repair) {
             return;
         }
         let can_acknowledge = |member: &Member| {
-            let is_paused =
-                self.progress(member).is_none_or(|it| it.state == ProgressState::Snapshot);
+            let is_paused = self
+                .progress(member)
+                .is_none_or(|progress| progress.state == ProgressState::Snapshot);
             member.replica.0 == self.id() || !(is_paused || self.is_absent(member, shard))
         };
         let is_blocked =
@@ -161,8 +165,9 @@ impl Replica {
         }
     }
 
-    /// `None` if the transfer has failed.
-    fn advance_export(&mut self, outgoing: &mut Outgoing, shard: &mut Shard) -> Option<()> {
+    /// Starts a queued transfer when it may, and sends its next chunks. Returns `None` if the
+    /// transfer has failed.
+    fn advance_transfer(&mut self, outgoing: &mut Outgoing, shard: &mut Shard) -> Option<()> {
         if let Stage::Queued { request } = &outgoing.stage {
             if self.needs_snapshot() || self.failure.is_some() {
                 return None;
@@ -180,23 +185,23 @@ impl Replica {
                 true if shard.can_start_repair() => shard.repairs.charge(1),
                 // The next tick tries again.
                 true => return Some(()),
-                false if shard.can_start_export() => shard.exports.charge(1),
+                false if shard.can_start_snapshot() => shard.snapshots.charge(1),
                 false => {
-                    shard.queued_exports.insert(self.group());
+                    shard.queued_snapshots.insert(self.group());
                     return Some(());
                 }
             };
-            let export = self.partition.export(request).ok()?;
+            let sender = self.partition.send_snapshot(request).ok()?;
             if !outgoing.is_repair {
-                self.pause_follower(&outgoing.to, export.index());
+                self.pause_follower(&outgoing.to, sender.index());
             }
-            outgoing.stage = Stage::Running { export: Box::new(export), _slot: slot };
+            outgoing.stage = Stage::Running { sender: Box::new(sender), _slot: slot };
         }
         self.send_chunks(outgoing, shard)
     }
 
     fn send_chunks(&self, outgoing: &mut Outgoing, shard: &mut Shard) -> Option<()> {
-        while let Stage::Running { export, .. } = &mut outgoing.stage
+        while let Stage::Running { sender, .. } = &mut outgoing.stage
             && outgoing.window.len() < WINDOW_CHUNKS
             && shard.budget > 0
             && !self.is_absent(&outgoing.to, shard)
@@ -206,14 +211,14 @@ impl Replica {
                 break;
             }
             let bytes_max = shard.limits.chunk_bytes.min(shard.limits.catchup_bytes);
-            let chunk = match export.poll(usize::try_from(bytes_max).unwrap_or(usize::MAX)) {
-                Exported::Chunk(chunk) => chunk,
-                Exported::Last(chunk) => {
+            let chunk = match sender.poll(usize::try_from(bytes_max).unwrap_or(usize::MAX)) {
+                SendProgress::Chunk(chunk) => chunk,
+                SendProgress::Last(chunk) => {
                     outgoing.stage = Stage::Sent;
                     chunk
                 }
-                Exported::Pending => break,
-                Exported::Aborted => return None,
+                SendProgress::Pending => break,
+                SendProgress::Aborted => return None,
             };
             // A chunk that only lists live sequences is small, but as much work as a full one.
             shard.budget = shard.budget.saturating_sub(bytes_max.max(1));
@@ -226,12 +231,12 @@ impl Replica {
         Some(())
     }
 
-    pub(super) fn tick_exports(&mut self, shard: &Shard) {
-        for mut export in std::mem::take(&mut self.exports) {
-            export.silent_ticks += 1;
-            export.ticks = export.ticks.saturating_add(1);
-            if export.silent_ticks < SILENT_TICKS && !self.is_absent(&export.to, shard) {
-                self.exports.push(export);
+    pub(super) fn tick_outgoing(&mut self, shard: &Shard) {
+        for mut transfer in std::mem::take(&mut self.outgoing) {
+            transfer.silent_ticks += 1;
+            transfer.ticks = transfer.ticks.saturating_add(1);
+            if transfer.silent_ticks < SILENT_TICKS && !self.is_absent(&transfer.to, shard) {
+                self.outgoing.push(transfer);
             }
         }
     }

@@ -17,7 +17,7 @@ use super::layout::Layout;
 use super::raft::{Peer, Position, RaftGroup};
 use super::{Error, Result};
 
-/// The metadata of the servers to import.
+/// The metadata of the servers to convert.
 #[derive(Default)]
 pub(super) struct Cluster {
     /// By the index of their directories. Standalone servers have none.

@@ -13,9 +13,9 @@ use crate::types::Message;
 
 /// The receiving side of a snapshot transfer or a repair. Dropping it keeps what has arrived.
 #[derive(Debug)]
-pub struct Import {
+pub struct SnapshotReceiver {
     partition: Partition,
-    /// `None` once it is complete or has failed.
+    /// The partition's generation, or `None` once the transfer is complete or has failed.
     generation: Option<u64>,
     request: Request,
     next_page: Option<u64>,
@@ -23,7 +23,8 @@ pub struct Import {
     /// The number of the chunk that is being consumed, or else is next.
     chunk_number: u64,
     is_buffered: bool,
-    /// One chunk at most, after the start of one record.
+    /// The unparsed input: at most one chunk, preceded by the start of a record from earlier
+    /// chunks.
     buffer: Vec<u8>,
     offset: usize,
     previous: Previous,
@@ -31,9 +32,9 @@ pub struct Import {
     table: Values,
 }
 
-/// The progress of [`Import::apply`].
+/// The progress of [`SnapshotReceiver::apply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Imported {
+pub enum InstallProgress {
     /// The chunk is consumed. Continue with the next one.
     Chunk,
     /// The budget is spent. Call again with the same chunk.
@@ -41,48 +42,50 @@ pub enum Imported {
     /// Call again with the same chunk when the partition is ready.
     Pending,
     /// The transfer is complete. After a snapshot, `applied()` and `annotation()` are those of the
-    /// export, and the log is empty and continues from there. That is durable when
+    /// snapshot, and the log is empty and continues from there. That is durable when
     /// `durable_mark()` reaches the current `log_mark()`.
     Complete,
 }
 
 impl Partition {
-    /// Starts to receive a snapshot, after a rollback if necessary. It cancels earlier imports and
-    /// all exports.
-    pub fn begin_snapshot(&self) -> Import {
+    /// Starts to receive a snapshot, after a rollback if necessary. This cancels all earlier
+    /// transfers from and to the partition.
+    pub fn begin_snapshot(&self) -> SnapshotReceiver {
         {
             let state = &mut *self.state_mut();
             state.roll_back();
             state.generation += 1;
         }
-        Import::new(self, true, 0)
+        SnapshotReceiver::new(self, true, 0)
     }
 
     /// Starts to receive up to 1,024 lost ranges from sequence `from` on, if there are any. Entries
     /// may be applied meanwhile.
-    pub fn begin_repair(&self, from: u64) -> Option<Import> {
-        Some(Import::new(self, false, from)).filter(|import| !import.request.lost.is_empty())
+    pub fn begin_repair(&self, from: u64) -> Option<SnapshotReceiver> {
+        Some(SnapshotReceiver::new(self, false, from))
+            .filter(|receiving| !receiving.request.lost.is_empty())
     }
 
     /// Whether a snapshot is partly installed, even before a restart. Until another one completes,
     /// the replica must not apply entries, campaign or serve.
-    pub fn is_importing(&self) -> bool {
-        self.state().importing.is_some()
+    pub fn has_partial_snapshot(&self) -> bool {
+        self.state().partial_snapshot.is_some()
     }
 
-    /// False while importing, and until the entries whose removals an import included are applied.
+    /// Whether the state is exactly that of one log index. False while a snapshot is partly
+    /// installed, and until the entries whose removals a transfer included are applied.
     pub fn is_consistent(&self) -> bool {
         let state = self.state();
-        state.importing.is_none()
+        state.partial_snapshot.is_none()
             && !state.is_reopening()
             && state.history.applied >= state.consistent_from
     }
 }
 
-impl Import {
+impl SnapshotReceiver {
     fn new(partition: &Partition, is_snapshot: bool, from: u64) -> Self {
         let state = partition.state();
-        let partial = state.cursor.map(|cursor| cursor.index).max(state.importing);
+        let partial = state.cursor.map(|cursor| cursor.index).max(state.partial_snapshot);
         let mut lost = state.messages.lost().into_iter().skip_while(|lost| lost.last < from);
         let request = Request {
             is_snapshot,
@@ -107,7 +110,8 @@ impl Import {
         }
     }
 
-    /// What this replica has and lacks, for [`Partition::export`] on the sender. It is small.
+    /// What this replica has and lacks, for [`Partition::send_snapshot`] on the sender. It is
+    /// small.
     pub fn request(&self) -> Bytes {
         self.request.encode()
     }
@@ -117,25 +121,29 @@ impl Import {
         self.next_page
     }
 
-    /// Installs the next chunk of one export, charging `budget` like [`Partition::apply`].
+    /// Installs the next chunk of one transfer, charging `budget` like [`Partition::apply`].
     ///
     /// # Errors
-    /// If the chunk is malformed or out of order, or the import was cancelled. Begin again: only
+    /// If the chunk is malformed or out of order, or the transfer was cancelled. Begin again: only
     /// what is still missing will be sent.
-    pub fn apply(&mut self, chunk: &Bytes, budget: &mut u64) -> Result<Imported, InvalidEntry> {
+    pub fn apply(
+        &mut self,
+        chunk: &Bytes,
+        budget: &mut u64,
+    ) -> Result<InstallProgress, InvalidEntry> {
         let partition = self.partition.clone();
         let state = &mut *partition.state_mut();
         // A new loss may cover a message that was removed after the sender read it.
         let is_stale = !self.request.is_snapshot && self.losses != state.losses();
         if self.generation != Some(state.generation) || is_stale {
-            return Err(InvalidEntry("the import was cancelled"));
+            return Err(InvalidEntry("the transfer was cancelled"));
         }
         if state.is_reopening() {
-            return Ok(Imported::Pending);
+            return Ok(InstallProgress::Pending);
         }
         let result = self.consume(state, chunk, budget);
         state.messages.mark_changed();
-        if matches!(result, Err(_) | Ok(Imported::Complete)) {
+        if matches!(result, Err(_) | Ok(InstallProgress::Complete)) {
             self.generation = None;
         }
         result
@@ -146,7 +154,7 @@ impl Import {
         state: &mut State,
         chunk: &[u8],
         budget: &mut u64,
-    ) -> Result<Imported, InvalidEntry> {
+    ) -> Result<InstallProgress, InvalidEntry> {
         let mut chunk = Reader(chunk);
         if chunk.varint()? != self.chunk_number {
             return Err(InvalidEntry("chunk out of order"));
@@ -158,51 +166,53 @@ impl Import {
         let mut restored = Vec::new();
         let progress = self.install_all(state, &buffer, &mut restored, budget)?;
         state.restore(restored);
-        if progress == Imported::Chunk {
+        if progress == InstallProgress::Chunk {
             buffer.drain(..self.offset);
-            (self.offset, self.is_buffered) = (0, false);
+            self.offset = 0;
+            self.is_buffered = false;
             self.chunk_number += 1;
         }
         self.buffer = buffer;
         Ok(progress)
     }
 
-    /// Messages of lost ranges are collected in `restored`, to be written together.
+    /// Installs the complete records in `buffer`. Messages of lost ranges are collected in
+    /// `restored`, to be written together.
     fn install_all<'a>(
         &mut self,
         state: &mut State,
         buffer: &'a [u8],
         restored: &mut Vec<Message<'a>>,
         budget: &mut u64,
-    ) -> Result<Imported, InvalidEntry> {
+    ) -> Result<InstallProgress, InvalidEntry> {
         loop {
             let mut input = Reader(&buffer[self.offset..]);
             let record = match Record::parse(&mut input, &mut self.previous) {
                 Ok(record) => record,
-                Err(ParseError::Truncated) => return Ok(Imported::Chunk),
+                Err(ParseError::Truncated) => return Ok(InstallProgress::Chunk),
                 Err(error) => return Err(error.into()),
             };
             match self.install(state, record, restored, budget)? {
-                Imported::Chunk => {}
+                InstallProgress::Chunk => {}
                 other => return Ok(other),
             }
             let end = buffer.len() - input.0.len();
             *budget = budget.saturating_sub(EFFECT_COST + (end - self.offset) as u64);
             self.offset = end;
             if *budget == 0 && !input.0.is_empty() {
-                return Ok(Imported::More);
+                return Ok(InstallProgress::More);
             }
         }
     }
 
-    /// Returns [`Imported::Chunk`] to continue with the next record.
+    /// Returns [`InstallProgress::Chunk`] to continue with the next record.
     fn install<'a>(
         &mut self,
         state: &mut State,
         record: Record<'a>,
         restored: &mut Vec<Message<'a>>,
         budget: &mut u64,
-    ) -> Result<Imported, InvalidEntry> {
+    ) -> Result<InstallProgress, InvalidEntry> {
         let is_snapshot = self.request.is_snapshot;
         let last_seq = state.messages.totals().last_seq;
         let seq_max = match (&self.header, record.clone()) {
@@ -240,12 +250,16 @@ impl Import {
                 return Err(InvalidEntry("unexpected record"));
             }
         }
-        Ok(Imported::Chunk)
+        Ok(InstallProgress::Chunk)
     }
 
-    fn begin(&mut self, state: &mut State, header: Header) -> Result<Imported, InvalidEntry> {
+    fn begin(
+        &mut self,
+        state: &mut State,
+        header: Header,
+    ) -> Result<InstallProgress, InvalidEntry> {
         if header.is_snapshot != self.request.is_snapshot || header.index < self.request.index {
-            return Err(InvalidEntry("the export does not match the request"));
+            return Err(InvalidEntry("the transfer does not match the request"));
         }
         if header.is_snapshot {
             // Entries may have been applied since the request. The snapshot must include them.
@@ -255,18 +269,23 @@ impl Import {
             if !is_ahead || state.has_uncommitted() || header.annotation.index > header.index {
                 return Err(InvalidEntry("the snapshot is stale"));
             }
-            (state.importing, state.cursor) = (Some(header.index), None);
+            state.partial_snapshot = Some(header.index);
+            state.cursor = None;
             state.generation += 1;
             self.generation = Some(state.generation);
         }
         self.header = Some(header);
-        Ok(Imported::Chunk)
+        Ok(InstallProgress::Chunk)
     }
 
-    fn finish(&mut self, state: &mut State, removals_index: u64) -> Result<Imported, InvalidEntry> {
+    fn finish(
+        &mut self,
+        state: &mut State,
+        removals_index: u64,
+    ) -> Result<InstallProgress, InvalidEntry> {
         state.consistent_from = state.consistent_from.max(removals_index);
         let Some(header) = self.header.take().filter(|header| header.is_snapshot) else {
-            return Ok(Imported::Complete);
+            return Ok(InstallProgress::Complete);
         };
         if state.messages.totals().last_seq != header.last_seq {
             return Err(InvalidEntry("the snapshot is incomplete"));
@@ -274,7 +293,8 @@ impl Import {
         state.messages.set_last_time(header.last_time);
         let old = state.table.replace(std::mem::take(&mut self.table));
         state.signals.discard(old);
-        (state.erasures, state.importing) = (header.erasures, None);
+        state.erasures = header.erasures;
+        state.partial_snapshot = None;
         state.commit_all(header.index);
         if let Some(log) = state.messages.as_durable().map(|durable| durable.log.clone()) {
             // An earlier capture may have the same index, and would be taken for the snapshot.
@@ -288,7 +308,7 @@ impl Import {
             }
         }
         state.history.annotate(header.annotation);
-        Ok(Imported::Complete)
+        Ok(InstallProgress::Complete)
     }
 }
 
@@ -310,18 +330,19 @@ impl State {
         last: u64,
         is_erasure: bool,
         budget: &mut u64,
-    ) -> Imported {
+    ) -> InstallProgress {
         let totals = self.messages.totals();
+        // The gap covers every message, and clearing takes constant time.
         if first == 1 && last >= totals.last_seq && totals.messages > 0 && !is_erasure {
             self.perform(Effect::Clear, None);
         }
         match self.remove_range(first, last, is_erasure, budget) {
             Applied::Done => {
                 self.messages.skip_to(last);
-                Imported::Chunk
+                InstallProgress::Chunk
             }
-            Applied::More => Imported::More,
-            Applied::Pending => Imported::Pending,
+            Applied::More => InstallProgress::More,
+            Applied::Pending => InstallProgress::Pending,
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Where an imported store lives.
+//! Where a converted store lives.
 //!
 //! nats-server takes every entry of `<store_dir>/jetstream` for an account, and reports itself
-//! unhealthy if it does not know one. An imported store is therefore a sibling of that directory.
-//! It is built under another name and then renamed, so its existence means that the import is done.
+//! unhealthy if it does not know one. A converted store is therefore a sibling of that directory.
+//! It is built under another name and then renamed, so its existence means that the conversion is
+//! done.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -15,7 +16,7 @@ use super::{Error, Result};
 
 /// The directory of the storage engine, in a server's [`home`].
 pub const STORE: &str = "store";
-const IMPORTED: &str = "jetstream-ringmesh";
+const CONVERTED: &str = "jetstream-ringmesh";
 const PARTIAL: &str = "jetstream-ringmesh.partial";
 /// The fingerprints of the sources.
 const SOURCES: &str = "imported-from";
@@ -29,11 +30,11 @@ const IN_USE: &str = "Ringmesh already has a store here, which an import would h
 const BUSY: &str = "another import is running here";
 
 /// The directory with Ringmesh's files, given `<store_dir>/jetstream`: that one, unless a
-/// nats-server store was imported.
+/// nats-server store was converted.
 #[must_use]
 pub fn home(directory: &Path) -> PathBuf {
-    let imported = directory.with_file_name(IMPORTED);
-    if imported.exists() { imported } else { directory.into() }
+    let converted = directory.with_file_name(CONVERTED);
+    if converted.exists() { converted } else { directory.into() }
 }
 
 /// The bytes of the files below a directory.
@@ -48,7 +49,7 @@ pub fn disk_usage(directory: &Path) -> u64 {
     entries.map(size).sum()
 }
 
-/// The exclusive right to import into a `store_dir`.
+/// The exclusive right to convert into a `store_dir`.
 pub(super) struct Staging {
     path: PathBuf,
     /// The open `store_dir`, which holds the lock.
@@ -70,7 +71,7 @@ impl Staging {
         Ok(Self { path: target.with_file_name(PARTIAL), parent })
     }
 
-    /// Keeps the work of an interrupted import only if its sources are unchanged.
+    /// Keeps the work of an interrupted conversion only if its sources are unchanged.
     pub(super) fn prepare(&self, fingerprint: &str) -> Result<()> {
         let marker = self.path.join(SOURCES);
         if fs::read_to_string(&marker).is_ok_and(|it| it == fingerprint) {
@@ -89,11 +90,11 @@ impl Staging {
         self.path.join(STORE)
     }
 
-    /// Completes the import, durably.
+    /// Completes the conversion, durably.
     pub(super) fn publish(&self) -> Result<()> {
         File::open(&self.path)
             .and_then(|directory| directory.sync_all())
-            .and_then(|()| fs::rename(&self.path, self.path.with_file_name(IMPORTED)))
+            .and_then(|()| fs::rename(&self.path, self.path.with_file_name(CONVERTED)))
             .and_then(|()| self.parent.sync_all())
             .map_err(Error::io(&self.path))
     }
@@ -137,8 +138,8 @@ pub(super) fn is_mount_point(directory: &Path) -> bool {
     device(directory) != device(parent_of(directory))
 }
 
-/// Whether the store beside `target` was imported from a source with this fingerprint.
-pub(super) fn was_imported(target: &Path, fingerprint: &str) -> bool {
+/// Whether the store beside `target` was converted from a source with this fingerprint.
+pub(super) fn was_converted(target: &Path, fingerprint: &str) -> bool {
     fs::read_to_string(home(target).join(SOURCES)).is_ok_and(|all| all.contains(fingerprint))
 }
 

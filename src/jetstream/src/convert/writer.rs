@@ -1,9 +1,9 @@
 //! Writes streams to a store, through a standalone replication node with blocking I/O.
 //!
-//! A stream is complete once the definition in its table says so. A resumed import keeps the
+//! A stream is complete once the definition in its table says so. A resumed conversion keeps the
 //! complete streams, and writes the interrupted one again.
 
-#![expect(clippy::disallowed_methods, reason = "an import runs without a ring, in real time")]
+#![expect(clippy::disallowed_methods, reason = "a conversion runs without a ring, in real time")]
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub(super) struct Writer {
     started: (Time, Instant),
 }
 
-/// The server's and the accounts' limits apply to what is stored after the import.
+/// The server's and the accounts' limits apply to what is stored after the conversion.
 const UNLIMITED: u64 = 1 << 60;
 /// The size of a log entry.
 const ENTRY_BYTES: usize = 4 << 20;
@@ -75,7 +75,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Imports a stream with its consumers, and describes the result.
+    /// Converts a stream with its consumers, and describes the result.
     pub(super) fn write(
         &mut self,
         source: &SourceStream,

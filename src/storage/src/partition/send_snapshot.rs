@@ -1,6 +1,6 @@
 //! The sending side of snapshots and repairs.
 //!
-//! An export pins nothing. Committed messages never change, so it reads them from the live state.
+//! A transfer pins nothing. Committed messages never change, so it reads them from the live state.
 //! That state may be ahead in removals, which the receiver can safely apply a second time.
 
 use std::collections::VecDeque;
@@ -22,13 +22,13 @@ const WAITING_MAX: usize = 4;
 
 /// The sending side of a snapshot transfer or a repair. Drop it to cancel.
 #[derive(Debug)]
-pub struct Export {
+pub struct SnapshotSender {
     partition: Partition,
     /// `None` if this replica cannot serve the request.
     generation: Option<u64>,
     header: Header,
     receiver_erasures: u64,
-    /// The partition's count of losses when the export began.
+    /// The partition's count of losses when the transfer began.
     losses: u64,
     /// The table, and its last key sent.
     table: Option<(View, Option<Key>)>,
@@ -43,10 +43,10 @@ pub struct Export {
     chunk_number: u64,
 }
 
-/// The result of [`Export::poll`].
+/// The result of [`SnapshotSender::poll`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Exported {
-    /// The next chunk, for [`Import::apply`](super::Import::apply).
+pub enum SendProgress {
+    /// The next chunk, for [`SnapshotReceiver::apply`](super::SnapshotReceiver::apply).
     Chunk(Bytes),
     /// The last chunk.
     Last(Bytes),
@@ -62,20 +62,20 @@ pub enum Exported {
 struct Span {
     first: u64,
     last: u64,
-    /// Otherwise the receiver has the messages, and needs only the gaps.
+    /// If false, the receiver has the span's messages, and needs only the gaps.
     with_messages: bool,
 }
 
 impl Partition {
-    /// Starts the snapshot transfer for an [`Import::request`](super::Import::request), as of
-    /// [`committed`](Self::committed).
+    /// Starts the snapshot transfer or repair for a receiver's
+    /// [request](super::SnapshotReceiver::request), as of [`committed`](Self::committed).
     ///
     /// A snapshot cannot say which messages of a [`lost`](Self::lost) range have been removed, so
     /// the receiver keeps all that it has there. Repair this partition first if that is possible.
     ///
     /// # Errors
     /// If the request is malformed.
-    pub fn export(&self, request: &[u8]) -> Result<Export, InvalidEntry> {
+    pub fn send_snapshot(&self, request: &[u8]) -> Result<SnapshotSender, InvalidEntry> {
         let request = Request::parse(request)?;
         let state = &mut *self.state_mut();
         let mark = state.committed();
@@ -88,14 +88,15 @@ impl Partition {
             erasures: mark.erasures,
             annotation: state.history.annotation(),
         };
-        let (mut encoded, mut previous) = (Vec::new(), Previous::default());
+        let mut encoded = Vec::new();
+        let mut previous = Previous::default();
         Record::Header(header.clone()).encode(&mut previous, &mut encoded);
         if request.is_snapshot {
             Effect::Configure(mark.settings).encode(&mut previous, &mut encoded);
         }
-        Ok(Export {
+        Ok(SnapshotSender {
             partition: self.clone(),
-            generation: (is_ahead && state.importing.is_none() && !state.is_reopening())
+            generation: (is_ahead && state.partial_snapshot.is_none() && !state.is_reopening())
                 .then_some(state.generation),
             header,
             receiver_erasures: request.erasures,
@@ -112,9 +113,11 @@ impl Partition {
     }
 }
 
+/// The spans to send: the receiver's lost ranges and, for a snapshot, everything around them.
 fn plan(request: &Request, last_seq: u64) -> VecDeque<Span> {
     let tail = request.is_snapshot.then_some((request.last_seq + 1, last_seq));
-    let (mut spans, mut next) = (VecDeque::new(), 1);
+    let mut spans = VecDeque::new();
+    let mut next = 1;
     for (first, last) in request.lost.iter().copied().chain(tail) {
         if request.is_snapshot {
             spans.push_back(Span { first: next, last: first - 1, with_messages: false });
@@ -126,8 +129,8 @@ fn plan(request: &Request, last_seq: u64) -> VecDeque<Span> {
     spans
 }
 
-impl Export {
-    /// The index of the snapshot: the sender's commit index when the export began.
+impl SnapshotSender {
+    /// The index of the snapshot: the sender's commit index when the transfer began.
     pub fn index(&self) -> u64 {
         self.header.index
     }
@@ -139,11 +142,12 @@ impl Export {
 
     /// The next chunk, of about `max_bytes` at most; a larger message spans chunks. A chunk is
     /// returned only once the state that it was read from has committed.
-    pub fn poll(&mut self, max_bytes: usize) -> Exported {
-        let (partition, max_bytes) = (self.partition.clone(), max_bytes.max(1));
+    pub fn poll(&mut self, max_bytes: usize) -> SendProgress {
+        let partition = self.partition.clone();
+        let max_bytes = max_bytes.max(1);
         let state = partition.state();
         if self.generation != Some(state.generation) {
-            return Exported::Aborted;
+            return SendProgress::Aborted;
         }
         let committed = state.committed().ticket;
         let is_waiting = self.blocks.front().is_none_or(|(ticket, _)| *ticket > committed);
@@ -151,7 +155,7 @@ impl Export {
             let is_pending = self.fill(&state, max_bytes).is_err();
             if self.header.is_snapshot && self.losses != state.losses() {
                 self.generation = None;
-                return Exported::Aborted;
+                return SendProgress::Aborted;
             }
             // An empty chunk keeps the transfer going while nothing differs.
             if !(is_pending && self.encoded.is_empty()) {
@@ -159,8 +163,8 @@ impl Export {
                 self.blocks.push_back((state.removal_ticket, block));
             }
         }
-        let Some((_, block)) = self.blocks.front_mut().filter(|it| it.0 <= committed) else {
-            return Exported::Pending;
+        let Some((_, block)) = self.blocks.front_mut().filter(|block| block.0 <= committed) else {
+            return SendProgress::Pending;
         };
         let mut chunk = Vec::with_capacity(10 + block.len().min(max_bytes));
         encode_varint(&mut chunk, self.chunk_number);
@@ -171,9 +175,9 @@ impl Export {
         }
         if self.has_ended && self.blocks.is_empty() {
             self.generation = None;
-            return Exported::Last(chunk.into());
+            return SendProgress::Last(chunk.into());
         }
-        Exported::Chunk(chunk.into())
+        SendProgress::Chunk(chunk.into())
     }
 
     fn fill(&mut self, state: &State, max_bytes: usize) -> Result<(), Pending> {
@@ -183,9 +187,9 @@ impl Export {
                 break;
             }
             if self.table.is_some() {
-                self.export_key(state);
+                self.encode_key(state);
             } else if let Some(span) = self.spans.front().copied() {
-                self.spans[0].first = self.export_from(state, span)?;
+                self.spans[0].first = self.encode_from(state, span)?;
                 if self.spans[0].first > span.last {
                     self.spans.pop_front();
                 }
@@ -198,7 +202,7 @@ impl Export {
         Ok(())
     }
 
-    fn export_key(&mut self, state: &State) {
+    fn encode_key(&mut self, state: &State) {
         let Some((view, after)) = &mut self.table else { return };
         *after = state.table.visit_next(view, after.as_deref(), |key, value| {
             if let Some(value) = value {
@@ -210,11 +214,11 @@ impl Export {
         }
     }
 
-    /// Exports the message or the gap at the start of a span. Returns the sequence after it.
-    fn export_from(&mut self, state: &State, span: Span) -> Result<u64, Pending> {
+    /// Encodes the message or the gap at the start of a span. Returns the sequence after it.
+    fn encode_from(&mut self, state: &State, span: Span) -> Result<u64, Pending> {
         let next = state.messages.next_seq(span.first)?.unwrap_or(u64::MAX);
         if next > span.first {
-            return Ok(self.export_gap(state, Span { last: span.last.min(next - 1), ..span }));
+            return Ok(self.encode_gap(state, Span { last: span.last.min(next - 1), ..span }));
         }
         if !span.with_messages {
             return Ok(state.messages.dense_until(next) + 1);
@@ -237,8 +241,10 @@ impl Export {
         Ok(next + 1)
     }
 
-    /// What this replica has lost may still exist, so the receiver must not remove it.
-    fn export_gap(&mut self, state: &State, gap: Span) -> u64 {
+    /// Encodes the start of a gap, and returns the sequence after it. A range that this replica has
+    /// lost is not reported as absent: its messages may still exist, so the receiver must not
+    /// remove them.
+    fn encode_gap(&mut self, state: &State, gap: Span) -> u64 {
         let first = gap.first;
         let lost = state.messages.lost().into_iter().find(|lost| lost.last >= first);
         if let Some(lost) = lost.filter(|lost| lost.first <= first) {
