@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use base::duration::{self, quote};
 use transport::{Compression, Mode};
 
 use super::keys::decode;
-use super::syntax::duration::{self, quote};
-use super::syntax::tree::{ConfigError, Node, Value};
+use super::syntax::tree::{ConfigError, Node, Value, ValueKind};
 
 /// One threshold per compression level.
 const RTT_THRESHOLDS_MAX: usize = 4;
@@ -15,7 +15,7 @@ const RTT_THRESHOLDS_MAX: usize = 4;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct CompressionSettings {
     mode: Option<String>,
-    /// In nanoseconds.
+    /// `rtt_thresholds`, in nanoseconds.
     rtt_thresholds: Vec<i64>,
 }
 
@@ -41,7 +41,7 @@ impl CompressionSettings {
             other => {
                 return Err(node.error(format!(
                     "field \"compression\" should be a boolean or a structure, got {}",
-                    other.go_type()
+                    other.kind()
                 )));
             }
         }
@@ -63,11 +63,11 @@ impl CompressionSettings {
 }
 
 fn thresholds(node: &Node) -> Result<Vec<i64>, ConfigError> {
-    let Value::Array(items) = &node.value else { return Err(node.not_a("[]interface {}")) };
+    let Value::Array(items) = &node.value else { return Err(node.not_a(ValueKind::List)) };
     items
         .iter()
         .map(|item| {
-            let Value::Text(text) = &item.value else { return Err(item.not_a("string")) };
+            let Value::Text(text) = &item.value else { return Err(item.not_a(ValueKind::String)) };
             duration::parse(text).map_err(|error| node.error(error))
         })
         .collect()

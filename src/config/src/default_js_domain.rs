@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use auth::account::mapping::{Mapping, WeightedDestination};
 use auth::jwt::is_public_key;
+use base::duration::quote;
 use base::subject;
 
 use super::accounts::GLOBAL_ACCOUNT;
 use super::options::Options;
-use super::syntax::duration::quote;
 
 /// The API calls that are mapped, after `$JS.API.`.
 const CALLS: [&str; 7] =
@@ -36,9 +36,11 @@ pub(super) fn is_domain(name: &str) -> bool {
 
 /// Checks the accounts and domains, with nats-server's messages.
 pub(super) fn validate(options: &Options) -> Result<(), String> {
-    let accounts: BTreeMap<_, _> = options.accounts.iter().map(|it| (&it.name, it)).collect();
+    let accounts: BTreeMap<_, _> =
+        options.accounts.iter().map(|account| (&account.name, account)).collect();
     for (name, domain) in &options.default_js_domain {
-        let (quoted, account) = (quote(name), accounts.get(name));
+        let quoted = quote(name);
+        let account = accounts.get(name);
         if *name == options.system_account {
             return Err(format!("system account {quoted} can not be in default_js_domain"));
         }
@@ -50,7 +52,7 @@ pub(super) fn validate(options: &Options) -> Result<(), String> {
                 "in non operator mode, `default_js_domain` references non existing account {quoted}"
             ));
         } else {
-            (account.is_some_and(|it| it.jetstream) && !domain.is_empty())
+            (account.is_some_and(|account| account.jetstream) && !domain.is_empty())
                 .then(|| format!("name {quoted} with enabled JetStream"))
         };
         let invalid = || format!("{quoted} with invalid domain name {}", quote(domain));

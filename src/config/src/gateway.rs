@@ -3,13 +3,14 @@
 use std::fmt;
 use std::time::Duration;
 
+use base::duration::quote;
+
 use super::authorization::{AuthScope, check_password};
 use super::cluster::route_url::{RouteUrl, RouteUrlError};
 use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
-use super::syntax::duration::quote;
-use super::syntax::tree::{Node, Position, Value};
+use super::syntax::tree::{Node, Position, Value, ValueKind};
 use super::tls::{Side, TlsOptions, check_mapped_user};
 use super::unsupported;
 
@@ -93,7 +94,7 @@ impl ConfigReader {
     /// Reads the block into the settings; a later block replaces an earlier one.
     pub(super) fn gateway(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.go_type();
+            let found = node.value.kind();
             let text = format!("Expected gateway to be a map, got {found}");
             return self.errors.push(node.error(text));
         }
@@ -165,7 +166,7 @@ impl ConfigReader {
 
     fn gateway_remotes(&mut self, node: &Node) -> Vec<GatewayRemote> {
         let Value::Array(entries) = &node.value else {
-            let found = node.value.go_type();
+            let found = node.value.kind();
             let text = format!("Expected gateways field to be an array, got {found}");
             self.errors.push(node.error(text));
             return Vec::new();
@@ -213,7 +214,7 @@ impl ConfigReader {
 
     fn gateway_url(&mut self, node: &Node) -> Option<RouteUrl> {
         let Value::Text(text) = &node.value else {
-            self.errors.push(node.not_a("string"));
+            self.errors.push(node.not_a(ValueKind::String));
             return None;
         };
         let url = RouteUrl::parse_with_port(text, GATEWAY_PORT_DEFAULT).map_err(|error| {
@@ -275,7 +276,7 @@ impl GatewaySettings {
             name: self.name,
             host,
             port,
-            advertise: self.advertise.filter(|it| !it.is_empty()).map(advertise).transpose()?,
+            advertise: self.advertise.filter(|text| !text.is_empty()).map(advertise).transpose()?,
             login: self.login,
             auth_timeout: Duration::try_from_secs_f64(self.auth_timeout_seconds)
                 .ok()

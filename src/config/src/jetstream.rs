@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use base::duration::quote;
 use base::jetstream::{InboxLimits, StreamLimits};
 use storage::{Algorithm, Encryption};
 
 use super::keys::{ConfigReader, decode};
 use super::settings::positive;
-use super::syntax::duration::quote;
 use super::syntax::tree::{ConfigError, Node, Value};
 use super::unsupported;
 use super::{LeafRemote, Options, RouteUrl};
@@ -124,10 +124,11 @@ impl JetStreamSettings {
 
 impl Options {
     /// Whether this server extends the JetStream of a hub. That gives the hub the data of all
-    /// accounts, so unlike in nats-server it always takes `will_extend`.
+    /// accounts, so, unlike nats-server, this server requires an explicit `extension_hint:
+    /// will_extend`.
     #[must_use]
     pub fn extends_jetstream(&self) -> bool {
-        self.jetstream.as_ref().is_some_and(|it| it.will_extend == Some(true))
+        self.jetstream.as_ref().is_some_and(|jetstream| jetstream.will_extend == Some(true))
     }
 
     /// Whether this server's JetStream, if enabled, has peers: over routes, or at its hub.
@@ -141,8 +142,8 @@ impl Options {
     /// because another hub could repeat it.
     #[must_use]
     pub fn is_extension_remote(&self, remote: &LeafRemote) -> bool {
-        let locations = |it: &LeafRemote| -> BTreeSet<String> {
-            it.urls.iter().map(RouteUrl::location).collect()
+        let locations = |remote: &LeafRemote| -> BTreeSet<String> {
+            remote.urls.iter().map(RouteUrl::location).collect()
         };
         self.extends_jetstream()
             && self.system_remotes().any(|system| locations(system) == locations(remote))
@@ -169,27 +170,18 @@ impl Options {
 
     /// The remotes that could carry replication.
     fn system_remotes(&self) -> impl Iterator<Item = &LeafRemote> {
-        self.leaf_remotes.iter().filter(|it| {
-            it.account == self.system_account
-                && it.deny_imports.is_empty()
-                && it.deny_exports.is_empty()
-                && !(it.is_hub || it.is_isolated || it.requests_isolation)
+        self.leaf_remotes.iter().filter(|remote| {
+            remote.account == self.system_account
+                && remote.deny_imports.is_empty()
+                && remote.deny_exports.is_empty()
+                && !(remote.is_hub || remote.is_isolated || remote.requests_isolation)
         })
     }
 }
 
 impl ConfigReader {
-    /// The top-level keys that concern storage.
-    pub(super) fn storage(&mut self, name: &str, node: &Node) -> bool {
-        match name {
-            "jetstream" => self.server_jetstream(node),
-            "store_dir" | "storedir" => self.set(node, |s| &mut s.jetstream.store_dir),
-            _ => return false,
-        }
-        true
-    }
-
-    fn server_jetstream(&mut self, node: &Node) {
+    /// Parses the top-level `jetstream`: a boolean, `enabled` or `disabled`, or a block.
+    pub(super) fn server_jetstream(&mut self, node: &Node) {
         let enabled = match &node.value {
             Value::Bool(boolean) => Ok(*boolean),
             Value::Text(text) => match text.to_lowercase().as_str() {
@@ -209,7 +201,7 @@ impl ConfigReader {
             other @ (Value::Integer(_) | Value::Float(_) | Value::Date(_) | Value::Array(_)) => {
                 Err(node.error(format!(
                     "expected map, bool or string to define JetStream, got {}",
-                    other.go_type()
+                    other.kind()
                 )))
             }
         };

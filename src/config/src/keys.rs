@@ -1,10 +1,11 @@
 //! Maps top-level configuration keys to settings.
 //!
 //! Keys are decoded independently, in file order, so that all errors are reported at once. Messages
-//! match nats-server's; any extra detail is appended.
+//! follow nats-server's, except that they name types in plain words and may add a remedy.
 
 use std::collections::BTreeMap;
 
+use base::duration::{self, quote};
 use serde::Deserialize;
 use serde::de::{self, Deserializer, Visitor};
 
@@ -14,8 +15,7 @@ use super::log_format::LogFormat;
 use super::operator::OperatorKeys;
 use super::options::{BusyPoll, Shards, SubBarrier, WriteTimeout};
 use super::settings::{NAME_HAS_SPACES, Settings, split_host_port};
-use super::syntax::duration::{self, quote};
-use super::syntax::tree::{ConfigError, Map, Node, Value, in_file_order};
+use super::syntax::tree::{ConfigError, Map, Node, Value, ValueKind, in_file_order};
 use super::tls;
 use super::unsupported::{self, KeyStatus, Unsupported};
 
@@ -25,9 +25,9 @@ pub(super) struct ConfigReader {
     pub(super) settings: Settings,
     pub(super) errors: Vec<ConfigError>,
     pub(super) warnings: Vec<ConfigError>,
-    /// Resolved after all other keys.
+    /// The operator mode keys, whose JWTs are decoded after all other keys are read.
     pub(super) operator: OperatorKeys,
-    /// One of the errors is for a key that has no effect without an operator.
+    /// Whether one of the errors is for a key that has no effect without an operator.
     pub(super) lacks_operator: bool,
 }
 
@@ -43,22 +43,7 @@ pub(super) fn read(root: &Map, settings: Settings) -> ConfigReader {
 impl ConfigReader {
     fn top_level(&mut self, key: &str, node: &Node) {
         let name = key.to_lowercase();
-        let known = self.network(&name, node)
-            || self.logging(&name, node)
-            || self.limits(&name, key, node)
-            || self.timing(&name, node)
-            || self.identity(&name, node)
-            || self.blocks(&name, node)
-            || self.operator(&name, node)
-            || self.storage(&name, node)
-            || self.extensions(&name, node);
-        if !known {
-            self.unknown(key, &name, node, unsupported::TOP_LEVEL);
-        }
-    }
-
-    fn network(&mut self, name: &str, node: &Node) -> bool {
-        match name {
+        match name.as_str() {
             "listen" => {
                 if let Some(Listen { host, port }) = self.take(listen(node)) {
                     self.settings.host = Some(host);
@@ -83,13 +68,7 @@ impl ConfigReader {
             "https_port" => self.set(node, |s| &mut s.https_port),
             "http_port" | "monitor_port" => self.set(node, |s| &mut s.http_port),
             "http_base_path" => self.set(node, |s| &mut s.http_base_path),
-            _ => return false,
-        }
-        true
-    }
 
-    fn logging(&mut self, name: &str, node: &Node) -> bool {
-        match name {
             "debug" => self.set(node, |s| &mut s.debug),
             "trace" => self.set(node, |s| &mut s.trace),
             "trace_verbose" => {
@@ -111,13 +90,7 @@ impl ConfigReader {
             "ports_file_dir" => self.set(node, |s| &mut s.ports_file_dir),
             "connect_error_reports" => self.set(node, |s| &mut s.connect_error_reports),
             "reconnect_error_reports" => self.set(node, |s| &mut s.reconnect_error_reports),
-            _ => return false,
-        }
-        true
-    }
 
-    fn limits(&mut self, name: &str, key: &str, node: &Node) -> bool {
-        match name {
             "max_connections" | "max_conn" => self.set(node, |s| &mut s.max_connections),
             "max_subscriptions" | "max_subs" => self.set(node, |s| &mut s.max_subscriptions),
             "max_sub_tokens" | "max_subscription_tokens" => {
@@ -129,13 +102,7 @@ impl ConfigReader {
             "max_payload" => self.settings.max_payload = self.take(small_number(key, node)),
             "max_pending" => self.set(node, |s| &mut s.max_pending),
             "max_closed_clients" => self.set(node, |s| &mut s.max_closed_clients),
-            _ => return false,
-        }
-        true
-    }
 
-    fn timing(&mut self, name: &str, node: &Node) -> bool {
-        match name {
             "ping_interval" => self.settings.ping_interval = self.duration("ping_interval", node),
             "ping_max" => self.set(node, |s| &mut s.ping_max),
             "write_deadline" => {
@@ -149,13 +116,7 @@ impl ConfigReader {
                 self.settings.lame_duck_grace_period = self.take(lame_duck_grace_period(node));
             }
             "no_fast_producer_stall" => self.set(node, |s| &mut s.no_fast_producer_stall),
-            _ => return false,
-        }
-        true
-    }
 
-    fn identity(&mut self, name: &str, node: &Node) -> bool {
-        match name {
             "server_name" => self.settings.server_name = self.take(server_name(node)),
             "server_tags" => {
                 if let Some(tags) = self.take(tags(node)) {
@@ -172,14 +133,7 @@ impl ConfigReader {
             "disable_sublist_cache" | "no_sublist_cache" => {
                 self.set(node, |s| &mut s.disable_sublist_cache);
             }
-            _ => return false,
-        }
-        true
-    }
 
-    /// Parses authentication, accounts, TLS and the listener blocks.
-    fn blocks(&mut self, name: &str, node: &Node) -> bool {
-        match name {
             "authorization" => self.authorization(node),
             "no_auth_user" => self.set(node, |s| &mut s.no_auth_user),
             "accounts" => self.accounts(node),
@@ -202,22 +156,23 @@ impl ConfigReader {
             "gateway" => self.gateway(node),
             "tls" => self.settings.tls = self.tls(node, tls::Side::Clients),
             "allow_non_tls" => self.set(node, |s| &mut s.allow_non_tls),
-            _ => return false,
-        }
-        true
-    }
 
-    /// Parses Ringmesh-only options.
-    fn extensions(&mut self, name: &str, node: &Node) -> bool {
-        match name {
+            "jetstream" => self.server_jetstream(node),
+            "store_dir" | "storedir" => self.set(node, |s| &mut s.jetstream.store_dir),
+
+            // Options that nats-server does not have.
             "shards" => self.set(node, |s| &mut s.shards),
             "busy_poll" => self.set(node, |s| &mut s.busy_poll),
             "io" => self.set(node, |s| &mut s.io),
             "max_pending_total" => self.set(node, |s| &mut s.max_pending_total),
             "sub_barrier" => self.set(node, |s| &mut s.sub_barrier),
-            _ => return false,
+
+            name => {
+                if !self.operator(name, node) {
+                    self.unknown(key, name, node, unsupported::TOP_LEVEL);
+                }
+            }
         }
-        true
     }
 
     /// Decodes a value into `slot`, which is unchanged on error.
@@ -292,7 +247,7 @@ pub(super) fn listen(node: &Node) -> Result<Listen, ConfigError> {
                 .map_err(|_| node.error(format!("could not parse port {}", quote(port))))?;
             Ok(Listen { host: host.to_owned(), port })
         }
-        other => Err(node.error(format!("expected port or host:port, got {}", other.go_type()))),
+        other => Err(node.error(format!("expected port or host:port, got {}", other.kind()))),
     }
 }
 
@@ -311,7 +266,7 @@ fn tokens_max(key: &str, node: &Node) -> Result<u8, ConfigError> {
     }
 }
 
-/// A number below 2^31.
+/// Parses a number that must be below 2^31.
 fn small_number(key: &str, node: &Node) -> Result<i64, ConfigError> {
     match decode(node)? {
         number if number > i64::from(i32::MAX) => {
@@ -358,16 +313,16 @@ fn tags(node: &Node) -> Result<Vec<String>, ConfigError> {
         Value::Array(items) => {
             for item in items {
                 let Value::Text(text) = &item.value else {
-                    return Err(node.error(
-                        "error parsing tags: unsupported type *conf.token where string is expected",
-                    ));
+                    return Err(item.not_a(ValueKind::String));
                 };
                 add(text);
             }
         }
         other => {
-            let found = other.go_type();
-            return Err(node.error(format!("error parsing tags: unsupported type {found}")));
+            let found = other.kind();
+            return Err(
+                node.error(format!("error parsing tags: expected a string or a list, got {found}"))
+            );
         }
     }
     Ok(tags)
@@ -377,8 +332,8 @@ fn metadata(node: &Node) -> Result<BTreeMap<String, String>, ConfigError> {
     match &node.value {
         Value::Map(_) => decode(node),
         other => {
-            let found = other.go_type();
-            Err(node.error(format!("error parsing metadata: unsupported type {found}")))
+            let found = other.kind();
+            Err(node.error(format!("error parsing metadata: expected a block, got {found}")))
         }
     }
 }
@@ -435,7 +390,7 @@ impl<T> Visitor<'_> for WordOrNumber<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("string")
+        f.write_str("a string")
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {

@@ -1,10 +1,32 @@
-//! Loads validated [`Options`] from the command line and the configuration file.
+//! Loads validated [`Options`] from the command line and the configuration file, both in
+//! nats-server's syntax.
 //!
-//! The stages are lexer → parser → keys → settings → options. Settings are raw values; options are
-//! validated and have defaults applied. This module reads files and the environment, but leaves
-//! printing and exiting to the caller.
+//! The executable calls [`command_line`], and a program that embeds the server calls [`from_file`]
+//! or [`from_text`]. `server` runs the resulting [`Loaded`] and calls [`reload()`] to learn what
+//! has changed, and `monitor` reports the accounts. The options use value types of `base`, `proto`,
+//! `auth`, `transport` and `storage`. Shards never see them: `server` derives the shards' own
+//! options.
 //!
-//! Invariant: defaults < configuration file < command line, at start and at every reload.
+//! # Modules
+//!
+//! A file passes through `syntax` (lexer, parser and value tree), `keys` (tree to raw settings),
+//! `flags` (overrides) and `settings` (defaults and validation), and ends up as the types of
+//! `options`.
+//!
+//! - `accounts`, `authorization`, `cluster`, `gateway`, `jetstream`, `leafnodes`, `mqtt`, `tls` and
+//!   `websocket` each hold the keys, the validation and the options of one block.
+//! - `operator` and `resolver` implement operator mode, where JWTs define the accounts
+//!   ([`OperatorOptions`], [`Resolver`]).
+//! - `reload` compares two configurations and lists each [`Change`].
+//! - `unsupported` lists the keys of nats-server that are rejected, each with a remedy.
+//! - `signal` parses `--signal`.
+//!
+//! # Invariants
+//!
+//! - Flags override the file, and the file overrides the defaults, at startup and at every reload.
+//! - Loaded options are fully validated, including the constraints between them.
+//! - A reload is atomic: one change that needs a restart rejects all of them.
+//! - This crate reads files and the environment, but leaves printing and exiting to the caller.
 
 #![forbid(unsafe_code)]
 
@@ -40,7 +62,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 pub use accounts::imports::{Export, Import, Kind as ShareKind};
-pub use accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
+pub use accounts::{AccountOptions, GLOBAL_ACCOUNT};
 pub use authorization::callout::CalloutOptions;
 pub use authorization::listener::{ListenerAuth, ListenerCredentials};
 pub use cluster::permissions::{RoutePermissions, SubjectRules};
@@ -78,9 +100,9 @@ pub enum Invocation {
     Run(Box<Loaded>),
     /// Print and exit.
     Exit {
-        /// For standard output.
+        /// The text for standard output.
         stdout: String,
-        /// For standard error.
+        /// The text for standard error.
         stderr: String,
         /// The exit code.
         code: u8,
@@ -100,7 +122,7 @@ pub struct Loaded {
     pub options: Options,
     /// The flags, which are applied again at each reload.
     pub flags: Flags,
-    /// One line each, without a newline.
+    /// Warnings about the file, one line each, without a newline.
     pub warnings: Vec<String>,
     /// Notices to log at startup.
     pub notices: Vec<String>,
@@ -179,7 +201,7 @@ fn store(program: &str, args: &[String]) -> Invocation {
     }
     let invocation = run(program, Flags::default(), config, false);
     let Invocation::Run(loaded) = invocation else { return invocation };
-    Invocation::Store(command, loaded.options.jetstream.and_then(|it| it.encryption))
+    Invocation::Store(command, loaded.options.jetstream.and_then(|jetstream| jetstream.encryption))
 }
 
 fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invocation {

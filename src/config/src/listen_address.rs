@@ -19,7 +19,8 @@ impl ConfigReader {
             "port" => address.port = self.take(decode(node)),
             "listen" => {
                 if let Some(Listen { host, port }) = self.take(listen(node)) {
-                    (address.host, address.port) = (Some(host), Some(port));
+                    address.host = Some(host);
+                    address.port = Some(port);
                 }
             }
             _ => address.host = self.take(decode(node)),

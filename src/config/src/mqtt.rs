@@ -69,7 +69,7 @@ impl ConfigReader {
     /// Reads the block into the settings; a later block replaces an earlier one.
     pub(super) fn mqtt(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.go_type();
+            let found = node.value.kind();
             self.errors.push(node.error(format!("Expected mqtt to be a map, got {found}")));
             return;
         }

@@ -12,6 +12,7 @@ use auth::account::imports::{LatencyTracking, ResponsePolicy};
 use auth::account::mapping::{Mapping, WeightedDestination};
 use auth::account::{AccountLimits, MsgTrace, StorageLimits};
 use auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
+use base::duration::quote;
 use base::subject;
 
 use super::accounts::AccountOptions;
@@ -19,7 +20,6 @@ use super::accounts::imports::{Export, Import, Kind, link_some};
 use super::keys::{ConfigReader, decode};
 use super::options::Options;
 use super::resolver::Resolver;
-use super::syntax::duration::quote;
 use super::syntax::parser::Inputs;
 use super::syntax::tree::{ConfigError, Node, Value};
 use super::tls::{Side, TlsOptions};
@@ -57,7 +57,7 @@ pub(super) struct OperatorSettings {
 /// Operator mode options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorOptions {
-    /// Only signing keys may sign.
+    /// Whether an operator sets `strict_signing_key_usage`, so that only signing keys may sign.
     pub is_strict: bool,
     /// The public keys that may sign accounts, with the validity period of their operator.
     pub signers: BTreeMap<Box<str>, Validity>,
@@ -84,7 +84,7 @@ pub struct OperatorOptions {
 pub struct CheckedAccount {
     /// The account without its imports. An invalid one has no `jwt`.
     options: AccountOptions,
-    /// The period in which it is valid, or why it never is.
+    /// The period in which the account is valid, or why it never is.
     validity: Result<Validity, String>,
     /// The activation token of each import, if it has one.
     activations: Vec<Option<Jwt<Activation>>>,
@@ -121,8 +121,10 @@ impl ConfigReader {
                     Value::Text(_) => self.operator.operators.push(node.clone()),
                     Value::Array(items) => self.operator.operators.extend(items.iter().cloned()),
                     other => {
-                        let found = other.go_type();
-                        let text = format!("error parsing operators: unsupported type {found}");
+                        let found = other.kind();
+                        let text = format!(
+                            "error parsing operators: expected a string or a list, got {found}"
+                        );
                         self.errors.push(node.error(text));
                     }
                 }
@@ -187,7 +189,9 @@ impl ConfigReader {
         let mut settings = OperatorSettings {
             has_resolver: resolver.is_some(),
             options: OperatorOptions {
-                is_strict: operators.iter().any(|it| it.claims.strict_signing_key_usage),
+                is_strict: operators
+                    .iter()
+                    .any(|operator| operator.claims.strict_signing_key_usage),
                 signers: signers(&operators)
                     .chain(keys.trusted.into_iter().map(|key| (key, Validity::default())))
                     .collect(),
@@ -235,9 +239,13 @@ impl OperatorKeys {
 }
 
 impl CheckedAccount {
-    /// The accounts that it imports from.
+    /// The accounts that this one imports from.
     pub fn exporters(&self) -> impl Iterator<Item = &str> {
-        self.options.jwt.iter().flat_map(|it| &it.jwt.claims.imports).map(|it| &*it.account)
+        self.options
+            .jwt
+            .iter()
+            .flat_map(|account| &account.jwt.claims.imports)
+            .map(|import| &*import.account)
     }
 }
 
@@ -264,7 +272,9 @@ impl OperatorOptions {
         now: i64,
     ) -> Vec<usize> {
         let mut resolution = Resolution { operator: self, system_account, now, result };
-        let indices: Vec<usize> = checked.clone().map(|it| resolution.insert(it)).collect();
+        let indices: Vec<usize> =
+            checked.clone().map(|account| resolution.insert(account)).collect();
+        // All accounts are inserted first, because activation tokens are checked against exporters.
         checked.zip(&indices).for_each(|(account, index)| resolution.activate(*index, account));
         let problems = link_some(&mut result.accounts, &result.positions, &indices).into_iter();
         result.notices.extend(problems.map(|(name, text)| format!("Account {name}: {text}")));
@@ -356,9 +366,9 @@ impl Resolution<'_> {
         let validity = checked.validity.clone()?;
         self.watch(validity);
         validity.check(self.now).map_err(|error| format!("account or operator {error}"))?;
-        let imports = checked.options.jwt.iter().flat_map(|it| &it.jwt.claims.imports);
+        let imports = checked.options.jwt.iter().flat_map(|account| &account.jwt.claims.imports);
         for (claims, token) in imports.zip(&checked.activations) {
-            let is_activated = token.as_ref().is_some_and(|it| self.is_activated(claims, it));
+            let is_activated = token.as_ref().is_some_and(|token| self.is_activated(claims, token));
             account.imports.push(import(claims, is_activated));
         }
         if account.name == self.system_account {
@@ -367,6 +377,7 @@ impl Resolution<'_> {
         Ok(())
     }
 
+    /// Brings `outdated_at` forward to the next time at which `validity` begins or ends.
     fn watch(&mut self, validity: Validity) {
         let next = validity.next_transition(self.now);
         self.result.outdated_at = self.result.outdated_at.into_iter().chain(next).min();
@@ -400,7 +411,8 @@ impl OperatorSettings {
         let checked: Vec<_> = jwts.map(|jwt| self.options.check_account(jwt)).collect();
         let now = jiff::Timestamp::now().as_second();
         let resolved = self.options.accounts(checked.iter(), system_account, now);
-        (self.accounts, self.options.outdated_at) = (resolved.accounts, resolved.outdated_at);
+        self.accounts = resolved.accounts;
+        self.options.outdated_at = resolved.outdated_at;
         self.notices.extend(resolved.notices);
     }
 
@@ -454,6 +466,7 @@ fn account_server(operators: &[Jwt<Operator>]) -> Option<Resolver> {
 fn operator(node: &Node, inputs: &Inputs<'_>) -> Result<(Jwt<Operator>, String), ConfigError> {
     let wrong = |reason: &str| node.error(format!("error parsing operator JWT: {reason}"));
     let Value::Text(text) = &node.value else { return Err(wrong("expected a text")) };
+    // Every JWT starts with these characters, the base64 encoding of `{"` and a letter.
     let text = if text.starts_with("eyJ") {
         text.clone()
     } else {
@@ -476,8 +489,8 @@ fn trusted_key(node: &Node) -> Result<Box<str>, ConfigError> {
             Err(node.error(text))
         }
         other => {
-            let found = other.go_type();
-            Err(node.error(format!("error parsing trusted: unsupported type {found}")))
+            let found = other.kind();
+            Err(node.error(format!("error parsing trusted: expected a string, got {found}")))
         }
     }
 }
@@ -511,8 +524,9 @@ fn sentinel(node: &Node) -> Result<Option<Box<str>>, ConfigError> {
 /// Adds the services through which an account monitors itself, unless an export covers them.
 fn add_system_exports(exports: &mut Vec<Export>) {
     for subject in ["$SYS.REQ.ACCOUNT.*.CONNZ", "$SYS.REQ.ACCOUNT.*.STATZ"] {
-        let covers = |it: &Export| {
-            it.kind == Kind::Service && subject::covers(it.subject.as_bytes(), subject.as_bytes())
+        let covers = |export: &Export| {
+            export.kind == Kind::Service
+                && subject::covers(export.subject.as_bytes(), subject.as_bytes())
         };
         if !exports.iter().any(covers) {
             exports.push(export(&jwt::Export {
@@ -600,7 +614,8 @@ fn options_of(jwt: &Jwt<jwt::Account>) -> Result<AccountOptions, String> {
         let replicas = name.strip_prefix('R')?.parse().ok()?;
         Some((replicas, storage_limits(limits)))
     });
-    let has_any = |it: &jwt::JetStreamLimits| it.mem_storage != 0 || it.disk_storage != 0;
+    let has_any =
+        |limits: &jwt::JetStreamLimits| limits.mem_storage != 0 || limits.disk_storage != 0;
     Ok(AccountOptions {
         name: jwt.subject.to_string(),
         jetstream: has_any(jetstream) || tiered_limits.values().any(has_any),
@@ -644,10 +659,10 @@ fn mapping(source: &str, all: &[jwt::Destination]) -> Result<Mapping, String> {
     if !subject::is_valid_filter(source.as_bytes()) {
         return Err(wrong("invalid subject"));
     }
-    let to = |it: &jwt::Destination| WeightedDestination {
-        subject: it.subject.clone(),
-        weight: if it.weight == 0 { 100 } else { it.weight },
-        cluster: it.cluster.clone(),
+    let to = |destination: &jwt::Destination| WeightedDestination {
+        subject: destination.subject.clone(),
+        weight: if destination.weight == 0 { 100 } else { destination.weight },
+        cluster: destination.cluster.clone(),
     };
     let all: Vec<WeightedDestination> = all.iter().map(to).collect();
     Mapping::new(source, &all).map_err(|reason| wrong(&reason))

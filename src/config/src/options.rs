@@ -1,6 +1,6 @@
 //! Server options, with defaults applied.
 //!
-//! They are built from [`Settings`](super::settings::Settings). A loaded [`Options`] is fully
+//! Options are built from [`Settings`](super::settings::Settings). A loaded [`Options`] is fully
 //! validated, including constraints between options, so no other code repeats the checks.
 
 use std::collections::BTreeMap;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use auth::account::mapping::Mapping;
 use auth::permissions::Permissions;
 use auth::{ConnectionTypes, is_bcrypt};
+use base::duration;
 
 use super::accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
 use super::authorization::callout::CalloutOptions;
@@ -24,7 +25,6 @@ use super::log_format::LogFormat;
 use super::mqtt::MqttOptions;
 use super::operator::OperatorOptions;
 use super::resolver::Resolver;
-use super::syntax::duration;
 use super::tls::TlsOptions;
 use super::websocket::WebSocketOptions;
 
@@ -56,7 +56,7 @@ pub struct Options {
     pub proxy_protocol: bool,
     /// `logtime`: begin log lines with the time.
     pub logtime: bool,
-    /// `logtime_utc`: in UTC, not in local time.
+    /// `logtime_utc`: log the time in UTC, not in local time.
     pub logtime_utc: bool,
     /// `log_format`.
     pub log_format: LogFormat,
@@ -147,13 +147,14 @@ pub struct Options {
     pub max_closed_clients: u32,
     /// `lame_duck_duration`: the period over which clients are disconnected.
     pub lame_duck_duration: Duration,
-    /// `lame_duck_grace_period`: pause before it begins; shorter than the duration.
+    /// `lame_duck_grace_period`: the pause before the first client is disconnected; shorter than
+    /// `lame_duck_duration`.
     pub lame_duck_grace_period: Duration,
     /// `max_traced_msg_len` in bytes; `None` traces whole messages.
     pub max_traced_msg_len: Option<u32>,
     /// `connect_error_reports`: one failed dial in this many is logged.
     pub connect_error_reports: i64,
-    /// `reconnect_error_reports`: likewise for reconnects.
+    /// `reconnect_error_reports`: one failed reconnect in this many is logged.
     pub reconnect_error_reports: i64,
     /// `server_tags`, lowercase and unique.
     pub server_tags: Vec<String>,
@@ -232,10 +233,13 @@ impl Options {
         use ConnectionTypes as C;
         [
             (self.tls.as_ref(), C::STANDARD),
-            (self.websocket.as_ref().and_then(|it| it.tls.as_ref()), C::WEBSOCKET.with(C::MQTT_WS)),
-            (self.mqtt.as_ref().and_then(|it| it.tls.as_ref()), C::MQTT.with(C::MQTT_WS)),
             (
-                self.leafnodes.as_ref().and_then(|it| it.tls.as_ref()),
+                self.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref()),
+                C::WEBSOCKET.with(C::MQTT_WS),
+            ),
+            (self.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref()), C::MQTT.with(C::MQTT_WS)),
+            (
+                self.leafnodes.as_ref().and_then(|leafnodes| leafnodes.tls.as_ref()),
                 C::LEAFNODE.with(C::LEAFNODE_WS),
             ),
         ]
@@ -248,10 +252,10 @@ impl Options {
     #[must_use]
     pub fn maps_certificates_to(&self, user: &User) -> bool {
         use ConnectionTypes as C;
-        let websocket = self.websocket.as_ref().and_then(|it| it.tls.as_ref());
+        let websocket = self.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
         let tunnels = websocket.is_some_and(|tls| tls.verify || tls.verify_and_map);
         // Leaf nodes with users of their own are mapped to those.
-        let leafs = self.leafnodes.as_ref().is_some_and(|it| it.users.is_empty());
+        let leafs = self.leafnodes.as_ref().is_some_and(|leafnodes| leafnodes.users.is_empty());
         let mapped = self.mapped_connection_types();
         [
             (C::STANDARD, true),
@@ -366,11 +370,11 @@ pub(super) const PENDING_SHARE: u64 = 4;
 /// An advertised address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advertise {
-    /// As configured.
+    /// The address as it was configured.
     pub text: String,
-    /// The host in it.
+    /// The host part of the address.
     pub host: String,
-    /// The port in it; `None` means the port of the listener.
+    /// The port part of the address; `None` means the port of the listener.
     pub port: Option<u16>,
 }
 
@@ -382,7 +386,7 @@ pub struct Advertise {
 pub struct Authorization {
     /// The single user.
     pub user: Option<String>,
-    /// Its password, plain or bcrypt.
+    /// The single user's password, plain or bcrypt.
     pub password: Option<String>,
     /// The token, plain or bcrypt.
     pub token: Option<String>,
@@ -394,7 +398,7 @@ pub struct Authorization {
     pub timeout: Duration,
     /// `auth_callout`.
     pub callout: Option<CalloutOptions>,
-    /// The file has such a block, even if an empty one.
+    /// Whether the file has an `authorization` block, even if an empty one.
     pub present: bool,
 }
 
@@ -502,14 +506,14 @@ impl fmt::Display for Shards {
 /// Whether a shard spins for a while before it sleeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BusyPoll {
-    /// Only while the traffic makes the next arrival likely soon.
+    /// Spin only while the traffic makes the next arrival likely soon.
     #[default]
     Auto,
-    /// Never.
+    /// Never spin.
     Off,
     /// Never sleep; for dedicated cores.
     Always,
-    /// For this long after each arrival.
+    /// Spin for this long after each arrival.
     For(Duration),
 }
 
@@ -545,10 +549,10 @@ impl fmt::Display for BusyPoll {
 /// The guarantee that a PONG gives for subscriptions made before the PING.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SubBarrier {
-    /// They are active on this server.
+    /// The subscriptions are active on this server.
     #[default]
     Local,
-    /// They are active on every server of the cluster.
+    /// The subscriptions are active on every server of the cluster.
     Cluster,
 }
 

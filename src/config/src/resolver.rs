@@ -4,9 +4,10 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use base::duration::show;
+
 use super::cluster::route_url::RouteUrl;
 use super::keys::{ConfigReader, decode};
-use super::syntax::duration::show;
 use super::syntax::tree::{Node, Value};
 
 /// The source of account JWTs.
@@ -24,7 +25,7 @@ pub enum Resolver {
 }
 
 impl Resolver {
-    /// Its directory, if it has one.
+    /// The resolver's directory, if it has one.
     #[must_use]
     pub const fn directory(&self) -> Option<&AccountDirectory> {
         match self {
@@ -33,7 +34,7 @@ impl Resolver {
         }
     }
 
-    /// Whether it loads an account when that is first needed.
+    /// Whether the resolver loads an account only when it is first needed.
     #[must_use]
     pub const fn is_on_demand(&self) -> bool {
         matches!(self, Self::Cache(_) | Self::Url(_))
@@ -55,7 +56,7 @@ impl Resolver {
     }
 }
 
-/// The settings that a reload cannot change.
+/// Shows the settings that a reload cannot change. A reload compares this text.
 impl fmt::Display for Resolver {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -63,7 +64,7 @@ impl fmt::Display for Resolver {
             Self::Url(url) => write!(f, "URL({url}{})", url.path),
             Self::Cache(directory) => write!(f, "cache in {}", directory.path.display()),
             Self::Full(AccountDirectory { path, interval, timeout, .. }) => {
-                let [interval, timeout] = [interval, timeout].map(|it| show(*it));
+                let [interval, timeout] = [interval, timeout].map(|duration| show(*duration));
                 write!(f, "{} (interval {interval}, timeout {timeout})", path.display())
             }
         }
@@ -84,7 +85,7 @@ const DURATION_MIN: Duration = Duration::from_millis(10);
 pub struct AccountDirectory {
     /// `dir`
     pub path: PathBuf,
-    /// `limit`: how many accounts it may hold.
+    /// `limit`: how many accounts the directory may hold.
     pub accounts_max: Option<usize>,
     /// `allow_delete` and `hard_delete`
     pub deletion: AccountDeletion,
@@ -134,16 +135,20 @@ impl ConfigReader {
 
     /// Reads the keys of a full or cache resolver.
     fn directory(&mut self, block: &Node, is_cache: bool) -> Option<AccountDirectory> {
-        let (interval, timeout) = (INTERVAL_DEFAULT, TIMEOUT_DEFAULT);
-        let mut directory = AccountDirectory { interval, timeout, ..AccountDirectory::default() };
-        let (mut may_delete, mut is_hard) = (is_cache, is_cache);
+        let mut directory = AccountDirectory {
+            interval: INTERVAL_DEFAULT,
+            timeout: TIMEOUT_DEFAULT,
+            ..AccountDirectory::default()
+        };
+        let mut may_delete = is_cache;
+        let mut is_hard = is_cache;
         for (key, node) in block.entries() {
             match key.to_lowercase().as_str() {
                 "type" => {}
                 "dir" => directory.path = self.take(decode::<String>(node))?.into(),
                 "limit" => {
                     let limit: i64 = self.take(decode(node))?;
-                    directory.accounts_max = usize::try_from(limit).ok().filter(|it| *it > 0);
+                    directory.accounts_max = usize::try_from(limit).ok().filter(|max| *max > 0);
                 }
                 "timeout" => directory.timeout = self.resolver_duration(key, node)?,
                 "ttl" if is_cache => directory.ttl = self.resolver_duration(key, node),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use auth::account::mapping::Mapping;
 use auth::permissions::Permissions;
+use base::duration;
 
 use super::accounts::AccountOptions;
 use super::authorization::callout::{self, CalloutOptions};
@@ -23,7 +24,6 @@ use super::options::{
     Advertise, BusyPoll, DEFAULT_PORT, MEMORY_BYTES_ASSUMED, Options, PENDING_SHARE, Shards,
     SubBarrier, User, WriteTimeout,
 };
-use super::syntax::duration;
 use super::syntax::parser::clean;
 use super::tls::TlsOptions;
 use super::websocket::WebSocketSettings;
@@ -109,7 +109,7 @@ pub(super) struct Settings {
 pub(super) struct Environment {
     /// Memory the process may use.
     pub(super) memory_bytes: u64,
-    /// The program was invoked as `nats-server`.
+    /// Whether the program was invoked as `nats-server`.
     pub(super) as_nats_server: bool,
 }
 
@@ -126,6 +126,8 @@ impl Settings {
             max_pending_total: environment.memory_bytes / PENDING_SHARE,
             ..Options::default()
         };
+        // The blocks are taken out first, because `identity` consumes the settings. They are
+        // validated afterwards, against the top-level options.
         let mut cluster = std::mem::take(&mut self.cluster);
         let gateway = self.gateway.take();
         if let Some(name) = gateway.as_ref().and_then(GatewaySettings::name)
@@ -134,7 +136,8 @@ impl Settings {
             return Err("cluster name conflicts between cluster and gateway definitions".into());
         }
         let jetstream = std::mem::take(&mut self.jetstream);
-        let (websocket, mqtt) = (self.websocket.take(), self.mqtt.take());
+        let websocket = self.websocket.take();
+        let mqtt = self.mqtt.take();
         let mut leafnodes = self.leafnodes.take();
         let operator = self.operator.take();
         let system_account = non_empty(self.system_account.as_ref());

@@ -1,6 +1,6 @@
 //! Parses `--signal cmd[=pid]`.
 
-use super::syntax::duration::quote;
+use base::duration::quote;
 
 /// A `--signal` command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

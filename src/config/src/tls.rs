@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
+use base::duration::{self, quote};
 use transport::tls;
 pub use transport::tls::HandshakeFirst;
 use transport::tls::names::{self, AlgorithmSupport};
 
 use super::authorization::timeout_seconds;
-use super::syntax::duration::{self, quote};
 use super::syntax::parser::read_file;
-use super::syntax::tree::{ConfigError, Node, Value};
+use super::syntax::tree::{ConfigError, Node, Value, ValueKind};
 use super::unsupported;
 
 /// TLS options.
@@ -135,7 +135,7 @@ pub(super) fn read(
     warnings: &mut Vec<ConfigError>,
 ) -> Result<TlsOptions, ConfigError> {
     if !matches!(node.value, Value::Map(_)) {
-        return Err(node.not_a("map[string]interface {}"));
+        return Err(node.not_a(ValueKind::Block));
     }
     let mut options = TlsOptions::default();
     let mut single = CertificateFiles::default();
@@ -167,7 +167,17 @@ pub(super) fn read(
             name @ "verify_cert_and_check_known_urls" if side == Side::Routes => {
                 options.checks_known_urls = boolean(name, value)?;
             }
-            name if side == Side::Clients && for_clients(&mut options, name, value)? => {}
+            "connection_rate_limit" if side == Side::Clients => {
+                let Value::Integer(rate) = value.value else {
+                    let text = "error parsing tls config, 'connection_rate_limit' wrong type";
+                    return Err(value.error(text));
+                };
+                options.connection_rate_limit = u32::try_from(rate.max(0)).unwrap_or(u32::MAX);
+            }
+            "verify_cert_and_check_known_urls" if side == Side::Clients => {
+                let text = "verify_cert_and_check_known_urls not supported in this context";
+                return Err(value.error(text));
+            }
             name => other(key, name, value)?,
         }
     }
@@ -184,32 +194,14 @@ pub(super) fn read(
     Ok(options)
 }
 
-/// Parses a listener-only key. Returns whether `name` is one.
-fn for_clients(options: &mut TlsOptions, name: &str, node: &Node) -> Result<bool, ConfigError> {
-    match name {
-        "connection_rate_limit" => {
-            let Value::Integer(rate) = node.value else {
-                let text = "error parsing tls config, 'connection_rate_limit' wrong type";
-                return Err(node.error(text));
-            };
-            options.connection_rate_limit = u32::try_from(rate.max(0)).unwrap_or(u32::MAX);
-        }
-        "verify_cert_and_check_known_urls" => {
-            let text = "verify_cert_and_check_known_urls not supported in this context";
-            return Err(node.error(text));
-        }
-        _ => return Ok(false),
-    }
-    Ok(true)
-}
-
 fn handshake_first(key: &str, node: &Node) -> Result<HandshakeFirst, ConfigError> {
     let text = match &node.value {
         Value::Bool(true) => return Ok(HandshakeFirst::Yes),
         Value::Bool(false) => return Ok(HandshakeFirst::No),
         Value::Text(text) => text,
         other => {
-            let (key, found) = (quote(key), other.go_type());
+            let key = quote(key);
+            let found = other.kind();
             let text = format!("field {key} should be a boolean or a string, got {found}");
             return Err(node.error(text));
         }
@@ -245,7 +237,9 @@ impl Algorithms {
         warnings: &mut Vec<ConfigError>,
     ) -> Result<(), ConfigError> {
         for entry in named("cipher_suites", node)? {
-            let Value::Text(name) = &entry.value else { return Err(entry.not_a("string")) };
+            let Value::Text(name) = &entry.value else {
+                return Err(entry.not_a(ValueKind::String));
+            };
             match names::suite(name) {
                 AlgorithmSupport::Supported => self.suites.push(name.clone()),
                 AlgorithmSupport::Unsupported => warnings.push(unsupported_algorithm(entry, name)),
@@ -269,7 +263,9 @@ impl Algorithms {
         warnings: &mut Vec<ConfigError>,
     ) -> Result<(), ConfigError> {
         for entry in named("curve_preferences", node)? {
-            let Value::Text(name) = &entry.value else { return Err(entry.not_a("string")) };
+            let Value::Text(name) = &entry.value else {
+                return Err(entry.not_a(ValueKind::String));
+            };
             match names::curve(name) {
                 AlgorithmSupport::Supported => self.curves.push(name.clone()),
                 AlgorithmSupport::Unsupported | AlgorithmSupport::Insecure => {
@@ -299,7 +295,8 @@ impl Algorithms {
                  only secure ones are offered"
             ));
         }
-        (options.cipher_suites, options.curve_preferences) = (self.suites, self.curves);
+        options.cipher_suites = self.suites;
+        options.curve_preferences = self.curves;
         Ok(())
     }
 }
@@ -314,7 +311,7 @@ fn named<'a>(key: &str, node: &'a Node) -> Result<&'a [Node], ConfigError> {
             Err(node.error(format!("error parsing tls config, '{key}' cannot be empty")))
         }
         Value::Array(entries) => Ok(entries),
-        _ => Err(node.not_a("[]interface {}")),
+        _ => Err(node.not_a(ValueKind::List)),
     }
 }
 
@@ -408,8 +405,7 @@ fn version(node: &Node) -> Result<TlsVersion, ConfigError> {
 fn certificates(node: &Node) -> Result<Vec<CertificateFiles>, ConfigError> {
     let context = "error parsing certificates config:";
     let Value::Array(entries) = &node.value else {
-        // nats-server reports the type of the enclosing block.
-        return Err(node.error(format!("{context} unsupported type map[string]interface {{}}")));
+        return Err(node.error(format!("{context} expected a list, got {}", node.value.kind())));
     };
     let mut chains = Vec::with_capacity(entries.len());
     for entry in entries {
@@ -418,7 +414,7 @@ fn certificates(node: &Node) -> Result<Vec<CertificateFiles>, ConfigError> {
         for (key, value) in entry.entries() {
             last = value;
             let Value::Text(path) = &value.value else {
-                let text = format!("{context} unsupported type {}", value.value.go_type());
+                let text = format!("{context} expected a string, got {}", value.value.kind());
                 return Err(value.error(text));
             };
             match key.as_str() {
@@ -449,7 +445,7 @@ fn pinned(node: &Node) -> Result<Vec<[u8; 32]>, ConfigError> {
     };
     let mut hashes = Vec::with_capacity(entries.len());
     for entry in entries {
-        let Value::Text(text) = &entry.value else { return Err(entry.not_a("string")) };
+        let Value::Text(text) = &entry.value else { return Err(entry.not_a(ValueKind::String)) };
         let text = text.to_lowercase();
         hashes.push(hash(&text).ok_or_else(|| {
             entry.error(format!(
@@ -477,7 +473,8 @@ fn hash(text: &str) -> Option<[u8; 32]> {
 
 /// Accepts either a complete `cert_file` and `key_file` pair or `certs`.
 fn combine(options: &mut TlsOptions, single: CertificateFiles) -> Result<(), &'static str> {
-    let (cert, key) = (!single.cert_file.is_empty(), !single.key_file.is_empty());
+    let cert = !single.cert_file.is_empty();
+    let key = !single.key_file.is_empty();
     if !options.certificates.is_empty() {
         return if cert {
             Err("error parsing tls config, cannot combine 'cert_file' option with 'certs' option")
@@ -494,7 +491,8 @@ fn combine(options: &mut TlsOptions, single: CertificateFiles) -> Result<(), &'s
     Ok(())
 }
 
-/// The pairs of a list are numbered in errors.
+/// Checks that the files are readable PEM and that each key matches its certificate. If the pairs
+/// are `listed` in `certs`, errors give their number.
 fn check_files(options: &TlsOptions, listed: bool) -> Result<(), String> {
     let all = options.certificates.len();
     for (at, files) in options.certificates.iter().enumerate() {

@@ -2,7 +2,8 @@
 //!
 //! They are rejected rather than silently ignored, unless the value disables the feature.
 
-use super::syntax::duration::quote;
+use base::duration::quote;
+
 use super::syntax::tree::{ConfigError, Node, Value};
 
 /// The classification of an unhandled key.
@@ -83,14 +84,14 @@ pub(super) const AUTHORIZATION: &[Unsupported] =
 pub(super) const USER: &[Unsupported] =
     &[not_yet(&["proxy_required"], "remove it, clients connect directly")];
 
-/// In an account.
+/// Unsupported keys of an account.
 pub(super) const ACCOUNT: &[Unsupported] = &[not_yet(&["nkey"], "list users with passwords")];
 
-/// In the `gateway` block.
+/// Unsupported keys of the `gateway` block.
 pub(super) const GATEWAY: &[Unsupported] =
     &[not_yet(&["write_deadline", "write_timeout"], "remove it, the top-level setting applies")];
 
-/// In `remotes` in the `leafnodes` block.
+/// Unsupported keys of `remotes` in the `leafnodes` block.
 pub(super) const LEAF_REMOTES: &[Unsupported] = &[
     not_yet(
         &["jetstream_cluster_migrate", "js_cluster_migrate"],
@@ -99,7 +100,7 @@ pub(super) const LEAF_REMOTES: &[Unsupported] = &[
     not_yet(&["proxy"], "remove it, hubs are dialled directly"),
 ];
 
-/// In the `jetstream` block.
+/// Unsupported keys of the `jetstream` block.
 pub(super) const JETSTREAM: &[Unsupported] = &[
     not_yet(&["tpm"], "set key from an environment variable"),
     not_yet_even_if_empty(&["strict"], "remove it, unknown fields are refused"),
@@ -109,11 +110,11 @@ pub(super) const JETSTREAM: &[Unsupported] = &[
     ),
 ];
 
-/// In the authorization block of a cluster.
+/// Unsupported keys of the authorization block of a cluster.
 pub(super) const ROUTE_AUTHORIZATION: &[Unsupported] =
     &[not_yet(&["proxy_required"], "remove it, servers connect directly")];
 
-/// In a `tls` block.
+/// Unsupported keys of a `tls` block.
 pub(super) const TLS: &[Unsupported] = &[
     not_yet(
         &["verify_and_map", "verify_cert_and_check_known_urls"],

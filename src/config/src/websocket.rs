@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use base::duration::{self, quote};
 use transport::websocket::upgrade::{CookieNames, Origin};
 
 use super::authorization::listener::{ListenerAuth, ListenerAuthSettings};
 use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
-use super::syntax::duration::{self, quote};
 use super::syntax::tree::{ConfigError, Node, Position, Value};
 use super::tls::{Side, TlsOptions};
 
@@ -70,7 +70,7 @@ impl ConfigReader {
     /// Reads the block into the settings; a later block replaces an earlier one.
     pub(super) fn websocket(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.go_type();
+            let found = node.value.kind();
             self.errors.push(node.error(format!("Expected websocket to be a map, got {found}")));
             return;
         }
@@ -129,8 +129,10 @@ fn texts(node: &Node) -> Result<Vec<String>, ConfigError> {
         Value::Text(text) => Ok(vec![text.clone()]),
         Value::Array(_) => decode(node),
         other => {
-            let text =
-                format!("error parsing allowed origins: unsupported type {}", other.go_type());
+            let text = format!(
+                "error parsing allowed origins: expected a string or a list, got {}",
+                other.kind()
+            );
             Err(node.error(text))
         }
     }
@@ -151,7 +153,8 @@ impl WebSocketSettings {
         self,
         options: &Options,
     ) -> Result<Option<WebSocketOptions>, String> {
-        let (at, cookie) = (self.position.clone(), self.jwt_cookie.clone());
+        let at = self.position.clone();
+        let cookie = self.jwt_cookie.clone();
         let checked = self.validate(options);
         let with_position = |at: Option<Position>, error| match at {
             Some(at) => format!("{at}: {error}"),
@@ -192,7 +195,7 @@ impl WebSocketSettings {
         }
         let is_line = |text: &str| !text.contains(['\r', '\n']);
         if let Some((name, _)) =
-            self.headers.iter().find(|(name, it)| !is_line(name) || !is_line(it))
+            self.headers.iter().find(|(name, value)| !is_line(name) || !is_line(value))
         {
             return Err(format!("websocket: header {} must be one line", quote(name)));
         }
@@ -212,7 +215,7 @@ impl WebSocketSettings {
         Ok(Some(WebSocketOptions {
             host,
             port,
-            advertise: self.advertise.filter(|it| !it.is_empty()).map(advertise).transpose()?,
+            advertise: self.advertise.filter(|text| !text.is_empty()).map(advertise).transpose()?,
             tls: self.tls.filter(|_| !self.no_tls),
             same_origin: self.same_origin,
             allowed_origins: self.allowed_origins.iter().map(origin).collect::<Result<_, _>>()?,

@@ -51,7 +51,9 @@ impl Mesh {
     /// the pool and the dial is retried periodically, since the peer may be reconfigured.
     pub(super) fn handle_refused(&mut self, id: ConnId, text: &str, step: &mut Step<'_>) {
         let Some(conn) = self.conns.get(&id) else { return };
-        let (peer, rid, remote) = (conn.peer, conn.rid, conn.remote_id.clone());
+        let peer = conn.peer;
+        let rid = conn.rid;
+        let remote = conn.remote_id.clone();
         let account = conn.key().and_then(|key| key.account.clone());
         let account = account.filter(|_| ACCOUNT_ERRORS.iter().any(|about| text.contains(about)));
         let is_first_refusal =
@@ -67,7 +69,9 @@ impl Mesh {
     fn remove(&mut self, id: ConnId, reason: CloseReason, cause: CloseCause, step: &mut Step<'_>) {
         let Some(conn) = self.conns.remove(&id) else { return };
         let remote = self.remotes.get(&conn.remote_id).map(|remote| remote.name.as_str());
-        let (peer, rid, remote) = (conn.peer, conn.rid, remote.unwrap_or_default());
+        let peer = conn.peer;
+        let rid = conn.rid;
+        let remote = remote.unwrap_or_default();
         if conn.is_retry {
             tracing::debug!(
                 "{peer} - rid:{rid} - Router connection closed: {reason} - Remote: {remote}"

@@ -20,10 +20,11 @@ pub(super) struct Conn {
     pub(super) peer: SocketAddr,
     pub(super) role: Role,
     pub(super) stage: Stage,
-    /// `None` until negotiated.
+    /// The compression mode; `None` until it is negotiated.
     pub(super) compression: Option<Mode>,
-    /// Empty until the peer identifies itself.
+    /// The peer's server id; empty until the peer identifies itself.
     pub(super) remote_id: String,
+    /// The accounts that the route carries; `None` until it is registered.
     pub(super) lane: Option<Lane>,
     /// Whether this retries a refused dedicated route. Retries are logged at debug level.
     pub(super) is_retry: bool,
@@ -126,13 +127,14 @@ impl Conn {
 #[derive(Debug)]
 pub(super) struct Remote {
     pub(super) name: String,
-    /// Its registering INFO, with the address to dial filled in.
+    /// The peer's registering INFO, with the address to dial filled in.
     pub(super) info: RouteInfo,
     pub(super) is_ringmesh: bool,
     /// The negotiated pool size. `None` means that a single route carries all accounts.
     pub(super) pool_size: Option<u16>,
     /// Routes by pool index. Has one slot without pooling.
     pub(super) slots: Vec<Option<ConnId>>,
+    /// The dedicated routes, by account.
     pub(super) accounts: BTreeMap<String, ConnId>,
     /// Pinned accounts that currently fall back to the pool.
     pub(super) pooled: BTreeMap<String, PoolFallback>,
@@ -151,6 +153,7 @@ pub(super) struct Remote {
     pub(super) shutdown_at: Option<Time>,
     /// When this server dials the missing routes, even if the peer is responsible for them.
     pub(super) repair_at: Option<Time>,
+    /// How often the repair timer has fired without success, which sets its backoff.
     pub(super) repairs: u32,
 }
 

@@ -53,6 +53,7 @@ impl Mesh {
         let Some(endpoint) = self.target_of(id) else { return };
         for account in accounts {
             let key = DialKey { endpoint: endpoint.clone(), account };
+            // The same route may already be dialled at another address of the peer.
             let is_duplicate = self.attempts.keys().any(|other| {
                 other.account == key.account
                     && *other != key
@@ -95,9 +96,11 @@ impl Mesh {
         conn.rtt = Some(rtt);
         conn.last_seen = step.now;
         let probed = std::mem::take(&mut conn.is_probing);
-        let (id, lane) = (conn.remote_id.clone(), conn.lane.clone());
+        let id = conn.remote_id.clone();
+        let lane = conn.lane.clone();
         // A PONG proves that authentication succeeded, whichever side dialled.
-        for target in self.targets.values_mut().filter(|it| it.remote.as_ref() == Some(&id)) {
+        for target in self.targets.values_mut().filter(|target| target.remote.as_ref() == Some(&id))
+        {
             target.failures = 0;
             target.expires_at = Time::MAX;
         }
@@ -141,7 +144,8 @@ impl Mesh {
             return;
         }
         let Some(remote) = self.remotes.get(id) else { return };
-        let (endpoint, info) = (remote.endpoint.clone(), remote.info.clone());
+        let endpoint = remote.endpoint.clone();
+        let info = remote.info.clone();
         if endpoint.port == 0 {
             return;
         }

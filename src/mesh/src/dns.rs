@@ -110,7 +110,8 @@ impl Mesh {
             Ok(addresses) if !addresses.is_empty() => addresses,
             Ok(_) | Err(_) => {
                 name.failures = name.failures.saturating_add(1);
-                let (number, error) = (name.failures, addresses.err().unwrap_or_default());
+                let number = name.failures;
+                let error = addresses.err().unwrap_or_default();
                 tracing::error!("Error trying to connect to route (attempt {number}): {error}");
                 let doublings = if has_backoff { number - 1 } else { 0 };
                 let until = step.now + backoff(RETRY_DELAY, doublings) + slack;

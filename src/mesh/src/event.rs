@@ -167,7 +167,7 @@ pub enum Action {
     Gateway {
         /// The cluster.
         name: String,
-        /// Its gateway URLs.
+        /// The cluster's gateway URLs.
         urls: Vec<String>,
     },
     /// The JetStream servers of the cluster changed.
@@ -242,15 +242,4 @@ pub enum Lane {
     Account(String),
     /// All accounts, because at least one side does not use pooling.
     Unpooled,
-}
-
-impl Lane {
-    /// Whether protocol lines include the account name.
-    #[must_use]
-    pub(crate) fn names_accounts(&self) -> bool {
-        match self {
-            Self::Pool(_) | Self::Unpooled => true,
-            Self::Account(_) => false,
-        }
-    }
 }

@@ -97,7 +97,8 @@ impl Mesh {
         if info.ldm {
             return self.handle_peer_lame_duck(&info.server_id, step);
         }
-        let (claim, name) = (self.cluster.claim(), info.cluster.as_str());
+        let claim = self.cluster.claim();
+        let name = info.cluster.as_str();
         let theirs = name::NameClaim { name, is_dynamic: info.cluster_dynamic };
         if !name.is_empty() && name::negotiate(claim, theirs) == NameVerdict::Reject {
             return self.refuse(id, Refusal::silent(CloseReason::ClusterNameConflict), step);
@@ -109,7 +110,7 @@ impl Mesh {
         if conn.import != info.import || conn.export != info.export {
             conn.import.clone_from(&info.import);
             conn.export.clone_from(&info.export);
-            let (import, export) = (info.import, info.export);
+            let RouteInfo { import, export, .. } = info;
             step.out.push(Action::PeerPermissions { conn: id, import, export });
         }
     }
@@ -158,7 +159,8 @@ impl Mesh {
             remote.shutdown_at = Some(now);
             return;
         }
-        let targets = self.targets.values_mut().filter(|it| it.remote.as_deref() == Some(id));
+        let targets =
+            self.targets.values_mut().filter(|target| target.remote.as_deref() == Some(id));
         targets.for_each(|target| target.has_shut_down = true);
     }
 

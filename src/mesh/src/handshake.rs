@@ -53,10 +53,10 @@ impl Mesh {
         if handshakes >= HANDSHAKES_MAX {
             // Legitimate servers send CONNECT immediately, so evict the oldest silent connection.
             let accepted =
-                self.conns.iter().filter(|(_, it)| it.is_acceptor() && !it.is_registered());
-            let sent_connect = |it: &Conn| !matches!(it.stage, Stage::AwaitConnect);
+                self.conns.iter().filter(|(_, conn)| conn.is_acceptor() && !conn.is_registered());
+            let sent_connect = |conn: &Conn| !matches!(conn.stage, Stage::AwaitConnect);
             let oldest =
-                accepted.min_by_key(|(_, it)| (sent_connect(it), it.rid)).map(|(id, _)| *id);
+                accepted.min_by_key(|(_, conn)| (sent_connect(conn), conn.rid)).map(|(id, _)| *id);
             let Some(oldest) = oldest else {
                 return step.close(id, CloseReason::MaxConnectionsExceeded, None);
             };
@@ -120,8 +120,8 @@ impl Mesh {
         let mut conn = Conn::new(rid, peer, Role::Solicitor { key, gossip_mode });
         conn.is_retry = is_retry;
         let is_pooled = conn.key().is_some_and(|key| key.account.is_none());
-        // Otherwise our INFO must wait for the peer's, which determines the pool index and the
-        // compression mode.
+        // Our INFO can follow CONNECT at once only if it depends on neither a pool index nor a
+        // negotiated compression mode. The peer's INFO determines both.
         if !self.options.mode().negotiates() && (!is_pooled || self.options.pool_size.is_none()) {
             self.send_registering_info(&mut conn, id, 0, step);
         }
@@ -244,6 +244,7 @@ impl Mesh {
         connect: &RouteConnect,
         step: &mut Step<'_>,
     ) -> Result<Next, Refusal> {
+        // Only clients send `lang`, so a client has connected to the route port.
         if !connect.lang.is_empty() {
             let text = ErrorText::RoutePort.as_str().to_owned();
             return Err(Refusal::with(CloseReason::IncorrectPort, text));
@@ -294,6 +295,7 @@ impl Mesh {
             Stage::AwaitInfo | Stage::Registered { .. } => {}
         }
         let is_acceptor = conn.is_acceptor();
+        // A configured or gossiped address leads back to this server.
         if info.server_id == self.options.server_id {
             self.mark_self(id);
             return Err(Refusal::silent(CloseReason::DuplicateRoute));
@@ -445,7 +447,8 @@ fn check_credentials(
     if !connect.account.is_empty() || connect.new_account {
         return Err(Refusal::authorization());
     }
-    let (user, pass) = (Some(&*connect.user), Some(&*connect.pass));
+    let user = Some(&*connect.user);
+    let pass = Some(&*connect.pass);
     let credentials = Credentials { user, pass, ..Credentials::default() };
     match authenticator.check(&credentials) {
         Verdict::Accepted(_) => Ok(None),

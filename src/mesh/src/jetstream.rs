@@ -47,6 +47,6 @@ impl Mesh {
 
 impl Remote {
     fn has_jetstream(&self) -> bool {
-        self.info.ringmesh.as_ref().map_or(self.info.jetstream, |it| it.jetstream)
+        self.info.ringmesh.as_ref().map_or(self.info.jetstream, |extension| extension.jetstream)
     }
 }

@@ -18,8 +18,25 @@
 //! Pooled routes are opened sequentially: the first PONG on one triggers the next dial. Dedicated
 //! routes for pinned accounts are dialled in parallel.
 //!
-//! Invariant: two servers have at most one registered route per pool index and per pinned account,
-//! and all tables stay bounded regardless of peer input.
+//! `server` drives a mesh on the control thread, and the simulations drive one in the same way:
+//! they call [`Mesh::step`] and execute the [`Task`] of each action. The route events and commands
+//! that it exchanges with shards are defined in the crate `conn`, and the wire format in `proto`.
+//!
+//! # Modules
+//!
+//! - `state` has [`Mesh`] and its dispatch, `event` and `tasks` its inputs and outputs, and
+//!   `options` and `reload` its [`MeshOptions`].
+//! - `handshake`, `register` and `close` follow a route through its life. `conn` has the state of
+//!   routes and peers, `name` negotiates the cluster name, and `accounts` pins accounts.
+//! - `dialing`, `target` and `dns` decide which address to dial and when. `gossip` and `gateways`
+//!   spread the addresses of peers and of other clusters.
+//! - `urls`, `links` and `jetstream` derive the views for clients ([`ClientUrls`]), monitoring
+//!   ([`Link`]) and the JetStream metadata group.
+//!
+//! # Invariants
+//!
+//! - Two servers have at most one registered route per [`Lane`].
+//! - All tables stay bounded regardless of peer input.
 
 #![forbid(unsafe_code)]
 

@@ -14,25 +14,25 @@ use super::state::Mesh;
 pub struct Link {
     /// The server id; empty if it has never responded.
     pub id: String,
-    /// Its name; empty when it has never been connected.
+    /// The server's name; empty if it has never been connected.
     pub name: String,
-    /// Whether it runs Ringmesh.
+    /// Whether the server runs Ringmesh.
     pub ringmesh: bool,
-    /// Its route URL.
+    /// The server's route URL.
     pub url: String,
-    /// Whether this server dials it.
+    /// Whether the local server dials this one.
     pub solicited: bool,
-    /// Whether it is a configured route.
+    /// Whether the server is a configured route.
     pub configured: bool,
-    /// Whether it is in lame duck mode.
+    /// Whether the server is in lame duck mode.
     pub lame_duck: bool,
     /// The expected number of pooled routes.
-    pub pool_expected: u16,
+    pub(crate) pool_expected: u16,
     /// The accounts that should have a dedicated route.
-    pub accounts_expected: Vec<String>,
+    pub(crate) accounts_expected: Vec<String>,
     /// The registered routes.
     pub conns: Vec<LinkConn>,
-    /// The lowest RTT among its routes.
+    /// The lowest RTT among the routes to the server.
     pub rtt: Option<Duration>,
 }
 
@@ -43,13 +43,13 @@ pub struct LinkConn {
     pub conn: ConnId,
     /// The route id shown in logs.
     pub rid: u64,
-    /// The accounts that it carries.
+    /// The accounts that the route carries.
     pub lane: Lane,
-    /// Whether this server dialled it.
+    /// Whether this server dialled the route.
     pub dialed: bool,
     /// The last measured RTT.
     pub rtt: Option<Duration>,
-    /// Its compression.
+    /// The route's compression mode.
     pub compression: Mode,
     /// The peer's import permissions.
     pub import: Option<SubjectRules>,

@@ -27,6 +27,7 @@ impl Mesh {
     ) -> Result<(), Refusal> {
         let Some(conn) = self.conns.get_mut(&id) else { return Ok(()) };
         conn.remote_id.clone_from(&info.server_id);
+        // A peer that advertises no address is dialled at its source IP and its listen port.
         if info.ip.is_empty() {
             let port = u16::try_from(info.port).unwrap_or_default();
             info.ip = Endpoint { port, ..Endpoint::from(conn.peer) }.url();
@@ -89,6 +90,7 @@ impl Mesh {
     fn pool_size_with(&self, info: &RouteInfo) -> Option<u16> {
         let own = self.options.pool_size?;
         let theirs = u16::try_from(info.route_pool_size.clamp(0, POOL_SIZE_MAX)).ok()?;
+        // If the sizes differ, the larger one is used.
         (theirs > 0).then(|| own.max(theirs))
     }
 
@@ -191,7 +193,8 @@ impl Mesh {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let before = (conn.is_solicited(), conn.is_configured());
         change(conn);
-        let (solicited, configured) = (conn.is_solicited(), conn.is_configured());
+        let solicited = conn.is_solicited();
+        let configured = conn.is_configured();
         if conn.is_registered() && before != (solicited, configured) {
             step.out.push(Action::SetSolicited { conn: id, solicited, configured });
         }
@@ -232,7 +235,8 @@ impl Mesh {
         let registration = self.registration(&conn, &lane, &info);
         self.conns.insert(id, conn);
         if is_new {
-            let (id, name) = (info.server_id.clone(), info.server_name.clone());
+            let id = info.server_id.clone();
+            let name = info.server_name.clone();
             step.out.push(Action::RemoteJoined { id, name });
         }
         step.out.push(Action::Register { conn: id, registration: Box::new(registration) });
@@ -284,9 +288,15 @@ impl Mesh {
             remote_id: info.server_id.clone(),
             remote_name: info.server_name.clone(),
             ringmesh: info.ringmesh.is_some(),
-            supports_queues_only: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_QUEUES_ONLY)),
-            supports_fences: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_FENCES)),
-            retains_interest: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_INTEREST_GRACE)),
+            supports_queues_only: info
+                .ringmesh
+                .as_ref()
+                .is_some_and(|peer| peer.can(CAP_QUEUES_ONLY)),
+            supports_fences: info.ringmesh.as_ref().is_some_and(|peer| peer.can(CAP_FENCES)),
+            retains_interest: info
+                .ringmesh
+                .as_ref()
+                .is_some_and(|peer| peer.can(CAP_INTEREST_GRACE)),
             lane: lane.clone(),
             pool_size: remote.pool_size.unwrap_or(1),
             pinned_accounts: self.pinned_accounts(remote),
@@ -320,7 +330,8 @@ impl Mesh {
         let pool: Vec<_> = remote.slots.iter().flatten().copied().collect();
         let marks =
             |pick: fn(&Conn) -> bool| pool.iter().any(|id| self.conns.get(id).is_some_and(pick));
-        let (solicited, configured) = (marks(|c| c.solicited), marks(|c| c.configured));
+        let solicited = marks(|c| c.solicited);
+        let configured = marks(|c| c.configured);
         for id in pool.into_iter().filter(|_| solicited) {
             self.mark_solicited(id, configured, step);
         }

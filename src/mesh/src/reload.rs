@@ -47,7 +47,8 @@ impl Mesh {
     }
 
     fn change_routes(&mut self, before: &MeshOptions, step: &mut Step<'_>) {
-        let (old, new) = (before.routes.clone(), self.options.routes.clone());
+        let old = before.routes.clone();
+        let new = self.options.routes.clone();
         let differs = |url: &&RouteUrl, others: &[RouteUrl]| !others.contains(url);
         for url in old.iter().filter(|url| differs(url, &new)) {
             self.remove_configured_route(&url.endpoint(), step);

@@ -26,10 +26,15 @@ pub struct Mesh {
     pub(super) authenticator: Authenticator,
     pub(super) rng: Rng,
     pub(super) cluster: ClusterName,
+    /// All route connections, including those in their handshake.
     pub(super) conns: BTreeMap<ConnId, Conn>,
+    /// The connected peers, by server id.
     pub(super) remotes: BTreeMap<String, Remote>,
+    /// The addresses that may be dialled, whether or not their server is connected.
     pub(super) targets: BTreeMap<Endpoint, Target>,
+    /// The dials that are scheduled or in flight.
     pub(super) attempts: BTreeMap<DialKey, Attempt>,
+    /// The configured routes that have a hostname instead of an IP address.
     pub(super) names: BTreeMap<Endpoint, Hostname>,
     pub(super) urls: KnownUrls,
     pub(super) gateways: RemoteGateways,
@@ -48,7 +53,7 @@ pub struct Mesh {
 #[derive(Debug)]
 pub(super) struct ClusterName {
     pub(super) name: String,
-    /// Whether a peer's name may still replace it.
+    /// Whether a peer's name may still replace this one.
     pub(super) is_dynamic: bool,
     /// Whether the initial name was generated. Sent as `cluster_dynamic` in INFO, even after
     /// another name has been adopted.

@@ -74,6 +74,7 @@ impl KnownUrls {
     /// Returns whether the list has changed.
     pub(super) fn add(&mut self, urls: &ClientUrls) -> bool {
         self.advertises_websocket |= !urls.websocket.is_empty();
+        // `|` instead of `||`, because every table must be updated.
         let is_longer = acquire(&mut self.plain, &urls.plain);
         let is_longer = acquire(&mut self.websocket, &urls.websocket) | is_longer;
         let is_longer = acquire(&mut self.leafnodes, &urls.leafnodes) | is_longer;

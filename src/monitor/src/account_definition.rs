@@ -17,7 +17,7 @@ use super::format::{is_false, time_of_seconds};
 #[derive(Debug, Serialize)]
 pub(super) struct Definition {
     expired: bool,
-    /// The exporters of all its imports are known.
+    /// Whether the exporters of all the account's imports are known.
     complete: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     mappings: BTreeMap<String, Vec<Destination>>,
@@ -49,20 +49,21 @@ impl Definition {
         let expired = options.problem.is_some() && claims.is_some();
         let issue = |description| Issue { description, blocking: !expired, time_check: expired };
         let names = source.details();
-        let mapping =
-            |it: &Mapping| (it.source().into(), it.destinations().map(Into::into).collect());
+        let mapping = |mapping: &Mapping| {
+            (mapping.source().into(), mapping.destinations().map(Into::into).collect())
+        };
         Self {
             expired,
-            complete: options.imports.iter().all(|it| names.accounts.contains(&it.account)),
+            complete: options.imports.iter().all(|import| names.accounts.contains(&import.account)),
             mappings: accounts.get(id).mappings.iter().map(mapping).collect(),
-            exports: options.exports.iter().map(|it| Export::new(it, claims)).collect(),
+            exports: options.exports.iter().map(|export| Export::new(export, claims)).collect(),
             imports: imports(&options),
             jwt: token,
             issuer_key: decoded_jwt["iss"].clone(),
             tags: decoded_jwt["nats"]["tags"].clone(),
             decoded_jwt,
             validation_result_jwt: options.problem.clone().map(issue).into_iter().collect(),
-            revoked_user: claims.map(|it| times(&it.revocations)).unwrap_or_default(),
+            revoked_user: claims.map(|claims| times(&claims.revocations)).unwrap_or_default(),
         }
     }
 }
@@ -108,7 +109,7 @@ impl Export {
     fn new(export: &config::Export, claims: Option<&jwt::Account>) -> Self {
         let r#type = export.kind.name();
         let mut issued = claims.into_iter().flat_map(|claims| &claims.exports);
-        let issued = issued.find(|it| it.subject == export.subject && it.r#type == r#type);
+        let issued = issued.find(|claim| claim.subject == export.subject && claim.r#type == r#type);
         Self {
             subject: export.subject.clone(),
             r#type,
@@ -120,7 +121,7 @@ impl Export {
             },
             service_latency: export.latency.as_deref().map(Latency::new),
             approved_accounts: export.accounts.clone(),
-            revoked_activations: issued.map(|it| times(&it.revocations)).unwrap_or_default(),
+            revoked_activations: issued.map(|claim| times(&claim.revocations)).unwrap_or_default(),
         }
     }
 }
@@ -152,16 +153,17 @@ fn imports(account: &AccountOptions) -> Vec<Import> {
         ..Import::default()
     };
     let streams = account.streams.iter();
-    let streams =
-        streams.map(|it| import(ShareKind::Stream, &it.exporter, it.subject(), it.local()));
-    let services = account.services.iter().map(|it| Import {
-        share: it.shares_client_info,
-        latency: it.latency.as_deref().map(Latency::new),
-        ..import(ShareKind::Service, &it.exporter, it.subject(), it.local())
+    let streams = streams.map(|stream| {
+        import(ShareKind::Stream, &stream.exporter, stream.subject(), stream.local())
     });
-    let failed = account.imports.iter().map(|it: &config::Import| Import {
+    let services = account.services.iter().map(|service| Import {
+        share: service.shares_client_info,
+        latency: service.latency.as_deref().map(Latency::new),
+        ..import(ShareKind::Service, &service.exporter, service.subject(), service.local())
+    });
+    let failed = account.imports.iter().map(|failed: &config::Import| Import {
         invalid: true,
-        ..import(it.kind, &it.account, &it.subject, &it.local)
+        ..import(failed.kind, &failed.account, &failed.subject, &failed.local)
     });
     streams.chain(services).chain(failed).collect()
 }

@@ -44,10 +44,10 @@ impl AccountStats {
         let kinds = |msgs, bytes| ByKind { all: Traffic { msgs, bytes }, ..ByKind::default() };
         let mut sent = [report.to_routes, report.to_gateways, report.to_leafs];
         sent[0].count(report.replicated_msgs, report.replicated_bytes);
-        let sent = sent.map(|it| Traffic { msgs: it.msgs, bytes: it.bytes });
+        let sent = sent.map(|part| Traffic { msgs: part.msgs, bytes: part.bytes });
         let [routes, gateways, leafs] =
             [report.from_routes, report.from_gateways, report.from_leafs]
-                .map(|it| Traffic { msgs: it.msgs, bytes: it.bytes });
+                .map(|part| Traffic { msgs: part.msgs, bytes: part.bytes });
         Self {
             acc: accounts.name(report.account).to_owned(),
             name: accounts.title(report.account).to_owned(),
@@ -60,8 +60,8 @@ impl AccountStats {
                 gateways: sent[1],
                 leafs: sent[2],
                 ..kinds(
-                    report.out_msgs + sent.iter().map(|it| it.msgs).sum::<u64>(),
-                    report.out_bytes + sent.iter().map(|it| it.bytes).sum::<u64>(),
+                    report.out_msgs + sent.iter().map(|part| part.msgs).sum::<u64>(),
+                    report.out_bytes + sent.iter().map(|part| part.bytes).sum::<u64>(),
                 )
             },
             received: ByKind {

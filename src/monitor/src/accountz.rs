@@ -55,7 +55,8 @@ impl Params {
 
 /// The body of `/accountz`.
 pub(super) async fn accountz(source: &dyn Source, params: &Params) -> Accountz {
-    let (info, accounts) = (source.details(), source.accounts());
+    let info = source.details();
+    let accounts = source.accounts();
     let account_detail = match params.0 {
         Some(account) => {
             let reports = account_reports(source).await;
@@ -116,7 +117,8 @@ impl StatsParams {
 
     /// Statistics of the selected accounts. `reports` must have been requested with `accounts` set.
     pub(super) fn stats(&self, source: &dyn Source, reports: &[ShardReport]) -> Vec<AccountStats> {
-        let (info, accounts) = (source.details(), source.accounts());
+        let info = source.details();
+        let accounts = source.accounts();
         let reports = AccountReport::joined(reports);
         let names: BTreeSet<&String> = if self.accounts.is_empty() {
             info.accounts.iter().collect()

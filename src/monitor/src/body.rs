@@ -115,7 +115,7 @@ impl Params {
     /// Rejects a leader-only request unless this server is the JetStream leader.
     ///
     /// # Errors
-    /// [`NOT_LEADER`](super::NOT_LEADER).
+    /// [`NOT_LEADER`](crate::NOT_LEADER).
     pub(super) async fn check_leader(&self, source: &dyn Source) -> Result<(), String> {
         match self {
             Self::Jsz(params) => params.check_leader(source).await,

@@ -16,7 +16,8 @@ use super::{GLOBAL_ACCOUNT, LIST_MAX, Source, gather};
 
 /// Builds the response.
 pub(super) async fn connz(source: &dyn Source, mut params: Params) -> Connz {
-    let (info, now) = (source.details(), source.now());
+    let info = source.details();
+    let now = source.now();
     if !params.account.is_empty() && !info.accounts.contains(&params.account) {
         // nats-server returns early here, leaving `server_id` empty.
         return Connz::unknown_account(&params, now);
@@ -171,7 +172,8 @@ impl Params {
     }
 
     async fn find_subscribers(&mut self, source: &dyn Source) {
-        let (account, subject) = (&self.account, &self.subject);
+        let account = &self.account;
+        let subject = &self.subject;
         let subscribers = &mut self.subscribers;
         gather::subscriptions(source, |subscription| {
             let filter = subscription.subject.as_bytes();
@@ -310,7 +312,8 @@ impl Page {
     }
 
     fn sort_and_truncate(&mut self) {
-        let (sort, now) = (self.params.sort, self.now);
+        let sort = self.params.sort;
+        let now = self.now;
         self.found.sort_unstable_by(|a, b| sort.compare(a, b, now));
         self.found.truncate(self.params.page_end());
     }

@@ -50,7 +50,9 @@ pub(super) fn time_of_seconds(seconds: i64) -> String {
 /// Formats an uptime in whole seconds: `1y2d3h4m5s`.
 pub(super) fn uptime(span: Duration) -> String {
     let seconds = span.as_secs();
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86_400;
     let years = days / 365;
     if years > 0 {
         format!("{years}y{}d{}h{}m{}s", days % 365, hours % 24, minutes % 60, seconds % 60)

@@ -18,11 +18,11 @@ use super::{Source, gather};
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Params {
-    /// Only this cluster.
+    /// Restricts the response to this cluster.
     name: String,
     /// Whether to include per-account interest.
     accounts: bool,
-    /// Only this account, with its interest.
+    /// Restricts the reported interest to this account.
     account_name: String,
     /// Whether the accounts of outbound gateways list their subjects.
     subscriptions: bool,
@@ -37,7 +37,8 @@ impl Params {
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         let subs = query.subs()?;
         let accounts = query.boolean("accs")?;
-        let (name, account_name) = (query.text("gw_name"), query.text("acc_name"));
+        let name = query.text("gw_name");
+        let account_name = query.text("acc_name");
         Ok(Self {
             name: name.to_owned(),
             accounts,
@@ -65,7 +66,8 @@ pub(super) async fn gatewayz(source: &dyn Source, params: &Params) -> Gatewayz {
     let mut reports: Vec<_> = reports.into_iter().flat_map(|report| report.gateways).collect();
     reports.retain(|report| params.name.is_empty() || params.name == report.cluster);
     let cids: BTreeSet<_> = reports.iter().map(|report| report.connection.cid).collect();
-    let is_wanted = |it: &SubscriptionReport| cids.contains(&it.cid) && params.selects(&it.account);
+    let is_wanted =
+        |sub: &SubscriptionReport| cids.contains(&sub.cid) && params.selects(&sub.account);
     let mut subscriptions = if params.scans() {
         gather::remote_subscriptions(source, is_wanted).await
     } else {
@@ -76,15 +78,16 @@ pub(super) async fn gatewayz(source: &dyn Source, params: &Params) -> Gatewayz {
     let mut body = Gatewayz {
         server_id: info.server_id.clone(),
         now: time(now),
-        name: settings.map_or_else(String::new, |it| it.name.clone()),
-        host: settings.map_or_else(String::new, |it| it.host.clone()),
-        port: settings.map_or(0, |it| it.port.into()),
+        name: settings.map_or_else(String::new, |gateway| gateway.name.clone()),
+        host: settings.map_or_else(String::new, |gateway| gateway.host.clone()),
+        port: settings.map_or(0, |gateway| gateway.port.into()),
         outbound_gateways: BTreeMap::new(),
         inbound_gateways: BTreeMap::new(),
     };
     for report in reports {
         let listed = subscriptions.remove(&report.connection.cid).unwrap_or_default();
-        let (cluster, is_outbound) = (report.cluster.clone(), report.is_outbound);
+        let cluster = report.cluster.clone();
+        let is_outbound = report.is_outbound;
         let gateway = Gateway::new(report, listed, params, now);
         if is_outbound {
             body.outbound_gateways.insert(cluster, gateway);
@@ -139,7 +142,7 @@ impl Gateway {
         let subs = Subs::new(params.subscriptions, params.subscriptions_detail);
         let is_outbound = report.is_outbound;
         let subscriptions = report.accounts.iter().map(|account| account.subscriptions).sum();
-        let accounts = report.accounts.into_iter().filter(|it| params.selects(&it.name));
+        let accounts = report.accounts.into_iter().filter(|account| params.selects(&account.name));
         let accounts = accounts.map(|account| {
             let listed = by_account.remove(&account.name).unwrap_or_default();
             Account::new(account, lists(listed, subs), is_outbound)

@@ -54,7 +54,8 @@ pub(super) async fn remote_subscriptions(
     source: &dyn Source,
     is_wanted: impl Fn(&SubscriptionReport) -> bool,
 ) -> BTreeMap<u64, Vec<SubscriptionReport>> {
-    let (mut found, mut count) = (BTreeMap::<u64, Vec<_>>::new(), 0);
+    let mut found = BTreeMap::<u64, Vec<_>>::new();
+    let mut count = 0;
     let request = |slots| ReportRequest { route_subscriptions: Some(slots), ..Default::default() };
     scan(source, request, |report| {
         let wanted = report.route_subscriptions.into_iter().filter(&is_wanted);

@@ -30,6 +30,7 @@ impl Params {
     /// # Errors
     /// The error text for an invalid parameter.
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
+        // `|` instead of `||`, so that every parameter is validated.
         let js_enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
         let js_server_only = js_enabled_only | query.boolean("js-server-only")?;
         Ok(Self {
@@ -70,7 +71,7 @@ impl Monitor {
         let is_unavailable = code == 503 || (code == 404 && !params.details);
         let status = if is_unavailable { "unavailable" } else { "error" };
         let mut errors = problems.into_iter().map(|problem| problem.describe(params));
-        let error = if params.details { None } else { errors.next().map(|it| it.error) };
+        let error = if params.details { None } else { errors.next().map(|first| first.error) };
         let errors = if params.details { errors.collect() } else { Vec::new() };
         Health { status, status_code: Some(code), error, errors }
     }

@@ -40,17 +40,17 @@ use super::{ContentType, HttpReply, RequestCounts, Source, healthz, index, ui};
 #[derive(Clone, Copy, Debug)]
 pub struct MonitorLimits {
     /// Maximum concurrent connections. At the limit, a new connection evicts the longest idle one.
-    pub connections_max: usize,
+    pub(crate) connections_max: usize,
     /// Maximum concurrent requests that scan all connections or subscriptions.
-    pub scans_max: usize,
+    pub(crate) scans_max: usize,
     /// The timeout for request headers and for idle connections.
-    pub header_timeout: Duration,
+    pub(crate) header_timeout: Duration,
     /// The timeout for collecting a response from the shards.
-    pub response_timeout: Duration,
+    pub(crate) response_timeout: Duration,
     /// The timeout for the shards' health check.
-    pub health_timeout: Duration,
+    pub(crate) health_timeout: Duration,
     /// The timeout for a client to read a response. Enforced within twice this time.
-    pub read_timeout: Duration,
+    pub(crate) read_timeout: Duration,
 }
 
 impl Default for MonitorLimits {
@@ -123,7 +123,9 @@ impl Monitor {
         permit: Permit,
     ) {
         let service = service_fn(|request| {
-            let (monitor, permit) = (&self, &permit);
+            // The future must borrow these, because the service is called once per request.
+            let monitor = &self;
+            let permit = &permit;
             async move {
                 permit.set(ConnectionState::Busy);
                 let response = monitor.respond(&request).await;
@@ -140,6 +142,7 @@ impl Monitor {
                 .serve_connection(TokioIo::new(Lenient::new(stream)), service)
         );
         loop {
+            // A connection whose state does not change for a whole `read_timeout` is closed.
             let since = permit.since();
             tokio::select! {
                 // Disconnects and protocol errors are not worth logging.
@@ -161,7 +164,7 @@ impl Monitor {
             return asset_response(asset);
         }
         if below == Some("/ui/") {
-            // The page's links are relative.
+            // The page's links are relative, so they would break after a trailing slash.
             return redirect(path.trim_end_matches('/'));
         }
         let endpoint =
@@ -210,7 +213,7 @@ impl Monitor {
         let jetstream = metrics::collect(&*self.source).await;
         let mut reports = self.source.reports(request).await;
         if let Some(first) = reports.first_mut() {
-            // For the `jetstream` section of `/varz`.
+            // The `jetstream` section of `/varz` reuses the totals that were just collected.
             first.jetstream.clone_from(&jetstream.totals);
         }
         let accounts = StatsParams::for_metrics(info).stats(&*self.source, &reports);

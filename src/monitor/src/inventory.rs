@@ -20,17 +20,18 @@ pub(super) struct Inventory {
     pub(super) totals: Option<JetStreamReport>,
     pub(super) health: ReplicaHealth,
     pub(super) server: ServerMetrics,
-    /// By shard.
+    /// The store of each shard, with the shard's label.
     pub(super) stores: Vec<(String, StoreMetrics)>,
     /// The selected replicas.
     pub(super) streams: Vec<StreamMetrics>,
-    /// The consumers and the sources of all led streams, selected or not.
+    /// The number of consumers and the number of sources of all led streams, selected or not.
     pub(super) children: [u64; 2],
 }
 
-/// The consumers, sources and mirrors that are selected.
+/// Maximum consumers, sources and mirrors that are selected in total.
 const CHILDREN_MAX: usize = 2000;
-/// Those of one stream, so that it cannot hide the other streams of its account.
+/// Maximum consumers and sources selected from one stream, so that it cannot hide the other streams
+/// of its account.
 const CHILDREN_PER_STREAM_MAX: u64 = 500;
 /// An object counts against a limit once for each this many bytes of labels that tenants choose.
 const LABEL_BYTES_PER_UNIT: usize = 256;
@@ -44,13 +45,14 @@ impl Inventory {
     ) -> Self {
         let mut inventory = Self::collect_replicas(source).await;
         let streams = &mut inventory.streams;
-        streams.sort_unstable_by_key(|it| (order(it), it.group));
-        let costs = streams.iter().map(|it| (it.account.as_str(), cost([&it.name])));
+        streams.sort_unstable_by_key(|stream| (order(stream), stream.group));
+        let costs = streams.iter().map(|stream| (stream.account.as_str(), cost([&stream.name])));
         let mut selected = share(costs, streams_max).into_iter();
         // Prometheus rejects duplicate series, and shards can briefly have two streams of one name.
         let mut names = BTreeSet::new();
-        streams.retain(|it| {
-            selected.next() == Some(true) && names.insert((it.account.clone(), it.name.clone()))
+        streams.retain(|stream| {
+            selected.next() == Some(true)
+                && names.insert((stream.account.clone(), stream.name.clone()))
         });
         inventory.collect_children(source).await;
         inventory.limit_children();
@@ -59,11 +61,13 @@ impl Inventory {
 
     /// Requests pages until every shard is done.
     async fn collect_replicas(source: &dyn Source) -> Self {
-        let (mut inventory, mut cursors) = (Self::default(), Vec::new());
+        let mut inventory = Self::default();
+        let mut cursors = Vec::new();
         loop {
             let request = request(MetricsRequest::Streams(std::mem::take(&mut cursors)));
             for report in source.reports(request).await {
                 let Some(page) = report.jetstream_metrics else { continue };
+                // Cursors are indexed by shard, and a shard may have returned no page.
                 cursors.resize(usize::from(report.shard.0), None);
                 cursors.push(page.next);
                 inventory.add(report.shard.to_string(), page);
@@ -94,7 +98,9 @@ impl Inventory {
     }
 
     async fn collect_children(&mut self, source: &dyn Source) {
-        let (mut found, mut batch, mut work) = (BTreeMap::new(), Vec::new(), 0);
+        let mut found = BTreeMap::new();
+        let mut batch = Vec::new();
+        let mut work = 0;
         let mut limits = self.children_limits().into_iter().peekable();
         while let Some((group, limit)) = limits.next() {
             batch.push((group, limit));
@@ -103,8 +109,11 @@ impl Inventory {
                 work = 0;
                 let request = request(MetricsRequest::Children(std::mem::take(&mut batch)));
                 let pages = source.reports(request).await.into_iter();
-                found
-                    .extend(pages.filter_map(|it| it.jetstream_metrics).flat_map(|it| it.children));
+                found.extend(
+                    pages
+                        .filter_map(|report| report.jetstream_metrics)
+                        .flat_map(|page| page.children),
+                );
             }
         }
         for stream in &mut self.streams {
@@ -123,16 +132,18 @@ impl Inventory {
         let mut taken = BTreeMap::<&str, usize>::new();
         let mut candidates = Vec::new();
         for stream in &self.streams {
-            let count = stream.led.as_ref().map_or(0, |it| it.source_count + stream.consumer_count);
+            let count =
+                stream.led.as_ref().map_or(0, |led| led.source_count + stream.consumer_count);
             let taken = taken.entry(&stream.account).or_default();
             let count = usize::try_from(count.min(CHILDREN_PER_STREAM_MAX)).unwrap_or_default();
             let count = count.min(CHILDREN_MAX - *taken);
             *taken += count;
             candidates.extend(std::iter::repeat_n(stream, count));
         }
-        let selected = share(candidates.iter().map(|it| (it.account.as_str(), 1)), CHILDREN_MAX);
+        let selected =
+            share(candidates.iter().map(|stream| (stream.account.as_str(), 1)), CHILDREN_MAX);
         let mut limits = BTreeMap::new();
-        for (stream, _) in candidates.iter().zip(selected).filter(|(_, it)| *it) {
+        for (stream, _) in candidates.iter().zip(selected).filter(|(_, is_selected)| *is_selected) {
             *limits.entry(stream.group).or_default() += 1;
         }
         limits
@@ -142,15 +153,18 @@ impl Inventory {
     fn limit_children(&mut self) {
         let mut costs = Vec::new();
         for StreamMetrics { account, name, led, .. } in &self.streams {
-            let Some(Children { sources, consumers }) = led.as_ref().map(|it| &it.children) else {
+            let Some(Children { sources, consumers }) = led.as_ref().map(|led| &led.children)
+            else {
                 continue;
             };
-            let sources = sources.iter().map(|it| cost(it.labels.iter().chain([name])));
-            let consumers = consumers.iter().map(|it| cost([name, &it.name, &it.description]));
+            let sources = sources.iter().map(|source| cost(source.labels.iter().chain([name])));
+            let consumers = consumers
+                .iter()
+                .map(|consumer| cost([name, &consumer.name, &consumer.description]));
             costs.extend(sources.chain(consumers).map(|cost| (account.as_str(), cost)));
         }
         let mut selected = share(costs.into_iter(), CHILDREN_MAX).into_iter();
-        for led in self.streams.iter_mut().filter_map(|it| it.led.as_mut()) {
+        for led in self.streams.iter_mut().filter_map(|stream| stream.led.as_mut()) {
             led.children.sources.retain(|_| selected.next() == Some(true));
             led.children.consumers.retain(|_| selected.next() == Some(true));
         }
@@ -163,14 +177,15 @@ fn request(page: MetricsRequest) -> ReportRequest {
 
 /// What an object with these labels counts against a limit. Escapes are included.
 fn cost<'a>(labels: impl IntoIterator<Item = &'a String>) -> usize {
-    let escaped_len = |it: &String| it.len() + it.matches(['"', '\\', '\n']).count();
+    let escaped_len = |label: &String| label.len() + label.matches(['"', '\\', '\n']).count();
     labels.into_iter().map(escaped_len).sum::<usize>().div_ceil(LABEL_BYTES_PER_UNIT).max(1)
 }
 
 /// Max-min fair selection among `items`, each an account and a cost. An account gets its first
 /// items, and the next one is always that of the account that has used least of the `budget`.
 fn share<'a>(items: impl Iterator<Item = (&'a str, usize)>, mut budget: usize) -> Vec<bool> {
-    let (mut used, mut queue) = (BTreeMap::<_, usize>::new(), BinaryHeap::new());
+    let mut used = BTreeMap::<_, usize>::new();
+    let mut queue = BinaryHeap::new();
     for (index, (account, cost)) in items.enumerate() {
         let used = used.entry(account).or_default();
         *used += cost;
@@ -196,7 +211,8 @@ mod tests {
         for (budget, expected) in [(2, "1000001"), (7, "1110101"), (10, "1111101"), (11, "1111111")]
         {
             let selected = share(items.into_iter(), budget);
-            let selected: String = selected.iter().map(|it| if *it { '1' } else { '0' }).collect();
+            let selected: String =
+                selected.iter().map(|is_selected| if *is_selected { '1' } else { '0' }).collect();
             assert_eq!(selected, expected, "budget {budget}");
         }
     }

@@ -43,6 +43,7 @@ impl Params {
         let accounts = query.boolean("accounts")?;
         let streams = query.boolean("streams")?;
         let consumers = query.boolean("consumers")?;
+        // This parameter is validated but has no effect.
         query.boolean("direct-consumers")?;
         let config = query.boolean("config")?;
         let offset = query.int("offset")?;
@@ -71,7 +72,7 @@ impl Params {
     /// [`NOT_LEADER`].
     pub(super) async fn check_leader(&self, source: &dyn Source) -> Result<(), String> {
         if self.leader_only
-            && !report(source, JetStreamRequest::default()).await.is_some_and(|it| it.leads)
+            && !report(source, JetStreamRequest::default()).await.is_some_and(|report| report.leads)
         {
             return Err(NOT_LEADER.into());
         }
@@ -83,7 +84,8 @@ impl Params {
 pub(super) async fn jsz(source: &dyn Source, params: Params) -> Jsz {
     let Params { accounts, streams, consumers, config, account, offset, limit, .. } = params;
     let accounts = accounts || streams || consumers || !account.is_empty();
-    let (streams, led_only) = (streams || consumers, params.stream_leader_only);
+    let streams = streams || consumers;
+    let led_only = params.stream_leader_only;
     let request = JetStreamRequest {
         accounts,
         streams,
@@ -177,7 +179,10 @@ impl AccountDetail {
             api: Api { level: 0, total: account.requests, errors: account.errors },
         };
         Self {
-            name: accounts.find(id.as_bytes()).map_or(&*id, |it| accounts.title(it)).to_owned(),
+            name: accounts
+                .find(id.as_bytes())
+                .map_or(&*id, |account| accounts.title(account))
+                .to_owned(),
             id,
             stats,
             stream_detail: account.streams.into_values().collect(),
@@ -218,7 +223,8 @@ pub fn jetstream_statsz(reports: &[ShardReport]) -> Value {
     let mut summary = Summary::new(reports);
     let Some(config) = &mut summary.config else { return Value::Null };
     config.store_dir.clear();
-    let leads = reports.iter().filter_map(|it| it.jetstream.as_ref()).any(|it| it.leads);
+    let leads =
+        reports.iter().filter_map(|report| report.jetstream.as_ref()).any(|report| report.leads);
     if let Some(meta) = summary.meta.as_object_mut().filter(|_| !leads) {
         meta.remove("replicas");
     }

@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn only_request_lines_are_escaped() {
-        let (mut state, mut out) = (State::RequestLine, Vec::new());
+        let mut state = State::RequestLine;
+        let mut out = Vec::new();
         let requests = "GET /a?b=\"c>é%3E HTTP/1.1\r\nX: <y>\r\n\r\nGET /|\r\n\r\n";
         requests.bytes().for_each(|byte| state.push(byte, &mut out));
         let expected = "GET /a?b=%22c%3E%C3%A9%3E HTTP/1.1\r\nX: <y>\r\n\r\nGET /%7C\r\n\r\n";

@@ -1,9 +1,26 @@
 //! The monitoring endpoints, served over HTTP and through the system account.
 //!
-//! Everything here runs on the control thread and gets its data through a [`Source`]: statistics as
-//! [`ShardReport`]s, identity and configuration as [`ServerDetails`].
+//! A [`Monitor`] runs on the control thread and gets all its data through a [`Source`], which
+//! `server` implements: statistics as [`ShardReport`]s, identity and configuration as
+//! [`ServerDetails`]. The report types are in `base`, so this crate does not depend on the shards.
+//! `system_account` names endpoints by [`Body`] and shares [`AccountStats`].
 //!
-//! Option names, response fields and their order match nats-server's.
+//! # Modules
+//!
+//! - `http` is the HTTP server, with `limiter` for its connections and `lenient` for request lines
+//!   that hyper would reject. `query` parses parameters, and `body` dispatches JSON requests.
+//! - Each JSON endpoint has a module of its name, such as `varz`, `connz`, `jsz` or `healthz`.
+//!   `metrics` serves Prometheus, `ui` the dashboard and `index` the list of links.
+//! - `gather` scans connections and subscriptions, and `inventory` selects streams and consumers.
+//! - `format` writes JSON, times and durations as Go does, `process` measures CPU and memory, and
+//!   `mesh` defines the [`MeshView`] of the cluster.
+//!
+//! # Invariants
+//!
+//! - Option names, response fields and their order match nats-server's.
+//! - Connections and subscriptions are scanned in small slices, so that monitoring does not stall
+//!   message delivery. A response is therefore not an atomic snapshot.
+//! - [`MonitorLimits`] bounds the HTTP connections, the concurrent scans and the time per request.
 
 #![forbid(unsafe_code)]
 

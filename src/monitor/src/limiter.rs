@@ -44,7 +44,8 @@ impl ConnectionLimiter {
         {
             longest.notify_one();
         }
-        let (since, eviction) = (self.now(ConnectionState::Idle), Rc::<Notify>::default());
+        let since = self.now(ConnectionState::Idle);
+        let eviction = Rc::<Notify>::default();
         active.insert(since, Rc::clone(&eviction));
         Permit { limiter: Rc::clone(self), since: Cell::new(since), eviction }
     }

@@ -23,7 +23,7 @@ pub struct Member {
     pub id: String,
     /// The server name; empty if it has never responded.
     pub name: String,
-    /// Whether it runs Ringmesh.
+    /// Whether the member runs Ringmesh.
     pub ringmesh: bool,
     /// The expected number of routes.
     pub expected: usize,
@@ -31,9 +31,9 @@ pub struct Member {
     pub actual: usize,
     /// The number of missing routes.
     pub missing: usize,
-    /// Whether it is in lame duck mode.
+    /// Whether the member is in lame duck mode.
     pub lame_duck: bool,
-    /// Its route URL.
+    /// The member's route URL.
     pub url: String,
 }
 

@@ -1,5 +1,7 @@
 //! Query string parsing, with Go's semantics and nats-server's error texts.
 
+use base::duration::quote;
+
 /// The parameters of one request.
 #[derive(Debug, Default)]
 pub(super) struct Query {
@@ -106,26 +108,6 @@ fn number<T: std::str::FromStr + Default>(text: &str, digits: &str) -> Result<T,
 
 fn decoding_error(kind: &str, key: &str, function: &str, text: &str, why: &str) -> String {
     format!("Error decoding {kind} for '{key}': {function}: parsing {}: {why}", quote(text))
-}
-
-/// A string in quotes, its unprintable characters escaped.
-fn quote(text: &str) -> String {
-    let mut out = String::from('"');
-    for c in text.chars() {
-        match c {
-            '"' => out.push_str("\\\""),
-            '\\' => out.push_str("\\\\"),
-            '\n' => out.push_str("\\n"),
-            '\r' => out.push_str("\\r"),
-            '\t' => out.push_str("\\t"),
-            c if u32::from(c) < 0x20 || c == '\u{7f}' => {
-                out.push_str(&format!("\\x{:02x}", u32::from(c)));
-            }
-            other => out.push(other),
-        }
-    }
-    out.push('"');
-    out
 }
 
 /// Percent-decodes `text`, with `+` as a space. Returns `None` if it is malformed.

@@ -13,7 +13,7 @@ use super::query::{Query, Subs};
 use super::subsz::SubscriptionDetail;
 use super::{Source, gather};
 
-/// More than the RTT of any usable network.
+/// The shortest silence that is reported. It exceeds the RTT of any usable network.
 const SILENCE_MIN: Duration = Duration::from_millis(1500);
 
 /// The request options.
@@ -54,10 +54,12 @@ pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
         Subs::No => BTreeMap::new(),
         Subs::Subjects | Subs::Detail => {
             let rids: BTreeSet<_> = reports.iter().map(|report| report.rid).collect();
-            gather::remote_subscriptions(source, |it| rids.contains(&it.cid)).await
+            gather::remote_subscriptions(source, |sub| rids.contains(&sub.cid)).await
         }
     };
-    let (info, now, mesh) = (source.details(), source.now(), source.mesh());
+    let info = source.details();
+    let now = source.now();
+    let mesh = source.mesh();
     let rules = |rid| mesh.as_ref().and_then(|mesh| mesh.remote_rules.get(&rid)).cloned();
     let routes = reports.into_iter().map(|report| {
         let of_route = subscriptions.remove(&report.rid).unwrap_or_default();
@@ -210,7 +212,8 @@ impl Route {
 
 impl RouteExtensions {
     fn new(report: &RouteReport) -> Self {
-        let (wire, sealing) = (&report.wire, &report.sealing);
+        let wire = &report.wire;
+        let sealing = &report.sealing;
         let none = wire.wire_out == 0;
         Self {
             pool_index: report.pool_index,

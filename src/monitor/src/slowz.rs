@@ -14,12 +14,16 @@ use super::format::{duration, time};
 pub(super) async fn slowz(source: &dyn Source) -> Slowz {
     let reports = source.reports(ReportRequest { incidents: true, ..Default::default() }).await;
     // The sort is stable, so incidents of one turn also end up newest first.
-    let mut all: Vec<_> = reports.iter().flat_map(|it| it.incidents.iter().rev()).collect();
+    let mut all: Vec<_> = reports.iter().flat_map(|report| report.incidents.iter().rev()).collect();
     all.sort_by_key(|incident| Reverse(incident.at));
     Slowz {
         server_id: source.details().server_id.clone(),
         now: time(source.now()),
-        incidents: all.into_iter().take(INCIDENTS_MAX).map(|it| Entry::new(it)).collect(),
+        incidents: all
+            .into_iter()
+            .take(INCIDENTS_MAX)
+            .map(|incident| Entry::new(incident))
+            .collect(),
     }
 }
 

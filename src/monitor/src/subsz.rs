@@ -80,7 +80,8 @@ impl Params {
 
     /// Returns the number of matching subscriptions and the requested page.
     async fn gather(&self, source: &dyn Source) -> (usize, Vec<SubscriptionDetail>) {
-        let (mut total, mut page) = (0, Vec::new());
+        let mut total = 0;
+        let mut page = Vec::new();
         let mut visit = |subscription: SubscriptionReport| {
             if !self.selects(&subscription) {
                 return;
@@ -125,7 +126,7 @@ pub(super) fn of_account(reports: &[ShardReport], account: AccountId) -> Sublist
     let tables = reports.iter().filter_map(|report| report.account_sublists.get(account.index()));
     tables.for_each(|stats| sum.merge(stats));
     let accounts = reports.iter().flat_map(|report| &report.accounts);
-    let of_account = accounts.filter(|it| it.account == account);
+    let of_account = accounts.filter(|report| report.account == account);
     sum.subscriptions = of_account.map(|report| report.subscriptions).sum();
     sum
 }

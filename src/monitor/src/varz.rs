@@ -66,7 +66,7 @@ pub(super) struct Varz<'a> {
 /// The registered buffer pools and zero-copy sends of all shards. Our own addition.
 #[derive(Debug, Serialize)]
 struct RegisteredBuffers {
-    /// That of the shard whose pool is most in use.
+    /// The state of the pool that is most in use.
     state: &'static str,
     size: usize,
     used: usize,

@@ -26,11 +26,11 @@ use transport::tls::TlsConnector;
 use super::account_server;
 use super::control::Control;
 
-/// Accounts that are being loaded. Logins to further ones fail.
+/// Maximum accounts that are loaded at once. Logins to further ones fail.
 const LOADS_MAX: usize = 256;
-/// Logins that wait for one account.
+/// Maximum logins that wait for one account.
 const WAITERS_MAX: usize = 16_384;
-/// Exporters that are looked up at once for one account.
+/// Maximum exporters that are looked up at once for one account.
 const PARALLEL_MAX: usize = 16;
 
 /// An account JWT from a trusted operator, decoded and as text.
@@ -38,7 +38,7 @@ type Fetched = (Jwt<jwt::Account>, String);
 
 /// The lookups in progress.
 pub(super) struct Lookups {
-    /// By account. Dropping the sender wakes the waiters.
+    /// The loads in progress, by account. Dropping the sender wakes the waiters.
     loads: RefCell<BTreeMap<Box<str>, watch::Sender<()>>>,
     /// The prefix of reply subjects, which end in the number of the request.
     inbox: String,
@@ -48,19 +48,24 @@ pub(super) struct Lookups {
 
 impl Lookups {
     pub(super) fn new(server_id: &str) -> Self {
-        let (loads, requests, last_request) = Default::default();
-        Self { loads, inbox: format!("$SYS._INBOX.{server_id}.lookup."), requests, last_request }
+        Self {
+            loads: RefCell::default(),
+            inbox: format!("$SYS._INBOX.{server_id}.lookup."),
+            requests: RefCell::default(),
+            last_request: Cell::new(0),
+        }
     }
 
-    /// Removes the responses of full resolvers from `messages`. One without the account sends an
-    /// empty response, while another may have it.
+    /// Removes the responses of full resolvers from `messages`. Empty responses are ignored: they
+    /// come from a resolver that lacks the account, and another may have it.
     pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
-        for response in messages.extract_if(.., |it| it.subscription == LOOKUP_RESPONSES) {
+        for response in messages.extract_if(.., |message| message.subscription == LOOKUP_RESPONSES)
+        {
             let payload = headers::strip(&response.body, response.header_len);
             let number = String::from_utf8_lossy(&response.subject);
-            let number = number.strip_prefix(&*self.inbox).and_then(|it| it.parse().ok());
+            let number = number.strip_prefix(&*self.inbox).and_then(|digits| digits.parse().ok());
             let requests = self.requests.borrow();
-            if let Some(sender) = number.and_then(|it| requests.get(&it))
+            if let Some(sender) = number.and_then(|number| requests.get(&number))
                 && !payload.is_empty()
             {
                 // The first response wins.
@@ -84,7 +89,7 @@ impl Lookups {
 
     /// Starts to load an account with an on-demand resolver, or joins the load in progress.
     pub(super) fn start(control: &Rc<Control>, account: &str) -> Option<watch::Receiver<()>> {
-        control.options().operator.as_ref().filter(|it| it.resolver.is_on_demand())?;
+        control.options().operator.as_ref().filter(|operator| operator.resolver.is_on_demand())?;
         Self::start_or_join(control, account)
     }
 
@@ -98,7 +103,8 @@ impl Lookups {
         }
         let (sender, receiver) = watch::channel(());
         loads.insert(account.into(), sender);
-        let (control, account) = (Rc::clone(control), Box::<str>::from(account));
+        let control = Rc::clone(control);
+        let account = Box::<str>::from(account);
         spawn_local(async move {
             let fetched = fetch_with_exporters(&control, &account).await;
             control.add_fetched_accounts(fetched);
@@ -123,7 +129,7 @@ impl Lookups {
 
     /// Subscribes to the responses of full resolvers, if this server looks accounts up there.
     pub(super) fn subscribe(&self, control: &Control) {
-        let is_cache = |it: &OperatorOptions| matches!(it.resolver, Resolver::Cache(_));
+        let is_cache = |operator: &OperatorOptions| matches!(operator.resolver, Resolver::Cache(_));
         let is_shared = control.derived().accounts.discovery == Discovery::Shared;
         if is_shared || control.options().operator.as_ref().is_some_and(is_cache) {
             control.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
@@ -138,7 +144,8 @@ impl Lookups {
 
     /// Requests an account's JWT from the full resolvers.
     async fn request(&self, control: &Control, account: &str) -> Result<String, String> {
-        let Some(limit) = control.options().operator.as_ref().map(|it| it.resolver.timeout())
+        let Some(limit) =
+            control.options().operator.as_ref().map(|operator| operator.resolver.timeout())
         else {
             return Err("there is no operator".into());
         };
@@ -162,15 +169,17 @@ impl Lookups {
 /// Waits for the end of a load, if one was started or joined.
 async fn completion(load: Option<watch::Receiver<()>>) {
     if let Some(mut load) = load {
-        // No value is ever sent.
+        // No value is ever sent, so this returns when the sender is dropped.
         let _ = load.changed().await;
     }
 }
 
 /// Fetches an account and, transitively, its exporters that are not loaded.
 async fn fetch_with_exporters(control: &Rc<Control>, account: &str) -> Vec<Fetched> {
-    let (mut wanted, mut seen) = (vec![account.to_owned()], BTreeSet::from([account.to_owned()]));
-    let (mut running, mut fetched) = (JoinSet::new(), Vec::new());
+    let mut wanted = vec![account.to_owned()];
+    let mut seen = BTreeSet::from([account.to_owned()]);
+    let mut running = JoinSet::new();
+    let mut fetched = Vec::new();
     loop {
         while running.len() < PARALLEL_MAX
             && let Some(account) = wanted.pop()
@@ -181,9 +190,9 @@ async fn fetch_with_exporters(control: &Rc<Control>, account: &str) -> Vec<Fetch
             None => return fetched,
             Some(Ok(Ok((jwt, text)))) => {
                 let exporters = jwt.claims.imports.iter().map(|import| import.account.clone());
-                let missing = exporters.filter(|it| !control.has_account_jwt(it));
-                let missing = missing.filter(|it| jwt::is_public_key(it, &['A']));
-                wanted.extend(missing.filter(|it| seen.insert(it.clone())));
+                let missing = exporters.filter(|key| !control.has_account_jwt(key));
+                let missing = missing.filter(|key| jwt::is_public_key(key, &['A']));
+                wanted.extend(missing.filter(|key| seen.insert(key.clone())));
                 fetched.push((jwt, text));
             }
             Some(Ok(Err(reason))) => tracing::warn!("Account fetch failed: {reason}"),
@@ -193,7 +202,7 @@ async fn fetch_with_exporters(control: &Rc<Control>, account: &str) -> Vec<Fetch
 }
 
 async fn fetch(control: Rc<Control>, account: String) -> Result<Fetched, String> {
-    let resolver = control.options().operator.as_ref().map(|it| it.resolver.clone());
+    let resolver = control.options().operator.as_ref().map(|operator| operator.resolver.clone());
     let text = match &resolver {
         Some(resolver @ Resolver::Url(url)) => {
             let tls = control.derived().tls.resolver.clone();
@@ -208,8 +217,14 @@ async fn fetch(control: Rc<Control>, account: String) -> Result<Fetched, String>
     if *jwt.subject != *account {
         return Err(failed(format!("its subject is {}", jwt.subject)));
     }
-    // Before its imports cause further lookups.
-    control.options().operator.as_ref().map(|it| it.check(&jwt)).transpose().map_err(failed)?;
+    // The issuer is checked here, so that the imports of an untrusted JWT cause no further lookups.
+    control
+        .options()
+        .operator
+        .as_ref()
+        .map(|operator| operator.check(&jwt))
+        .transpose()
+        .map_err(failed)?;
     Ok((jwt, text))
 }
 
@@ -226,7 +241,7 @@ async fn get(
 
 /// Checks that the account server, if there is one, responds. Otherwise nobody could log in.
 pub(super) async fn probe(options: &Options, tls: Option<&TlsConnector>) -> Result<(), String> {
-    match options.operator.as_ref().map(|it| &it.resolver) {
+    match options.operator.as_ref().map(|operator| &operator.resolver) {
         Some(resolver @ Resolver::Url(url)) => get(resolver, url, "", tls).await.map(drop),
         Some(Resolver::Memory | Resolver::Full(_) | Resolver::Cache(_)) | None => Ok(()),
     }

@@ -72,8 +72,10 @@ fn parse_response(bytes: &[u8], has_ended: bool) -> io::Result<Option<&[u8]>> {
     if let Some(code) = response.code.filter(|code| *code != 200) {
         return Err(io::Error::other(format!("{code} {}", response.reason.unwrap_or_default())));
     }
-    let length = response.headers.iter().find(|it| it.name.eq_ignore_ascii_case("content-length"));
-    let length = length.and_then(|it| std::str::from_utf8(it.value).ok()?.trim().parse().ok());
+    let length =
+        response.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
+    let length =
+        length.and_then(|header| std::str::from_utf8(header.value).ok()?.trim().parse().ok());
     let body = &bytes[start..];
     Ok(length.and_then(|length: usize| body.get(..length)).or_else(|| has_ended.then_some(body)))
 }

@@ -31,7 +31,7 @@ const DELETED: &str = "jwt.deleted";
 #[derive(Debug, Default)]
 pub(super) struct AccountStore {
     resolver: Resolver,
-    /// By public key.
+    /// The loaded JWTs, by the account's public key.
     accounts: BTreeMap<Box<str>, Stored>,
     /// Tombstones with the issue time of each deleted JWT, so that a sync cannot restore it.
     deleted: BTreeMap<Box<str>, i64>,
@@ -132,11 +132,11 @@ impl AccountStore {
     fn insert(&mut self, stored: Stored) {
         let account = stored.jwt.subject.clone();
         let earlier = self.accounts.get(&account).into_iter();
-        for exporter in earlier.flat_map(|it| it.checked.exporters()) {
+        for exporter in earlier.flat_map(|stored| stored.checked.exporters()) {
             if self
                 .importers
                 .get_mut(exporter)
-                .is_some_and(|it| it.remove(&account) && it.is_empty())
+                .is_some_and(|importers| importers.remove(&account) && importers.is_empty())
             {
                 self.importers.remove(exporter);
             }
@@ -198,15 +198,17 @@ impl AccountStore {
     ) -> ClaimsResponse {
         match request {
             ClaimsRequest::Lookup { account } => {
-                let text = self.accounts.get(&*account).map(|it| it.text.as_bytes().to_vec());
+                let text =
+                    self.accounts.get(&*account).map(|stored| stored.text.as_bytes().to_vec());
                 ClaimsResponse::Payloads(vec![text.unwrap_or_default()])
             }
             ClaimsRequest::List => {
                 ClaimsResponse::Accounts(self.accounts.keys().map(ToString::to_string).collect())
             }
             ClaimsRequest::Pack { digest } => {
-                let line =
-                    |(account, it): (_, &Stored)| format!("{account}|{}", it.text).into_bytes();
+                let line = |(account, stored): (_, &Stored)| {
+                    format!("{account}|{}", stored.text).into_bytes()
+                };
                 let has_all = digest == self.digest();
                 let missing = self.accounts.iter().filter(|_| !has_all).map(line);
                 // An empty message terminates the pack.
@@ -226,7 +228,7 @@ impl AccountStore {
             }
             ClaimsRequest::Update { account, jwt } => {
                 let (subject, result) = self.update(operator, account.as_deref(), &jwt);
-                let is_loaded = subject.as_ref().is_some_and(|it| self.contains(it));
+                let is_loaded = subject.as_ref().is_some_and(|account| self.contains(account));
                 let is_cache = matches!(self.resolver, Resolver::Cache(_));
                 let result = result.map(|_| match (is_loaded, is_cache) {
                     (true, false) => "jwt updated",
@@ -271,7 +273,8 @@ impl AccountStore {
             return Err("subject does not match jwt content".into());
         }
         // Break ties in issue time by content, so that all servers converge.
-        let is_known = |it: &Stored| (it.jwt.issued_at, &*it.text) >= (jwt.issued_at, text.trim());
+        let is_known =
+            |stored: &Stored| (stored.jwt.issued_at, &*stored.text) >= (jwt.issued_at, text.trim());
         if self.is_deleted(&jwt) || self.accounts.get(account).is_some_and(is_known) {
             return Ok(false);
         }
@@ -322,6 +325,7 @@ impl AccountStore {
             self.deleted.insert(account.clone(), jwt.issued_at);
             // Clear the signature so that shards see the JWT as changed.
             self.withdrawn.insert(account.clone(), std::mem::take(&mut jwt.signature));
+            // Any time in the past will do.
             jwt.validity.expires_at = Some(1);
             self.changed.insert(account.clone());
             self.expired.insert(account, operator.check_account(&jwt));
@@ -330,7 +334,7 @@ impl AccountStore {
     }
 
     fn deletion(&self) -> AccountDeletion {
-        self.resolver.directory().map_or(AccountDeletion::Refused, |it| it.deletion)
+        self.resolver.directory().map_or(AccountDeletion::Refused, |directory| directory.deletion)
     }
 
     /// The system requests that the resolver serves.
@@ -355,11 +359,15 @@ impl AccountStore {
     ) -> Result<Option<Self>, String> {
         let Some(operator) = &options.operator else { return Ok(None) };
         let Some(mut store) = Self::open(operator)? else { return Ok(None) };
-        store.withdrawn = earlier.map(|it| it.withdrawn.clone()).unwrap_or_default();
-        if let Some(earlier) = earlier.filter(|it| it.resolver.is_on_demand()) {
+        store.withdrawn = earlier.map(|earlier| earlier.withdrawn.clone()).unwrap_or_default();
+        if let Some(earlier) = earlier.filter(|earlier| earlier.resolver.is_on_demand()) {
             store.deleted.clone_from(&earlier.deleted);
             for (account, Stored { jwt, text, .. }) in &earlier.accounts {
-                if store.accounts.get(account).is_none_or(|it| it.jwt.issued_at < jwt.issued_at) {
+                if store
+                    .accounts
+                    .get(account)
+                    .is_none_or(|stored| stored.jwt.issued_at < jwt.issued_at)
+                {
                     store.insert(Stored::new(operator, jwt.clone(), text));
                 }
             }
@@ -373,11 +381,16 @@ impl AccountStore {
     pub(super) fn define_changed(&mut self, options: &mut Options) -> Vec<usize> {
         let Some(operator) = &mut options.operator else { return Vec::new() };
         let changed = std::mem::take(&mut self.changed);
-        let importers = changed.iter().filter_map(|it| self.importers.get(it)).flatten();
-        let importers: BTreeSet<_> = importers.filter(|it| !changed.contains(*it)).collect();
-        // Importers come first, so that a cycle costs the account that has closed it its import.
+        let importers = changed.iter().filter_map(|account| self.importers.get(account)).flatten();
+        let importers: BTreeSet<_> =
+            importers.filter(|account| !changed.contains(*account)).collect();
+        // Importers are resolved first. If a change closes an import cycle, the changed account
+        // then loses its import, and the others keep theirs.
         let checked = importers.into_iter().chain(&changed).filter_map(|account| {
-            self.accounts.get(account).map(|it| &it.checked).or_else(|| self.expired.get(account))
+            self.accounts
+                .get(account)
+                .map(|stored| &stored.checked)
+                .or_else(|| self.expired.get(account))
         });
         let checked: Vec<_> = checked.collect();
         let mut resolved = ResolvedAccounts {
@@ -389,7 +402,8 @@ impl AccountStore {
         let system = &options.system_account;
         let indices = operator.update(&mut resolved, checked.into_iter(), system, unix_now());
         resolved.notices.iter().for_each(|notice| tracing::warn!("{notice}"));
-        (options.accounts, operator.outdated_at) = (resolved.accounts, resolved.outdated_at);
+        options.accounts = resolved.accounts;
+        operator.outdated_at = resolved.outdated_at;
         self.positions = resolved.positions;
         indices
     }
@@ -402,13 +416,14 @@ impl AccountStore {
         let is_missing = !self.resolver.is_on_demand() && !self.contains(system) && !has_file;
         let operator = options.operator.as_ref().filter(|_| is_missing);
         let bootstrap = operator.and_then(|operator| operator.bootstrap_account(system));
-        let stored = self.accounts.values().map(|it| &it.checked);
+        let stored = self.accounts.values().map(|stored| &stored.checked);
         let (notices, positions) =
             define(options, stored.chain(self.expired.values()).chain(&bootstrap));
         for notice in notices.iter().filter(|notice| !self.notices.contains(*notice)) {
             tracing::warn!("{notice}");
         }
-        (self.notices, self.positions) = (notices.into_iter().collect(), positions);
+        self.notices = notices.into_iter().collect();
+        self.positions = positions;
         self.changed.clear();
     }
 
@@ -492,7 +507,8 @@ fn define<'a>(
 ) -> (Vec<String>, BTreeMap<String, usize>) {
     let Some(operator) = &mut options.operator else { return Default::default() };
     let resolved = operator.accounts(checked, &options.system_account, unix_now());
-    (options.accounts, operator.outdated_at) = (resolved.accounts, resolved.outdated_at);
+    options.accounts = resolved.accounts;
+    operator.outdated_at = resolved.outdated_at;
     (resolved.notices, resolved.positions)
 }
 
@@ -509,7 +525,7 @@ fn write(path: &Path, text: &str) -> Result<(), String> {
     }
 }
 
-/// A cache may have evicted the file already.
+/// Removes a file. A missing one is not an error, because a cache may have evicted it already.
 fn remove(path: &Path) -> Result<(), String> {
     match LocalDisk.run(FileOp::Remove { path: path.into() }) {
         FileOutcome::Done { result: Err(error) } if path.exists() => {
@@ -522,8 +538,8 @@ fn remove(path: &Path) -> Result<(), String> {
 /// The Unix second of a file's last write; 0 if it is unknown.
 fn modified_at(path: &Path) -> i64 {
     let time = fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
-    time.and_then(|it| it.duration_since(UNIX_EPOCH).ok())
-        .map_or(0, |it| it.as_secs().cast_signed())
+    time.and_then(|time| time.duration_since(UNIX_EPOCH).ok())
+        .map_or(0, |elapsed| elapsed.as_secs().cast_signed())
 }
 
 /// Reads the JWT of an account.
@@ -589,10 +605,13 @@ mod tests {
         {
             assert_eq!(store.update(&operator, None, &text).1, Ok(true));
             assert_eq!(store.define_changed(&mut options).len(), resolved);
-            assert_eq!(options.accounts.iter().flat_map(|it| &it.streams).count(), imports);
+            assert_eq!(
+                options.accounts.iter().flat_map(|account| &account.streams).count(),
+                imports
+            );
             let mut all = options.clone();
             AccountStore::apply(&mut all, None).unwrap();
-            assert!(all.accounts.iter().all(|it| options.accounts.contains(it)));
+            assert!(all.accounts.iter().all(|account| options.accounts.contains(account)));
             assert_eq!(all.accounts.len(), options.accounts.len());
         }
     }
@@ -625,8 +644,8 @@ mod tests {
         fs::write(directory.path.join("notes.txt"), "x").unwrap();
         let mut again = AccountStore::open(&options).unwrap().unwrap();
         assert_eq!(again.digest(), store.digest());
-        let (mut options, mut names) =
-            (Options { operator: Some(options), ..Options::default() }, Vec::new());
+        let mut options = Options { operator: Some(options), ..Options::default() };
+        let mut names = Vec::new();
         again.define_accounts(&mut options);
         names.extend(options.accounts.iter().map(|account| account.name.clone()));
         assert_eq!(names, again.accounts.keys().map(ToString::to_string).collect::<Vec<_>>());

@@ -52,7 +52,7 @@ fn for_leafnodes(
 ) -> Authenticator {
     let timeout = leafnodes.auth_timeout;
     if leafnodes.users.is_empty() {
-        let no_auth_user = tunnel.and_then(|it| it.no_auth_user.clone());
+        let no_auth_user = tunnel.and_then(|tunnel| tunnel.no_auth_user.clone());
         return for_clients(
             options,
             accounts,
@@ -75,8 +75,8 @@ fn for_leafnodes(
     })
 }
 
-/// The server's users apply to every listener. Without any, a listener may have its `own`
-/// credentials.
+/// Builds an authenticator for clients. The server's users apply to every listener. Without any, a
+/// listener may have its `own` credentials.
 fn for_clients(
     options: &Options,
     accounts: &Arc<Accounts>,

@@ -55,7 +55,8 @@ impl Callouts {
 
     /// Removes callout responses from `messages` and completes their requests.
     pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
-        for response in messages.extract_if(.., |it| it.subscription == CALLOUT_RESPONSES) {
+        for response in messages.extract_if(.., |message| message.subscription == CALLOUT_RESPONSES)
+        {
             let request = std::str::from_utf8(&response.subject).ok();
             let request = request.and_then(|subject| subject.strip_prefix(&*self.inbox));
             let waiting = request.and_then(|name| self.waiting.borrow_mut().remove(name));
@@ -113,7 +114,9 @@ impl Control {
     pub(super) fn call_out(self: &Rc<Self>, request: CalloutRequest) {
         let control = Rc::clone(self);
         tokio::task::spawn_local(async move {
-            let (shard, token, service) = (request.shard, request.token, request.account);
+            let shard = request.shard;
+            let token = request.token;
+            let service = request.account;
             let admission = control.authorize(request).await;
             let admission = admission.map_err(|reason| CalloutRefusal { account: service, reason });
             let outcome = Box::new(CalloutOutcome { service, token, admission });
@@ -126,7 +129,8 @@ impl Control {
         let callout = self.service(request.account).ok_or(FAILED)?;
         let account = callout.account.clone();
         self.subscribe_inbox(request.account);
-        let (name, auth_timeout) = (name(&mut self.random()), self.options().authorization.timeout);
+        let name = name(&mut self.random());
+        let auth_timeout = self.options().authorization.timeout;
         let result = timeout(auth_timeout, self.call_service(callout, &name, request)).await;
         self.callouts.waiting.borrow_mut().remove(&name);
         result.unwrap_or_else(|_| {
@@ -140,7 +144,8 @@ impl Control {
 
     /// The callout configuration of an account.
     fn service(self: &Rc<Self>, account: AccountId) -> Option<Callout> {
-        let (options, derived) = (self.options(), self.derived());
+        let options = self.options();
+        let derived = self.derived();
         let details = self.details();
         let server = ServerDetails {
             name: details.server_name.clone(),
@@ -149,7 +154,8 @@ impl Control {
             cluster: derived.cluster.name.clone(),
             tags: details.tags.clone(),
         };
-        let (name, keys) = (derived.accounts.name(account), self.keys());
+        let name = derived.accounts.name(account);
+        let keys = self.keys();
         if let Some(callout) = &options.authorization.callout {
             return Some(Callout {
                 account: callout.account.clone(),
@@ -160,7 +166,7 @@ impl Control {
                 server,
             });
         }
-        let jwt = options.accounts.iter().find(|it| it.name == name)?.jwt.as_ref()?;
+        let jwt = options.accounts.iter().find(|account| account.name == name)?.jwt.as_ref()?;
         let claims = &jwt.jwt.claims;
         let signing = claims.signing_keys.iter().map(|key| key.key().to_owned());
         let target_accounts = claims.authorization.allowed_accounts.iter().cloned();
@@ -184,6 +190,7 @@ impl Control {
         let CalloutRequest { account, callout_client, .. } = request;
         let service = callout.account.clone();
         let auth_timeout = self.options().authorization.timeout;
+        // The blocking task owns the permit, because it keeps running if the callout times out.
         let work = Arc::clone(&self.callouts.work).acquire_owned().await.map_err(|_| FAILED)?;
         let signed = spawn_blocking(move || {
             let pending = callout.build_request(&callout_client, wall_clock(), auth_timeout);
@@ -224,7 +231,8 @@ impl Control {
 
     /// Looks up the account that the service assigned.
     fn assigned_account(&self, service: &str, admission: Admission) -> Verdict {
-        let (options, derived) = (self.options(), self.derived());
+        let options = self.options();
+        let derived = self.derived();
         let name = &*admission.account;
         let found = derived.accounts.find(name.as_bytes()).filter(|_| has_account(&options, name));
         let Some(account) = found else {

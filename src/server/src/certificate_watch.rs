@@ -46,7 +46,11 @@ pub(super) fn blocks(options: &Options) -> impl Iterator<Item = &TlsOptions> {
         options.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref()),
     ];
     let remotes = options.leaf_remotes.iter().map(|remote| remote.tls.as_ref());
-    let gateways = options.gateway.iter().flat_map(|it| &it.remotes).map(|it| it.tls.as_ref());
+    let gateways = options
+        .gateway
+        .iter()
+        .flat_map(|gateway| &gateway.remotes)
+        .map(|remote| remote.tls.as_ref());
     listeners.into_iter().chain(remotes).chain(gateways).flatten()
 }
 
@@ -92,7 +96,7 @@ impl CertificateWatch {
         }
         let renewed = current.renew(options, now);
         if Fingerprint::read(options) != Some(found) {
-            // A write began meanwhile, so what was read had not settled.
+            // The files changed while they were read, so wait for them to settle again.
             self.changes = Changes::default();
             return None;
         }
@@ -112,7 +116,7 @@ impl CertificateWatch {
 struct Changes {
     /// The fingerprint at the previous poll.
     previous: Option<Fingerprint>,
-    /// Whether loading has been attempted since it changed.
+    /// Whether loading has been attempted since the fingerprint changed.
     is_attempted: bool,
 }
 

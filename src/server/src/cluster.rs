@@ -25,9 +25,9 @@ use super::listener::address;
 /// Cluster information advertised to clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ClusterInfo {
-    /// Its name; empty where there is none.
+    /// The cluster's name; empty if there is none.
     pub(super) name: String,
-    /// Where its servers can be reached, this one first.
+    /// The URLs of the cluster's servers, this server's first.
     pub(super) urls: ClientUrls,
 }
 
@@ -165,7 +165,8 @@ impl Cluster {
     /// Runs bcrypt on a blocking thread. The last success is cached, because all routes of a pool
     /// present the same password.
     fn check_password(&self, conn: ConnId, job: HashJob) {
-        let (results, verified) = (self.results.clone(), Arc::clone(&self.verified));
+        let results = self.results.clone();
+        let verified = Arc::clone(&self.verified);
         tokio::task::spawn_blocking(move || {
             // Serialize the checks, so that later ones hit the cache.
             let mut verified = verified.lock().unwrap_or_else(PoisonError::into_inner);
@@ -174,7 +175,7 @@ impl Cluster {
                 *verified = is_right.then_some(job).or_else(|| verified.take());
                 is_right
             };
-            // The server may have shut down.
+            // Sending fails only if the server has shut down.
             let _ = results.send(Event::Verdict { conn, accepted });
         });
     }
@@ -188,7 +189,7 @@ impl Cluster {
                 Ok(addresses) => Ok(addresses.collect::<Vec<SocketAddr>>()),
                 Err(error) => Err(format!("lookup {host}: {error}")),
             };
-            // The server may have shut down.
+            // Sending fails only if the server has shut down.
             let _ = results.send(Event::Resolved { lookup, addresses });
         });
     }
@@ -255,7 +256,11 @@ pub(super) fn mesh_options(
         headers: !options.no_header_support,
         max_payload: options.max_payload,
         has_jetstream: options.jetstream.is_some(),
-        domain: options.jetstream.as_ref().map(|it| it.domain.clone()).unwrap_or_default(),
+        domain: options
+            .jetstream
+            .as_ref()
+            .map(|jetstream| jetstream.domain.clone())
+            .unwrap_or_default(),
     }
 }
 
@@ -283,13 +288,17 @@ pub(super) fn client_urls(options: &Options) -> ClientUrls {
     ClientUrls {
         plain: advertised_addresses(options.client_advertise.as_ref(), &options.host, options.port),
         websocket: websocket
-            .map(|it| advertised_addresses(it.advertise.as_ref(), &it.host, it.port))
+            .map(|websocket| {
+                advertised_addresses(websocket.advertise.as_ref(), &websocket.host, websocket.port)
+            })
             .unwrap_or_default(),
         leafnodes: options
             .leafnodes
             .as_ref()
             .filter(|leafnodes| !leafnodes.no_advertise)
-            .map(|it| advertised_addresses(it.advertise.as_ref(), &it.host, it.port))
+            .map(|leafnodes| {
+                advertised_addresses(leafnodes.advertise.as_ref(), &leafnodes.host, leafnodes.port)
+            })
             .unwrap_or_default(),
         gateways: options.gateway.as_ref().map(gateway_urls).unwrap_or_default(),
     }

@@ -217,7 +217,8 @@ impl Control {
     /// Rebuilds the server details for monitoring.
     fn refresh_details(&self, config_load_time: Time) {
         let before = Arc::clone(&self.details.borrow());
-        let (loaded, derived) = (self.loaded.borrow(), self.derived.borrow());
+        let loaded = self.loaded.borrow();
+        let derived = self.derived.borrow();
         let details = ServerDetails {
             start: before.start,
             http_port: before.http_port,
@@ -264,7 +265,8 @@ impl Control {
         let mut certificates = CertificateWatch::new();
         loop {
             let has_tls_files = self.derived().tls.fingerprint.is_some();
-            let outdated_at = self.options().operator.as_ref().and_then(|it| it.outdated_at);
+            let outdated_at =
+                self.options().operator.as_ref().and_then(|operator| operator.outdated_at);
             let next = tokio::select! {
                 Some(signal) = channels.signals.recv() => self.on_signal(signal, logging, &done),
                 Some(notice) = channels.shard_events.recv() => self.on_shard_event(notice),
@@ -336,6 +338,8 @@ impl Control {
             QueryMessage::Reload(query_id) => (query_id, QueryResult::Done(self.reload(logging))),
             QueryMessage::Claims(query_id, request) => (query_id, self.handle_claims(request)),
         };
+        // A reload or a JWT update has replaced the account table, so the response must wait for
+        // the shards.
         if !Arc::ptr_eq(&accounts, &self.derived().accounts) {
             self.complete_when_applied(query_id, response);
             return Next::Wait;
@@ -394,15 +398,17 @@ impl Control {
         match signal {
             Signal::Interrupt => return Next::End,
             Signal::Terminate if !self.lame_duck.get() => return Next::End,
+            // Lame duck mode ends by itself, and SIGTERM must not cut it short.
             Signal::Terminate => {}
             // Errors are already logged.
             Signal::Reload => drop(self.reload(logging)),
             Signal::ReopenLog => logging.into_iter().for_each(Logging::reopen),
             Signal::LameDuck if !self.lame_duck.replace(true) => {
-                let (control, done) = (Rc::clone(self), done.clone());
+                let control = Rc::clone(self);
+                let done = done.clone();
                 tokio::task::spawn_local(async move {
                     control.run_lame_duck().await;
-                    // The loop may have ended before.
+                    // The control loop may have ended already.
                     let _ = done.send(());
                 });
             }
@@ -414,7 +420,7 @@ impl Control {
     /// Lame duck mode: stops accepting, notifies clients, then disconnects them gradually.
     async fn run_lame_duck(self: &Rc<Self>) {
         let (closed, listener_is_closed) = oneshot::channel();
-        // The receiver may be gone by then.
+        // The receiver may be gone by the time that the listener has closed.
         let on_closed = Box::new(|| closed.send(()).unwrap_or_default());
         self.shards.borrow().send_to(ShardId::FIRST, ShardCommand::StopAccepting(on_closed));
         // An error means that the shard has ended, and the listener with it.
@@ -484,6 +490,8 @@ impl Control {
         }
     }
 
+    /// Sends the current options to every shard. With `recheck` the shards reauthenticate their
+    /// clients, and with `announce` they send them a new INFO.
     fn broadcast_options(&self, recheck: bool, announce: bool) {
         let engine = derived::engine(
             &self.loaded.borrow().options,
@@ -512,7 +520,8 @@ impl Control {
     /// Handles a resolver request. Changes take effect immediately.
     fn handle_claims(self: &Rc<Self>, request: ClaimsRequest) -> QueryResult {
         let response = {
-            let (mut store, loaded) = (self.accounts.borrow_mut(), self.loaded.borrow());
+            let mut store = self.accounts.borrow_mut();
+            let loaded = self.loaded.borrow();
             let (Some(store), Some(operator)) = (&mut *store, &loaded.options.operator) else {
                 return QueryResult::Nothing;
             };
@@ -520,6 +529,7 @@ impl Control {
         };
         let changed = self.resolve_changed_accounts();
         let options = self.options();
+        // An import may have failed only because its exporter is not loaded yet.
         let failed = changed.iter().flat_map(|index| &options.accounts[*index].imports);
         for import in failed.filter(|import| !self.has_account_jwt(&import.account)) {
             Lookups::start(self, &import.account);
@@ -617,11 +627,16 @@ impl Control {
             if logging.is_none() {
                 super::embedded::check(options)?;
             }
-            let tls = self.derived().tls.renew(options, wall_clock()).map_err(|it| it.reason)?;
+            let tls = self
+                .derived()
+                .tls
+                .renew(options, wall_clock())
+                .map_err(|rejection| rejection.reason)?;
             let store = AccountStore::apply(options, self.accounts.borrow().as_ref())?;
             let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
             let store_dir = self.open_store_if_enabled(options)?;
-            // Last, because the store has checked its JWTs against the new operators.
+            // The store is replaced only after every step that can fail, because it has checked its
+            // JWTs against the new operators.
             if store.is_some() {
                 *self.accounts.borrow_mut() = store;
             }
@@ -642,7 +657,7 @@ impl Control {
         let shards = self.shards.borrow().count();
         let options = derived::jetstream(new, &self.identity, &self.derived().bindings);
         let store_dir = StoreDir::open(options, new.encryption(), shards)?;
-        store_dir.iter().try_for_each(|it| it.check(shards, wall_clock()))?;
+        store_dir.iter().try_for_each(|store| store.check(shards, wall_clock()))?;
         Ok(store_dir)
     }
 
@@ -696,7 +711,7 @@ impl Control {
         tracing::info!("Reloaded server configuration ({digest})");
     }
 
-    /// More clients may be connected than the new limit allows.
+    /// Closes the clients that exceed a lowered `max_connections`.
     fn close_excess(&self, options: &Options) {
         let max = usize::try_from(options.max_connections).unwrap_or(usize::MAX);
         let excess = self.shards.borrow().clients().saturating_sub(max);
@@ -737,7 +752,7 @@ impl Source for Control {
             Some(store) => store.token(name),
             None => options.operator.as_ref().and_then(|operator| {
                 let is_its = |text: &&String| {
-                    Jwt::<jwt::Account>::decode_again(text).is_ok_and(|it| *it.subject == *name)
+                    Jwt::<jwt::Account>::decode_again(text).is_ok_and(|jwt| *jwt.subject == *name)
                 };
                 operator.preload.iter().find(is_its).map(|text| jwt::undecorated(text).to_owned())
             }),

@@ -125,7 +125,7 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
         accounts.add(&account.name, false);
         accounts.set_jwt(id, None);
     }
-    accounts.discovery = match options.operator.as_ref().map(|it| &it.resolver) {
+    accounts.discovery = match options.operator.as_ref().map(|operator| &operator.resolver) {
         None | Some(Resolver::Memory) => Discovery::Configured,
         Some(Resolver::Full(_)) if options.has_routes() || options.gateway.is_some() => {
             Discovery::Shared
@@ -136,7 +136,8 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
     for account in &options.accounts {
         define_account(&mut accounts, options, account, before);
     }
-    // The control lines of a dedicated route do not name the account.
+    // The control lines of a dedicated route do not name the account, so a pinned account needs its
+    // id before it is loaded.
     for name in options.cluster.iter().flat_map(|cluster| &cluster.accounts) {
         if accounts.may_discover(name.as_bytes()) {
             accounts.add(name, false);
@@ -161,8 +162,9 @@ fn define_account(
     let id = accounts.add(&account.name, account.jetstream);
     accounts.limit(id, account.storage, account.tiers.clone());
     if let Some(key) = exceeded_server_limit(options, account) {
-        let earlier = before.and_then(|it| Some(it.get(it.find(account.name.as_bytes())?)));
-        let earlier = earlier.filter(|it| it.jetstream);
+        let earlier =
+            before.and_then(|before| Some(before.get(before.find(account.name.as_bytes())?)));
+        let earlier = earlier.filter(|account| account.jetstream);
         let effect = if earlier.is_some() { "the previous ones stay" } else { "it is disabled" };
         tracing::error!("JetStream limits of account {} exceed {key}: {effect}", account.name);
         match earlier {
@@ -185,20 +187,24 @@ fn exceeded_server_limit(options: &Options, account: &AccountOptions) -> Option<
     let server = options.jetstream.as_ref().filter(|_| is_checked)?;
     let total = |bytes: fn(&StorageLimits) -> i64| {
         let limits = account.tiers.values().chain([&account.storage]);
-        limits.map(|it| u64::try_from(bytes(it)).unwrap_or(0)).fold(0, u64::saturating_add)
+        limits.map(|limits| u64::try_from(bytes(limits)).unwrap_or(0)).fold(0, u64::saturating_add)
     };
-    if total(|it| it.max_memory) > server.max_memory {
+    if total(|limits| limits.max_memory) > server.max_memory {
         return Some("max_memory_store");
     }
-    server.max_storage.filter(|max| total(|it| it.max_storage) > *max).map(|_| "max_file_store")
+    server
+        .max_storage
+        .filter(|max| total(|limits| limits.max_storage) > *max)
+        .map(|_| "max_file_store")
 }
 
 /// Sets an account's own mappings and, unless it has JetStream, those of its default domain.
 fn set_mappings(accounts: &mut Accounts, options: &Options, id: AccountId, own: &[Mapping]) {
     let domain = options.default_js_domain.get(accounts.name(id)).map(String::as_str);
     let has_own = id != AccountId::GLOBAL && accounts.get(id).jetstream;
-    let domain = domain.filter(|it| it.is_empty() || !has_own);
-    let implied = domain.filter(|it| !it.is_empty()).map(domain_mappings).unwrap_or_default();
+    let domain = domain.filter(|domain| domain.is_empty() || !has_own);
+    let implied =
+        domain.filter(|domain| !domain.is_empty()).map(domain_mappings).unwrap_or_default();
     accounts.set_default_js_domain(id, domain);
     accounts.map(id, [own, &implied].concat());
 }
@@ -206,7 +212,7 @@ fn set_mappings(accounts: &mut Accounts, options: &Options, id: AccountId, own: 
 /// The accounts after a reload.
 ///
 /// # Errors
-/// There are too many new ones.
+/// The new accounts would exhaust the account ids.
 pub(super) fn accounts_after(options: &Options, before: &Accounts) -> Result<Accounts, String> {
     check_capacity(before, options.accounts.iter())?;
     Ok(accounts(options, Some(before)))
@@ -215,7 +221,7 @@ pub(super) fn accounts_after(options: &Options, before: &Accounts) -> Result<Acc
 /// The accounts after those at some indices of the options have changed.
 ///
 /// # Errors
-/// There are too many new ones.
+/// The new accounts would exhaust the account ids.
 pub(super) fn accounts_with(
     options: &Options,
     before: &Accounts,
@@ -429,10 +435,16 @@ pub(super) fn monitoring(
             .as_ref()
             .map(|cluster| cluster_settings(options, cluster, derived)),
         jetstream: options.jetstream.is_some(),
-        websocket: options.websocket.as_ref().map(|it| websocket::settings(it, derived)),
-        mqtt: options.mqtt.as_ref().map(|it| mqtt::settings(it, derived)),
-        leafnodes: options.leafnodes.as_ref().map(|it| leafnodes::settings(it, derived)),
-        gateway: options.gateway.as_ref().map(|it| gateways::settings(it, derived)),
+        websocket: options
+            .websocket
+            .as_ref()
+            .map(|websocket| websocket::settings(websocket, derived)),
+        mqtt: options.mqtt.as_ref().map(|mqtt| mqtt::settings(mqtt, derived)),
+        leafnodes: options
+            .leafnodes
+            .as_ref()
+            .map(|leafnodes| leafnodes::settings(leafnodes, derived)),
+        gateway: options.gateway.as_ref().map(|gateway| gateways::settings(gateway, derived)),
         hubs: options.leaf_remotes.iter().map(hub_settings).collect(),
         tls_cert_not_after: derived.tls.clients.as_ref().and_then(|tls| tls.not_after),
         tls_required: options.tls.is_some() && !is_tls_optional(options),
@@ -452,11 +464,15 @@ pub(super) fn monitoring(
             String::new()
         },
         accounts: account_names(options),
-        operators: (options.operator.iter().flat_map(|it| &it.operators))
+        operators: (options.operator.iter().flat_map(|operator| &operator.operators))
             .map(|text| (text.clone(), jwt::raw_claims(text).unwrap_or_default()))
             .collect(),
         write_timeout: options.write_timeout.to_string(),
-        domain: options.jetstream.as_ref().map(|it| it.domain.clone()).unwrap_or_default(),
+        domain: options
+            .jetstream
+            .as_ref()
+            .map(|jetstream| jetstream.domain.clone())
+            .unwrap_or_default(),
         ..ServerDetails::default()
     }
 }
@@ -464,7 +480,8 @@ pub(super) fn monitoring(
 /// The names of the accounts that exist. The account table also keeps removed ones.
 fn account_names(options: &Options) -> Vec<String> {
     let system = &options.system_account;
-    let others = options.accounts.iter().map(|it| &it.name).filter(|name| *name != system);
+    let others =
+        options.accounts.iter().map(|account| &account.name).filter(|name| *name != system);
     let named = options.has_system_account().then_some(system).into_iter().chain(others);
     [account::GLOBAL.to_owned()].into_iter().chain(named.cloned()).collect()
 }

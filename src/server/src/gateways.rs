@@ -134,7 +134,7 @@ impl Gateways {
     /// Forwards an outbound connection's event to its task.
     fn report(&self, name: &str, event: GatewayEvent) {
         if let Some(known) = self.known.borrow().get(name) {
-            // The task exits in lame duck mode.
+            // Sending fails if the task has exited, as it does in lame duck mode.
             let _ = known.reports.send(event);
         }
     }
@@ -168,7 +168,9 @@ impl Control {
             Remote { configured, discovered: Vec::new(), reports, outbound: Outbound::Closed };
         known.learn(discovered, true);
         self.gateways.known.borrow_mut().insert(name.clone(), known);
-        let (control, shard, random) = (Rc::clone(self), self.assign_shard(), self.random());
+        let control = Rc::clone(self);
+        let shard = self.assign_shard();
+        let random = self.random();
         let tls_names = TlsNames::default();
         let dialler = Dialler { control, shard, name, is_configured, tls_names, random, events };
         tokio::task::spawn_local(dialler.run());
@@ -186,9 +188,10 @@ impl Control {
         if let Some(gateway) = &self.options().gateway {
             let known = self.gateways.known.borrow();
             peers.has_gateways = true;
-            // The mesh starts before the gateways are dialled.
+            // The mesh starts before the gateways are dialled, so a configured cluster may not be
+            // known yet. It counts as absent.
             peers.absent +=
-                gateway.remotes.iter().filter(|it| !known.contains_key(&it.name)).count();
+                gateway.remotes.iter().filter(|remote| !known.contains_key(&remote.name)).count();
             for (name, remote) in known.iter() {
                 match remote.outbound {
                     Outbound::Closed => peers.absent += 1,
@@ -294,7 +297,8 @@ impl Control {
         is_configured: bool,
         tls_name: String,
     ) -> RemoteCluster {
-        let (options, derived) = (self.options(), self.derived());
+        let options = self.options();
+        let derived = self.derived();
         let gateway = options.gateway.as_ref();
         let login = gateway.and_then(|gateway| gateway.login.as_ref());
         let (user, pass) = match (&url.user, login) {
@@ -333,21 +337,27 @@ struct Dialler {
 
 impl Dialler {
     async fn run(mut self) {
-        let (mut attempt, mut is_first, mut delay) = (0, true, RECONNECT_DELAY);
+        let mut attempt = 0;
+        let mut is_first = true;
+        let mut delay = RECONNECT_DELAY;
         if self.is_configured {
             tokio::time::sleep(FIRST_DIAL_AFTER).await;
         }
         while !self.control.is_lame_duck() {
             attempt += 1;
             if self.dial(attempt, is_first).await {
-                (attempt, is_first, delay) = (0, false, RECONNECT_DELAY);
+                attempt = 0;
+                is_first = false;
+                delay = RECONNECT_DELAY;
             } else if self.gives_up(attempt) {
                 self.control.gateways.known.borrow_mut().remove(&self.name);
                 return self.control.announce_jetstream_peers();
             }
             tokio::time::sleep(delay + JITTER.mul_f64(self.random.f64())).await;
             let options = self.control.options();
-            if attempt > 0 && options.gateway.as_ref().is_some_and(|it| it.connect_backoff) {
+            if attempt > 0
+                && options.gateway.as_ref().is_some_and(|gateway| gateway.connect_backoff)
+            {
                 delay = (delay * 2).min(RECONNECT_DELAY_MAX);
             }
         }
@@ -386,7 +396,8 @@ impl Dialler {
             let tls_name = self.tls_names.of(url, &urls);
             let cluster =
                 self.control.outbound_gateway(&self.name, url, self.is_configured, tls_name);
-            let (dial, cluster) = (self.control.gateways.next_dial(), Arc::new(cluster));
+            let dial = self.control.gateways.next_dial();
+            let cluster = Arc::new(cluster);
             self.control.send_to(self.shard, ShardCommand::DialGateway { dial, address, cluster });
             match self.events.recv().await {
                 Some(GatewayEvent::Failed { error, .. }) if is_reported => {
@@ -461,11 +472,11 @@ pub(super) fn settings(gateway: &GatewayOptions, derived: &DerivedOptions) -> Ga
         tls_timeout: tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64()),
         is_secure: tls.is_some(),
         advertise: advertise
-            .map(|it| address(&it.host, it.port.unwrap_or(gateway.port)))
+            .map(|advertise| address(&advertise.host, advertise.port.unwrap_or(gateway.port)))
             .unwrap_or_default(),
         connect_retries: gateway.connect_retries,
         rejects_unknown: gateway.rejects_unknown,
-        remotes: (gateway.remotes.iter().map(|it| (&it.name, &it.urls)))
+        remotes: (gateway.remotes.iter().map(|remote| (&remote.name, &remote.urls)))
             .chain((!gateway.own_urls.is_empty()).then_some((&gateway.name, &gateway.own_urls)))
             .map(|(name, urls)| (name.clone(), urls.iter().map(RouteUrl::address).collect()))
             .collect(),

@@ -15,9 +15,10 @@ use super::shards::lock;
 
 /// Maximum workers. A step takes 0.1 to 1 ms.
 const THREADS_MAX: usize = 4;
-/// Low enough that a waking shard preempts a worker immediately; at 5 it waited up to 2 ms.
+/// The nice value of workers. Their priority is low enough that a waking shard preempts a worker
+/// immediately; at 5 it waited up to 2 ms.
 const NICE: i32 = 15;
-/// Gives the fallback thread a quarter of a CPU that it shares with a shard.
+/// The nice value that gives the fallback thread a quarter of a CPU that it shares with a shard.
 const NICE_FALLBACK: i32 = 5;
 /// A worker without progress for this long is starved; a step takes at most 5 ms.
 const STARVED_AFTER: Duration = Duration::from_millis(20);
@@ -62,7 +63,9 @@ pub(super) fn start(
     let (fallback, late_steps) = mpsc::channel();
     let count = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     for number in 0..count {
-        let (steps, fallback, on_done) = (Arc::clone(&steps), fallback.clone(), on_done.clone());
+        let steps = Arc::clone(&steps);
+        let fallback = fallback.clone();
+        let on_done = on_done.clone();
         spawn(format!("handshaker-{number}"), NICE, move || work(&steps, &fallback, &on_done))?;
     }
     spawn("handshaker-late".to_owned(), NICE_FALLBACK, move || {
@@ -100,8 +103,8 @@ fn work(
     }
 }
 
-/// Whether a worker that `began` its last step then has been starved while a step was queued
-/// `since`. A long queue alone is not starvation.
+/// Whether a worker is starved: it began its last step at `began`, and has begun no other for too
+/// long although one has been queued since `since`. A long queue alone is not starvation.
 fn is_starved(now: Instant, began: Instant, since: Instant) -> bool {
     now - began.max(since) > STARVED_AFTER
 }

@@ -27,7 +27,8 @@ pub(super) fn start(
 ) -> Result<(), String> {
     let queue = Arc::new(Mutex::new(Queue::new(requests)));
     for number in 0..HASHERS {
-        let (queue, on_done) = (Arc::clone(&queue), on_done.clone());
+        let queue = Arc::clone(&queue);
+        let on_done = on_done.clone();
         let hash = move || {
             loop {
                 let next = super::shards::lock(&queue).next();
@@ -96,7 +97,8 @@ impl Queue {
 
     /// Lower ranks run first. Half-closed and recently served clients rank higher.
     fn rank(&self, HashRequest { waiter, job, .. }: &HashRequest) -> (bool, usize) {
-        let (address, user) = (waiter.address(), job.user());
+        let address = waiter.address();
+        let user = job.user();
         let done = self.served.iter().map(|(served, name)| {
             usize::from(*served == address) + usize::from(name.as_deref() == user)
         });
@@ -164,7 +166,9 @@ mod tests {
         clients.extend([(2, "ann"), (1, "bob"), (3, "bob")]);
         clients.extend([(1, "ann"); 100]);
         let order = order(queue_of(&clients).0);
-        let position = |who: (u8, &str)| order.iter().position(|it| (it.0, &*it.1) == who).unwrap();
+        let position = |who: (u8, &str)| {
+            order.iter().position(|served| (served.0, &*served.1) == who).unwrap()
+        };
         for other in [(2, "ann"), (1, "bob"), (3, "bob")] {
             assert!(position(other) < 6, "{other:?} has turn {}", position(other));
         }

@@ -21,7 +21,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The remotes whose account name the hub has confirmed.
 #[derive(Clone, Default)]
 pub(super) struct Bindings {
-    /// `None` without a store.
+    /// The directory of the confirmation files; `None` without JetStream.
     directory: Option<PathBuf>,
     confirmed: BTreeSet<String>,
     is_unsaved: bool,
@@ -46,8 +46,8 @@ impl Bindings {
             return Vec::new();
         }
         let remotes = options.leaf_remotes.iter().chain(&options.disabled_leaf_remotes);
-        let tenants = remotes.filter(|it| it.account != options.system_account);
-        let mut accounts: BTreeSet<_> = tenants.clone().map(|it| &it.account).collect();
+        let tenants = remotes.filter(|remote| remote.account != options.system_account);
+        let mut accounts: BTreeSet<_> = tenants.clone().map(|remote| &remote.account).collect();
         for remote in tenants {
             if options.is_extension_remote(remote) && self.confirmed.contains(&key(remote)) {
                 accounts.remove(&remote.account);
@@ -98,14 +98,17 @@ impl Bindings {
         for key in self.confirmed.difference(&stored) {
             results.push(File::create(directory.join(key)).map(drop));
         }
-        directory.ancestors().take(2).try_for_each(|it| File::open(it)?.sync_all())?;
+        // The parent is synced too, because the directory may just have been created.
+        directory.ancestors().take(2).try_for_each(|path| File::open(path)?.sync_all())?;
         results.into_iter().collect()
     }
 }
 
 fn read_keys(directory: &Path) -> io::Result<BTreeSet<String>> {
     match fs::read_dir(directory) {
-        Ok(entries) => entries.map(|it| Ok(it?.file_name().to_string_lossy().into())).collect(),
+        Ok(entries) => {
+            entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into())).collect()
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
         Err(error) => Err(error),
     }
@@ -123,8 +126,9 @@ fn key(remote: &LeafRemote) -> String {
         None => "",
     };
     let mut digest = Sha256::new();
-    for part in
-        [remote.account.as_str(), credentials].into_iter().chain(logins.iter().map(|it| &**it))
+    for part in [remote.account.as_str(), credentials]
+        .into_iter()
+        .chain(logins.iter().map(|login| &**login))
     {
         digest.update(part);
         digest.update([0]);

@@ -38,14 +38,15 @@ const URLS_MAX: usize = 128;
 /// The connection tasks of the configured remotes.
 #[derive(Default)]
 pub(super) struct LeafRemotes {
-    /// By an index that is never reused, so that late events of a removed remote are ignored.
+    /// The tasks, by an index that is never reused, so that late events of a removed remote are
+    /// ignored.
     tasks: RefCell<BTreeMap<usize, Task>>,
     next_index: Cell<usize>,
 }
 
 struct Task {
     remote: LeafRemote,
-    /// The remote leads to the hub whose JetStream this server extends.
+    /// Whether the remote leads to the hub whose JetStream this server extends.
     extends: bool,
     shard: ShardId,
     events: mpsc::UnboundedSender<HubEvent>,
@@ -54,7 +55,7 @@ struct Task {
 
 impl LeafRemotes {
     /// Disconnects the remotes that are no longer configured, and dials the new ones. A remote
-    /// with changed options is both.
+    /// whose options have changed is disconnected and dialled again.
     pub(super) fn reconcile(&self, control: &Rc<Control>) {
         let configured = control.options().leaf_remotes.clone();
         let mut tasks = self.tasks.borrow_mut();
@@ -78,7 +79,7 @@ impl LeafRemotes {
     /// Forwards a connection event to the remote's task.
     pub(super) fn on_event(&self, index: usize, event: HubEvent) {
         if let Some(task) = self.tasks.borrow().get(&index) {
-            // The task exits in lame duck mode.
+            // Sending fails if the task has exited, as it does in lame duck mode.
             let _ = task.events.send(event);
         }
     }
@@ -92,7 +93,8 @@ impl Task {
         if !remote.no_randomize {
             random.shuffle(&mut urls);
         }
-        let (control, shard) = (Rc::clone(control), control.assign_shard());
+        let control = Rc::clone(control);
+        let shard = control.assign_shard();
         let extends = control.options().is_extension_remote(&remote);
         let dialler = Dialler {
             control,
@@ -119,7 +121,7 @@ struct Dialler {
     remote: LeafRemote,
     extends: bool,
     has_logged_hint: bool,
-    /// Rotated after each attempt.
+    /// The configured and discovered URLs, rotated after each attempt.
     urls: Vec<RouteUrl>,
     tls_names: TlsNames,
     random: fastrand::Rng,
@@ -128,18 +130,21 @@ struct Dialler {
 
 impl Dialler {
     async fn run(mut self) {
-        let (mut dials, mut attempt) = (0, 0);
+        let mut dials = 0;
+        let mut attempt = 0;
         let mut is_first = true;
-        // Another shard may still have the connection that this one replaces, which would make
-        // this one a standby.
+        // Another shard may still have the connection that this one replaces, which would make this
+        // one a standby. The empty report is a barrier: shards execute commands in order.
         self.control.reports(ReportRequest::default()).await;
         while !self.control.is_lame_duck() {
             let Some(url) = self.urls.first().cloned() else { return };
             self.urls.rotate_left(1);
-            (dials, attempt) = (dials + 1, attempt + 1);
+            dials += 1;
+            attempt += 1;
             match self.connect(&url, dials).await {
                 Ok(delay) => {
-                    (attempt, is_first) = (0, false);
+                    attempt = 0;
+                    is_first = false;
                     tokio::time::sleep(delay).await;
                 }
                 Err(error) => {
@@ -219,7 +224,8 @@ impl Dialler {
     /// Explains, once, why a hub in this server's domain is not extended.
     fn log_missing_hint(&mut self, at: &str) {
         let options = self.control.options();
-        let has_no_hint = options.jetstream.as_ref().is_some_and(|it| it.will_extend.is_none());
+        let has_no_hint =
+            options.jetstream.as_ref().is_some_and(|jetstream| jetstream.will_extend.is_none());
         if !has_no_hint || std::mem::replace(&mut self.has_logged_hint, true) {
             return;
         }
@@ -238,11 +244,12 @@ impl Dialler {
 
     /// The parameters of an outbound connection, including its CONNECT.
     fn hub(&self, url: &RouteUrl) -> Result<Hub, String> {
-        let (options, derived, info) =
-            (self.control.options(), self.control.derived(), self.control.info());
+        let options = self.control.options();
+        let derived = self.control.derived();
+        let info = self.control.info();
         let key = self.remote.key.as_ref().map(user_key).transpose()?;
         let jwt = key.as_ref().and_then(UserKey::jwt).map(str::to_owned);
-        let position = options.leaf_remotes.iter().position(|it| *it == self.remote);
+        let position = options.leaf_remotes.iter().position(|remote| *remote == self.remote);
         let tls = position.and_then(|at| derived.tls.hubs.get(at)).ok_or("the remote is gone")?;
         let account = derived.accounts.find(self.remote.account.as_bytes());
         let is_required = tls.is_required || matches!(url.scheme.as_str(), "tls" | "wss");
@@ -267,7 +274,10 @@ impl Dialler {
                 // A user without a password may be a token.
                 auth_token: url.user.clone().filter(|_| url.password.is_none()),
                 server_id: info.server_id.clone(),
-                domain: options.jetstream.as_ref().map_or_else(String::new, |it| it.domain.clone()),
+                domain: options
+                    .jetstream
+                    .as_ref()
+                    .map_or_else(String::new, |jetstream| jetstream.domain.clone()),
                 name: info.server_name.clone(),
                 is_hub: self.remote.is_hub,
                 cluster: derived.cluster.name.clone(),
@@ -366,7 +376,8 @@ pub(super) fn log_restrictions(options: &Options) {
 fn has_permissions(key: &UserKey) -> bool {
     key.jwt().and_then(|text| Jwt::<jwt::User>::decode(text).ok()).is_some_and(|user| {
         let jwt::Rights { r#pub, sub, resp, .. } = user.claims.rights;
-        resp.is_some() || [r#pub, sub].iter().any(|it| !it.allow.is_empty() || !it.deny.is_empty())
+        resp.is_some()
+            || [r#pub, sub].iter().any(|rules| !rules.allow.is_empty() || !rules.deny.is_empty())
     })
 }
 

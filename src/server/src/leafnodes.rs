@@ -26,7 +26,7 @@ pub(super) fn rules(
     let leafnodes = options.leafnodes.as_ref()?;
     let tls = derived.tls.leafnodes.clone();
     let auth = Arc::new(authenticator(options, &derived.accounts, ConnectionTypes::LEAFNODE));
-    // Applies only when no authentication is required.
+    // `authorization.account` applies only when no authentication is required.
     let account = leafnodes.account.as_ref().filter(|_| !auth.required());
     let account = account.and_then(|name| derived.accounts.find(name.as_bytes()));
     let advertise = leafnodes.advertise.as_ref();
@@ -49,7 +49,10 @@ pub(super) fn rules(
         max_payload: info.max_payload,
         jetstream: info.jetstream,
         cluster: derived.cluster.name.clone(),
-        domain: options.jetstream.as_ref().map_or_else(String::new, |it| it.domain.clone()),
+        domain: options
+            .jetstream
+            .as_ref()
+            .map_or_else(String::new, |jetstream| jetstream.domain.clone()),
         leafnode_urls: urls,
         ws_connect_urls: ws_urls,
         ..LeafInfo::default()
@@ -83,7 +86,7 @@ pub(super) fn settings(leafnodes: &LeafnodeOptions, derived: &DerivedOptions) ->
     LeafnodeSettings {
         host: leafnodes.host.clone(),
         port: leafnodes.port,
-        auth_timeout: leafnodes.auth_timeout.map_or(auth_timeout, |it| it.as_secs_f64()),
+        auth_timeout: leafnodes.auth_timeout.map_or(auth_timeout, |timeout| timeout.as_secs_f64()),
         tls_timeout,
         tls_required: tls.is_some(),
         tls_verify: tls.is_some_and(|tls| tls.verify),

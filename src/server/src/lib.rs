@@ -1,7 +1,34 @@
-//! Server startup, control plane and shutdown.
+//! Starts a server, runs its control plane and shuts it down.
 //!
-//! Each shard runs on its own thread. The control plane (signals, monitoring, reloads, lame duck
-//! mode) runs on the calling thread in a single-threaded tokio runtime.
+//! This is the highest layer of the broker. It takes a [`Loaded`] configuration, starts one thread
+//! per shard, and drives `mesh`, `system_account` and `monitor` on the control thread, in a
+//! single-threaded tokio runtime. The executable calls [`run`], other programs use [`Embedded`],
+//! and the simulations take only [`derive_options`].
+//!
+//! # Modules
+//!
+//! - Startup: `listener` binds the sockets, `io` chooses the backend, `streams` locks and opens the
+//!   store, and `shards` starts the threads.
+//! - `control` has the control loop and its state, `Control`: signals, reloads and lame duck mode.
+//!   `cluster` and `system` connect it to the state machines of the mesh and the system account.
+//! - `derived` turns the configuration into the options of shards and monitoring, with the help of
+//!   `authenticators`, `tls`, `websocket`, `mqtt` and `leafnodes`. `certificate_watch` notices
+//!   renewed certificates.
+//! - `gateways` and `leaf_remotes` dial other clusters and hubs, with `tls_names` and
+//!   `leaf_bindings`.
+//! - `account_store`, `account_lookup` and `account_server` are the account resolvers, and
+//!   `callout` queries the auth service.
+//! - `hashing` and `handshakers` are the worker threads for bcrypt and TLS handshakes.
+//! - `logging` writes the log. [`signals`], [`doctor`] and [`store_commands`] implement the
+//!   commands of the executable that start no server.
+//!
+//! # Invariants
+//!
+//! - The control plane changes a shard only by sending it a command, and a shard executes its
+//!   commands in order. A query that every shard has answered is therefore a barrier.
+//! - A rejected reload leaves the old configuration in effect.
+//! - An embedded server changes nothing that is process-wide: neither the log subscriber, nor
+//!   signal handlers, nor the descriptor limit.
 
 #![forbid(unsafe_code)]
 
@@ -24,7 +51,7 @@ mod leaf_bindings;
 mod leaf_remotes;
 mod leafnodes;
 mod listener;
-pub mod logging;
+mod logging;
 mod mqtt;
 mod shards;
 pub mod signals;
@@ -64,8 +91,8 @@ pub use embedded::Embedded;
 /// # Errors
 /// Logging cannot be set up. The caller prints the message and exits with 1.
 pub fn run(loaded: Loaded, program: &str) -> Result<u8, String> {
-    // The syntax tree of a large configuration was as large as the result. Unless its pages are
-    // returned before they are reused, they stay resident however sparsely they are filled.
+    // Parsing has freed a syntax tree as large as the options themselves. Return its pages now:
+    // once they are reused, they stay resident however sparsely they are filled.
     ring::trim_heap();
     let logging = Logging::install(log_options(&loaded.options))?;
     let ended = serve(loaded, Host::Process { program, logging: &logging });
@@ -188,7 +215,8 @@ pub fn derive_options(options: &Options, id: &str) -> (EngineOptions, Option<mes
         tls: Certificates::default(),
         bindings: leaf_bindings::Bindings::default(),
     };
-    let mesh = options.cluster.as_ref().map(|it| cluster::mesh_options(options, it, &identity));
+    let mesh =
+        options.cluster.as_ref().map(|cluster| cluster::mesh_options(options, cluster, &identity));
     (derived::engine(options, &identity, &derived, false), mesh)
 }
 
@@ -240,7 +268,8 @@ fn announce(loaded: &Loaded, identity: &Identity) {
     tracing::info!("  Git:      [{}]", proto::info::GIT_COMMIT);
     tracing::info!("  Ringmesh: {}", proto::info::OWN_VERSION);
     // A generated name is logged once the cluster agrees on it.
-    if let Some(cluster) = loaded.options.cluster.as_ref().and_then(|it| it.name.as_ref()) {
+    if let Some(cluster) = loaded.options.cluster.as_ref().and_then(|cluster| cluster.name.as_ref())
+    {
         tracing::info!("  Cluster:  {cluster}");
     }
     tracing::info!("  Name:     {}", details.server_name);
@@ -269,12 +298,12 @@ fn announce(loaded: &Loaded, identity: &Identity) {
 
 /// Warns when the certificates of dialled servers are not checked.
 fn warn_of_insecure_tls(options: &Options) {
-    let is_insecure = |tls: &Option<TlsOptions>| tls.as_ref().is_some_and(|it| it.insecure);
-    let routes = options.cluster.as_ref().is_some_and(|it| is_insecure(&it.tls));
-    let hubs = options.leaf_remotes.iter().any(|it| is_insecure(&it.tls))
-        || options.leafnodes.as_ref().is_some_and(|it| is_insecure(&it.tls));
+    let is_insecure = |tls: &Option<TlsOptions>| tls.as_ref().is_some_and(|tls| tls.insecure);
+    let routes = options.cluster.as_ref().is_some_and(|cluster| is_insecure(&cluster.tls));
+    let hubs = options.leaf_remotes.iter().any(|remote| is_insecure(&remote.tls))
+        || options.leafnodes.as_ref().is_some_and(|leafnodes| is_insecure(&leafnodes.tls));
     let gateways = options.gateway.as_ref().is_some_and(|gateway| {
-        is_insecure(&gateway.tls) || gateway.remotes.iter().any(|it| is_insecure(&it.tls))
+        is_insecure(&gateway.tls) || gateway.remotes.iter().any(|remote| is_insecure(&remote.tls))
     });
     for (peers, warns) in [("routes", routes), ("leafnodes", hubs), ("gateways", gateways)] {
         if warns {

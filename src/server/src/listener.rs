@@ -164,7 +164,9 @@ pub(super) fn announce(options: &Options) {
     let at = address(&options.host, options.port);
     tracing::info!("Listening for client connections on {at}");
     announce_tls(options);
-    if let Some((cluster, port)) = options.cluster.as_ref().and_then(|it| Some((it, it.port?))) {
+    if let Some((cluster, port)) =
+        options.cluster.as_ref().and_then(|cluster| Some((cluster, cluster.port?)))
+    {
         let at = address(&cluster.host, port);
         tracing::info!("Listening for route connections on {at}");
     }
@@ -208,7 +210,8 @@ fn announce_gateway(gateway: &GatewayOptions) {
 pub(super) fn monitor(options: &Options) -> Result<Option<TcpListener>, String> {
     if let (Some(plain), Some(secure)) = (options.http_port, options.https_port) {
         let shown = |port: u16| if port == 0 { -1 } else { i32::from(port) };
-        let (plain, secure) = (shown(plain), shown(secure));
+        let plain = shown(plain);
+        let secure = shown(secure);
         return Err(format!(
             "Can't start monitoring: can't specify both HTTP ({plain}) and HTTPs ({secure}) ports"
         ));

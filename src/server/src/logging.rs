@@ -32,23 +32,23 @@ pub(crate) const FATAL: &str = "fatal";
 
 /// Logging options.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LogOptions {
+pub(crate) struct LogOptions {
     /// The file; standard error without one.
-    pub file: Option<PathBuf>,
+    pub(crate) file: Option<PathBuf>,
     /// The format of lines.
-    pub format: LogFormat,
+    pub(crate) format: LogFormat,
     /// Whether lines begin with the time.
-    pub time: bool,
-    /// Whether that is UTC instead of local time.
-    pub utc: bool,
+    pub(crate) time: bool,
+    /// Whether the time is in UTC instead of local time.
+    pub(crate) utc: bool,
     /// Whether DBG lines are written.
-    pub debug: bool,
+    pub(crate) debug: bool,
     /// Whether TRC lines are written.
-    pub trace: bool,
+    pub(crate) trace: bool,
     /// The size at which the file is rotated; zero disables rotation.
-    pub file_bytes_max: u64,
+    pub(crate) file_bytes_max: u64,
     /// The number of files to keep, including the current one; zero keeps all.
-    pub files_max: usize,
+    pub(crate) files_max: usize,
 }
 
 impl Default for LogOptions {
@@ -68,7 +68,7 @@ impl Default for LogOptions {
 
 /// A handle to the process-wide logger. Flushes on drop.
 #[derive(Debug)]
-pub struct Logging {
+pub(crate) struct Logging {
     sender: SyncSender<Message>,
     levels: Arc<Levels>,
     writer: Option<JoinHandle<()>>,
@@ -79,7 +79,7 @@ impl Logging {
     ///
     /// # Errors
     /// If the file cannot be opened, the thread cannot be spawned, or a subscriber is already set.
-    pub fn install(options: LogOptions) -> Result<Self, String> {
+    pub(crate) fn install(options: LogOptions) -> Result<Self, String> {
         let (logging, layer) = Self::start(options)?;
         let subscriber = tracing_subscriber::registry().with(layer);
         tracing::subscriber::set_global_default(subscriber).map_err(|error| error.to_string())?;
@@ -113,7 +113,7 @@ impl Logging {
 
     /// Waits up to two seconds for queued lines to be written. Returns `false` on timeout. Call
     /// this before the process exits.
-    pub fn flush(&self) -> bool {
+    pub(crate) fn flush(&self) -> bool {
         let (done, wait) = sync_channel(1);
         self.send(Message::Flush(done)) && wait.recv_timeout(WRITER_TIMEOUT).is_ok()
     }
@@ -140,7 +140,7 @@ impl Drop for Logging {
             && self.send(Message::Shutdown)
             && let Some(writer) = self.writer.take()
         {
-            // Its panic was reported when it happened.
+            // A panic of the writer was reported when it happened.
             let _ = writer.join();
         }
     }
@@ -404,7 +404,8 @@ impl Writer {
         let time = self.options.time.then(|| {
             line.at.to_zoned(self.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S%.6f%:z").to_string()
         });
-        let (level, pid) = (line.severity.name(), std::process::id());
+        let level = line.severity.name();
+        let pid = std::process::id();
         // Writing into memory cannot fail.
         let _ =
             serde_json::to_writer(&mut self.batch, &JsonLine { time, level, pid, msg: &line.text });
@@ -431,7 +432,7 @@ impl Writer {
         }
     }
 
-    /// Failures are ignored, as there is no place to report them.
+    /// Writes the batch. Failures are ignored, as there is no place to report them.
     fn write_out(&mut self) {
         self.output.write(&self.batch);
         self.batch.clear();
@@ -743,7 +744,8 @@ mod tests {
     #[test]
     fn reopen_supports_external_rotation() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, moved) = (directory.path().join("s.log"), directory.path().join("moved"));
+        let path = directory.path().join("s.log");
+        let moved = directory.path().join("moved");
         let options = LogOptions { file: Some(path.clone()), ..untimed() };
         let (logging, layer) = Logging::start(options).unwrap();
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {

@@ -57,7 +57,9 @@ impl Listeners {
     fn open(&self) -> std::io::Result<()> {
         let Self { clients, routes, mqtt, websockets, leafnodes, gateways } = self;
         let others = [routes, mqtt, websockets, leafnodes, gateways].into_iter().flatten();
-        std::iter::once(clients).chain(others).try_for_each(|it| socket::start_listening(it.id()))
+        std::iter::once(clients)
+            .chain(others)
+            .try_for_each(|listener| socket::start_listening(listener.id()))
     }
 }
 
@@ -136,15 +138,19 @@ impl Shards {
         });
         // Clients are numbered from 1 on.
         start.shared.next_cid.store(1, Ordering::Relaxed);
-        let (mut threads, mut listeners) = (Vec::new(), Some(listeners));
+        let mut threads = Vec::new();
+        let mut listeners = Some(listeners);
         for mail in boxes {
-            let (start, name) = (Arc::clone(&start), format!("shard-{}", mail.shard));
+            let start = Arc::clone(&start);
+            let name = format!("shard-{}", mail.shard);
             // The first shard accepts for all.
-            let (shard_events, listeners) = (shard_events.clone(), listeners.take());
+            let shard_events = shard_events.clone();
+            let listeners = listeners.take();
             let run = move || open_ring(&start, mail, listeners, count, shard_events);
             let spawned = thread::Builder::new().name(name).spawn(run);
             threads.push(spawned.map_err(|error| format!("A shard cannot start: {error}"))?);
         }
+        // Each shard reaches the gate after it has registered its doorbell or recorded a failure.
         start.gate.wait();
         if let Some(error) = lock(&start.failure).take() {
             return Err(error);
@@ -208,7 +214,7 @@ impl Shards {
     pub(super) fn end(&mut self) {
         self.broadcast(|| ShardCommand::End);
         for thread in self.threads.drain(..) {
-            // Its panic was reported when it happened.
+            // A shard's panic was reported when it happened.
             let _ = thread.join();
         }
     }
@@ -248,7 +254,9 @@ fn run_shard<R: Ring>(
     shard_events: UnboundedSender<ShardEvent>,
 ) {
     lock(&start.bells).push((mail.shard, ring.doorbell()));
-    let open = |it: &StoreDir| it.open_shard(mail.shard, &start.options.cluster_name, ring.now());
+    let open = |store_dir: &StoreDir| {
+        store_dir.open_shard(mail.shard, &start.options.cluster_name, ring.now())
+    };
     let jetstream = start.store_dir.as_ref().map(open).transpose().unwrap_or_else(|error| {
         *lock(&start.failure) = Some(error);
         None
@@ -264,8 +272,10 @@ fn run_shard<R: Ring>(
     for (other, bell) in lock(&start.bells).iter().filter(|(other, _)| *other != shard) {
         mail.set_bell(*other, bell.clone());
     }
-    let (seed, now) = (ring.random_seed(), ring.now());
-    let (options, shared) = (Arc::clone(&start.options), Arc::clone(&start.shared));
+    let seed = ring.random_seed();
+    let now = ring.now();
+    let options = Arc::clone(&start.options);
+    let shared = Arc::clone(&start.shared);
     let mut engine = Engine::new(options, shared, mail, start.hash_requests.clone(), seed, now);
     engine.set_event_sink(Box::new(move |notice| {
         // The receiver is gone once the server ends.

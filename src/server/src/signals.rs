@@ -12,7 +12,7 @@ use signal_hook::iterator::{Handle, Signals};
 
 /// A signal that the server handles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Signal {
+pub(crate) enum Signal {
     /// SIGINT: shut down.
     Interrupt,
     /// SIGTERM: shut down, unless in lame duck mode.
@@ -28,7 +28,7 @@ pub enum Signal {
 impl Signal {
     /// The signal's name in the log line `Trapped "…" signal`.
     #[must_use]
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Interrupt => "interrupt",
             Self::Terminate => "terminated",
@@ -52,7 +52,7 @@ impl Signal {
 
 /// A thread that waits for signals. It ends when this is dropped.
 #[derive(Debug)]
-pub struct SignalListener {
+pub(crate) struct SignalListener {
     handle: Handle,
     thread: Option<JoinHandle<()>>,
 }
@@ -63,7 +63,7 @@ impl SignalListener {
     ///
     /// # Errors
     /// When the handlers cannot be installed or the thread cannot be started.
-    pub fn start(mut handler: impl FnMut(Signal) + Send + 'static) -> io::Result<Self> {
+    pub(crate) fn start(mut handler: impl FnMut(Signal) + Send + 'static) -> io::Result<Self> {
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2])?;
         let handle = signals.handle();
         let wait = move || signals.forever().filter_map(Signal::of).for_each(&mut handler);
@@ -76,7 +76,7 @@ impl Drop for SignalListener {
     fn drop(&mut self) {
         self.handle.close();
         if let Some(thread) = self.thread.take() {
-            // Its panic was reported when it happened.
+            // A panic of the thread was reported when it happened.
             let _ = thread.join();
         }
     }
@@ -87,7 +87,8 @@ impl Drop for SignalListener {
 /// # Errors
 /// The text to print after the program's name; the exit status is 1 then, otherwise 0.
 pub fn send(request: &SignalRequest, program: &str) -> Result<(), String> {
-    let (word, signal) = (request.signal.word(), number_of(request.signal));
+    let word = request.signal.word();
+    let signal = number_of(request.signal);
     let failure =
         |number: u64, error| format!("\nsignal \"{word}\" {number}: {}", errno_text(error));
     let mut failures = String::new();
@@ -161,6 +162,7 @@ fn has_name(pid: i32, program: &str) -> bool {
     };
     let name = head.split_once('(').map_or("", |(_, name)| name);
     let truncated = program.get(..NAME_BYTES_MAX).unwrap_or(program);
+    // The field after the name is the process state: Z is a zombie, and X is dead.
     name == truncated && !tail.starts_with(['Z', 'X'])
 }
 
@@ -248,7 +250,8 @@ mod tests {
         check(&|_| SignalTarget::Only);
         check(&|_| SignalTarget::Prefix(String::new()));
         check(&|pid| SignalTarget::Prefix(pid.to_string()));
-        let (one, two) = (sleeper(&directory, name), sleeper(&directory, name));
+        let one = sleeper(&directory, name);
+        let two = sleeper(&directory, name);
         let mut pids = [one.id(), two.id()];
         pids.sort_unstable();
         let [first, second] = pids;

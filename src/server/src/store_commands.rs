@@ -27,7 +27,8 @@ pub fn run(command: &StoreCommand, encryption: Option<Encryption>) -> Result<(),
                 (Some(target), _) | (None, [target]) => jetstream_directory(target),
                 (None, _) => return Err("several directories require --into".into()),
             };
-            let sources: Vec<_> = sources.iter().map(|it| jetstream_directory(it)).collect();
+            let sources: Vec<_> =
+                sources.iter().map(|source| jetstream_directory(source)).collect();
             let encryption = encryption.as_ref();
             run_conversion(
                 Conversion { sources: &sources, target: &target, encryption },
@@ -66,7 +67,7 @@ fn verify(
     encryption: Option<Encryption>,
     bar: &ProgressBar,
 ) -> Result<String, String> {
-    // The second is what the server logs as its store directory.
+    // The argument is either a `store_dir` or the path that the server logs as its store directory.
     let homes = [convert::home(&jetstream_directory(directory)), directory.into()];
     let home = homes.into_iter().find(|home| home.join(STORE).is_dir());
     let home = home.ok_or_else(|| format!("{} has no Ringmesh store", directory.display()))?;
@@ -102,12 +103,13 @@ fn advance(bar: &ProgressBar, done: u64, total: u64) {
     bar.set_position(done);
 }
 
-/// Ignores errors such as a closed pipe.
+/// Prints a line above the progress bar, ignoring errors such as a closed pipe.
 fn print(bar: &ProgressBar, line: &str) {
     bar.suspend(|| drop(writeln!(std::io::stdout(), "{}", printable(line))));
 }
 
-/// Tenants choose the names of streams, which must not control the operator's terminal.
+/// Replaces control characters. Tenants choose the names of streams, which must not control the
+/// operator's terminal.
 fn printable(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
 }

@@ -186,7 +186,8 @@ impl StoreDir {
         for damage in store.damage() {
             tracing::error!("JetStream storage is damaged: {damage}");
         }
-        let (options, shared) = (Arc::clone(&self.options), Arc::clone(&self.shared));
+        let options = Arc::clone(&self.options);
+        let shared = Arc::clone(&self.shared);
         JetStream::open(options, (shared, shard), store, cluster, (fastrand::u64(..), now))
             .map_err(|error| startup_error(&self.options.store_dir, &error))
     }
@@ -194,7 +195,7 @@ impl StoreDir {
 
 /// The descriptors that a shard may cache. All shards together take a quarter of the limit.
 fn descriptors_per_shard(shards: usize) -> usize {
-    let limit = getrlimit(Resource::Nofile).current.and_then(|it| usize::try_from(it).ok());
+    let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
     (limit.unwrap_or(usize::MAX) / 4 / shards).max(1)
 }
 

@@ -107,7 +107,8 @@ impl Control {
     /// Handles an event, or a timeout for `None`, and executes the resulting actions.
     pub(super) fn step_events(self: &Rc<Self>, event: Option<Event>) -> Next {
         let Some(system) = &self.system else { return Next::Wait };
-        let (now, mut actions) = (wall_clock(), Vec::new());
+        let now = wall_clock();
+        let mut actions = Vec::new();
         {
             let mut events = system.events.borrow_mut();
             if !system.is_started.replace(true) {
@@ -169,11 +170,12 @@ impl Control {
             let _ = system.sender.send(QueryMessage::Claims(query_id, request));
             return;
         }
-        let (control, sender) = (Rc::clone(self), system.sender.clone());
+        let control = Rc::clone(self);
+        let sender = system.sender.clone();
         tokio::task::spawn_local(async move {
             let response = timeout(QUERY_TIMEOUT, control.run_query(query)).await;
             let response = response.unwrap_or(QueryResult::Nothing);
-            // The loop may have ended meanwhile.
+            // The control loop may have ended meanwhile.
             let _ = sender.send(QueryMessage::QueryResult(query_id, response));
         });
     }
@@ -182,12 +184,14 @@ impl Control {
     /// requester may rely on a revocation as soon as it has the response.
     pub(super) fn complete_when_applied(self: &Rc<Self>, query_id: u64, response: QueryResult) {
         let Some(system) = &self.system else { return };
-        let (control, sender) = (Rc::clone(self), system.sender.clone());
+        let control = Rc::clone(self);
+        let sender = system.sender.clone();
         tokio::task::spawn_local(async move {
-            // A shard executes its commands in order.
+            // A shard executes its commands in order, so its report proves that it has the new
+            // accounts.
             let applied = timeout(QUERY_TIMEOUT, control.reports(ReportRequest::default())).await;
             let response = applied.map_or(QueryResult::Nothing, |_| response);
-            // The loop may have ended meanwhile.
+            // The control loop may have ended meanwhile.
             let _ = sender.send(QueryMessage::QueryResult(query_id, response));
         });
     }
@@ -239,7 +243,8 @@ impl Control {
 
     fn statistics(self: &Rc<Self>, reports: &[ShardReport]) -> Statistics {
         let details = self.details();
-        let (now, mut sums) = (wall_clock(), Statistics::default());
+        let now = wall_clock();
+        let mut sums = Statistics::default();
         for report in reports {
             sums.connections += report.connections_open;
             sums.subscriptions += report.subscriptions();
@@ -317,7 +322,8 @@ impl Control {
 fn gateway_traffic(reports: &[ShardReport]) -> Vec<GatewayTraffic> {
     let all = || reports.iter().flat_map(|report| &report.gateways);
     let traffic = |out: &GatewayReport| {
-        let inbound = all().filter(|it| !it.is_outbound && it.cluster == out.cluster);
+        let inbound =
+            all().filter(|gateway| !gateway.is_outbound && gateway.cluster == out.cluster);
         inbound.fold(
             GatewayTraffic {
                 gwid: out.connection.cid,
@@ -334,7 +340,7 @@ fn gateway_traffic(reports: &[ShardReport]) -> Vec<GatewayTraffic> {
             },
         )
     };
-    all().filter(|it| it.is_outbound).map(traffic).collect()
+    all().filter(|gateway| gateway.is_outbound).map(traffic).collect()
 }
 
 /// The traffic of a route.

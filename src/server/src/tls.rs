@@ -47,7 +47,7 @@ pub(super) struct Certificates {
 /// Why new files do not replace the certificates in use.
 pub(super) struct Rejection {
     pub(super) reason: String,
-    /// When a certificate that is not valid yet becomes so.
+    /// The time at which a certificate that is not valid yet becomes valid.
     pub(super) retry_at: Option<Time>,
 }
 
@@ -65,7 +65,8 @@ impl Certificates {
         let mqtt = options.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
         let leafnodes = options.leafnodes.as_ref().and_then(|leafnodes| leafnodes.tls.as_ref());
         Ok(Self {
-            // First, so that a change during the reads below causes another reload.
+            // The fingerprint is taken first, so that a change during the reads below causes
+            // another reload.
             fingerprint: Fingerprint::read(options),
             chains: chains(options),
             routes: routes(options)?,
@@ -97,7 +98,8 @@ impl Certificates {
                     ChainError::NotYetValid(_, at) => u32::try_from(at.timestamp()).ok(),
                     ChainError::Malformed(_) | ChainError::Expired(..) => None,
                 };
-                let retry_at = retry_at.map(|it| Time::ZERO + Duration::from_secs(it.into()));
+                let retry_at =
+                    retry_at.map(|seconds| Time::ZERO + Duration::from_secs(seconds.into()));
                 return Err(Rejection { reason: format!("tls: {file}: {error}"), retry_at });
             }
         }
@@ -105,19 +107,21 @@ impl Certificates {
     }
 }
 
-/// Omits unreadable files, which the acceptors and connectors report.
+/// Reads the certificate chains by path. Omits unreadable files, which the acceptors and connectors
+/// report.
 fn chains(options: &Options) -> BTreeMap<String, Chain> {
     let files =
-        blocks(options).flat_map(|tls| &tls.certificates).map(|it| Path::new(&it.cert_file));
+        blocks(options).flat_map(|tls| &tls.certificates).map(|pair| Path::new(&pair.cert_file));
     // A pipe can be read only once.
     let files = files.filter(|file| file.is_file());
     files.filter_map(|file| Some((file.display().to_string(), Chain::read(file).ok()?))).collect()
 }
 
 fn resolver(options: &Options) -> Result<Option<TlsConnector>, String> {
-    let is_secure = |it: &Resolver| matches!(it, Resolver::Url(url) if url.scheme == "https");
-    let operator = options.operator.as_ref().filter(|it| is_secure(&it.resolver));
-    let tls = operator.map(|it| files(&it.resolver_tls.clone().unwrap_or_default()));
+    let is_secure =
+        |resolver: &Resolver| matches!(resolver, Resolver::Url(url) if url.scheme == "https");
+    let operator = options.operator.as_ref().filter(|operator| is_secure(&operator.resolver));
+    let tls = operator.map(|operator| files(&operator.resolver_tls.clone().unwrap_or_default()));
     tls.map(|tls| TlsConnector::new(&tls).map_err(|error| error.to_string())).transpose()
 }
 
@@ -133,7 +137,8 @@ fn monitor(options: &Options) -> Result<Option<TlsAcceptor>, String> {
 fn clients(tls: Option<&TlsOptions>, is_optional: bool) -> Result<Option<Arc<ClientTls>>, String> {
     let Some(tls) = tls else { return Ok(None) };
     let files = for_transport(tls).ok_or("TLS for clients needs cert_file and key_file")?;
-    let acceptor = TlsAcceptor::for_clients(&files, tls.verify).map_err(|it| it.to_string())?;
+    let acceptor =
+        TlsAcceptor::for_clients(&files, tls.verify).map_err(|error| error.to_string())?;
     Ok(Some(Arc::new(ClientTls {
         acceptor,
         timeout: tls.timeout,
@@ -149,7 +154,7 @@ fn clients(tls: Option<&TlsOptions>, is_optional: bool) -> Result<Option<Arc<Cli
 fn routes(options: &Options) -> Result<Option<Arc<RouteTls>>, String> {
     let Some(cluster) = &options.cluster else { return Ok(None) };
     let Some(tls) = &cluster.tls else { return Ok(None) };
-    let user = cluster.authorization.as_ref().map(|it| &it.user);
+    let user = cluster.authorization.as_ref().map(|login| &login.user);
     let options = for_transport(tls).ok_or("TLS for routes needs cert_file and key_file")?;
     let failed = |error: TlsFileError| error.to_string();
     Ok(Some(Arc::new(RouteTls {
@@ -174,7 +179,8 @@ pub(super) fn server_names<'a>(
     })
 }
 
-/// The pins of the `gateway` block also apply to a remote that has none.
+/// Builds the connectors of the remote gateways that have a `tls` block. The pins of the `gateway`
+/// block also apply to a remote that has none.
 fn gateway_remotes(options: &Options) -> Result<BTreeMap<String, OutboundTls>, String> {
     let Some(gateway) = &options.gateway else { return Ok(BTreeMap::new()) };
     let mut remotes = BTreeMap::new();

@@ -22,14 +22,14 @@ impl TlsNames {
     pub(super) fn of(&self, url: &RouteUrl, urls: &[RouteUrl]) -> String {
         let is_name = |url: &RouteUrl| url.host.parse::<IpAddr>().is_err();
         let is_literal = is_name(url) || self.literal.contains(&url.address());
-        let named = urls.iter().find(|it| !is_literal && is_name(it));
+        let named = urls.iter().find(|other| !is_literal && is_name(other));
         named.unwrap_or(url).host.clone()
     }
 
     /// Handles the end of a connection to `url`.
     pub(super) fn on_closed(&mut self, url: &RouteUrl, urls: &[RouteUrl], reason: CloseReason) {
         if reason == CloseReason::TlsHandshakeFailure && !self.literal.remove(&url.address()) {
-            self.literal.retain(|address| urls.iter().any(|it| it.address() == *address));
+            self.literal.retain(|address| urls.iter().any(|known| known.address() == *address));
             self.literal.insert(url.address());
         }
     }

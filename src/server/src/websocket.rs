@@ -69,7 +69,10 @@ pub(super) fn settings(
     WebSocketSettings {
         host: websocket.host.clone(),
         port: websocket.port,
-        advertise: websocket.advertise.as_ref().map_or_else(String::new, |it| it.text.clone()),
+        advertise: websocket
+            .advertise
+            .as_ref()
+            .map_or_else(String::new, |advertise| advertise.text.clone()),
         no_auth_user: websocket.auth.no_auth_user.clone().unwrap_or_default(),
         handshake_timeout: websocket.handshake_timeout.unwrap_or_default(),
         auth_timeout: websocket.auth.timeout.unwrap_or_default().as_secs_f64(),

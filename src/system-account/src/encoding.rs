@@ -10,9 +10,9 @@ use snap::write::FrameEncoder;
 /// The content encoding that a message requests for its response or trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Encoding {
-    /// None was requested: no compression, and no header.
+    /// No encoding was requested: no compression, and no header.
     Unspecified,
-    /// Only unsupported ones were requested: no compression, which a header states.
+    /// Only unsupported encodings were requested: no compression, which a header states.
     Identity,
     Gzip,
     /// The Snappy framing format, which S2 decoders also read.
@@ -24,8 +24,9 @@ impl Encoding {
     /// ignores weights, prefers Snappy, and responds to `s2` with Snappy.
     pub(super) fn negotiate(block: &[u8]) -> Self {
         let accepted = headers::value(block, b"Accept-Encoding").unwrap_or_default();
-        let accepts =
-            |name: &[u8]| accepted.windows(name.len()).any(|it| it.eq_ignore_ascii_case(name));
+        let accepts = |name: &[u8]| {
+            accepted.windows(name.len()).any(|window| window.eq_ignore_ascii_case(name))
+        };
         if accepted.is_empty() {
             Self::Unspecified
         } else if accepts(b"snappy") || accepts(b"s2") {

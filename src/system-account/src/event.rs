@@ -19,25 +19,25 @@ use serde_json::Value;
 pub struct ServerMetadata {
     /// The server's id.
     pub id: String,
-    /// Its name.
+    /// The server's name.
     pub name: String,
-    /// Where it listens.
+    /// The server's host.
     pub host: String,
     /// The compatible nats-server version.
     pub version: String,
-    /// Its cluster; empty where there is none.
+    /// The cluster's name; empty if there is none.
     pub cluster: String,
-    /// Its JetStream domain; empty where there is none.
+    /// The JetStream domain; empty if there is none.
     pub domain: String,
     /// Whether JetStream is enabled.
     pub jetstream: bool,
-    /// Whether it has gateways.
+    /// Whether gateways are configured.
     pub has_gateways: bool,
     /// `server_tags`.
     pub tags: Vec<String>,
     /// `server_metadata`.
     pub metadata: BTreeMap<String, String>,
-    /// When it started.
+    /// When the server started.
     pub start: Time,
 }
 
@@ -79,7 +79,7 @@ pub enum Event {
 /// An output action. Actions must be executed in order.
 #[derive(Debug)]
 pub enum Action {
-    /// Subscribe.
+    /// Add an internal subscription.
     Subscribe {
         /// The subscription id that deliveries carry.
         id: u32,
@@ -92,9 +92,9 @@ pub enum Action {
         /// Whether the subscription is cluster-wide or local to each shard.
         scope: Scope,
     },
-    /// Publish.
+    /// Publish a message.
     Publish {
-        /// On whose authority.
+        /// The principal on whose authority the message is published.
         principal: Principal,
         /// The account.
         account: AccountId,
@@ -111,7 +111,7 @@ pub enum Action {
     CloseExcess(AccountId),
     /// Another server announced shutdown or lame duck mode.
     PeerShutdown {
-        /// Its id.
+        /// The other server's id.
         id: String,
     },
     /// Run a query, which must produce exactly one [`Event::QueryResult`].
@@ -153,15 +153,15 @@ pub enum Query {
 /// The result of a query.
 #[derive(Debug)]
 pub enum QueryResult {
-    /// To [`Query::Statistics`].
+    /// The result of [`Query::Statistics`].
     Statistics(Box<Statistics>),
-    /// To [`Query::Accounts`], each account once.
+    /// The result of [`Query::Accounts`], each account once.
     Accounts(Vec<AccountReport>),
-    /// To [`Query::Body`].
+    /// The result of [`Query::Body`].
     Body(Result<Value, Refused>),
-    /// To [`Query::Reload`] and [`Query::Client`].
+    /// The result of [`Query::Reload`] and [`Query::Client`].
     Done(Result<(), String>),
-    /// To [`Query::Claims`].
+    /// The result of [`Query::Claims`].
     Claims(ClaimsResponse),
     /// The query timed out or cannot be served.
     Nothing,
@@ -172,7 +172,7 @@ pub enum QueryResult {
 pub enum ClaimsRequest {
     /// Look up an account's JWT.
     Lookup {
-        /// Its public key.
+        /// The account's public key.
         account: String,
     },
     /// Store an account's JWT.
@@ -226,13 +226,13 @@ pub enum ClaimsResponse {
 pub struct Statistics {
     /// Resident memory in bytes.
     pub memory_bytes: u64,
-    /// Cores that it may use.
+    /// The cores that the process may use.
     pub cores: u64,
-    /// Percent of a core that it uses.
+    /// CPU usage, in percent of one core.
     pub cpu_percent: f64,
     /// The number of shards.
     pub shards: u16,
-    /// Clients.
+    /// The number of open client connections.
     pub connections: u64,
     /// Accounts that have clients.
     pub active_accounts: usize,

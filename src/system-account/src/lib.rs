@@ -9,8 +9,25 @@
 //!                   └▶ peers, relays    └▶ Publish
 //! ```
 //!
-//! Invariants: the sequence in [`ServerInfo`](server_info) strictly increases, and pending queries
-//! and known peers are bounded for any input.
+//! `server` drives the state machine on the control thread: it forwards publishes and subscriptions
+//! to the shards, and runs each [`Query`]. The subjects of requests come from the API table in
+//! `base`, and the monitoring responses from `monitor`.
+//!
+//! # Modules
+//!
+//! - `event` defines the inputs and outputs, and `state` has [`Events`] and its timers.
+//! - `topic` maps subscriptions to handlers. `requests` has the handlers, `request` their options
+//!   and envelopes, and `encoding` the compression of responses.
+//! - `queries` schedules queries, and `pending` tracks the requests that other servers answer.
+//! - `peers` and `remote_counts` track the other servers and their connection counts.
+//! - `claims` serves the account resolver's requests, and `resolver_sync` synchronizes full
+//!   resolvers.
+//! - `advisory`, `connection_count`, `statsz`, `traces` and `server_info` define the payloads.
+//!
+//! # Invariants
+//!
+//! - The sequence number in the `server` field of messages strictly increases.
+//! - Pending queries and known peers are bounded for any input.
 
 #![forbid(unsafe_code)]
 

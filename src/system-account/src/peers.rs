@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ring::Time;
 
-/// Several times the size of any practical full mesh.
+/// Maximum tracked servers: several times the size of any practical full mesh.
 const PEERS_MAX: usize = 1024;
 /// A server expires after this long without a heartbeat.
 const PEER_TIMEOUT: Duration = Duration::from_secs(150);
@@ -44,7 +44,7 @@ impl Peers {
         self.last_seen.retain(|_, at| now.since(*at) < PEER_TIMEOUT);
     }
 
-    /// How many others there are.
+    /// The number of other live servers.
     pub(super) fn len(&self) -> usize {
         self.last_seen.len()
     }

@@ -44,7 +44,7 @@ struct Sum {
 /// The action for a received response.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Arrival {
-    /// Relay it to this account and subject.
+    /// Relay the response to this account and subject.
     Relay(AccountId, Box<[u8]>),
     /// Publish the completed sum to this subject.
     Sum(ReplyTo, u64),

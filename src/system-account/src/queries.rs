@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn running_and_queued_queries_are_bounded() {
-        let (mut queries, mut out) = (Queries::default(), Vec::new());
+        let mut queries = Queries::default();
+        let mut out = Vec::new();
         for _ in 0..2 * WAITING_MAX {
             let purpose = Purpose::Subscribers(b"R".as_slice().into());
             queries.submit(Query::Accounts, purpose, &mut out);
@@ -149,7 +150,8 @@ mod tests {
 
     #[test]
     fn statsz_requests_are_coalesced() {
-        let (mut queries, mut out) = (Queries::default(), Vec::new());
+        let mut queries = Queries::default();
+        let mut out = Vec::new();
         assert!(!queries.share_statistics(b"A"));
         let purpose = Purpose::Statistics(vec![b"A".as_slice().into()]);
         queries.submit(Query::Statistics, purpose, &mut out);

@@ -79,5 +79,8 @@ impl RemoteCounts {
 /// Makes an account's totals visible to the shards.
 fn publish(accounts: &Accounts, account: AccountId, servers: &BTreeMap<String, Count>) {
     let sum = |of: fn(&Count) -> u32| servers.values().map(of).fold(0, u32::saturating_add);
-    accounts.get(account).connections.set_remote(sum(|it| it.clients), sum(|it| it.leafs));
+    accounts
+        .get(account)
+        .connections
+        .set_remote(sum(|count| count.clients), sum(|count| count.leafs));
 }

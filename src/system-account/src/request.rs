@@ -148,7 +148,7 @@ pub(super) struct UserInfo<'a> {
     pub(super) user_name: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) permissions: Option<UserPermissions<'a>>,
-    /// Nanoseconds until its authentication expires.
+    /// Nanoseconds until the client's authentication expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) expires: Option<u64>,
 }
@@ -180,7 +180,10 @@ impl<'a> From<&'a Permissions> for UserPermissions<'a> {
     fn from(permissions: &'a Permissions) -> Self {
         let Rules { publish, subscribe, responses } = permissions.rules();
         let lists = |lists: &'a Lists| SubjectLists { allow: &lists.allow, deny: &lists.deny };
-        let response = |it: &Responses| ResponsePermission { max: it.max, ttl: it.expires_nanos };
+        let response = |responses: &Responses| ResponsePermission {
+            max: responses.max,
+            ttl: responses.expires_nanos,
+        };
         Self {
             publish: lists(publish),
             subscribe: lists(subscribe),

@@ -117,8 +117,9 @@ impl Events {
         let account = accounts.name(message.account);
         let permissions = requester.permissions.as_deref().map(Into::into);
         let account_name = accounts.title(message.account);
-        let (user, user_name) = (&requester.user, &requester.display_name);
-        // Clients decode it as a signed integer.
+        let user = &requester.user;
+        let user_name = &requester.display_name;
+        // Clients decode `expires` as a signed integer, so it is capped at `i64::MAX`.
         let remaining = |at: Time| at.nanos().saturating_sub(now.nanos()).min(u64::MAX >> 1);
         let expires = requester.expires_at.map(remaining);
         let data = UserInfo { user, account, account_name, user_name, permissions, expires };
@@ -172,8 +173,8 @@ impl Events {
         let parsed = request::options(message).ok().filter(|options| !options.is_null());
         if let Some(ClientRequest { cid }) = parsed.and_then(|options| request::read(&options).ok())
         {
-            let query_id = Query::Client { cid, command };
-            self.queries.submit(query_id, Purpose::Done(EncodedReply::of(message)), out);
+            let query = Query::Client { cid, command };
+            self.queries.submit(query, Purpose::Done(EncodedReply::of(message)), out);
         }
     }
 
@@ -265,8 +266,8 @@ impl Events {
 
     /// Queries account statistics.
     fn query_stats(&mut self, options: Value, reply: EncodedReply, out: &mut Vec<Action>) {
-        let query_id = Query::Body { body: Body::Accstatz, options };
-        self.queries.submit(query_id, Purpose::AccountStats(reply), out);
+        let query = Query::Body { body: Body::Accstatz, options };
+        self.queries.submit(query, Purpose::AccountStats(reply), out);
     }
 
     /// Starts a query about one account, which may not exist.
@@ -300,8 +301,8 @@ impl Events {
             }
             (AccountTopic::Info, _) => {
                 request::set(&mut options, "account", name);
-                let query_id = Query::Body { body: Body::Accountz, options };
-                self.queries.submit(query_id, Purpose::AccountDetail(reply), out);
+                let query = Query::Body { body: Body::Accountz, options };
+                self.queries.submit(query, Purpose::AccountDetail(reply), out);
             }
             (AccountTopic::Stats, _) => {
                 request::set(&mut options, "accounts", vec![name]);
@@ -324,9 +325,10 @@ impl Events {
         request::set(&mut options, "account", counted.acc.as_str());
         request::set(&mut options, "test", counted.subject.as_str());
         request::set(&mut options, "subscriptions", true);
+        // Only `total` is needed, and a limit of 0 would select the default page size.
         request::set(&mut options, "limit", 1);
-        let query_id = Query::Body { body: Body::Subsz, options };
-        self.queries.submit(query_id, Purpose::Subscribers(reply.into()), out);
+        let query = Query::Body { body: Body::Subsz, options };
+        self.queries.submit(query, Purpose::Subscribers(reply.into()), out);
     }
 
     /// Counts matching system account subscriptions across the cluster.

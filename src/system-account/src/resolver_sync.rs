@@ -23,11 +23,11 @@ const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 /// The requests that a resolver serves.
 #[derive(Clone, Copy, Debug)]
 pub enum ResolverApi {
-    /// Only updates.
+    /// Only update requests, as with the URL resolver.
     Updates,
-    /// Also list and delete requests.
+    /// Update, list and delete requests.
     Cache,
-    /// All of them, and it synchronizes with its peers.
+    /// All requests. The resolver also synchronizes with its peers.
     Full(ResolverSyncOptions),
 }
 
@@ -67,7 +67,8 @@ impl ResolverSync {
 
     /// Schedules an immediate sync.
     pub(super) fn on_new_peer(&mut self, now: Time) {
-        (self.due, self.backoff) = (now, BACKOFF_INITIAL);
+        self.due = now;
+        self.backoff = BACKOFF_INITIAL;
     }
 
     /// Backs off after this server received its own request.
@@ -92,7 +93,7 @@ impl Events {
     /// Starts a sync if one is due.
     pub(super) fn sync_accounts(&mut self, now: Time, out: &mut Vec<Action>) {
         let is_alone = self.peers.len() == 0;
-        let Some(resolver_sync) = self.resolver_sync.as_mut().filter(|it| it.due <= now) else {
+        let Some(resolver_sync) = self.resolver_sync.as_mut().filter(|sync| sync.due <= now) else {
             return;
         };
         if is_alone {
@@ -118,7 +119,7 @@ impl Events {
 
     /// Merges received JWTs as one batch, because every change updates all shards.
     pub(super) fn merge_received(&mut self, out: &mut Vec<Action>) {
-        let arrived = self.resolver_sync.as_mut().map(|it| std::mem::take(&mut it.arrived));
+        let arrived = self.resolver_sync.as_mut().map(|sync| std::mem::take(&mut sync.arrived));
         if let Some(accounts) = arrived.filter(|accounts| !accounts.is_empty()) {
             let request = ClaimsRequest::Merge { accounts };
             self.queries.start(Query::Claims(request), Purpose::Claims(None), out);

@@ -53,7 +53,7 @@ pub struct Events {
     pub(super) remote_counts: RemoteCounts,
     pub(super) queries: Queries,
     pub(super) pending: PendingRequests,
-    /// Set with a full resolver.
+    /// The synchronization state; `None` unless the resolver is a full one.
     pub(super) resolver_sync: Option<ResolverSync>,
     heartbeat: Heartbeat,
     counts: Counts,
@@ -116,13 +116,16 @@ impl Events {
             self.resolver_sync = Some(ResolverSync::new(options));
         }
         let is_served = |topic: ClaimsTopic| resolver.is_some_and(|api| api.serves(topic));
-        system.retain(|(topic, _)| !matches!(topic, Topic::Claims(it) if !is_served(*it)));
+        system.retain(|(topic, _)| !matches!(topic, Topic::Claims(claims) if !is_served(*claims)));
+        // The tenant topics come first, so that their subscription ids are the same in every
+        // account.
         self.topics = topic::of_tenants().map(|(topic, _)| topic).collect();
         for (topic, subject) in system {
             let id = u32::try_from(self.topics.len()).unwrap_or(u32::MAX);
             self.topics.push(topic);
-            let (account, scope) = (AccountId::SYSTEM, Scope::Cluster);
-            // One server's pack is sufficient.
+            let account = AccountId::SYSTEM;
+            let scope = Scope::Cluster;
+            // Pack requests go to a queue group, because one server's response is sufficient.
             let queue = (topic == Topic::Claims(ClaimsTopic::Pack)).then_some("responder");
             out.push(Action::Subscribe { id, account, subject, queue, scope });
         }
@@ -136,7 +139,8 @@ impl Events {
                 if !endpoint.scope.admits(account) {
                     continue;
                 }
-                let (subject, scope) = (endpoint.pattern.to_owned(), SCOPE_OF_ACCOUNTS);
+                let subject = endpoint.pattern.to_owned();
+                let scope = SCOPE_OF_ACCOUNTS;
                 out.push(Action::Subscribe { id, account, subject, queue: None, scope });
             }
         }
@@ -184,7 +188,7 @@ impl Events {
     #[must_use]
     pub fn deadline(&self) -> Time {
         let soonest = self.heartbeat.due.min(self.counts.refresh_at);
-        let soonest = self.resolver_sync.as_ref().map_or(soonest, |it| it.due.min(soonest));
+        let soonest = self.resolver_sync.as_ref().map_or(soonest, |sync| sync.due.min(soonest));
         let soonest = self.counts.due.map_or(soonest, |due| due.min(soonest));
         self.pending.deadline().map_or(soonest, |due| due.min(soonest))
     }
@@ -278,7 +282,8 @@ impl Events {
             self.counts.due = Some(now + COUNTS_DEBOUNCE);
             return;
         }
-        (self.counts.due, self.counts.last) = (None, now);
+        self.counts.due = None;
+        self.counts.last = now;
         let accounts = std::mem::take(&mut self.counts.changed);
         self.queries.start(Query::Accounts, Purpose::Counts { accounts, all }, out);
     }
@@ -338,7 +343,8 @@ impl Events {
         if !is_token(&client.account) {
             return;
         }
-        let (id, at) = (self.event_id(), client.end.map_or(now, |end| end.at));
+        let id = self.event_id();
+        let at = client.end.map_or(now, |end| end.at);
         let of_account = |what| format!("$SYS.ACCOUNT.{}.{what}", client.account);
         let subject = match change {
             ClientChange::Connected => of_account("CONNECT"),

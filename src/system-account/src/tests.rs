@@ -116,13 +116,18 @@ impl World {
         let mut at = 0;
         while at < out.len() {
             if let Action::Query { query_id, query } = &out[at] {
-                let (query_id, response) = (*query_id, response(query.clone()));
+                let query_id = *query_id;
+                let response = response(query.clone());
                 let more = self.handle(Event::QueryResult { query_id, response });
                 out.extend(more);
             }
             at += 1;
         }
-        published(&out).into_iter().filter(|(subject, _)| subject == "R").map(|it| it.1).collect()
+        published(&out)
+            .into_iter()
+            .filter(|(subject, _)| subject == "R")
+            .map(|(_, body)| body)
+            .collect()
     }
 }
 
@@ -176,7 +181,7 @@ fn subscribes_to_the_system_api() {
         let wanted = |(_, of, filter, s): &&(u32, AccountId, String, Scope)| {
             *of == account && filter == subject && *s == scope
         };
-        assert!(world.subscribed.iter().any(|it| wanted(&it)), "{subject}");
+        assert!(world.subscribed.iter().any(|subscription| wanted(&subscription)), "{subject}");
     };
     for subject in [
         "$SYS.REQ.SERVER.PING",
@@ -217,7 +222,9 @@ fn an_account_that_is_new_gets_its_subscriptions_once() {
 #[test]
 fn heartbeats_back_off_and_are_sequenced() {
     let mut world = World::new();
-    let (mut last, mut seq, mut gaps) = (world.now, 0, Vec::new());
+    let mut last = world.now;
+    let mut seq = 0;
+    let mut gaps = Vec::new();
     while gaps.len() < 8 {
         let submitted = queries(&world.wait());
         let Some((query_id, Query::Statistics)) = submitted.first().cloned() else { continue };
@@ -393,7 +400,8 @@ fn about_claims(actions: &[Action]) -> Vec<(u64, ClaimsRequest)> {
 
 #[test]
 fn full_resolver_syncs_with_peers() {
-    let (mut world, mut out) = (World::new(), Vec::new());
+    let mut world = World::new();
+    let mut out = Vec::new();
     let options =
         ResolverSyncOptions { interval: Duration::from_secs(60), timeout: Duration::from_secs(2) };
     world.subscribed.clear();
@@ -412,7 +420,8 @@ fn full_resolver_syncs_with_peers() {
     assert_eq!((&subject[..], &body[..]), (&b"$SYS.REQ.CLAIMS.PACK"[..], &b"12"[..]));
     let inbox = String::from_utf8(inbox.clone()).unwrap();
 
-    let (requested_at, system) = (world.now, AccountId::SYSTEM);
+    let requested_at = world.now;
+    let system = AccountId::SYSTEM;
     let to_itself = world.publish(system, "$SYS.REQ.CLAIMS.PACK", &inbox, "12");
     assert!(queries(&to_itself).is_empty(), "the server was chosen to answer itself");
     while about_claims(&world.wait()).is_empty() {}
@@ -420,7 +429,9 @@ fn full_resolver_syncs_with_peers() {
 
     let kept = about_claims(&world.publish(system, &inbox, "", "AX|jwt"));
     let accounts = vec!["AX|jwt".to_owned()];
-    assert!(matches!(&kept[..], [(_, ClaimsRequest::Merge { accounts: it })] if *it == accounts));
+    assert!(
+        matches!(&kept[..], [(_, ClaimsRequest::Merge { accounts: subscription })] if *subscription == accounts)
+    );
     assert!(queries(&world.publish(system, &inbox, "", "")).is_empty());
     let responded_at = world.now;
     while about_claims(&world.wait()).is_empty() {}
@@ -542,7 +553,8 @@ fn sums_subscriptions_across_the_cluster() {
         panic!("{out:?}")
     };
     assert_eq!(&subject[..], b"$SYS.REQ.ACCOUNT.NSUBS");
-    let (reply, body) = (reply.clone(), String::from_utf8(body.clone()).unwrap());
+    let reply = reply.clone();
+    let body = String::from_utf8(body.clone()).unwrap();
     let total = |_| QueryResult::Body(Ok(json!({"total": 3})));
     assert_eq!(world.request("$SYS.REQ.ACCOUNT.NSUBS", &body, total), [json!(3)]);
     let reply = String::from_utf8(reply).unwrap();

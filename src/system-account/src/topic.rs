@@ -136,7 +136,9 @@ pub(super) fn of_tenants() -> impl Iterator<Item = (Topic, &'static api::Endpoin
 /// Returns the subscriptions of a server in the system account.
 pub(super) fn of_the_system_account(id: &str, name: &str) -> Vec<(Topic, String)> {
     let mut topics = Vec::new();
-    for (topic, endpoint) in endpoints().filter(|(_, it)| it.scope == api::Scope::System) {
+    for (topic, endpoint) in
+        endpoints().filter(|(_, endpoint)| endpoint.scope == api::Scope::System)
+    {
         let Some(call) = endpoint.pattern.strip_prefix("$SYS.REQ.SERVER.*.") else {
             topics.push((topic, endpoint.pattern.to_owned()));
             continue;

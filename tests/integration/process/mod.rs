@@ -283,6 +283,17 @@ const CONFIGURATIONS: &[&str] = &[
     "server_name: 2026-01-02T03:04:05Z",
 ];
 
+/// Keeps only the position of each error whose text begins with `start`. nats-server describes a
+/// value of the wrong type in Go's terms, and Ringmesh in plain words.
+fn mask_type_errors(output: RunOutput, start: &str) -> RunOutput {
+    let mask = |line: &str| match line.split_once(start) {
+        Some((position, _)) => format!("{position}: wrong type"),
+        None => line.to_owned(),
+    };
+    let lines: Vec<_> = output.stderr.split('\n').map(mask).collect();
+    RunOutput { stderr: lines.join("\n"), ..output }
+}
+
 #[test]
 fn config_check_matches_nats_server() {
     let dir = tempfile::tempdir().unwrap();
@@ -290,10 +301,9 @@ fn config_check_matches_nats_server() {
     let check = |text: &&str| {
         std::fs::write(dir.path().join("x.conf"), text).unwrap();
         let args = ["-t", "-c", "x.conf"];
-        let (reference, ours) = (
-            run_to_exit(Kind::NatsServer, &args, dir.path()),
-            run_to_exit(RINGMESH, &args, dir.path()),
-        );
+        let reference = run_to_exit(Kind::NatsServer, &args, dir.path());
+        let reference = mask_type_errors(reference, ": interface conversion: ");
+        let ours = mask_type_errors(run_to_exit(RINGMESH, &args, dir.path()), ": expected a ");
         (reference != ours)
             .then(|| format!("{text:?}\n  nats-server: {reference:?}\n  ringmesh:    {ours:?}"))
     };

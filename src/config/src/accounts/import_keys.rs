@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auth::account::imports::{LatencyTracking, ResponsePolicy};
+use base::duration::{self, quote};
 use base::subject;
 
 use super::imports::{Export, Import, Kind};
 use crate::keys::{ConfigReader, decode};
-use crate::syntax::duration::{self, quote};
 use crate::syntax::tree::{ConfigError, Node, Value};
 
 impl ConfigReader {
@@ -23,8 +23,9 @@ impl ConfigReader {
             match imports.iter().find(|other| import.conflicts_with(other)) {
                 None => imports.push(import),
                 Some(Import { account, subject, .. }) => {
-                    let (local, account, subject) =
-                        (quote(&import.local), quote(account), quote(subject));
+                    let local = quote(&import.local);
+                    let account = quote(account);
+                    let subject = quote(subject);
                     self.errors.push(item.error(format!(
                         "Duplicate service import subject {local}, previously used in import for \
                          account {account}, subject {subject}"
@@ -43,7 +44,7 @@ impl ConfigReader {
         read: fn(&Node) -> Result<Option<T>, ConfigError>,
     ) -> Vec<(&'a Node, T)> {
         let Value::Array(items) = &node.value else {
-            let text = format!("{what}s should be an array, got {}", node.value.go_type());
+            let text = format!("{what}s should be an array, got {}", node.value.kind());
             self.errors.push(node.error(text));
             return Vec::new();
         };
@@ -52,7 +53,7 @@ impl ConfigReader {
             if matches!(item.value, Value::Map(_)) {
                 found.extend(self.take(read(item)).flatten().map(|shared| (item, shared)));
             } else {
-                let wrong = item.value.go_type();
+                let wrong = item.value.kind();
                 let text = format!("{what} Items should be a map with type entry, got {wrong}");
                 self.errors.push(item.error(text));
             }
@@ -63,9 +64,11 @@ impl ConfigReader {
 
 fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
     let mut shared: Option<(Kind, String)> = None;
-    let (mut accounts, mut token_position, mut responses) =
-        (Vec::new(), None, ResponsePolicy::default());
-    let (mut allow_trace, mut tracking) = (false, None);
+    let mut accounts = Vec::new();
+    let mut token_position = None;
+    let mut responses = ResponsePolicy::default();
+    let mut allow_trace = false;
+    let mut tracking = None;
     for (key, value) in node.entries() {
         let name = key.to_lowercase();
         if let Some(directive) = directive_of_services(&name)
@@ -76,12 +79,13 @@ fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
         match name.as_str() {
             "stream" | "service" => {
                 let Value::Text(subject) = &value.value else {
-                    let found = value.value.go_type();
+                    let found = value.value.kind();
                     let text = format!("Expected {name} name to be string, got {found}");
                     return Err(value.error(text));
                 };
                 if let Some((before, _)) = shared {
-                    let (before, subject) = (before.name(), quote(subject));
+                    let before = before.name();
+                    let subject = quote(subject);
                     let text = format!("Detected {name} {subject} but already saw a {before}");
                     return Err(value.error(text));
                 }
@@ -89,7 +93,8 @@ fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
             }
             "accounts" => accounts = decode(value)?,
             "account_token_position" => {
-                token_position = usize::try_from(decode::<i64>(value)?).ok().filter(|it| *it > 0);
+                token_position =
+                    usize::try_from(decode::<i64>(value)?).ok().filter(|position| *position > 0);
             }
             "response" | "response_type" => responses.is_streamed = response(value)?,
             "threshold" | "response_threshold" | "response_max_time" | "response_time" => {
@@ -119,13 +124,14 @@ fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
 
 /// Parses `latency`: a subject, or a map with `subject` and `sampling`.
 fn latency(node: &Node) -> Result<LatencyTracking, ConfigError> {
-    let (mut results, mut percent) = (None, Some(100));
+    let mut results = None;
+    let mut percent = Some(100);
     match &node.value {
         Value::Text(subject) => results = Some(subject.clone()),
         Value::Map(_) => {}
         other => {
             let text = "Expected latency entry to be a map/struct or string, got";
-            return Err(node.error(format!("{text} {}", other.go_type())));
+            return Err(node.error(format!("{text} {}", other.kind())));
         }
     }
     for (key, value) in node.entries() {
@@ -174,14 +180,16 @@ fn threshold(node: &Node) -> Result<Duration, ConfigError> {
         let expected = "Expected response threshold to be a parseable time duration, got";
         node.error(format!("{expected} {found}"))
     };
-    let Value::Text(text) = &node.value else { return Err(wrong(node.value.go_type())) };
+    let Value::Text(text) = &node.value else { return Err(wrong(&node.value.kind().to_string())) };
     let nanos = duration::parse(text).ok().and_then(|nanos| u64::try_from(nanos).ok());
     nanos.map(Duration::from_nanos).ok_or_else(|| wrong(&quote(text)))
 }
 
 fn import(node: &Node) -> Result<Option<Import>, ConfigError> {
     let mut shared: Option<(Kind, String, String)> = None;
-    let (mut to, mut prefix, mut shares_client_info) = (None::<String>, None::<String>, false);
+    let mut to = None::<String>;
+    let mut prefix = None::<String>;
+    let mut shares_client_info = false;
     let mut allow_trace = false;
     for (key, value) in node.entries() {
         match key.to_lowercase().as_str() {
@@ -232,10 +240,11 @@ fn import(node: &Node) -> Result<Option<Import>, ConfigError> {
 fn origin(name: &str, node: &Node) -> Result<(String, String), ConfigError> {
     if !matches!(node.value, Value::Map(_)) {
         let kind = if name == "stream" { "Stream" } else { "Service" };
-        let found = node.value.go_type();
+        let found = node.value.kind();
         return Err(node.error(format!("{kind} entry should be an account map, got {found}")));
     }
-    let (mut account, mut subject) = (String::new(), String::new());
+    let mut account = String::new();
+    let mut subject = String::new();
     for (key, value) in node.entries() {
         match key.to_lowercase().as_str() {
             "account" => account = decode(value)?,

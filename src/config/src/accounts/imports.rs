@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use auth::account::imports::{LatencyTracking, ResponsePolicy, ServiceImport, StreamImport};
+use base::duration::quote;
 use base::subject;
 
 use super::AccountOptions;
 use crate::keys::ConfigReader;
-use crate::syntax::duration::quote;
 use crate::syntax::tree::Node;
 
 /// Subject comparisons that cycle detection may spend on all imports of one account from another.
@@ -20,7 +20,9 @@ const CYCLE_SEARCH_MAX: usize = 1 << 20;
 /// The kind of an import or export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
+    /// Messages that flow from the exporter to its importers.
     Stream,
+    /// Requests that flow from an importer to the exporter, and their responses.
     Service,
 }
 
@@ -30,6 +32,7 @@ impl Kind {
         if key == "service" { Self::Service } else { Self::Stream }
     }
 
+    /// `stream` or `service`, as in the configuration and in JWTs.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Stream => "stream",
@@ -41,11 +44,13 @@ impl Kind {
 /// Subjects that other accounts may import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Export {
+    /// Whether a stream or a service is exported.
     pub kind: Kind,
+    /// The exported subject, which may contain wildcards.
     pub subject: String,
     /// Authorized importers; empty for a public export.
     pub accounts: Vec<String>,
-    /// Other accounts need an activation token.
+    /// Whether importers need an activation token.
     pub needs_token: bool,
     /// The token that must be the importing account's name, counted from 1.
     pub(crate) token_position: Option<usize>,
@@ -60,8 +65,11 @@ pub struct Export {
 /// An unresolved import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Import {
+    /// Whether a stream or a service is imported.
     pub kind: Kind,
+    /// The name of the exporting account.
     pub account: String,
+    /// The subject in the exporting account.
     pub subject: String,
     /// The subject in the importing account.
     pub local: String,
@@ -70,7 +78,7 @@ pub struct Import {
     pub(crate) shares_client_info: bool,
     /// `allow_trace` of a stream.
     pub(crate) allow_trace: bool,
-    /// The import has a valid activation token.
+    /// Whether the import has a valid activation token.
     pub(crate) is_activated: bool,
 }
 
@@ -97,7 +105,8 @@ impl<'a> AccountIndex<'a> {
 
 /// Resolves all imports. Returns the errors as (account name, message).
 pub(crate) fn link(accounts: &mut [AccountOptions]) -> Vec<(String, String)> {
-    let indices = accounts.iter().enumerate().map(|(index, it)| (it.name.clone(), index)).collect();
+    let indices =
+        accounts.iter().enumerate().map(|(index, account)| (account.name.clone(), index)).collect();
     let all: Vec<usize> = (0..accounts.len()).collect();
     link_some(accounts, &indices, &all)
 }
@@ -116,6 +125,7 @@ pub(crate) fn link_some(
     }
     for &index in selected {
         let mut budgets = BTreeMap::new();
+        // Only the imports that fail are put back.
         for import in std::mem::take(&mut accounts[index].imports) {
             let budget = budgets.entry(import.account.clone()).or_insert(CYCLE_SEARCH_MAX);
             match import.resolve(AccountIndex { accounts, indices }, &accounts[index], budget) {
@@ -134,7 +144,8 @@ pub(crate) fn link_some(
 impl Export {
     /// Returns the validation error, if any.
     fn problem(&self, known: AccountIndex<'_>) -> Option<String> {
-        let (kind, subject) = (self.kind.name(), quote(&self.subject));
+        let kind = self.kind.name();
+        let subject = quote(&self.subject);
         let is_unknown = |name: &&String| known.find(name).is_none();
         if let Some(name) = self.accounts.iter().find(is_unknown) {
             return Some(format!("{} account not defined for {kind} export", quote(name)));
@@ -168,7 +179,8 @@ impl Import {
         importer: &AccountOptions,
         budget: &mut usize,
     ) -> Result<Resolved, String> {
-        let (kind, subject) = (self.kind.name(), quote(&self.subject));
+        let kind = self.kind.name();
+        let subject = quote(&self.subject);
         let Some(exporter) = known.find(&self.account) else {
             return Err(format!("{} account not defined for {kind} import", quote(&self.account)));
         };
@@ -209,7 +221,8 @@ impl Import {
     /// The export with an identical subject, or else the first one that covers the import.
     fn export_of<'a>(&self, exporter: &'a AccountOptions) -> Option<&'a Export> {
         let exports = || exporter.exports.iter().filter(|export| export.kind == self.kind);
-        let covers = |it: &&Export| subject::covers(it.subject.as_bytes(), self.subject.as_bytes());
+        let covers =
+            |export: &&Export| subject::covers(export.subject.as_bytes(), self.subject.as_bytes());
         exports().find(|export| export.subject == self.subject).or_else(|| exports().find(covers))
     }
 
@@ -228,6 +241,7 @@ impl Import {
         budget: &mut usize,
     ) -> Result<(), &'static str> {
         const EXHAUSTED: &str = "search cycle depth exhausted";
+        // A cycle would have to return to the importer through one of its exports.
         if !importer.exports.iter().any(|export| export.kind == self.kind) {
             return Ok(());
         }
@@ -265,12 +279,12 @@ impl<'a> Edge<'a> {
             Kind::Stream => account
                 .streams
                 .iter()
-                .map(|it| edge(&*it.exporter, it.local(), it.subject()))
+                .map(|stream| edge(&*stream.exporter, stream.local(), stream.subject()))
                 .collect(),
             Kind::Service => account
                 .services
                 .iter()
-                .map(|it| edge(&*it.exporter, it.local(), it.subject()))
+                .map(|service| edge(&*service.exporter, service.local(), service.subject()))
                 .collect(),
         }
     }

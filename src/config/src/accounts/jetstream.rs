@@ -1,10 +1,10 @@
 //! Per-account JetStream enablement and limits.
 
 use auth::account::StorageLimits;
+use base::duration::quote;
 
 use super::AccountOptions;
 use crate::keys::ConfigReader;
-use crate::syntax::duration::quote;
 use crate::syntax::tree::{ConfigError, Node, Value};
 
 impl ConfigReader {
@@ -28,7 +28,7 @@ impl ConfigReader {
             other @ (Value::Integer(_) | Value::Float(_) | Value::Date(_) | Value::Array(_)) => {
                 Err(format!(
                     "Expected map, bool or string to define JetStream, got {}",
-                    other.go_type()
+                    other.kind()
                 ))
             }
         };
@@ -58,7 +58,8 @@ fn limit(limits: &mut StorageLimits, key: &str, node: &Node) -> Option<ConfigErr
             limits.max_bytes_required = *boolean;
             return None;
         }
-        // Validated for compatibility; it does not select the account for replication traffic.
+        // This key is validated for compatibility, but does not select the account for replication
+        // traffic.
         "cluster_traffic" => {
             let fine = matches!(value, Value::Text(text) if text == "system" || text == "owner");
             let text = "Expected 'system' or 'owner' string value for";

@@ -1,18 +1,18 @@
 //! `mappings`, of the global account at the top level and of others in their blocks.
 
 use auth::account::mapping::{Mapping, WeightedDestination};
+use base::duration::quote;
 use base::subject;
 use base::subject::transform::Transform;
 
 use crate::keys::ConfigReader;
-use crate::syntax::duration::quote;
-use crate::syntax::tree::{ConfigError, Node, Value};
+use crate::syntax::tree::{ConfigError, Node, Value, ValueKind};
 
 impl ConfigReader {
     /// Reads the mappings of an account, in the order of the file.
     pub(crate) fn mappings(&mut self, node: &Node) -> Vec<Mapping> {
         if !matches!(node.value, Value::Map(_)) {
-            self.errors.push(node.not_a("map[string]interface {}"));
+            self.errors.push(node.not_a(ValueKind::Block));
             return Vec::new();
         }
         let mut mappings = Vec::new();
@@ -63,7 +63,9 @@ fn destination(node: &Node) -> Result<WeightedDestination, ConfigError> {
     if !matches!(node.value, Value::Map(_)) {
         return Err(node.error(NO_DESTINATION));
     }
-    let (mut subject, mut weight, mut cluster) = (String::new(), None, String::new());
+    let mut subject = String::new();
+    let mut weight = None;
+    let mut cluster = String::new();
     for (key, value) in node.entries() {
         match key.to_lowercase().as_str() {
             "dest" | "destination" => subject = text(value)?,

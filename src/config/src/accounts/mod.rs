@@ -16,6 +16,7 @@ use auth::JwtAccount;
 use auth::account::imports::{ServiceImport, StreamImport};
 use auth::account::mapping::Mapping;
 use auth::account::{AccountLimits, MsgTrace, StorageLimits, Tiers};
+use base::duration::quote;
 use base::subject::Name;
 
 use super::authorization::Block;
@@ -23,8 +24,7 @@ use super::authorization::permissions::apply_default_permissions;
 use super::keys::{ConfigReader, decode};
 use super::options::User;
 use super::settings::Settings;
-use super::syntax::duration::quote;
-use super::syntax::tree::{ConfigError, Node, Value};
+use super::syntax::tree::{ConfigError, Node, Value, ValueKind};
 use super::unsupported;
 use imports::{Export, Import};
 
@@ -53,8 +53,9 @@ pub struct AccountOptions {
     pub msg_trace: Option<MsgTrace>,
     /// The account JWT, in operator mode.
     pub jwt: Option<Arc<JwtAccount>>,
-    /// Why its JWT is not in force.
+    /// Why the account's JWT is not in force, if it is invalid or outside its validity period.
     pub problem: Option<String>,
+    /// `exports`: the streams and services that other accounts may import.
     pub exports: Vec<Export>,
     /// Imports that are not resolved yet, or that have failed.
     pub imports: Vec<Import>,
@@ -64,7 +65,7 @@ pub struct AccountOptions {
 pub const GLOBAL_ACCOUNT: &str = "$G";
 
 /// The system account unless `system_account` names another one.
-pub const SYSTEM_ACCOUNT_DEFAULT: &str = "$SYS";
+pub(crate) const SYSTEM_ACCOUNT_DEFAULT: &str = "$SYS";
 
 impl ConfigReader {
     pub(super) fn accounts(&mut self, node: &Node) {
@@ -90,14 +91,15 @@ impl ConfigReader {
             | Value::Integer(_)
             | Value::Float(_)
             | Value::Bool(_)
-            | Value::Date(_) => self.errors.push(node.not_a("map[string]interface {}")),
+            | Value::Date(_) => self.errors.push(node.not_a(ValueKind::Block)),
         }
+        // After an error an account or export may be missing, so its importers would fail too.
         if self.errors.is_empty() {
             self.resolve_imports(node);
         }
     }
 
-    /// An account that has a name and nothing else.
+    /// Parses an entry of the list form of `accounts`, which gives only a name.
     fn account_name(&mut self, node: &Node, known: &mut BTreeSet<String>) {
         let Some(name) = self.take(decode::<String>(node)) else { return };
         let accounts = &mut self.settings.accounts;
@@ -166,7 +168,7 @@ impl ConfigReader {
                     continue;
                 }
             };
-            *limit = self.take(decode::<i64>(value)).and_then(|it| u32::try_from(it).ok());
+            *limit = self.take(decode::<i64>(value)).and_then(|max| u32::try_from(max).ok());
         }
         limits
     }

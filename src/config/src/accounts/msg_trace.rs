@@ -1,11 +1,11 @@
 //! An account's `msg_trace`: the destination for distributed tracing events.
 
 use auth::account::MsgTrace;
+use base::duration::quote;
 use base::subject;
 
 use super::AccountOptions;
 use crate::keys::ConfigReader;
-use crate::syntax::duration::quote;
 use crate::syntax::tree::{ConfigError, Node, Value};
 
 impl ConfigReader {
@@ -20,7 +20,8 @@ impl ConfigReader {
 }
 
 fn msg_trace(key: &str, node: &Node) -> Result<MsgTrace, ConfigError> {
-    let (mut dest, mut sampling) = (None, 100);
+    let mut dest = None;
+    let mut sampling = 100;
     match &node.value {
         Value::Text(_) => dest = Some(subject_of(key, node)?),
         Value::Map(_) => {
@@ -30,7 +31,8 @@ fn msg_trace(key: &str, node: &Node) -> Result<MsgTrace, ConfigError> {
                     "sampling" => sampling = percent(name, value)?,
                     _ if value.used => {}
                     _ => {
-                        let (name, key) = (quote(name), quote(key));
+                        let name = quote(name);
+                        let key = quote(key);
                         let text = format!(
                             "Unknown field {name} parsing account message trace map/struct {key}"
                         );
@@ -40,7 +42,8 @@ fn msg_trace(key: &str, node: &Node) -> Result<MsgTrace, ConfigError> {
             }
         }
         other => {
-            let (key, found) = (quote(key), other.go_type());
+            let key = quote(key);
+            let found = other.kind();
             let text = format!(
                 "Expected account message trace {key} to be a string or a map/struct, got {found}"
             );
@@ -53,7 +56,8 @@ fn msg_trace(key: &str, node: &Node) -> Result<MsgTrace, ConfigError> {
 
 fn subject_of(key: &str, node: &Node) -> Result<Box<str>, ConfigError> {
     let Value::Text(text) = &node.value else {
-        let (key, found) = (quote(key), node.value.go_type());
+        let key = quote(key);
+        let found = node.value.kind();
         return Err(node.error(format!("Field {key} should be a string, got {found}")));
     };
     if !subject::is_valid_literal(text.as_bytes()) {
@@ -70,7 +74,8 @@ fn percent(key: &str, node: &Node) -> Result<u8, ConfigError> {
             node.error(format!("Invalid trace destination sampling value {}", quote(text)))
         })?,
         other => {
-            let (key, found) = (quote(key), other.go_type());
+            let key = quote(key);
+            let found = other.kind();
             let text = format!(
                 "Trace destination sampling field {key} should be an integer or a percentage, got {found}"
             );

@@ -1,12 +1,12 @@
 //! `auth_callout`: delegates authentication to an external service.
 
 use auth::jwt::is_public_key;
+use base::duration::quote;
 use nkeys::XKey;
 
 use crate::accounts::GLOBAL_ACCOUNT;
 use crate::keys::{ConfigReader, decode};
 use crate::options::Options;
-use crate::syntax::duration::quote;
 use crate::syntax::tree::{ConfigError, Node, Value};
 
 /// Auth callout options.

@@ -7,7 +7,7 @@ use super::{check_password, timeout_seconds};
 use crate::keys::{ConfigReader, decode};
 use crate::options::Options;
 use crate::settings::validate_no_auth_user;
-use crate::syntax::tree::{Node, Value};
+use crate::syntax::tree::{Node, Value, ValueKind};
 
 /// A listener's overrides of the server's authentication options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl ConfigReader {
         node: &Node,
     ) {
         if !matches!(node.value, Value::Map(_)) {
-            return self.errors.push(node.not_a("map[string]interface {}"));
+            return self.errors.push(node.not_a(ValueKind::Block));
         }
         for (key, value) in node.entries() {
             match key.to_lowercase().as_str() {

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use auth::permissions::Permissions;
 use auth::{ConnectionTypes, is_public_user_key};
+use base::duration;
 
 use super::cluster::permissions::{RoutePermissions, route_permissions};
 use super::keys::{ConfigReader, decode, field_warning};
 use super::options::User;
-use super::syntax::duration;
-use super::syntax::tree::{ConfigError, Node, Value};
+use super::syntax::tree::{ConfigError, Node, Value, ValueKind};
 use super::unsupported;
 use callout::CalloutOptions;
 use permissions::apply_default_permissions;
@@ -28,11 +28,11 @@ pub(super) struct Block {
     pub(super) timeout_seconds: Option<f64>,
     /// Permissions of users that have none of their own.
     pub(super) default_permissions: Option<Arc<Permissions>>,
-    /// Only in the block of a cluster.
+    /// Route permissions, which only the block of a cluster may have.
     pub(super) permissions: Option<RoutePermissions>,
     /// `auth_callout` of clients.
     pub(super) callout: Option<CalloutOptions>,
-    /// A route block contains `auth_callout`, which is an error.
+    /// Whether the block of a cluster or gateway contains `auth_callout`, which is an error.
     pub(super) has_callout: bool,
 }
 
@@ -45,7 +45,7 @@ pub(super) enum AuthScope<'a> {
 }
 
 impl ConfigReader {
-    /// The authorization of clients.
+    /// Parses the top-level `authorization` block, which applies to clients.
     pub(super) fn authorization(&mut self, node: &Node) {
         let errors_before = self.errors.len();
         let Some(block) = self.authorization_block(node, AuthScope::Clients) else { return };
@@ -56,15 +56,18 @@ impl ConfigReader {
             self.errors.push(error);
         }
         let s = &mut self.settings;
-        (s.user, s.password, s.token, s.users) =
-            (block.user, block.password, block.token, block.users);
-        (s.permissions, s.callout) = (block.default_permissions, block.callout);
+        s.user = block.user;
+        s.password = block.password;
+        s.token = block.token;
+        s.users = block.users;
+        s.permissions = block.default_permissions;
+        s.callout = block.callout;
         s.auth_timeout_seconds = block.timeout_seconds.or(s.auth_timeout_seconds);
     }
 
     pub(super) fn authorization_block(&mut self, node: &Node, of: AuthScope<'_>) -> Option<Block> {
         if !matches!(node.value, Value::Map(_)) {
-            self.errors.push(node.not_a("map[string]interface {}"));
+            self.errors.push(node.not_a(ValueKind::Block));
             return None;
         }
         let mut block = Block::default();
@@ -169,9 +172,11 @@ impl ConfigReader {
                 self.errors.push(last.error(text));
                 return None;
             }
-            (user.user, user.has_nkey) = (nkey, true);
+            user.user = nkey;
+            user.has_nkey = true;
         }
         if user.user.is_empty() {
+            // A name of the wrong type has been reported already.
             if self.errors.len() == errors_before {
                 self.errors.push(last.error("User entry requires a user"));
             }
@@ -181,7 +186,7 @@ impl ConfigReader {
     }
 }
 
-/// A password without a user name would leave its listener open.
+/// Rejects a password without a user name, which would leave the listener open.
 pub(super) fn check_password(block: &str, user: &str, password: &str) -> Result<(), String> {
     if user.is_empty() && !password.is_empty() {
         return Err(format!(
@@ -204,20 +209,21 @@ pub(super) fn check_nkey(nkey: &str, name: &str, password: &str) -> Result<(), &
 
 /// Parses case-insensitive connection types; an empty list allows all.
 fn connection_types(node: &Node) -> Result<ConnectionTypes, ConfigError> {
-    const CONTEXT: &str = "error parsing allowed connection types: unsupported type";
+    const CONTEXT: &str = "error parsing allowed connection types: expected a string";
     let name = |node: &Node| match &node.value {
         Value::Text(name) => Ok(name.to_uppercase()),
-        other => Err(node.error(format!("{CONTEXT} in array {}", other.go_type()))),
+        other => Err(node.error(format!("{CONTEXT}, got {}", other.kind()))),
     };
     let names = match &node.value {
         Value::Text(name) => vec![name.to_uppercase()],
         Value::Array(items) => items.iter().map(name).collect::<Result<_, _>>()?,
-        other => return Err(node.error(format!("{CONTEXT} {}", other.go_type()))),
+        other => return Err(node.error(format!("{CONTEXT} or a list, got {}", other.kind()))),
     };
     if names.is_empty() {
         return Ok(ConnectionTypes::ALL);
     }
-    let (mut types, mut unknown) = (ConnectionTypes::NONE, Vec::new());
+    let mut types = ConnectionTypes::NONE;
+    let mut unknown = Vec::new();
     for name in names {
         match ConnectionTypes::named(&name) {
             Some(named) => types = types.with(named),

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use auth::permissions::{Lists, Permissions, Responses, Rules};
+use base::duration::{self, quote};
 
 use crate::cluster::permissions::{Side, SubjectRules, rules};
 use crate::keys::{ConfigReader, decode};
 use crate::options::User;
-use crate::syntax::duration::{self, quote};
 use crate::syntax::tree::{ConfigError, Node, Value};
 
 impl ConfigReader {

@@ -1,5 +1,6 @@
 //! The keys of the block `cluster {}`.
 
+use base::duration;
 use serde::Deserialize;
 
 use super::PING_INTERVAL_MAX;
@@ -8,34 +9,25 @@ use super::route_url::RouteUrl;
 use super::settings::{ClusterSettings, check_name};
 use crate::authorization::AuthScope;
 use crate::keys::{ConfigReader, Listen, decode, field_warning, listen};
-use crate::syntax::duration::{self, quote};
-use crate::syntax::tree::{ConfigError, Node, Value};
+use crate::syntax::tree::{ConfigError, Node, Value, ValueKind};
 use crate::tls;
 
 impl ConfigReader {
     /// Reads the block into the settings; a later block replaces an earlier one.
     pub(crate) fn cluster(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.go_type();
+            let found = node.value.kind();
             self.errors.push(node.error(format!("Expected map to define cluster, got {found}")));
             return;
         }
         self.settings.cluster = ClusterSettings::default();
         for (key, value) in node.entries() {
-            let name = key.to_lowercase();
-            let known = self.cluster_addresses(&name, value)
-                || self.cluster_security(&name, key, value)
-                || self.cluster_links(&name, value)
-                || self.cluster_timeouts(&name, value);
-            if !known && !value.used {
-                self.errors.push(value.error(format!("unknown field {}", quote(key))));
-            }
+            self.cluster_key(key, value);
         }
     }
 
-    /// Parses the name, listen address and route URLs.
-    fn cluster_addresses(&mut self, name: &str, node: &Node) -> bool {
-        match name {
+    fn cluster_key(&mut self, key: &str, node: &Node) {
+        match key.to_lowercase().as_str() {
             "name" => {
                 let name = decode::<String>(node)
                     .and_then(|name| check_name(&name).map(|()| name).map_err(|e| node.error(e)));
@@ -54,14 +46,7 @@ impl ConfigReader {
             "advertise" | "cluster_advertise" => self.set_in_cluster(node, |c| &mut c.advertise),
             "no_advertise" => self.set_in_cluster(node, |c| &mut c.no_advertise),
             "routes" => self.settings.cluster.routes = self.routes(node),
-            _ => return false,
-        }
-        true
-    }
 
-    /// Parses authorization, permissions and TLS.
-    fn cluster_security(&mut self, name: &str, key: &str, node: &Node) -> bool {
-        match name {
             // nats-server accepts these two only inside `authorization`.
             "user" | "username" => self.set_in_cluster(node, |c| &mut c.user),
             "pass" | "password" => self.set_in_cluster(node, |c| &mut c.password),
@@ -77,9 +62,42 @@ impl ConfigReader {
                     self.settings.cluster.tls = Some(tls);
                 }
             }
-            _ => return false,
+
+            "connect_retries" => self.set_in_cluster(node, |c| &mut c.connect_retries),
+            "connect_backoff" => self.set_in_cluster(node, |c| &mut c.connect_backoff),
+            "pool_size" => self.set_in_cluster(node, |c| &mut c.pool_size),
+            "accounts" => {
+                if let Some(names) = self.take(pinned_accounts(node)) {
+                    self.settings.cluster.accounts = Some(names);
+                }
+            }
+            "compression" => {
+                if let Err(error) = self.settings.cluster.compression.read(node) {
+                    self.errors.push(error);
+                }
+            }
+            "max_pending" => self.set_in_cluster(node, |c| &mut c.max_pending),
+
+            "ping_interval" => {
+                let nanos = self.duration("ping_interval", node);
+                if nanos.is_some_and(|nanos| {
+                    u128::try_from(nanos).is_ok_and(|nanos| nanos > PING_INTERVAL_MAX.as_nanos())
+                }) {
+                    let max = duration::show(PING_INTERVAL_MAX);
+                    self.warnings.push(node.error(format!(
+                        "Cluster 'ping_interval' will reset to {max} which is the max for routes"
+                    )));
+                }
+                self.settings.cluster.ping_interval = nanos;
+            }
+            "ping_max" => self.set_in_cluster(node, |c| &mut c.ping_max),
+            "write_deadline" => {
+                self.settings.cluster.write_deadline = self.duration("write_deadline", node);
+            }
+            "write_timeout" => self.set_in_cluster(node, |c| &mut c.write_timeout),
+
+            name => self.unknown(key, name, node, &[]),
         }
-        true
     }
 
     fn cluster_authorization(&mut self, key: &str, node: &Node) {
@@ -111,52 +129,6 @@ impl ConfigReader {
         }
     }
 
-    /// Parses retry, pooling, compression and buffer options.
-    fn cluster_links(&mut self, name: &str, node: &Node) -> bool {
-        match name {
-            "connect_retries" => self.set_in_cluster(node, |c| &mut c.connect_retries),
-            "connect_backoff" => self.set_in_cluster(node, |c| &mut c.connect_backoff),
-            "pool_size" => self.set_in_cluster(node, |c| &mut c.pool_size),
-            "accounts" => {
-                if let Some(names) = self.take(pinned_accounts(node)) {
-                    self.settings.cluster.accounts = Some(names);
-                }
-            }
-            "compression" => {
-                if let Err(error) = self.settings.cluster.compression.read(node) {
-                    self.errors.push(error);
-                }
-            }
-            "max_pending" => self.set_in_cluster(node, |c| &mut c.max_pending),
-            _ => return false,
-        }
-        true
-    }
-
-    fn cluster_timeouts(&mut self, name: &str, node: &Node) -> bool {
-        match name {
-            "ping_interval" => {
-                let nanos = self.duration("ping_interval", node);
-                if nanos.is_some_and(|nanos| {
-                    u128::try_from(nanos).is_ok_and(|nanos| nanos > PING_INTERVAL_MAX.as_nanos())
-                }) {
-                    let max = duration::show(PING_INTERVAL_MAX);
-                    self.warnings.push(node.error(format!(
-                        "Cluster 'ping_interval' will reset to {max} which is the max for routes"
-                    )));
-                }
-                self.settings.cluster.ping_interval = nanos;
-            }
-            "ping_max" => self.set_in_cluster(node, |c| &mut c.ping_max),
-            "write_deadline" => {
-                self.settings.cluster.write_deadline = self.duration("write_deadline", node);
-            }
-            "write_timeout" => self.set_in_cluster(node, |c| &mut c.write_timeout),
-            _ => return false,
-        }
-        true
-    }
-
     fn set_in_cluster<'de, T: Deserialize<'de>>(
         &mut self,
         node: &'de Node,
@@ -167,14 +139,14 @@ impl ConfigReader {
 
     fn routes(&mut self, node: &Node) -> Option<Vec<RouteUrl>> {
         let Value::Array(entries) = &node.value else {
-            self.errors.push(node.not_a("[]interface {}"));
+            self.errors.push(node.not_a(ValueKind::List));
             return None;
         };
         let mut seen: Vec<&str> = Vec::with_capacity(entries.len());
         let mut routes = Vec::with_capacity(entries.len());
         for entry in entries {
             let Value::Text(text) = &entry.value else {
-                self.errors.push(entry.not_a("string"));
+                self.errors.push(entry.not_a(ValueKind::String));
                 break;
             };
             if seen.contains(&text.as_str()) {
@@ -191,7 +163,7 @@ impl ConfigReader {
     }
 }
 
-/// One name or a list of them.
+/// Parses `accounts`: one name or a list of them.
 fn pinned_accounts(node: &Node) -> Result<Vec<String>, ConfigError> {
     match &node.value {
         Value::Text(name) => Ok(vec![name.clone()]),
@@ -200,14 +172,15 @@ fn pinned_accounts(node: &Node) -> Result<Vec<String>, ConfigError> {
             .map(|item| match &item.value {
                 Value::Text(name) => Ok(name.clone()),
                 other => Err(item.error(format!(
-                    "error parsing accounts: unsupported type in array {}",
-                    other.go_type()
+                    "error parsing accounts: expected a string, got {}",
+                    other.kind()
                 ))),
             })
             .collect(),
         other => {
-            let found = other.go_type();
-            Err(node.error(format!("error parsing accounts: unsupported type {found}")))
+            let found = other.kind();
+            Err(node
+                .error(format!("error parsing accounts: expected a string or a list, got {found}")))
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Route permissions, and the allow/deny syntax that they share with user permissions.
 
+use base::duration::quote;
 use base::subject::is_valid_filter;
 
 use crate::keys::ConfigReader;
-use crate::syntax::duration::quote;
 use crate::syntax::tree::{ConfigError, Node, Value};
 
 /// The subjects that may cross the cluster's routes.
@@ -30,9 +30,9 @@ pub struct SubjectRules {
 pub(crate) enum Side {
     Import,
     Export,
-    /// Of a user.
+    /// A direction of a user's permissions, not of a route's.
     Publish,
-    /// Of a user.
+    /// A direction of a user's permissions, not of a route's.
     Subscribe,
 }
 
@@ -85,7 +85,7 @@ pub(crate) fn route_permissions(
     Some(permissions)
 }
 
-/// One subject, a list, or a map of both kinds of rules.
+/// Parses a subject or a list of subjects to allow, or a block with `allow` and `deny`.
 pub(crate) fn rules(reader: &mut ConfigReader, node: &Node, side: Side) -> Option<SubjectRules> {
     if !matches!(node.value, Value::Map(_)) {
         // nats-server reports a position for array entries here, but not for the value itself.
@@ -124,7 +124,7 @@ pub(crate) fn rules(reader: &mut ConfigReader, node: &Node, side: Side) -> Optio
     Some(rules)
 }
 
-/// Subjects without queue groups.
+/// Parses a subject or a list of subjects, none of which may name a queue group.
 pub(crate) fn plain_subjects(node: &Node) -> Result<Vec<String>, ConfigError> {
     subjects(node, Side::Import, |text| node.error(text))
 }
@@ -146,7 +146,7 @@ fn subjects(
         other => {
             return Err(error(format!(
                 "Expected subject permissions to be a subject, or array of subjects, got {}",
-                other.go_type()
+                other.kind()
             )));
         }
     };

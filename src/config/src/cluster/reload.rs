@@ -5,18 +5,20 @@
 
 use std::time::Duration;
 
+use base::duration::quote;
+
 use super::{ClusterOptions, PING_INTERVAL_MAX};
 use crate::accounts::{GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
 use crate::options::Options;
 use crate::reload::{ChangedOption, Changes};
-use crate::syntax::duration::quote;
 
 impl Changes {
     /// Compares everything except route URLs, which come later in nats-server's order.
     pub(crate) fn cluster(&mut self, old: &Options, new: &Options) -> Result<(), String> {
         use ChangedOption as O;
         fixed_address(old.cluster.as_ref(), new.cluster.as_ref())?;
-        let (before, after) = (cluster(old), cluster(new));
+        let before = cluster(old);
+        let after = cluster(new);
         check_added_accounts(&before, &after, new)?;
         let named = before.name != after.name;
         if named {
@@ -51,7 +53,7 @@ impl Changes {
                 && old.rtt_thresholds != new.rtt_thresholds);
         self.silent(O::ClusterCompression, compression);
         self.silent(O::ClusterMaxPending, old.max_pending != new.max_pending);
-        // Certificate files may have been replaced.
+        // TLS always counts as changed, because the certificate files may have been replaced.
         self.silent(O::ClusterTls, new.tls.is_some() || old.tls.is_some());
         self.count() > before
     }
@@ -87,12 +89,13 @@ impl Changes {
         timeout || [interval, max, deadline].iter().any(|value| value.changed && value.own)
     }
 
-    /// The routes to dial.
+    /// Records a change of `routes`. The order of the URLs does not matter.
     pub(crate) fn cluster_routes(&mut self, old: &Options, new: &Options) {
         let routes = |options: &Options| {
             options.cluster.as_ref().map(|cluster| cluster.routes.clone()).unwrap_or_default()
         };
-        let (before, after) = (routes(old), routes(new));
+        let before = routes(old);
+        let after = routes(new);
         let same = before.len() == after.len() && after.iter().all(|url| before.contains(url));
         if !same {
             self.add(ChangedOption::ClusterRoutes, "Reloaded: cluster routes");
@@ -150,7 +153,7 @@ fn fixed_address(old: Option<&ClusterOptions>, new: Option<&ClusterOptions>) -> 
     Ok(())
 }
 
-/// Only existing accounts can be pinned.
+/// Rejects newly pinned accounts that do not exist and that no resolver could load.
 fn check_added_accounts(
     old: &ClusterOptions,
     new: &ClusterOptions,

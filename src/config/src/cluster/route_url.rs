@@ -5,10 +5,10 @@
 
 use std::fmt;
 
+use base::duration::quote;
 use base::percent::{self, InvalidEscape};
 
 use crate::settings::split_host_port;
-use crate::syntax::duration::quote;
 
 /// The default cluster port.
 pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 6222;
@@ -74,13 +74,13 @@ impl RouteUrl {
         (!host.is_empty()).then(|| Self { host: host.to_owned(), port, ..self.clone() })
     }
 
-    /// Whether it is reached by WebSocket.
+    /// Whether the server is reached by WebSocket.
     #[must_use]
     pub fn is_websocket(&self) -> bool {
         matches!(self.scheme.as_str(), "ws" | "wss")
     }
 
-    /// Whether it is an HTTP URL.
+    /// Whether the scheme is `http` or `https`.
     #[must_use]
     pub(crate) fn is_http(&self) -> bool {
         matches!(self.scheme.as_str(), "http" | "https")
@@ -175,7 +175,8 @@ impl Url {
             path: String::new(),
         };
         if !rest.starts_with('/') {
-            // With a scheme it is an opaque URL, whatever follows; without one it is a path.
+            // With a scheme, the text is an opaque URL, and without one it is a path. Neither has a
+            // host.
             let first = rest.split('/').next().unwrap_or_default();
             if scheme.is_empty() && first.contains(':') {
                 return Err("first path segment in URL cannot contain colon".into());
@@ -242,6 +243,7 @@ fn checked_host(host: &str) -> Result<String, String> {
     } else {
         host.find(':').map_or("", |colon| &host[colon..])
     };
+    // Anything but a colon after the host is invalid, so "x" stands in for it.
     let digits = port.strip_prefix(':').unwrap_or(if port.is_empty() { "" } else { "x" });
     if !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return Err(format!("invalid port {} after host", quote(port)));

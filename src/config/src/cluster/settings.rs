@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base::duration;
 use transport::Compression;
 
 use super::permissions::RoutePermissions;
@@ -13,7 +14,6 @@ use super::{
 use crate::compression::CompressionSettings;
 use crate::options::{Advertise, WriteTimeout};
 use crate::settings::port_number;
-use crate::syntax::duration;
 use crate::tls::{TlsOptions, check_mapped_user};
 
 /// Unvalidated cluster settings.
@@ -40,7 +40,7 @@ pub(crate) struct ClusterSettings {
     pub(crate) permissions: Option<RoutePermissions>,
     pub(crate) tls: Option<TlsOptions>,
     pub(crate) max_pending: Option<i64>,
-    /// The command line switched the cluster off.
+    /// Whether an empty `--cluster` flag has disabled clustering.
     pub(crate) off: bool,
 }
 
@@ -132,6 +132,7 @@ impl ClusterSettings {
         options.write_deadline =
             time("write_deadline", self.write_deadline, parent.write_deadline)?;
         options.write_timeout = self.write_timeout.unwrap_or_default();
+        // The default leaves a second for CONNECT after the slowest allowed TLS handshake.
         let tls_timeout = self.tls.as_ref().map(|tls| tls.timeout + Duration::from_secs(1));
         options.auth_timeout = match self.auth_timeout_seconds {
             Some(seconds) if seconds != 0.0 => {
@@ -187,7 +188,8 @@ impl ClusterSettings {
         options.name = self.name.filter(|name| !name.is_empty());
         options.no_advertise = self.no_advertise.unwrap_or(false);
         options.connect_backoff = self.connect_backoff.unwrap_or(false);
-        let (user, password) = (self.user.unwrap_or_default(), self.password.unwrap_or_default());
+        let user = self.user.unwrap_or_default();
+        let password = self.password.unwrap_or_default();
         crate::authorization::check_password("cluster", &user, &password)?;
         check_mapped_user("cluster", self.tls.as_ref(), !user.is_empty())?;
         options.authorization = (!user.is_empty()).then_some(RouteAuthorization { user, password });

@@ -6,9 +6,8 @@
 use std::any::TypeId;
 use std::error::Error as _;
 
+use base::duration::quote;
 use clap::{Arg, ArgAction, ArgMatches, Command};
-
-use crate::syntax::duration::quote;
 
 /// Parses `args`, which exclude the program name. Also returns the first positional argument.
 ///
@@ -19,7 +18,8 @@ pub(super) fn parse(
     args: &[String],
 ) -> Result<(ArgMatches, Option<&String>), String> {
     let mut command = command.no_binary_name(true).mut_args(with_go_values);
-    let (mut args, mut flags) = (args.iter(), Vec::new());
+    let mut args = args.iter();
+    let mut flags = Vec::new();
     let positional = loop {
         match args.next() {
             Some(arg) if arg == "--" => break args.next(),
@@ -60,10 +60,12 @@ fn normalise<'a>(
     if name.starts_with(['-', '=']) {
         return Err(format!("bad flag syntax: {typed}"));
     }
-    let (name, value) = name.split_once('=').map_or((name, None), |(name, it)| (name, Some(it)));
+    let (name, value) =
+        name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value)));
     let (arg, spelling) =
         find(command, name).ok_or_else(|| format!("flag provided but not defined: -{name}"))?;
-    let (is_switch, choices) = (is_switch(arg), arg.get_possible_values());
+    let is_switch = is_switch(arg);
+    let choices = arg.get_possible_values();
     let value = match value {
         Some(value) => value,
         None if is_switch => "true",
@@ -72,8 +74,9 @@ fn normalise<'a>(
     let flag = format!("{spelling}={value}");
     let Err(error) = command.try_get_matches_from_mut([&flag]) else { return Ok(flag) };
     let choices: Vec<_> = choices.iter().map(|choice| choice.get_name()).collect();
-    let why =
-        error.source().map_or_else(|| format!("use {}", choices.join(", ")), |it| it.to_string());
+    let why = error
+        .source()
+        .map_or_else(|| format!("use {}", choices.join(", ")), |cause| cause.to_string());
     Err(if is_switch {
         format!("invalid boolean value {} for -{name}: {why}", quote(value))
     } else {

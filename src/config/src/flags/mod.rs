@@ -4,6 +4,7 @@ mod definition;
 mod go_syntax;
 mod store;
 
+use base::duration::quote;
 use clap::{ArgAction, Command, CommandFactory as _, FromArgMatches as _};
 use clap_complete::Shell;
 
@@ -15,7 +16,6 @@ use super::cluster::route_url::{RouteUrl, Url};
 use super::cluster::settings::ClusterSettings;
 use super::settings::Settings;
 use super::signal::SignalRequest;
-use super::syntax::duration::quote;
 use super::tls::TlsFlags;
 use definition::Cli;
 
@@ -130,7 +130,10 @@ fn cluster_listen(text: &str, cluster: &mut ClusterSettings) -> Result<(), Strin
     });
     match (url.user, url.password) {
         (Some(_), None) => return Err("expected cluster password to be set".into()),
-        (user, password) => (cluster.user, cluster.password) = (user, password),
+        (user, password) => {
+            cluster.user = user;
+            cluster.password = password;
+        }
     }
     Ok(())
 }

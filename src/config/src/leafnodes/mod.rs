@@ -5,6 +5,7 @@ pub(super) mod remotes;
 use std::fmt;
 use std::time::Duration;
 
+use base::duration::quote;
 use proto::leaf_handshake::Version;
 use transport::{Compression, Mode};
 
@@ -14,8 +15,7 @@ use super::compression::CompressionSettings;
 use super::keys::{ConfigReader, decode};
 use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options, WriteTimeout};
-use super::syntax::duration::quote;
-use super::syntax::tree::{Node, Position, Value};
+use super::syntax::tree::{Node, Position, Value, ValueKind};
 use super::tls::{Side, TlsOptions};
 use super::unsupported;
 use remotes::{LeafRemote, ParentSettings, RemoteSettings, into_remotes, positive};
@@ -92,7 +92,7 @@ pub(super) struct LeafnodeSettings {
     compression: CompressionSettings,
     are_isolated: bool,
     remotes: Vec<RemoteSettings>,
-    /// In nanoseconds.
+    /// `reconnect`, in nanoseconds like the other durations here.
     reconnect: Option<i64>,
     dial_timeout: Option<i64>,
     write_deadline: Option<i64>,
@@ -106,7 +106,7 @@ impl ConfigReader {
     /// Reads the block into the settings; a later block replaces an earlier one.
     pub(super) fn leafnodes(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            let found = node.value.go_type();
+            let found = node.value.kind();
             let text = format!("Expected map to define a leafnode, got {found}");
             return self.errors.push(node.error(text));
         }
@@ -162,10 +162,11 @@ impl ConfigReader {
 
     fn leafnode_login(&mut self, settings: &mut LeafnodeSettings, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
-            return self.errors.push(node.not_a("map[string]interface {}"));
+            return self.errors.push(node.not_a(ValueKind::Block));
         }
         // Both aliases of the block may be present; the last one wins.
-        (settings.user, settings.users) = (LeafnodeUser::default(), Vec::new());
+        settings.user = LeafnodeUser::default();
+        settings.users = Vec::new();
         let mut nkey = None;
         for (key, value) in node.entries() {
             match key.to_lowercase().as_str() {
@@ -205,7 +206,8 @@ impl ConfigReader {
             return None;
         }
         let errors_before = self.errors.len();
-        let (mut user, mut nkey) = (LeafnodeUser::default(), None);
+        let mut user = LeafnodeUser::default();
+        let mut nkey = None;
         for (key, value) in node.entries() {
             match key.to_lowercase().as_str() {
                 "nkey" => nkey = Some(value),
@@ -236,7 +238,10 @@ impl ConfigReader {
         let Some(node) = node else { return };
         let nkey: String = self.take(decode(node)).unwrap_or_default();
         match check_nkey(&nkey, &user.name, &user.password) {
-            Ok(()) => (user.name, user.has_nkey) = (nkey, true),
+            Ok(()) => {
+                user.name = nkey;
+                user.has_nkey = true;
+            }
             Err(text) => self.errors.push(node.error(text)),
         }
     }
@@ -291,7 +296,7 @@ impl LeafnodeSettings {
         Ok(Some(LeafnodeOptions {
             host,
             port,
-            advertise: self.advertise.filter(|it| !it.is_empty()).map(advertise).transpose()?,
+            advertise: self.advertise.filter(|text| !text.is_empty()).map(advertise).transpose()?,
             no_advertise: self.no_advertise,
             tls: self.tls,
             users,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use auth::UserKey;
 use auth::jwt::is_public_key;
+use base::duration::quote;
 use transport::{Compression, Mode};
 
 use crate::accounts::GLOBAL_ACCOUNT;
@@ -13,8 +14,7 @@ use crate::cluster::route_url::{RouteUrl, RouteUrlError};
 use crate::compression::CompressionSettings;
 use crate::keys::{ConfigReader, decode};
 use crate::options::Options;
-use crate::syntax::duration::quote;
-use crate::syntax::tree::{Node, Position, Value};
+use crate::syntax::tree::{Node, Position, Value, ValueKind};
 use crate::tls::{Side, TlsOptions};
 use crate::unsupported;
 
@@ -115,7 +115,7 @@ pub(crate) struct RemoteSettings {
     ws_compression: bool,
     ws_no_masking: bool,
     is_disabled: bool,
-    /// Where its block begins.
+    /// The position of the remote's block, for errors.
     position: Position,
 }
 
@@ -123,7 +123,7 @@ impl ConfigReader {
     /// Reads `remotes`.
     pub(crate) fn leaf_remotes(&mut self, node: &Node) -> Vec<RemoteSettings> {
         let Value::Array(entries) = &node.value else {
-            let found = node.value.go_type();
+            let found = node.value.kind();
             let text = format!("Expected remotes field to be an array, got {found}");
             self.errors.push(node.error(text));
             return Vec::new();
@@ -216,7 +216,7 @@ impl ConfigReader {
 
     fn hub_url(&mut self, node: &Node) -> Option<RouteUrl> {
         let Value::Text(text) = &node.value else {
-            self.errors.push(node.not_a("string"));
+            self.errors.push(node.not_a(ValueKind::String));
             return None;
         };
         let read = RouteUrl::parse_with_port(text, HUB_PORT_DEFAULT).map_err(|error| {
@@ -259,7 +259,7 @@ impl RemoteSettings {
     /// Validates the remote. Errors start with its position.
     fn validate(self, parent: &ParentSettings, options: &Options) -> Result<LeafRemote, String> {
         let at = self.position.clone();
-        let account = self.account.filter(|it| !it.is_empty());
+        let account = self.account.filter(|name| !name.is_empty());
         let account = account.unwrap_or_else(|| GLOBAL_ACCOUNT.into());
         let problem = if self.urls.is_empty() {
             Some("a remote needs a url".to_owned())
@@ -317,6 +317,7 @@ pub(crate) fn into_remotes(
     let mut disabled = Vec::new();
     for remote in remotes {
         if remote.is_disabled {
+            // An invalid remote is not an error while it is disabled.
             disabled.extend(remote.validate(parent, options).ok());
             continue;
         }
@@ -328,7 +329,8 @@ pub(crate) fn into_remotes(
         };
         if checked.iter().any(is_same) {
             let urls: Vec<_> = remote.urls.iter().map(|url| quote(&url.to_string())).collect();
-            let (urls, name) = (urls.join(" "), quote(&remote.account));
+            let urls = urls.join(" ");
+            let name = quote(&remote.account);
             return Err(format!("{at}: duplicate remote urls=[{urls}], account={name}"));
         }
         checked.push(remote);

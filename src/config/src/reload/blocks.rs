@@ -10,7 +10,7 @@ use crate::{GatewayOptions, LeafnodeOptions, MqttOptions, Options, TlsOptions, W
 macro_rules! changed_key {
     ($old:expr, $new:expr, $type:ident { $($field:ident: $key:literal,)* ..[$($other:ident),*] }) => {{
         let $type { $($field,)* $($other: _),* } = $old;
-        [$((*$field != $new.$field, $key)),*].into_iter().find(|it| it.0).map(|it| it.1)
+        [$((*$field != $new.$field, $key)),*].into_iter().find_map(|(differs, key)| differs.then_some(key))
     }};
 }
 
@@ -19,7 +19,8 @@ pub(super) fn require_unchanged(old: &Options, new: &Options) -> Result<(), Stri
     block(("Websocket", "websocket"), old.websocket.as_ref(), new.websocket.as_ref(), websocket)?;
     block(("MQTT", "mqtt"), old.mqtt.as_ref(), new.mqtt.as_ref(), mqtt)?;
     block(("LeafNode", "leafnodes"), old.leafnodes.as_ref(), new.leafnodes.as_ref(), leafnodes)?;
-    let (was, is) = (old.leaf_write_limit, new.leaf_write_limit);
+    let was = old.leaf_write_limit;
+    let is = new.leaf_write_limit;
     if was != is {
         let key = if was.deadline == is.deadline { "write_timeout" } else { "write_deadline" };
         return Err(needs_restart("LeafNode", &format!("leafnodes.{key}")));
@@ -117,7 +118,9 @@ fn leafnodes(old: &LeafnodeOptions, new: &LeafnodeOptions) -> Option<&'static st
 fn gateway(old: &GatewayOptions, new: &GatewayOptions) -> Option<&'static str> {
     let remotes = |options: &GatewayOptions| -> Vec<_> {
         let remotes = options.remotes.iter();
-        remotes.map(|it| (it.name.clone(), it.urls.clone(), it.tls.is_some())).collect()
+        remotes
+            .map(|remote| (remote.name.clone(), remote.urls.clone(), remote.tls.is_some()))
+            .collect()
     };
     changed_key!(
         old,

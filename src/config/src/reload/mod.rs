@@ -7,11 +7,12 @@ mod blocks;
 
 use std::fmt;
 
+use base::duration::show;
+
 use super::accounts::SYSTEM_ACCOUNT_DEFAULT;
 use super::options::Options;
 use super::resolver::Resolver;
 use super::settings::Settings;
-use super::syntax::duration::show;
 use super::tls::{HandshakeFirst, TlsOptions};
 use super::{JetStreamConfig, Loaded, finish_file, read_file};
 
@@ -27,7 +28,7 @@ pub struct Reloaded {
 /// One option that changed; its new value is in the new options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// Which one.
+    /// The option that changed.
     pub option: ChangedOption,
     /// The line to log, if this change has one.
     pub line: Option<String>,
@@ -203,22 +204,17 @@ fn read_again(current: &Loaded, path: &str) -> Result<Loaded, String> {
 
 pub(super) fn compare(old: &Options, new: &Options) -> Result<Vec<Change>, String> {
     let mut changes = Changes(Vec::new());
-    changes.addresses_and_logs(old, new)?;
-    changes.clients(old, new)?;
-    changes.monitoring_and_limits(old, new)?;
-    changes.cluster(old, new)?;
-    changes.files(old, new)?;
-    changes.cluster_routes(old, new);
-    changes.rest(old, new)?;
+    changes.compare(old, new)?;
     Ok(changes.0)
 }
 
 pub(super) struct Changes(Vec<Change>);
 
-/// Only the first error is reported, so options are compared in nats-server's order.
 impl Changes {
-    fn addresses_and_logs(&mut self, old: &Options, new: &Options) -> Result<(), String> {
+    /// Only the first error is reported, so options are compared in nats-server's order.
+    fn compare(&mut self, old: &Options, new: &Options) -> Result<(), String> {
         use ChangedOption as O;
+
         require_unchanged("ServerName", text(&old.server_name), text(&new.server_name))?;
         require_unchanged("Host", &old.host, &new.host)?;
         require_unchanged("Port", old.port, new.port)?;
@@ -236,11 +232,8 @@ impl Changes {
         self.record(O::Logtime, "logtime", old.logtime, new.logtime);
         self.record(O::LogtimeUtc, "logtime_utc", old.logtime_utc, new.logtime_utc);
         self.record(O::LogFormat, "log_format", old.log_format, new.log_format);
-        Ok(())
-    }
 
-    fn clients(&mut self, old: &Options, new: &Options) -> Result<(), String> {
-        use ChangedOption as O;
+        // The log line shows nats-server's value for "no connections", which is -1.
         let connections = |options: &Options| match options.max_connections {
             0 => -1,
             max => i64::from(max),
@@ -255,11 +248,19 @@ impl Changes {
         no_auth_user(old, new)?;
         require_same_trust(old, new.operator.is_some())?;
         let resolver = |options: &Options| {
-            options.operator.as_ref().map(|it| it.resolver.to_string()).unwrap_or_default()
+            options
+                .operator
+                .as_ref()
+                .map(|operator| operator.resolver.to_string())
+                .unwrap_or_default()
         };
         let has_url = |options: &Options| {
-            options.operator.as_ref().is_some_and(|it| matches!(it.resolver, Resolver::Url(_)))
+            options
+                .operator
+                .as_ref()
+                .is_some_and(|operator| matches!(operator.resolver, Resolver::Url(_)))
         };
+        // The URL of an account server may change, but no other resolver can.
         if !(has_url(old) && has_url(new)) {
             require_unchanged("AccountResolver", resolver(old), resolver(new))?;
         }
@@ -270,7 +271,8 @@ impl Changes {
         };
         require_unchanged("SystemAccount", system(old), system(new))?;
         require_unchanged("NoSystemAccount", old.no_system_account, new.no_system_account)?;
-        let (was, is) = (&old.authorization, &new.authorization);
+        let was = &old.authorization;
+        let is = &new.authorization;
         if was.callout != is.callout {
             return Err(needs_restart("AuthCallout", "authorization.auth_callout"));
         }
@@ -283,14 +285,14 @@ impl Changes {
         if was.token != is.token {
             self.add(O::Token, "Reloaded: authorization token");
         }
-        let (was, is) = (show(old.ping_interval), show(new.ping_interval));
-        self.record(O::PingInterval, "ping_interval", was, is);
+        self.record(
+            O::PingInterval,
+            "ping_interval",
+            show(old.ping_interval),
+            show(new.ping_interval),
+        );
         self.record(O::PingMax, "ping_max", old.ping_max, new.ping_max);
-        Ok(())
-    }
 
-    fn monitoring_and_limits(&mut self, old: &Options, new: &Options) -> Result<(), String> {
-        use ChangedOption as O;
         require_unchanged("HTTPHost", &old.http_host, &new.http_host)?;
         let port = |port: Option<u16>| match port {
             None => 0,
@@ -303,8 +305,12 @@ impl Changes {
         let seconds = |options: &Options| options.authorization.timeout.as_secs_f64();
         self.record(O::AuthTimeout, "authorization timeout", seconds(old), seconds(new));
         self.tls(old, new)?;
-        let (was, is) = (old.max_control_line, new.max_control_line);
-        self.record(O::MaxControlLine, "max_control_line", was, is);
+        self.record(
+            O::MaxControlLine,
+            "max_control_line",
+            old.max_control_line,
+            new.max_control_line,
+        );
         self.record(O::MaxPayload, "max_payload", old.max_payload, new.max_payload);
         require_unchanged("MaxPending", old.max_pending, new.max_pending)?;
         if old.no_fast_producer_stall != new.no_fast_producer_stall {
@@ -312,64 +318,58 @@ impl Changes {
             let line = format!("Reloaded: fast producers will {not}be stalled");
             self.add(O::NoFastProducerStall, line);
         }
-        Ok(())
-    }
 
-    fn tls(&mut self, old: &Options, new: &Options) -> Result<(), String> {
-        use ChangedOption as O;
-        let none = TlsOptions::default();
-        let (was, is) = (old.tls.as_ref().unwrap_or(&none), new.tls.as_ref().unwrap_or(&none));
-        if old.tls.is_some() || new.tls.is_some() {
-            let state = if new.tls.is_some() { "enabled" } else { "disabled" };
-            self.add(O::Tls, format!("Reloaded: tls = {state}"));
-        }
-        let seconds = |tls: &TlsOptions| tls.timeout.as_secs_f64();
-        self.record(O::TlsTimeout, "tls timeout", seconds(was), seconds(is));
-        require_unchanged("TLSMap", was.verify_and_map, is.verify_and_map)?;
-        if was.pinned_certs != is.pinned_certs {
-            let line = format!("Reloaded: {} pinned_certs", is.pinned_certs.len());
-            self.add(O::TlsPinnedCerts, line);
-        }
-        require_unchanged("TLSRateLimit", was.connection_rate_limit, is.connection_rate_limit)?;
-        require_unchanged("AllowNonTLS", old.allow_non_tls, new.allow_non_tls)?;
-        let first = |tls: &TlsOptions| tls.handshake_first != HandshakeFirst::No;
-        if was.handshake_first != is.handshake_first {
-            let line = format!("Reloaded: Client TLS handshake first: {}", first(is));
-            self.add(O::TlsHandshakeFirst, line);
-        }
-        Ok(())
-    }
+        self.cluster(old, new)?;
 
-    fn files(&mut self, old: &Options, new: &Options) -> Result<(), String> {
-        use ChangedOption as O;
         if old.pid_file != new.pid_file {
             let line = new.pid_file.as_ref().map(|path| format!("Reloaded: pid_file = {path}"));
             self.push(O::PidFile, line);
         }
-        let (was, is) = (text(&old.ports_file_dir), text(&new.ports_file_dir));
-        self.record(O::PortsFileDir, "ports_file_dir", was, is);
+        self.record(
+            O::PortsFileDir,
+            "ports_file_dir",
+            text(&old.ports_file_dir),
+            text(&new.ports_file_dir),
+        );
         self.record(O::LogFile, "log_file", text(&old.log_file), text(&new.log_file));
         let number = |max: Option<u64>| max.unwrap_or(0);
         require_unchanged("LogSizeLimit", number(old.log_size_limit), number(new.log_size_limit))?;
-        require_unchanged("LogMaxFiles", number(old.log_max_num), number(new.log_max_num))
-    }
+        require_unchanged("LogMaxFiles", number(old.log_max_num), number(new.log_max_num))?;
 
-    fn rest(&mut self, old: &Options, new: &Options) -> Result<(), String> {
-        use ChangedOption as O;
-        let (was, is) = (show(old.write_deadline), show(new.write_deadline));
-        self.record(O::WriteDeadline, "write_deadline", was, is);
+        self.cluster_routes(old, new);
+
+        self.record(
+            O::WriteDeadline,
+            "write_deadline",
+            show(old.write_deadline),
+            show(new.write_deadline),
+        );
         require_unchanged("WriteTimeout", old.write_timeout, new.write_timeout)?;
         require_unchanged("MaxClosedClients", old.max_closed_clients, new.max_closed_clients)?;
-        let (was, is) = (show(old.lame_duck_duration), show(new.lame_duck_duration));
-        require_unchanged("LameDuckDuration", was, is)?;
-        let (was, is) = (show(old.lame_duck_grace_period), show(new.lame_duck_grace_period));
-        require_unchanged("LameDuckGracePeriod", was, is)?;
+        require_unchanged(
+            "LameDuckDuration",
+            show(old.lame_duck_duration),
+            show(new.lame_duck_duration),
+        )?;
+        require_unchanged(
+            "LameDuckGracePeriod",
+            show(old.lame_duck_grace_period),
+            show(new.lame_duck_grace_period),
+        )?;
         let length = |options: &Options| options.max_traced_msg_len.unwrap_or(0);
         self.record(O::MaxTracedMsgLen, "max_traced_msg_len", length(old), length(new));
-        let (was, is) = (old.connect_error_reports, new.connect_error_reports);
-        self.record(O::ConnectErrorReports, "connect_error_reports", was, is);
-        let (was, is) = (old.reconnect_error_reports, new.reconnect_error_reports);
-        self.record(O::ReconnectErrorReports, "reconnect_error_reports", was, is);
+        self.record(
+            O::ConnectErrorReports,
+            "connect_error_reports",
+            old.connect_error_reports,
+            new.connect_error_reports,
+        );
+        self.record(
+            O::ReconnectErrorReports,
+            "reconnect_error_reports",
+            old.reconnect_error_reports,
+            new.reconnect_error_reports,
+        );
         if old.server_tags != new.server_tags {
             self.add(O::ServerTags, "Reloaded: tags");
         }
@@ -403,6 +403,32 @@ impl Changes {
         require_unchanged("SubBarrier", old.sub_barrier, new.sub_barrier)
     }
 
+    fn tls(&mut self, old: &Options, new: &Options) -> Result<(), String> {
+        use ChangedOption as O;
+        let none = TlsOptions::default();
+        let was = old.tls.as_ref().unwrap_or(&none);
+        let is = new.tls.as_ref().unwrap_or(&none);
+        if old.tls.is_some() || new.tls.is_some() {
+            let state = if new.tls.is_some() { "enabled" } else { "disabled" };
+            self.add(O::Tls, format!("Reloaded: tls = {state}"));
+        }
+        let seconds = |tls: &TlsOptions| tls.timeout.as_secs_f64();
+        self.record(O::TlsTimeout, "tls timeout", seconds(was), seconds(is));
+        require_unchanged("TLSMap", was.verify_and_map, is.verify_and_map)?;
+        if was.pinned_certs != is.pinned_certs {
+            let line = format!("Reloaded: {} pinned_certs", is.pinned_certs.len());
+            self.add(O::TlsPinnedCerts, line);
+        }
+        require_unchanged("TLSRateLimit", was.connection_rate_limit, is.connection_rate_limit)?;
+        require_unchanged("AllowNonTLS", old.allow_non_tls, new.allow_non_tls)?;
+        let first = |tls: &TlsOptions| tls.handshake_first != HandshakeFirst::No;
+        if was.handshake_first != is.handshake_first {
+            let line = format!("Reloaded: Client TLS handshake first: {}", first(is));
+            self.add(O::TlsHandshakeFirst, line);
+        }
+        Ok(())
+    }
+
     /// As in nats-server, the storage limits can only grow.
     fn jetstream(&mut self, old: &JetStreamConfig, new: &JetStreamConfig) -> Result<(), String> {
         // No `..`, so that a new option has to be classified here.
@@ -422,8 +448,12 @@ impl Changes {
             max_outstanding_catchup,
         } = new;
         require_unchanged("JetStreamUniqueTag", &old.unique_tag, unique_tag)?;
-        let catchup = (old.max_outstanding_catchup, *max_outstanding_catchup);
-        require_unchanged("JetStreamMaxCatchup", catchup.0, catchup.1)?;
+
+        require_unchanged(
+            "JetStreamMaxCatchup",
+            old.max_outstanding_catchup,
+            *max_outstanding_catchup,
+        )?;
         require_unchanged("JetStreamDomain", &old.domain, domain)?;
         if old.will_extend != *will_extend {
             return Err(needs_restart("JetStreamExtHint", "extension_hint"));
@@ -486,7 +516,7 @@ fn require_unchanged<T: PartialEq + fmt::Display>(
 
 /// Operator mode can be neither entered nor left.
 fn require_same_trust(old: &Options, has_operator: bool) -> Result<(), String> {
-    let has_only_keys = old.operator.as_ref().is_some_and(|it| it.operators.is_empty());
+    let has_only_keys = old.operator.as_ref().is_some_and(|operator| operator.operators.is_empty());
     let field = if has_only_keys { "TrustedKeys" } else { "TrustedOperators" };
     require_unchanged(field, old.operator.is_some(), has_operator)
 }

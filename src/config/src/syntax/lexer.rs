@@ -564,7 +564,7 @@ impl Lexer<'_> {
 
 /// Numbers, and other tokens that start with a digit.
 impl Lexer<'_> {
-    /// The first digit is consumed.
+    /// Lexes a number, a date or a word whose first digit has been consumed.
     fn number(&mut self) -> Step {
         loop {
             match self.bump() {
@@ -577,13 +577,13 @@ impl Lexer<'_> {
                     self.back();
                     return self.emit(Token::Integer);
                 }
-                // The character belongs to the text whatever it is, a bracket too.
+                // Any other character makes the token a string and becomes part of it, even `]`.
                 _ => return self.bare_text(),
             }
         }
     }
 
-    /// The minus sign is consumed.
+    /// Lexes a number whose minus sign has been consumed.
     fn negative_number(&mut self) -> Step {
         match self.bump() {
             '0'..='9' => {}
@@ -603,7 +603,8 @@ impl Lexer<'_> {
         }
     }
 
-    /// A size such as `1k` or `64MiB`, whose first letter is consumed; or a word after all.
+    /// Lexes a size such as `1k` or `64MiB`, whose first letter has been consumed. If other
+    /// characters follow, the token is a string.
     fn size(&mut self) -> Step {
         while matches!(self.peek(), 'b' | 'B' | 'i' | 'I') {
             self.bump();
@@ -633,7 +634,8 @@ impl Lexer<'_> {
         self.emit(Token::Date)
     }
 
-    /// The point is consumed; a second point makes it an address such as `127.0.0.1:4222`.
+    /// Lexes the rest of a number whose point has been consumed. A second point makes the token an
+    /// address such as `127.0.0.1:4222`.
     fn fraction(&mut self) -> Step {
         let c = self.bump();
         if !c.is_ascii_digit() {
@@ -688,7 +690,7 @@ impl<'a> Lexer<'a> {
         text.extend_from_slice(&self.input[from..self.at]);
     }
 
-    /// Whether a second slash follows; it is consumed then.
+    /// Consumes a second slash, if one follows. Returns whether it did.
     fn second_slash(&mut self) -> bool {
         let found = self.peek() == '/';
         if found {

@@ -1,6 +1,5 @@
-//! The configuration file syntax: lexer, parser, value tree and durations.
+//! The configuration file syntax: lexer, parser and value tree.
 
-pub(super) mod duration;
 pub(super) mod lexer;
 pub(super) mod parser;
 pub(super) mod tree;

@@ -329,8 +329,11 @@ fn date(text: &str) -> Result<DateTime, String> {
     let part = |range: std::ops::Range<usize>| text.get(range)?.parse::<i8>().ok();
     let parse = || {
         let year = text.get(0..4)?.parse().ok()?;
-        let (month, day) = (part(5..7)?, part(8..10)?);
-        let (hour, minute, second) = (part(11..13)?, part(14..16)?, part(17..19)?);
+        let month = part(5..7)?;
+        let day = part(8..10)?;
+        let hour = part(11..13)?;
+        let minute = part(14..16)?;
+        let second = part(17..19)?;
         DateTime::new(year, month, day, hour, minute, second, 0).ok()
     };
     parse().ok_or_else(|| format!("expected Zulu formatted DateTime, but got '{text}'"))

@@ -1,7 +1,7 @@
 //! The configuration syntax tree, with source positions.
 //!
-//! It provides a serde deserializer with nats-server's error messages, and the digest that `-t` and
-//! /varz report.
+//! A [`Node`] is a serde deserializer whose errors carry its position. [`digest`] computes the hash
+//! that `-t` and /varz report, which equals nats-server's for the same file.
 //!
 //! Invariant: a tree is at most [`DEPTH_MAX`](super::parser::DEPTH_MAX) levels deep, so recursion
 //! over it is bounded.
@@ -36,7 +36,8 @@ pub(crate) struct Node {
     pub(crate) position: Position,
     /// Rank in the order of definition, so that a walk can follow the file.
     pub(crate) order: usize,
-    /// Referenced as a variable, so not reported as an unknown field.
+    /// Whether the key is referenced as a variable, in which case it is not reported as an unknown
+    /// field.
     pub(crate) used: bool,
 }
 
@@ -56,17 +57,42 @@ pub(crate) enum Value {
 }
 
 impl Value {
-    /// The name Go gives this type in an error text.
-    pub(crate) fn go_type(&self) -> &'static str {
+    pub(crate) const fn kind(&self) -> ValueKind {
         match self {
-            Self::Text(_) => "string",
-            Self::Integer(_) => "int64",
-            Self::Float(_) => "float64",
-            Self::Bool(_) => "bool",
-            Self::Date(_) => "time.Time",
-            Self::Array(_) => "[]interface {}",
-            Self::Map(_) => "map[string]interface {}",
+            Self::Text(_) => ValueKind::String,
+            Self::Integer(_) => ValueKind::Number,
+            Self::Float(_) => ValueKind::Decimal,
+            Self::Bool(_) => ValueKind::Boolean,
+            Self::Date(_) => ValueKind::Date,
+            Self::Array(_) => ValueKind::List,
+            Self::Map(_) => ValueKind::Block,
         }
+    }
+}
+
+/// The type of a [`Value`]. It displays as error messages name it, with its article.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ValueKind {
+    String,
+    Number,
+    Decimal,
+    Boolean,
+    Date,
+    List,
+    Block,
+}
+
+impl fmt::Display for ValueKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::String => "a string",
+            Self::Number => "a number",
+            Self::Decimal => "a decimal number",
+            Self::Boolean => "a boolean",
+            Self::Date => "a date",
+            Self::List => "a list",
+            Self::Block => "a block",
+        })
     }
 }
 
@@ -102,9 +128,19 @@ impl Node {
         ConfigError { position: Some(self.position.clone()), text: text.into() }
     }
 
-    /// A type mismatch error.
-    pub(crate) fn not_a(&self, expected: &str) -> ConfigError {
-        self.error(conversion(self.value.go_type(), expected))
+    /// The error for a value of the wrong type, with a remedy if there is an obvious one.
+    pub(crate) fn not_a(&self, expected: ValueKind) -> ConfigError {
+        let found = self.value.kind();
+        let remedy = match (expected, found) {
+            (ValueKind::String, ValueKind::List | ValueKind::Block) => "",
+            // The lexer takes an unquoted password such as `1234` or `yes` for another type.
+            (ValueKind::String, _) => ": put the value in quotes",
+            (ValueKind::Number, ValueKind::Decimal) => ": use a whole number",
+            (ValueKind::Boolean, _) => ": write true or false, without quotes",
+            (ValueKind::List, _) => ": enclose the values in [ ]",
+            _ => "",
+        };
+        self.error(format!("expected {expected}, got {found}{remedy}"))
     }
 
     /// Sets the position recursively.
@@ -193,29 +229,24 @@ impl de::Error for ConfigError {
 
     fn invalid_type(found: Unexpected<'_>, expected: &dyn de::Expected) -> Self {
         let found = match found {
-            Unexpected::Bool(_) => "bool",
-            Unexpected::Signed(_) | Unexpected::Unsigned(_) => "int64",
-            Unexpected::Float(_) => "float64",
-            Unexpected::Str(_) => "string",
-            Unexpected::Seq => "[]interface {}",
-            Unexpected::Map => "map[string]interface {}",
+            Unexpected::Bool(_) => ValueKind::Boolean,
+            Unexpected::Signed(_) | Unexpected::Unsigned(_) => ValueKind::Number,
+            Unexpected::Float(_) => ValueKind::Decimal,
+            Unexpected::Str(_) => ValueKind::String,
+            Unexpected::Seq => ValueKind::List,
+            Unexpected::Map => ValueKind::Block,
             other => return Self::custom(format!("expected {expected}, got {other}")),
         };
-        Self::custom(conversion(found, &expected.to_string()))
+        Self::custom(format!("expected {expected}, got {found}"))
     }
 }
 
-/// Go's text for a value of the wrong type.
-fn conversion(found: &str, expected: &str) -> String {
-    format!("interface conversion: interface {{}} is {found}, not {expected}")
-}
-
 macro_rules! deserialize_as {
-    ($go:literal, $value:pat => $visit:expr; $($method:ident)*) => {
+    ($kind:ident, $value:pat => $visit:expr; $($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConfigError> {
             match &self.value {
                 $value => ($visit)(visitor),
-                _ => Err(self.not_a($go)),
+                _ => Err(self.not_a(ValueKind::$kind)),
             }
             .map_err(|e: ConfigError| e.or_at(self))
         })*
@@ -240,29 +271,29 @@ impl<'de> Deserializer<'de> for &'de Node {
         .map_err(|e: ConfigError| e.or_at(self))
     }
 
-    deserialize_as! { "bool", Value::Bool(b) => |v: V| v.visit_bool(*b); deserialize_bool }
-    deserialize_as! { "int64", Value::Integer(n) => |v: V| v.visit_i64(*n);
+    deserialize_as! { Boolean, Value::Bool(b) => |v: V| v.visit_bool(*b); deserialize_bool }
+    deserialize_as! { Number, Value::Integer(n) => |v: V| v.visit_i64(*n);
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64
     }
-    deserialize_as! { "float64", Value::Float(n) => |v: V| v.visit_f64(*n);
+    deserialize_as! { Decimal, Value::Float(n) => |v: V| v.visit_f64(*n);
         deserialize_f32 deserialize_f64
     }
-    deserialize_as! { "string", Value::Text(text) => |v: V| v.visit_borrowed_str(text);
+    deserialize_as! { String, Value::Text(text) => |v: V| v.visit_borrowed_str(text);
         deserialize_str deserialize_string deserialize_char
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConfigError> {
         match &self.value {
             Value::Map(_) => self.deserialize_any(visitor),
-            _ => Err(self.not_a("map[string]interface {}")),
+            _ => Err(self.not_a(ValueKind::Block)),
         }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ConfigError> {
         match &self.value {
             Value::Array(_) => self.deserialize_any(visitor),
-            _ => Err(self.not_a("[]interface {}")),
+            _ => Err(self.not_a(ValueKind::List)),
         }
     }
 

@@ -199,7 +199,7 @@ fn parses_msg_trace() {
         ),
         (
             "msg_trace: 5",
-            "15: Expected account message trace \"msg_trace\" to be a string or a map/struct, got int64",
+            "15: Expected account message trace \"msg_trace\" to be a string or a map/struct, got a number",
         ),
     ] {
         let output = diagnostics(&format!("accounts {{ A {{ {rule} }} }}"));
@@ -213,10 +213,7 @@ fn duplicate_users_are_reported_at_the_second_entry() {
         diagnostics("accounts { A { users: [{user: a}] }\n B { users: [{user: a}] } }"),
         "x.conf:2:6: Duplicate user \"a\" detected"
     );
-    assert_eq!(
-        diagnostics("accounts: 5"),
-        "x.conf:1:0: interface conversion: interface {} is int64, not map[string]interface {}"
-    );
+    assert_eq!(diagnostics("accounts: 5"), "x.conf:1:0: expected a block, got a number");
 }
 
 #[test]
@@ -269,7 +266,7 @@ const WRONG_VALUES: &[(&str, &str)] = &[
     ),
     (
         "accounts { A { jetstream: 5 } }",
-        "Expected map, bool or string to define JetStream, got int64",
+        "Expected map, bool or string to define JetStream, got a number",
     ),
     (
         "accounts { A { jetstream: foo } }",
@@ -299,19 +296,22 @@ const WRONG_VALUES: &[(&str, &str)] = &[
     ("accounts { A { jetstream: disabled } }", ""),
     (
         "accounts { A { jetstream: 1.5 } }",
-        "Expected map, bool or string to define JetStream, got float64",
+        "Expected map, bool or string to define JetStream, got a decimal number",
     ),
-    ("accounts [5 ]", "x.conf:1:10: interface conversion: interface {} is int64, not string"),
+    ("accounts [5 ]", "x.conf:1:10: expected a string, got a number: put the value in quotes"),
     ("accounts { }", ""),
     ("accounts []", ""),
     (
         "x: 1\naccounts { A { users: [{user: $x }] } }",
-        "x.conf:2:25: interface conversion: interface {} is int64, not string",
+        "x.conf:2:25: expected a string, got a number: put the value in quotes",
     ),
     ("accounts { A {users: [{password: b}]} }", "x.conf:1:23: User entry requires a user"),
     ("system_account: 5", "x.conf:1:0: system account name must be a string"),
     ("system: X", ""),
-    ("no_system_account: x", "x.conf:1:0: interface conversion: interface {} is string, not bool"),
+    (
+        "no_system_account: x",
+        "x.conf:1:0: expected a boolean, got a string: write true or false, without quotes",
+    ),
     (
         "accounts { A { users: [5 ] } }",
         "x.conf:1:23: Expected user entry to be a map/struct, got 5",

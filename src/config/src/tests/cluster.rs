@@ -323,7 +323,8 @@ fn tls_files_must_be_readable() {
     let hash = "ab".repeat(32);
     let upper = hash.to_uppercase();
     assert_eq!(tls(&format!("pinned_certs: [\"{hash}\", \"{upper}\"]")).pinned_certs, [[0xab; 32]]);
-    let (one, other) = (certificate_and_key(), certificate_and_key());
+    let one = certificate_and_key();
+    let other = certificate_and_key();
     let key_at = one.find("-----BEGIN PRIVATE KEY").unwrap();
     let (_, other_key) = other.split_at(other.find("-----BEGIN PRIVATE KEY").unwrap());
     std::fs::write(pem.path(), one[..key_at].to_owned() + other_key).unwrap();
@@ -418,23 +419,26 @@ fn clustering_is_off_by_default() {
 
 /// Configurations and their `-t` errors in nats-server 2.15.1; empty if valid.
 const WRONG_VALUES: &[(&str, &str)] = &[
-    ("cluster: 5", "x.conf:1:0: Expected map to define cluster, got int64"),
+    ("cluster: 5", "x.conf:1:0: Expected map to define cluster, got a number"),
     ("cluster {}", ""),
     ("cluster { name: \"a b\", port: -1 }", "x.conf:1:10: cluster name cannot contain spaces"),
     ("cluster { name: \"_\", port: -1 }", "x.conf:1:10: cluster name is reserved"),
-    ("cluster { name: 5 }", "x.conf:1:10: interface conversion: interface {} is int64, not string"),
+    (
+        "cluster { name: 5 }",
+        "x.conf:1:10: expected a string, got a number: put the value in quotes",
+    ),
     ("cluster { listen: x }", "x.conf:1:10: could not parse address string \"x\""),
     ("cluster { listen: \"h:x\" }", "x.conf:1:10: could not parse port \"x\""),
-    ("cluster {port: x}", "x.conf:1:9: interface conversion: interface {} is string, not int64"),
+    ("cluster {port: x}", "x.conf:1:9: expected a number, got a string"),
     ("cluster { nosuch: 1 }", "x.conf:1:10: unknown field \"nosuch\""),
     ("cluster {\n  nosuch: 1\n}", "x.conf:2:3: unknown field \"nosuch\""),
     (
         "cluster { routes: 5 }",
-        "x.conf:1:10: interface conversion: interface {} is int64, not []interface {}",
+        "x.conf:1:10: expected a list, got a number: enclose the values in [ ]",
     ),
     (
         "cluster { routes: \"nats://a:1\" }",
-        "x.conf:1:10: interface conversion: interface {} is string, not []interface {}",
+        "x.conf:1:10: expected a list, got a string: enclose the values in [ ]",
     ),
     (
         "cluster { routes: [\"nats://a:1\", \"nats://a:1\"] }",
@@ -449,7 +453,7 @@ const WRONG_VALUES: &[(&str, &str)] = &[
     ("cluster { routes: [\":::\"] }", "x.conf:1:20: error parsing route url [\":::\"]"),
     (
         "cluster { routes: [5 ] }",
-        "x.conf:1:19: interface conversion: interface {} is int64, not string",
+        "x.conf:1:19: expected a string, got a number: put the value in quotes",
     ),
     (
         "cluster { authorization { users: [{user: a}] } }",
@@ -468,20 +472,20 @@ const WRONG_VALUES: &[(&str, &str)] = &[
         "x.conf:1:26: error parsing authorization config, 'timeout' time: invalid duration \"x\"",
     ),
     ("cluster { authorization { nosuch: 1 } }", "x.conf:1:26: unknown field \"nosuch\""),
-    (
-        "cluster { pool_size: x }",
-        "x.conf:1:10: interface conversion: interface {} is string, not int64",
-    ),
+    ("cluster { pool_size: x }", "x.conf:1:10: expected a number, got a string"),
     ("cluster { pool_size: -2 }", ""),
-    ("cluster { accounts: 5}", "x.conf:1:10: error parsing accounts: unsupported type int64"),
+    (
+        "cluster { accounts: 5}",
+        "x.conf:1:10: error parsing accounts: expected a string or a list, got a number",
+    ),
     ("cluster { accounts: A}", ""),
     (
         "cluster { accounts: [A, 5 ]}",
-        "x.conf:1:24: error parsing accounts: unsupported type in array int64",
+        "x.conf:1:24: error parsing accounts: expected a string, got a number",
     ),
     (
         "cluster { compression: 5 }",
-        "x.conf:1:10: field \"compression\" should be a boolean or a structure, got int64",
+        "x.conf:1:10: field \"compression\" should be a boolean or a structure, got a number",
     ),
     ("cluster { compression: foo }", ""),
     ("cluster { compression: true }", ""),
@@ -493,11 +497,11 @@ const WRONG_VALUES: &[(&str, &str)] = &[
     ),
     (
         "cluster { compression { mode: s2_auto, rtt_thresholds: 10 } }",
-        "x.conf:1:39: interface conversion: interface {} is int64, not []interface {}",
+        "x.conf:1:39: expected a list, got a number: enclose the values in [ ]",
     ),
     (
         "cluster { compression { mode: s2_auto, rtt_thresholds: [10 ] } }",
-        "x.conf:1:56: interface conversion: interface {} is int64, not string",
+        "x.conf:1:56: expected a string, got a number: put the value in quotes",
     ),
     (
         "cluster { compression { mode: s2_auto, rtt_thresholds: [x] } }",
@@ -505,7 +509,7 @@ const WRONG_VALUES: &[(&str, &str)] = &[
     ),
     (
         "cluster { compression { mode: 5 } }",
-        "x.conf:1:24: interface conversion: interface {} is int64, not string",
+        "x.conf:1:24: expected a string, got a number: put the value in quotes",
     ),
     ("cluster { compression { nosuch: 5 } }", "x.conf:1:24: unknown field \"nosuch\""),
     (
@@ -520,10 +524,7 @@ const WRONG_VALUES: &[(&str, &str)] = &[
         "cluster { ping_interval: \"x\" }",
         "x.conf:1:10: error parsing ping_interval: time: invalid duration \"x\"",
     ),
-    (
-        "cluster { ping_max: x }",
-        "x.conf:1:10: interface conversion: interface {} is string, not int64",
-    ),
+    ("cluster { ping_max: x }", "x.conf:1:10: expected a number, got a string"),
     (
         "cluster { write_deadline: 5 }",
         "x.conf:1:10: invalid use of field \"write_deadline\": write_deadline should be converted to a duration",
@@ -539,7 +540,7 @@ const WRONG_VALUES: &[(&str, &str)] = &[
     ("cluster { permissions: 5 }", "Expected permissions to be a map/struct, got 5"),
     (
         "cluster { permissions { import: 5 } }",
-        "Expected subject permissions to be a subject, or array of subjects, got int64",
+        "Expected subject permissions to be a subject, or array of subjects, got a number",
     ),
     ("cluster { permissions { import: [\"a..b\"] } }", "subject \"a..b\" is not a valid subject"),
     (
@@ -551,26 +552,20 @@ const WRONG_VALUES: &[(&str, &str)] = &[
         "x.conf:1:24: Unknown field \"nosuch\" parsing permissions",
     ),
     ("cluster { permissions { publish: a , subscribe: b} }", ""),
-    (
-        "cluster { connect_retries: x }",
-        "x.conf:1:10: interface conversion: interface {} is string, not int64",
-    ),
+    ("cluster { connect_retries: x }", "x.conf:1:10: expected a number, got a string"),
     (
         "cluster { connect_backoff: x }",
-        "x.conf:1:10: interface conversion: interface {} is string, not bool",
+        "x.conf:1:10: expected a boolean, got a string: write true or false, without quotes",
     ),
     (
         "cluster { no_advertise: 5 }",
-        "x.conf:1:10: interface conversion: interface {} is int64, not bool",
+        "x.conf:1:10: expected a boolean, got a number: write true or false, without quotes",
     ),
     (
         "cluster { advertise: 5 }",
-        "x.conf:1:10: interface conversion: interface {} is int64, not string",
+        "x.conf:1:10: expected a string, got a number: put the value in quotes",
     ),
-    (
-        "cluster { tls: 5 }",
-        "x.conf:1:10: interface conversion: interface {} is int64, not map[string]interface {}",
-    ),
+    ("cluster { tls: 5 }", "x.conf:1:10: expected a block, got a number"),
     ("cluster { tls {} }", ""),
     ("cluster { tls { cert_file: a } }", "x.conf:1:10: missing 'key_file' in TLS configuration"),
     (
@@ -606,7 +601,10 @@ const WRONG_VALUES: &[(&str, &str)] = &[
         "x.conf:1:10: invalid use of field \"authorization\": setting \"permissions\" within cluster authorization block is deprecated\nx.conf:1:57: Unknown field \"nosuch\" parsing permissions",
     ),
     ("cluster { cluster_advertise: a }", ""),
-    ("cluster { host: 5 }", "x.conf:1:10: interface conversion: interface {} is int64, not string"),
+    (
+        "cluster { host: 5 }",
+        "x.conf:1:10: expected a string, got a number: put the value in quotes",
+    ),
     ("cluster { net: a}", ""),
     (
         "cluster { permissions { import: [5 ] } }",
@@ -614,7 +612,7 @@ const WRONG_VALUES: &[(&str, &str)] = &[
     ),
     (
         "cluster { permissions { import: {allow: 5} } }",
-        "x.conf:1:33: Expected subject permissions to be a subject, or array of subjects, got int64",
+        "x.conf:1:33: Expected subject permissions to be a subject, or array of subjects, got a number",
     ),
     (
         "cluster { permissions { import: {allow: [\"a..b\"]} } }",
@@ -665,11 +663,11 @@ const WRONG_VALUES: &[(&str, &str)] = &[
     ),
     (
         "cluster { tls { pinned_certs: [5 ] } }",
-        "x.conf:1:31: interface conversion: interface {} is int64, not string",
+        "x.conf:1:31: expected a string, got a number: put the value in quotes",
     ),
     (
         "cluster { tls { certs: 5 } }",
-        "x.conf:1:16: error parsing certificates config: unsupported type map[string]interface {}",
+        "x.conf:1:16: error parsing certificates config: expected a list, got a number",
     ),
     (
         "cluster { tls { certs: [{cert_file: a}] } }",
@@ -689,7 +687,7 @@ const WRONG_VALUES: &[(&str, &str)] = &[
     ),
     (
         "cluster { tls { certs: [{cert_file: 5}] } }",
-        "x.conf:1:25: error parsing certificates config: unsupported type int64",
+        "x.conf:1:25: error parsing certificates config: expected a string, got a number",
     ),
     ("cluster { tls { ca_file: nofile } }", "x.conf:1:10: open nofile: no such file or directory"),
     (
@@ -723,6 +721,6 @@ const WRONG_VALUES: &[(&str, &str)] = &[
     ),
     (
         "cluster { permissions { import: a, import: 5 } }",
-        "Expected subject permissions to be a subject, or array of subjects, got int64",
+        "Expected subject permissions to be a subject, or array of subjects, got a number",
     ),
 ];

@@ -70,7 +70,8 @@ fn named(text: &str, home: &Path) -> String {
 }
 
 fn started(flags: &str, file: Option<&str>, home: &Path) -> Options {
-    let (flags, path) = (named(flags, home), home.join("x.conf").display().to_string());
+    let flags = named(flags, home);
+    let path = home.join("x.conf").display().to_string();
     let mut args: Vec<_> = flags.split_whitespace().map(|word| word.trim_matches('"')).collect();
     if let Some(file) = file {
         std::fs::write(&path, named(file, home)).unwrap();

@@ -24,7 +24,7 @@ fn parses_gateway_block() {
 #[test]
 fn gateway_errors_have_positions() {
     for (text, error) in [
-        ("gateway: 1", "x.conf:1:0: Expected gateway to be a map, got int64"),
+        ("gateway: 1", "x.conf:1:0: Expected gateway to be a map, got a number"),
         ("gateway { name: \"a b\", port: 1 }", "x.conf:1:10: gateway name cannot contain spaces"),
         (
             "gateway { authorization { token: t } }",

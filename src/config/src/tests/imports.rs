@@ -24,7 +24,8 @@ fn resolves_authorized_stream_imports() {
         assert_eq!(diagnostics(&text), "", "{text}");
         let accounts = options(&text).unwrap().accounts;
         let streams = accounts.iter().flat_map(|account| &account.streams);
-        let found: Vec<_> = streams.map(|it| format!("{} {}", it.subject(), it.local())).collect();
+        let found: Vec<_> =
+            streams.map(|stream| format!("{} {}", stream.subject(), stream.local())).collect();
         assert_eq!(found.join(", "), expected, "{imports}");
     }
 }
@@ -75,8 +76,8 @@ fn import_errors_match_nats_server() {
             format!("{adding} \"a.*\": stream import already exists"),
         ),
         ("{stream: {account: E}}".into(), "2:18: Expect an account name and a subject".into()),
-        ("{stream: x}".into(), "2:18: Stream entry should be an account map, got string".into()),
-        ("3".into(), "2:17: Import Items should be a map with type entry, got int64".into()),
+        ("{stream: x}".into(), "2:18: Stream entry should be an account map, got a string".into()),
+        ("3".into(), "2:17: Import Items should be a map with type entry, got a number".into()),
         (format!("{all}, zz: 1}}"), "2:56: unknown field \"zz\"".into()),
     ] {
         assert_eq!(diagnostics(&importing(&imports)), format!("x.conf:{expected}"), "{imports}");
@@ -86,13 +87,13 @@ fn import_errors_match_nats_server() {
 #[test]
 fn export_errors_match_nats_server() {
     for (exports, expected) in [
-        ("{stream: a}", "15: Exports should be an array, got map[string]interface {}"),
-        ("[ 3 ]", "26: Export Items should be a map with type entry, got int64"),
+        ("{stream: a}", "15: Exports should be an array, got a block"),
+        ("[ 3 ]", "26: Export Items should be a map with type entry, got a number"),
         ("[ {stream: a, response: single} ]", "38: Detected response directive on non-service"),
         ("[ {stream: a, threshold: 1s} ]", "38: Detected response directive on non-service"),
         ("[ {stream: a, latency: x} ]", "38: Detected latency directive on non-service"),
         ("[ {stream: a, allow_trace: true} ]", "38: Detected allow_trace directive on non-service"),
-        ("[ {stream: 3} ]", "27: Expected stream name to be string, got int64"),
+        ("[ {stream: 3} ]", "27: Expected stream name to be string, got a number"),
         ("[ {stream: a, foo: 1} ]", "38: unknown field \"foo\""),
         ("[ {stream: a, accounts: [X]} ]", "0: \"X\" account not defined for stream export"),
         (
@@ -166,7 +167,7 @@ fn service_errors_match_nats_server() {
         ),
         (
             "service: a, threshold: 5",
-            "39: Expected response threshold to be a parseable time duration, got int64",
+            "39: Expected response threshold to be a parseable time duration, got a number",
         ),
         ("service: a, accounts: [X]", "0: \"X\" account not defined for service export"),
         ("stream: a, service: b", "38: Detected service \"b\" but already saw a stream"),

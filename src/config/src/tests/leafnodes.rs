@@ -81,7 +81,7 @@ fn only_remotes_with_the_location_of_the_system_remote_extend_jetstream() {
 fn remote_errors_have_positions() {
     let url = "url: \"nats-leaf://h\"";
     for (remotes, error) in [
-        ("{}".into(), "Expected remotes field to be an array, got map[string]interface {}".into()),
+        ("{}".into(), "Expected remotes field to be an array, got a block".into()),
         ("[x]".into(), "Expected remote leafnode entry to be a map/struct, got x".into()),
         (
             "[{ url: 7 }]".into(),

@@ -64,10 +64,7 @@ fn mapping_errors_match_nats_server() {
             "11: Error adding mapping for \"foo\" : duplicate entry for \"bar\"".into(),
         ),
         ("{ foo: 3 }", "11: Expected an entry for the mapping destination".into()),
-        (
-            ": 3",
-            "0: interface conversion: interface {} is int64, not map[string]interface {}".into(),
-        ),
+        (": 3", "0: expected a block, got a number".into()),
     ] {
         let output = diagnostics(&format!("mappings {text}"));
         assert_eq!(output, format!("x.conf:1:{expected}"), "{text}");

@@ -135,9 +135,9 @@ fn reports_all_warnings_then_all_errors() {
         [
             "x.conf:3:1: invalid use of field \"ping_interval\": ping_interval should be converted \
              to a duration",
-            "x.conf:1:0: interface conversion: interface {} is string, not int64",
+            "x.conf:1:0: expected a number, got a string",
             "x.conf:2:1: unknown field \"nosuch\"",
-            "x.conf:5:12: interface conversion: interface {} is int64, not string",
+            "x.conf:5:12: expected a string, got a number: put the value in quotes",
         ]
     );
 }
@@ -152,10 +152,7 @@ fn referenced_variable_is_not_an_unknown_field() {
 #[test]
 fn the_environment_is_parsed_as_a_value_is() {
     assert_eq!(options("port: $EV").unwrap().port, 12);
-    assert_eq!(
-        diagnostics("port: $TEXT"),
-        "x.conf:1:0: interface conversion: interface {} is string, not int64"
-    );
+    assert_eq!(diagnostics("port: $TEXT"), "x.conf:1:0: expected a number, got a string");
     assert_eq!(tree::json(&parse(b"m: $MAP").unwrap()), "{\"m\":{\"user\":12}}");
     assert_eq!(
         diagnostics("port: $CYCLE"),
@@ -278,7 +275,7 @@ fn reports_client_tls_errors() {
     for (inside, output) in [
         ("", "x.conf:1:0: missing 'cert_file' and 'key_file' in TLS configuration"),
         ("first: maybe", "x.conf:1:6: field \"first\"'s value \"maybe\" is invalid"),
-        ("first: 5", "x.conf:1:6: field \"first\" should be a boolean or a string, got int64"),
+        ("first: 5", "x.conf:1:6: field \"first\" should be a boolean or a string, got a number"),
         (
             "cipher_suites: []",
             "x.conf:1:6: error parsing tls config, 'cipher_suites' cannot be empty",

@@ -5,7 +5,8 @@ use super::*;
 const STORE: &str = "jetstream { store_dir: d }\n";
 
 fn mqtt(inside: &str, parent: &str) -> Result<MqttOptions, String> {
-    options(&format!("mqtt {{ port: 1, {inside} }}\n{STORE}{parent}")).map(|it| it.mqtt.unwrap())
+    options(&format!("mqtt {{ port: 1, {inside} }}\n{STORE}{parent}"))
+        .map(|options| options.mqtt.unwrap())
 }
 
 #[test]

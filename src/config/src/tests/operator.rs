@@ -12,7 +12,8 @@ fn key(kind: KeyPairType) -> KeyPair {
 }
 
 fn jwt(issuer: &KeyPair, subject: &KeyPair, nats: &Value) -> String {
-    let (iss, sub) = (issuer.public_key(), subject.public_key());
+    let iss = issuer.public_key();
+    let sub = subject.public_key();
     sign(issuer, &json!({"iss": iss, "sub": sub, "name": "N", "nats": nats}))
 }
 
@@ -123,7 +124,10 @@ fn options_conflicting_with_operator_mode_are_rejected() {
                 + &defaults(),
             "conflicting options for 'TrustedKeys' and 'TrustedOperators'",
         ),
-        ("operator: 5".into(), "text:1:0: error parsing operators: unsupported type int64"),
+        (
+            "operator: 5".into(),
+            "text:1:0: error parsing operators: expected a string or a list, got a number",
+        ),
         (defaults(), "text:3:2: resolver_preload has no effect without an operator"),
         (plain() + "default_sentinel: x", "text:2:1: default sentinel JWT not valid"),
         (plain() + "resolver_pinned_accounts: x", "text:2:1: pinned account key \"x\" is not a"),

@@ -242,28 +242,33 @@ pub(super) const SYNTAX_ERRORS: &[(&str, &str)] = &[
 pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
     ("nosuch: 5", "x.conf:1:0: unknown field \"nosuch\""),
     ("port: 1\n  nosuch: 5", "x.conf:2:3: unknown field \"nosuch\""),
-    ("port: \"x\"", "x.conf:1:0: interface conversion: interface {} is string, not int64"),
-    ("port: 1.5", "x.conf:1:0: interface conversion: interface {} is float64, not int64"),
+    ("port: \"x\"", "x.conf:1:0: expected a number, got a string"),
+    (
+        "authorization { password: 1234 }",
+        "x.conf:1:16: expected a string, got a number: put the value in quotes",
+    ),
+    (
+        "server_tags: [a, 5 ]",
+        "x.conf:1:17: expected a string, got a number: put the value in quotes",
+    ),
+    ("port: 1.5", "x.conf:1:0: expected a number, got a decimal number: use a whole number"),
     (
         "port: [1]",
         "Parse error on line 1: 'Expected an array value terminator \",\" or an array terminator \"]\", but got '\0' instead.'",
     ),
+    ("port: {a: 1}", "x.conf:1:0: expected a number, got a block"),
+    ("port: 2026-01-02T03:04:05Z", "x.conf:1:0: expected a number, got a date"),
     (
-        "port: {a: 1}",
-        "x.conf:1:0: interface conversion: interface {} is map[string]interface {}, not int64",
+        "debug: \"true\"",
+        "x.conf:1:0: expected a boolean, got a string: write true or false, without quotes",
     ),
-    (
-        "port: 2026-01-02T03:04:05Z",
-        "x.conf:1:0: interface conversion: interface {} is time.Time, not int64",
-    ),
-    ("debug: \"true\"", "x.conf:1:0: interface conversion: interface {} is string, not bool"),
-    ("server_name: true", "x.conf:1:0: interface conversion: interface {} is bool, not string"),
+    ("server_name: true", "x.conf:1:0: expected a string, got a boolean: put the value in quotes"),
     ("server_name: \"a b\"", "x.conf:1:0: server name cannot contain spaces"),
     ("listen: localhost", "x.conf:1:0: could not parse address string \"localhost\""),
     ("listen: \"h:x\"", "x.conf:1:0: could not parse port \"x\""),
     ("listen: \"a:b:c\"", "x.conf:1:0: could not parse address string \"a:b:c\""),
-    ("listen: true", "x.conf:1:0: expected port or host:port, got bool"),
-    ("listen: 1.5", "x.conf:1:0: expected port or host:port, got float64"),
+    ("listen: true", "x.conf:1:0: expected port or host:port, got a boolean"),
+    ("listen: 1.5", "x.conf:1:0: expected port or host:port, got a decimal number"),
     ("http: \"[::1]\"", "x.conf:1:0: could not parse address string \"[::1]\""),
     (
         "ping_interval: 2m",
@@ -280,7 +285,7 @@ pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
     ("ping_interval: x", "x.conf:1:0: error parsing ping_interval: time: invalid duration \"x\""),
     (
         "ping_interval: true",
-        "x.conf:1:0: invalid use of field \"ping_interval\": ping_interval should be converted to a duration\nx.conf:1:0: interface conversion: interface {} is bool, not int64",
+        "x.conf:1:0: invalid use of field \"ping_interval\": ping_interval should be converted to a duration\nx.conf:1:0: expected a number, got a boolean",
     ),
     (
         "write_deadline: 5",
@@ -293,7 +298,7 @@ pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
     ),
     (
         "lame_duck_duration: 60",
-        "x.conf:1:0: interface conversion: interface {} is int64, not string",
+        "x.conf:1:0: expected a string, got a number: put the value in quotes",
     ),
     (
         "lame_duck_duration: \"x\"",
@@ -307,15 +312,15 @@ pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
     ("Max_Payload: 3000000000", "x.conf:1:0: Max_Payload value is too big"),
     ("max_sub_tokens: 256", "x.conf:1:0: max_sub_tokens value is too big"),
     ("max_sub_tokens: 0", "x.conf:1:0: max_sub_tokens value can not be negative"),
-    ("server_tags: 5", "x.conf:1:0: error parsing tags: unsupported type int64"),
+    ("server_tags: 5", "x.conf:1:0: error parsing tags: expected a string or a list, got a number"),
     (
         "server_tags: [a, 5]",
         "Parse error on line 1: 'Expected an array value terminator \",\" or an array terminator \"]\", but got '\0' instead.'",
     ),
-    ("server_metadata: 5", "x.conf:1:0: error parsing metadata: unsupported type int64"),
+    ("server_metadata: 5", "x.conf:1:0: error parsing metadata: expected a block, got a number"),
     (
         "server_metadata {\n a: b\n c: 5\n}",
-        "x.conf:3:2: interface conversion: interface {} is int64, not string",
+        "x.conf:3:2: expected a string, got a number: put the value in quotes",
     ),
     ("authorization { user: a, token: b }", "x.conf:1:0: Cannot have a user/pass and token"),
     (
@@ -356,20 +361,17 @@ pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
         "authorization { timeout: true }",
         "x.conf:1:16: error parsing authorization config, 'timeout' wrong type",
     ),
-    ("include inc.conf", "inc.conf:2:1: interface conversion: interface {} is string, not int64"),
+    ("include inc.conf", "inc.conf:2:1: expected a number, got a string"),
     ("# nothing", "x.conf: config has no values or is empty"),
-    (
-        "ping_max: 1\nPING_MAX: \"x\"",
-        "x.conf:2:1: interface conversion: interface {} is string, not int64",
-    ),
-    ("x: y\nport: $x", "x.conf:2:1: interface conversion: interface {} is string, not int64"),
+    ("ping_max: 1\nPING_MAX: \"x\"", "x.conf:2:1: expected a number, got a string"),
+    ("x: y\nport: $x", "x.conf:2:1: expected a number, got a string"),
     ("port: 5ebb", "x.conf: config has no values or is empty"),
     (
         "{\"port\": 1, \"debug\": \"true\"}",
-        "x.conf:1:13: interface conversion: interface {} is string, not bool",
+        "x.conf:1:13: expected a boolean, got a string: write true or false, without quotes",
     ),
     (
         "a: 1\nport: x\nping_interval: 5\n",
-        "x.conf:3:1: invalid use of field \"ping_interval\": ping_interval should be converted to a duration\nx.conf:1:0: unknown field \"a\"\nx.conf:2:1: interface conversion: interface {} is string, not int64",
+        "x.conf:3:1: invalid use of field \"ping_interval\": ping_interval should be converted to a duration\nx.conf:1:0: unknown field \"a\"\nx.conf:2:1: expected a number, got a string",
     ),
 ];

@@ -83,7 +83,7 @@ fn permission_errors_have_positions() {
     let expected = "Expected subject permissions to be a subject, or array of subjects, got";
     for (permissions, position, text) in [
         ("5", 34, "Expected permissions to be a map/struct, got 5".to_owned()),
-        ("{ publish: 5 }", 49, format!("{expected} int64")),
+        ("{ publish: 5 }", 49, format!("{expected} a number")),
         ("{ publish: \"a b\" }", 49, "subject \"a b\" is not a valid subject".to_owned()),
         ("{ subscribe: \"a b c\" }", 49, "subject \"a b c\" is not a valid subject".to_owned()),
         ("{ subscribe: \"a x.\" }", 49, "queue \"x.\" is not a valid queue".to_owned()),
@@ -103,11 +103,7 @@ fn permission_errors_have_positions() {
             67,
             "error parsing expires: time: invalid duration \"x\"".to_owned(),
         ),
-        (
-            "{ allow_responses: {max: x} }",
-            67,
-            "interface conversion: interface {} is string, not int64".to_owned(),
-        ),
+        ("{ allow_responses: {max: x} }", 67, "expected a number, got a string".to_owned()),
         (
             "{ allow_responses: {foo: 1} }",
             67,
@@ -151,15 +147,15 @@ fn connection_types_are_named_in_any_case() {
 
 #[test]
 fn nkey_and_connection_type_errors_match_nats_server() {
-    let types = "error parsing allowed connection types: unsupported type";
+    let types = "error parsing allowed connection types: expected a string";
     for (user, position, text) in [
         ("nkey: UA", 25, "Not a valid public nkey for a user".to_owned()),
         (&format!("nkey: {KEY}, user: x"), 89, NOT_BOTH.to_owned()),
         (&format!("user: x, nkey: {KEY}"), 34, NOT_BOTH.to_owned()),
         (&format!("nkey: {KEY}, pass: x"), 89, NOT_BOTH.to_owned()),
         ("nkey: \"\"", 25, "User entry requires a user".to_owned()),
-        ("user: a, clients: 5", 34, format!("{types} int64")),
-        ("user: a, clients: [5 ]", 44, format!("{types} in array int64")),
+        ("user: a, clients: 5", 34, format!("{types} or a list, got a number")),
+        ("user: a, clients: [5 ]", 44, format!("{types}, got a number")),
         ("user: a, clients: [B, a, STANDARD]", 34, INVALID_TYPES.to_owned()),
     ] {
         let config = format!("authorization {{ users: [{{{user} }}] }}");

@@ -170,10 +170,12 @@ fn moved_server_is_not_reported_missing_at_its_old_address() {
 fn inject_faults(world: &mut World, steps: usize) {
     let nodes = world.nodes.len();
     for _ in 0..steps {
-        let (one, other) = (world.rng.usize(..nodes), world.rng.usize(..nodes));
+        let one = world.rng.usize(..nodes);
+        let other = world.rng.usize(..nodes);
         match world.rng.u8(..8) {
             0 | 1 => {
-                let (silently, announces) = (world.rng.bool(), world.rng.bool());
+                let silently = world.rng.bool();
+                let announces = world.rng.bool();
                 if announces {
                     world.announce_shutdown(one);
                 }
@@ -266,7 +268,8 @@ fn large_partition_heals_without_a_dial_storm() {
         start_all(&mut world);
         world.run_until_converged(60 * SECOND);
         world.run(10 * SECOND);
-        let (dials, gossip) = (world.dials, world.gossip);
+        let dials = world.dials;
+        let gossip = world.gossip;
         let pairs = (0..nodes / 2).flat_map(|a| (nodes / 2..nodes).map(move |b| (a, b)));
         for (a, b) in pairs.clone() {
             world.set_partitioned(a, b, true);
@@ -275,7 +278,8 @@ fn large_partition_heals_without_a_dial_storm() {
         pairs.for_each(|(a, b)| world.set_partitioned(a, b, false));
         world.run_until_converged(60 * SECOND);
         let square = nodes * nodes;
-        let (dials, gossip) = (world.dials - dials, world.gossip - gossip);
+        let dials = world.dials - dials;
+        let gossip = world.gossip - gossip;
         assert!(dials <= 4 * square, "{nodes}: {dials} dials");
         assert!(gossip <= 4 * square, "{nodes}: {gossip} INFOs");
     }

@@ -145,7 +145,8 @@ impl Harness {
     }
 
     pub(super) fn wait(&mut self, span: Duration) -> Vec<Action> {
-        let (mut out, end) = (Vec::new(), self.now + span);
+        let mut out = Vec::new();
+        let end = self.now + span;
         while let Some(at) = self.mesh.deadline().filter(|at| *at <= end) {
             self.now = at.max(self.now);
             self.mesh.expire(self.now, &mut out);

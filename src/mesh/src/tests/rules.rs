@@ -47,12 +47,11 @@ fn acceptor_sends_info_first_and_registers_the_requested_index() {
     let out = harness.info(conn, &RouteInfo { route_pool_idx: 2, ..info("NX") });
     assert_eq!(summaries(&out), ["joined NX", "register Pool(2)"]);
     let found = registration(&out);
-    assert!(!found.solicited && !found.ringmesh && found.headers && found.lane.names_accounts());
+    assert!(!found.solicited && !found.ringmesh && found.headers);
     assert_eq!((found.pool_size, found.url.as_str()), (3, "nats-route://10.0.0.1:6222/"));
     let conn = harness.connected(1);
     let out = harness.info(conn, &RouteInfo { route_account: "$SYS".to_owned(), ..info("NX") });
     assert_eq!(summaries(&out), ["register Account(\"$SYS\")"]);
-    assert!(!registration(&out).lane.names_accounts());
 }
 
 #[test]
@@ -164,7 +163,8 @@ fn solicitor_takes_lowest_free_index_and_probes_for_the_next() {
     let dialed = harness.dialed(&out);
     assert!(dialed.iter().all(|(_, out)| summaries(out) == ["CONNECT"]));
     let announced = RouteInfo { compression: Some("accept".to_owned()), ..info("NX") };
-    let (conn, system) = (dialed[0].0, dialed[1].0);
+    let conn = dialed[0].0;
+    let system = dialed[1].0;
     let out = harness.info(conn, &announced);
     assert_eq!(summaries(&out), ["INFO NM off", "joined NX", "register Pool(0)", "PING"]);
     assert!(registration(&out).solicited && registration(&out).configured);
@@ -515,7 +515,8 @@ fn stale_shutdown_event_is_ignored() {
 /// Counts the dials in ten minutes to a peer that accepts each connection and then rejects it, with
 /// or without `-ERR`.
 fn count_rejected_dials(mut harness: Harness, mut out: Vec<Action>, silently: bool) -> usize {
-    let (mut dials, end) = (0, harness.now + Duration::from_secs(600));
+    let mut dials = 0;
+    let end = harness.now + Duration::from_secs(600);
     while harness.now < end {
         // Ignore dials to other peers.
         out.retain(|action| !matches!(action, Action::Dial { address, .. } if address.ip() != peer(2).ip()));
@@ -601,7 +602,8 @@ fn hostname_is_resolved_until_stable_and_every_address_is_dialled() {
         }
     }
     assert_eq!(lookups, 5, "the second response, then three identical ones");
-    let (one, other) = (address(1), address(2));
+    let one = address(1);
+    let other = address(2);
     assert_eq!(dialled, [one, one, other, other], "but not this server itself");
 }
 
@@ -689,7 +691,8 @@ fn gateways_are_gossiped() {
     let mut harness = Harness::new(options());
     let conn = harness.joined(1, &info("NX"));
     let urls = vec!["10.0.0.9:7222".to_owned()];
-    let (gateway, gateway_urls) = ("B".to_owned(), urls.clone());
+    let gateway = "B".to_owned();
+    let gateway_urls = urls.clone();
     let announced = RouteInfo { gateway, gateway_urls, gateway_cmd: 1, ..info("GWNX") };
     assert_eq!(summaries(&harness.info(conn, &announced)), ["gateway B at [\"10.0.0.9:7222\"]"]);
     let known: RemoteGateways = [("B".to_owned(), urls)].into();

@@ -207,7 +207,8 @@ impl World {
     pub(super) fn defects(&self) -> Option<String> {
         let mut lanes: BTreeMap<(usize, usize, Lane), usize> = BTreeMap::new();
         for (end, socket) in &self.conns {
-            let (a, b) = (end.node, socket.peer.node);
+            let a = end.node;
+            let b = socket.peer.node;
             let Some(registration) = &socket.registration else {
                 return Some(format!("{a} to {b}: one in the middle of its handshake"));
             };
@@ -235,7 +236,8 @@ impl World {
     }
 
     fn expected_lanes(&self, one: usize, other: usize) -> Vec<Lane> {
-        let (one, other) = (&self.nodes[one].options, &self.nodes[other].options);
+        let one = &self.nodes[one].options;
+        let other = &self.nodes[other].options;
         match (one.pool_size, other.pool_size) {
             (Some(a), Some(b)) => {
                 let accounts = one.accounts.intersection(&other.accounts);
@@ -318,13 +320,15 @@ impl World {
             let delay = if is_partitioned { Duration::from_secs(1) } else { self.latency() };
             return self.after(delay, SimEvent::DialEnds { from, epoch, dial, reached: None });
         }
-        let (here, there) = (self.end(node), self.end(from));
+        let here = self.end(node);
+        let there = self.end(from);
         self.conns.insert(here, Socket::new(there, self.now));
         // The solicitor does not read until its dial completes.
         self.conns.insert(there, Socket { is_paused: true, ..Socket::new(here, self.now) });
         let delay = self.latency();
         self.after(delay, SimEvent::DialEnds { from, epoch, dial, reached: Some(there) });
-        let (conn, rid) = (here.conn, self.last_id);
+        let conn = here.conn;
+        let rid = self.last_id;
         self.handle(node, RouteEvent::Accepted { conn, rid, peer: ephemeral(from) });
     }
 
@@ -340,7 +344,8 @@ impl World {
             Some(socket) => {
                 socket.is_paused = false;
                 let peer = address(socket.peer.node);
-                let (conn, rid) = (end.conn, self.last_id);
+                let conn = end.conn;
+                let rid = self.last_id;
                 self.handle(from, RouteEvent::Dialed { dial, conn, rid, peer });
                 self.parse(end);
             }
@@ -456,7 +461,8 @@ impl World {
                     assert!(mode.compresses());
                     let socket = self.conns.get_mut(&End { node, epoch, conn }).unwrap();
                     assert!(!socket.reads_s2);
-                    (socket.reads_s2, socket.writes_s2) = (true, true);
+                    socket.reads_s2 = true;
+                    socket.writes_s2 = true;
                 }
                 Action::Register { conn, registration } => {
                     let end = End { node, epoch, conn };

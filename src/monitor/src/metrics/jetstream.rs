@@ -13,19 +13,20 @@ use super::{Text, escape, float};
 use crate::Source;
 use crate::inventory::Inventory;
 
-/// The streams of a server that get series of their own.
+/// Maximum streams of a server that get series of their own.
 const STREAMS_MAX: usize = 1000;
 
 /// Selects the oldest streams, so that consecutive scrapes have the same series.
 pub(crate) async fn collect(source: &dyn Source) -> Inventory {
-    Inventory::collect(source, STREAMS_MAX, |it| it.group).await
+    Inventory::collect(source, STREAMS_MAX, |stream| stream.group).await
 }
 
 impl Inventory {
     pub(super) fn write(&self, text: &mut Text, server_id: &str, server_name: &str) {
         let labels = self.server_labels(server_id, server_name);
         let disabled = [(labels.clone(), self.totals.is_none())];
-        let row: Row<bool> = ("jetstream_disabled", |it| Some(f64::from(u8::from(*it))));
+        let row: Row<bool> =
+            ("jetstream_disabled", |is_disabled| Some(f64::from(u8::from(*is_disabled))));
         write_rows(text, "jetstream_server", &[row], &disabled);
         let Some(totals) = &self.totals else { return };
         write_rows(text, "jetstream_server", &SERVER_ROWS, &[(labels.clone(), totals)]);
@@ -37,14 +38,15 @@ impl Inventory {
     }
 
     fn server_labels(&self, server_id: &str, server_name: &str) -> String {
-        let meta = self.totals.as_ref().map(|it| &it.meta_cluster).filter(|it| !it.is_null());
-        let field = |key: &str| meta.and_then(|it| it[key].as_str()).unwrap_or_default();
+        let meta =
+            self.totals.as_ref().map(|totals| &totals.meta_cluster).filter(|meta| !meta.is_null());
+        let field = |key: &str| meta.and_then(|meta| meta[key].as_str()).unwrap_or_default();
         let leads = meta.is_none() || field("leader") == server_name;
         let labels = [
             ("server_id", server_id),
             ("server_name", server_name),
             ("cluster", field("name")),
-            ("domain", self.totals.as_ref().map_or("", |it| it.domain.as_str())),
+            ("domain", self.totals.as_ref().map_or("", |totals| totals.domain.as_str())),
             ("meta_leader", field("leader")),
             ("is_meta_leader", boolean(leads)),
         ];
@@ -54,7 +56,7 @@ impl Inventory {
     fn write_accounts(&self, text: &mut Text, server: &str, totals: &JetStreamReport) {
         let describe = |(name, max_memory, max_storage): &(String, i64, i64)| {
             let (memory, storage) =
-                totals.details.get(name).map_or((0, 0), |it| (it.memory, it.storage));
+                totals.details.get(name).map_or((0, 0), |usage| (usage.memory, usage.storage));
             // The exporter shows an unlimited -1 as `u64::MAX`.
             let values = [max_memory.cast_unsigned(), max_storage.cast_unsigned(), memory, storage];
             (account_labels(server, name), values)
@@ -64,8 +66,11 @@ impl Inventory {
     }
 
     fn write_streams(&self, text: &mut Text, server: &str, server_name: &str) {
-        let (mut streams, mut leaders, mut consumers) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut sources, mut mirrors) = (Vec::new(), Vec::new());
+        let mut streams = Vec::new();
+        let mut leaders = Vec::new();
+        let mut consumers = Vec::new();
+        let mut sources = Vec::new();
+        let mut mirrors = Vec::new();
         for stream in &self.streams {
             let labels = stream_labels(server, stream, server_name);
             streams.push((labels.clone(), stream));
@@ -91,8 +96,9 @@ impl Inventory {
         let name = "ringmesh_stream_replica_lag";
         text.describe(name, "Committed log entries that a follower lacks.", "gauge");
         for stream in &self.streams {
-            for follower in stream.led.iter().flat_map(|it| &it.followers) {
-                let (account, stream) = (stream.account.as_str(), stream.name.as_str());
+            for follower in stream.led.iter().flat_map(|led| &led.followers) {
+                let account = stream.account.as_str();
+                let stream = stream.name.as_str();
                 let labels =
                     [("account", account), ("stream_name", stream), ("replica", &follower.name)];
                 text.sample(name, &labels, &follower.lag);
@@ -117,10 +123,10 @@ impl Inventory {
             ("jetstream_lost_messages", "Messages lost to corruption.", lost_messages),
             ("jetstream_replica_lag_max", "The highest lag of a follower, in entries.", lag_max),
         ];
-        // Shards measure this only while they write.
+        // Free space is measured here, because shards measure it only while they write.
         let mut directories = Path::new(&totals.store_dir).ancestors();
-        if let Some(disk) = directories.find_map(|it| rustix::fs::statvfs(it).ok()) {
-            let [free, size] = [disk.f_bavail, disk.f_blocks].map(|it| it * disk.f_frsize);
+        if let Some(disk) = directories.find_map(|path| rustix::fs::statvfs(path).ok()) {
+            let [free, size] = [disk.f_bavail, disk.f_blocks].map(|blocks| blocks * disk.f_frsize);
             rows.push(("store_free_bytes", "Free space on the store's volume.", free));
             rows.push(("store_size_bytes", "The size of the store's volume.", size));
         }
@@ -132,14 +138,14 @@ impl Inventory {
     }
 
     fn write_omitted(&self, text: &mut Text, server_name: &str, totals: &JetStreamReport) {
-        let led = || self.streams.iter().filter_map(|it| Some(&it.led.as_ref()?.children));
+        let led = || self.streams.iter().filter_map(|stream| Some(&stream.led.as_ref()?.children));
         let name = "ringmesh_jetstream_metrics_omitted";
         text.describe(name, "Objects whose series are omitted to bound cardinality.", "gauge");
         for (kind, all, exported) in [
             ("account", totals.accounts, self.server.accounts.len()),
             ("stream", totals.streams, self.streams.len()),
-            ("consumer", self.children[0], led().map(|it| it.consumers.len()).sum()),
-            ("source", self.children[1], led().map(|it| it.sources.len()).sum()),
+            ("consumer", self.children[0], led().map(|children| children.consumers.len()).sum()),
+            ("source", self.children[1], led().map(|children| children.sources.len()).sum()),
         ] {
             let labels = [("server_name", server_name), ("kind", kind)];
             text.sample(name, &labels, &all.saturating_sub(exported as u64));
@@ -238,62 +244,66 @@ fn limit(value: i64) -> f64 {
 }
 
 const SERVER_ROWS: [Row<JetStreamReport>; 6] = [
-    ("total_streams", |it| Some(float(it.streams))),
-    ("total_consumers", |it| Some(float(it.consumers))),
-    ("total_messages", |it| Some(float(it.messages))),
-    ("total_message_bytes", |it| Some(float(it.bytes))),
-    ("max_memory", |it| Some(float(it.max_memory))),
-    ("max_storage", |it| Some(float(it.max_storage))),
+    ("total_streams", |totals| Some(float(totals.streams))),
+    ("total_consumers", |totals| Some(float(totals.consumers))),
+    ("total_messages", |totals| Some(float(totals.messages))),
+    ("total_message_bytes", |totals| Some(float(totals.bytes))),
+    ("max_memory", |totals| Some(float(totals.max_memory))),
+    ("max_storage", |totals| Some(float(totals.max_storage))),
 ];
 
 const ACCOUNT_ROWS: [Row<[u64; 4]>; 4] = [
-    ("max_memory", |it| Some(float(it[0]))),
-    ("max_storage", |it| Some(float(it[1]))),
-    ("memory_used", |it| Some(float(it[2]))),
-    ("storage_used", |it| Some(float(it[3]))),
+    ("max_memory", |values| Some(float(values[0]))),
+    ("max_storage", |values| Some(float(values[1]))),
+    ("memory_used", |values| Some(float(values[2]))),
+    ("storage_used", |values| Some(float(values[3]))),
 ];
 
 const STREAM_ROWS: [Row<StreamMetrics>; 5] = [
-    ("total_messages", |it| Some(float(it.messages))),
-    ("total_bytes", |it| Some(float(it.bytes))),
-    ("first_seq", |it| Some(float(it.first_seq))),
-    ("last_seq", |it| Some(float(it.last_seq))),
-    ("consumer_count", |it| Some(float(it.consumer_count))),
+    ("total_messages", |stream| Some(float(stream.messages))),
+    ("total_bytes", |stream| Some(float(stream.bytes))),
+    ("first_seq", |stream| Some(float(stream.first_seq))),
+    ("last_seq", |stream| Some(float(stream.last_seq))),
+    ("consumer_count", |stream| Some(float(stream.consumer_count))),
 ];
 
 const LEADER_ROWS: [Row<LeaderMetrics>; 3] = [
-    ("subject_count", |it| Some(float(it.subjects))),
-    ("limit_messages", |it| Some(limit(it.max_messages))),
-    ("limit_bytes", |it| Some(limit(it.max_bytes))),
+    ("subject_count", |leader| Some(float(leader.subjects))),
+    ("limit_messages", |leader| Some(limit(leader.max_messages))),
+    ("limit_bytes", |leader| Some(limit(leader.max_bytes))),
 ];
 
 const SOURCE_ROWS: [Row<SourceMetrics>; 2] = [
-    ("lag", |it| Some(float(it.lag))),
-    ("active_duration_ns", |it| Some(it.silence.map_or(-1.0, |it| it.as_secs_f64() * 1e9).round())),
+    ("lag", |source| Some(float(source.lag))),
+    ("active_duration_ns", |source| {
+        Some(source.silence.map_or(-1.0, |silence| silence.as_secs_f64() * 1e9).round())
+    }),
 ];
 
 const CONSUMER_ROWS: [Row<ConsumerMetrics>; 10] = [
-    ("delivered_consumer_seq", |it| Some(float(it.delivered.consumer_seq))),
-    ("delivered_stream_seq", |it| Some(float(it.delivered.stream_seq))),
-    ("ack_floor_consumer_seq", |it| Some(float(it.ack_floor.consumer_seq))),
-    ("ack_floor_stream_seq", |it| Some(float(it.ack_floor.stream_seq))),
-    ("last_delivery_seconds", |it| Some(it.delivered.age?.as_secs_f64())),
-    ("last_ack_seconds", |it| Some(it.ack_floor.age?.as_secs_f64())),
-    ("num_ack_pending", |it| Some(float(it.ack_pending))),
-    ("num_redelivered", |it| Some(float(it.redelivered))),
-    ("num_waiting", |it| Some(float(it.waiting))),
-    ("num_pending", |it| Some(float(it.pending))),
+    ("delivered_consumer_seq", |consumer| Some(float(consumer.delivered.consumer_seq))),
+    ("delivered_stream_seq", |consumer| Some(float(consumer.delivered.stream_seq))),
+    ("ack_floor_consumer_seq", |consumer| Some(float(consumer.ack_floor.consumer_seq))),
+    ("ack_floor_stream_seq", |consumer| Some(float(consumer.ack_floor.stream_seq))),
+    ("last_delivery_seconds", |consumer| Some(consumer.delivered.age?.as_secs_f64())),
+    ("last_ack_seconds", |consumer| Some(consumer.ack_floor.age?.as_secs_f64())),
+    ("num_ack_pending", |consumer| Some(float(consumer.ack_pending))),
+    ("num_redelivered", |consumer| Some(float(consumer.redelivered))),
+    ("num_waiting", |consumer| Some(float(consumer.waiting))),
+    ("num_pending", |consumer| Some(float(consumer.pending))),
 ];
 
 /// The name, type, help text and value of a store's metric.
 type StoreRow = (&'static str, &'static str, &'static str, fn(&StoreMetrics) -> f64);
 
 const STORE_ROWS: [StoreRow; 3] = [
-    ("ringmesh_store_wal_bytes", "gauge", "The size of the WAL's files.", |it| float(it.wal_bytes)),
-    ("ringmesh_store_fsync_pending_seconds", "gauge", "Age of the oldest WAL write.", |it| {
-        it.fsync_pending.as_secs_f64()
+    ("ringmesh_store_wal_bytes", "gauge", "The size of the WAL's files.", |store| {
+        float(store.wal_bytes)
     }),
-    ("ringmesh_store_blocking_reads_total", "counter", "Reads that stalled the shard.", |it| {
-        float(it.blocking_reads)
+    ("ringmesh_store_fsync_pending_seconds", "gauge", "Age of the oldest WAL write.", |store| {
+        store.fsync_pending.as_secs_f64()
+    }),
+    ("ringmesh_store_blocking_reads_total", "counter", "Reads that stalled the shard.", |store| {
+        float(store.blocking_reads)
     }),
 ];

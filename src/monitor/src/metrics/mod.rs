@@ -110,8 +110,8 @@ impl Scrape<'_> {
         text.sample(name, &[("server_id", self.server_id)], value);
     }
 
-    /// The exporter sums over open connections. These counters include closed ones, so they are
-    /// monotonic.
+    /// Writes the connection metrics. The exporter sums over open connections. These counters
+    /// include closed ones, so they are monotonic.
     fn connz(&self, text: &mut Text) {
         let sum = |of: fn(&ShardReport) -> u64| self.reports.iter().map(of).sum::<u64>();
         let open = sum(|report| report.connections_open);

@@ -95,7 +95,8 @@ fn slice<T: Clone>(list: &[T], slots: Option<Slots>) -> Vec<T> {
     let Some(Slots { from, to }) = slots else {
         return Vec::new();
     };
-    let (from, to) = (from as usize, to as usize);
+    let from = from as usize;
+    let to = to as usize;
     list.iter().skip(from).take(to - from).cloned().collect()
 }
 
@@ -399,7 +400,8 @@ fn responses_match_nats_server() {
         assert_eq!(ours.get(question), get(peer.monitor, question), "{question}");
     }
     for question in STRUCTURAL_REQUESTS {
-        let (our, their) = (ours.get(question), get(peer.monitor, question));
+        let our = ours.get(question);
+        let their = get(peer.monitor, question);
         assert_eq!(our.status, their.status, "{question}");
         assert_eq!(shape(&our.body), shape(&their.body), "{question}");
         let headers = |reply: Reply| reply.headers.into_keys().collect::<Vec<_>>();
@@ -484,7 +486,8 @@ impl NatsServer {
             let url = ports[kind][0].as_str().unwrap().strip_prefix(scheme).unwrap();
             url.parse::<SocketAddr>().unwrap()
         };
-        let (nats, monitor) = (url("nats", "nats://"), url("monitoring", "http://"));
+        let nats = url("nats", "nats://");
+        let monitor = url("monitoring", "http://");
         let client = client(nats, "SUB foo.* q 1\r\nUNSUB 1 7\r\n");
         drop(client_that_leaves(nats));
         let peer = Self { process, monitor, _directory: directory, _client: client };
@@ -580,8 +583,10 @@ fn two_shards() -> FakeServer {
         connections.iter_mut().zip([(0, 5, 40), (1, 0, 60), (2, 9, 30), (3, 1, 50)])
     {
         connection.subscriptions = subs;
-        (connection.out_msgs, connection.in_bytes) = (msgs, msgs * 10);
-        (connection.in_msgs, connection.pending_bytes) = (10 - msgs, u64::from(subs) * 7);
+        connection.out_msgs = msgs;
+        connection.in_bytes = msgs * 10;
+        connection.in_msgs = 10 - msgs;
+        connection.pending_bytes = u64::from(subs) * 7;
         connection.last_activity = at(last);
         connection.rtt = Duration::from_micros(500 - msgs);
         connection.authorized_user = if connection.cid % 2 == 0 { "bo" } else { "al" }.into();

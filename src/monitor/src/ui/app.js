@@ -74,7 +74,7 @@ async function updateTotals() {
 
 async function updateLatency() {
   const latencyz = await get("latencyz?buckets=1");
-  const stages = new Map(latencyz.stages.map((it) => [it.stage, it.buckets ?? []]));
+  const stages = new Map(latencyz.stages.map((stage) => [stage.stage, stage.buckets ?? []]));
   const quantiles = (name, which) => {
     const now = stages.get(name) ?? [];
     return quantilesBetween(last.stages.get(name) ?? now, now, which);
@@ -107,22 +107,22 @@ async function updateConnections() {
   let total = 0;
   for (const sort of ["msgs_from", "msgs_to", "pending"]) {
     const connz = await get(`connz?auth=1&limit=${4 * ROWS_MAX}&sort=${sort}`);
-    connz.connections.forEach((it) => found.set(it.cid, { ...it, now: connz.now }));
+    connz.connections.forEach((connection) => found.set(connection.cid, { ...connection, now: connz.now }));
     total = connz.total;
     if (connz.connections.length === total) break;
   }
-  const all = [...found.values()].map((it) => {
-    const [sent, received] = ["in_msgs", "out_msgs"].map((field) => rate(last.connections.get(it.cid), it, field));
-    return { ...it, sent, received, nanos: parseDuration(it.rtt) };
+  const all = [...found.values()].map((connection) => {
+    const [sent, received] = ["in_msgs", "out_msgs"].map((field) => rate(last.connections.get(connection.cid), connection, field));
+    return { ...connection, sent, received, nanos: parseDuration(connection.rtt) };
   });
   last.connections = found;
   const top = (order) => all.sort(order).slice(0, ROWS_MAX);
-  const busiest = top((a, b) => b.sent + b.received - a.sent - a.received || a.cid - b.cid).map((it) => [
-    describe(it), it.account ?? "$G", count(it.sent ?? NaN), count(it.received ?? NaN), count(it.subscriptions),
+  const busiest = top((a, b) => b.sent + b.received - a.sent - a.received || a.cid - b.cid).map((connection) => [
+    describe(connection), connection.account ?? "$G", count(connection.sent ?? NaN), count(connection.received ?? NaN), count(connection.subscriptions),
   ]);
   showTable("busiest", ["client", "account", ">published/s", ">received/s", ">subscriptions"], busiest, "No connections.");
-  const slowest = top((a, b) => b.pending_bytes - a.pending_bytes || (b.nanos || 0) - (a.nanos || 0)).map((it) => [
-    describe(it), it.account ?? "$G", [bytes(it.pending_bytes), it.pending_bytes >= 1 << 20 ? "bad" : ""], duration(it.nanos),
+  const slowest = top((a, b) => b.pending_bytes - a.pending_bytes || (b.nanos || 0) - (a.nanos || 0)).map((connection) => [
+    describe(connection), connection.account ?? "$G", [bytes(connection.pending_bytes), connection.pending_bytes >= 1 << 20 ? "bad" : ""], duration(connection.nanos),
   ]);
   showTable("slowest", ["client", "account", ">pending", ">round trip"], slowest, "No connections.");
   return Math.max(2, total / 500);
@@ -130,14 +130,14 @@ async function updateConnections() {
 
 async function updateIncidents() {
   const { incidents } = await get("slowz");
-  const rows = incidents.map((it) => [
-    new Date(it.time).toLocaleTimeString([], { hourCycle: "h23" }),
-    it.type === "stall" ? "stall" : ["closed", "bad"],
-    describe(it),
-    it.account ?? "",
-    it.cause,
-    it.subjects.map((subject) => subject.subject).join(", "),
-    bytes(it.pending_bytes),
+  const rows = incidents.map((incident) => [
+    new Date(incident.time).toLocaleTimeString([], { hourCycle: "h23" }),
+    incident.type === "stall" ? "stall" : ["closed", "bad"],
+    describe(incident),
+    incident.account ?? "",
+    incident.cause,
+    incident.subjects.map((subject) => subject.subject).join(", "),
+    bytes(incident.pending_bytes),
   ]);
   const headings = ["time", "event", "client", "account", "bottleneck", "subjects", ">pending"];
   showTable("incidents", headings, rows, "None since the server started.");
@@ -145,7 +145,7 @@ async function updateIncidents() {
 
 function replicaState({ leader, replicas, behind }) {
   if (!leader) return ["no leader", "bad"];
-  const problems = behind.map((it) => `${it.name} ${it.offline ? "offline" : `lags ${count(it.lag)}`}`);
+  const problems = behind.map((replica) => `${replica.name} ${replica.offline ? "offline" : `lags ${count(replica.lag)}`}`);
   return [[`R${replicas}, leader ${leader}`, ...problems].join(", "), behind.length ? "bad" : "good"];
 }
 
@@ -157,7 +157,7 @@ function streamRows(stream) {
   const more = stream.is_leader ? `${count(hidden)} more` : `${count(hidden)} on ${stream.leader || "its leader"}`;
   return [
     [name, count(stream.messages), bytes(stream.bytes), "", "", replicaState(stream)],
-    ...stream.consumers.map((it) => nested(it.name, count(it.lag), count(it.unacked))),
+    ...stream.consumers.map((consumer) => nested(consumer.name, count(consumer.lag), count(consumer.unacked))),
     ...(hidden > 0 ? [nested(more)] : []),
   ];
 }

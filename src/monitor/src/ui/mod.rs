@@ -46,23 +46,23 @@ impl Asset {
 
 /// `/ui/streams`: the rows that the page shows. Unlike `/jsz`, its size does not depend on tenants.
 pub(super) async fn streams(source: &dyn Source) -> HttpReply {
-    let inventory = Inventory::collect(source, STREAMS_MAX, |it| Reverse(it.bytes)).await;
+    let inventory = Inventory::collect(source, STREAMS_MAX, |stream| Reverse(stream.bytes)).await;
     let totals = inventory.totals.as_ref();
     HttpReply::json(&json!({
-        "totals": totals.map(|it| json!({ "streams": it.streams, "consumers": it.consumers })),
+        "totals": totals.map(|totals| json!({ "streams": totals.streams, "consumers": totals.consumers })),
         "streams": inventory.streams.iter().map(stream_row).collect::<Value>(),
     }))
 }
 
 fn stream_row(stream: &StreamMetrics) -> Value {
     let led = stream.led.as_ref();
-    let mut consumers: Vec<_> = led.iter().flat_map(|it| &it.children.consumers).collect();
-    consumers.sort_by_key(|it| Reverse(it.pending.saturating_add(it.ack_pending)));
+    let mut consumers: Vec<_> = led.iter().flat_map(|led| &led.children.consumers).collect();
+    consumers
+        .sort_by_key(|consumer| Reverse(consumer.pending.saturating_add(consumer.ack_pending)));
     consumers.truncate(CONSUMERS_PER_STREAM_MAX);
     let consumer = |ConsumerMetrics { name, pending, ack_pending, .. }: &ConsumerMetrics| json!({ "name": name, "lag": pending, "unacked": ack_pending });
-    let follower =
-        |it: &FollowerMetrics| json!({"name": it.name, "lag": it.lag, "offline": it.is_offline});
-    let behind = led.iter().flat_map(|it| &it.followers).filter(|it| !it.is_current);
+    let follower = |follower: &FollowerMetrics| json!({"name": follower.name, "lag": follower.lag, "offline": follower.is_offline});
+    let behind = led.iter().flat_map(|led| &led.followers).filter(|follower| !follower.is_current);
     json!({
         "account": stream.account,
         "name": stream.name,
