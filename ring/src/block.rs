@@ -36,7 +36,7 @@ impl Segment {
         }
     }
 
-    /// How many bytes.
+    /// The length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {
@@ -78,7 +78,7 @@ impl Block {
         }
     }
 
-    /// Whether it holds memory of a pool.
+    /// Whether this value holds memory of a pool.
     #[must_use]
     pub const fn is_registered(&self) -> bool {
         matches!(self, Self::Registered(_))
@@ -134,7 +134,7 @@ impl Batch {
     /// Marks another `bytes` as sent.
     ///
     /// # Panics
-    /// When that is more than remained.
+    /// If the count exceeds the bytes that remain.
     pub fn advance(&mut self, bytes: usize) {
         assert!(bytes <= self.remaining(), "sent more than there was");
         self.sent += bytes;

@@ -183,10 +183,13 @@ impl PollPolicy {
             preemptions: switches - self.switches,
             waited: waited.saturating_sub(self.waited),
         };
-        (self.checked_at, self.switches, self.waited) = (now, switches, waited);
+        self.checked_at = now;
+        self.switches = switches;
+        self.waited = waited;
         // Discard a sample that spans a sleep.
         if since_check > CHECK_EVERY * 4 {
-            (self.checks, self.contention) = (0, Contention::default());
+            self.checks = 0;
+            self.contention = Contention::default();
             return true;
         }
         self.evaluate(now, contention)
@@ -221,7 +224,8 @@ impl PollPolicy {
         self.resume_at = now + back_off;
         // Light contention does not shorten an existing long backoff.
         self.back_off = (back_off * 2).min(longest.max(back_off));
-        (self.checks, self.contention) = (0, Contention::default());
+        self.checks = 0;
+        self.contention = Contention::default();
     }
 }
 
@@ -347,7 +351,7 @@ mod tests {
         }
     }
 
-    /// Whether it would poll if something had come in just now.
+    /// Whether the policy would poll if something had come in just now.
     fn polls(policy: &mut PollPolicy, now: Time) -> bool {
         policy.last_arrival = now;
         policy.poll_until(now).is_some()

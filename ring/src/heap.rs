@@ -44,8 +44,8 @@ fn is_large(size: usize, align: usize) -> bool {
 }
 
 fn map(size: usize) -> *mut u8 {
-    let (protection, flags) =
-        (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+    let protection = libc::PROT_READ | libc::PROT_WRITE;
+    let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     // SAFETY: a new private mapping at an address that the kernel chooses touches no other memory.
     let address = unsafe { libc::mmap(ptr::null_mut(), size, protection, flags, -1, 0) };
     if address == libc::MAP_FAILED { ptr::null_mut() } else { address.cast() }
@@ -86,7 +86,8 @@ unsafe impl<S: GlobalAlloc> GlobalAlloc for Heap<S> {
         let align = layout.align();
         match (is_large(layout.size(), align), is_large(size, align)) {
             (true, true) => {
-                let (from, may_move) = (block.cast(), libc::MREMAP_MAYMOVE);
+                let from = block.cast();
+                let may_move = libc::MREMAP_MAYMOVE;
                 // SAFETY: the block is a mapping of this size, and the caller gives up its old
                 // address.
                 let address = unsafe { libc::mremap(from, layout.size(), size, may_move) };

@@ -12,7 +12,8 @@
 //! - an operation owns its buffers until its final completion.
 //!
 //! The caller must have at most one send in flight per socket, and must not close a socket that has
-//! operations in flight.
+//! operations in flight. A handle that is used after its close fails with [`Errno::BAD_FILE`], even
+//! if the kernel has reused the descriptor.
 
 #![cfg_attr(not(test), warn(missing_docs))]
 
@@ -23,6 +24,7 @@ mod clock;
 mod doorbell;
 pub mod epoll;
 pub mod file;
+mod generation;
 mod heap;
 mod quota;
 mod registered;
@@ -31,6 +33,7 @@ mod send_buffer;
 pub mod sim;
 pub mod socket;
 pub mod spsc;
+mod sync;
 mod tcp_stats;
 pub mod uring;
 
@@ -40,6 +43,8 @@ use std::net::SocketAddr;
 use std::ops::{Add, Sub};
 use std::os::fd::{IntoRawFd, OwnedFd};
 use std::time::Duration;
+
+use generation::Generation;
 
 pub use block::{Batch, Block, Lease, Segment};
 pub use busy_poll::BusyPoll;
@@ -73,7 +78,8 @@ pub trait Ring {
     /// end the wait.
     ///
     /// # Errors
-    /// Only if the ring itself fails. Errors of individual operations are in their [`Outcome`].
+    /// Only if the ring itself fails, after which operations no longer complete. Errors of
+    /// individual operations are in their [`Outcome`].
     fn turn(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()>;
 
     /// Sets whether other threads of this process have work. If so, and the process has only one
@@ -198,9 +204,25 @@ impl Token {
 
 /// A non-owning socket handle: a real or simulated file descriptor.
 ///
-/// Closing it requires the [`OwnedSocket`].
+/// Closing it requires the [`OwnedSocket`]. Afterwards, operations on the handle fail with
+/// [`Errno::BAD_FILE`], or do nothing if they cannot report an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Socket(pub(crate) i32);
+pub struct Socket {
+    fd: i32,
+    generation: Generation,
+}
+
+impl Socket {
+    /// The handle of the socket that now has the descriptor `fd`.
+    fn current(fd: i32) -> Self {
+        Self { fd, generation: Generation::of(fd) }
+    }
+
+    /// Whether the handle refers to a kernel socket that has not been closed.
+    fn is_open(self) -> bool {
+        self.generation.is_current(self.fd)
+    }
+}
 
 /// An owned socket, from an [`Outcome`] or [`socket::listen`].
 ///
@@ -226,7 +248,7 @@ impl OwnedSocket {
 
 impl From<OwnedFd> for OwnedSocket {
     fn from(fd: OwnedFd) -> Self {
-        Self(Socket(fd.into_raw_fd()))
+        Self(Socket::current(fd.into_raw_fd()))
     }
 }
 
@@ -265,7 +287,7 @@ pub enum Op {
         socket: Socket,
         /// The bytes to send; they come back with the completion.
         batch: Batch,
-        /// Whether it may wait.
+        /// Whether the send may wait.
         mode: SendMode,
     },
     /// Waits until the socket is writable or has hung up, so that the caller can build its next
@@ -289,7 +311,7 @@ pub enum Op {
     Shutdown {
         /// A connected socket.
         socket: Socket,
-        /// Which direction: only the sending one, or both.
+        /// The direction to shut down: only the sending one, or both.
         how: Direction,
     },
     /// Sizes the send buffer to the measured bandwidth, which limits queuing delay in the kernel.
@@ -307,6 +329,51 @@ pub enum Op {
     },
     /// A file operation. Completes with [`Outcome::File`].
     File(FileOp),
+}
+
+impl Op {
+    /// Whether the operation would use the descriptor of a closed socket. Files are checked where
+    /// their operations run, which may be another thread.
+    fn has_stale_socket(&self) -> bool {
+        match self {
+            Self::Accept { listener: socket }
+            | Self::Receive { socket }
+            | Self::ReceiveOnce { socket, .. }
+            | Self::Send { socket, .. }
+            | Self::AwaitWritable { socket }
+            | Self::Shutdown { socket, .. }
+            | Self::TuneSendBuffer { socket, .. } => !socket.is_open(),
+            // A cancellation finds its target by token, and an owner cannot be stale.
+            Self::CancelReceive { .. }
+            | Self::CancelConnect
+            | Self::Close { .. }
+            | Self::Connect { .. }
+            | Self::File(_) => false,
+        }
+    }
+
+    /// Fails the operation without running it. Returns its final outcome, if it has one.
+    #[cold]
+    fn refused(self, error: Errno) -> Option<Outcome> {
+        match self {
+            Self::Accept { .. } => Some(Outcome::AcceptEnded { error: Some(error) }),
+            Self::Receive { .. } | Self::ReceiveOnce { .. } => {
+                Some(Outcome::ReceiveEnded { reason: EndReason::Error(error) })
+            }
+            Self::Send { batch, .. } => {
+                let error = Some(error);
+                Some(Outcome::Sent { batch, bytes: 0, error, copied: false, timely: true })
+            }
+            Self::AwaitWritable { .. } => Some(Outcome::Writable),
+            Self::Connect { .. } => Some(Outcome::ConnectFailed { error }),
+            Self::File(op) => Some(Outcome::File(op.refused(error))),
+            Self::CancelReceive { .. }
+            | Self::CancelConnect
+            | Self::Shutdown { .. }
+            | Self::TuneSendBuffer { .. }
+            | Self::Close { .. } => None,
+        }
+    }
 }
 
 /// Which half of a connection a shutdown ends.
@@ -364,7 +431,7 @@ pub enum Outcome {
     },
     /// The receive ended. All its data has been delivered.
     ReceiveEnded {
-        /// Why it ended.
+        /// Why the receive ended.
         reason: EndReason,
     },
     /// A send completed.
@@ -413,7 +480,7 @@ pub enum EndReason {
     NoBuffers,
     /// [`Op::CancelReceive`] ended it.
     Cancelled,
-    /// It ended without an error, which can happen at any time. Rearm it.
+    /// The receive ended without an error, which can happen at any time. Rearm it.
     Rearm,
     /// The connection is dead.
     Error(Errno),
@@ -446,7 +513,7 @@ impl Errno {
     pub const FILE_EXISTS: Self = Self(libc::EEXIST);
     /// An invalid argument, such as direct I/O on a file system that does not support it.
     pub const INVALID: Self = Self(libc::EINVAL);
-    /// The file is not open.
+    /// The file or socket is not open.
     pub const BAD_FILE: Self = Self(libc::EBADF);
     /// A resource is temporarily unavailable.
     pub const AGAIN: Self = Self(libc::EAGAIN);

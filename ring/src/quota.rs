@@ -24,8 +24,8 @@ fn quota_of(line: &str) -> Option<f64> {
         let group = group.trim_end_matches('/');
         if is_v1 {
             let root = format!("/sys/fs/cgroup/cpu{group}/cpu.cfs");
-            let (quota, period) =
-                (read(format!("{root}_quota_us"))?, read(format!("{root}_period_us"))?);
+            let quota = read(format!("{root}_quota_us"))?;
+            let period = read(format!("{root}_period_us"))?;
             return parse_quota(&format!("{quota} {period}"));
         }
         parse_quota(&read(format!("/sys/fs/cgroup{group}/cpu.max"))?)

@@ -6,6 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
+use crate::generation::Generation;
 use crate::{Direction, Errno, OwnedSocket, Socket};
 
 /// The listen backlog.
@@ -50,8 +51,11 @@ pub fn bind(address: SocketAddr) -> io::Result<(OwnedSocket, SocketAddr)> {
 /// # Errors
 /// The OS error. Another process may have started listening on the address since the bind.
 pub fn start_listening(socket: Socket) -> io::Result<()> {
+    if !socket.is_open() {
+        return Err(io::Error::from_raw_os_error(libc::EBADF));
+    }
     // SAFETY: the call takes no pointers.
-    check(unsafe { libc::listen(socket.0, BACKLOG) }).map(drop)
+    check(unsafe { libc::listen(socket.fd, BACKLOG) }).map(drop)
 }
 
 /// `TCP_NOTSENT_LOWAT` for server connections: enough to saturate a fast network, and small enough
@@ -60,7 +64,10 @@ const UNSENT_BYTES_MAX: i32 = 256 << 10;
 
 /// Sets `TCP_NOTSENT_LOWAT`, best effort. Accepted connections inherit it.
 pub fn set_notsent_lowat(listener: Socket) {
-    let _ = set_number(listener.0, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
+    if listener.is_open() {
+        let _ =
+            set_number(listener.fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
+    }
 }
 
 /// The unsent and unacknowledged bytes in the send buffer.
@@ -86,7 +93,7 @@ pub(crate) fn tcp_info(fd: i32) -> Option<(libc::tcp_info, usize)> {
 /// The minimum RTT that the kernel has measured.
 pub(crate) fn round_trip(fd: i32) -> Option<Duration> {
     let (info, _) = tcp_info(fd)?;
-    // It is `u32::MAX` before the first sample.
+    // The kernel reports `u32::MAX` before the first sample.
     (info.tcpi_min_rtt < u32::MAX).then(|| Duration::from_micros(u64::from(info.tcpi_min_rtt)))
 }
 
@@ -108,8 +115,9 @@ pub(crate) fn set_send_buffer(fd: i32, bytes: Option<u64>) -> io::Result<()> {
 
 /// Closes a socket that has no operations in flight. Does nothing for a simulated socket.
 pub fn close(socket: OwnedSocket) {
-    let Socket(fd) = socket.id();
+    let fd = socket.id().fd;
     if fd >= 0 {
+        Generation::retire(fd);
         // SAFETY: the socket was made from an owned descriptor, cannot be copied, and is gone after
         // this.
         drop(unsafe { OwnedFd::from_raw_fd(fd) });
@@ -133,7 +141,7 @@ pub(crate) fn reset(socket: Socket) {
     #[expect(clippy::cast_possible_truncation, reason = "16 bytes")]
     let len = size_of::<libc::sockaddr>() as libc::socklen_t;
     // SAFETY: the address is valid for `len` bytes and outlives the call, which does not block.
-    unsafe { libc::connect(socket.0, &raw const nowhere, len) };
+    unsafe { libc::connect(socket.fd, &raw const nowhere, len) };
 }
 
 /// Takes `SO_ERROR`, the result of a non-blocking connect.
@@ -150,7 +158,7 @@ pub(crate) fn take_error(socket: Socket) -> Result<(), Errno> {
 /// When the connection is already gone.
 pub(crate) fn setup_accepted(socket: Socket) -> io::Result<SocketAddr> {
     let peer = canonical(borrow(socket).peer_addr()?);
-    disable_loopback_pacing(socket.0, peer);
+    disable_loopback_pacing(socket.fd, peer);
     Ok(peer)
 }
 
@@ -225,7 +233,7 @@ const fn family(number: i32) -> libc::sa_family_t {
 
 fn borrow(socket: Socket) -> mem::ManuallyDrop<TcpStream> {
     // SAFETY: the descriptor is open, as its holder promises, and is not closed here.
-    mem::ManuallyDrop::new(unsafe { TcpStream::from_raw_fd(socket.0) })
+    mem::ManuallyDrop::new(unsafe { TcpStream::from_raw_fd(socket.fd) })
 }
 
 /// Unmaps the IPv4-mapped addresses of a dual-stack listener.
@@ -280,12 +288,13 @@ mod tests {
     use super::*;
 
     fn congestion_control(socket: &OwnedSocket) -> String {
-        let Socket(fd) = socket.id();
+        let fd = socket.id().fd;
         let mut name = [0_u8; 16];
         #[expect(clippy::cast_possible_truncation, reason = "sixteen")]
         let mut len = name.len() as libc::socklen_t;
         let to = name.as_mut_ptr().cast();
-        let (level, option) = (libc::IPPROTO_TCP, libc::TCP_CONGESTION);
+        let level = libc::IPPROTO_TCP;
+        let option = libc::TCP_CONGESTION;
         // SAFETY: `to` is valid for `len` bytes, and both outlive the call.
         check(unsafe { libc::getsockopt(fd, level, option, to, &raw mut len) })
             .expect("a response");

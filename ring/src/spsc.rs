@@ -7,11 +7,11 @@
 //! Invariant: `head <= tail <= head + capacity` (indices count for ever and wrap); the slots from
 //! `head` to `tail` are initialised and belong to the consumer, the others to the producer.
 
-use std::cell::UnsafeCell;
 use std::fmt;
 use std::mem::MaybeUninit;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering, fence};
+
+use crate::sync::atomic::{AtomicUsize, Ordering, fence};
+use crate::sync::{Arc, UnsafeCell};
 
 /// A queue that holds at least `capacity` items (rounded up to a power of two).
 ///
@@ -122,13 +122,13 @@ impl<T> Consumer<T> {
 
 impl<T> fmt::Debug for Producer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Producer({})", self.shared)
+        write!(f, "Producer({})", *self.shared)
     }
 }
 
 impl<T> fmt::Debug for Consumer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Consumer({})", self.shared)
+        write!(f, "Consumer({})", *self.shared)
     }
 }
 
@@ -174,8 +174,8 @@ impl<T> fmt::Display for Shared<T> {
 
 impl<T> Drop for Shared<T> {
     fn drop(&mut self) {
-        let tail = *self.tail.0.get_mut();
-        let mut head = *self.head.0.get_mut();
+        let tail = self.tail.0.load(Ordering::Relaxed);
+        let mut head = self.head.0.load(Ordering::Relaxed);
         while head != tail {
             // SAFETY: both ends are gone (`&mut self`), and by the invariant the slots from `head`
             // to `tail` are initialised; each is read once.
@@ -197,7 +197,7 @@ struct Index(AtomicUsize);
 struct Slot<T>(UnsafeCell<MaybeUninit<T>>);
 
 impl<T> Slot<T> {
-    const fn vacant() -> Self {
+    fn vacant() -> Self {
         Self(UnsafeCell::new(MaybeUninit::uninit()))
     }
 
@@ -205,24 +205,85 @@ impl<T> Slot<T> {
     ///
     /// # Safety
     /// No other code may reach the slot meanwhile.
-    const unsafe fn write(&self, item: T) {
+    unsafe fn write(&self, item: T) {
         // SAFETY: the pointer is valid, and the caller guarantees exclusive access.
-        unsafe { self.0.get().write(MaybeUninit::new(item)) };
+        self.0.with_mut(|slot| unsafe { slot.write(MaybeUninit::new(item)) });
     }
 
     /// Takes the item out.
     ///
     /// # Safety
     /// The slot must be initialised and exclusively accessed, and must not be read again.
-    const unsafe fn read(&self) -> T {
+    unsafe fn read(&self) -> T {
         // SAFETY: the pointer is valid, and the caller guarantees exclusive access.
-        let slot = unsafe { self.0.get().read() };
+        let slot = self.0.with_mut(|slot| unsafe { slot.read() });
         // SAFETY: the caller promises that there is an item.
         unsafe { slot.assume_init() }
     }
 }
 
 const CAPACITY_MAX: usize = 1 << (usize::BITS - 2);
+
+#[cfg(all(test, loom))]
+mod loom_models {
+    use loom::thread;
+
+    use super::*;
+
+    /// Three items pass through two slots, so one slot is reused. loom reports an access to a slot
+    /// that is not ordered after the previous one.
+    #[test]
+    fn items_arrive_in_order_without_a_data_race() {
+        loom::model(|| {
+            let (mut producer, mut consumer) = channel(2);
+            let sender = thread::spawn(move || {
+                for item in 0..3 {
+                    while producer.push(item).is_err() {
+                        thread::yield_now();
+                    }
+                }
+            });
+            for expected in 0..3 {
+                let item = loop {
+                    match consumer.pop() {
+                        Some(item) => break item,
+                        None => thread::yield_now(),
+                    }
+                };
+                assert_eq!(item, expected);
+            }
+            sender.join().unwrap();
+        });
+    }
+
+    #[test]
+    fn an_abandoned_queue_shows_its_last_item() {
+        loom::model(|| {
+            let (mut producer, mut consumer) = channel(1);
+            let sender = thread::spawn(move || producer.push(7).unwrap());
+            if consumer.is_abandoned() {
+                assert_eq!(consumer.pop(), Some(7));
+            }
+            sender.join().unwrap();
+        });
+    }
+
+    /// loom reports an `Arc` that leaks.
+    #[test]
+    fn the_last_end_drops_the_remaining_items() {
+        loom::model(|| {
+            let (mut producer, mut consumer) = channel(2);
+            let sender = thread::spawn(move || {
+                for item in 0..2 {
+                    producer.push(Arc::new(item)).unwrap();
+                }
+            });
+            drop(consumer.pop());
+            drop(consumer);
+            sender.join().unwrap();
+        });
+    }
+}
 
 #[cfg(test)]
 mod tests {

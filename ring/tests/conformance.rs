@@ -137,7 +137,8 @@ fn fragmented_data_arrives_in_order<W: World>(mut harness: Harness<W>) {
     let (mut peer, socket) = harness.connection();
     let receive = harness.push(Op::Receive { socket });
     let sent = pattern(100_000);
-    let (mut rest, mut size) = (sent.as_slice(), 1);
+    let mut rest = sent.as_slice();
+    let mut size = 1;
     while !rest.is_empty() {
         let (chunk, after) = rest.split_at(size.min(rest.len()));
         harness.write_all(&mut peer, chunk);
@@ -167,7 +168,8 @@ fn receive_while_writing<W: World>(
     count: usize,
     mut write: impl FnMut(),
 ) -> Vec<u8> {
-    let (mut receive, mut received) = (first, Vec::new());
+    let mut receive = first;
+    let mut received = Vec::new();
     loop {
         let ended = harness.until(|harness| {
             write();
@@ -357,7 +359,8 @@ fn one_shot_receive_completes_once<W: World>(mut harness: Harness<W>) {
     let (mut peer, socket) = harness.connection();
     let sent = pattern(300_000);
     harness.write_all(&mut peer, &sent);
-    let (mut output, mut chunks) = (Vec::new(), 0);
+    let mut output = Vec::new();
+    let mut chunks = 0;
     while output.len() < sent.len() {
         let receive = harness.push(Op::ReceiveOnce { socket, max: 5000 });
         let reason = harness.end_of(receive);
@@ -690,7 +693,8 @@ fn mixed_batch() -> (Batch, Vec<u8>) {
 fn zero_copy_send_reports_fallback<W: World>(mut harness: Harness<W>) {
     let (mut peer, socket) = harness.connection();
     let sent = pattern(300_000);
-    let (mut at, mut output) = (0, Vec::new());
+    let mut at = 0;
+    let mut output = Vec::new();
     while at < sent.len() {
         let batch = own(&sent[at..]);
         let send = harness.push(Op::Send { socket, batch, mode: SendMode::ZeroCopy });
@@ -764,12 +768,14 @@ fn an_empty_batch_is_sent_at_once<W: World>(mut harness: Harness<W>) {
 fn tokens_come_back_unchanged<W: World>(mut harness: Harness<W>) {
     let extreme = |index| Token::new(index, 0x00ff_ffff);
     let (listener, address) = harness.listen();
-    let (accept, dial) = (extreme(u32::MAX), extreme(0));
+    let accept = extreme(u32::MAX);
+    let dial = extreme(0);
     harness.push_as(accept, Op::Accept { listener });
     harness.push_as(dial, Op::Connect { address });
     let socket = harness.until(|harness| harness.take_accepted(accept));
     harness.until(|harness| (harness.count(dial) == 1).then_some(()));
-    let (receive, send) = (extreme(u32::MAX - 1), Token::new(u32::MAX, 0x0080_0001));
+    let receive = extreme(u32::MAX - 1);
+    let send = Token::new(u32::MAX, 0x0080_0001);
     harness.push_as(receive, Op::Receive { socket });
     harness.push_as(send, Op::Send { socket, batch: own(b"x"), mode: SendMode::Wait });
     assert_eq!(harness.sent(send).1, 1);

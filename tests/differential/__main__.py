@@ -6,7 +6,6 @@ import concurrent.futures
 import contextlib
 import itertools
 import os
-import pathlib
 import shlex
 import signal
 import subprocess
@@ -14,12 +13,13 @@ import sys
 import textwrap
 from dataclasses import dataclass
 
+import launcher
+
 from . import coverage, intended
 from .generator import generate
 from .plan import SEEDS_PER_PLAN, TOPOLOGIES, Plan
 from .runner import Runner, without_frame
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 VERDICTS = ("same", "documented", "nondeterministic", "different", "unstable", "inconclusive")
 
 # Signatures that this worker has shrunk already.
@@ -38,8 +38,8 @@ def main():
     options = parse_arguments()
     if stale := intended.undocumented():
         sys.exit(f"intended differences that docs/differences.md does not list: {stale}")
-    options.reference = options.reference or output_of(ROOT / "scripts/tools", "server")
-    options.ours = options.ours or build()
+    options.reference = options.reference or output_of(launcher.ROOT / "scripts/tools", "server")
+    options.ours = options.ours or launcher.build()
     seeds = [
         seed
         for seed in options.seeds
@@ -124,13 +124,6 @@ def parse_ranges(text):
 
 def output_of(*command):
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
-
-
-def build():
-    subprocess.run(
-        ["cargo", "build", "--profile", "quick", "--bin", "ringmesh"], check=True, cwd=ROOT
-    )
-    return str(ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "quick/ringmesh")
 
 
 def interrupt(*_):

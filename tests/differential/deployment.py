@@ -1,14 +1,13 @@
 """The server processes of one implementation."""
 
-import http.client
-import json
 import pathlib
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
+
+import launcher
 
 from .config import Config
 from .plan import is_leaf
@@ -28,7 +27,7 @@ class Deployment:
         self.config = Config(plan, tenants, self.home, self.address, extra)
 
     def address(self, server, listener):
-        return f"127.0.0.1:{self.servers[server].port(listener)}"
+        return self.servers[server].address(listener)
 
     def start(self):
         for name, server in self.servers.items():
@@ -67,36 +66,25 @@ class Deployment:
         shutil.rmtree(self.home)
 
 
-class Server:
+class Server(launcher.Server):
     def __init__(self, binary, home, name):
-        self.binary, self.name, self.process = binary, name, None
-        self.config, self.log = home / f"{name}.conf", home / f"{name}.log"
-        # Bound but not listening: the port stays reserved across restarts.
-        self.reservations = {listener: socket.socket() for listener in LISTENERS}
-        for reservation in self.reservations.values():
-            reservation.bind(("127.0.0.1", 0))
-            reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-
-    def port(self, listener):
-        return self.reservations[listener].getsockname()[1]
+        super().__init__(home, name, reserved=LISTENERS)
+        self.binary = binary
 
     def start(self):
-        with self.log.open("w") as log:
-            command = [self.binary, "-c", self.config]
-            self.process = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
-        poll_until(lambda: "Server is ready" in self.read_log(), f"{self.name} does not start")
+        self.spawn([self.binary, "-c", self.config])
+        self.await_ready()
 
     def stop(self):
         self.process.terminate()
         try:
             self.process.wait(2 * TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
-            raise self.stalled("does not stop") from None
+            raise self.failure("does not stop") from None
 
     def reload(self, text):
         def outcomes():
+            self.check_running()
             return re.findall("Reloaded server configuration|Failed to reload.*", self.read_log())
 
         before = len(outcomes())
@@ -107,36 +95,8 @@ class Server:
             raise Stalled(outcome)
 
     def monitor(self, endpoint):
-        """The body of a successful response, or else an empty one."""
         self.check_running()
-        connection = http.client.HTTPConnection("127.0.0.1", self.port("monitor"), TIMEOUT_SECONDS)
-        try:
-            connection.request("GET", f"/{endpoint}")
-            response = connection.getresponse()
-            return json.load(response) if response.status == 200 else {}
-        except (OSError, http.client.HTTPException):
-            return {}
-        finally:
-            connection.close()
-
-    def read_log(self):
-        self.check_running()
-        return self.log.read_text(errors="replace")
-
-    def check_running(self):
-        if self.process.poll() is not None:
-            raise self.stalled(f"exited with {self.process.returncode}")
-
-    def stalled(self, symptom):
-        tail = self.log.read_text(errors="replace").splitlines()[-6:]
-        return Stalled("\n".join([f"{self.name} {symptom}", *tail]))
-
-    def close(self):
-        if self.process:
-            self.process.kill()
-            self.process.wait()
-        for reservation in self.reservations.values():
-            reservation.close()
+        return super().monitor(endpoint, TIMEOUT_SECONDS)
 
 
 def store_root():

@@ -2,8 +2,8 @@
 
 import pathlib
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Callable
 
 from .plan import is_leaf
 
@@ -329,5 +329,5 @@ def undocumented():
     """The quotations that the document no longer contains."""
     text = " ".join(DOCUMENT.read_text().split())
     quotations = [LEAF_DENY, PURGED_REDELIVERIES, GATEWAY_WILDCARDS]
-    quotations += (it.quotation for it in INTENDED + DIVERGENT)
+    quotations += (entry.quotation for entry in INTENDED + DIVERGENT)
     return [quotation for quotation in quotations if quotation not in text]

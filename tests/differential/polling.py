@@ -2,12 +2,13 @@
 
 import time
 
+import launcher
+
 # Reached only if a server is broken, so it can be generous enough for a saturated machine.
 TIMEOUT_SECONDS = 30
 
-
-class Stalled(Exception):
-    """A server did not do what the harness needs in order to continue."""
+# A server did not do what the harness needs in order to continue.
+Stalled = launcher.Failed
 
 
 def attempts(seconds, wait=time.sleep):

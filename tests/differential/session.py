@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from . import intended, normalise
 from .jetstream import JetStream, Skipped
 from .network import Network
-from .plan import RESTRICTED_SITE, is_leaf
+from .plan import RESTRICTED_SITE
 
 SKIPPED = "skipped"
 

@@ -12,14 +12,25 @@ The run also fails if a server exits by itself or a workload stops making progre
 minutes or more fail if memory, descriptors or disk use keep growing.
 Exit status: 0 passed; 1 failed; 2 setup error.
 """
-import argparse, asyncio, logging, os, pathlib, random, re, shutil, signal, subprocess, sys, tempfile, time
+import argparse
+import asyncio
+import logging
+import os
+import pathlib
+import random
+import re
+import shutil
+import signal
+import tempfile
+import time
+
+import launcher
 
 from . import streams, workloads
 from .resources import LEVELLING_SECONDS_MIN, check_resources
 from .run import TRANSIENT, Run, call, persevere
 from .servers import Deployment
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 DRAIN_SECONDS = 90
 AUDIT_SECONDS = streams.RETENTION_SECONDS / 3
 
@@ -114,8 +125,8 @@ async def drain(run):
 def check_ledgers(run):
     print("\nfaults:", ", ".join(f"{count} {name}" for name, count in run.faults.items()) or "none")
     print(f"\n{'workload':12}{'acknowledged':>14}{'not received':>14}{'repeated':>10}{'read back':>11}{'longest gap, s':>16}")
-    for name, it in run.ledgers.items():
-        print(f"{name:12}{it.acknowledged:14}{len(it.outstanding):14}{it.repeated:10}{len(it.reread) or '-':>11}{it.longest_gap:16.1f}")
+    for name, ledger in run.ledgers.items():
+        print(f"{name:12}{ledger.acknowledged:14}{len(ledger.outstanding):14}{ledger.repeated:10}{len(ledger.reread) or '-':>11}{ledger.longest_gap:16.1f}")
     return [f"{name}: {problem}" for name, ledger in run.ledgers.items() for problem in ledger.problems()]
 
 
@@ -132,13 +143,6 @@ async def soak(run, options, samples):
     assert slow or options.duration < LEVELLING_SECONDS_MIN, "no slow consumer was detected"
 
 
-def build():
-    target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
-    if subprocess.run(["cargo", "build", "--profile", "quick", "--bin", "ringmesh"], cwd=ROOT).returncode:
-        sys.exit(2)
-    return target / "quick" / "ringmesh"
-
-
 def main():
     parser = argparse.ArgumentParser("scripts/soak", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("duration", type=seconds)
@@ -152,7 +156,7 @@ def main():
     # Clients log every reconnect.
     logging.disable(logging.CRITICAL)
     home = pathlib.Path(tempfile.mkdtemp(prefix="ringmesh-soak-"))
-    deployment = Deployment(options.ours or build(), home)
+    deployment = Deployment(options.ours or launcher.build(), home)
     run, samples, problems = Run(deployment, options.rate), [], []
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:

@@ -1,5 +1,10 @@
 """What the workloads and faults of a soak run share."""
-import asyncio, collections, contextlib, itertools, json, time
+import asyncio
+import collections
+import contextlib
+import itertools
+import json
+import time
 
 import nats
 

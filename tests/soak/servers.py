@@ -1,27 +1,23 @@
 """The server processes of a soak run."""
-import asyncio, contextlib, json, os, pathlib, signal, socket, subprocess, time, urllib.request
+import asyncio
+import contextlib
+import os
+import pathlib
+import signal
+import time
+
+import launcher
 
 HEALTHY_SECONDS = 120
 
 
-def reserve_port():
-    """A port that the system picks. It stays bound, so that a restarted server gets it again."""
-    holder = socket.socket()
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind(("127.0.0.1", 0))
-    return holder
-
-
-class Server:
+class Server(launcher.Server):
     def __init__(self, program, home, name):
-        self.program, self.name, self.process, self.is_stopping = program, name, None, False
-        self.store, self.config, self.log = (home / f"{name}{suffix}" for suffix in ("", ".conf", ".log"))
-        self.holders = {kind: reserve_port() for kind in ("client", "monitor", "route", "leaf", "mqtt")}
-        self.ports = {kind: holder.getsockname()[1] for kind, holder in self.holders.items()}
+        super().__init__(home, name, reserved=("client", "monitor", "route", "leaf", "mqtt"))
+        self.program = program
+        self.is_stopping = False
+        self.store = home / name
         self.url = f"nats://{self.address('client')}"
-
-    def address(self, kind):
-        return f"127.0.0.1:{self.ports[kind]}"
 
     def configure(self, blocks):
         common = f"server_name: {self.name}\nlisten: {self.address('client')}\nhttp: {self.address('monitor')}\n"
@@ -29,22 +25,21 @@ class Server:
         self.config.write_text(common + 'max_closed_clients: 100\nmax_pending: 8MB\nwrite_deadline: "2s"\n' + blocks)
 
     def start(self):
-        with self.log.open("a") as log:
-            self.process = subprocess.Popen([self.program, "-c", self.config], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.spawn([self.program, "-c", self.config], log_mode="a")
 
     async def stop(self, is_graceful):
         self.is_stopping = True
         self.process.send_signal(signal.SIGTERM if is_graceful else signal.SIGKILL)
         status = await asyncio.to_thread(self.process.wait, HEALTHY_SECONDS)
         assert status == (0 if is_graceful else -signal.SIGKILL), f"{self.name} exited with {status}"
-        self.process, self.is_stopping = None, False
+        self.process = None
+        self.is_stopping = False
 
     def slow_consumers(self):
-        return json.load(urllib.request.urlopen(f"http://{self.address('monitor')}/varz", timeout=30))["slow_consumers"]
+        return self.monitor("varz")["slow_consumers"]
 
     def is_healthy(self):
-        with contextlib.suppress(OSError):
-            return urllib.request.urlopen(f"http://{self.address('monitor')}/healthz", timeout=5).status == 200
+        return bool(self.monitor("healthz", seconds=5))
 
     def resources(self):
         """None while the server is down."""
@@ -61,7 +56,8 @@ class Deployment:
     def __init__(self, program, home):
         self.members = [Server(program, home, f"n{number}") for number in (1, 2, 3)]
         self.leaf = Server(program, home, "leaf")
-        self.servers, self.reloads = [*self.members, self.leaf], 0
+        self.servers = [*self.members, self.leaf]
+        self.reloads = 0
 
     def configure(self):
         urls = lambda kind: ", ".join(f'"nats://{member.address(kind)}"' for member in self.members)
@@ -102,6 +98,5 @@ class Deployment:
             assert not server.process or server.is_stopping or server.process.poll() is None, f"{server.name} exited with {server.process.returncode}"
 
     def kill(self):
-        for process in filter(None, (server.process for server in self.servers)):
-            process.kill()
-            process.wait()
+        for server in self.servers:
+            server.kill()

@@ -3,7 +3,10 @@
 Consuming proves that a message was stored once. An audit proves that it is still there after
 later faults, unless the stream's limit has removed it.
 """
-import asyncio, contextlib, random, time
+import asyncio
+import contextlib
+import random
+import time
 
 import nats
 from nats.js import api

@@ -1,5 +1,7 @@
 """The core, leaf node and MQTT traffic of a soak run."""
-import asyncio, contextlib, itertools
+import asyncio
+import contextlib
+import itertools
 
 import paho.mqtt.client as mqtt
 
@@ -30,13 +32,13 @@ async def mqtt_qos1(run):
     subscriber.on_message = lambda _, __, message: loop.call_soon_threadsafe(ledger.on_received, int(message.payload))
     for client, member in zip((publisher, subscriber), run.deployment.members[1:]):
         client.reconnect_delay_set(1, 1)
-        client.connect_async("127.0.0.1", member.ports["mqtt"], keepalive=10)
+        client.connect_async("127.0.0.1", member.port("mqtt"), keepalive=10)
         client.loop_start()
     await asyncio.wait_for(subscribed.wait(), GAP_SECONDS_MAX)
 
     async def send(number):
         if not publisher.is_connected():
-            raise asyncio.TimeoutError
+            raise TimeoutError
         sent = publisher.publish("soak/data", b"%d" % number, qos=1)
         try:
             await asyncio.to_thread(sent.wait_for_publish, 5)
@@ -44,7 +46,7 @@ async def mqtt_qos1(run):
         except RuntimeError:
             is_acknowledged = False
         if not is_acknowledged:
-            raise asyncio.TimeoutError
+            raise TimeoutError
     run.produce("mqtt", send)
 
 
@@ -53,7 +55,7 @@ async def churn(run):
     flood = await run.connect("flood")
 
     async def visit(member, number):
-        _, writer = await asyncio.open_connection("127.0.0.1", member.ports["client"])
+        _, writer = await asyncio.open_connection("127.0.0.1", member.port("client"))
         with contextlib.closing(writer):
             writer.transport.pause_reading()
             writer.write(b'CONNECT {"verbose":false}\r\nSUB flood 1\r\nSUB churn.%d.> 2\r\n' % number)

@@ -85,7 +85,8 @@ impl Poller {
     /// The event number `at` of the last wait: its descriptor and flags.
     pub(super) fn event(&self, at: usize) -> Option<(i32, u32)> {
         let event = self.events.get(at)?;
-        let (data, flags) = (event.u64, event.events);
+        let data = event.u64;
+        let flags = event.events;
         Some((i32::try_from(data).ok()?, flags))
     }
 }
@@ -107,24 +108,27 @@ pub(super) fn receive(
     let max = max.min(memory.buffer_bytes());
     let to = memory.address(id).cast();
     // SAFETY: the buffer has this many bytes, and until it is leased only this call touches it.
-    let count = unsafe { libc::recv(socket.0, to, max, libc::MSG_DONTWAIT) };
+    let count = unsafe { libc::recv(socket.fd, to, max, libc::MSG_DONTWAIT) };
     check_len(count).map(|count| u32::try_from(count).unwrap_or(u32::MAX))
 }
 
 /// A non-blocking vectored send.
-pub(super) fn send(socket: Socket, slices: &[libc::iovec]) -> Result<usize, Errno> {
+///
+/// # Safety
+/// Each of `slices` must describe memory that is readable for the duration of the call.
+pub(super) unsafe fn send(socket: Socket, slices: &[libc::iovec]) -> Result<usize, Errno> {
     const FLAGS: i32 = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
     if let [one] = slices {
-        // SAFETY: the slice points to bytes that the caller's batch holds.
-        return check_len(unsafe { libc::send(socket.0, one.iov_base, one.iov_len, FLAGS) });
+        // SAFETY: the caller guarantees that the slice is readable.
+        return check_len(unsafe { libc::send(socket.fd, one.iov_base, one.iov_len, FLAGS) });
     }
     // SAFETY: all zeros is a valid value of this plain structure.
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
     header.msg_iov = slices.as_ptr().cast_mut();
     header.msg_iovlen = slices.len() as _;
-    // SAFETY: the kernel only reads the header and the slices, which point to bytes of the caller's
-    // batch.
-    check_len(unsafe { libc::sendmsg(socket.0, &raw const header, FLAGS) })
+    // SAFETY: the kernel only reads the header and the slices, which the caller guarantees to be
+    // readable.
+    check_len(unsafe { libc::sendmsg(socket.fd, &raw const header, FLAGS) })
 }
 
 /// Accepts a connection, if one is there.
@@ -132,7 +136,7 @@ pub(super) fn accept(listener: Socket) -> Result<OwnedSocket, Errno> {
     let no_address = std::ptr::null_mut();
     // SAFETY: without an address nothing is written.
     let fd =
-        unsafe { libc::accept4(listener.0, no_address, std::ptr::null_mut(), libc::SOCK_CLOEXEC) };
+        unsafe { libc::accept4(listener.fd, no_address, std::ptr::null_mut(), libc::SOCK_CLOEXEC) };
     let fd = check(fd).map_err(|error| errno(&error))?;
     // SAFETY: the descriptor was just made, and nothing else owns it.
     Ok(OwnedSocket::from(unsafe { OwnedFd::from_raw_fd(fd) }))
@@ -141,10 +145,10 @@ pub(super) fn accept(listener: Socket) -> Result<OwnedSocket, Errno> {
 /// Sets `O_NONBLOCK`, for accept and connect. Sends and receives use `MSG_DONTWAIT` instead.
 pub(super) fn set_nonblocking(socket: Socket) -> Result<(), Errno> {
     // SAFETY: the call takes no pointers.
-    let flags = check(unsafe { libc::fcntl(socket.0, libc::F_GETFL) });
+    let flags = check(unsafe { libc::fcntl(socket.fd, libc::F_GETFL) });
     let flags = flags.map_err(|error| errno(&error))? | libc::O_NONBLOCK;
     // SAFETY: as above.
-    let set = check(unsafe { libc::fcntl(socket.0, libc::F_SETFL, flags) });
+    let set = check(unsafe { libc::fcntl(socket.fd, libc::F_SETFL, flags) });
     set.map(|_| ()).map_err(|error| errno(&error))
 }
 
@@ -153,7 +157,7 @@ pub(super) fn connect(socket: Socket, address: SocketAddr) -> Result<bool, Errno
     set_nonblocking(socket)?;
     let (name, len) = socket::encode_address(address);
     // SAFETY: `name` is a filled socket address of at least `len` bytes that outlives the call.
-    match check(unsafe { libc::connect(socket.0, (&raw const name).cast(), len) }) {
+    match check(unsafe { libc::connect(socket.fd, (&raw const name).cast(), len) }) {
         Ok(_) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::EINPROGRESS) => Ok(false),
         Err(error) => Err(errno(&error)),
@@ -163,7 +167,7 @@ pub(super) fn connect(socket: Socket, address: SocketAddr) -> Result<bool, Errno
 /// Whether the socket is writable or has hung up. If not, epoll reports when it becomes writable.
 pub(super) fn is_writable(socket: Socket) -> bool {
     let events = libc::POLLOUT | libc::POLLRDHUP;
-    let mut poll = libc::pollfd { fd: socket.0, events, revents: 0 };
+    let mut poll = libc::pollfd { fd: socket.fd, events, revents: 0 };
     // SAFETY: one structure is passed, and it outlives the call.
     unsafe { libc::poll(&raw mut poll, 1, 0) != 0 }
 }

@@ -98,7 +98,7 @@ impl Epoll {
     fn watch(&mut self, socket: Socket) -> Result<(), Errno> {
         let state = self.sockets.at(socket);
         if !state.is_watched {
-            self.poller.add(socket.0)?;
+            self.poller.add(socket.fd)?;
             state.is_watched = true;
         }
         Ok(())
@@ -158,7 +158,8 @@ impl Epoll {
 
     /// Sends as much of `batch` as the socket accepts. `EAGAIN` is not an error.
     fn send(&mut self, socket: Socket, batch: &Batch) -> (usize, Option<Errno>) {
-        let (mut slices, mut sent) = (batch.slices(), 0);
+        let mut slices = batch.slices();
+        let mut sent = 0;
         loop {
             self.slices.clear();
             self.slices.extend(slices.by_ref().take(SLICES_MAX).map(|slice| libc::iovec {
@@ -169,7 +170,8 @@ impl Epoll {
                 return (sent, None);
             }
             self.counters.enters += 1;
-            match calls::send(socket, &self.slices) {
+            // SAFETY: the slices point into `batch`, which is borrowed for the whole call.
+            match unsafe { calls::send(socket, &self.slices) } {
                 Ok(bytes) => {
                     sent += bytes;
                     if bytes < self.slices.iter().map(|slice| slice.iov_len).sum() {
@@ -189,7 +191,8 @@ impl Epoll {
         match calls::connect(socket.id(), address) {
             Ok(true) => self.finish(token, Outcome::Connected { socket }),
             Ok(false) => {
-                let (id, dialled) = (socket.id(), socket);
+                let id = socket.id();
+                let dialled = socket;
                 self.push_writing(token, id, PendingWrite::Connect { token, dialled });
             }
             Err(error) => {
@@ -214,7 +217,7 @@ impl Epoll {
         while let Some((fd, flags)) = self.poller.event(at) {
             at += 1;
             if fd != self.wake.as_raw_fd() {
-                self.take_event(Socket(fd), flags, done);
+                self.take_event(Socket::current(fd), flags, done);
             }
         }
         self.read(done);
@@ -425,6 +428,12 @@ impl Ring for Epoll {
     }
 
     fn push(&mut self, token: Token, op: Op) {
+        if op.has_stale_socket() {
+            if let Some(outcome) = op.refused(Errno::BAD_FILE) {
+                self.finish(token, outcome);
+            }
+            return;
+        }
         match op {
             Op::Receive { socket } => self.push_reading(token, socket, ReadKind::Receive),
             Op::ReceiveOnce { socket, max } => {
@@ -445,9 +454,9 @@ impl Ring for Epoll {
             Op::Connect { address } => self.push_connect(token, address),
             Op::CancelConnect => self.cancel_connect(token),
             Op::Shutdown { socket, how } => socket::shutdown(socket, how),
-            Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.0, rate),
+            Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.fd, rate),
             Op::Close { socket } => {
-                self.send_buffers.remove(socket.id().0);
+                self.send_buffers.remove(socket.id().fd);
                 self.sockets.remove(socket.id());
                 close(socket);
             }

@@ -16,9 +16,9 @@ pub(super) struct Sockets {
 /// The state of one socket.
 #[derive(Default)]
 pub(super) struct State {
-    /// Whether it is registered with epoll.
+    /// Whether the socket is registered with epoll.
     pub(super) is_watched: bool,
-    /// Whether it may be readable: it has not been drained since the last event.
+    /// Whether the socket may be readable: it has not been drained since the last event.
     pub(super) is_readable: bool,
     /// Whether a hangup or urgent data is pending, so that a short read does not imply it is
     /// drained.
@@ -52,7 +52,7 @@ pub(super) enum PendingWrite {
 
 impl Sockets {
     pub(super) fn at(&mut self, socket: Socket) -> &mut State {
-        let index = usize::try_from(socket.0).expect("the kernel numbers descriptors from zero");
+        let index = usize::try_from(socket.fd).expect("the kernel numbers descriptors from zero");
         if index >= self.states.len() {
             self.states.resize_with(index + 1, State::default);
         }
@@ -64,7 +64,7 @@ impl Sockets {
         let state = self.at(socket);
         if state.is_readable && state.reading.is_some() && !state.is_queued {
             state.is_queued = true;
-            self.queue.push_back(socket.0);
+            self.queue.push_back(socket.fd);
         }
     }
 
@@ -76,7 +76,7 @@ impl Sockets {
     /// Pops the next ready socket and its pending read.
     pub(super) fn next(&mut self) -> Option<(Socket, PendingRead)> {
         loop {
-            let socket = Socket(self.queue.pop_front()?);
+            let socket = Socket::current(self.queue.pop_front()?);
             let state = self.at(socket);
             state.is_queued = false;
             if let Some(reading) = state.reading.filter(|_| state.is_readable) {

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Access, Disk, Durable, File, FileOp, FileOutcome, OwnedFile, Pages, Preallocation};
 use crate::Errno;
+use crate::generation::Generation;
 
 /// The chunk size for zero-filling.
 const ZEROS: usize = 1 << 20;
@@ -36,17 +37,16 @@ impl Disk for LocalDisk {
             FileOp::Open { path, access } => {
                 FileOutcome::Opened { result: open(&path, access).map_err(errno) }
             }
-            FileOp::Flush { file } => done(borrow(file).sync_data()),
-            FileOp::Close { file } => {
-                drop(ManuallyDrop::into_inner(borrow(file.id())));
-                done(Ok(()))
-            }
+            FileOp::Flush { file } => done(borrow(file).and_then(|file| file.sync_data())),
+            FileOp::Close { file } => done(close(file)),
             FileOp::Remove { path } => done(fs::remove_file(path)),
             FileOp::Replace { path, bytes } => done(replace(&path, &bytes)),
             FileOp::CreateEmpty { path, access } => {
                 FileOutcome::Opened { result: create_empty(&path, access).map_err(errno) }
             }
-            FileOp::Truncate { file, size } => done(borrow(file).set_len(size)),
+            FileOp::Truncate { file, size } => {
+                done(borrow(file).and_then(|file| file.set_len(size)))
+            }
             FileOp::Rename { from, to } => done(fs::rename(from, to)),
             FileOp::SyncDirectory { path } => done(sync_directory(&path)),
             FileOp::RemoveDirectory { path } => done(fs::remove_dir_all(path)),
@@ -105,26 +105,36 @@ fn done(result: io::Result<()>) -> FileOutcome {
 }
 
 /// Errors without an OS error code, such as a zero-length write, map to `EIO`.
-#[expect(clippy::needless_pass_by_value, reason = "it stands in `map_err`")]
+#[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 fn errno(error: io::Error) -> Errno {
     error.raw_os_error().map_or(Errno::IO, Errno)
 }
 
 /// Borrows a descriptor as a file without closing it on drop.
-fn borrow(file: File) -> ManuallyDrop<fs::File> {
-    // SAFETY: the caller of the operation owns the descriptor, which is open and stays so
-    // meanwhile.
-    ManuallyDrop::new(unsafe { fs::File::from_raw_fd(file.0) })
+fn borrow(file: File) -> io::Result<ManuallyDrop<fs::File>> {
+    if !file.is_open() {
+        return Err(io::Error::from_raw_os_error(libc::EBADF));
+    }
+    // SAFETY: the descriptor is open, and its owner does not close it during an operation.
+    Ok(ManuallyDrop::new(unsafe { fs::File::from_raw_fd(file.fd) }))
+}
+
+fn close(file: OwnedFile) -> io::Result<()> {
+    let open = borrow(file.id())?;
+    Generation::retire(file.id().fd);
+    drop(ManuallyDrop::into_inner(open));
+    Ok(())
 }
 
 fn write(file: File, at: u64, bytes: &[u8], durable: Durable) -> io::Result<()> {
-    let file = borrow(file);
+    let file = borrow(file)?;
     file.write_all_at(bytes, at)?;
     if durable == Durable::No { Ok(()) } else { file.sync_data() }
 }
 
 fn read(file: File, at: u64, bytes: &mut [u8]) -> io::Result<usize> {
-    let (file, mut filled) = (borrow(file), 0);
+    let file = borrow(file)?;
+    let mut filled = 0;
     while filled < bytes.len() {
         match file.read_at(&mut bytes[filled..], at + filled as u64) {
             Ok(0) => break,

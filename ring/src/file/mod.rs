@@ -21,12 +21,29 @@ pub use pages::{PAGE, Pages};
 pub use worker::Worker;
 
 use crate::Errno;
+use crate::generation::Generation;
 
 /// A real or simulated file descriptor.
 ///
-/// This is a non-owning handle: only the holder of the [`OwnedFile`] can close it.
+/// This is a non-owning handle: only the holder of the [`OwnedFile`] can close it. Afterwards,
+/// operations on the handle fail with [`Errno::BAD_FILE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct File(pub(crate) i32);
+pub struct File {
+    pub(crate) fd: i32,
+    pub(crate) generation: Generation,
+}
+
+impl File {
+    /// The handle of the file that now has the descriptor `fd`.
+    pub(crate) fn current(fd: i32) -> Self {
+        Self { fd, generation: Generation::of(fd) }
+    }
+
+    /// Whether the handle refers to a kernel file that has not been closed.
+    pub(crate) fn is_open(self) -> bool {
+        self.generation.is_current(self.fd)
+    }
+}
 
 /// The unique owner of an open file, from [`FileOutcome::Opened`].
 ///
@@ -44,7 +61,7 @@ impl OwnedFile {
 
 impl From<OwnedFd> for OwnedFile {
     fn from(fd: OwnedFd) -> Self {
-        Self(File(fd.into_raw_fd()))
+        Self(File::current(fd.into_raw_fd()))
     }
 }
 
@@ -87,14 +104,14 @@ pub enum FileOp {
         size: u64,
         /// How the space is preallocated.
         preallocation: Preallocation,
-        /// How it is read and written.
+        /// The access mode of the file.
         access: Access,
     },
     /// Opens a file that exists. Completes with [`FileOutcome::Opened`].
     Open {
         /// The path.
         path: PathBuf,
-        /// How it is read and written.
+        /// The access mode of the file.
         access: Access,
     },
     /// Closes a file on which nothing is in flight. Completes with [`FileOutcome::Done`].
@@ -121,7 +138,7 @@ pub enum FileOp {
     CreateEmpty {
         /// The path. Missing directories are created.
         path: PathBuf,
-        /// How it is read and written.
+        /// The access mode of the file.
         access: Access,
     },
     /// Shortens a file, or extends it with zeros. Durable after a flush. Completes with
@@ -224,7 +241,7 @@ pub enum Access {
 /// How a write is made durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durable {
-    /// It is not, until writeback or a later flush.
+    /// The write is not durable until writeback or a later flush.
     #[default]
     No,
     /// By an `fdatasync` after the write.
@@ -257,7 +274,7 @@ pub enum FileOutcome {
     },
     /// A job completed.
     Job {
-        /// What it returned. An error means that it did not run.
+        /// The return value of the job. An error means that the job did not run.
         result: Result<JobOutput, Errno>,
     },
     /// Any other operation completed.
@@ -289,31 +306,31 @@ pub trait Disk: fmt::Debug + Send + Sync {
     /// The sorted file names in `directory`; empty if it does not exist.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the directory cannot be read.
     fn list(&self, directory: &Path) -> io::Result<Vec<String>>;
 
     /// The sorted names of the directories in `directory`; empty if it does not exist.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// If the directory cannot be read.
     fn list_directories(&self, directory: &Path) -> io::Result<Vec<String>>;
 
     /// Fills `bytes`, or reads up to the end of the file, and returns the count.
     ///
     /// # Errors
-    /// The system's.
+    /// The OS error.
     fn read_at(&self, file: File, at: u64, bytes: &mut [u8]) -> Result<usize, Errno>;
 
     /// Writes all bytes, not durably.
     ///
     /// # Errors
-    /// The system's. Any part of the bytes may have been written.
+    /// The OS error. Any part of the bytes may have been written.
     fn write_at(&self, file: File, at: u64, bytes: &[u8]) -> Result<(), Errno>;
 
     /// The bytes available on the file system of `path`.
     ///
     /// # Errors
-    /// The system's.
+    /// The OS error.
     fn free_space(&self, path: &Path) -> Result<u64, Errno>;
 }
 

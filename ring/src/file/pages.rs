@@ -11,8 +11,8 @@ pub const PAGE: usize = 4096;
 
 /// A growable, page-aligned byte buffer.
 ///
-/// One made from an [`Extent`] is written from the fixed buffer of its ring, until it outgrows the
-/// extent.
+/// A buffer made from an [`Extent`] is written from the fixed buffer of its ring, until it
+/// outgrows the extent.
 ///
 /// Invariant: `len` does not exceed the size of the memory. Shrinking keeps the memory, so a reused
 /// buffer needs no zeroing.
@@ -24,7 +24,7 @@ pub struct Pages {
 
 enum Memory {
     Heap(Vec<Page>),
-    /// Its length is its capacity.
+    /// The extent's length is its capacity.
     Registered(Extent),
 }
 
@@ -78,7 +78,7 @@ impl Pages {
         }
     }
 
-    /// Whether it holds memory of a pool, and so should be dropped rather than kept for reuse.
+    /// Whether the buffer holds memory of a pool, and so should be dropped rather than reused.
     #[must_use]
     pub const fn is_registered(&self) -> bool {
         matches!(self.memory, Memory::Registered(_))

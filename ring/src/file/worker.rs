@@ -9,12 +9,12 @@ use crate::{Completion, Doorbell, Errno, Outcome, Token};
 
 /// Runs file operations, and wakes the ring after each.
 ///
-/// Each class of work has a thread, so that slow work never delays an open or a log write. A
+/// Each class of operations has a thread, so that slow work never delays an open or a log write. A
 /// thread starts with its first operation and exits after the worker is dropped.
 #[derive(Debug)]
 pub struct Worker {
     bell: Doorbell,
-    threads: [Option<Thread>; THREADS.len()],
+    threads: [Option<Thread>; THREAD_NAMES.len()],
     in_flight: usize,
 }
 
@@ -25,7 +25,7 @@ impl Worker {
     /// A worker for the ring with this bell.
     #[must_use]
     pub const fn new(bell: Doorbell) -> Self {
-        Self { bell, threads: [const { None }; THREADS.len()], in_flight: 0 }
+        Self { bell, threads: [const { None }; THREAD_NAMES.len()], in_flight: 0 }
     }
 
     /// Starts an operation. Its completion comes from [`take`](Self::take).
@@ -33,9 +33,9 @@ impl Worker {
     /// # Errors
     /// Returns a failed completion if the thread cannot be started.
     pub fn push(&mut self, token: Token, op: FileOp) -> Result<(), Completion> {
-        let index = thread_of(&op);
+        let index = thread_index(&op);
         if self.threads[index].is_none() {
-            self.threads[index] = start(THREADS[index], self.bell.clone()).ok();
+            self.threads[index] = start(THREAD_NAMES[index], self.bell.clone()).ok();
         }
         let refused = match &self.threads[index] {
             Some((requests, _)) => match requests.send((token, op)) {
@@ -72,10 +72,10 @@ impl Worker {
     }
 }
 
-/// The thread names.
-const THREADS: [&str; 5] = ["files", "preallocate", "short-jobs", "long-jobs", "write-jobs"];
+/// The names of the threads, by [`thread_index`].
+const THREAD_NAMES: [&str; 5] = ["files", "preallocate", "short-jobs", "long-jobs", "write-jobs"];
 
-const fn thread_of(op: &FileOp) -> usize {
+const fn thread_index(op: &FileOp) -> usize {
     match op {
         FileOp::Create { .. } | FileOp::Job { queue: Queue::Allocation, .. } => 1,
         FileOp::Job { queue: Queue::Short, .. } => 2,

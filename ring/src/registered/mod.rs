@@ -50,9 +50,9 @@ pub enum PoolState {
 /// A snapshot of a pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PoolUsage {
-    /// Whether it is registered.
+    /// Whether the pool is registered.
     pub state: PoolState,
-    /// Its size in bytes.
+    /// The size of the pool in bytes.
     pub capacity: usize,
     /// The bytes in extents.
     pub used: usize,
@@ -155,7 +155,8 @@ impl PoolState {
 
 /// A page-aligned buffer of fixed capacity in a [`RegisteredPool`], to which it returns on drop.
 ///
-/// It may move to another thread and outlive the ring. Other rings treat it as ordinary memory.
+/// An extent may move to another thread and outlive the ring. Other rings treat it as ordinary
+/// memory.
 pub struct Extent {
     arena: Arc<Arena>,
     /// The offsets in the mapping.
@@ -276,7 +277,7 @@ enum Activity {
     Recent,
     /// Before the last idle check.
     Earlier,
-    /// Not since its pages were returned to the kernel.
+    /// The pool has not been used since its pages were returned to the kernel.
     Released,
 }
 
@@ -344,7 +345,8 @@ mod tests {
     #[test]
     fn extents_never_overlap_and_coalesce_when_dropped() {
         let pool = RegisteredPool::new(64 * PAGE);
-        let (mut random, mut live) = (Rng::new(1), Vec::new());
+        let mut random = Rng::new(1);
+        let mut live = Vec::new();
         for fill in (0..=u8::MAX).cycle().take(2000) {
             let len = random.between(1, 8 * PAGE);
             if let Ok(mut extent) = pool.allocate(len) {

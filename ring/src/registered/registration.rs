@@ -145,7 +145,8 @@ fn check_idle(arena: &Arena, table: &mut impl BufferTable) -> bool {
             let start = arena.mapping.start.as_ptr().cast();
             // SAFETY: there is no extent, and the lock keeps it so. The range stays mapped.
             unsafe { libc::madvise(start, arena.capacity, libc::MADV_DONTNEED) };
-            (allocator.state, allocator.activity) = (PoolState::Idle, Activity::Released);
+            allocator.state = PoolState::Idle;
+            allocator.activity = Activity::Released;
             return false;
         }
         Activity::Earlier => {}
@@ -193,7 +194,8 @@ mod tests {
 
     #[test]
     fn only_sends_that_are_mostly_in_the_pool_are_fixed() {
-        let ((mut registration, payload), mut table) = (with_payload(300), Table::default());
+        let (mut registration, payload) = with_payload(300);
+        let mut table = Table::default();
         let (_, foreign) = with_payload(300);
         for slices in [&[][..], &[&foreign[..]], &[&[1; 101], &payload]] {
             assert!(registration.prepare_send(&mut table, slices.iter().copied()).is_none());
@@ -207,7 +209,8 @@ mod tests {
 
     #[test]
     fn the_pool_is_released_once_it_is_empty_and_idle() {
-        let ((mut registration, payload), mut table) = (with_payload(100), Table::default());
+        let (mut registration, payload) = with_payload(100);
+        let mut table = Table::default();
         assert!(registration.prepare_write(&mut table, &payload));
         for checks in 0..3 {
             let wait = registration.release_if_idle(&mut table, after_checks(checks));

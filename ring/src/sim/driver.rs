@@ -13,7 +13,7 @@ pub trait Node {
     /// Runs one turn and handles its completions.
     ///
     /// # Errors
-    /// When its ring is broken.
+    /// If the node's ring is broken.
     fn turn(&mut self) -> io::Result<()>;
 }
 
@@ -30,7 +30,7 @@ pub struct Stuck {
     pub seed: u64,
     /// How many steps were made.
     pub steps: usize,
-    /// When it ended.
+    /// The simulated time at which the run ended.
     pub at: Time,
 }
 
@@ -135,7 +135,7 @@ impl<N: Node> Simulation<N> {
     pub fn run_for(&mut self, span: Duration, steps_max: usize) -> io::Result<usize> {
         let end = self.world.now() + span;
         self.world.stop_at(end);
-        self.run_until(|it| it.world.now() >= end, steps_max)
+        self.run_until(|simulation| simulation.world.now() >= end, steps_max)
     }
 
     fn stuck(&self, steps: usize) -> io::Error {
@@ -158,7 +158,8 @@ impl World {
         }
         let one = self.network.below(self.servers.len());
         let other = self.network.below(self.servers.len());
-        let (a, b) = (self.servers[one].ip, self.servers[other].ip);
+        let a = self.servers[one].ip;
+        let b = self.servers[other].ip;
         if a != b {
             self.partition(a, b);
             let heals = self.now + self.random_span(self.options.faults.partition_max);

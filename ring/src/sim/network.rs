@@ -36,13 +36,13 @@ pub(super) struct Conn {
 pub(super) enum Owner {
     /// The SYN has not arrived.
     Unconnected,
-    /// It waits to be accepted.
+    /// The end waits to be accepted.
     Backlog,
     /// A server's socket.
     Socket,
     /// A test.
     Peer,
-    /// It was closed.
+    /// The end was closed.
     Closed,
 }
 

@@ -78,7 +78,7 @@ impl Peer {
         self.with_end(|end| end.dialing)
     }
 
-    /// Its own address.
+    /// The peer's own address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.with_end(|end| end.address)
@@ -170,7 +170,7 @@ impl PeerListener {
         Self { world, address }
     }
 
-    /// Where it listens.
+    /// The address that the listener is bound to.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
         self.address

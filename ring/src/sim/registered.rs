@@ -43,7 +43,9 @@ impl FixedBuffers {
 
     /// Releases what the turn's completions held. The ring does not wake for idle checks.
     pub(super) fn end_turn(&mut self, now: Time, done: &[Completion]) {
-        for sent in done.iter().filter(|it| matches!(it.outcome, Outcome::Sent { .. })) {
+        for sent in
+            done.iter().filter(|completion| matches!(completion.outcome, Outcome::Sent { .. }))
+        {
             self.sends.remove(&sent.token);
         }
         self.registration.release_if_idle(&mut self.table, now);

@@ -35,7 +35,8 @@ impl SimRing {
         let mut inner = world.write();
         let id = RingId(inner.rings.len());
         let buffers = || Rc::new(LeaseCount::new(inner.options.buffers));
-        let (leases, bulk_leases) = (buffers(), buffers());
+        let leases = buffers();
+        let bulk_leases = buffers();
         let seeds = super::Rng::new(inner.options.seed).fork(&format!("seeds of ring {}", id.0));
         let now = inner.now + inner.servers[server].clock_ahead;
         inner.rings.push(RingState {
@@ -67,7 +68,7 @@ impl SimRing {
         Self::new(self.world.clone(), self.server)
     }
 
-    /// Which ring this is.
+    /// The identifier of this ring in its world.
     #[must_use]
     pub const fn id(&self) -> RingId {
         self.id
@@ -187,7 +188,7 @@ impl Drop for SimRing {
         let state = &mut world.rings[self.id.0];
         state.is_dropped = true;
         drop(mem::take(&mut state.pushed));
-        let is_last = world.rings.iter().all(|it| it.server != self.server || it.is_dropped);
+        let is_last = world.rings.iter().all(|ring| ring.server != self.server || ring.is_dropped);
         if is_last && world.servers[self.server].is_up {
             world.bring_down(self.server, false);
         }

@@ -14,6 +14,7 @@ use super::network::{EndId, Owner};
 use super::rng::Rng;
 use super::world::{ListenerOwner, World};
 use crate::block::LeasePool;
+use crate::generation::Generation;
 use crate::{
     Batch, Completion, Doorbell, Errno, FileOutcome, Op, OwnedSocket, SendMode, Socket, Time, Token,
 };
@@ -22,7 +23,7 @@ pub(super) struct Server {
     pub(super) ip: IpAddr,
     pub(super) is_up: bool,
     table: Vec<Option<Descriptor>>,
-    /// How far its clock has jumped ahead of the world's.
+    /// How far the server's clock has jumped ahead of the world's.
     pub(super) clock_ahead: Duration,
 }
 
@@ -45,7 +46,7 @@ pub(super) struct Accept {
     pub(super) ring: usize,
     pub(super) token: Token,
     pub(super) cancelled: bool,
-    /// Whether it has not been polled yet.
+    /// Whether the operation has not been polled yet.
     pub(super) fresh: bool,
 }
 
@@ -67,7 +68,7 @@ pub(super) struct Receive {
     pub(super) cancelled: bool,
     /// The size limit of a one-shot receive.
     pub(super) once: Option<u32>,
-    /// Whether it has not been polled yet.
+    /// Whether the operation has not been polled yet.
     pub(super) fresh: bool,
 }
 
@@ -215,11 +216,11 @@ impl Server {
     fn busy_on(&self, number: usize) -> impl Iterator<Item = usize> {
         let descriptor = self.table.get(number).and_then(Option::as_ref);
         let (accepts, receive, send) = match descriptor {
-            Some(Descriptor::Listener(it)) => (it.accepts.as_slice(), None, None),
-            Some(Descriptor::Stream(it)) => (
+            Some(Descriptor::Listener(listener)) => (listener.accepts.as_slice(), None, None),
+            Some(Descriptor::Stream(stream)) => (
                 [].as_slice(),
-                it.receive.map(|receive| receive.ring),
-                it.send.as_ref().map(|send| send.ring),
+                stream.receive.map(|receive| receive.ring),
+                stream.send.as_ref().map(|send| send.ring),
             ),
             None => ([].as_slice(), None, None),
         };
@@ -234,7 +235,7 @@ impl Server {
         while self.table.len() <= NUMBER_FIRST {
             self.table.push(None);
         }
-        let vacant = (NUMBER_FIRST..self.table.len()).find(|it| self.table[*it].is_none());
+        let vacant = (NUMBER_FIRST..self.table.len()).find(|number| self.table[*number].is_none());
         let number = vacant.unwrap_or_else(|| {
             self.table.push(None);
             self.table.len() - 1
@@ -246,12 +247,13 @@ impl Server {
     /// Checks an operation against the ring contract and marks it as in flight.
     ///
     /// # Panics
-    /// When it does not: that is a bug in the caller, which a kernel would turn into corruption.
+    /// If the operation breaks the contract, which a kernel would turn into corruption.
     pub(super) fn claim(&mut self, op: &Op) {
         match op {
             Op::Connect { .. } | Op::CancelConnect | Op::File(_) => {}
             Op::Accept { listener } => {
-                let listener = self.listener(number(*listener)).filter(|it| !it.closing);
+                let listener =
+                    self.listener(number(*listener)).filter(|listener| !listener.closing);
                 listener.expect("an accept on something that is no open listener").busy += 1;
             }
             Op::Receive { socket } | Op::ReceiveOnce { socket, .. } => {
@@ -306,7 +308,8 @@ impl Server {
 
 impl Stream {
     const fn new(end: EndId) -> Self {
-        let (receive, send) = (None, None);
+        let receive = None;
+        let send = None;
         Self { end, receive, receiving: false, send, sending: false, closing: false }
     }
 }
@@ -344,7 +347,8 @@ impl World {
             address = self.fresh_address(address.ip());
         }
         let max = self.options.descriptors_max;
-        let (backlog, accepts) = (VecDeque::new(), Vec::new());
+        let backlog = VecDeque::new();
+        let accepts = Vec::new();
         let listener = Listener { address, backlog, accepts, busy: 0, closing: false };
         let number = self.servers[server].insert(Descriptor::Listener(listener), max);
         let number = number.ok_or_else(|| io::Error::from_raw_os_error(libc::EMFILE))?;
@@ -354,7 +358,8 @@ impl World {
 
     /// Marks a socket for polling by the rings that have operations on it.
     pub(super) fn touch_socket(&mut self, server: usize, number: usize) {
-        let (servers, rings) = (&self.servers, &mut self.rings);
+        let servers = &self.servers;
+        let rings = &mut self.rings;
         for ring in servers[server].busy_on(number) {
             rings[ring].touched.insert(number);
         }
@@ -426,12 +431,12 @@ impl World {
 
 /// A socket's index in the descriptor table.
 pub(super) fn number(socket: Socket) -> usize {
-    usize::try_from(!socket.0).unwrap_or(usize::MAX)
+    usize::try_from(!socket.fd).unwrap_or(usize::MAX)
 }
 
 /// The handle for a table index. Negative, so that it never collides with a real descriptor.
 pub(crate) fn socket(number: usize) -> Socket {
-    Socket(!i32::try_from(number).unwrap_or(i32::MAX))
+    Socket { fd: !i32::try_from(number).unwrap_or(i32::MAX), generation: Generation::SIMULATED }
 }
 
 /// Below it are the standard streams.

@@ -105,24 +105,27 @@ impl Echo {
     fn flush(&mut self) {
         let mode = self.mode;
         let ring = &mut self.ring;
-        self.connections.retain(|index, it| {
+        self.connections.retain(|index, connection| {
             let token = Token::new(*index, *index);
-            let Some(socket) = it.socket.as_ref().map(OwnedSocket::id) else { return false };
-            if !it.receiving && !it.ended {
-                it.receiving = true;
+            let Some(socket) = connection.socket.as_ref().map(OwnedSocket::id) else {
+                return false;
+            };
+            if !connection.receiving && !connection.ended {
+                connection.receiving = true;
                 ring.push(token, Op::Receive { socket });
             }
-            if !it.sending && !it.pending.is_empty() && !it.ended {
-                it.sending = true;
-                let batch = Batch::new(vec![Segment::Own(std::mem::take(&mut it.pending))]);
+            if !connection.sending && !connection.pending.is_empty() && !connection.ended {
+                connection.sending = true;
+                let batch = Batch::new(vec![Segment::Own(std::mem::take(&mut connection.pending))]);
                 ring.push(token, Op::Send { socket, batch, mode });
             }
-            if it.ended && !it.shut && (it.receiving || it.sending) {
-                it.shut = true;
+            if connection.ended && !connection.shut && (connection.receiving || connection.sending)
+            {
+                connection.shut = true;
                 ring.push(token, Op::Shutdown { socket, how: Direction::Both });
             }
-            let is_over = it.ended && !it.receiving && !it.sending;
-            if is_over && let Some(socket) = it.socket.take() {
+            let is_over = connection.ended && !connection.receiving && !connection.sending;
+            if is_over && let Some(socket) = connection.socket.take() {
                 ring.push(token, Op::Close { socket });
             }
             !is_over
@@ -166,7 +169,9 @@ fn echo_world(options: SimOptions) -> (Simulation<Echo>, RingId, SocketAddr) {
 
 fn with_faults(seed: u64, faults: Faults) -> SimOptions {
     // Small buffers, so that their limits are met.
-    let (buffers, buffer_bytes, window) = (4, 64, 512);
+    let buffers = 4;
+    let buffer_bytes = 64;
+    let window = 512;
     SimOptions { seed, faults, buffers, buffer_bytes, window, ..SimOptions::default() }
 }
 
@@ -193,7 +198,8 @@ fn echo_run(seed: u64, faults: Faults) -> (u64, Counts) {
         assert_eq!(peer.received(), *sent, "seed {seed}");
         peer.close();
     }
-    let closed = |it: &mut Simulation<Echo>| it.node(id).unwrap().ring.sockets_open() == 1;
+    let closed =
+        |simulation: &mut Simulation<Echo>| simulation.node(id).unwrap().ring.sockets_open() == 1;
     simulation.run_until(closed, STEPS_MAX).unwrap();
     let echo = simulation.node(id).unwrap();
     assert_eq!(echo.ring.leases_held(), 0);
@@ -225,8 +231,8 @@ impl Drop for Context {
 #[test]
 fn runs_are_determined_by_the_seed() {
     for seed in 0..20 {
-        let (first, again) =
-            (echo_run(seed, Faults::lossless(seed)), echo_run(seed, Faults::lossless(seed)));
+        let first = echo_run(seed, Faults::lossless(seed));
+        let again = echo_run(seed, Faults::lossless(seed));
         assert_eq!(first, again, "seed {seed}");
         assert_ne!(first.0, echo_run(seed + 1000, Faults::lossless(seed)).0);
     }
@@ -394,7 +400,7 @@ fn descriptor_exhaustion_keeps_the_backlog() {
     ring.push(ACCEPT, Op::Accept { listener: listener.id() });
     let mut done = turn(&mut ring);
     let error = Some(Errno::NO_DESCRIPTORS);
-    assert!(matches!(done[1].outcome, Outcome::AcceptEnded { error: it } if it == error));
+    assert!(matches!(done[1].outcome, Outcome::AcceptEnded { error: actual } if actual == error));
     let Outcome::Accepted { socket, .. } = done.remove(0).outcome else { panic!("{done:?}") };
     ring.push(ACCEPT, Op::Close { socket });
     ring.push(ACCEPT, Op::Accept { listener: listener.id() });
@@ -469,7 +475,8 @@ fn a_send_into_a_partition_that_lasts_times_out() {
 fn a_dial_into_a_partition_times_out_and_through_a_short_one_succeeds() {
     for (heals_after, connects) in [(Duration::from_secs(5), true), (Duration::MAX, false)] {
         let world = SimWorld::new(1);
-        let (mut one, two) = (world.ring(), world.ring());
+        let mut one = world.ring();
+        let two = world.ring();
         let (_, address) = two.listen(SocketAddr::from(([0, 0, 0, 0], 6222))).unwrap();
         world.partition(one.ip(), two.ip());
         one.push(Token::new(1, 1), Op::Connect { address });
@@ -569,7 +576,8 @@ fn the_clock_of_a_server_can_leap_forward_and_never_back() {
     let faults = Faults { clock_jump: 3_000, ..Faults::NONE };
     let world = SimWorld::with(SimOptions { faults, ..SimOptions::default() });
     let mut ring = world.ring();
-    let (mut last, begin) = (ring.now(), ring.now());
+    let mut last = ring.now();
+    let begin = ring.now();
     for _ in 0..100 {
         turn(&mut ring);
         assert!(ring.now() >= last && ring.clock() >= ring.now());
@@ -597,7 +605,9 @@ impl Node for Sleeper {
 fn a_sleeping_ring_is_turned_when_its_wait_is_over_or_its_bell_rings() {
     let world = SimWorld::new(1);
     let ring = world.ring();
-    let (id, bell, begin) = (ring.id(), ring.doorbell(), ring.now());
+    let id = ring.id();
+    let bell = ring.doorbell();
+    let begin = ring.now();
     let wait = Duration::from_millis(10);
     let mut simulation = Simulation::new(world);
     simulation.add(id, Sleeper { ring, wait, woken_at: Vec::new() });

@@ -28,7 +28,7 @@ impl Trace {
 
     fn outcome(&mut self, outcome: &Outcome) {
         match outcome {
-            Outcome::Accepted { socket, peer: _ } => self.tagged(1, socket.id().0),
+            Outcome::Accepted { socket, peer: _ } => self.tagged(1, socket.id().fd),
             Outcome::AcceptEnded { error } => self.tagged(2, number(*error)),
             Outcome::Received { bytes } => {
                 self.tagged(3, 0);
@@ -41,7 +41,7 @@ impl Trace {
             }
             Outcome::Writable => self.tagged(9, 0),
             Outcome::File(outcome) => self.tagged(15, number(outcome.error())),
-            Outcome::Connected { socket } => self.tagged(7, socket.id().0),
+            Outcome::Connected { socket } => self.tagged(7, socket.id().fd),
             Outcome::ConnectFailed { error } => self.tagged(8, error.0),
         }
     }

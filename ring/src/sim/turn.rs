@@ -36,9 +36,9 @@ impl Completions {
         self.by_source.entry(Source::Socket(number)).or_default().push_back(completion);
     }
 
-    /// Whether it holds exactly `sends` fully successful sends and nothing else.
+    /// Whether the queue holds exactly `sends` fully successful sends and nothing else.
     fn has_only_full_sends(&self, sends: usize) -> bool {
-        let is_full_send = |it: &Completion| match &it.outcome {
+        let is_full_send = |completion: &Completion| match &completion.outcome {
             Outcome::Sent { batch, bytes, error: None, .. } => *bytes == batch.remaining(),
             _ => false,
         };
@@ -232,16 +232,19 @@ impl World {
         let server = &self.servers[self.rings[ring].server];
         if let Some(listener) = server.listener_ref(number) {
             let mut own = listener.accepts.iter().filter(|accept| accept.ring == ring);
-            return own.any(|it| it.fresh || it.cancelled || !listener.backlog.is_empty());
+            return own
+                .any(|accept| accept.fresh || accept.cancelled || !listener.backlog.is_empty());
         }
         let Some(stream) = server.stream_ref(number) else { return false };
         let end = stream.end;
         let receive = stream.receive.filter(|receive| receive.ring == ring);
         let send = stream.send.as_ref().filter(|send| send.ring == ring);
-        let receives = |it: Receive| it.fresh || it.cancelled || self.end_ref(end).is_readable();
-        let sends = |it: &Sending| match it.notification {
+        let receives = |receive: Receive| {
+            receive.fresh || receive.cancelled || self.end_ref(end).is_readable()
+        };
+        let sends = |sending: &Sending| match sending.notification {
             Some(notification) => notification.at <= self.now,
-            None => match &it.op {
+            None => match &sending.op {
                 SendOp::Batch(batch, _) if batch.remaining() == 0 => true,
                 SendOp::Batch(..) => self.is_writable(end),
                 SendOp::AwaitWritable => self.polls_writable(end),
@@ -373,7 +376,7 @@ impl World {
     fn poll_sockets(&mut self, ring: usize, completions: &mut Completions) {
         let server = self.rings[ring].server;
         let touched = self.rings[ring].touched.iter().copied();
-        let mut numbers: Vec<_> = touched.filter(|it| self.is_ready(ring, *it)).collect();
+        let mut numbers: Vec<_> = touched.filter(|number| self.is_ready(ring, *number)).collect();
         self.order.shuffle(&mut numbers);
         let max = self.options.faults.sockets_per_turn_max;
         if max > 0 {
@@ -398,7 +401,8 @@ impl World {
         let is_mine = |accept: &Accept| accept.ring == ring;
         let Some(at) = listener.accepts.iter().position(is_mine) else { return };
         listener.accepts[at].fresh = false;
-        let (accept, is_shared) = (listener.accepts[at], listener.accepts.len() > 1);
+        let accept = listener.accepts[at];
+        let is_shared = listener.accepts.len() > 1;
         let ended = loop {
             match self.accept_one(server, number, accept) {
                 Ok(Some((socket, peer))) => {
@@ -449,7 +453,9 @@ impl World {
         let server = self.rings[ring].server;
         let stream = self.stream(server, number);
         let end = stream.end;
-        let Some(receive) = stream.receive.as_mut().filter(|it| it.ring == ring) else { return };
+        let Some(receive) = stream.receive.as_mut().filter(|receive| receive.ring == ring) else {
+            return;
+        };
         let Receive { token, cancelled, once, fresh, .. } = *receive;
         receive.fresh = false;
         let leases = self.rings[ring].leases_for(once.is_some());

@@ -216,7 +216,8 @@ impl World {
 
     /// A random packet latency.
     pub(super) fn latency(&mut self) -> Duration {
-        let (low, high) = (self.options.faults.latency_min, self.options.faults.latency_max);
+        let low = self.options.faults.latency_min;
+        let high = self.options.faults.latency_max;
         low + self.random_span(high.saturating_sub(low))
     }
 

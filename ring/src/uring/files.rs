@@ -67,10 +67,18 @@ impl Files {
         done: &mut Vec<Completion>,
     ) -> [Option<Entry>; ENTRIES_MAX] {
         match op {
+            FileOp::Write { file, .. } | FileOp::Read { file, .. } | FileOp::Flush { file }
+                if !file.is_open() =>
+            {
+                let outcome = Outcome::File(op.refused(Errno::BAD_FILE));
+                done.push(Completion { token, outcome });
+                [None, None]
+            }
             FileOp::Write { file, at, bytes, durable } => {
-                let (address, len) = (bytes.as_ptr(), length(&bytes));
+                let address = bytes.as_ptr();
+                let len = length(&bytes);
                 let slot = self.insert(token, Pending::Write(bytes));
-                let fd = types::Fd(file.0);
+                let fd = types::Fd(file.fd);
                 let flags = if durable == Durable::Synced { libc::RWF_DSYNC } else { 0 };
                 let write = if is_fixed {
                     let write = opcode::WriteFixed::new(fd, address, len, POOL_INDEX);
@@ -90,14 +98,15 @@ impl Files {
                 }
             }
             FileOp::Read { file, at, mut bytes } => {
-                let (address, len) = (bytes.as_mut_ptr(), length(&bytes));
+                let address = bytes.as_mut_ptr();
+                let len = length(&bytes);
                 let slot = self.insert(token, Pending::Read(bytes));
-                let read = opcode::Read::new(types::Fd(file.0), address, len).offset(at);
+                let read = opcode::Read::new(types::Fd(file.fd), address, len).offset(at);
                 [Some((read.build(), slot, PRIMARY)), None]
             }
             FileOp::Flush { file } => {
                 let slot = self.insert(token, Pending::Flush);
-                [Some((flush(types::Fd(file.0)), slot, PRIMARY)), None]
+                [Some((flush(types::Fd(file.fd)), slot, PRIMARY)), None]
             }
             slow @ (FileOp::Create { .. }
             | FileOp::Open { .. }

@@ -57,12 +57,15 @@ mod tests {
     #[test]
     fn a_released_pool_is_registered_again_with_its_new_pages() {
         let mut ring = Uring::with_pool(UringOptions::default(), 64 * PAGE).expect("a ring");
-        let (pool, file) = (ring.registered_pool(), tempfile::tempfile().expect("a file"));
-        let (mut now, mut done) = (ring.now(), Vec::new());
+        let pool = ring.registered_pool();
+        let file = tempfile::tempfile().expect("a file");
+        let mut now = ring.now();
+        let mut done = Vec::new();
         for fill in [1, 2] {
             let mut bytes = pool.allocate(PAGE).map(Pages::from).unwrap_or_default();
             bytes.extend_from_slice(&[fill; PAGE]);
-            let (id, durable) = (File(file.as_raw_fd()), Durable::No);
+            let id = File::current(file.as_raw_fd());
+            let durable = Durable::No;
             ring.push(
                 Token::new(0, 0),
                 Op::File(FileOp::Write { file: id, at: 0, bytes, durable }),

@@ -24,6 +24,7 @@ use io_uring::{IoUring, cqueue, opcode, squeue, types};
 
 use crate::busy_poll::PollPolicy;
 use crate::clock::clock;
+use crate::generation::Generation;
 use crate::registered::registration::Registration;
 use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
@@ -62,6 +63,8 @@ pub struct Uring {
     dials: Vec<Option<Dial>>,
     /// Completions collected during `push`, when a full submission queue had to be flushed.
     early: Vec<Completion>,
+    /// The fatal error of a flush during `push`. Every later turn returns it.
+    failure: Option<Errno>,
     policy: PollPolicy,
     send_buffers: SendBuffers,
     counters: Counters,
@@ -103,8 +106,9 @@ impl Uring {
     pub fn new(options: UringOptions) -> Result<Self, StartError> {
         let ring = build(CQ_ENTRIES).map_err(|error| probe::explain(&error))?;
         let queues = Queues::new(ring);
-        let buffers = |group| Buffers::new(&queues, group).map_err(|error| probe::explain(&error));
-        let (buffers, bulk_buffers) = (buffers(buffers::SMALL)?, buffers(buffers::LARGE)?);
+        let provide = |group| Buffers::new(&queues, group).map_err(|error| probe::explain(&error));
+        let buffers = provide(buffers::SMALL)?;
+        let bulk_buffers = provide(buffers::LARGE)?;
         let wake = File::from(socket::eventfd().map_err(|error| probe::explain(&error))?);
         let for_bell = wake.try_clone().map_err(|error| probe::explain(&error))?;
         let doorbell = Doorbell::new(Some(for_bell));
@@ -117,6 +121,7 @@ impl Uring {
             registration: Registration::default(),
             dials: Vec::new(),
             early: Vec::with_capacity(TURN_COMPLETIONS),
+            failure: None,
             policy: PollPolicy::new(options.busy_poll),
             send_buffers: SendBuffers::default(),
             counters: Counters::default(),
@@ -142,27 +147,40 @@ impl Uring {
         Ok(ring)
     }
 
-    /// Queues a submission entry. Any memory that it references must be owned by this ring until
-    /// its completion: batches and addresses in slots, the eventfd counter in a box.
-    fn push_entry(&mut self, entry: &squeue::Entry) {
-        // SAFETY: the ring owns the referenced memory, and its drop waits for the kernel.
-        while !unsafe { self.queues.push(entry) } {
-            self.flush_submissions();
+    /// Queues a submission entry, or discards it if the ring is broken.
+    ///
+    /// # Safety
+    /// Any memory that the entry references must be owned by this ring, and stay in place, until
+    /// the final completion: batches and addresses in slots, the eventfd counter in a box.
+    unsafe fn push_entry(&mut self, entry: &squeue::Entry) {
+        if self.flush_until(|ring| !ring.queues.sq.is_full()) {
+            // SAFETY: the ring owns the referenced memory, and its drop waits for the kernel.
+            let is_queued = unsafe { self.queues.push(entry) };
+            assert!(is_queued, "the submission queue had space");
         }
     }
 
-    /// Flushes the submission queue, saving any completions for the next turn.
-    fn flush_submissions(&mut self) {
-        let mut early = std::mem::take(&mut self.early);
-        // A fatal error recurs in `turn`, which can report it.
-        let _ = self.submit_all(&mut early);
-        self.early = early;
+    /// Flushes the submission queue until `has_space` holds, saving any completions for the next
+    /// turn. Returns `false` if the ring is broken, because the queue would then never drain.
+    fn flush_until(&mut self, has_space: impl Fn(&Self) -> bool) -> bool {
+        while self.failure.is_none() && !has_space(self) {
+            let mut early = std::mem::take(&mut self.early);
+            let submitted = self.submit_all(&mut early);
+            self.failure =
+                submitted.err().map(|error| error.raw_os_error().map_or(Errno::IO, Errno));
+            self.early = early;
+        }
+        self.failure.is_none()
+    }
+
+    fn check_failure(&self) -> io::Result<()> {
+        self.failure.map_or(Ok(()), |error| Err(io::Error::from_raw_os_error(error.0)))
     }
 
     fn push_send(&mut self, token: Token, socket: Socket, batch: Batch, mode: SendMode) {
         // Flush before preparing this send, because flushing completes all prepared sends.
-        while self.sends.is_full() || self.queues.sq.is_full() {
-            self.flush_submissions();
+        if !self.flush_until(|ring| !ring.sends.is_full() && !ring.queues.sq.is_full()) {
+            return;
         }
         let mut fixed = None;
         if mode == SendMode::ZeroCopy {
@@ -171,20 +189,24 @@ impl Uring {
             self.counters.count_zero_copy(fixed.is_some());
         }
         let (slot, entry) = self.sends.prepare(token, socket, batch, mode, fixed);
-        self.push_entry(&entry.user_data(user_data(Kind::Send, slot, 0)));
+        // SAFETY: `sends` holds the batch until its completion, and the header until submission.
+        unsafe { self.push_entry(&entry.user_data(user_data(Kind::Send, slot, 0))) };
     }
 
     fn push_file(&mut self, token: Token, op: FileOp) {
         // A write and its linked fsync must be submitted together.
-        while self.queues.sq.capacity() - self.queues.sq.len() < files::ENTRIES_MAX {
-            self.flush_submissions();
+        if !self.flush_until(|ring| {
+            ring.queues.sq.capacity() - ring.queues.sq.len() >= files::ENTRIES_MAX
+        }) {
+            return;
         }
         let is_fixed = matches!(&op, FileOp::Write { bytes, .. }
             if self.registration.prepare_write(&mut self.queues, bytes));
         self.counters.fixed_writes += u64::from(is_fixed);
         let entries = self.files.prepare(token, op, is_fixed, &mut self.early);
         for (entry, slot, stage) in entries.into_iter().flatten() {
-            self.push_entry(&entry.user_data(user_data(Kind::File, slot, stage)));
+            // SAFETY: `files` holds the buffer until its completion.
+            unsafe { self.push_entry(&entry.user_data(user_data(Kind::File, slot, stage))) };
         }
     }
 
@@ -206,7 +228,7 @@ impl Uring {
             }
         };
         let (storage, len) = socket::encode_address(address);
-        let fd = types::Fd(socket.id().0);
+        let fd = types::Fd(socket.id().fd);
         let dial = Dial { token, socket, address: Box::new(storage) };
         let name: *const libc::sockaddr_storage = &raw const *dial.address;
         let slot = self.dials.iter().position(Option::is_none).unwrap_or_else(|| {
@@ -216,7 +238,8 @@ impl Uring {
         self.dials[slot] = Some(dial);
         let slot = u32::try_from(slot).unwrap_or(u32::MAX);
         let entry = opcode::Connect::new(fd, name.cast(), len).build();
-        self.push_entry(&entry.user_data(user_data(Kind::Connect, slot, 0)));
+        // SAFETY: `dials` holds the boxed address until its completion.
+        unsafe { self.push_entry(&entry.user_data(user_data(Kind::Connect, slot, 0))) };
     }
 
     fn cancel_connect(&mut self, token: Token) {
@@ -225,14 +248,19 @@ impl Uring {
         if let Some(slot) = self.dials.iter().position(matches) {
             let slot = u32::try_from(slot).unwrap_or(u32::MAX);
             let target = user_data(Kind::Connect, slot, 0);
-            self.push_silent(opcode::AsyncCancel::new(target).build());
+            // SAFETY: a cancellation references no memory.
+            unsafe { self.push_silent(opcode::AsyncCancel::new(target).build()) };
         }
     }
 
     /// Pushes an operation whose success is not awaited.
-    fn push_silent(&mut self, entry: squeue::Entry) {
+    ///
+    /// # Safety
+    /// The entry must not reference memory, because no completion tells when to release it.
+    unsafe fn push_silent(&mut self, entry: squeue::Entry) {
         let entry = entry.flags(squeue::Flags::SKIP_SUCCESS);
-        self.push_entry(&entry.user_data(user_data(Kind::Ignored, 0, 0)));
+        // SAFETY: the caller guarantees that the entry references no memory.
+        unsafe { self.push_entry(&entry.user_data(user_data(Kind::Ignored, 0, 0))) };
     }
 
     /// Collects what is in the completion queue.
@@ -246,7 +274,8 @@ impl Uring {
 
     fn take(&mut self, entry: &cqueue::Entry, done: &mut Vec<Completion>) {
         let (kind, index, generation) = split_user_data(entry.user_data());
-        let (result, flags) = (entry.result(), entry.flags());
+        let result = entry.result();
+        let flags = entry.flags();
         let token = Token::new(index, generation);
         match kind {
             Some(Kind::Receive) => {
@@ -347,7 +376,9 @@ impl Uring {
             let count: *mut u64 = &raw mut *self.wake_count;
             let fd = types::Fd(self.wake.as_raw_fd());
             let entry = opcode::Read::new(fd, count.cast(), 8).build();
-            self.push_entry(&entry.user_data(user_data(Kind::Wake, 0, 0)));
+            // SAFETY: the counter is boxed, and is dropped after the queues.
+            unsafe { self.push_entry(&entry.user_data(user_data(Kind::Wake, 0, 0))) };
+            self.check_failure()?;
             self.wake_armed = true;
         }
         if !self.doorbell.sleep() {
@@ -387,52 +418,74 @@ impl Ring for Uring {
     }
 
     fn push(&mut self, token: Token, op: Op) {
+        if op.has_stale_socket() {
+            let outcome = op.refused(Errno::BAD_FILE);
+            return self.early.extend(outcome.map(|outcome| Completion { token, outcome }));
+        }
         let Token { index, generation } = token;
         match op {
             Op::Receive { socket } => {
                 let entry =
-                    opcode::RecvMulti::new(types::Fd(socket.0), buffers::SMALL.number).build();
-                self.push_entry(&entry.user_data(user_data(Kind::Receive, index, generation)));
+                    opcode::RecvMulti::new(types::Fd(socket.fd), buffers::SMALL.number).build();
+                // SAFETY: the kernel selects one of `buffers`, which are dropped after the queues.
+                unsafe {
+                    self.push_entry(&entry.user_data(user_data(Kind::Receive, index, generation)))
+                };
             }
             Op::ReceiveOnce { socket, max } => {
-                let entry = opcode::Recv::new(types::Fd(socket.0), std::ptr::null_mut(), max)
+                let entry = opcode::Recv::new(types::Fd(socket.fd), std::ptr::null_mut(), max)
                     .buf_group(buffers::LARGE.number)
                     .build()
                     .flags(squeue::Flags::BUFFER_SELECT);
-                self.push_entry(&entry.user_data(user_data(Kind::ReceiveOnce, index, generation)));
+                // SAFETY: as above, for `bulk_buffers`.
+                unsafe {
+                    self.push_entry(&entry.user_data(user_data(
+                        Kind::ReceiveOnce,
+                        index,
+                        generation,
+                    )))
+                };
             }
             Op::Send { socket, batch, mode } => self.push_send(token, socket, batch, mode),
             Op::AwaitWritable { socket } => {
                 let events = libc::POLLOUT.cast_unsigned().into();
-                let entry = opcode::PollAdd::new(types::Fd(socket.0), events).build();
-                self.push_entry(&entry.user_data(user_data(Kind::Writable, index, generation)));
+                let entry = opcode::PollAdd::new(types::Fd(socket.fd), events).build();
+                // SAFETY: a poll references no memory.
+                unsafe {
+                    self.push_entry(&entry.user_data(user_data(Kind::Writable, index, generation)))
+                };
             }
             Op::Accept { listener } => {
                 let entry =
-                    opcode::AcceptMulti::new(types::Fd(listener.0)).flags(libc::SOCK_CLOEXEC);
+                    opcode::AcceptMulti::new(types::Fd(listener.fd)).flags(libc::SOCK_CLOEXEC);
                 let data = user_data(Kind::Accept, index, generation);
-                self.push_entry(&entry.build().user_data(data));
+                // SAFETY: an accept without an address references no memory.
+                unsafe { self.push_entry(&entry.build().user_data(data)) };
             }
             Op::CancelReceive { .. } => {
                 for kind in [Kind::Receive, Kind::ReceiveOnce, Kind::Accept] {
                     let target = user_data(kind, index, generation);
-                    self.push_silent(opcode::AsyncCancel::new(target).build());
+                    // SAFETY: a cancellation references no memory.
+                    unsafe { self.push_silent(opcode::AsyncCancel::new(target).build()) };
                 }
             }
             Op::Connect { address } => self.push_connect(token, address),
             Op::CancelConnect => self.cancel_connect(token),
             Op::Shutdown { socket, how } => self.shut_down(socket, how),
-            Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.0, rate),
+            Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.fd, rate),
             Op::Close { socket } => {
-                let Socket(fd) = socket.id();
+                let fd = socket.id().fd;
+                Generation::retire(fd);
                 self.send_buffers.remove(fd);
-                self.push_silent(opcode::Close::new(types::Fd(fd)).build());
+                // SAFETY: a close references no memory.
+                unsafe { self.push_silent(opcode::Close::new(types::Fd(fd)).build()) };
             }
             Op::File(op) => self.push_file(token, op),
         }
     }
 
     fn turn(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()> {
+        self.check_failure()?;
         let wait = wait.min(self.registration.release_if_idle(&mut self.queues, self.now));
         self.buffers.replenish();
         self.bulk_buffers.replenish();
@@ -599,184 +652,4 @@ const fn split_user_data(data: u64) -> (Option<Kind>, u32, u32) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Segment;
-
-    #[test]
-    fn user_data_holds_all_24_generation_bits() {
-        let (kind, index, generation) =
-            split_user_data(user_data(Kind::Send, u32::MAX, 0x00ff_ffff));
-        assert!(kind == Some(Kind::Send));
-        assert_eq!((index, generation), (u32::MAX, 0x00ff_ffff));
-    }
-
-    #[test]
-    fn more_sends_than_the_queue_holds_reach_the_right_sockets() {
-        use std::io::Read;
-        use std::os::unix::net::UnixStream;
-
-        let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
-        let count = SQ_ENTRIES + 100;
-        let pairs: Vec<_> = (0..count).map(|_| UnixStream::pair().expect("a pair")).collect();
-        for (number, (ours, _)) in (0..).zip(&pairs) {
-            let mut segments = vec![Segment::Own(format!("{number};").into_bytes())];
-            if number % 2 == 0 {
-                // Two slices use `sendmsg`; one uses `send`.
-                segments.push(Segment::Static(b"!"));
-            }
-            let socket = Socket(ours.as_raw_fd());
-            let (batch, mode) = (Batch::new(segments), SendMode::Try);
-            ring.push(Token::new(number, 0), Op::Send { socket, batch, mode });
-        }
-        let mut done = Vec::new();
-        ring.turn(Duration::ZERO, &mut done).expect("a turn");
-        assert_eq!(done.len(), count as usize);
-        for (number, (ours, mut theirs)) in (0_u32..).zip(pairs) {
-            drop(ours);
-            let mut received = String::new();
-            theirs.read_to_string(&mut received).expect("what was sent");
-            let end = if number % 2 == 0 { "!" } else { "" };
-            assert_eq!(received, format!("{number};{end}"));
-        }
-    }
-
-    /// Sends to a stalled peer until the socket blocks, and returns the bytes in the send buffer.
-    /// If `polls`, waits for writability before each send.
-    fn buffered(polls: bool) -> u64 {
-        use std::net::{TcpListener, TcpStream};
-
-        const CHUNK: usize = 4 << 10;
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a listener");
-        let near = TcpStream::connect(listener.local_addr().expect("an address")).expect("a dial");
-        let _far = listener.accept().expect("a connection");
-        let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
-        let (token, socket) = (Token::new(1, 1), Socket(near.as_raw_fd()));
-        let mut done = Vec::new();
-        let mut ends = |op| {
-            done.clear();
-            ring.push(token, op);
-            ring.turn(Duration::from_millis(20), &mut done).expect("a turn");
-            !done.is_empty()
-        };
-        // The first send provides an RTT sample.
-        for number in 0.. {
-            if polls && !ends(Op::AwaitWritable { socket }) {
-                break;
-            }
-            let batch = Batch::new(vec![Segment::Own(vec![1; CHUNK])]);
-            if !ends(Op::Send { socket, batch, mode: SendMode::Wait }) {
-                assert!(number > 4, "the peer's window takes more than {number} chunks");
-                break;
-            }
-            if number == 0 {
-                ends(Op::TuneSendBuffer { socket, rate: Some(80_000_000) });
-            }
-        }
-        socket::queued_bytes(socket.0)
-    }
-
-    #[test]
-    fn polling_for_writability_buffers_less_than_waiting_sends() {
-        let (polling, waiting) = (buffered(true), buffered(false));
-        assert!(polling <= 16 << 10 && waiting > 32 << 10, "{polling} bytes, {waiting} bytes");
-    }
-
-    #[test]
-    fn wakeup_costs_one_system_call() {
-        use std::io::{Read, Write};
-        use std::os::unix::net::UnixStream;
-
-        let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
-        let (ours, mut theirs) = UnixStream::pair().expect("a pair");
-        let (token, socket) = (Token::new(1, 1), Socket(ours.as_raw_fd()));
-        let mut done = Vec::new();
-        ring.push(token, Op::Receive { socket });
-        ring.turn(Duration::ZERO, &mut done).expect("a turn");
-        let rounds = 20;
-        let before = ring.counters();
-        let client = std::thread::spawn(move || {
-            for _ in 0..rounds {
-                theirs.write_all(b"?").expect("buffer space");
-                theirs.read_exact(&mut [0]).expect("a response");
-            }
-            theirs
-        });
-        let (mut received, mut sent) = (0, 0);
-        while received < rounds {
-            ring.turn(Duration::MAX, &mut done).expect("a turn");
-            for Completion { outcome, .. } in done.drain(..) {
-                match outcome {
-                    Outcome::Received { .. } => {
-                        assert_eq!(received, sent, "the previous response did not complete first");
-                        received += 1;
-                        let batch = Batch::new(vec![Segment::Static(b"!")]);
-                        ring.push(token, Op::Send { socket, batch, mode: SendMode::Try });
-                    }
-                    Outcome::Sent { bytes, .. } => sent += bytes as u64,
-                    other => panic!("{other:?}"),
-                }
-            }
-        }
-        ring.turn(Duration::ZERO, &mut done).expect("a turn");
-        let _theirs = client.join().expect("the other end");
-        for _ in 0..rounds {
-            ring.turn(Duration::ZERO, &mut done).expect("a turn");
-        }
-        let after = ring.counters();
-        // One call submits the response and sleeps. Occasionally there is a second, when a message
-        // arrives during task work and is signalled twice.
-        let enters = after.enters - before.enters;
-        assert!((rounds..rounds + rounds / 2).contains(&enters), "{enters} calls");
-        assert_eq!(done.len(), 1, "the last response");
-    }
-
-    #[test]
-    fn full_submission_queue_is_flushed_before_sleeping() {
-        use std::os::unix::net::UnixStream;
-
-        let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
-        let mut done = Vec::new();
-        // The next sleep must rearm the eventfd read, with the submission queue full.
-        let bell = ring.doorbell();
-        let other = std::thread::spawn(move || bell.ring());
-        ring.turn(Duration::from_secs(3600), &mut done).expect("a turn");
-        other.join().expect("the other thread");
-        let pairs: Vec<_> = (0..SQ_ENTRIES).map(|_| UnixStream::pair().expect("a pair")).collect();
-        for (number, (ours, _)) in (0..).zip(&pairs) {
-            let (batch, socket) =
-                (Batch::new(vec![Segment::Static(b"!")]), Socket(ours.as_raw_fd()));
-            ring.push(Token::new(number, 0), Op::Send { socket, batch, mode: SendMode::Try });
-        }
-        while done.len() < SQ_ENTRIES as usize {
-            ring.turn(Duration::from_secs(3600), &mut done).expect("a turn");
-        }
-    }
-
-    #[test]
-    fn pending_wakeup_does_not_delay_sends() {
-        use std::io::Read;
-        use std::os::unix::net::UnixStream;
-
-        let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
-        let (ours, mut theirs) = UnixStream::pair().expect("a pair");
-        let (token, socket) = (Token::new(1, 1), Socket(ours.as_raw_fd()));
-        let batch = Batch::new(vec![Segment::Static(b"!")]);
-        ring.push(token, Op::Send { socket, batch, mode: SendMode::Try });
-        ring.doorbell().ring();
-        let mut done = Vec::new();
-        ring.turn(Duration::from_secs(3600), &mut done).expect("a turn");
-        assert!(matches!(done[..], [Completion { outcome: Outcome::Sent { bytes: 1, .. }, .. }]));
-        theirs.read_exact(&mut [0]).expect("what was sent");
-    }
-
-    #[test]
-    fn doorbell_wakes_the_ring_from_another_thread() {
-        let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
-        let bell = ring.doorbell();
-        let other = std::thread::spawn(move || bell.ring());
-        // Far longer than the suite may run: only the bell ends it.
-        ring.turn(Duration::from_secs(3600), &mut Vec::new()).expect("a turn");
-        other.join().expect("the other thread");
-    }
-}
+mod tests;

@@ -2,10 +2,15 @@
 
 use std::fmt;
 use std::fs;
-use std::io;
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 use crate::file::PAGE;
-use crate::{PoolState, Ring, socket};
+use crate::{
+    Batch, Op, Outcome, OwnedSocket, PoolState, Ring, Segment, SendMode, Socket, Token, socket,
+};
 
 use super::{Uring, UringOptions};
 
@@ -27,13 +32,15 @@ impl From<StartError> for io::Error {
     }
 }
 
-/// Creates a ring and passes data through it.
+/// Creates a ring, passes data through it, and checks that [`SendMode::Try`] never waits.
 ///
 /// # Errors
 /// If io_uring is unavailable. The error suggests a remedy.
 pub fn probe() -> Result<(), StartError> {
     let mut ring = Uring::new(UringOptions::default())?;
-    trial(&mut ring).map_err(|error| explain(&error))
+    overfill(&mut ring, SendMode::Try)
+        .and_then(|()| trial(&mut ring))
+        .map_err(|error| explain(&error))
 }
 
 /// Creates a ring with a pool of `pool_bytes`, registers the pool, and returns its state.
@@ -50,16 +57,62 @@ pub fn probe_pool(pool_bytes: usize) -> Result<PoolState, StartError> {
     Ok(pool.usage().state)
 }
 
+/// Checks that the kernel reports a short send and a send to a full socket during submission.
+///
+/// A silent send releases its buffers without a completion. A kernel that retried it later would
+/// read freed memory, and the ring would have reported bytes that were not sent.
+fn overfill(ring: &mut Uring, mode: SendMode) -> io::Result<()> {
+    // One slice uses `send`, and two use `sendmsg`.
+    for slices in [1, 2] {
+        // Unlike TCP, a Unix socket stays full until its peer reads.
+        let (ours, mut theirs) = UnixStream::pair()?;
+        theirs.set_nonblocking(true)?;
+        let ours = OwnedSocket::from(OwnedFd::from(ours));
+        // The kernel rounds this up to its minimum, which is well below the filler's size.
+        let shrunk = socket::set_send_buffer(ours.id().fd, Some(0));
+        let short = send_filler(ring, ours.id(), slices, mode);
+        let full = send_filler(ring, ours.id(), slices, mode);
+        socket::close(ours);
+        shrunk?;
+        let mut received = Vec::new();
+        // The read ends in `WouldBlock` if a pending send keeps the socket open.
+        let _ = theirs.read_to_end(&mut received);
+        if short? != Some(received.len()) || full? != Some(0) {
+            return Err(io::Error::other("the kernel defers non-blocking sends to a full socket"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the bytes sent, or `None` if the send failed or did not complete in one turn.
+fn send_filler(
+    ring: &mut Uring,
+    socket: Socket,
+    slices: usize,
+    mode: SendMode,
+) -> io::Result<Option<usize>> {
+    // Static, so that even a kernel that fails the probe reads valid memory.
+    static FILLER: [u8; 16 << 10] = [0; 16 << 10];
+    let batch = Batch::new((0..slices).map(|_| Segment::Static(&FILLER)).collect());
+    ring.push(Token::new(0, 0), Op::Send { socket, batch, mode });
+    let mut done = Vec::new();
+    ring.turn(Duration::ZERO, &mut done)?;
+    let Some(Outcome::Sent { bytes, error: None, .. }) = done.pop().map(|last| last.outcome) else {
+        return Ok(None);
+    };
+    Ok(Some(bytes))
+}
+
 /// A byte over a loopback connection: accept, send, receive, as the broker does.
 fn trial(ring: &mut Uring) -> io::Result<()> {
-    use crate::{Batch, Op, Outcome, Segment, SendMode, Token};
-    use std::time::Duration;
-
     let (listener, address) = socket::listen(std::net::SocketAddr::from(([127, 0, 0, 1], 0)))?;
-    let (accept, dial) = (Token::new(0, 0), Token::new(1, 0));
+    let accept = Token::new(0, 0);
+    let dial = Token::new(1, 0);
     ring.push(accept, Op::Accept { listener: listener.id() });
     ring.push(dial, Op::Connect { address });
-    let (mut done, mut open, mut received) = (Vec::new(), vec![listener], false);
+    let mut done = Vec::new();
+    let mut open = vec![listener];
+    let mut received = false;
     for _ in 0..100 {
         ring.turn(Duration::from_millis(100), &mut done)?;
         for completion in done.drain(..) {
@@ -129,6 +182,13 @@ mod tests {
     #[test]
     fn this_machine_passes_the_probe() {
         probe().expect("io_uring works here");
+    }
+
+    #[test]
+    fn a_send_that_waits_for_a_full_socket_fails_the_probe() {
+        let mut ring = Uring::new(UringOptions::default()).expect("a ring");
+        let error = overfill(&mut ring, SendMode::Wait).expect_err("the second send is deferred");
+        assert!(error.to_string().contains("full socket"), "{error}");
     }
 
     #[test]

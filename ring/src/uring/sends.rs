@@ -83,11 +83,11 @@ impl Sends {
 
     /// Whether the socket's send queue refers to the memory of a zero-copy send.
     pub(super) fn is_unacknowledged(&self, socket: Socket) -> bool {
-        usize::try_from(socket.0).is_ok_and(|fd| self.unacknowledged.get(fd) == Some(&true))
+        usize::try_from(socket.fd).is_ok_and(|fd| self.unacknowledged.get(fd) == Some(&true))
     }
 
     fn set_unacknowledged(&mut self, socket: Socket, value: bool) {
-        let Ok(fd) = usize::try_from(socket.0) else { return };
+        let Ok(fd) = usize::try_from(socket.fd) else { return };
         if fd >= self.unacknowledged.len() {
             self.unacknowledged.resize(fd + 1, false);
         }
@@ -140,7 +140,7 @@ impl Sends {
         mode: SendMode,
         is_fixed: bool,
     ) -> squeue::Entry {
-        let fd = types::Fd(socket.0);
+        let fd = types::Fd(socket.fd);
         let flags = if mode == SendMode::Try { TRY_FLAGS } else { SEND_FLAGS };
         if let [one] = &self.slices[from..]
             && matches!(mode, SendMode::Try | SendMode::Wait)
@@ -194,7 +194,7 @@ impl Sends {
         let slot = &mut self.slots[at as usize];
         let socket = slot.socket;
         if slot.silent {
-            // It completes in `conclude`.
+            // A silent send completes in `conclude`, in order with those that succeeded.
             slot.result = Some(result);
         } else if cqueue::more(flags) {
             // A notification follows, even if the send has failed or was cancelled.

@@ -83,7 +83,8 @@ impl<W: World> Harness<W> {
 pub(crate) fn new_file_is_zero_filled<W: World>(mut harness: Harness<W>) {
     for preallocation in [Preallocation::Written, Preallocation::Reserved] {
         let path = harness.world.directory().join("below").join(format!("{preallocation:?}"));
-        let (size, access) = (SIZE as u64, Access::Cached);
+        let size = SIZE as u64;
+        let access = Access::Cached;
         let (file, made) =
             harness.open(FileOp::Create { path: path.clone(), size, preallocation, access });
         assert_eq!(made, size);
@@ -178,9 +179,11 @@ pub(crate) fn files_are_created_replaced_and_removed<W: World>(mut harness: Harn
 }
 
 pub(crate) fn files_grow_shrink_and_move<W: World>(mut harness: Harness<W>) {
-    let (root, disk) = (harness.world.directory(), harness.world.disk());
+    let root = harness.world.directory();
+    let disk = harness.world.disk();
     let directory = root.join("nested");
-    let (from, to) = (directory.join("from"), directory.join("to"));
+    let from = directory.join("from");
+    let to = directory.join("to");
     let (file, size) =
         harness.open(FileOp::CreateEmpty { path: from.clone(), access: Access::Random });
     assert_eq!((size, disk.write_at(file.id(), 2, b"abc")), (0, Ok(())));

@@ -38,7 +38,10 @@ pub(crate) struct Harness<W: World> {
 
 impl<W: World> Harness<W> {
     pub(crate) fn new(run: u64) -> Self {
-        let (log, sockets, held, done) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let log = Vec::new();
+        let sockets = Vec::new();
+        let held = Vec::new();
+        let done = Vec::new();
         Self { world: W::new(run), log, sockets, held, holding: false, done, tokens: 0 }
     }
 
@@ -101,7 +104,8 @@ impl<W: World> Harness<W> {
     /// Closes a socket that the ring has given out.
     #[track_caller]
     pub(crate) fn push_close(&mut self, socket: Socket) {
-        let at = self.sockets.iter().position(|it| it.id() == socket).expect("an open socket");
+        let at =
+            self.sockets.iter().position(|owned| owned.id() == socket).expect("an open socket");
         let socket = self.sockets.swap_remove(at);
         self.push(Op::Close { socket });
     }
@@ -198,7 +202,8 @@ impl<W: World> Harness<W> {
         mode: SendMode,
         peer: &mut W::Peer,
     ) -> Vec<u8> {
-        let (mut mode, mut output) = (mode, Vec::new());
+        let mut mode = mode;
+        let mut output = Vec::new();
         let total = batch.remaining();
         while batch.remaining() > 0 {
             let token = self.push(Op::Send { socket, batch, mode });

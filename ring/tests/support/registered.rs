@@ -33,7 +33,8 @@ pub(crate) fn registered_blocks_arrive_between_their_control_lines<W: World>(
     let block = block(&harness.pool(), &pattern(PAYLOAD_BYTES));
     // More slices than one send takes.
     let message = |number: u32| {
-        let (start, block) = (number * 997, Arc::clone(&block));
+        let start = number * 997;
+        let block = Arc::clone(&block);
         let line = Segment::Own(format!("MSG {number}\r\n").into_bytes());
         [
             line,
@@ -54,7 +55,8 @@ pub(crate) fn registered_blocks_arrive_between_their_control_lines<W: World>(
 
 pub(crate) fn a_registered_block_is_not_reused_during_its_send<W: World>(mut harness: Harness<W>) {
     let (mut peer, socket) = harness.connection();
-    let (pool, mut output) = (harness.pool(), Vec::new());
+    let pool = harness.pool();
+    let mut output = Vec::new();
     peer.read(&mut output);
     let (batch, expected) = message(&pool);
     let send = harness.push(Op::Send { socket, batch, mode: SendMode::ZeroCopy });

@@ -2,7 +2,24 @@
 
     dashboard.py BROKER CHROMIUM [DIRECTORY]     saves screenshots in DIRECTORY, if given
 """
-import base64, contextlib, fcntl, json, os, pathlib, re, signal, socket, subprocess, sys, tempfile, threading, time
+import base64
+import contextlib
+import fcntl
+import json
+import os
+import pathlib
+import re
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+
+sys.dont_write_bytecode = True
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2]))
+import launcher
 
 TIMEOUT = 90
 HOSTILE = '<img src=x onerror="window.pwned=1">'
@@ -18,17 +35,15 @@ def wait_for(what, probe):
     return found
 
 
-class Server:
+class Server(launcher.Server):
     def __init__(self, stack, broker, home, name, seed):
-        log = home / f"{name}.log"
+        super().__init__(home, name)
         flags = ["-n", name, "-a", "127.0.0.1", "-p", "-1", "-m", "-1", "-js", "-sd", home / name]
         flags += ["--cluster", "nats://127.0.0.1:-1", "--cluster_name", "shop"]
-        flags += ["--routes", f"nats://127.0.0.1:{seed.route}"] if seed else []
-        with log.open("w") as out:
-            self.process = spawn(stack, [broker, *flags], stdout=out, stderr=out)
-        wait_for(f"start of {name}", lambda: "Server is ready" in log.read_text())
-        port = lambda text: int(re.search(text + r" on .*:(\d+)", log.read_text())[1])
-        self.port, self.route, self.monitor = map(port, ["client connections", "route connections", "http monitor"])
+        flags += ["--routes", f"nats://{seed.address('route')}"] if seed else []
+        stack.callback(self.kill)
+        self.spawn([broker, *flags])
+        self.await_ready()
 
 
 def spawn(stack, command, **options):
@@ -40,7 +55,7 @@ def spawn(stack, command, **options):
 
 class Client:
     def __init__(self, server, name, *subjects):
-        self.socket = socket.create_connection(("127.0.0.1", server.port), TIMEOUT)
+        self.socket = socket.create_connection(("127.0.0.1", server.port("client")), TIMEOUT)
         self.input, self.requests = self.socket.makefile("rb"), 0
         self.send(f"CONNECT {json.dumps({'name': name, 'verbose': False, 'headers': True, 'no_responders': True})}\r\n")
         self.send("".join(f"SUB {subject} {subject}\r\n" for subject in subjects) + "PING\r\n")
@@ -146,7 +161,7 @@ def run(stack, broker, chromium, home, shots):
     for name in "n1", "n2", "n3":
         servers.append(Server(stack, broker, home, name, servers[0] if servers else None))
     start_traffic(servers[0])
-    browser, origin = Browser(stack, chromium, home), f"http://127.0.0.1:{servers[0].monitor}/"
+    browser, origin = Browser(stack, chromium, home), f"http://127.0.0.1:{servers[0].port('monitor')}/"
     browser.resize(1280, 1100)
     browser.call("Page.navigate", url=origin + "ui")
     browser.expect("latency", "#totals dd", r"\d [nµm]?s")
@@ -174,11 +189,11 @@ def run(stack, broker, chromium, home, shots):
     browser.resize(390, 2050)
     browser.screenshot(shots, "phone")
 
-    events = lambda method: [it["params"] for it in browser.events if it.get("method") == method]
-    urls = {it["request"]["url"] for it in events("Network.requestWillBeSent")}
+    events = lambda method: [event["params"] for event in browser.events if event.get("method") == method]
+    urls = {event["request"]["url"] for event in events("Network.requestWillBeSent")}
     assert urls and all(url.startswith((origin, "data:")) for url in urls), urls
     assert not events("Runtime.exceptionThrown"), events("Runtime.exceptionThrown")
-    assert not [it for it in events("Log.entryAdded") if it["entry"]["source"] == "security"]
+    assert not [event for event in events("Log.entryAdded") if event["entry"]["source"] == "security"]
     servers[0].process.kill()
     browser.expect("lost server", "#health", "unreachable")
     del stalled, hostile

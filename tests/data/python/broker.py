@@ -6,9 +6,14 @@
 import asyncio
 import json
 import os
+import pathlib
+import sys
 import unittest
 
 import nats
+
+# The modules that import this one also find `launcher`.
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[2]))
 
 LIMIT = 60
 COMMAND = json.loads(os.environ["BROKER"])

@@ -17,6 +17,7 @@ from pathlib import Path
 os.environ.setdefault("BROKER", "[]")
 
 import nats
+
 from broker import Broker
 from workload import call, create, publish, pull
 
@@ -73,7 +74,7 @@ async def stop(server, how):
 
 async def write(program, how, home):
     holders = [socket.create_server(("127.0.0.1", 0)) for _ in "abcd"]
-    urls = [f"nats://127.0.0.1:{it.getsockname()[1]}" for it in holders]
+    urls = [f"nats://127.0.0.1:{holder.getsockname()[1]}" for holder in holders]
     servers = []
     for name, url, holder in zip("abcd", urls, holders):
         (home / "conf").write_text(f"server_tags: {name}")

@@ -11,14 +11,11 @@ import json
 import os
 import random
 import shutil
-import socket
 import subprocess
 import tempfile
-import time
 import unittest
 
 import nats
-from broker import COMMAND, LIMIT, collect, within
 from nats.errors import NoRespondersError
 from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy, StorageType
 from nats.js.errors import (
@@ -27,6 +24,9 @@ from nats.js.errors import (
     NoKeysError,
     NotFoundError,
 )
+
+from broker import COMMAND, LIMIT, collect, within
+from launcher import Server
 
 PEER = [os.environ["PEER"]]
 
@@ -51,62 +51,25 @@ async def entries(read):
             await asyncio.sleep(0.01)
 
 
-def reserve_port():
-    """Reserves a port for the socket's lifetime; a server can still listen on it."""
-    holder = socket.socket()
-    holder.bind(("127.0.0.1", 0))
-    # Set after `bind`, or two reservations could get the same port.
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    return holder
-
-
-class Node:
+class Node(Server):
     """A node whose ports are stable across restarts."""
 
     def __init__(self, folder, name, command):
-        self.name, self.command = name, command
-        self.holders = [reserve_port(), reserve_port()]
-        self.port, self.cluster_port = (holder.getsockname()[1] for holder in self.holders)
-        self.config = os.path.join(folder, f"{name}.conf")
-        self.log_path = os.path.join(folder, f"{name}.log")
-        self.process = None
+        super().__init__(folder, name, reserved=("client", "route"))
+        self.command = command
+        self.url = f"nats://{self.address('client')}"
 
     def configure(self, seeds, top="", cluster=""):
-        routes = json.dumps([f"nats://127.0.0.1:{seed.cluster_port}" for seed in seeds])
-        with open(self.config, "w") as file:
-            file.write(
-                f"server_name: {self.name}\nlisten: \"127.0.0.1:{self.port}\"\n{top}\n"
-                f"cluster {{ name: mesh, listen: \"127.0.0.1:{self.cluster_port}\"\n"
-                f"routes: {routes}\n{cluster} }}\n"
-            )
+        routes = json.dumps([f"nats://{seed.address('route')}" for seed in seeds])
+        self.config.write_text(
+            f'server_name: {self.name}\nlisten: "{self.address("client")}"\n{top}\n'
+            f'cluster {{ name: mesh, listen: "{self.address("route")}"\n'
+            f"routes: {routes}\n{cluster} }}\n"
+        )
 
     def start(self):
-        with open(self.log_path, "w") as log:
-            self.process = subprocess.Popen(
-                [*self.command, "-D", "-c", self.config], stderr=log, stdin=subprocess.DEVNULL
-            )
-        self.await_log("Server is ready")
-
-    def log(self):
-        with open(self.log_path, errors="replace") as file:
-            return file.read()
-
-    def await_log(self, text):
-        deadline = time.monotonic() + LIMIT
-        while text not in self.log():
-            if time.monotonic() > deadline or self.process.poll() is not None:
-                raise AssertionError(f"no {text!r} in the log of {self.name}:\n{self.log()}")
-            time.sleep(0.01)
-
-    def kill(self):
-        if self.process is not None:
-            self.process.kill()
-            self.process.wait()
-            self.process = None
-
-    @property
-    def url(self):
-        return f"nats://127.0.0.1:{self.port}"
+        self.spawn([*self.command, "-D", "-c", self.config])
+        self.await_ready()
 
 
 class ClusterTest(unittest.IsolatedAsyncioTestCase):
@@ -122,9 +85,7 @@ class ClusterTest(unittest.IsolatedAsyncioTestCase):
     @classmethod
     def tearDownClass(cls):
         for node in cls.nodes:
-            node.kill()
-            for holder in node.holders:
-                holder.close()
+            node.close()
         shutil.rmtree(cls.folder)
 
     async def connect(self, node, **options):
@@ -136,7 +97,7 @@ class ClusterTest(unittest.IsolatedAsyncioTestCase):
         outcome = self._outcome.result
         if any(test is self for test, _ in outcome.failures + outcome.errors):
             for node in self.nodes:
-                print(f"--- the log of {node.name} ---\n{node.log()}")
+                print(f"--- the log of {node.name} ---\n{node.read_log()}")
 
 
 class Reconnect(ClusterTest):
@@ -168,7 +129,7 @@ class Reconnect(ClusterTest):
         others = [node for node in self.nodes if node is not self.nodes[lost]]
 
         async def told():
-            while not all(any(str(node.port) in url.netloc for url in client.discovered_servers)
+            while not all(any(str(node.port("client")) in url.netloc for url in client.discovered_servers)
                           for node in others):
                 await asyncio.sleep(0.01)
 
@@ -177,9 +138,9 @@ class Reconnect(ClusterTest):
         await client.flush()
         self.nodes[lost].kill()
         await within(back.wait())
-        self.assertIn(client.connected_url.port, [node.port for node in others])
+        self.assertIn(client.connected_url.port, [node.port("client") for node in others])
         # Publish through the other surviving node.
-        other = next(node for node in others if node.port != client.connected_url.port)
+        other = next(node for node in others if node.port("client") != client.connected_url.port)
         publisher = await self.connect(other)
 
         async def arrives():

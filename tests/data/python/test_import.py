@@ -16,9 +16,10 @@ import urllib.request
 from pathlib import Path
 
 import nats
+from test_mqtt import MQTT, Client
+
 import workload
 from broker import COMMAND, LIMIT, Broker, within
-from test_mqtt import MQTT, Client
 from workload import call, create, dump_streams, publish
 
 PEER = [os.environ["PEER"]]
@@ -225,7 +226,7 @@ class Procedures(Stores):
 
     async def counts(self, store, jetstream=""):
         server = await self.start(COMMAND, store, jetstream)
-        counts = {name: len(it[2]) for name, it in (await dump_streams(server.a)).items()}
+        counts = {name: len(stream[2]) for name, stream in (await dump_streams(server.a)).items()}
         await self.stop(server)
         return counts
 
@@ -329,9 +330,9 @@ class Procedures(Stores):
             if archive.name.startswith("2.10-KILL"):
                 # That version has no record of a purge until it stops.
                 seqs["SHRUNK"] = [1, 2, 3]
-            self.assertEqual({name: list(it[2]) for name, it in streams.items()}, seqs, archive)
+            self.assertEqual({name: list(stream[2]) for name, stream in streams.items()}, seqs, archive)
             self.assertEqual(streams["EDITED"][0]["subjects"], ["edited"], archive)
-            pending = {it["name"]: it["num_ack_pending"] for it in consumers}
+            pending = {consumer["name"]: consumer["num_ack_pending"] for consumer in consumers}
             self.assertEqual(pending, {"kept": 1, "again": 0}, archive)
             output = await self.ringmesh("store", "import", "--dry-run", "--into", home, *stores[:3])
             self.assertIn("'$G > ALONE' is in none of the directories", output)
@@ -379,7 +380,7 @@ class Procedures(Stores):
             streams = await dump_streams(server.a)
             await self.stop(server)
             server = await self.start(COMMAND, store)
-        payloads = {name: [it[3] for it in found[2].values()] for name, found in streams.items()}
+        payloads = {name: [message[3] for message in found[2].values()] for name, found in streams.items()}
         self.assertEqual(payloads, dict.fromkeys(["S", "MIRROR", "SOURCED"], ["MQ==", "Mg=="]))
 
     async def test_the_most_advanced_replica_is_imported_and_encrypted(self):

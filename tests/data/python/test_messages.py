@@ -3,8 +3,9 @@
 import asyncio
 import unittest
 
-from broker import BrokerTest, collect, introduce, within
 from nats.errors import NoRespondersError
+
+from broker import BrokerTest, collect, introduce, within
 
 
 class Messages(BrokerTest):

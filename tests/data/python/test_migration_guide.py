@@ -9,12 +9,13 @@ import os
 import re
 import shutil
 import signal
-import socket
 import textwrap
 from pathlib import Path
 
 import nats
+
 from broker import COMMAND, LIMIT, Broker
+from launcher import reserve_port
 from test_import import PEER, Stores
 from workload import KV, call, create, dump_streams, publish
 
@@ -60,10 +61,7 @@ class Guide(Stores):
         return server
 
     async def serve_cluster(self, command, stores):
-        holders = [self.enterContext(socket.socket()) for _ in stores]
-        for holder in holders:
-            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            holder.bind(("127.0.0.1", 0))
+        holders = [self.enterContext(reserve_port()) for _ in stores]
         urls = [f"nats://127.0.0.1:{holder.getsockname()[1]}" for holder in holders]
         common = ["-js", "--cluster_name", "c", "--routes", ",".join(urls)]
         return [
@@ -126,13 +124,13 @@ class Guide(Stores):
             for copy in stores[1:]:
                 shutil.copytree(stores[0], copy)
         await self.shell(MERGE)
-        servers = await self.serve_cluster(COMMAND, [self.home / "data" / it for it in ["new", "b", "c"]])
+        servers = await self.serve_cluster(COMMAND, [self.home / "data" / name for name in ["new", "b", "c"]])
         await eventually(lambda: self.shell(f"export NATS_URL={servers[1].url}\n{SCALE}"))
 
         async def check():
             for name in written:
                 replicas = (await call(servers[1].a, f"STREAM.INFO.{name}"))["cluster"].get("replicas", [])
-                self.assertEqual([it["current"] for it in replicas], [True, True])
+                self.assertEqual([replica["current"] for replica in replicas], [True, True])
             self.assertEqual(await self.messages(servers[1]), written)
 
         await eventually(check)

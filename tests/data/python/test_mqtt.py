@@ -5,6 +5,7 @@ import os
 import tempfile
 
 import paho.mqtt.client as paho
+
 from broker import BrokerTest, collect, within
 
 MQTT = b"Listening for MQTT clients on mqtt://127.0.0.1:"

@@ -6,6 +6,7 @@ import ssl
 import unittest
 
 import nats
+
 from broker import collect, within
 
 CERTIFICATES = pathlib.Path(os.environ["CERTIFICATES"])

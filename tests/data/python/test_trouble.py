@@ -6,8 +6,9 @@ import tempfile
 import unittest
 
 import nats
-from broker import LIMIT, Broker, BrokerTest, collect, introduce, within
 from nats.errors import AuthorizationError, MaxPayloadError, NoServersError
+
+from broker import LIMIT, Broker, BrokerTest, collect, introduce, within
 
 
 class Restart(BrokerTest):

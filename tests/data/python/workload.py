@@ -116,7 +116,7 @@ async def consume(client, rng):
     for _ in range(40):
         await publish(client, f"ORDERS.{rng.choice('abc')}")
         await publish(client, "WORK.a")
-    consumers = [("ORDERS", *it) for it in CONSUMERS.items()]
+    consumers = [("ORDERS", *consumer) for consumer in CONSUMERS.items()]
     queued = 40
     for stream, name, config in [*consumers, ("WORK", "worker", CONSUMERS["explicit"])]:
         config = {"durable_name": name, "ack_wait": HOUR, **config}
@@ -150,7 +150,7 @@ async def dump_streams(client):
             found = (await call(client, f"STREAM.MSG.GET.{name}", body, True)).get("message")
             if not found:
                 break
-            messages[found["seq"]] = [found.get(it) for it in ["subject", "time", "hdrs", "data"]]
+            messages[found["seq"]] = [found.get(key) for key in ["subject", "time", "hdrs", "data"]]
             seq = found["seq"] + 1
         assert len(messages) == info["state"]["messages"], info
         settings = {key: value for key, value in config.items() if value and key != "metadata"}
@@ -164,7 +164,7 @@ async def drain_consumers(client):
     for stream in ["ORDERS", "WORK"]:
         for info in (await call(client, f"CONSUMER.LIST.{stream}"))["consumers"]:
             name, delivered = info["name"], info["delivered"]
-            state = [info[it] for it in ["num_ack_pending", "num_redelivered", "num_pending"]]
+            state = [info[key] for key in ["num_ack_pending", "num_redelivered", "num_pending"]]
             state += [delivered["consumer_seq"], delivered["stream_seq"]]
             state += [info["ack_floor"]["consumer_seq"], info["ack_floor"]["stream_seq"]]
             for seq in range(1, delivered["stream_seq"] + 1 if info["num_ack_pending"] else 0):

@@ -7,6 +7,7 @@ use super::content::{Content, SECTOR};
 use super::namespace::{Namespace, Node, parent};
 use super::{DiskCounts, HALF};
 use crate::file::{Access, Durable, PAGE};
+use crate::generation::Generation;
 use crate::sim::rng::Rng;
 use crate::{Errno, File, FileOp, FileOutcome, OwnedFile};
 
@@ -39,7 +40,7 @@ pub(super) struct Drive {
 #[derive(Default)]
 struct Inode {
     content: Content,
-    /// Its latest name.
+    /// The file's latest name.
     path: PathBuf,
     /// Names and descriptors. The space is freed with the last.
     references: usize,
@@ -178,7 +179,8 @@ impl Drive {
             self.free_space =
                 self.free_space.map(|free| (free + before).saturating_sub(used(self)));
         }
-        (self.is_off, self.power_left) = (false, None);
+        self.is_off = false;
+        self.power_left = None;
         self.drop_unreachable();
     }
 
@@ -210,7 +212,9 @@ impl Drive {
         bytes: &[u8],
         durable: Durable,
     ) -> Result<(), Errno> {
-        let (inode, at, was_off) = (self.aligned(file, at, bytes)?, offset(at), self.is_off);
+        let inode = self.aligned(file, at, bytes)?;
+        let at = offset(at);
+        let was_off = self.is_off;
         let end = at + bytes.len();
         let admitted = self.mutate().and_then(|()| self.resize(inode, end.max(self.size(inode))));
         if admitted.is_err() && !was_off {
@@ -236,7 +240,8 @@ impl Drive {
             if self.rng.happens(rate) && self.resize(inode, end.max(self.size(inode))).is_ok() {
                 self.inode(inode).content.write(at, sector, mutation);
             }
-            (at, bytes) = (end, rest);
+            at = end;
+            bytes = rest;
         }
     }
 
@@ -311,7 +316,7 @@ impl Drive {
     }
 
     fn open(&mut self, inode: u64, access: Access) -> (OwnedFile, u64) {
-        let file = File(FILE_FIRST + self.opened);
+        let file = File { fd: FILE_FIRST + self.opened, generation: Generation::SIMULATED };
         self.opened += 1;
         self.open.insert(file, Open { inode, access, busy: 0 });
         self.inode(inode).references += 1;

@@ -81,12 +81,14 @@ impl SimDisk {
     pub fn interrupt(&self, op: FileOp) {
         let FileOp::Job { job, .. } = op else { return self.drive().interrupt(op) };
         let mut drive = self.drive();
-        let (was_off, mutations) = (drive.is_off, drive.rng.below_u64(INTERRUPTED_JOB_OPS_MAX));
+        let was_off = drive.is_off;
+        let mutations = drive.rng.below_u64(INTERRUPTED_JOB_OPS_MAX);
         drive.power_left = Some(mutations);
         drop(drive);
         job.run(self);
         let mut drive = self.drive();
-        (drive.is_off, drive.power_left) = (was_off, None);
+        drive.is_off = was_off;
+        drive.power_left = None;
     }
 
     /// A process crash: closes all files and keeps the page cache.

@@ -59,7 +59,7 @@ impl Namespace {
     /// Creates the missing ancestors of `path`, and returns them.
     pub(super) fn create_parents<'a>(&mut self, path: &'a Path) -> Vec<&'a Path> {
         let missing: Vec<_> =
-            path.ancestors().skip(1).filter(|it| !self.is_directory(it)).collect();
+            path.ancestors().skip(1).filter(|ancestor| !self.is_directory(ancestor)).collect();
         for directory in missing.iter().rev() {
             self.link(directory, Node::Directory);
         }
@@ -85,7 +85,7 @@ impl Namespace {
             let is_directory = |path: &&PathBuf| self.durable.get(*path) == Some(&Node::Directory);
             let removed = change.unlink.as_ref().filter(is_directory);
             if let Some(removed) = removed.filter(|path| !self.visible.contains_key(*path)) {
-                // Its entries must not reappear in a later directory of the same name.
+                // The directory's entries must not reappear in a later directory of the same name.
                 self.durable.retain(|path, _| !path.starts_with(removed));
                 self.pending.retain(|path, _| !path.starts_with(removed));
             }
@@ -110,7 +110,8 @@ impl Namespace {
 
     /// The files that have a name, or may have one after a power failure.
     pub(super) fn reachable(&self) -> impl Iterator<Item = u64> {
-        let pending = self.pending.values().flatten().filter_map(|it| Some(&it.link.as_ref()?.1));
+        let pending =
+            self.pending.values().flatten().filter_map(|change| Some(&change.link.as_ref()?.1));
         self.durable.values().chain(pending).filter_map(|node| node.file())
     }
 

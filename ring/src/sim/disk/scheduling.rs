@@ -89,22 +89,24 @@ impl World {
             return Some(self.now + STALL_INTERVAL);
         }
         let queue = op.queue()?;
-        let mut earlier = self.file_ops.range(..number).map(|(_, it)| it);
-        earlier.rfind(|it| it.queue() == Some(queue)).map(|it| it.due.max(self.now))
+        let mut earlier = self.file_ops.range(..number).map(|(_, pending)| pending);
+        earlier
+            .rfind(|pending| pending.queue() == Some(queue))
+            .map(|pending| pending.due.max(self.now))
     }
 
     /// Applies a process crash or a power failure to a server's disk.
     pub(in crate::sim) fn interrupt_files(&mut self, server: usize, power_fails: bool) {
         let all = std::mem::take(&mut self.file_ops).into_iter();
         let (in_flight, others): (Vec<_>, Vec<_>) =
-            all.partition(|(_, it)| self.rings[it.ring].server == server);
+            all.partition(|(_, pending)| self.rings[pending.ring].server == server);
         self.file_ops.extend(others);
         let Some(disk) = self.drives.get(&self.servers[server].ip) else { return };
         let mut queues = BTreeSet::new();
-        for (_, it) in in_flight {
+        for (_, pending) in in_flight {
             // Only the first job of a queue has started.
-            if it.queue().is_none_or(|queue| queues.insert(queue)) {
-                disk.interrupt(it.op);
+            if pending.queue().is_none_or(|queue| queues.insert(queue)) {
+                disk.interrupt(pending.op);
             }
         }
         disk.drive().restart(power_fails);

@@ -1,0 +1,32 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+    inputs:
+      seed:
+        description: The seed of a run to replay
+        required: false
+
+permissions:
+  contents: read
+
+jobs:
+  step:
+    strategy:
+      fail-fast: false
+      matrix:
+        step: [full, simulations, differential, fuzz, soak, asan, loom, msrv, deny]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v5
+      - run: .ci/nightly ${{ matrix.step }}
+        env:
+          NIGHTLY_SEED: ${{ inputs.seed }}
+      - if: failure() && matrix.step == 'fuzz'
+        uses: actions/upload-artifact@v4
+        with:
+          name: fuzz-artifacts
+          path: tests/fuzz/artifacts
