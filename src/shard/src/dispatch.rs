@@ -409,7 +409,7 @@ impl Engine {
             ProtocolState::Gateway(_) => self.propagate_gateway_interest(slot, key, -1),
             ProtocolState::None | ProtocolState::Mqtt(_) => {
                 debug_assert!(subscription.owner == Owner::Client(slot));
-                self.trace_ended(session, &subscription.sid);
+                self.tracer().ended(session, &subscription.sid);
                 self.account_counters.of(subscription.account).subscriptions -= 1;
                 self.announce(key, -1);
                 self.unsubscribe_shadows(id);

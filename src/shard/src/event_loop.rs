@@ -92,7 +92,8 @@ impl<R: Ring> Shard<R> {
         self.arm_accept();
         let wait = self.wait().min(timeout);
         self.ring.set_yield(self.engine.has_offloaded_steps());
-        let (before, sleeps_before) = (self.ring.now(), self.ring.counters().sleeps);
+        let before = self.ring.now();
+        let sleeps_before = self.ring.counters().sleeps;
         self.ring.turn(wait, &mut self.done)?;
         if !self.acceptors.iter().any(|acceptor| acceptor.kind == ListenerKind::Clients) {
             // A close queued in the previous turn has now been executed.
@@ -114,7 +115,7 @@ impl<R: Ring> Shard<R> {
         let mut all = done.drain(..).peekable();
         // Handle completed sends first, so that they do not count as pending when mailbox messages
         // are delivered.
-        while let Some(sent) = all.next_if(|it| matches!(it.outcome, Outcome::Sent { .. })) {
+        while let Some(sent) = all.next_if(|next| matches!(next.outcome, Outcome::Sent { .. })) {
             self.engine.complete(sent);
         }
         self.engine.read_shard_messages();
@@ -127,7 +128,7 @@ impl<R: Ring> Shard<R> {
         if self.engine.received_only_tls() {
             self.ring.discount_arrival();
         }
-        self.engine.incidents.sample_sockets(|socket| self.ring.tcp_stats(socket));
+        self.engine.telemetry.incidents.sample_sockets(|socket| self.ring.tcp_stats(socket));
         let ops = self.engine.take_ops();
         self.pushed = !ops.is_empty();
         for (token, op) in ops.drain(..) {

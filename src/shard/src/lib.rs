@@ -1,31 +1,44 @@
-//! A shard: one event loop and the connections that it serves.
+//! A shard: one thread's event loop, and the connections that it serves.
 //!
-//! [`event_loop`] drives the ring. [`Engine`] is sans-io: it takes completions and the time, and
-//! collects operations in [`Engine::take_ops`]. The protocols live in [`conn`].
+//! [`event_loop::Shard`] drives the ring, and one iteration of its loop is a *turn*. [`Engine`] is
+//! sans-io, so it runs unchanged in simulations: a turn is [`Engine::begin_turn`], one
+//! [`Engine::complete`] per completion, and [`Engine::end_turn`], after which
+//! [`Engine::take_ops`] holds the operations to submit. The control plane sends
+//! [`ShardCommand`]s and receives [`ShardEvent`]s.
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | `dispatch`, `context` | calls into the protocol handlers, and the services they call back |
+//! | `dispatch` | selects the protocol of a connection |
+//! | `protocols` | one driver per protocol, which feeds a state machine of [`conn`] |
 //! | `handshake`, `auth` | connection setup and authentication |
-//! | `io`, `scheduling` | reads, writes and closes; budgets, backpressure and timers |
-//! | `pipeline`, `accounts` | the publish path, and imports between accounts |
-//! | `subscriptions` | subscriptions and interest propagation |
+//! | `io` | reads, writes and closes |
+//! | `scheduling` | the budget of a turn, backpressure and timers |
+//! | `pipeline` | the publish path |
+//! | `imports` | requests, responses and streams that cross accounts |
+//! | `subscriptions` | subscriptions, interest propagation and barriers |
 //! | `jetstream` | hosts JetStream as an internal subscriber |
 //! | `mailbox`, `control` | messages from other shards and from the control plane |
 //! | `telemetry` | logs, traces and monitoring reports |
+//!
+//! In `imports`, `scheduling` and `telemetry`, state and decisions belong to types that borrow only
+//! the tables they need and return what should happen. Each has a `driver` module, the only one
+//! that knows the engine, which carries that out.
+//!
+//! Publishing, closing and resuming are re-entrant: each can run other handlers and close any
+//! connection. Look a connection up again after such a call.
 //!
 //! Invariant: a connection's link and session have the same slot. A slot is freed only when no
 //! operation is in flight on its socket and no table refers to it.
 
 #![forbid(unsafe_code)]
 
-mod accounts;
 mod auth;
 mod context;
 mod control;
 mod dispatch;
 pub mod event_loop;
 mod handshake;
+mod imports;
 mod io;
 mod jetstream;
 mod mailbox;
@@ -34,13 +47,13 @@ mod scheduling;
 mod subscriptions;
 mod telemetry;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use base::ids::AccountId;
-use base::report::{ConnectionReport, MessageTrace};
+use base::report::MessageTrace;
 use base::stats::Counters;
 use base::system::ClientEvent;
 use conn::gateway::{GatewayEvent, Gateways};
@@ -126,9 +139,7 @@ pub struct Engine {
     dials: handshake::dial::Dials,
     barriers: subscriptions::cluster_barrier::Barriers,
     relays: subscriptions::shard_barrier::Relays,
-    imports: accounts::jetstream_import::Imports,
-    responses: accounts::responses::PendingResponses,
-    service_latency: accounts::latency::ServiceLatency,
+    imports: imports::Imports,
     requests: pipeline::no_responders::Requests,
     jetstream_host: jetstream::host::JetStreamHost,
     traces: pipeline::message_trace::MessageTraces,
@@ -136,7 +147,6 @@ pub struct Engine {
     /// The number of internal subscriptions.
     internal_subscriptions: usize,
     events: control::events::PendingEvents,
-    closed: VecDeque<ConnectionReport>,
     rechecks: auth::reload::Rechecks,
     callouts: auth::callout::Callouts,
     handshakes: handshake::tls::Handshakes,
@@ -146,9 +156,7 @@ pub struct Engine {
     accepting: handshake::accept::Accepting,
     account_counters: telemetry::account_stats::AccountCounters,
     counters: Counters,
-    latency: telemetry::latency::Latencies,
-    incidents: telemetry::incidents::Incidents,
-    log_throttle: telemetry::log::LogThrottle,
+    telemetry: telemetry::Telemetry,
 }
 
 impl Engine {
@@ -197,16 +205,13 @@ impl Engine {
             dials: handshake::dial::Dials::default(),
             barriers: subscriptions::cluster_barrier::Barriers::default(),
             relays: subscriptions::shard_barrier::Relays::default(),
-            imports: accounts::jetstream_import::Imports::default(),
-            responses: accounts::responses::PendingResponses::default(),
-            service_latency: accounts::latency::ServiceLatency::default(),
+            imports: imports::Imports::default(),
             requests: pipeline::no_responders::Requests::default(),
             jetstream_host: jetstream::host::JetStreamHost::default(),
             traces: pipeline::message_trace::MessageTraces::default(),
             mqtt,
             internal_subscriptions: 0,
             events: control::events::PendingEvents::default(),
-            closed: VecDeque::new(),
             rechecks: auth::reload::Rechecks::new(seed, hashing),
             callouts: auth::callout::Callouts::default(),
             handshakes: handshake::tls::Handshakes::new(seed),
@@ -216,9 +221,7 @@ impl Engine {
             accepting: handshake::accept::Accepting::default(),
             account_counters: telemetry::account_stats::AccountCounters::default(),
             counters: Counters::default(),
-            latency: telemetry::latency::Latencies::default(),
-            incidents: telemetry::incidents::Incidents::default(),
-            log_throttle: telemetry::log::LogThrottle::default(),
+            telemetry: telemetry::Telemetry::default(),
         }
     }
 
@@ -227,7 +230,7 @@ impl Engine {
         self.now = now;
         self.mail.now = now;
         self.router.now = now;
-        self.latency.begin_turn(arrived_at);
+        self.telemetry.latency.begin_turn(arrived_at);
         self.counters.turns += 1;
         self.input_sources = io::read::InputSources::default();
         self.continue_teardowns();
@@ -312,7 +315,7 @@ impl Engine {
             && self.starved.is_empty()
             && self.budget.is_empty()
             && self.teardowns.is_empty()
-            && self.jetstream_host.is_idle(&self.backpressure.full_routes)
+            && self.jetstream_host.is_idle(self.backpressure.full_routes())
             && self.mqtt.is_idle()
             && self.router.settled.is_empty()
             && self.backpressure.is_idle();
@@ -330,8 +333,8 @@ impl Engine {
 
     /// Records the duration of a turn that ended at `clock`.
     pub(crate) fn measure_turn(&mut self, clock: Time) {
-        self.latency.end_turn(self.now, clock);
-        self.budget.bulk_limit.correct_cooldown(clock - self.now);
+        self.telemetry.latency.end_turn(self.now, clock);
+        self.budget.note_turn_length(clock - self.now);
     }
 
     /// Copies the ring's counters.

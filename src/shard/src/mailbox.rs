@@ -10,7 +10,7 @@ use routing::mailbox::{
 };
 use routing::router::{CachedPublish, Message, Origin, RemoteTarget, Requester, names};
 
-use super::accounts::responses::ImportedRequest;
+use super::imports::responses::ImportedRequest;
 use super::subscriptions::cluster_barrier::BarrierWaiter;
 use super::subscriptions::shard_barrier::Upstream;
 use super::{Engine, ShardEvent};
@@ -32,7 +32,8 @@ pub(super) struct Incoming {
     bulk_until: Time,
     /// The option updates that this shard has applied. Every shard gets the same ones, in order.
     options_applied: u64,
-    /// The most that another shard has applied. Mailboxes are not read until this one catches up.
+    /// The most option updates that another shard has applied. Mailboxes are not read until this
+    /// shard has caught up.
     options_required: u64,
 }
 
@@ -71,7 +72,8 @@ impl Engine {
         while let Some(command) = self.mail.next_command() {
             self.on_command(command);
         }
-        self.budget.begin_part(self.bulk_work().min(self.options.work_per_turn / BUDGET_DIVISOR));
+        let bulk_work = self.budget.bulk_work(self.now, self.options.work_per_turn);
+        self.budget.begin_part(bulk_work.min(self.options.work_per_turn / BUDGET_DIVISOR));
         for _ in 0..MESSAGES_PER_TURN {
             let Some((from, message)) = self.next_shard_message() else { return };
             if let ShardMessage::Batch(mut batch) = message {
@@ -139,14 +141,17 @@ impl Engine {
             }
             ShardMessage::BarrierDone(token) => self.on_barrier_done(from, token),
             ShardMessage::UnansweredRequest(request) => self.on_no_responders(&request),
-            ShardMessage::Slow(token) => self.on_slow(from, token, true),
-            ShardMessage::CaughtUp(token) => self.on_slow(from, token, false),
+            ShardMessage::Slow(token) => {
+                self.backpressure.on_slow(from, token, true, &self.links, &mut self.sessions)
+            }
+            ShardMessage::CaughtUp(token) => {
+                self.backpressure.on_slow(from, token, false, &self.links, &mut self.sessions)
+            }
             ShardMessage::Throttle { publisher, is_throttled } => {
                 self.backpressure.set_throttled(publisher, is_throttled);
             }
             ShardMessage::FullRoutes { account, is_full } => {
-                self.backpressure.full_routes.set(from, account, is_full);
-                self.backpressure.note_progress();
+                self.backpressure.on_full_routes(from, account, is_full);
             }
             ShardMessage::OptionsApplied(applied) => {
                 self.incoming.options_required = self.incoming.options_required.max(applied);
@@ -157,8 +162,9 @@ impl Engine {
         }
     }
 
-    /// Closes a connection that one on shard `from` replaces, unless it has closed already. That
-    /// shard's next barrier covers all that the connection has published, including its will.
+    /// Closes a connection that a connection on shard `from` replaces, unless it has closed
+    /// already. That shard's next barrier covers all that the old connection has published,
+    /// including its will.
     fn evict_for(&mut self, from: ShardId, token: Token) {
         self.on_evicted(token);
         conn::mqtt::finish_disconnects(self);
@@ -179,7 +185,8 @@ impl Engine {
         let targets = &self.router.targets;
         let shards = targets.all_shards();
         let request_id = needs_responder.then(|| self.requests.register(shards.len()));
-        let (mut clients, mut routes) = (Vec::new(), Vec::new());
+        let mut clients = Vec::new();
+        let mut routes = Vec::new();
         for shard in shards.iter() {
             clients.clear();
             routes.clear();
@@ -208,14 +215,15 @@ impl Engine {
         if (batch.read, batch.bodies_read) == (0, 0) {
             self.incoming.requester = self.incoming.requesters.remove(&from);
             self.counters.mailbox_in_msgs += u64::from(batch.messages);
-            self.latency.record_mailbox(self.now, batch.posted_at, batch.messages);
+            self.telemetry.latency.record_mailbox(self.now, batch.posted_at, batch.messages);
             let bulk_until = &mut self.incoming.bulk_until;
-            self.budget.bulk_limit.note_input(self.now, batch.weight, bulk_until);
+            self.budget.note_batch(self.now, batch.weight, bulk_until);
         }
         let dirty_before = self.links.dirty_count();
         let mut last = None;
         let mut last_run = self.incoming.last_run.take().unwrap_or_default();
-        let (mut at, mut bodies_at) = (batch.read, batch.bodies_read);
+        let mut at = batch.read;
+        let mut bodies_at = batch.bodies_read;
         self.router.load.clear();
         while let Some((mut batched, run)) = batch.message(at, self.mail.shard) {
             let source = (batched.source, batched.message.account);
@@ -230,16 +238,18 @@ impl Engine {
             };
             self.incoming.requester = None;
             if bodies_at == run.bodies.len() {
-                (at, bodies_at) = (run.next, 0);
+                at = run.next;
+                bodies_at = 0;
             }
             if self.is_share_used() {
                 break;
             }
         }
-        (batch.read, batch.bodies_read) = (at, bodies_at);
+        batch.read = at;
+        batch.bodies_read = bodies_at;
         self.incoming.last_run = Some(last_run);
         if self.now < self.incoming.bulk_until {
-            self.budget.bulk_limit.note_sockets(self.links.dirty_count() - dirty_before);
+            self.budget.note_bulk_sockets(self.links.dirty_count() - dirty_before);
         }
         self.report_load(from, last);
         self.settle_overflowed();
@@ -251,7 +261,7 @@ impl Engine {
         if conn::gateway::forward_reply(self, message) {
             return message.body.len();
         }
-        let traced = message.traced.map(|it| self.trace_for_shard(from, it, message));
+        let traced = message.traced.map(|traced| self.trace_for_shard(from, traced, message));
         let message = Message { traced, ..*message };
         let delivery = self.deliver(batched.source.publisher, false, &message);
         self.close_trace(traced);
@@ -276,7 +286,7 @@ impl Engine {
         if usize::from(batched.source.hops) >= self.mail.shards() + 2 * SPARE_HOPS {
             return false;
         }
-        if batched.message.traced.is_some_and(|it| it.is_trace_only) {
+        if batched.message.traced.is_some_and(|traced| traced.is_trace_only) {
             return false;
         }
         let message = Message { traced: None, ..batched.message };
@@ -307,17 +317,22 @@ impl Engine {
         batched: &BatchedMessage<'_>,
         group: &Name,
     ) -> Option<RemoteTarget> {
-        let (router, links, message) = (&mut self.router, &mut self.links, &batched.message);
+        let router = &mut self.router;
+        let links = &mut self.links;
+        let message = &batched.message;
         let hops = usize::from(batched.source.hops);
         if hops == 0 {
             return router.redirect(links, message, group);
         }
         let shards = router.shards_with_members(links, message, group);
-        let next = shards.iter().find(|it| *it > self.mail.shard).or_else(|| shards.iter().next());
+        let next =
+            shards.iter().find(|shard| *shard > self.mail.shard).or_else(|| shards.iter().next());
         if hops <= shards.len() as usize + SPARE_HOPS && next.is_some() {
             return next.map(RemoteTarget::Shard);
         }
-        router.redirect_among(links, message, group, |it| !matches!(it, RemoteTarget::Shard(_)))
+        router.redirect_among(links, message, group, |target| {
+            !matches!(target, RemoteTarget::Shard(_))
+        })
     }
 
     /// Notifies the publisher's shard that its request had no responder here.

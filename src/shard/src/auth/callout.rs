@@ -63,7 +63,8 @@ impl Engine {
             return Err(CloseReason::AuthenticationTimeout.into());
         }
         let Some(callout_client) = self.callout_client(slot) else { return Ok(()) };
-        let (shard, token) = (self.mail.shard, self.links.token(slot));
+        let shard = self.mail.shard;
+        let token = self.links.token(slot);
         if let Some(client) = self.sessions.get_mut(slot) {
             client.phase = Phase::Callout;
             client.publisher.pause(PauseReason::Login);
@@ -87,7 +88,7 @@ impl Engine {
         let tls = self.tls_session(slot).map(|tls| {
             let (version, cipher) = tls.agreed();
             let kind = if client.is_tunnelled() { ConnectionKind::WebSocket } else { client.kind };
-            let acceptor = self.options.tls_of(kind).map(|it| it.acceptor.clone());
+            let acceptor = self.options.tls_of(kind).map(|tls| tls.acceptor.clone());
             CalloutClientTls {
                 version,
                 cipher,
@@ -128,7 +129,8 @@ impl Engine {
     /// After a reload, a callout user stays valid while the service may still assign its account.
     pub(crate) fn recheck_callout(&self, client: &Session) -> Recheck {
         let delegation = self.options.auth_of(client).delegation();
-        let is_allowed = delegation.is_some_and(|it| it.target_accounts.contains(&client.account));
+        let is_allowed = delegation
+            .is_some_and(|delegation| delegation.target_accounts.contains(&client.account));
         if is_allowed { Recheck::Unchanged } else { Recheck::Moved }
     }
 
@@ -165,7 +167,7 @@ impl Engine {
         self.accept_login(slot, identity)
     }
 
-    /// Logs a client in with the issued JWT. It is then an ordinary user, also on reload.
+    /// Logs a client in with the issued JWT. The client is then an ordinary user, also on reload.
     fn admit_by_jwt(&mut self, slot: ConnSlot, admission: Admission) -> Result<(), Disconnect> {
         let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
         let Admission { user, jwt, .. } = admission;
@@ -178,7 +180,8 @@ impl Engine {
         let metadata = client.metadata.get_or_insert_default();
         metadata.claim = Some(Claim::User(user.clone()));
         metadata.issuer = identity.issuer.unwrap_or_default();
-        let (user, display_name) = (Some(user), Box::default());
+        let user = Some(user);
+        let display_name = Box::default();
         self.accept_login(slot, Identity { user, display_name, issuer: None, ..identity })
     }
 }

@@ -181,7 +181,8 @@ impl Engine {
                 client.show_claimed_user();
                 client.phase = Phase::Verifying;
                 client.publisher.pause(PauseReason::Login);
-                let (token, address) = (self.links.token(slot), client.peer.ip());
+                let token = self.links.token(slot);
+                let address = client.peer.ip();
                 let due = self.now + self.options.auth_of(client).timeout();
                 self.timers.schedule(due, token, Timer::Login);
                 if !self.hash(token, address, job) {

@@ -30,7 +30,8 @@ impl Engine {
         verdict: Verdict,
     ) -> Result<(), Disconnect> {
         let credentials = self.credentials(slot);
-        let account = credentials.and_then(|(auth, it)| auth.account_to_look_up(&it, &verdict));
+        let account = credentials
+            .and_then(|(auth, credentials)| auth.account_to_look_up(&credentials, &verdict));
         let Some(account) = account else { return self.apply_verdict(slot, verdict) };
         if let Some(client) = self.sessions.get_mut(slot) {
             client.phase = Phase::Callout;
@@ -53,7 +54,8 @@ impl Engine {
     }
 
     fn request_account(&self, slot: ConnSlot, account: Box<str>, needs_jwt: bool) {
-        let (shard, token) = (self.mail.shard, self.links.token(slot));
+        let shard = self.mail.shard;
+        let token = self.links.token(slot);
         let request = AccountRequest { shard, token, account, needs_jwt };
         self.emit(ShardEvent::Account(Box::new(request)));
     }
@@ -64,9 +66,11 @@ impl Engine {
         if !self.links.is_live(token) || !self.links.is_open(slot) {
             return;
         }
-        let is_login = self.sessions.get(slot).is_some_and(|it| it.phase == Phase::Callout);
+        let is_login =
+            self.sessions.get(slot).is_some_and(|session| session.phase == Phase::Callout);
         if !is_login {
-            let reason = self.sessions.publisher(slot).and_then(|it| it.pause_reason());
+            let reason =
+                self.sessions.publisher(slot).and_then(|publisher| publisher.pause_reason());
             if reason == Some(&PauseReason::ControlPlane) {
                 self.resume(slot);
             }
@@ -74,7 +78,9 @@ impl Engine {
         }
         match self.apply_verdict(slot, self.check_credentials(slot)) {
             Err(end) => self.close(slot, end),
-            Ok(()) if self.sessions.get(slot).is_some_and(|it| it.is_open()) => self.resume(slot),
+            Ok(()) if self.sessions.get(slot).is_some_and(|session| session.is_open()) => {
+                self.resume(slot)
+            }
             // The account has an auth callout.
             Ok(()) => {}
         }

@@ -63,8 +63,11 @@ impl Engine {
         for id in client.sids.ids() {
             let Some(subscription) = self.router.subscriptions.get(id.index()) else { continue };
             let Subscription { subject, queue, sid, .. } = subscription;
-            let (subject, queue, sid) = (subject.clone(), queue.clone(), sid.clone());
-            let (subject, queue) = (subject.as_bytes(), queue.as_deref().map(Name::as_bytes));
+            let subject = subject.clone();
+            let queue = queue.clone();
+            let sid = sid.clone();
+            let subject = subject.as_bytes();
+            let queue = queue.as_deref().map(Name::as_bytes);
             if !self.may_subscribe(slot, subject, queue) {
                 self.end_subscription(slot, id);
                 self.deny(slot, Violation::Removed { subject, queue, sid: &sid }, &sid);

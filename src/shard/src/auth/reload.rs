@@ -40,8 +40,8 @@ pub(crate) struct Rechecks {
 impl Rechecks {
     pub(crate) fn new(seed: u64, hashing: SyncSender<HashRequest>) -> Self {
         let hasher = FixedState::with_seed(seed);
-        let (waiting, logins) =
-            (HashMap::with_hasher(hasher.clone()), HashMap::with_hasher(hasher));
+        let waiting = HashMap::with_hasher(hasher.clone());
+        let logins = HashMap::with_hasher(hasher);
         Self { waiting, logins, is_busy: false, hashing }
     }
 
@@ -90,7 +90,8 @@ impl Engine {
                 && client.is_open()
                 && self.is_reauthenticated(slot)
             {
-                let [now, before] = [&*self.options, earlier].map(|it| it.auth_of(client));
+                let [now, before] =
+                    [&*self.options, earlier].map(|options| options.auth_of(client));
                 let standing = if client.is_from_callout {
                     self.recheck_callout(client)
                 } else {
@@ -114,7 +115,8 @@ impl Engine {
         self.rechecks.is_busy = false;
         let Some(job) = self.rechecks.waiting.values().next().cloned() else { return };
         self.rechecks.is_busy = true;
-        let (shard, waiter) = (self.mail.shard, Arc::default());
+        let shard = self.mail.shard;
+        let waiter = Arc::default();
         let request = HashRequest { shard, token: None, waiter, job };
         if self.rechecks.hashing.try_send(request).is_err() {
             self.timers.schedule(self.now + BACKOFF, NO_CONNECTION, Timer::Recheck);
@@ -139,11 +141,12 @@ impl Engine {
         let Some(client) = self.sessions.get_mut(slot).filter(|_| self.links.is_open(slot)) else {
             return;
         };
-        let [now, before] = [&*self.options, earlier].map(|it| it.accounts.get(client.account));
+        let [now, before] =
+            [&*self.options, earlier].map(|options| options.accounts.get(client.account));
         let limits = client.identity_limits.min(now.session_limits);
         let has_changed = std::mem::replace(&mut client.limits, limits) != limits;
         if client.kind.is_leaf() {
-            // It learns its payload limit in the handshake, so it has to reconnect.
+            // A leaf node learns its payload limit in the handshake, so it has to reconnect.
             if has_changed {
                 self.close(slot, CloseReason::ClientClosed.into());
             }
@@ -154,8 +157,12 @@ impl Engine {
 
     /// Closes the newest clients of an account that servers have admitted beyond its limit.
     pub(crate) fn close_excess(&mut self, account: AccountId) {
-        let clients = self.sessions.iter().filter(|(_, it)| it.account == account && it.is_counted);
-        let mut clients: Vec<_> = clients.map(|(slot, it)| (Reverse(it.cid), slot)).collect();
+        let clients = self
+            .sessions
+            .iter()
+            .filter(|(_, client)| client.account == account && client.is_counted);
+        let mut clients: Vec<_> =
+            clients.map(|(slot, client)| (Reverse(client.cid), slot)).collect();
         clients.sort_unstable_by_key(|(cid, _)| *cid);
         for (_, slot) in clients {
             if !self.options.accounts.get(account).connections.is_exceeded() {

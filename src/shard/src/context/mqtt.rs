@@ -12,7 +12,7 @@ use proto::encode::Violation;
 use routing::router::{InterestKey, Message};
 
 use crate::Engine;
-use crate::accounts::responses::ImportedRequest;
+use crate::imports::responses::ImportedRequest;
 
 impl MqttContext for Engine {
     #[inline]

@@ -89,7 +89,8 @@ impl Engine {
         for slot in listening {
             self.send_info(slot);
         }
-        let [now, before] = [&*self.options, before].map(|it| Some(&it.leafnodes.as_ref()?.info));
+        let [now, before] =
+            [&*self.options, before].map(|options| Some(&options.leafnodes.as_ref()?.info));
         if now != before {
             conn::leaf::resend_info(self);
         }

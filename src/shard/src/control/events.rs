@@ -128,7 +128,8 @@ impl Engine {
     pub(crate) fn note_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
         let Some(client) = self.sessions.get(slot) else { return };
         let is_leaf = client.state.leaf().is_some_and(|leaf| leaf.has_joined);
-        let (account, was_announced) = (client.account, client.is_counted || is_leaf);
+        let account = client.account;
+        let was_announced = client.is_counted || is_leaf;
         let refused = reason.is_authentication_failure() && !client.is_open();
         if refused && self.has_auth_error_interest() {
             self.push_client_event(slot, ClientChange::Refused, Some(reason));
@@ -172,7 +173,7 @@ impl Engine {
             return;
         }
         let end = reason.map(|reason| End { at: self.now, reason: reason.as_str() });
-        let client = ConnectionReport { end, ..self.connection(client, link) };
+        let client = ConnectionReport { end, ..self.reporter().connection(client, link) };
         self.events.clients.push(ClientEvent { change, client });
     }
 
@@ -191,7 +192,8 @@ impl Engine {
                 let subject = [b"$SYS.ACCOUNT.", name, what].concat();
                 self.router.has_interest(AccountId::SYSTEM, &subject)
             };
-            let (connects, disconnects) = (wanted(b".CONNECT"), wanted(b".DISCONNECT"));
+            let connects = wanted(b".CONNECT");
+            let disconnects = wanted(b".DISCONNECT");
             self.events.event_interest[index] = EventInterest { generation, connects, disconnects };
         }
         self.events.event_interest[index]

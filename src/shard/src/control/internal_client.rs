@@ -7,7 +7,7 @@ use base::system::Scope;
 use routing::router::{ClientDetails, InterestKey, Message, Origin, Requester};
 
 use crate::Engine;
-use crate::accounts::{latency, responses};
+use crate::imports::{latency, responses};
 
 /// An operation of the internal client.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub enum InternalCommand {
     },
     /// Publishes a message.
     Publish {
-        /// On whose authority.
+        /// The authority with which the message is published.
         principal: Principal,
         /// The account.
         account: AccountId,
@@ -54,7 +54,7 @@ impl Engine {
                 };
                 match scope {
                     Scope::Cluster => {
-                        self.trace_own_subscription(id, key);
+                        self.tracer().own_subscription(id, key);
                         self.announce(key, 1);
                     }
                     Scope::Shard => drop(self.interest.unannounced.insert(id)),
@@ -77,7 +77,7 @@ impl Engine {
                     principal,
                     traced: None,
                 };
-                self.trace_own_message(&message);
+                self.tracer().own_message(&message);
                 self.publish_internal(&message);
             }
         }
@@ -93,7 +93,7 @@ impl Engine {
         let mut inbox = std::mem::take(&mut self.router.inbox);
         inbox
             .extract_if(.., |one| conn::mqtt::is_response(one))
-            .for_each(|it| self.mqtt.queue_response(it));
+            .for_each(|response| self.mqtt.queue_response(response));
         for response in inbox.extract_if(.., |one| one.subscription == responses::RESPONSES) {
             self.forward_response(&response);
         }
@@ -114,15 +114,17 @@ impl Engine {
         let metadata = client.metadata.as_ref();
         Some(Requester {
             cid: client.cid,
-            user: metadata.map(|it| it.user.clone()).unwrap_or_default(),
-            display_name: metadata.map(|it| it.display_name.clone()).unwrap_or_default(),
+            user: metadata.map(|metadata| metadata.user.clone()).unwrap_or_default(),
+            display_name: metadata
+                .map(|metadata| metadata.display_name.clone())
+                .unwrap_or_default(),
             expires_at: client.expiry.and_then(|expiry| expiry.user_at),
             permissions: client.permissions.clone(),
             details: ClientDetails {
                 host: Some(client.peer.ip()),
-                name: metadata.map(|it| it.name.clone()).unwrap_or_default(),
-                lang: metadata.map(|it| it.lang.clone()).unwrap_or_default(),
-                ver: metadata.map(|it| it.version.clone()).unwrap_or_default(),
+                name: metadata.map(|metadata| metadata.name.clone()).unwrap_or_default(),
+                lang: metadata.map(|metadata| metadata.lang.clone()).unwrap_or_default(),
+                ver: metadata.map(|metadata| metadata.version.clone()).unwrap_or_default(),
             },
         })
     }

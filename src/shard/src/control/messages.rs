@@ -70,7 +70,7 @@ pub enum ShardCommand {
         options: Arc<EngineOptions>,
         /// Reauthenticate open sessions.
         recheck: bool,
-        /// Clients that understand it are sent the new INFO.
+        /// Send the new INFO to the clients that support asynchronous INFO.
         announce: bool,
     },
     /// A command for routes.
@@ -106,7 +106,7 @@ pub enum ShardCommand {
     StartJetStream(JetStreamOpener),
     /// Hands JetStream's leaderships to other servers.
     ResignJetStream,
-    /// Does the same, then terminates pending pull requests, and calls back.
+    /// Hands over JetStream's leaderships, terminates pending pull requests, and calls back.
     StopJetStream(Box<dyn FnOnce(()) + Send>),
     /// The JetStream servers of the cluster changed.
     JetStreamPeers(Peers),
@@ -138,7 +138,7 @@ pub struct HashRequest {
     pub token: Option<Token>,
     /// Whether the client still waits.
     pub waiter: Arc<HashWaiter>,
-    /// The work.
+    /// The password and its hash.
     pub job: HashJob,
 }
 

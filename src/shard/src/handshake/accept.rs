@@ -86,7 +86,7 @@ impl Engine {
         kind: ConnectionKind,
     ) {
         if self.accepting.has_stopped(ListenerKind::Clients) {
-            // It was accepted while the listener was closing.
+            // The connection was accepted while the listener was closing.
             return self.close_socket(socket);
         }
         let token = self.links.insert(Link::new(socket, self.now, !peer.ip().is_loopback()));

@@ -89,7 +89,8 @@ impl Engine {
     }
 
     fn begin_dial(&mut self, dial: Dial) {
-        let (id, address) = (dial.id, dial.address);
+        let id = dial.id;
+        let address = dial.address;
         let timeout = match &dial.target {
             Target::Hub(hub) => hub.dial_timeout,
             Target::Route | Target::Cluster(_) => DIAL_TIMEOUT,

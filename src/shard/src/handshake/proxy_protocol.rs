@@ -143,8 +143,12 @@ fn parse_v1(bytes: &[u8]) -> Result<Found, HeaderError> {
         v1::BinaryParseError::InvalidUtf8(_) => invalid("invalid v1 format"),
     })?;
     let address = match header.addresses {
-        v1::Addresses::Tcp4(it) => Some((it.source_address, it.source_port).into()),
-        v1::Addresses::Tcp6(it) => Some((it.source_address, it.source_port).into()),
+        v1::Addresses::Tcp4(addresses) => {
+            Some((addresses.source_address, addresses.source_port).into())
+        }
+        v1::Addresses::Tcp6(addresses) => {
+            Some((addresses.source_address, addresses.source_port).into())
+        }
         v1::Addresses::Unknown => None,
     };
     Ok(Found::Header(end + 1, address))
@@ -191,12 +195,14 @@ fn parse_v2(bytes: &[u8]) -> Result<Found, HeaderError> {
         return Err(HeaderError::NotStream);
     }
     match header.addresses {
-        v2::Addresses::IPv4(it) => {
-            Ok(Found::Header(length, Some((it.source_address, it.source_port).into())))
-        }
-        v2::Addresses::IPv6(it) => {
-            Ok(Found::Header(length, Some((it.source_address, it.source_port).into())))
-        }
+        v2::Addresses::IPv4(addresses) => Ok(Found::Header(
+            length,
+            Some((addresses.source_address, addresses.source_port).into()),
+        )),
+        v2::Addresses::IPv6(addresses) => Ok(Found::Header(
+            length,
+            Some((addresses.source_address, addresses.source_port).into()),
+        )),
         v2::Addresses::Unspecified | v2::Addresses::Unix(_) => {
             Err(HeaderError::AddressFamily(fixed[13] & 0xf0))
         }

@@ -56,7 +56,8 @@ impl HandshakeRate {
         const COUNT: u64 = (1 << COUNT_BITS) - 1;
         let now = now.nanos() / 1_000_000;
         let next = |packed: u64| {
-            let (since, count) = (packed >> COUNT_BITS, packed & COUNT);
+            let since = packed >> COUNT_BITS;
+            let count = packed & COUNT;
             let is_over = packed == 0 || now.saturating_sub(since) >= 1000;
             Some(if is_over {
                 now << COUNT_BITS | 1
@@ -228,7 +229,7 @@ impl Engine {
         if matches!(entry.stage, Stage::Awaited) && entry.has_sent_info && is_optional {
             return self.continue_plaintext(token);
         }
-        match self.sessions.get(slot).map(|it| (it.kind, it.peer)) {
+        match self.sessions.get(slot).map(|session| (session.kind, session.peer)) {
             Some((ConnectionKind::WebSocket, peer)) => {
                 tracing::error!("websocket: TLS handshake error from {peer}: i/o timeout");
             }
@@ -297,7 +298,10 @@ impl Engine {
             return self.received(token, bytes);
         }
         if is_plain
-            && self.sessions.get(slot).is_some_and(|it| it.kind == ConnectionKind::WebSocket)
+            && self
+                .sessions
+                .get(slot)
+                .is_some_and(|session| session.kind == ConnectionKind::WebSocket)
         {
             self.send_static(slot, HTTPS_REQUIRED);
             return self.fail_handshake(slot, &TlsError::NotTls);
@@ -310,7 +314,8 @@ impl Engine {
                 if options.is_optional && self.reject_if_rate_limited(slot, &options) {
                     return;
                 }
-                let (tls, wire) = (Box::new(tls), bytes.to_vec());
+                let tls = Box::new(tls);
+                let wire = bytes.to_vec();
                 self.advance_handshake(HandshakeStep { token, tls, wire, time_left });
             }
             Err(error) => self.fail_handshake(slot, &error),
@@ -348,7 +353,7 @@ impl Engine {
         let slot = ConnSlot::of(token);
         // A peer that does not use TLS gets no alert.
         let has_output =
-            error.as_ref().map_or_else(|| tls.is_handshaking(), |it| *it != TlsError::NotTls);
+            error.as_ref().map_or_else(|| tls.is_handshaking(), |error| *error != TlsError::NotTls);
         if has_output {
             self.links.touch(slot);
             if let Some((link, pool)) = self.links.with_pool(slot) {
@@ -369,7 +374,9 @@ impl Engine {
         }
         if waiting.is_empty() {
             *stored = Some(tls);
-            if let Some(publisher) = self.sessions.publisher_mut(slot).filter(|it| it.is_paused()) {
+            if let Some(publisher) =
+                self.sessions.publisher_mut(slot).filter(|publisher| publisher.is_paused())
+            {
                 publisher.state = ReadState::Ready;
                 self.receive_next(slot);
             }
@@ -443,7 +450,7 @@ impl Engine {
     /// Logs a peer that does not complete TLS. Among clients that is usually a health check or a
     /// port scan, but among leaf nodes a mismatch of `handshake_first`.
     pub(crate) fn log_incomplete_handshake(&self, slot: ConnSlot, cause: impl fmt::Display) {
-        if self.sessions.get(slot).is_some_and(|it| it.kind.is_leaf()) {
+        if self.sessions.get(slot).is_some_and(|session| session.kind.is_leaf()) {
             self.log_error(slot, format_args!("TLS leafnode handshake error: {cause}"));
         } else {
             self.log_debug(slot, format_args!("TLS handshake error: {cause}"));
@@ -503,12 +510,12 @@ impl Engine {
                 if self.sessions.is_route(*slot) {
                     return options.routes.tls.as_ref()?.names.as_ref();
                 }
-                self.sessions.get(*slot).filter(|it| it.kind.is_gateway())?;
+                self.sessions.get(*slot).filter(|session| session.kind.is_gateway())?;
                 options.gateways.as_ref()?.names.as_ref()
             });
             let Some(names) = now.filter(|_| now != before) else { return false };
             let certificate = self.tls_session(*slot).and_then(Tls::client_certificate);
-            certificate.is_some_and(|it| !names.admit(it.der()))
+            certificate.is_some_and(|certificate| !names.admit(certificate.der()))
         };
         let refused: Vec<_> = self.links.iter().map(|(slot, _)| slot).filter(is_refused).collect();
         for slot in refused {
@@ -527,7 +534,7 @@ impl Engine {
     /// Decodes the input that was buffered while the connection was paused.
     pub(crate) fn decode_buffered(&mut self, slot: ConnSlot) {
         let transport = self.links.at(slot).and_then(|link| link.wire.transport());
-        let has_more = transport.is_some_and(|it| it.buffered_bytes() > 0);
+        let has_more = transport.is_some_and(|transport| transport.buffered_bytes() > 0);
         if has_more && !self.sessions.is_route(slot) && self.links.is_open(slot) {
             self.received_encoded(self.links.token(slot), &[]);
         }
@@ -541,7 +548,8 @@ impl Engine {
         let Some(transport) = link.wire.transport_mut() else { return Progress::Done };
         let mut plain = self.memory.take_plain();
         let opened = transport.open(&mut pool.scratch, bytes, &mut plain);
-        let (wants_write, has_ended) = (transport.wants_write(), transport.peer_has_closed());
+        let wants_write = transport.wants_write();
+        let has_ended = transport.peer_has_closed();
         let is_handshaking = transport.is_handshaking();
         if wants_write {
             self.links.touch(slot);
@@ -571,7 +579,11 @@ impl Engine {
 
 /// Whether the peer's key is pinned. An empty set allows any peer.
 fn satisfies_pins(tls: &Tls, pins: &[String]) -> bool {
-    pins.is_empty() || tls.peer_certificates().first().is_some_and(|it| tls::is_pinned(it, pins))
+    pins.is_empty()
+        || tls
+            .peer_certificates()
+            .first()
+            .is_some_and(|certificate| tls::is_pinned(certificate, pins))
 }
 
 #[cfg(test)]

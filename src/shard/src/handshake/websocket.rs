@@ -81,7 +81,8 @@ impl Engine {
             }
             Outcome::Upgraded(agreed, response) => {
                 self.upgrades.remove(slot);
-                let (is_mqtt, is_leaf) = (agreed.is_mqtt, agreed.is_leaf);
+                let is_mqtt = agreed.is_mqtt;
+                let is_leaf = agreed.is_leaf;
                 if let Some(client) = self.sessions.get_mut(slot) {
                     if agreed.forwarded_for.is_some() {
                         client.metadata.get_or_insert_default().forwarded_for =
@@ -99,7 +100,7 @@ impl Engine {
                 let limits = Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX };
                 let frames = WebSocket::new(*agreed, response, limits);
                 if let Some(transport) =
-                    self.links.at_mut(slot).and_then(|it| it.wire.transport_mut())
+                    self.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
                 {
                     transport.frame(frames);
                 }
@@ -165,7 +166,8 @@ impl Engine {
         let mut frames =
             WebSocket::new(agreed, Vec::new(), Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX });
         frames.keep(behind);
-        if let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut()) {
+        if let Some(transport) = self.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
+        {
             transport.frame(frames);
         }
         self.decode_buffered(slot);
@@ -182,7 +184,8 @@ impl Engine {
             matches!(client.kind, ConnectionKind::WebSocket | ConnectionKind::MqttWebSocket);
         if (may_be_framed || client.kind.is_leaf())
             && client.is_open()
-            && let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut())
+            && let Some(transport) =
+                self.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
         {
             let largest = usize::try_from(self.options.limits.max_payload).unwrap_or(usize::MAX);
             transport.set_message_limits(Limits { message_max: largest.saturating_add(LINES_MAX) });
@@ -192,7 +195,7 @@ impl Engine {
     /// Fills in credentials that CONNECT omits from cookies.
     pub(crate) fn add_cookies(&self, slot: ConnSlot, connect: &mut Connect) {
         let transport = self.links.at(slot).and_then(|link| link.wire.transport());
-        let Some(cookies) = transport.and_then(|it| it.cookies()) else { return };
+        let Some(cookies) = transport.and_then(|transport| transport.cookies()) else { return };
         let fill = |slot: &mut Option<Box<str>>, value: &Option<Box<str>>| {
             if slot.as_ref().is_none_or(|text| text.is_empty()) && value.is_some() {
                 slot.clone_from(value);

@@ -46,13 +46,14 @@ impl Engine {
             CloseReason::SlowConsumerPendingBytes | CloseReason::SlowConsumerWriteDeadline
         );
         if slow && let Some(link) = self.links.at_mut(slot) {
-            let (sessions, accounts) = (&self.sessions, &*self.options.accounts);
+            let sessions = &self.sessions;
+            let accounts = &*self.options.accounts;
             let recipient = Recipient { slot, link, sessions, accounts };
-            self.incidents.on_close(&recipient, self.now, end.reason);
+            self.telemetry.incidents.on_close(&recipient, self.now, end.reason);
         }
         self.log_close(slot, end.reason);
         if let Some(error) = end.error {
-            self.trace_error(slot, error);
+            self.tracer().error(slot, error);
             self.send_error(slot, error);
         }
         self.on_closing(slot, end);
@@ -118,13 +119,10 @@ impl Engine {
         let closed = ConnectionReport {
             end: Some(end),
             pending_bytes: 0,
-            closed_subscriptions: self.closed_subscriptions(client),
-            ..self.connection(client, link)
+            closed_subscriptions: self.reporter().closed_subscriptions(client),
+            ..self.reporter().connection(client, link)
         };
-        if self.closed.len() >= self.options.max_closed {
-            self.closed.pop_front();
-        }
-        self.closed.push_back(closed);
+        self.telemetry.record_closed(closed, self.options.max_closed);
     }
 
     /// Advances the state machine of a closing connection.
@@ -158,7 +156,8 @@ impl Engine {
     /// Shuts down both directions immediately, discarding queued output.
     pub(crate) fn abort(&mut self, slot: ConnSlot) {
         let token = self.links.token(slot);
-        let Some(link) = self.links.at_mut(slot).filter(|it| it.closing != Closing::Gone) else {
+        let Some(link) = self.links.at_mut(slot).filter(|link| link.closing != Closing::Gone)
+        else {
             return;
         };
         link.closing = Closing::Ending;

@@ -12,8 +12,10 @@ pub(crate) fn evict_if_exhausted(links: &mut LinkTable, sessions: &mut SessionTa
     }
     links.evict();
     for slot in (0..sessions.slots()).map(ConnSlot::at) {
-        let partial = sessions.publisher_mut(slot).and_then(|it| it.input.partial.as_mut());
-        if let Some(body) = partial.and_then(|it| it.body.as_mut()).filter(|it| it.is_registered())
+        let partial =
+            sessions.publisher_mut(slot).and_then(|publisher| publisher.input.partial.as_mut());
+        if let Some(body) =
+            partial.and_then(|partial| partial.body.as_mut()).filter(|body| body.is_registered())
         {
             // A partial payload does not count as pending.
             links.pool.count(body);

@@ -26,7 +26,7 @@ const FLUSH_BYTES_PER_TURN: usize = 4 << 20;
 pub(crate) struct Sends {
     count: usize,
     bytes: usize,
-    /// Further work depends on their completion.
+    /// Further work depends on the completion of these sends.
     has_follow_up: bool,
     /// This turn's change to the server's pending bytes.
     pending_change: isize,
@@ -35,7 +35,7 @@ pub(crate) struct Sends {
 }
 
 impl Sends {
-    /// Whether the ring must report their completions before it sleeps.
+    /// Whether the ring must report the completions of this turn's sends before it sleeps.
     pub(crate) const fn is_awaited(&self) -> bool {
         let is_much = self.count > UNREAPED_SENDS_MAX || self.bytes > UNREAPED_BYTES_MAX;
         self.has_follow_up || is_much
@@ -47,7 +47,9 @@ impl Sends {
     }
 
     fn begin_flush(&mut self) {
-        (self.count, self.bytes, self.has_follow_up) = (0, 0, false);
+        self.count = 0;
+        self.bytes = 0;
+        self.has_follow_up = false;
     }
 }
 
@@ -82,7 +84,7 @@ impl Engine {
             self.settle_overflowed();
         }
         self.share_pending();
-        let is_awaited = self.backpressure.is_awaited() || self.latency.should_sample();
+        let is_awaited = self.backpressure.is_awaited() || self.telemetry.latency.should_sample();
         self.sends.has_follow_up |= self.sends.count > 0 && is_awaited;
     }
 
@@ -113,8 +115,11 @@ impl Engine {
         if self.options.is_overflowed(link) {
             self.router.overflowed.push(slot);
         } else if self.options.is_behind(link) {
-            let (sessions, accounts) = (&self.sessions, &*self.options.accounts);
-            self.incidents.on_stall(Recipient { slot, link, sessions, accounts }, self.now);
+            let sessions = &self.sessions;
+            let accounts = &*self.options.accounts;
+            self.telemetry
+                .incidents
+                .on_stall(Recipient { slot, link, sessions, accounts }, self.now);
         }
         if link.is_sending() {
             return;
@@ -143,7 +148,7 @@ impl Engine {
         }
         link.send = SendState::InFlight;
         if !is_writable {
-            link.arrived_at = self.latency.send();
+            link.arrived_at = self.telemetry.latency.send();
         }
         self.counters.zero_copy_sends += u64::from(mode == SendMode::ZeroCopy);
         self.sends.count += 1;
@@ -152,7 +157,7 @@ impl Engine {
         self.sends.has_follow_up |= link.has_work() || link.closing != Closing::No || is_writable;
         self.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
         if mode != SendMode::Try {
-            self.watch_progress(token);
+            self.timers.watch_progress(token, link, &self.options, self.now);
         }
     }
 
@@ -161,12 +166,12 @@ impl Engine {
         let Some(link) = self.links.at_mut(ConnSlot::of(token)) else { return };
         link.send = SendState::InFlight;
         link.batch_at = self.now;
-        link.arrived_at = self.latency.send();
+        link.arrived_at = self.telemetry.latency.send();
         if let Some(estimator) = &mut link.estimator {
             estimator.record_poll(self.counters.turns);
         }
         self.ops.push((token, Op::AwaitWritable { socket: link.socket }));
-        self.watch_progress(token);
+        self.timers.watch_progress(token, link, &self.options, self.now);
     }
 
     /// Handles a socket that has become writable.
@@ -213,9 +218,9 @@ impl Engine {
         }
         self.sends.count_pending(link);
         if timely {
-            self.latency.sent(now, link.arrived_at);
+            self.telemetry.latency.sent(now, link.arrived_at);
         } else {
-            self.latency.sent_untimed();
+            self.telemetry.latency.sent_untimed();
         }
         self.counters.sends += 1;
         self.counters.short_sends += u64::from(!whole && error.is_none());
@@ -226,7 +231,7 @@ impl Engine {
         }
         let has_more = link.has_work() || link.closing != Closing::No;
         if !whole {
-            self.watch_progress(token);
+            self.timers.watch_progress(token, link, &self.options, self.now);
         }
         if has_more {
             self.links.touch(slot);

@@ -18,7 +18,7 @@ use crate::Engine;
 
 /// Buffered input above which an unauthenticated connection is closed.
 const UNVERIFIED_MAX: usize = 2 << 20;
-/// Buffered input above which its receive is cancelled.
+/// Buffered input above which an unauthenticated connection's receive is cancelled.
 const UNVERIFIED_BUFFERED_MAX: usize = 1 << 10;
 /// Buffered input above which a paused client's receive is cancelled.
 const WAITING_MAX: usize = 64 << 10;
@@ -32,9 +32,9 @@ const SPARE_INPUTS: usize = 4;
 pub(crate) struct ReadMemory {
     #[expect(clippy::vec_box, reason = "the boxes are reused")]
     payloads: Vec<Box<PartialPayload>>,
-    /// For unparsed input.
+    /// Spare buffers for unparsed input.
     inputs: Vec<Vec<u8>>,
-    /// For decoded transport input.
+    /// The buffer for decoded transport input.
     pub(crate) plain: Vec<u8>,
 }
 
@@ -61,9 +61,9 @@ impl ReadMemory {
 /// The kinds of connections that had input in this turn.
 #[derive(Default)]
 pub(crate) struct InputSources {
-    /// TLS clients.
+    /// A TLS client had input.
     encrypted: bool,
-    /// All others.
+    /// Any other connection had input.
     others: bool,
 }
 
@@ -128,10 +128,11 @@ impl Engine {
             return self.finish_read(slot, Ok(()));
         }
         self.begin_publisher();
-        let used = match self.sessions.publisher(slot).map_or(0, |it| it.input.buffered()) {
-            0 => self.read_ops(slot, bytes),
-            _ => self.read_continuation(slot, bytes),
-        };
+        let used =
+            match self.sessions.publisher(slot).map_or(0, |publisher| publisher.input.buffered()) {
+                0 => self.read_ops(slot, bytes),
+                _ => self.read_continuation(slot, bytes),
+            };
         let outcome = used.map(|used| self.buffer_rest(slot, &bytes[used..]));
         self.finish_read(slot, outcome);
     }
@@ -206,7 +207,7 @@ impl Engine {
             return Ok(0);
         }
         let mut body = self.links.pool.payload(len);
-        // It counts as pending only when complete, because the peer controls how long that takes.
+        // A payload counts as pending only when complete: the peer controls how long that takes.
         self.links.pool.set_aside(&body);
         if let Some(body) = Arc::get_mut(&mut body) {
             body.extend_from_slice(rest);
@@ -214,7 +215,8 @@ impl Engine {
         let mut partial = self.memory.payloads.pop().unwrap_or_default();
         partial.line.clear();
         partial.line.extend_from_slice(line);
-        (partial.body, partial.len) = (Some(body), len);
+        partial.body = Some(body);
+        partial.len = len;
         publisher.input.partial = Some(partial);
         Ok(line.len() + rest.len())
     }
@@ -227,8 +229,8 @@ impl Engine {
         let used = bytes.len() - partial.take(bytes).len();
         if !partial.is_complete() {
             // Validate the part of the CRLF that has arrived.
-            let (terminator, at) =
-                (partial.terminator(), partial.line.len() + partial.len - CRLF.len());
+            let terminator = partial.terminator();
+            let at = partial.line.len() + partial.len - CRLF.len();
             let checked = client::payload_end(terminator)
                 .map_err(|error| self.reject_payload_end(slot, error, at, terminator));
             if let Some(publisher) = self.sessions.publisher_mut(slot) {
@@ -285,7 +287,8 @@ impl Engine {
             conn::leaf::start_compression(self, slot);
             return;
         }
-        let (is_open, waiting) = (client.is_open(), client.publisher.input.buffered());
+        let is_open = client.is_open();
+        let waiting = client.publisher.input.buffered();
         if !is_open
             && waiting > 0
             && let Err(end) = self.reject_plaintext(slot)

@@ -92,7 +92,7 @@ impl Engine {
                 self.counters.receive_no_buffers += 1;
                 self.starved.0.push_back(token);
             }
-            // It is rearmed once the postponed chunk has been processed.
+            // The receive is rearmed once the postponed chunk has been processed.
             EndReason::Rearm if self.budget.is_postponed(token) => {}
             EndReason::Cancelled | EndReason::Rearm => self.arm_unless_paused(slot),
         }

@@ -37,7 +37,7 @@ impl Engine {
 
     /// Sends PONG once the barrier is complete.
     pub(crate) fn pong(&mut self, slot: ConnSlot) {
-        self.trace_control(slot, "PONG");
+        self.tracer().control(slot, "PONG");
         self.send_static(slot, encode::PONG);
         let Some(client) = self.sessions.get_mut(slot) else { return };
         if client.handshake == HandshakeProgress::Connected {
@@ -59,7 +59,7 @@ impl Engine {
     /// Sends `+OK` to a verbose client.
     pub(crate) fn acknowledge(&mut self, slot: ConnSlot) {
         if self.sessions.get(slot).is_some_and(|client| client.options.verbose) {
-            self.trace_control(slot, "OK");
+            self.tracer().control(slot, "OK");
             self.send_static(slot, encode::OK);
         }
     }
@@ -80,14 +80,14 @@ impl Engine {
 
     /// Sends a non-fatal `-ERR`.
     pub(crate) fn refuse(&mut self, slot: ConnSlot, text: ErrorText) {
-        self.trace_error(slot, text);
+        self.tracer().error(slot, text);
         self.send_error(slot, text);
     }
 
     /// Logs and reports a permissions violation. `sid` applies to subscriptions.
     pub(crate) fn deny(&mut self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
         self.log_violation(slot, violation, sid);
-        self.trace_violation(slot, violation);
+        self.tracer().violation(slot, violation);
         self.send_violation(slot, violation);
     }
 

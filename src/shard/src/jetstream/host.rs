@@ -21,6 +21,7 @@ use routing::mailbox::ShardMessage;
 use routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
 
 use super::inbox::{Inbox, Ingress, PublisherId};
+use crate::imports::rules::ImportRules;
 use crate::scheduling::full_routes::FullRoutes;
 use crate::subscriptions::cluster_barrier::BarrierWaiter;
 use crate::{Engine, ShardEvent};
@@ -28,7 +29,7 @@ use crate::{Engine, ShardEvent};
 /// JetStream and its input queues.
 #[derive(Default)]
 pub(crate) struct JetStreamHost {
-    /// `None` if it is disabled, and while JetStream is running with a borrow of the engine.
+    /// `None` if JetStream is disabled, and while it is running with a borrow of the engine.
     jetstream: Option<Box<JetStream>>,
     shared: Option<Arc<SharedState>>,
     inbox: Inbox,
@@ -51,16 +52,16 @@ pub type JetStreamOpener = Box<dyn FnOnce(&str, Time) -> JetStream + Send>;
 /// The life cycle of a shard's JetStream.
 #[derive(Default)]
 enum Phase {
-    /// It is loading its streams.
+    /// JetStream is loading its streams.
     Recovering,
     /// The other shards are learning the streams' interest.
     Announcing,
     Running,
-    /// It transfers its leaderships until the deadline, and then calls back.
+    /// JetStream transfers its leaderships until the deadline, and then calls back.
     Resigning(Time, Box<dyn FnOnce(()) + Send>),
-    /// It takes its final checkpoint.
+    /// JetStream takes its final checkpoint.
     Closing,
-    /// It has nothing to write, or is disabled.
+    /// JetStream has nothing to write, or is disabled.
     #[default]
     Closed,
 }
@@ -89,7 +90,9 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 /// Whether a message can cause an advisory that names its client. Pulls and direct gets cannot.
 fn is_audited(subject: &[u8]) -> bool {
     let call = subject.strip_prefix(b"$JS.API.");
-    call.is_some_and(|it| !it.starts_with(b"CONSUMER.MSG.NEXT.") && !it.starts_with(b"DIRECT."))
+    call.is_some_and(|call| {
+        !call.starts_with(b"CONSUMER.MSG.NEXT.") && !call.starts_with(b"DIRECT.")
+    })
 }
 
 /// Whether an account's messages stay queued. A small request can have a large response, so they
@@ -131,7 +134,7 @@ impl JetStreamHost {
 
     /// Whether this server takes the API requests of its clients.
     pub(crate) fn serves_api(&self) -> bool {
-        self.shared.as_ref().is_some_and(|it| it.serves_api())
+        self.shared.as_ref().is_some_and(|shared| shared.serves_api())
     }
 
     /// Records that a hub lets this server extend its JetStream.
@@ -168,7 +171,7 @@ impl JetStreamHost {
         !self.has_messages(full_routes)
             && self.packets.is_empty()
             && !self.barriers.values().any(|left| *left == 0)
-            && self.jetstream.as_ref().is_none_or(|it| it.is_idle())
+            && self.jetstream.as_ref().is_none_or(|jetstream| jetstream.is_idle())
     }
 }
 
@@ -222,7 +225,7 @@ impl Engine {
         let is_shared = message.origin.provenance().is_multiplexed();
         let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
         let requester = self.incoming.requester.take().or_else(|| self.audited_client(message));
-        for mut message in self.router.inbox.extract_if(.., |it| it.subscription >= WITH_CRLF) {
+        for mut message in self.router.inbox.extract_if(.., |copy| copy.subscription >= WITH_CRLF) {
             let account = message.account;
             message.requester.clone_from(&requester);
             if self.jetstream_host.inbox.push(message, ingress) {
@@ -355,7 +358,7 @@ impl Engine {
     pub(crate) fn run_jetstream(&mut self) {
         let Some(mut jetstream) = self.jetstream_host.jetstream.take() else { return };
         jetstream.begin_turn(self.now);
-        if self.has_delivered() {
+        if self.budget.has_delivered(self.counters.out_msgs) {
             self.jetstream_host.steps_until = self.now + STEPS_FOR;
         }
         let host = &mut self.jetstream_host;
@@ -376,7 +379,8 @@ impl Engine {
         work::take_incurred();
         self.enqueue_forwarded(&mut jetstream);
         let shards = self.mail.shards();
-        for (shard, packet) in jetstream.take_packets().filter(|it| it.0.index() < shards) {
+        for (shard, packet) in jetstream.take_packets().filter(|(shard, _)| shard.index() < shards)
+        {
             self.mail.post(shard, ShardMessage::JetStream(packet));
         }
         if let Some(number) = jetstream.take_barrier() {
@@ -404,9 +408,10 @@ impl Engine {
         // is spent.
         self.router.work += work::take_incurred();
         let before = self.router.work;
-        let (mut visits, mut budget) = (0, self.options.work_per_turn);
+        let mut visits = 0;
+        let mut budget = self.options.work_per_turn;
         for _ in 0..self.jetstream_host.step(self.now).min(BACKLOG) {
-            let waits = |account| is_blocked(jetstream, &self.backpressure.full_routes, account);
+            let waits = |account| is_blocked(jetstream, self.backpressure.full_routes(), account);
             let Some(message) = self.jetstream_host.inbox.pop(waits) else { break };
             jetstream.handle(message, self);
             visits += jetstream.take_visits() + work::take_incurred();
@@ -441,7 +446,7 @@ impl MessageBus for Engine {
     fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
         Principal::Delivery.may_address(account, subject)
             && (self.router.has_interest_in(account, subject, queue)
-                || self.is_imported_advisory(account, subject))
+                || ImportRules::of(&self.options).is_imported_advisory(account, subject))
     }
 
     fn has_literal_interest(
@@ -465,13 +470,16 @@ impl MessageBus for Engine {
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
         self.router.load.clear();
         let mut delivery = self.publish_internal(message);
-        if self.is_imported_advisory(message.account, message.subject) {
+        if ImportRules::of(&self.options).is_imported_advisory(message.account, message.subject) {
             delivery.add(&self.export_advisory(message));
         }
         self.note_full_routes(message.account);
         let is_backlogged = self.is_backlogged(message.account);
-        let fills_inbox =
-            self.router.load.congested.is_some_and(|it| self.jetstream_host.inbox.is_full(it));
+        let fills_inbox = self
+            .router
+            .load
+            .congested
+            .is_some_and(|account| self.jetstream_host.inbox.is_full(account));
         if delivery.has_no_recipient() {
             PublishOutcome::NoInterest
         } else if fills_inbox || is_backlogged || self.router.load.all_slow() {
@@ -488,7 +496,7 @@ impl MessageBus for Engine {
     }
 
     fn is_backlogged(&self, account: AccountId) -> bool {
-        self.backpressure.full_routes.contains(account)
+        self.backpressure.full_routes().contains(account)
     }
 
     fn max_pending(&self) -> usize {

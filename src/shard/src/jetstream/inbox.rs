@@ -120,7 +120,8 @@ impl Inbox {
             self.replication.push_back(message);
             return false;
         }
-        let (account, high_water) = (message.account, self.high_water());
+        let account = message.account;
+        let high_water = self.high_water();
         if self.queues.len() <= account.index() {
             self.queues.resize_with(account.index() + 1, Queue::default);
         }
@@ -250,10 +251,10 @@ mod tests {
             inbox.push(message(account), Ingress::Local);
         }
         let mut served = std::iter::from_fn(|| inbox.pop(|_| false));
-        assert_eq!(served.position(|it| it.account == B), Some(QUANTUM));
-        assert!(!inbox.has_work(|it| it == A));
+        assert_eq!(served.position(|message| message.account == B), Some(QUANTUM));
+        assert!(!inbox.has_work(|account| account == A));
         inbox.push(message(B), Ingress::Local);
-        assert_eq!(inbox.pop(|it| it == A).map(|it| it.account), Some(B));
+        assert_eq!(inbox.pop(|account| account == A).map(|message| message.account), Some(B));
     }
 
     #[test]
@@ -263,12 +264,12 @@ mod tests {
             inbox.push(message(account), Ingress::Shared);
         }
         assert!(inbox.push(message(A), Ingress::Local));
-        assert!(inbox.take_rejected().iter().map(|it| it.account).eq([A]));
+        assert!(inbox.take_rejected().iter().map(|message| message.account).eq([A]));
         let publisher = PublisherId { shard: ShardId(0), token: Token::new(1, 1) };
         assert!(inbox.throttle(publisher, A));
         for _ in 0..5 {
             assert_eq!(inbox.take_released(), []);
-            inbox.pop(|it| it == B);
+            inbox.pop(|account| account == B);
             inbox.push(message(A), Ingress::Shared);
         }
         assert_eq!(inbox.take_released(), [publisher]);

@@ -14,13 +14,14 @@ use routing::router::Message;
 
 use super::stream_access::StreamAccess;
 use crate::Engine;
+use crate::imports::rules::ImportRules;
 
 /// Why a message is not authorized.
 #[derive(Clone, Copy)]
 pub(crate) enum Denial<'a> {
     /// The subject, as written, violates the sender's permissions.
     Permission(Violation<'a>),
-    /// A rule of this server forbids it, which a well-behaved leaf node cannot know.
+    /// A rule of this server forbids the message, which a well-behaved leaf node cannot know.
     Rule(Violation<'a>),
 }
 
@@ -48,7 +49,10 @@ impl Engine {
                 return Err(Denial::Rule(violation));
             }
             Ok(())
-        } else if self.permissions_of(sender).is_some_and(|it| it.may_publish(checked)) {
+        } else if self
+            .permissions_of(sender)
+            .is_some_and(|permissions| permissions.may_publish(checked))
+        {
             Err(Denial::Rule(violation))
         } else {
             Err(Denial::Permission(violation))
@@ -61,8 +65,9 @@ impl Engine {
     fn is_mapped_to_denied(&self, sender: Sender, named: &[u8], mapped: &[u8]) -> bool {
         let Some(permissions) = self.permissions_of(sender) else { return false };
         let targets = [mapped.into(), namespace::normalize(mapped)];
-        let is_denied =
-            |entry: &String| targets.iter().any(|it| subject::overlap(entry.as_bytes(), it));
+        let is_denied = |entry: &String| {
+            targets.iter().any(|target| subject::overlap(entry.as_bytes(), target))
+        };
         permissions.rules().publish.deny.iter().any(is_denied)
             || (subject::has_wildcard(named) && !permissions.may_publish_to_all(named))
     }
@@ -141,9 +146,10 @@ impl Engine {
         }
         let services = &self.options.accounts.get(importer).services;
         let is_imported = |filter: &[u8]| {
-            let mut services = services.iter().filter(|it| *it.exporter == *exporter);
-            services
-                .any(|it| subject::covers(&namespace::normalize(it.subject().as_bytes()), filter))
+            let mut services = services.iter().filter(|service| *service.exporter == *exporter);
+            services.any(|service| {
+                subject::covers(&namespace::normalize(service.subject().as_bytes()), filter)
+            })
         };
         let subject = namespace::normalize(subject);
         if has_filter && !is_imported(&subject) {
@@ -164,8 +170,8 @@ impl Engine {
         sender: Sender,
         reply: Option<&'a Subject>,
     ) -> Option<&'a Subject> {
-        let reply =
-            reply.filter(|it| sender.policy.trust == Trust::Leaf && it.starts_with(b"_GR_."))?;
+        let reply = reply
+            .filter(|reply| sender.policy.trust == Trust::Leaf && reply.starts_with(b"_GR_."))?;
         self.permissions_of(sender)?;
         Subject::new(namespace::strip_gateway_prefix(reply)).ok()
     }
@@ -192,7 +198,7 @@ impl Engine {
         if !policy.principal.may_address(account, subject) {
             return true;
         }
-        let Some(leaf) = self.sessions.get(slot).and_then(|it| it.state.leaf()) else {
+        let Some(leaf) = self.sessions.get(slot).and_then(|session| session.state.leaf()) else {
             // As in nats-server, system users may address its Raft groups.
             return subject::is_reserved(subject)
                 && !(account == AccountId::SYSTEM && subject::is_raft_subject(subject));
@@ -228,14 +234,16 @@ impl Engine {
         }
         // The API reads the tail of a direct get or consumer request as a filter.
         let has_filter = matches!(Namespace::of(account, subject), Namespace::JetStreamApi(call) if subject::has_wildcard(call));
-        let is_too_wide = |it: &[u8]| {
-            has_filter && permissions.may_publish(it) && !permissions.may_publish_to_all(it)
+        let is_too_wide = |subject: &[u8]| {
+            has_filter
+                && permissions.may_publish(subject)
+                && !permissions.may_publish_to_all(subject)
         };
         if is_too_wide(subject) {
             return false;
         }
         if let Some((domain, local)) = namespace::split_domain(subject) {
-            let own = self.options.jetstream.as_ref().map(|it| it.domain.as_bytes());
+            let own = self.options.jetstream.as_ref().map(|jetstream| jetstream.domain.as_bytes());
             let is_own = own == Some(domain);
             // A member without JetStream does not know the domain of its cluster.
             let may_be_own = is_own || (own.is_none() && self.options.routes.enabled);
@@ -253,7 +261,7 @@ impl Engine {
     /// allow list alone cannot decide that, because it rarely includes the requester's own inbox.
     fn is_reply_denied(&self, sender: Sender, subject: &[u8], reply: &[u8]) -> bool {
         let reply = namespace::strip_gateway_prefix(reply);
-        if [&b"_INBOX"[..], b"_R_.", b"$JSC.R."].iter().any(|it| reply.starts_with(it)) {
+        if [&b"_INBOX"[..], b"_R_.", b"$JSC.R."].iter().any(|prefix| reply.starts_with(prefix)) {
             return false;
         }
         let Some(permissions) = self.permissions_of(sender) else { return false };
@@ -286,13 +294,19 @@ impl Engine {
         let subject = namespace::strip_gateway_prefix(subject);
         let mapped = self.map_in(sender.account, subject);
         let subject = mapped.as_deref().map_or(subject, Subject::as_bytes);
-        let is_api = |it: &[u8]| Namespace::of(sender.account, it) != Namespace::Application;
+        let is_api =
+            |subject: &[u8]| Namespace::of(sender.account, subject) != Namespace::Application;
         let services = &self.options.accounts.get(sender.account).services;
         let imports_api = |subject: &[u8]| {
-            services.iter().filter_map(|it| it.request(subject)).any(|it| is_api(&it))
+            services
+                .iter()
+                .filter_map(|service| service.request(subject))
+                .any(|wanted| is_api(&wanted))
         };
         is_api(subject)
             || imports_api(subject)
-            || self.in_own_domain(subject).is_some_and(|local| imports_api(&local))
+            || ImportRules::of(&self.options)
+                .in_own_domain(subject)
+                .is_some_and(|local| imports_api(&local))
     }
 }

@@ -24,7 +24,7 @@ use routing::router::repeat::{PublishTemplate, Repeated};
 use routing::router::{CachedPublish, Delivery, Message, Origin, names};
 
 use crate::Engine;
-use crate::accounts::latency::is_tracked;
+use crate::imports::latency::is_tracked;
 
 /// The longest control line that is cached.
 const LINE_COMPARED_MAX: usize = 512;
@@ -52,12 +52,15 @@ impl Engine {
             return 0;
         }
         let repeated = Repeated { last, bytes, count, stride };
-        let (account, messages, size) = (last.account, count as u64, u64::from(last.size));
+        let account = last.account;
+        let messages = count as u64;
+        let size = u64::from(last.size);
         let shards = last.shards;
         if !shards.is_empty() {
             let Some(first) = self.first_message(slot, &repeated) else { return 0 };
             for shard in shards.iter() {
-                let (token, more) = (self.links.token(slot), repeated.bodies().skip(1));
+                let token = self.links.token(slot);
+                let more = repeated.bodies().skip(1);
                 self.mail.post_run(shard, token, &first, more);
             }
             self.counters.mailbox_out_msgs += messages;
@@ -87,8 +90,11 @@ impl Engine {
         let PublishTemplate { account, subject, reply, origin } =
             self.template(slot, repeated.last.account, repeated.bytes)?;
         let policy = if self.sessions.is_route(slot) { Policy::ROUTE } else { Policy::CLIENT };
-        let (body, principal) = (repeated.bodies().next()?, policy.principal);
-        let (header_len, block, traced) = (None, None, None);
+        let body = repeated.bodies().next()?;
+        let principal = policy.principal;
+        let header_len = None;
+        let block = None;
+        let traced = None;
         Some(Message {
             account,
             subject,
@@ -146,7 +152,8 @@ impl Engine {
     /// Whether `bytes` starts with the cached control line. Refreshes its recipients if interest
     /// has changed.
     fn is_repeated(&mut self, slot: ConnSlot, bytes: &[u8]) -> bool {
-        let last = self.sessions.publisher(slot).and_then(|it| it.last_publish.as_deref());
+        let last =
+            self.sessions.publisher(slot).and_then(|publisher| publisher.last_publish.as_deref());
         let Some(last) = last.filter(|last| last.is_set() && last.begins(bytes)) else {
             return false;
         };
@@ -156,7 +163,8 @@ impl Engine {
         }
         let Some(template) = self.template(slot, account, bytes) else { return false };
         let publisher = self.sessions.publisher_mut(slot);
-        let Some(last) = publisher.and_then(|it| it.last_publish.as_deref_mut()) else {
+        let Some(last) = publisher.and_then(|publisher| publisher.last_publish.as_deref_mut())
+        else {
             return false;
         };
         self.router.prepare_repeated(&self.links, last, &template);
@@ -188,7 +196,7 @@ impl Engine {
                 if route.phase == RoutePhase::Registered =>
             {
                 let (subject, reply) = routed.subjects()?;
-                let leaf_cluster = routed.origin.and_then(|it| Name::new(it).ok());
+                let leaf_cluster = routed.origin.and_then(|cluster| Name::new(cluster).ok());
                 let origin = Origin::Route {
                     groups: &[],
                     is_redirected: false,
@@ -217,7 +225,7 @@ impl Engine {
         groups: &[u8],
     ) -> ShardSet {
         let mut shards = ShardSet::NONE;
-        if message.traced.is_some_and(|it| it.is_trace_only) {
+        if message.traced.is_some_and(|traced| traced.is_trace_only) {
             return shards;
         }
         let message = &Message { traced: None, ..*message };
@@ -262,9 +270,12 @@ impl Engine {
         if let Some(traced) = message.traced {
             self.note_recipients(traced, message);
         }
-        self.trace_deliveries(message);
-        if let Some(reply) = message.reply.filter(|it| delivery.local > 0 && is_tracked(it)) {
-            self.note_tracked_delivery(message.account, reply);
+        if !self.router.offers.is_empty() {
+            self.tracer().deliveries(message, &self.router, &self.links);
+            self.router.offers.clear();
+        }
+        if let Some(reply) = message.reply.filter(|reply| delivery.local > 0 && is_tracked(reply)) {
+            self.imports.note_tracked_delivery(message.account, reply, self.now);
         }
         let size = (message.body.len() - CRLF.len()) as u64;
         self.count_out(message.account, delivery.local.into(), delivery.local_bytes);
@@ -377,7 +388,8 @@ impl Engine {
         }
         self.counters.out_msgs += all;
         self.counters.out_bytes += all * size;
-        let (account, routes) = (self.account_counters.of(account), all - gateways - leafs);
+        let account = self.account_counters.of(account);
+        let routes = all - gateways - leafs;
         account.to_routes.count(routes, routes * size);
         account.to_gateways.count(gateways, gateways * size);
         account.to_leafs.count(leafs, leafs * size);

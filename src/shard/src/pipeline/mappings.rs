@@ -23,7 +23,7 @@ impl Engine {
         subject: &[u8],
     ) -> Option<SubjectBuf> {
         let mut tokens = subject.strip_prefix(ACK_PREFIX)?.split(|byte| *byte == b'.');
-        let own = self.options.jetstream.as_ref().map_or("", |it| &it.domain);
+        let own = self.options.jetstream.as_ref().map_or("", |jetstream| &jetstream.domain);
         let own = if own.is_empty() { "_" } else { own };
         if tokens.next()? != own.as_bytes() || sender.policy.trust != Trust::Client {
             return None;

@@ -73,9 +73,9 @@ pub(crate) struct TraceRequest<'a> {
 
 /// Whether a message is traced.
 pub(crate) enum TraceDecision {
-    /// Publish it, with this trace if there is one.
+    /// Publish the message, with this trace if there is one.
     Publish(Option<Traced>),
-    /// It is not traced, and other servers must skip it too.
+    /// The message is not traced, and other servers must skip it too.
     Disabled,
     /// The sender may not publish to this trace destination.
     Denied(Box<[u8]>),
@@ -100,8 +100,10 @@ impl Engine {
         sender: Sender,
         request: &TraceRequest<'_>,
     ) -> TraceDecision {
-        let (Sender { slot, account, policy }, headers) = (sender, request.headers);
-        let mut named = headers::trace_dests(headers).filter(|it| subject::is_valid_literal(it));
+        let Sender { slot, account, policy } = sender;
+        let headers = request.headers;
+        let mut named =
+            headers::trace_dests(headers).filter(|dest| subject::is_valid_literal(dest));
         if let Some(dest) = named.find(|dest| !self.may_trace_to(sender, dest)) {
             return TraceDecision::Denied(dest.into());
         }
@@ -190,7 +192,7 @@ impl Engine {
         let count = self.traces.counts.entry(account).or_default();
         *count += 1;
         if *count > OPEN_MAX
-            && let Some(index) = self.traces.open.iter().position(|it| it.account == account)
+            && let Some(index) = self.traces.open.iter().position(|open| open.account == account)
             && let Some(oldest) = self.traces.open.remove(index)
         {
             self.emit_trace(oldest);
@@ -266,8 +268,8 @@ impl Engine {
             steps.extend(self.own_service(message));
         }
         for hop in hops {
-            let leaf = self.sessions.get(hop.slot).filter(|it| it.kind.is_leaf());
-            let acc = leaf.map_or("", |it| self.options.accounts.name(it.account));
+            let leaf = self.sessions.get(hop.slot).filter(|session| session.kind.is_leaf());
+            let acc = leaf.map_or("", |leaf| self.options.accounts.name(leaf.account));
             steps.push(Step::Egress {
                 ts: self.now,
                 peer: self.peer(hop.slot),
@@ -382,7 +384,10 @@ impl Engine {
     /// The other end of a connection, as traces name it.
     fn peer(&self, slot: ConnSlot) -> Peer {
         if let Some(route) = self.sessions.route(slot) {
-            let name = route.registration.as_ref().map(|it| it.remote_name.to_string());
+            let name = route
+                .registration
+                .as_ref()
+                .map(|registration| registration.remote_name.to_string());
             return Peer { kind: Peer::ROUTE, cid: route.rid, name: name.unwrap_or_default() };
         }
         let Some(client) = self.sessions.get(slot) else {

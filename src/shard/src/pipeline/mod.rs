@@ -29,8 +29,8 @@ use routing::router::{Delivery, Message, Origin};
 use self::authorize::Denial;
 use self::mappings::ACK_PREFIX;
 use super::Engine;
-use super::accounts::latency::is_tracked;
-use super::accounts::request_info::Disclosure;
+use super::imports::latency::is_tracked;
+use super::imports::request_info::{Disclosure, RequestInfo};
 use message_trace::{TraceDecision, TraceRequest};
 
 /// The publisher of the server's own messages: a token that names no link.
@@ -79,7 +79,7 @@ impl Engine {
                 self.reject(sender, message, Denial::Rule(Violation::Publish(&dest)))
             }
             TraceDecision::Denied(dest) if sender.policy.trust == Trust::Peer => {
-                self.log_route_violation(sender.slot, &dest);
+                self.log().route_violation(sender.slot, &dest);
                 Ingested::Dropped
             }
             TraceDecision::Denied(dest) => {
@@ -115,7 +115,8 @@ impl Engine {
             }
             Trust::Leaf => {
                 let disclosure = Disclosure::Account { by: sender.account };
-                Some(self.with_request_info(Some(sender.slot), message, disclosure))
+                let info = RequestInfo::new(&self.sessions, &self.options);
+                Some(info.identify(Some(sender.slot), message, disclosure))
             }
             Trust::Hub | Trust::Peer => None,
         }
@@ -132,7 +133,8 @@ impl Engine {
             self.forward(sender, message);
             return Ingested::Published { mapped: None };
         }
-        let (slot, original_subject) = (sender.slot, message.subject);
+        let slot = sender.slot;
+        let original_subject = message.subject;
         let has_rules = self.options.accounts.has_rules();
         let is_ack = original_subject.starts_with(ACK_PREFIX);
         let short = if is_ack { self.short_ack_subject(sender, original_subject) } else { None };
@@ -151,7 +153,7 @@ impl Engine {
         } else {
             message
         };
-        let is_pedantic = self.sessions.get(slot).is_some_and(|it| it.options.pedantic);
+        let is_pedantic = self.sessions.get(slot).is_some_and(|session| session.options.pedantic);
         if is_pedantic && !subject::is_valid_literal(original_subject) {
             self.refuse(slot, ErrorText::InvalidPublishSubject);
         }
@@ -190,7 +192,8 @@ impl Engine {
     /// Delivers an authorized message to imported services and in its own account.
     #[inline]
     fn import_and_deliver(&mut self, sender: Sender, message: &Message<'_>) {
-        let (slot, is_client) = (sender.slot, sender.policy.trust == Trust::Client);
+        let slot = sender.slot;
+        let is_client = sender.policy.trust == Trust::Client;
         if is_client {
             // `+OK` precedes the deliveries, which may include one to the publisher.
             self.acknowledge(slot);
@@ -224,7 +227,9 @@ impl Engine {
 
     /// Whether a client has opted in to status 503 for requests without a responder.
     pub(super) fn wants_no_responders(&self, slot: ConnSlot) -> bool {
-        self.sessions.get(slot).is_some_and(|it| it.options.headers == HeaderSupport::NoResponders)
+        self.sessions
+            .get(slot)
+            .is_some_and(|session| session.options.headers == HeaderSupport::NoResponders)
     }
 
     /// Delivers a message from a route or gateway.

@@ -59,7 +59,7 @@ mod tests {
         let [two, three] = [2, 3].map(|shards| requests.register(shards));
         let unknown = RequestId::Tracked(NonZeroU32::new(99).unwrap());
         let settled =
-            [three, two, three, two, two, three, three, unknown].map(|it| requests.is_settled(it));
+            [three, two, three, two, two, three, three, unknown].map(|id| requests.is_settled(id));
         assert_eq!(settled, [false, false, false, true, false, true, false, false]);
         (0..REQUESTS_MAX).for_each(|_| assert_ne!(requests.register(2), RequestId::SingleShard));
         assert_eq!(requests.open.len(), REQUESTS_MAX);

@@ -13,20 +13,18 @@
 //! least one operation.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use base::ids::ConnSlot;
 use base::work;
-use conn::{PauseReason, Publisher, ReadState, Timer};
-use ring::{Lease, Token};
+use ring::{Lease, Time, Token};
 
-use super::bulk_limit::{BulkLimit, SHORT_WORK};
-use crate::Engine;
+use super::bulk_limit::BulkLimit;
 
 /// The remaining budget of a turn, and the run queue.
 pub(crate) struct Budget {
     /// Work that this turn may still do.
     left: u64,
-    /// The part of it that one session may use.
+    /// The part of `left` that one session may use.
     share: u64,
     /// The current session stops when `left` falls to this.
     stop_at: u64,
@@ -43,7 +41,7 @@ pub(crate) struct Budget {
     /// A low-rate connection had input in this turn.
     has_low_rate_input: bool,
     /// Shortens turns while low-rate connections are active.
-    pub(crate) bulk_limit: BulkLimit,
+    bulk_limit: BulkLimit,
 }
 
 /// The initial capacity for bulk chunks: the ring's number of bulk buffers.
@@ -75,7 +73,8 @@ impl Budget {
         work::take_incurred();
         self.delivered_before = delivered;
         let changes = std::mem::take(&mut self.changes);
-        (self.left, self.share) = (work, bulk_work.min(work / SMALL_READ_DIVISOR));
+        self.left = work;
+        self.share = bulk_work.min(work / SMALL_READ_DIVISOR);
         (bulk_work / 2).max(changes).max(1).div_ceil(work::CHANGE)
     }
 
@@ -96,7 +95,7 @@ impl Budget {
     }
 
     /// Whether the current session has had its share.
-    const fn is_share_used(&self) -> bool {
+    pub(super) const fn is_share_used(&self) -> bool {
         self.left <= self.stop_at
     }
 
@@ -135,137 +134,131 @@ impl Budget {
     pub(crate) fn is_postponed(&self, token: Token) -> bool {
         self.chunks.iter().any(|(other, _)| *other == token)
     }
-}
 
-impl Engine {
-    /// Charges the router's delivery work. Returns whether the current share is spent.
-    pub(crate) fn is_share_used(&mut self) -> bool {
-        self.budget.spend(std::mem::take(&mut self.router.work) + work::take_incurred());
-        self.budget.is_share_used()
+    /// The most work that bulk traffic may do in this turn, given the budget of a long turn.
+    pub(crate) fn bulk_work(&self, now: Time, work_per_turn: u64) -> u64 {
+        self.bulk_limit.work(now, work_per_turn)
     }
 
-    /// The most work that bulk traffic may do in this turn.
-    pub(crate) fn bulk_work(&self) -> u64 {
-        self.budget.bulk_limit.work(self.now, self.options.work_per_turn)
+    /// Records `len` bytes from a connection that counts as a bulk source until `bulk_until`.
+    pub(crate) fn note_receive(&mut self, now: Time, len: usize, bulk_until: &mut Time) {
+        self.has_low_rate_input |= self.bulk_limit.note_input(now, len, bulk_until);
     }
 
-    /// Records a receive of `len` bytes, from which the connection's rate is judged.
-    pub(crate) fn note_receive(&mut self, token: Token, len: usize) {
-        if self.links.is_live(token)
-            && let Some(publisher) = self.sessions.publisher_mut(ConnSlot::of(token))
-        {
-            self.budget.has_low_rate_input |=
-                self.budget.bulk_limit.note_input(self.now, len, &mut publisher.bulk_until);
-        }
+    /// Records a batch from the mailboxes, which count as a bulk source until `bulk_until`.
+    pub(crate) fn note_batch(&mut self, now: Time, weight: usize, bulk_until: &mut Time) {
+        self.bulk_limit.note_input(now, weight, bulk_until);
+    }
+
+    /// Counts sockets that bulk work has read from or queued output on.
+    pub(crate) const fn note_bulk_sockets(&mut self, count: usize) {
+        self.bulk_limit.note_sockets(count);
+    }
+
+    /// Records how long the turn has taken.
+    pub(crate) fn note_turn_length(&mut self, length: Duration) {
+        self.bulk_limit.correct_cooldown(length);
+    }
+
+    /// Returns the end of the cooldown for `work` that could not be divided, if one is due.
+    pub(super) fn start_cooldown(&mut self, now: Time, work: u64) -> Option<Time> {
+        self.bulk_limit.start_cooldown(now, work)
     }
 
     /// Adds a session to the run queue.
-    pub(crate) fn await_turn(&mut self, slot: ConnSlot) {
-        if let Some(publisher) = self.sessions.publisher_mut(slot) {
-            publisher.state = ReadState::AwaitsTurn;
-            self.budget.waiting.push_back(self.links.token(slot));
-        }
+    pub(super) fn enqueue(&mut self, token: Token) {
+        self.waiting.push_back(token);
     }
 
-    /// Starts a client's cooldown if matching its last message took more than a short turn.
-    #[inline]
-    pub(crate) fn pause_if_expensive(&mut self, slot: ConnSlot) {
-        let work = self.router.load.excess_work;
-        if work > SHORT_WORK
-            && let Some(client) = self.sessions.get_mut(slot)
-            && !client.is_paused()
-            && !client.kind.profile().is_multiplexed
-            && let Some(until) = self.budget.bulk_limit.start_cooldown(self.now, work)
-        {
-            client.publisher.pause(PauseReason::Cooldown(until));
-            self.timers.schedule(until, self.links.token(slot), Timer::Cooldown);
-        }
+    /// Whether this turn has delivered messages, given the shard's count so far.
+    pub(crate) const fn has_delivered(&self, delivered: u64) -> bool {
+        delivered != self.delivered_before
     }
 
-    /// Resumes a client whose cooldown has ended.
-    pub(crate) fn on_cooldown_end(&mut self, slot: ConnSlot) {
-        let reason = self.sessions.publisher(slot).and_then(Publisher::pause_reason);
-        if matches!(reason, Some(PauseReason::Cooldown(until)) if *until <= self.now) {
-            self.resume(slot);
+    /// Whether to defer bulk input and JetStream, so that pending deliveries are flushed first. If
+    /// so, the turn's budget is spent. Never true twice in a row.
+    pub(super) fn should_yield(&mut self, has_jetstream_work: bool, delivered: u64) -> bool {
+        let has_bulk = !self.waiting.is_empty() || !self.chunks.is_empty();
+        let is_urgent = self.has_delivered(delivered) || (has_bulk && self.has_low_rate_input);
+        self.has_yielded = (has_bulk || has_jetstream_work) && is_urgent && !self.has_yielded;
+        if self.has_yielded {
+            self.left = 0;
         }
+        self.has_yielded
     }
 
-    /// Whether this turn has delivered messages.
-    pub(crate) const fn has_delivered(&self) -> bool {
-        self.counters.out_msgs != self.budget.delivered_before
+    /// Detaches this turn's bulk input. The drained buffer goes back to [`recycle`](Self::recycle).
+    pub(super) fn take_chunks(&mut self) -> Vec<(Token, Lease)> {
+        std::mem::take(&mut self.chunks)
     }
 
-    /// Whether to defer bulk input and JetStream, so that pending deliveries are flushed first.
-    /// Never true twice in a row.
-    pub(crate) fn should_yield(&mut self) -> bool {
-        let has_bulk = !self.budget.is_empty() || !self.budget.chunks.is_empty();
-        let has_long_work =
-            has_bulk || self.jetstream_host.has_messages(&self.backpressure.full_routes);
-        let is_urgent = self.has_delivered() || (has_bulk && self.budget.has_low_rate_input);
-        let should_yield = has_long_work && !self.budget.has_yielded && is_urgent;
-        self.budget.has_yielded = should_yield;
-        if should_yield {
-            self.defer_bulk();
-        }
-        should_yield
+    pub(super) fn recycle(&mut self, chunks: Vec<(Token, Lease)>) {
+        self.chunks = chunks;
     }
 
-    /// Moves this turn's bulk input to the run queue, copying it to release the ring's buffers.
-    fn defer_bulk(&mut self) {
-        self.budget.left = 0;
-        let mut chunks = std::mem::take(&mut self.budget.chunks);
-        for (token, bytes) in chunks.drain(..) {
-            self.received(token, &bytes);
-            drop(bytes);
-            if self.links.is_live(token) && self.links.is_open(ConnSlot::of(token)) {
-                self.arm_unless_paused(ConnSlot::of(token));
-            }
-        }
-        self.budget.chunks = chunks;
+    /// Starts the bulk part of a turn. Returns the length of the run queue.
+    pub(super) fn begin_bulk(&mut self, work: u64, bulk_work: u64) -> usize {
+        self.left = self.left.max(work / 2).min(bulk_work).max(1);
+        self.waiting.len()
     }
 
-    /// Serves the run queue, then this turn's bulk input.
-    pub(crate) fn serve_waiting(&mut self) {
-        let (work, bulk_work) = (self.options.work_per_turn, self.bulk_work());
-        self.budget.left = self.budget.left.max(work / 2).min(bulk_work).max(1);
-        let dirty_before = self.links.dirty_count();
-        let mut chunks = std::mem::take(&mut self.budget.chunks);
-        let queued = self.budget.waiting.len();
-        let all = queued + chunks.len();
-        for at in 0..queued {
-            if self.budget.is_turn_over() {
-                break;
-            }
-            let Some(token) = self.budget.waiting.pop_front() else { break };
-            if self.links.is_live(token) {
-                self.budget.share = self.budget.left / (all - at) as u64;
-                self.resume(ConnSlot::of(token));
-            }
-        }
-        let bulk = chunks.len();
-        for (at, (token, bytes)) in chunks.drain(..).enumerate() {
-            self.budget.share = self.budget.left / (bulk - at) as u64;
-            self.received(token, &bytes);
-            let len = bytes.len();
-            drop(bytes);
-            if self.links.is_live(token) && self.links.is_open(ConnSlot::of(token)) {
-                self.size_next_receive(ConnSlot::of(token), len);
-                self.arm_unless_paused(ConnSlot::of(token));
-            }
-        }
-        self.budget.chunks = chunks;
-        self.budget.share = bulk_work.min(work / SMALL_READ_DIVISOR);
-        self.budget.bulk_limit.note_sockets(all + self.links.dirty_count() - dirty_before);
-        self.budget.bulk_limit.end_turn();
+    /// Removes the head of the run queue, unless the turn's budget is spent.
+    pub(super) fn next_waiting(&mut self) -> Option<Token> {
+        if self.is_turn_over() { None } else { self.waiting.pop_front() }
     }
 
-    /// Adapts the receive size to what the session's share could process.
-    fn size_next_receive(&mut self, slot: ConnSlot, len: usize) {
-        let awaits_turn = |it: &&Publisher| matches!(it.state, ReadState::AwaitsTurn);
-        let publisher = self.sessions.publisher(slot).filter(awaits_turn);
-        let rest = publisher.map_or(0, |publisher| publisher.input.buffered());
-        if let Some(link) = self.links.at_mut(slot) {
-            link.receive_mode = link.receive_mode.adapted(len, rest);
+    /// Gives the next session an equal share of what is left for this many sessions.
+    pub(super) const fn divide_among(&mut self, sessions: usize) {
+        self.share = self.left / sessions as u64;
+    }
+
+    /// Ends the bulk part of a turn, which has used this many sockets.
+    pub(super) fn end_bulk(&mut self, work: u64, bulk_work: u64, sockets: usize) {
+        self.share = bulk_work.min(work / SMALL_READ_DIVISOR);
+        self.bulk_limit.note_sockets(sockets);
+        self.bulk_limit.end_turn();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WORK: u64 = 1_000_000;
+
+    #[test]
+    fn a_small_read_gets_a_quarter_and_the_run_queue_at_least_half() {
+        let mut budget = Budget::new();
+        budget.begin_turn(WORK, WORK, 0);
+        budget.begin_session();
+        assert_eq!(budget.messages(WORK / 100), 25);
+        budget.spend(WORK);
+        assert!(budget.is_share_used() && budget.is_turn_over());
+        let [first, second] = [1, 2].map(|index| Token::new(index, 1));
+        budget.enqueue(first);
+        budget.enqueue(second);
+        assert_eq!(budget.begin_bulk(WORK, WORK), 2);
+        assert_eq!(budget.next_waiting(), Some(first));
+        budget.divide_among(2);
+        budget.begin_session();
+        assert_eq!(budget.messages(WORK / 100), 25);
+        budget.spend(WORK / 2);
+        assert_eq!(budget.next_waiting(), None, "the second session waits for the next turn");
+    }
+
+    #[test]
+    fn a_turn_yields_to_deliveries_but_never_twice_in_a_row() {
+        let mut budget = Budget::new();
+        for (has_long_work, delivered, expected) in [
+            (true, 0, false),
+            (false, 1, false),
+            (true, 1, true),
+            (true, 1, false),
+            (true, 1, true),
+        ] {
+            budget.begin_turn(WORK, WORK, 0);
+            assert_eq!(budget.should_yield(has_long_work, delivered), expected);
+            assert_eq!(budget.is_turn_over(), expected);
         }
     }
 }

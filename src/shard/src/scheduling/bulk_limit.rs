@@ -34,14 +34,14 @@ const HOLD: Duration = Duration::from_millis(100);
 
 /// The recent activity that determines the limit.
 #[derive(Default)]
-pub(crate) struct BulkLimit {
+pub(super) struct BulkLimit {
     /// Low-rate sources count as active until this time.
     short_until: Time,
     /// Low-rate inputs since bulk work last ran.
     low_rate_inputs: u64,
     /// The sockets that bulk work has used per turn: a decaying maximum.
     sockets: u64,
-    /// The sockets that it has used in this turn.
+    /// The sockets that bulk work has used in this turn.
     sockets_now: u64,
     /// When the cooldowns so far add up to end.
     cooled_at: Time,
@@ -51,7 +51,7 @@ pub(crate) struct BulkLimit {
 
 impl BulkLimit {
     /// The limit, given the budget of a long turn.
-    pub(crate) fn work(&self, now: Time, long: u64) -> u64 {
+    pub(super) fn work(&self, now: Time, long: u64) -> u64 {
         if now >= self.short_until {
             return long;
         }
@@ -61,7 +61,7 @@ impl BulkLimit {
 
     /// Classifies `len` bytes of input from a source that counts as bulk until `bulk_until`.
     /// Returns whether the source is low-rate.
-    pub(crate) fn note_input(&mut self, now: Time, len: usize, bulk_until: &mut Time) -> bool {
+    pub(super) fn note_input(&mut self, now: Time, len: usize, bulk_until: &mut Time) -> bool {
         if len >= BULK_BYTES_MIN {
             *bulk_until = now + HOLD;
         }
@@ -75,7 +75,7 @@ impl BulkLimit {
 
     /// Returns the end of the cooldown for `work` that could not be divided, if one is due.
     /// Cooldowns are consecutive, so that more connections get no more time.
-    pub(crate) fn start_cooldown(&mut self, now: Time, work: u64) -> Option<Time> {
+    pub(super) fn start_cooldown(&mut self, now: Time, work: u64) -> Option<Time> {
         if now >= self.short_until {
             return None;
         }
@@ -87,7 +87,7 @@ impl BulkLimit {
     }
 
     /// Extends the next cooldown by as much as the estimates in a turn of this length were too low.
-    pub(crate) fn correct_cooldown(&mut self, turn: Duration) {
+    pub(super) fn correct_cooldown(&mut self, turn: Duration) {
         if !self.estimate.is_zero() {
             let estimate = std::mem::take(&mut self.estimate);
             let missed = turn.min(estimate * MISESTIMATE_MAX).saturating_sub(estimate);
@@ -96,12 +96,12 @@ impl BulkLimit {
     }
 
     /// Counts sockets that bulk work has read from or queued output on.
-    pub(crate) const fn note_sockets(&mut self, count: usize) {
+    pub(super) const fn note_sockets(&mut self, count: usize) {
         self.sockets_now += count as u64;
     }
 
     /// Ends a turn that did not defer its bulk work.
-    pub(crate) fn end_turn(&mut self) {
+    pub(super) fn end_turn(&mut self) {
         self.sockets = std::mem::take(&mut self.sockets_now).max(self.sockets * 3 / 4);
         self.low_rate_inputs = 0;
     }
@@ -115,7 +115,8 @@ mod tests {
     const NOW: Time = Time::from_nanos(1_000_000_000);
 
     fn beside_low_rate_inputs(count: usize) -> BulkLimit {
-        let (mut limit, mut bulk_until) = (BulkLimit::default(), Time::ZERO);
+        let mut limit = BulkLimit::default();
+        let mut bulk_until = Time::ZERO;
         (0..count).for_each(|_| assert!(limit.note_input(NOW, 100, &mut bulk_until)));
         limit
     }

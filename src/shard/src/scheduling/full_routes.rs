@@ -1,16 +1,14 @@
 //! Accounts whose backlog has filled a route or gateway.
 //!
 //! A route is never closed for exceeding `cluster.max_pending`, because other accounts share it.
-//! Its producers wait instead. Connections of the route's own shard see its queue directly. Those
-//! of other shards, and JetStream, rely on this table, which every shard keeps a copy of.
+//! Its producers wait instead. Connections of the route's own shard see its queue directly.
+//! Connections of other shards, and JetStream, rely on this table, which every shard keeps a copy
+//! of.
 
 use std::collections::BTreeMap;
 
 use base::ids::{AccountId, ShardId, ShardSet};
 use ring::Token;
-use routing::mailbox::ShardMessage;
-
-use crate::Engine;
 
 /// The full routes of the whole server, by the account with the largest backlog on them.
 #[derive(Default)]
@@ -37,8 +35,48 @@ impl FullRoutes {
         !self.local.is_empty()
     }
 
+    /// Records routes of this shard that an account has filled; at least one. Returns whether the
+    /// other shards have yet to be told.
+    pub(super) fn note(
+        &mut self,
+        own: ShardId,
+        account: AccountId,
+        full: impl Iterator<Item = Token>,
+    ) -> bool {
+        let routes = self.local.entry(account).or_default();
+        let is_first = routes.is_empty();
+        for token in full {
+            if !routes.contains(&token) {
+                routes.push(token);
+            }
+        }
+        if is_first {
+            self.set(own, account, true);
+        }
+        is_first
+    }
+
+    /// Forgets the routes that have drained or closed. Returns the accounts that have no full route
+    /// left on this shard, of which the other shards must be told.
+    pub(super) fn release(
+        &mut self,
+        own: ShardId,
+        has_capacity: impl Fn(Token) -> bool,
+    ) -> Vec<AccountId> {
+        let mut released = Vec::new();
+        self.local.retain(|account, routes| {
+            routes.retain(|route| !has_capacity(*route));
+            released.extend(routes.is_empty().then_some(*account));
+            !routes.is_empty()
+        });
+        for account in &released {
+            self.set(own, *account, false);
+        }
+        released
+    }
+
     /// Records a shard's report.
-    pub(crate) fn set(&mut self, shard: ShardId, account: AccountId, is_full: bool) {
+    pub(super) fn set(&mut self, shard: ShardId, account: AccountId, is_full: bool) {
         let shards = self.shards.entry(account).or_insert(ShardSet::NONE);
         if is_full {
             shards.insert(shard);
@@ -51,39 +89,23 @@ impl FullRoutes {
     }
 }
 
-impl Engine {
-    /// Records the routes that the latest deliveries in `account` found full.
-    pub(crate) fn note_full_routes(&mut self, account: AccountId) {
-        if self.router.load.over.is_empty() {
-            return;
-        }
-        let routes = self.backpressure.full_routes.local.entry(account).or_default();
-        let is_first = routes.is_empty();
-        for token in self.router.load.over.iter().map(|slot| self.links.token(*slot)) {
-            if !routes.contains(&token) {
-                routes.push(token);
-            }
-        }
-        if is_first {
-            self.broadcast_full_routes(account, true);
-        }
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// Releases the accounts whose routes have drained or closed.
-    pub(super) fn release_full_routes(&mut self) {
-        let mut local = std::mem::take(&mut self.backpressure.full_routes.local);
-        local.retain(|account, routes| {
-            routes.retain(|route| !self.has_route_capacity(*route));
-            if routes.is_empty() {
-                self.broadcast_full_routes(*account, false);
-            }
-            !routes.is_empty()
-        });
-        self.backpressure.full_routes.local = local;
-    }
-
-    fn broadcast_full_routes(&mut self, account: AccountId, is_full: bool) {
-        self.backpressure.full_routes.set(self.mail.shard, account, is_full);
-        self.mail.post_all(self.mail.others(), || ShardMessage::FullRoutes { account, is_full });
+    #[test]
+    fn an_account_waits_until_its_routes_have_drained_on_every_shard() {
+        let [own, other] = [0, 1].map(ShardId);
+        let [first, second] = [1, 2].map(|index| Token::new(index, 1));
+        let account = AccountId::GLOBAL;
+        let mut routes = FullRoutes::default();
+        assert!(routes.note(own, account, std::iter::once(first)));
+        assert!(!routes.note(own, account, [first, second].into_iter()));
+        routes.set(other, account, true);
+        assert!(routes.release(own, |route| route == first).is_empty());
+        assert_eq!(routes.release(own, |_| true), [account]);
+        assert_eq!(routes.shards_of(account), ShardSet::of(other));
+        routes.set(other, account, false);
+        assert!(!routes.contains(account) && !routes.is_watching());
     }
 }

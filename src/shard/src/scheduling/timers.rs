@@ -1,21 +1,14 @@
-//! Timers and keep-alive PINGs.
+//! Timers, and the write deadline of a connection.
 //!
 //! Timers are never cancelled. A handler checks whether its timer is still relevant.
 
 use std::time::Duration;
 
-use base::close::CloseReason;
-use base::ids::ConnSlot;
 use base::timer::Wheel;
-use conn::Timer;
-use proto::encode;
+use conn::{EngineOptions, Timer};
 use ring::{Time, Token};
-use routing::outbound::Closing;
+use routing::outbound::{Closing, Link};
 
-use crate::Engine;
-
-/// The delay between CONNECT and the first PING, which measures the RTT.
-const FIRST_PING: Duration = Duration::from_secs(2);
 /// How long a connection that is being closed may still be read from.
 pub(crate) const LINGER: Duration = Duration::from_secs(1);
 
@@ -39,66 +32,56 @@ impl Timers {
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.wheel.next_deadline()
     }
-}
 
-impl Engine {
-    /// Runs the expired timers.
-    pub(crate) fn expire(&mut self) {
-        let mut due = std::mem::take(&mut self.timers.due);
-        self.timers.wheel.advance(self.now, &mut due);
-        for (token, timer) in due.drain(..) {
-            self.on_timer(token, timer);
-        }
-        self.timers.due = due;
+    /// Detaches the timers that have expired, so that their handlers can schedule new ones.
+    pub(super) fn take_due(&mut self, now: Time) -> Vec<(Token, Timer)> {
+        let mut due = std::mem::take(&mut self.due);
+        self.wheel.advance(now, &mut due);
+        due
     }
 
-    pub(crate) fn schedule_ping(&mut self, token: Token, after: Duration) {
-        self.timers.schedule(self.now + after, token, Timer::Ping);
+    /// Takes back the drained buffer of [`take_due`](Self::take_due).
+    pub(super) fn recycle(&mut self, due: Vec<(Token, Timer)>) {
+        debug_assert!(due.is_empty(), "a timer would fire twice");
+        self.due = due;
     }
 
-    /// Schedules the first PING, with jitter.
-    pub(crate) fn schedule_first_ping(&mut self, token: Token, interval: Duration) {
-        let soonest = FIRST_PING.min(interval);
-        let spread = soonest.mul_f64(self.random.f64() * 0.2);
-        self.timers.schedule(self.now + soonest + spread, token, Timer::FirstPing);
+    /// Starts the write deadline timer of a link, unless it is running.
+    pub(crate) fn watch_progress(
+        &mut self,
+        token: Token,
+        link: &mut Link,
+        options: &EngineOptions,
+        now: Time,
+    ) {
+        if !link.timed {
+            link.timed = true;
+            self.schedule(now + options.write_deadline_of(link), token, Timer::Write);
+        }
     }
 
-    pub(crate) fn on_ping_timer(&mut self, token: Token, after_connect: bool) {
-        let slot = ConnSlot::of(token);
-        let Some(client) = self.sessions.get_mut(slot) else { return };
-        let interval = self.options.ping_interval_of(client);
-        let pings = &client.pings;
-        let first = pings.sent_at == Time::ZERO;
-        if first && pings.first_scheduled != after_connect {
-            // CONNECT has scheduled a timer that supersedes this one.
-            return;
+    /// Handles the write deadline timer of a link, and restarts it if the link has made progress.
+    /// Returns the deadline if the link has missed it.
+    pub(super) fn check_progress(
+        &mut self,
+        token: Token,
+        link: &mut Link,
+        options: &EngineOptions,
+        now: Time,
+    ) -> Option<Duration> {
+        link.timed = false;
+        // A closing connection is bounded by the linger timeout instead.
+        let is_open = link.closing == Closing::No;
+        if !is_open || link.pending_bytes() == 0 || !(link.refused || link.is_sending()) {
+            return None;
         }
-        // An active client needs no PING, except the first, which measures the RTT.
-        if !first && self.now - client.publisher.last_read_at < interval {
-            client.pings.outstanding = 0;
-            return self.schedule_ping(token, interval);
+        let waited = now - options.late_since(link);
+        let deadline = options.write_deadline_of(link);
+        if waited >= deadline {
+            return Some(deadline);
         }
-        // The outstanding PING may be queued behind data that the client is still reading.
-        let link = self.links.at(slot);
-        let drains = link.is_some_and(|link| link.drains(self.now, interval));
-        if drains && pings.outstanding > 0 {
-            return self.schedule_ping(token, interval);
-        }
-        // A paused client is not read from, so its PONGs cannot be seen.
-        if !client.is_paused() && pings.outstanding + 1 > self.options.ping_max {
-            self.count_stale(slot);
-            return self.close(slot, CloseReason::StaleConnection.into());
-        }
-        client.pings.outstanding += 1;
-        client.pings.sent_at = self.now;
-        self.trace_control(slot, "PING");
-        self.send_static(slot, encode::PING);
-        self.schedule_ping(token, interval);
-    }
-
-    pub(crate) fn on_linger_timeout(&mut self, token: Token) {
-        if self.links.get_mut(token).is_some_and(|link| link.closing != Closing::No) {
-            self.abort(ConnSlot::of(token));
-        }
+        link.timed = true;
+        self.schedule(now + (deadline - waited), token, Timer::Write);
+        None
     }
 }

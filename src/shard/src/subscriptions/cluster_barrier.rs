@@ -22,9 +22,9 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client that waits for this shard's routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BarrierWaiter {
-    /// The shard.
+    /// The shard that serves the client.
     pub(crate) shard: ShardId,
-    /// Its client.
+    /// The client's connection on that shard.
     pub(crate) token: Token,
 }
 
@@ -132,7 +132,8 @@ impl Engine {
         for slot in self.routes.registered() {
             let Some(route) = self.sessions.route(*slot) else { continue };
             if route.pings.iter().any(|ping| ping.round == Some(round) && !ping.is_superseded) {
-                let (rid, slot) = (route.rid, slot.index());
+                let rid = route.rid;
+                let slot = slot.index();
                 tracing::warn!(
                     "{} - rid:{rid} - Route {slot} has not answered within {ROUND_TIMEOUT:?}, \
                      subscriptions may not be known there yet",

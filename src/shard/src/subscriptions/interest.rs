@@ -39,7 +39,7 @@ impl Engine {
             self.post_interest(Side::Clients, key, after.own);
         }
         conn::route::send_interest(self, None, key, before.all(), after.all());
-        // All of them, because another client's update may still be in flight.
+        // A barrier must reach all other shards: another client's update may still be in flight.
         others
     }
 
@@ -83,7 +83,8 @@ impl Engine {
             Side::Clients => (Owner::Shard(from), InterestSource::Clients),
             Side::Routes => (Owner::ShardRoutes(from), InterestSource::Routes(None)),
         };
-        let (key, now) = (interest.key(), interest.weight);
+        let key = interest.key();
+        let now = interest.weight;
         let before = self.router.set_interest(owner, key, now);
         let now = if key.queue.is_some() { now } else { now.min(1) };
         let change = now.cast_signed().wrapping_sub(before.cast_signed());
@@ -102,7 +103,8 @@ impl Engine {
         interest: &WeightedInterest,
         is_added: bool,
     ) {
-        let (key, size) = (interest.key(), interest.weight.cast_signed());
+        let key = interest.key();
+        let size = interest.weight.cast_signed();
         let change = if is_added { size } else { size.wrapping_neg() };
         let origins = &mut self.router.origins;
         let owner = match side {
@@ -264,6 +266,7 @@ impl Engine {
 }
 
 fn weighted(key: InterestKey<'_>, weight: u32) -> WeightedInterest {
-    let (subject, queue) = (key.subject.into(), key.queue.map(Into::into));
+    let subject = key.subject.into();
+    let queue = key.queue.map(Into::into);
     WeightedInterest { account: key.account, subject, queue, weight }
 }

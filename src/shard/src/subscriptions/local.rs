@@ -43,7 +43,7 @@ impl Engine {
     pub(crate) fn end_subscription(&mut self, slot: ConnSlot, id: SubscriptionId) {
         let Some(subscription) = self.router.unsubscribe(id) else { return };
         if let Some(client) = self.sessions.get(slot) {
-            self.trace_ended(client, &subscription.sid);
+            self.tracer().ended(client, &subscription.sid);
         }
         if let Some(client) = self.sessions.get_mut(slot) {
             client.sids.remove(id, &subscription.sid);

@@ -103,7 +103,7 @@ impl Engine {
             return if self.sessions.is_route(slot) && self.links.is_live(token) {
                 conn::route::on_barrier_done(self, slot, from);
             } else if self.links.is_live(token)
-                && self.sessions.get(slot).is_some_and(|it| it.kind.is_mqtt())
+                && self.sessions.get(slot).is_some_and(|session| session.kind.is_mqtt())
             {
                 conn::mqtt::on_barrier_done(self, slot);
             } else {

@@ -33,7 +33,7 @@ pub(crate) enum EndedSession {
     Client(Box<Session>),
     /// A route.
     Route {
-        /// Its session.
+        /// The route's session.
         route: Box<Route>,
         /// The subscriptions removed so far, to be retained for a reconnect.
         removed: Vec<Subscription>,
@@ -47,7 +47,8 @@ impl Teardowns {
 
     /// The number of route subscriptions still to remove.
     pub(crate) fn routed_subscriptions(&self) -> usize {
-        let is_route = |it: &&Teardown| matches!(it.session, EndedSession::Route { .. });
+        let is_route =
+            |teardown: &&Teardown| matches!(teardown.session, EndedSession::Route { .. });
         self.0.iter().filter(is_route).map(|teardown| teardown.ids.len()).sum()
     }
 }
@@ -55,7 +56,8 @@ impl Teardowns {
 impl Engine {
     /// Starts the turn's budget and spends its first part on teardowns.
     pub(crate) fn continue_teardowns(&mut self) {
-        let (work, bulk_work) = (self.options.work_per_turn, self.bulk_work());
+        let work = self.options.work_per_turn;
+        let bulk_work = self.budget.bulk_work(self.now, work);
         let mut limit = self.budget.begin_turn(work, bulk_work, self.counters.out_msgs);
         while limit > 0
             && let Some(mut teardown) = self.teardowns.0.pop_front()

@@ -30,7 +30,7 @@ const TEXT_BYTES_MAX: usize = 256;
 #[derive(Default)]
 pub(crate) struct Incidents {
     complete: VecDeque<Arc<Incident>>,
-    /// Those of this turn.
+    /// The incidents of this turn, which lack the state of their socket.
     unsampled: VecDeque<(Socket, Incident)>,
     /// The scans in the current window, and its end.
     scans: u32,
@@ -76,7 +76,8 @@ impl Incidents {
 
     fn take_scan(&mut self, now: Time) -> bool {
         if now >= self.window_ends_at {
-            (self.scans, self.window_ends_at) = (0, now + SCAN_WINDOW);
+            self.scans = 0;
+            self.window_ends_at = now + SCAN_WINDOW;
         }
         self.scans = self.scans.saturating_add(1);
         self.scans <= SCANS_MAX
@@ -92,11 +93,13 @@ impl Incidents {
         let (cid, kind, peer, account, name, user) = if let Some(session) = sessions.get(*slot) {
             let kind = dispatch::reported_kind(session, link).name();
             let account = (!link.kind.is_outbound_gateway()).then_some(session.account);
-            let names = session.metadata.as_deref().map(|it| (&*it.name, &*it.user));
+            let names =
+                session.metadata.as_deref().map(|metadata| (&*metadata.name, &*metadata.user));
             let (name, user) = names.unwrap_or_default();
             (session.cid, kind, session.peer, account, name, user)
         } else if let Some(route) = sessions.route(*slot) {
-            let name = route.registration.as_deref().map_or("", |it| &it.remote_name);
+            let name =
+                route.registration.as_deref().map_or("", |registration| &registration.remote_name);
             (route.rid, "Router", route.peer, route.account, name, "")
         } else {
             return;

@@ -1,8 +1,37 @@
 //! Logs, protocol traces, statistics and monitoring reports.
+//!
+//! [`Telemetry`] holds what a shard remembers only for its operators. [`Log`](log::Log),
+//! [`Tracer`](protocol_trace::Tracer) and [`Reporter`](report::Reporter) are read-only views that
+//! describe connections. Only [`driver`] knows the engine.
 
 pub(super) mod account_stats;
+mod driver;
 pub(super) mod incidents;
-pub(super) mod latency;
-pub(super) mod log;
+mod latency;
+mod log;
 pub(super) mod protocol_trace;
-pub(super) mod report;
+mod report;
+
+use std::collections::VecDeque;
+
+use base::report::ConnectionReport;
+
+/// The measurements and the recent history of a shard.
+#[derive(Default)]
+pub(crate) struct Telemetry {
+    pub(crate) latency: latency::Latencies,
+    pub(crate) incidents: incidents::Incidents,
+    /// The connections that have closed most recently, oldest first.
+    closed: VecDeque<ConnectionReport>,
+    log_throttle: log::LogThrottle,
+}
+
+impl Telemetry {
+    /// Remembers a closed connection, and forgets the oldest if `max_closed` are remembered.
+    pub(crate) fn record_closed(&mut self, connection: ConnectionReport, max_closed: usize) {
+        if self.closed.len() >= max_closed {
+            self.closed.pop_front();
+        }
+        self.closed.push_back(connection);
+    }
+}

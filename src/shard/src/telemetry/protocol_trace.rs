@@ -1,6 +1,6 @@
 //! Protocol tracing (`trace`), in nats-server's format.
 //!
-//! For debugging only: it disables the fast path and allocates.
+//! Tracing is for debugging only: it disables the fast path and allocates.
 
 use std::fmt;
 
@@ -8,15 +8,13 @@ use auth::callout;
 use base::close::ErrorText;
 use base::ids::ConnSlot;
 use base::subject::{self, Name, Subject};
-use conn::Session;
+use conn::{EngineOptions, Label, Session, SessionTable, TraceOptions};
 use proto::encode::{self, Violation};
 use proto::quote::{Plain, Quoted};
 use proto::{client, redact};
-use routing::outbound::Link;
-use routing::router::{InterestKey, Message};
+use routing::outbound::{Link, LinkTable};
+use routing::router::{InterestKey, Message, Router};
 use routing::sublist::Owner;
-
-use crate::Engine;
 
 /// The log prefix of the internal client.
 const SYSTEM: &str = "SYSTEM";
@@ -39,29 +37,37 @@ impl fmt::Display for Direction {
     }
 }
 
-impl Engine {
+/// Logs the operations of a shard's connections, if tracing is enabled.
+#[derive(Clone, Copy)]
+pub(crate) struct Tracer<'a> {
+    pub(super) sessions: &'a SessionTable,
+    pub(super) options: &'a EngineOptions,
+}
+
+impl<'a> Tracer<'a> {
     /// Logs the control line that `bytes` begin with.
-    pub(crate) fn trace_line(&self, slot: ConnSlot, bytes: &[u8]) {
+    pub(crate) fn line(self, slot: ConnSlot, bytes: &[u8]) {
         if self.options.trace.is_none() {
             return;
         }
         let Some(client) = self.sessions.get(slot) else { return };
         let Some((verb, args)) = client::verb_and_args(bytes) else { return };
-        let (name, plain) = (Plain(verb), Plain(args));
+        let name = Plain(verb);
+        let plain = Plain(args);
         match verb {
             b"INFO" | b"+OK" | b"-ERR" => {}
-            b"PING" | b"PONG" => self.trace(client, format_args!("{} [{name}]", Direction::In)),
+            b"PING" | b"PONG" => self.write(client, format_args!("{} [{name}]", Direction::In)),
             b"CONNECT" => {
                 let shown = redact::connect(args);
-                self.trace(client, format_args!("{} [{name} {}]", Direction::In, Plain(&shown)));
+                self.write(client, format_args!("{} [{name} {}]", Direction::In, Plain(&shown)));
             }
-            _other => self.trace(client, format_args!("{} [{name} {plain}]", Direction::In)),
+            _other => self.write(client, format_args!("{} [{name} {plain}]", Direction::In)),
         }
     }
 
     /// Logs the headers and the payload of a message; `body` ends with its line end.
-    pub(crate) fn trace_payload(
-        &self,
+    pub(crate) fn payload(
+        self,
         slot: ConnSlot,
         direction: Direction,
         body: &[u8],
@@ -71,111 +77,89 @@ impl Engine {
             return;
         }
         if let Some(client) = self.sessions.get(slot) {
-            self.trace_payload_of(&self.label(client), direction, body, header_len);
+            self.payload_of(&self.label(client), direction, body, header_len);
         }
     }
 
-    fn trace_payload_of(
-        &self,
+    fn payload_of(
+        self,
         who: &dyn fmt::Display,
         direction: Direction,
         body: &[u8],
         header_len: u32,
     ) {
-        /// The empty line that ends headers, and the line end before it.
-        const HEADERS_END: usize = "\r\n\r\n".len();
-        let Some(options) = self.options.trace else { return };
-        let shown = if options.headers_only {
-            &body[..(header_len as usize).saturating_sub(HEADERS_END)]
-        } else {
-            &body[..body.len() - encode::CRLF.len()]
-        };
-        if shown.is_empty() {
-            return;
-        }
-        match shown.get(..options.payload_bytes_max).filter(|cut| !cut.is_empty()) {
-            Some(cut) if cut.len() < shown.len() => {
-                let cut = Quoted(cut).to_string();
-                let cut = cut.strip_suffix('"').unwrap_or(&cut);
-                tracing::trace!("{who} - {direction} MSG_PAYLOAD: [{cut}...\"]");
-            }
-            Some(_) | None => {
-                tracing::trace!("{who} - {direction} MSG_PAYLOAD: [{}]", Quoted(shown))
-            }
+        if let Some(shown) =
+            self.options.trace.and_then(|options| shown_payload(options, body, header_len))
+        {
+            tracing::trace!("{who} - {direction} MSG_PAYLOAD: [{shown}]");
         }
     }
 
     /// Logs an outbound PING, PONG or `+OK`.
-    pub(crate) fn trace_control(&self, slot: ConnSlot, response: &str) {
-        self.trace_at(slot, format_args!("{} [{response}]", Direction::Out));
+    pub(crate) fn control(self, slot: ConnSlot, response: &str) {
+        self.write_at(slot, format_args!("{} [{response}]", Direction::Out));
     }
 
     /// Logs an `-ERR`.
-    pub(crate) fn trace_error(&self, slot: ConnSlot, error: ErrorText) {
-        self.trace_at(slot, format_args!("{} [-ERR {error}]", Direction::Out));
+    pub(crate) fn error(self, slot: ConnSlot, error: ErrorText) {
+        self.write_at(slot, format_args!("{} [-ERR {error}]", Direction::Out));
     }
 
     /// Logs the `-ERR` of a permissions violation.
-    pub(crate) fn trace_violation(&self, slot: ConnSlot, violation: Violation<'_>) {
+    pub(crate) fn violation(self, slot: ConnSlot, violation: Violation<'_>) {
         if self.options.trace.is_none() {
             return;
         }
         let text = encode::violation_text(violation);
-        self.trace_at(slot, format_args!("{} [-ERR {}]", Direction::Out, Plain(&text)));
+        self.write_at(slot, format_args!("{} [-ERR {}]", Direction::Out, Plain(&text)));
     }
 
     /// Logs a subscription of the internal client.
-    pub(crate) fn trace_own_subscription(&self, id: u32, key: InterestKey<'_>) {
+    pub(crate) fn own_subscription(self, id: u32, key: InterestKey<'_>) {
         if self.options.trace.is_some_and(|options| options.verbose) {
-            let (subject, queue) =
-                (Plain(key.subject), Plain(key.queue.map(Name::as_bytes).unwrap_or_default()));
+            let subject = Plain(key.subject);
+            let queue = Plain(key.queue.map(Name::as_bytes).unwrap_or_default());
             tracing::trace!("{SYSTEM} - {} [SUB {subject} {queue} {id}]", Direction::In);
         }
     }
 
     /// Logs a message of the internal client.
-    pub(crate) fn trace_own_message(&self, message: &Message<'_>) {
+    pub(crate) fn own_message(self, message: &Message<'_>) {
         if self.options.trace.is_some_and(|options| options.verbose) {
-            let (subject, reply) = (
-                Plain(message.subject),
-                Plain(message.reply.map(Subject::as_bytes).unwrap_or_default()),
-            );
+            let subject = Plain(message.subject);
+            let reply = Plain(message.reply.map(Subject::as_bytes).unwrap_or_default());
             let size = message.body.len() - encode::CRLF.len();
             tracing::trace!("{SYSTEM} - {} [PUB {subject} {reply} {size}]", Direction::In);
             if !has_secrets(message) {
                 let header_len = message.header_len.unwrap_or(0);
-                self.trace_payload_of(&SYSTEM, Direction::In, message.body, header_len);
+                self.payload_of(&SYSTEM, Direction::In, message.body, header_len);
             }
         }
     }
 
     /// Logs that a subscription has ended.
-    pub(crate) fn trace_ended(&self, client: &Session, sid: &[u8]) {
-        self.trace(client, format_args!("<-> [DELSUB {}]", Plain(sid)));
+    pub(crate) fn ended(self, client: &Session, sid: &[u8]) {
+        self.write(client, format_args!("<-> [DELSUB {}]", Plain(sid)));
     }
 
-    /// Logs the deliveries of the message that was just [delivered](Self::deliver).
-    pub(crate) fn trace_deliveries(&mut self, message: &Message<'_>) {
-        if self.router.offers.is_empty() {
+    /// Logs the deliveries of the message that the router has just published.
+    pub(crate) fn deliveries(self, message: &Message<'_>, router: &Router, links: &LinkTable) {
+        if self.options.trace.is_none() || message.traced.is_some_and(|traced| traced.is_trace_only)
+        {
             return;
         }
-        let offers = std::mem::take(&mut self.router.offers);
-        let is_logged =
-            self.options.trace.is_some() && message.traced.is_none_or(|it| !it.is_trace_only);
-        for offer in offers.iter().filter(|offer| is_logged && offer.refusal.is_none()) {
-            let subscription = self.router.subscriptions.get(offer.subscription.index());
+        for offer in router.offers.iter().filter(|offer| offer.refusal.is_none()) {
+            let subscription = router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
             let Owner::Client(slot) = subscription.owner else { continue };
             let Some(client) = self.sessions.get(slot) else { continue };
-            let headers = self.links.at(slot).is_some_and(|link: &Link| link.headers);
-            self.trace_delivery(client, message, &subscription.sid, headers);
+            let headers = links.at(slot).is_some_and(|link: &Link| link.headers);
+            self.delivery(client, message, &subscription.sid, headers);
         }
-        self.router.offers = offers;
-        self.router.offers.clear();
     }
 
     /// Logs a delivery as its recipient gets it.
-    fn trace_delivery(&self, client: &Session, message: &Message<'_>, sid: &[u8], headers: bool) {
+    fn delivery(self, client: &Session, message: &Message<'_>, sid: &[u8], headers: bool) {
         let header_len = message.header_len.unwrap_or(0);
         let shown_len = if headers { header_len } else { 0 };
         let body = if headers { message.body } else { &message.body[header_len as usize..] };
@@ -184,31 +168,75 @@ impl Engine {
             subject::delivered_as(message.subject, message.reply.map(Subject::as_bytes));
         let words: Vec<&[u8]> = [subject, sid].into_iter().chain(reply).collect();
         let words = words.join(&b' ');
-        let (words, out) = (Plain(&words), Direction::Out);
+        let words = Plain(&words);
+        let out = Direction::Out;
         if shown_len > 0 {
-            self.trace(client, format_args!("{out} [HMSG {words} {shown_len} {size}]"));
+            self.write(client, format_args!("{out} [HMSG {words} {shown_len} {size}]"));
         } else {
-            self.trace(client, format_args!("{out} [MSG {words} {size}]"));
+            self.write(client, format_args!("{out} [MSG {words} {size}]"));
         }
         if !has_secrets(message) {
-            self.trace_payload_of(&self.label(client), out, body, shown_len);
+            self.payload_of(&self.label(client), out, body, shown_len);
         }
     }
 
-    fn trace_at(&self, slot: ConnSlot, text: fmt::Arguments<'_>) {
+    fn write_at(self, slot: ConnSlot, text: fmt::Arguments<'_>) {
         if let Some(client) = self.sessions.get(slot) {
-            self.trace(client, text);
+            self.write(client, text);
         }
     }
 
-    fn trace(&self, client: &Session, text: fmt::Arguments<'_>) {
+    fn write(self, client: &Session, text: fmt::Arguments<'_>) {
         if self.options.trace.is_some() {
             tracing::trace!("{} - {text}", self.label(client));
         }
     }
+
+    fn label(self, client: &'a Session) -> Label<'a> {
+        Label { client, accounts: &self.options.accounts }
+    }
+}
+
+/// The quoted part of a body that the options allow in the log; `None` if that part is empty.
+fn shown_payload(options: TraceOptions, body: &[u8], header_len: u32) -> Option<String> {
+    /// The empty line that ends headers, and the line end before it.
+    const HEADERS_END: usize = "\r\n\r\n".len();
+    let shown = if options.headers_only {
+        &body[..(header_len as usize).saturating_sub(HEADERS_END)]
+    } else {
+        &body[..body.len() - encode::CRLF.len()]
+    };
+    if shown.is_empty() {
+        return None;
+    }
+    if !(1..shown.len()).contains(&options.payload_bytes_max) {
+        return Some(Quoted(shown).to_string());
+    }
+    let cut = Quoted(&shown[..options.payload_bytes_max]).to_string();
+    Some(format!("{}...\"", cut.strip_suffix('"').unwrap_or(&cut)))
 }
 
 /// Whether a message is an auth callout request, which contains credentials.
 fn has_secrets(message: &Message<'_>) -> bool {
     message.subject == callout::SUBJECT.as_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_limit_the_payload_that_is_shown() {
+        for (payload_bytes_max, headers_only, body, header_len, expected) in [
+            (0, false, "hello\r\n", 0, Some(r#""hello""#)),
+            (5, false, "hello\r\n", 0, Some(r#""hello""#)),
+            (4, false, "hello\r\n", 0, Some(r#""hell...""#)),
+            (0, false, "\r\n", 0, None),
+            (0, true, "hello\r\n", 0, None),
+            (0, true, "NATS/1.0\r\n\r\nhello\r\n", 12, Some(r#""NATS/1.0""#)),
+        ] {
+            let options = TraceOptions { payload_bytes_max, headers_only, verbose: false };
+            assert_eq!(shown_payload(options, body.as_bytes(), header_len).as_deref(), expected);
+        }
+    }
 }

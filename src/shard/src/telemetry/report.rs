@@ -1,151 +1,17 @@
 //! Monitoring reports.
 
 use base::ids::{ConnSlot, SubscriptionId};
-use base::report::{
-    ConnectionReport, GatewayReport, ReportRequest, ShardReport, Slots, SublistStats,
-    SubscriptionReport,
-};
-use base::stats::Counters;
+use base::report::{ConnectionReport, SublistStats, SubscriptionReport};
 use base::subject::Name;
-use conn::Session;
+use conn::{EngineOptions, Session, SessionTable};
 use jetstream::is_stream_id;
-use routing::outbound::Link;
+use routing::outbound::{Link, LinkTable};
+use routing::router::Router;
 use routing::sublist::{self, Importer, Owner, Subscription};
 
-use crate::{Engine, dispatch};
+use crate::dispatch;
 
-impl Engine {
-    pub(crate) fn report(&mut self, request: &ReportRequest) -> ShardReport {
-        if request.probe_routes {
-            conn::route::probe_all(self);
-        }
-        let jetstream = request.jetstream.as_ref().and_then(|it| self.jetstream_report(it));
-        let page = request.jetstream_metrics.as_ref();
-        let jetstream_metrics = page.and_then(|it| self.jetstream_host.metrics(it));
-        let pages = |slots: &Slots| slots.from as usize..slots.to as usize;
-        ShardReport {
-            shard: self.mail.shard,
-            counters: self.counters_of_all(),
-            connections_open: (self.sessions.iter().count()
-                - self.leafs.len()
-                - conn::gateway::slots(self).len()) as u64,
-            routes_open: self.routes.registered().len() as u64,
-            leafs_open: self.leafs.len() as u64,
-            subscriptions_open: self.own_subscriptions(),
-            subscriptions_routed: conn::route::subscription_count(self) + self.leaf_subscriptions(),
-            pending_bytes: self.links.iter().map(|(_, l)| l.pending_bytes() as u64).sum(),
-            registered_pool: self.links.pool.registered.usage(),
-            paused_publishers: self.backpressure.paused() as u64,
-            sublist: self.sublist_stats(),
-            connection_slots: slots(self.sessions.slots()),
-            connections: request.connections.as_ref().map_or_else(Vec::new, |query| {
-                pages(query).filter_map(|slot| self.connection_at(slot)).collect()
-            }),
-            closed_slots: slots(self.closed.len()),
-            closed: request.closed.as_ref().map_or_else(Vec::new, |query| {
-                pages(query).map_while(|at| self.closed.get(at).cloned()).collect()
-            }),
-            subscription_slots: slots(self.router.subscriptions.capacity()),
-            subscriptions: request.subscriptions.as_ref().map_or_else(Vec::new, |query| {
-                pages(query).filter_map(|id| self.subscription_at(id)).collect()
-            }),
-            routes: if request.routes { conn::route::reports(self) } else { Vec::new() },
-            gateways: if request.gateways { self.gateway_reports() } else { Vec::new() },
-            route_subscriptions: request
-                .route_subscriptions
-                .as_ref()
-                .map_or_else(Vec::new, |query| {
-                    pages(query).filter_map(|id| self.remote_subscription_at(id)).collect()
-                }),
-            latency: if request.latency {
-                [self.latency.report(), self.jetstream_host.latencies()].concat()
-            } else {
-                Vec::new()
-            },
-            incidents: if request.incidents { self.incidents.report() } else { Vec::new() },
-            accounts: if request.accounts { self.account_counters.reports() } else { Vec::new() },
-            account_sublists: if request.accounts {
-                self.router.account_stats().map(|stats| sublist_stats(&stats)).collect()
-            } else {
-                Vec::new()
-            },
-            jetstream,
-            jetstream_metrics,
-        }
-    }
-
-    /// The shard's counters, with client traffic summed over accounts.
-    fn counters_of_all(&self) -> Counters {
-        let clients = self.account_counters.sum();
-        let registered = self.links.pool.registered.counters;
-        Counters {
-            registered_pool_misses: registered.misses,
-            registered_pool_evictions: registered.evictions,
-            in_client_msgs: clients.in_msgs,
-            in_client_bytes: clients.in_bytes,
-            out_client_msgs: clients.out_msgs,
-            out_client_bytes: clients.out_bytes,
-            ..self.counters
-        }
-    }
-
-    /// The subscriptions of this shard's clients, excluding remote and internal interest.
-    fn own_subscriptions(&self) -> u64 {
-        let foreign = self.router.remote_len() + self.teardowns.routed_subscriptions();
-        (self.router.subscriptions.len() - foreign - self.internal_subscriptions) as u64
-    }
-
-    /// The subscriptions that this shard's leaf nodes and hubs have sent.
-    fn leaf_subscriptions(&self) -> u64 {
-        let leafs = self.sessions.iter().filter_map(|(_, session)| session.state.leaf());
-        leafs.map(|leaf| u64::from(leaf.subscriptions)).sum()
-    }
-
-    fn sublist_stats(&self) -> SublistStats {
-        SublistStats {
-            subscriptions: self.own_subscriptions() + conn::route::subscription_count(self),
-            ..sublist_stats(&self.router.sublist_stats())
-        }
-    }
-
-    fn connection_at(&self, slot: usize) -> Option<ConnectionReport> {
-        let slot = ConnSlot::at(slot);
-        let client = self.sessions.get(slot).filter(|client| client.kind.profile().is_counted)?;
-        let link = self.links.at(slot)?;
-        Some(self.connection(client, link))
-    }
-
-    fn gateway_reports(&self) -> Vec<GatewayReport> {
-        conn::gateway::reports(self, |session, link| self.connection(session, link))
-    }
-
-    fn remote_subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
-        let subscription = self.router.subscriptions.get(id)?;
-        let Owner::Gateway(slot) = subscription.owner else {
-            return conn::route::subscription_report(self, id);
-        };
-        Some(self.subscription_report(subscription, self.sessions.get(slot)?.cid))
-    }
-
-    fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
-        let subscription = self.router.subscriptions.get(id)?;
-        if matches!(subscription.owner, Owner::Internal(id) if is_stream_id(id))
-            && !subscription.key().is_fence()
-        {
-            return Some(self.subscription_report(subscription, 0));
-        }
-        let (Owner::Client(slot)
-        | Owner::Leaf(slot)
-        | Owner::Import(Importer::Client(slot) | Importer::Leaf(slot, _))) = subscription.owner
-        else {
-            return None;
-        };
-        let cid = self.sessions.get(slot)?.cid;
-        Some(self.subscription_report(subscription, cid))
-    }
-}
-
-fn sublist_stats(stats: &sublist::SublistStats) -> SublistStats {
+pub(super) fn sublist_stats(stats: &sublist::SublistStats) -> SublistStats {
     SublistStats {
         subscriptions: stats.num_subscriptions,
         cache_entries: stats.num_cache,
@@ -158,7 +24,7 @@ fn sublist_stats(stats: &sublist::SublistStats) -> SublistStats {
     }
 }
 
-fn slots(len: usize) -> u32 {
+pub(super) fn slots(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
@@ -169,21 +35,25 @@ fn text(bytes: &[u8]) -> String {
 /// Subscriptions retained in the report of a closed connection.
 const CLOSED_SUBSCRIPTIONS_MAX: usize = 32;
 
-impl Engine {
+/// Describes the connections and subscriptions of a shard.
+pub(crate) struct Reporter<'a> {
+    pub(super) sessions: &'a SessionTable,
+    pub(super) links: &'a LinkTable,
+    pub(super) router: &'a Router,
+    pub(super) options: &'a EngineOptions,
+}
+
+impl Reporter<'_> {
     /// The subscriptions for the report of a closed connection.
     pub(crate) fn closed_subscriptions(&self, client: &Session) -> Vec<SubscriptionReport> {
         let subscriptions = &self.router.subscriptions;
         let report = |id: &SubscriptionId| {
-            Some(self.subscription_report(subscriptions.get(id.index())?, client.cid))
+            Some(self.subscription(subscriptions.get(id.index())?, client.cid))
         };
         client.sids.ids().iter().take(CLOSED_SUBSCRIPTIONS_MAX).filter_map(report).collect()
     }
 
-    pub(crate) fn subscription_report(
-        &self,
-        subscription: &Subscription,
-        cid: u64,
-    ) -> SubscriptionReport {
+    pub(crate) fn subscription(&self, subscription: &Subscription, cid: u64) -> SubscriptionReport {
         SubscriptionReport {
             account: self.options.accounts.name(subscription.account).to_owned(),
             subject: text(&subscription.subject),
@@ -222,11 +92,14 @@ impl Engine {
             lang: string(|metadata| &metadata.lang),
             version: string(|metadata| &metadata.version),
             client_type: client.kind.profile().client_type,
-            mqtt_client: client.state.mqtt().map_or_else(String::new, |it| it.record.id.clone()),
+            mqtt_client: client
+                .state
+                .mqtt()
+                .map_or_else(String::new, |mqtt| mqtt.record.id.clone()),
             tls: link
                 .wire
                 .transport()
-                .and_then(|it| it.tls_layer())
+                .and_then(|transport| transport.tls_layer())
                 .map(|tls| Box::new(tls.report())),
             authorized_user: string(|metadata| &metadata.user),
             account: self.options.accounts.name(client.account).to_owned(),
@@ -238,5 +111,35 @@ impl Engine {
             is_websocket: client.is_websocket_leaf(),
             closed_subscriptions: Vec::new(),
         }
+    }
+
+    /// The subscriptions that this shard's leaf nodes and hubs have sent.
+    pub(super) fn leaf_subscriptions(&self) -> u64 {
+        let leafs = self.sessions.iter().filter_map(|(_, session)| session.state.leaf());
+        leafs.map(|leaf| u64::from(leaf.subscriptions)).sum()
+    }
+
+    pub(super) fn connection_at(&self, slot: usize) -> Option<ConnectionReport> {
+        let slot = ConnSlot::at(slot);
+        let client = self.sessions.get(slot).filter(|client| client.kind.profile().is_counted)?;
+        let link = self.links.at(slot)?;
+        Some(self.connection(client, link))
+    }
+
+    pub(super) fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
+        let subscription = self.router.subscriptions.get(id)?;
+        if matches!(subscription.owner, Owner::Internal(id) if is_stream_id(id))
+            && !subscription.key().is_fence()
+        {
+            return Some(self.subscription(subscription, 0));
+        }
+        let (Owner::Client(slot)
+        | Owner::Leaf(slot)
+        | Owner::Import(Importer::Client(slot) | Importer::Leaf(slot, _))) = subscription.owner
+        else {
+            return None;
+        };
+        let cid = self.sessions.get(slot)?.cid;
+        Some(self.subscription(subscription, cid))
     }
 }

@@ -3,11 +3,10 @@
 use std::net::SocketAddr;
 
 use base::ids::{AccountId, ConnSlot};
+use conn::{EngineOptions, SessionTable};
 use proto::headers;
 use ring::Time;
 use routing::router::Message;
-
-use crate::Engine;
 
 /// How much the header discloses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,17 +20,32 @@ pub(crate) enum Disclosure {
     Client,
 }
 
-impl Engine {
+/// Describes requesters.
+pub(crate) struct RequestInfo<'a> {
+    sessions: &'a SessionTable,
+    options: &'a EngineOptions,
+}
+
+impl<'a> RequestInfo<'a> {
+    pub(crate) const fn new(sessions: &'a SessionTable, options: &'a EngineOptions) -> Self {
+        Self { sessions, options }
+    }
+
+    /// The description of a client, for a latency metric.
+    pub(super) fn json(&self, slot: ConnSlot, disclosure: Disclosure) -> serde_json::Value {
+        serde_json::from_slice(&self.header_value(slot, disclosure)).unwrap_or_default()
+    }
+
     /// The header length and body with `Nats-Request-Info` set, replacing any that the client sent.
     /// Without a `slot`, the server publishes on behalf of the message's account.
-    pub(crate) fn with_request_info(
+    pub(crate) fn identify(
         &self,
         slot: Option<ConnSlot>,
         message: &Message<'_>,
         disclosure: Disclosure,
     ) -> (u32, Vec<u8>) {
         let info = match slot {
-            Some(slot) => self.request_info(slot, disclosure),
+            Some(slot) => self.header_value(slot, disclosure),
             None => {
                 let acc = self.options.accounts.name(message.account);
                 serde_json::to_vec(&AccountInfo { acc, svc: "", rtt: 0 }).unwrap_or_default()
@@ -42,21 +56,21 @@ impl Engine {
 
     /// The header length and body of a request in the account of its service. A trace destination
     /// was authorized in the requester's account only, so it is replaced by `trace_dest`.
-    pub(crate) fn export_request(
+    pub(super) fn export(
         &self,
         slot: Option<ConnSlot>,
         message: &Message<'_>,
         disclosure: Disclosure,
         trace_dest: &[u8],
     ) -> (u32, Vec<u8>) {
-        let (header_len, body) = self.with_request_info(slot, message, disclosure);
+        let (header_len, body) = self.identify(slot, message, disclosure);
         if message.traced.is_some() || headers::requests_trace(message.headers()) {
             return headers::with(&body, header_len, headers::TRACE_DEST, trace_dest);
         }
         (header_len, body)
     }
 
-    pub(super) fn request_info(&self, slot: ConnSlot, disclosure: Disclosure) -> Vec<u8> {
+    fn header_value(&self, slot: ConnSlot, disclosure: Disclosure) -> Vec<u8> {
         let Some(client) = self.sessions.get(slot) else { return Vec::new() };
         let accounts = &self.options.accounts;
         let acc = accounts.name(client.account);
@@ -80,7 +94,11 @@ impl Engine {
             server: &self.options.server_name,
             cluster: &self.options.cluster_name,
             issuer_key: metadata.map_or("", |metadata| &metadata.issuer),
-            name_tag: accounts.get(client.account).jwt.as_ref().map_or("", |it| &it.jwt.name),
+            name_tag: accounts
+                .get(client.account)
+                .jwt
+                .as_ref()
+                .map_or("", |issued| &issued.jwt.name),
             tags: metadata.map_or(&[], |metadata| &metadata.tags),
             kind: if client.kind.is_leaf() { "Leafnode" } else { "Client" },
             client_type: if client.kind.is_leaf() { "" } else { client.kind.profile().client_type },

@@ -79,8 +79,10 @@ impl Metric {
 
     /// The responder's part, for a response that has arrived `elapsed` after the delivery.
     pub(super) fn of_response(responder: Value, elapsed: Duration, now: Time) -> Self {
-        let (service, total) = ((nanos(elapsed) - rtt(&responder)).max(0), nanos(elapsed));
-        let (start, timestamp) = (format_time(now), format_time(now));
+        let service = (nanos(elapsed) - rtt(&responder)).max(0);
+        let total = nanos(elapsed);
+        let start = format_time(now);
+        let timestamp = format_time(now);
         Self { status: 200, timestamp, responder, start, service, total, ..Self::default() }
     }
 
@@ -88,7 +90,8 @@ impl Metric {
     /// the service's.
     pub(super) fn add_response(&mut self, elapsed: Duration, responder: Option<Self>) {
         let elapsed = nanos(elapsed);
-        (self.service, self.total) = (elapsed, elapsed.saturating_add(rtt(&self.requestor)));
+        self.service = elapsed;
+        self.total = elapsed.saturating_add(rtt(&self.requestor));
         if let Some(Self { responder, service, .. }) = responder {
             self.service = service.clamp(0, elapsed);
             self.system = (elapsed - self.service).saturating_sub(rtt(&responder)).max(0);
@@ -100,8 +103,10 @@ impl Metric {
     pub(super) fn encode(mut self, status: Status, id: String, now: Time) -> Vec<u8> {
         let (code, description) = status.code_and_description();
         "io.nats.server.metric.v1.service_latency".clone_into(&mut self.r#type);
-        (self.id, self.timestamp) = (id, format_time(now));
-        (self.status, self.description) = (code, description.into());
+        self.id = id;
+        self.timestamp = format_time(now);
+        self.status = code;
+        self.description = description.into();
         serde_json::to_vec(&self).unwrap_or_default()
     }
 }
@@ -122,7 +127,8 @@ pub(super) fn sampled_headers(block: &[u8]) -> Option<TracingHeaders> {
         found.map(|(_, value)| String::from_utf8_lossy(value))
     };
     let has_flag = |text: &str, separator| {
-        let flags = text.split(separator).nth(3).and_then(|it| u8::from_str_radix(it, 16).ok());
+        let flags =
+            text.split(separator).nth(3).and_then(|flags| u8::from_str_radix(flags, 16).ok());
         flags.is_some_and(|flags| flags & 1 == 1)
     };
     let (is_sampled, prefixes): (bool, &[&str]) = if let Some(id) = value("Uber-Trace-Id") {
@@ -138,7 +144,8 @@ pub(super) fn sampled_headers(block: &[u8]) -> Option<TracingHeaders> {
 }
 
 fn select(block: &[u8], prefixes: &[&str]) -> TracingHeaders {
-    let (mut selected, mut bytes) = (TracingHeaders::new(), 0);
+    let mut selected = TracingHeaders::new();
+    let mut bytes = 0;
     for (name, value) in headers::pairs(block) {
         let name = canonical(name);
         if prefixes.iter().any(|prefix| name.starts_with(prefix)) {
@@ -181,7 +188,7 @@ mod tests {
             ("Other: x", None),
         ] {
             let found = sampled_headers(format!("NATS/1.0\r\n{lines}\r\n\r\n").as_bytes());
-            let names = found.map(|it| it.into_keys().collect::<Vec<_>>().join(" "));
+            let names = found.map(|headers| headers.into_keys().collect::<Vec<_>>().join(" "));
             assert_eq!(names.as_deref(), expected, "{lines}");
         }
     }

@@ -1,0 +1,120 @@
+//! Publishes latency metrics, and the reports that shards and servers exchange for them.
+
+use auth::account::imports::ServiceImport;
+use auth::permissions::{Principal, namespace};
+use base::ids::{AccountId, ConnSlot};
+use base::subject::{Subject, SubjectBuf};
+use conn::Timer;
+use proto::encode::CRLF;
+use proto::headers;
+use routing::router::{Delivered, InterestKey, Message, Origin};
+
+use crate::imports::latency::{Answered, Finished, REPORTS, Sampled, measurable_name};
+use crate::imports::latency_metric::{Metric, ResponderReport, Status};
+use crate::imports::request_info::{Disclosure, RequestInfo};
+use crate::imports::responses::name_of;
+use crate::{Engine, NO_CONNECTION};
+
+impl Engine {
+    /// Starts to measure a request if it is sampled. Returns its reply subject for the exporter.
+    #[cold]
+    pub(super) fn measure_request(
+        &mut self,
+        (slot, request): (ConnSlot, &Message<'_>),
+        (exporter, service): (AccountId, &ServiceImport),
+        reply: Option<SubjectBuf>,
+    ) -> Option<SubjectBuf> {
+        let Some(tracking) = service.latency.clone() else { return reply };
+        let header = self.imports.latency.sample(&tracking, request, exporter, &mut self.random);
+        let Some(header) = header else { return reply };
+        let importer = request.account;
+        let by = Disclosure::Account { by: importer };
+        let disclosure = if service.shares_client_info { Disclosure::Client } else { by };
+        let requester = RequestInfo::new(&self.sessions, &self.options).json(slot, disclosure);
+        let metric = Metric::of_request(requester, header, self.now);
+        let Some(reply) = reply else {
+            self.publish_metric(Finished {
+                exporter,
+                tracking,
+                metric,
+                status: Status::NoReplySubject,
+            });
+            return None;
+        };
+        let Some(name) = measurable_name(&reply) else { return Some(reply) };
+        let inbox = request.reply.filter(|inbox| self.router.has_interest(importer, inbox));
+        let timeout = service.responses.threshold;
+        let sampled = Sampled { tracking, metric, importer, inbox: inbox.map(Into::into), timeout };
+        let latency = &mut self.imports.latency;
+        if let Some(at) = latency.start((exporter, name), sampled, self.now) {
+            self.timers.schedule(at, NO_CONNECTION, Timer::ServiceLatency);
+        }
+        if let Some(subject) = latency.first_subscription(&self.options.server_id, self.mail.shard)
+        {
+            let key = InterestKey::plain(AccountId::SYSTEM, subject.as_bytes());
+            let key = key.expect("a hash is alphanumeric");
+            self.announce(key, 1);
+            self.subscribe_internal(REPORTS, key);
+        }
+        Some(self.imports.latency.mark(reply))
+    }
+
+    /// Reports on a connection's response to a tracked request, ahead of that response.
+    #[cold]
+    pub(crate) fn report_tracked_response(&mut self, slot: ConnSlot, response: &Message<'_>) {
+        let answered = self.imports.latency.take_delivery(response.account, response.subject);
+        let Some(Answered { report_to, req_id, delivered_at }) = answered else { return };
+        let responder =
+            RequestInfo::new(&self.sessions, &self.options).json(slot, Disclosure::Client);
+        let m2 = Metric::of_response(responder, self.now.since(delivered_at), self.now);
+        let account = self.options.accounts.name(response.account).to_owned();
+        let body = serde_json::to_vec(&ResponderReport { account, req_id, m2 });
+        self.publish_json(AccountId::SYSTEM, &report_to, &body.unwrap_or_default());
+    }
+
+    /// Handles a responder's report.
+    pub(crate) fn on_latency_report(&mut self, message: &Delivered) {
+        let payload = headers::strip(&message.body, message.header_len);
+        let Ok(report) = serde_json::from_slice::<ResponderReport>(payload) else { return };
+        let exporter = self.options.accounts.find(report.account.as_bytes());
+        let name = name_of(namespace::strip_gateway_prefix(report.req_id.as_bytes()));
+        let Some(key) = exporter.zip(name) else { return };
+        if let Some(finished) = self.imports.latency.on_report(key, report.m2) {
+            self.publish_metric(finished);
+        }
+    }
+
+    /// Publishes the metrics of the requests that have timed out or lost their requester.
+    pub(crate) fn sweep_measurements(&mut self) {
+        let has_interest = |account, inbox: &[u8]| self.router.has_interest(account, inbox);
+        for finished in self.imports.latency.sweep(self.now, has_interest) {
+            self.publish_metric(finished);
+        }
+        if let Some(at) = self.imports.latency.next_sweep(self.now) {
+            self.timers.schedule(at, NO_CONNECTION, Timer::ServiceLatency);
+        }
+    }
+
+    pub(super) fn publish_metric(&mut self, finished: Finished) {
+        /// The length of a NUID.
+        const ID_LEN: usize = 22;
+        let Finished { exporter, tracking, metric, status } = finished;
+        let id = (0..ID_LEN).map(|_| self.random.alphanumeric()).collect();
+        self.publish_json(exporter, &tracking.results, &metric.encode(status, id, self.now));
+    }
+
+    fn publish_json(&mut self, account: AccountId, subject: &Subject, json: &[u8]) {
+        self.publish_internal(&Message {
+            account,
+            subject,
+            reply: None,
+            header_len: None,
+            body: &[json, CRLF].concat(),
+            block: None,
+            origin: Origin::Internal,
+            // A tenant chooses the subject of its metrics.
+            principal: Principal::Delivery,
+            traced: None,
+        });
+    }
+}

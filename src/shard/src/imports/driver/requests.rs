@@ -1,0 +1,276 @@
+//! Republishes requests in the accounts that serve them.
+
+use std::sync::Arc;
+
+use auth::account::imports::{ResponsePolicy, ServiceImport};
+use auth::permissions::Principal;
+use base::ids::{AccountId, ConnSlot};
+use base::subject::{self, Subject};
+use conn::Timer;
+use conn::leaf::is_imported_by_peer;
+use proto::encode::Violation;
+use proto::headers;
+use routing::router::{Delivery, Message, Origin};
+
+use crate::Engine;
+use crate::imports::jetstream_import::{OutOfScope, Retry};
+use crate::imports::request_info::{Disclosure, RequestInfo};
+use crate::imports::responses::ImportedRequest;
+use crate::imports::rules::ImportRules;
+use crate::imports::service_import::{Hop, ServiceChain, origin_in_exporter};
+use crate::pipeline::NO_PUBLISHER;
+
+/// A request that is being forwarded to services.
+struct Request<'a> {
+    /// The requester; `None` for an advisory.
+    slot: Option<ConnSlot>,
+    message: &'a Message<'a>,
+    /// The client has enabled `no_responders`.
+    wants_responders: bool,
+}
+
+impl Engine {
+    /// Forwards a message to the JetStream API or to the services that its account imports.
+    pub(crate) fn import(
+        &mut self,
+        slot: ConnSlot,
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) -> Delivery {
+        if message.subject.first() != Some(&b'$') && !self.options.accounts.has_rules() {
+            return Delivery::default();
+        }
+        let serves_api = self.jetstream_host.serves_api();
+        if ImportRules::of(&self.options).is_for_jetstream(
+            message.account,
+            message.subject,
+            serves_api,
+        ) {
+            return self.forward_to_jetstream(slot, message);
+        }
+        let leaf = self.sessions.get(slot).and_then(|session| session.state.leaf());
+        if leaf.is_some_and(|leaf| is_imported_by_peer(leaf, message.account, message.subject)) {
+            return Delivery::default();
+        }
+        self.request_services(Some(slot), wants_responders, message)
+    }
+
+    fn forward_to_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
+        if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            // The repeated-publish fast path would skip the import.
+            publisher.invalidate_publish_cache();
+        }
+        let subject = message.subject;
+        self.record_trace_step(message.traced, |engine| {
+            engine.service_event(AccountId::SYSTEM, subject, subject)
+        });
+        if message.traced.is_some_and(|traced| traced.is_trace_only) {
+            return Delivery::default();
+        }
+        let reply = message.reply.map(|reply| {
+            // No 503 on eviction: JetStream may have responded in the account itself.
+            let forwarded = ImportedRequest { client: None, ..ImportedRequest::of(message, reply) };
+            self.expect_response(AccountId::SYSTEM, ResponsePolicy::default(), forwarded)
+        });
+        let (header_len, body) = RequestInfo::new(&self.sessions, &self.options).export(
+            Some(slot),
+            message,
+            Disclosure::Client,
+            headers::TRACE_DISABLED,
+        );
+        let imported = Message {
+            account: AccountId::SYSTEM,
+            reply: reply.as_deref(),
+            header_len: Some(header_len),
+            body: &body,
+            block: None,
+            origin: Origin::Client { slot, echo: true },
+            traced: None,
+            ..*message
+        };
+        let delivery = self.deliver(self.links.token(slot), false, &imported);
+        if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
+            self.cancel_request(&reply);
+        }
+        self.backpressure.note_shards(delivery.shards);
+        delivery
+    }
+
+    /// Handles a client's API request that is [`OutOfScope`]. Returns whether the message is one.
+    pub(crate) fn reject_out_of_scope(&mut self, message: &Message<'_>) -> bool {
+        let request = OutOfScope::of(message.account, message.subject);
+        let Some(request) = request.filter(|_| self.jetstream_host.serves_api()) else {
+            return false;
+        };
+        if let OutOfScope::TenantOperation(op) = request
+            && let Some(reply) = message.reply.filter(|_| message.traced.is_none())
+        {
+            jetstream::reject_system_account(op, reply, self);
+        }
+        true
+    }
+
+    /// Schedules a retry for a JetStream request without responders. Returns whether it did.
+    pub(crate) fn defer(&mut self, slot: ConnSlot, message: &Message<'_>) -> bool {
+        if !ImportRules::of(&self.options).may_overtake_interest(message.account, message.subject) {
+            return false;
+        }
+        let client = self.links.token(slot);
+        let Some(due) = self.imports.deferred.defer(client, message, self.now) else {
+            return false;
+        };
+        self.timers.schedule(due, client, Timer::Deferred);
+        true
+    }
+
+    /// Retries the deferred requests that are due.
+    pub(crate) fn try_deferred(&mut self) {
+        while let Some(request) = self.imports.deferred.pop_due(self.now) {
+            let client = request.client();
+            if !self.links.is_live(client)
+                || !self.deliver(client, false, &request.message()).has_no_recipient()
+            {
+                continue;
+            }
+            match self.imports.deferred.retry(request, self.now) {
+                Retry::At(due) => self.timers.schedule(due, client, Timer::Deferred),
+                Retry::GiveUp(request) => {
+                    self.counters.unrouted_msgs += 1;
+                    let Message { account, subject, reply, .. } = request.message();
+                    if let Some(reply) = reply {
+                        self.send_no_responders(ConnSlot::of(client), account, reply, subject);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Forwards a message to every imported service that matches its subject.
+    #[cold]
+    fn request_services(
+        &mut self,
+        slot: Option<ConnSlot>,
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) -> Delivery {
+        let mut all = Delivery::default();
+        if self.options.accounts.get(message.account).services.is_empty() {
+            return all;
+        }
+        let accounts = Arc::clone(&self.options.accounts);
+        let serves_api = self.jetstream_host.serves_api();
+        let subject = ImportRules::of(&self.options).subject_for_imports(message, serves_api);
+        let first = Hop { account: message.account, subject, traced: message.traced };
+        let mut chain = ServiceChain::new(&accounts, first);
+        let request = Request { slot, message, wants_responders };
+        while let Some(hop) = chain.next_hop() {
+            for service in &accounts.get(hop.account).services {
+                let Some((exporter, wanted)) = chain.apply(&hop, service) else { continue };
+                if !self.stays_within_imports(
+                    hop.account,
+                    &service.exporter,
+                    &wanted,
+                    message.headers(),
+                ) {
+                    // A leaf node would disconnect on the error.
+                    if let Some(slot) = slot
+                        && !self.sessions.get(slot).is_some_and(|session| session.kind.is_leaf())
+                    {
+                        self.deny(slot, Violation::Publish(message.subject), b"");
+                    }
+                    continue;
+                }
+                let wanted = self.map_in(exporter, &wanted).unwrap_or(wanted);
+                all.add(&self.publish_request(&request, &hop, service, exporter, &wanted));
+                let traced = hop.traced.filter(|_| service.allow_trace);
+                chain.follow(Hop { account: exporter, subject: wanted, traced });
+            }
+        }
+        if chain.has_matched()
+            && let Some(publisher) = slot.and_then(|slot| self.sessions.publisher_mut(slot))
+        {
+            // The repeated-publish fast path would skip the imports.
+            publisher.invalidate_publish_cache();
+        }
+        if slot.is_some() {
+            self.backpressure.note_shards(all.shards);
+        }
+        all
+    }
+
+    /// Forwards an advisory of JetStream to the services that its account imports. Deliveries and
+    /// republished messages, whose subjects tenants choose, have a reply subject or headers.
+    #[cold]
+    pub(crate) fn export_advisory(&mut self, message: &Message<'_>) -> Delivery {
+        let is_advisory = message.principal == Principal::Delivery
+            && message.header_len.is_none()
+            && message.reply.is_none();
+        if is_advisory { self.request_services(None, false, message) } else { Delivery::default() }
+    }
+
+    /// Publishes a request in the exporting account.
+    fn publish_request(
+        &mut self,
+        request: &Request<'_>,
+        hop: &Hop,
+        service: &ServiceImport,
+        exporter: AccountId,
+        subject: &Subject,
+    ) -> Delivery {
+        let Request { slot, message, wants_responders } = *request;
+        self.record_trace_step(hop.traced, |engine| {
+            engine.service_event(exporter, &hop.subject, subject)
+        });
+        let traced = hop.traced.filter(|_| service.allow_trace);
+        if traced.is_none() && message.traced.is_some_and(|traced| traced.is_trace_only) {
+            return Delivery::default();
+        }
+        let disclosure = if service.shares_client_info {
+            Disclosure::Client
+        } else {
+            Disclosure::Account { by: hop.account }
+        };
+        // The exporter's trace events reach the requester's destination as a stream of responses.
+        let dest = traced.and_then(|_| headers::trace_dest(message.headers()));
+        let dest = dest.filter(|dest| subject::is_valid_literal(dest));
+        let dest = dest.and_then(|dest| Subject::parse(dest).ok()).map(|dest| {
+            let responses = ResponsePolicy { is_streamed: true, ..ResponsePolicy::default() };
+            let request = ImportedRequest { client: None, ..ImportedRequest::of(message, dest) };
+            self.expect_response(exporter, responses, request)
+        });
+        let dest = dest.as_deref().map_or(headers::TRACE_DISABLED, Subject::as_bytes);
+        let (header_len, body) =
+            RequestInfo::new(&self.sessions, &self.options).export(slot, message, disclosure, dest);
+        let mut reply = message.reply.map(|reply| {
+            let request = ImportedRequest::of(message, reply);
+            self.expect_service_response((exporter, subject), service.responses, request)
+        });
+        if let Some(slot) = slot.filter(|_| service.latency.is_some()) {
+            reply = self.measure_request((slot, message), (exporter, service), reply);
+        }
+        // A subscriber in the client's own account also counts as a responder.
+        let needs_responder =
+            wants_responders && !self.router.has_interest(message.account, message.subject);
+        let hub = slot.and_then(|slot| self.links.at(slot)?.kind.leaf()?.hub_cluster.clone());
+        let origin =
+            slot.map_or(Origin::Internal, |slot| origin_in_exporter(slot, message, hub.as_deref()));
+        let forwarded = Message {
+            account: exporter,
+            subject,
+            reply: reply.as_deref(),
+            header_len: Some(header_len),
+            body: &body,
+            block: None,
+            origin,
+            principal: if slot.is_some() { Principal::User } else { message.principal },
+            traced,
+        };
+        let publisher = slot.map_or(NO_PUBLISHER, |slot| self.links.token(slot));
+        let delivery = self.deliver(publisher, needs_responder, &forwarded);
+        conn::mqtt::store_imported(self, &forwarded);
+        if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
+            self.cancel_request(&reply);
+        }
+        delivery
+    }
+}

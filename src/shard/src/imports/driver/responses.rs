@@ -1,0 +1,211 @@
+//! Subscribes to the responses of imported services, and forwards them to their requesters.
+
+use auth::account::imports::ResponsePolicy;
+use base::ids::{AccountId, ConnSlot};
+use base::subject::{Subject, SubjectBuf};
+use base::work;
+use conn::Timer;
+use routing::router::{Delivered, InterestKey, Message, Origin};
+
+use crate::imports::latency::is_tracked;
+use crate::imports::latency_metric::Status;
+use crate::imports::pulls;
+use crate::imports::responses::{self, Destination, ImportedRequest, Name, RESPONSES, name_of};
+use crate::imports::rules::ImportRules;
+use crate::{Engine, NO_CONNECTION};
+
+impl Engine {
+    /// Registers a request for `subject` of a service. Returns its reply subject in that account.
+    pub(super) fn expect_service_response(
+        &mut self,
+        (exporter, subject): (AccountId, &Subject),
+        responses: ResponsePolicy,
+        request: ImportedRequest,
+    ) -> SubjectBuf {
+        if pulls::is_pull(exporter, subject) {
+            return self.expect_pulled_messages(exporter, responses, request);
+        }
+        let Some(batch) = jetstream::fast_batch_tokens(&request.reply).map(<[u8]>::to_vec) else {
+            return self.expect_response(exporter, responses, request);
+        };
+        // Most messages of a fast batch get no response, so their eviction is not a failure.
+        let request = ImportedRequest { client: None, ..request };
+        let reply = self.expect_response(exporter, responses, request);
+        SubjectBuf::new([reply.as_bytes(), &batch].concat()).unwrap_or(reply)
+    }
+
+    /// Registers a pull request. Clients repeat pulls on one inbox, and those share an entry, so
+    /// that each does not add interest to the exporter's cluster.
+    fn expect_pulled_messages(
+        &mut self,
+        exporter: AccountId,
+        responses: ResponsePolicy,
+        request: ImportedRequest,
+    ) -> SubjectBuf {
+        if let Some(name) =
+            self.imports.responses.renew_pull(exporter, responses, &request, self.now)
+        {
+            return self.imports.responses.pull_reply_subject(name);
+        }
+        let account = request.account;
+        let inbox: Box<[u8]> = request.reply.as_bytes().into();
+        let name = self.register_request(exporter, responses, request);
+        let reply = self.imports.responses.pull_reply_subject(name);
+        if self.router.has_interest(account, &inbox) {
+            let key = InterestKey::plain(exporter, &reply).expect("names are alphanumeric");
+            self.announce(key, 1);
+            let id = self.subscribe_internal(RESPONSES, key);
+            if let Some(at) =
+                self.imports.responses.pulls.insert((account, inbox, name), id, self.now)
+            {
+                self.timers.schedule(at, NO_CONNECTION, Timer::ImportedPulls);
+            }
+        }
+        reply
+    }
+
+    /// Registers a request and returns its reply subject in the responding account.
+    pub(crate) fn expect_response(
+        &mut self,
+        from: AccountId,
+        responses: ResponsePolicy,
+        request: ImportedRequest,
+    ) -> SubjectBuf {
+        let name = self.register_request(from, responses, request);
+        self.imports.responses.reply_subject(name)
+    }
+
+    /// Removes a request without responders, identified by its generated reply subject.
+    pub(crate) fn cancel_request(&mut self, reply: &[u8]) -> Option<ImportedRequest> {
+        let name = name_of(reply)?;
+        let exporter = self.imports.responses.responder_of(name)?;
+        if let Some(finished) = self.imports.latency.finish((exporter, name), Status::NoResponders)
+        {
+            self.publish_metric(finished);
+        }
+        let request = self.imports.responses.end(name);
+        self.unsubscribe_ended_pulls();
+        request
+    }
+
+    fn register_request(
+        &mut self,
+        from: AccountId,
+        policy: ResponsePolicy,
+        request: ImportedRequest,
+    ) -> Name {
+        if let Some(subject) = self.imports.responses.first_subscription(from, &mut self.random) {
+            let key = InterestKey::plain(from, &subject).expect("names are alphanumeric");
+            self.announce(key, 1);
+            self.subscribe_internal(RESPONSES, key);
+        }
+        let requester = request.client.filter(|slot| self.wants_no_responders(*slot));
+        let requester = requester.map(|slot| self.links.token(slot));
+        let pending = &mut self.imports.responses;
+        let (name, evicted) =
+            pending.register((from, policy), request, requester, self.now, &mut self.random);
+        for (client, ImportedRequest { account, subject, reply, .. }) in evicted {
+            if self.links.is_live(client) {
+                self.send_no_responders(ConnSlot::of(client), account, &reply, &subject);
+            }
+        }
+        self.unsubscribe_ended_pulls();
+        name
+    }
+
+    /// Forwards a response to the requester's account.
+    pub(crate) fn forward_response(&mut self, response: &Delivered) {
+        if !self.imports.responses.begin_forwarding() {
+            return;
+        }
+        let destination = self.imports.responses.on_response(
+            (response.account, &response.subject),
+            response.body.is_empty(),
+            self.now,
+            |request| ImportRules::of(&self.options).is_still_imported(request),
+        );
+        self.unsubscribe_ended_pulls();
+        if let Some(destination) = destination {
+            self.publish_response(response, destination);
+        }
+        self.imports.responses.end_forwarding();
+    }
+
+    fn publish_response(&mut self, response: &Delivered, destination: Destination) {
+        let Destination { name, account, reply } = destination;
+        let next_reply = self.reply_subject_for_response(response, account);
+        let body = [&response.body[..], b"\r\n"].concat();
+        self.publish_internal(&Message {
+            account,
+            subject: &reply,
+            reply: next_reply.as_deref(),
+            header_len: Some(response.header_len).filter(|len| *len > 0),
+            body: &body,
+            block: None,
+            origin: Origin::Internal,
+            principal: responses::principal_of(response.principal, account, &reply),
+            traced: None,
+        });
+        if is_tracked(&response.subject)
+            && let Some(finished) =
+                self.imports.latency.on_response((response.account, name), self.now)
+        {
+            self.publish_metric(finished);
+        }
+    }
+
+    /// Maps the reply subject of a response, so that the requester can reply to it.
+    fn reply_subject_for_response(
+        &mut self,
+        response: &Delivered,
+        requester: AccountId,
+    ) -> Option<SubjectBuf> {
+        let next_reply = responses::next_reply(response)?;
+        // JetStream acknowledgement subjects pass unchanged.
+        if next_reply.starts_with(b"$JS.ACK.") {
+            return Some(next_reply.into());
+        }
+        let account = response.account;
+        let subject = SubjectBuf::new(&*response.subject).ok()?;
+        let request = ImportedRequest { account, subject, reply: next_reply.into(), client: None };
+        Some(self.expect_response(requester, ResponsePolicy::default(), request))
+    }
+
+    /// Ends the pulls that have lost their last interest with a removed subscription.
+    #[inline]
+    pub(crate) fn end_abandoned_pulls(&mut self, removed: InterestKey<'_>) {
+        let pulls = &self.imports.responses.pulls;
+        if !pulls.is_empty() {
+            let keys = pulls.affected_by(removed.account, removed.subject.as_bytes());
+            self.budget.spend(keys.len() as u64 * work::MESSAGE);
+            self.check_pulls(keys);
+        }
+    }
+
+    /// Examines the next batch of pulls.
+    pub(crate) fn sweep_pulls(&mut self) {
+        let (batch, next) = self.imports.responses.pulls.begin_sweep();
+        self.check_pulls(batch);
+        if let Some(at) = self.imports.responses.pulls.end_sweep(next, self.now) {
+            self.timers.schedule(at, NO_CONNECTION, Timer::ImportedPulls);
+        }
+    }
+
+    fn check_pulls(&mut self, keys: Vec<pulls::Key>) {
+        for (account, reply, name) in keys {
+            if !self.imports.responses.is_pending(name, self.now)
+                || !self.router.has_interest(account, &reply)
+            {
+                self.imports.responses.end(name);
+                self.unsubscribe_ended_pulls();
+            }
+        }
+    }
+
+    /// Withdraws the interest of the pulls that have ended.
+    fn unsubscribe_ended_pulls(&mut self) {
+        while let Some(id) = self.imports.responses.pulls.pop_ended() {
+            self.unsubscribe_internal(id);
+        }
+    }
+}

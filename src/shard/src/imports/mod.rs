@@ -1,0 +1,53 @@
+//! Messages that cross accounts: service, stream and JetStream API imports.
+//!
+//! [`Imports`] holds the requests that are in flight between accounts. Its parts decide what
+//! happens to a request or a response and return that decision. Only [`driver`] knows the engine:
+//! it publishes, subscribes and sets timers.
+
+mod driver;
+mod jetstream_import;
+pub(super) mod latency;
+mod latency_metric;
+mod pulls;
+pub(super) mod request_info;
+pub(super) mod responses;
+pub(super) mod rules;
+mod service_import;
+mod stream_import;
+
+use base::ids::AccountId;
+use ring::Time;
+
+/// The requests of a shard's connections that have left their account or wait to be retried.
+#[derive(Default)]
+pub(crate) struct Imports {
+    responses: responses::PendingResponses,
+    latency: latency::ServiceLatency,
+    deferred: jetstream_import::DeferredRequests,
+}
+
+impl Imports {
+    /// Notes that a request with a [tracked](latency::is_tracked) reply subject was delivered to a
+    /// connection of this shard.
+    #[cold]
+    pub(crate) fn note_tracked_delivery(&mut self, account: AccountId, reply: &[u8], now: Time) {
+        self.latency.note_delivery(account, reply, now);
+    }
+}
+
+/// A request of the global account, for tests.
+#[cfg(test)]
+fn test_request(subject: &'static str) -> routing::router::Message<'static> {
+    use base::subject::Subject;
+    routing::router::Message {
+        account: AccountId::GLOBAL,
+        subject: Subject::from_static(subject),
+        reply: Some(Subject::from_static("inbox")),
+        header_len: None,
+        body: b"\r\n",
+        block: None,
+        origin: routing::router::Origin::Internal,
+        principal: auth::permissions::Principal::User,
+        traced: None,
+    }
+}

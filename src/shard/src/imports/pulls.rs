@@ -1,0 +1,135 @@
+//! Pull requests to the consumers of another account.
+//!
+//! A consumer drops a pull request once its reply subject has no interest. The wildcard
+//! subscription for responses would keep an imported one alive forever, and the consumer would
+//! deliver messages that nobody receives. Each imported pull therefore has a subscription of its
+//! own in the exporting account, which ends with the requester's interest. It propagates ahead of
+//! the request, so this works wherever the consumer is.
+//!
+//! Bounds: every pull is a pending request, and counts towards those limits.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use auth::permissions::namespace::Namespace;
+use base::ids::{AccountId, SubscriptionId};
+use ring::Time;
+
+use super::responses::{ImportedRequest, Name};
+
+/// The interval of the sweep, which finds timeouts and the end of interest that is not local.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// Pulls that one sweep or one unsubscribe examines.
+const CHECKS_MAX: usize = 1024;
+
+/// The requester's account and reply subject, and the request.
+pub(super) type Key = (AccountId, Box<[u8]>, Name);
+
+/// The pending pull requests of a shard's connections.
+#[derive(Default)]
+pub(super) struct ImportedPulls {
+    /// The subscription of each pull in the exporting account.
+    subscriptions: BTreeMap<Key, SubscriptionId>,
+    /// Subscriptions of requests that have ended, for the engine to remove.
+    ended: Vec<SubscriptionId>,
+    /// Where the next sweep starts; `None` while none is scheduled.
+    sweep_from: Option<Key>,
+}
+
+impl ImportedPulls {
+    /// Adds a pull with its subscription. Returns the time of a sweep to schedule, unless one is.
+    pub(super) fn insert(&mut self, key: Key, id: SubscriptionId, now: Time) -> Option<Time> {
+        self.subscriptions.insert(key, id);
+        if self.sweep_from.is_some() { None } else { self.end_sweep(Key::default(), now) }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.subscriptions.is_empty()
+    }
+
+    /// The pulls that may have lost their last interest with a subscription to `filter`.
+    pub(super) fn affected_by(&self, account: AccountId, filter: &[u8]) -> Vec<Key> {
+        let wildcard = filter.iter().position(|byte| matches!(byte, b'*' | b'>'));
+        let prefix = &filter[..wildcard.unwrap_or(filter.len())];
+        let from = (account, prefix.into(), Name::default());
+        let keys = self.subscriptions.range(from..).map(|(key, _)| key);
+        let keys = keys.take_while(|key| key.0 == account && key.1.starts_with(prefix));
+        keys.take(CHECKS_MAX).cloned().collect()
+    }
+
+    /// The next batch of pulls to examine, and the key to pass to [`end_sweep`](Self::end_sweep).
+    pub(super) fn begin_sweep(&mut self) -> (Vec<Key>, Key) {
+        let from = self.sweep_from.take().unwrap_or_default();
+        let mut keys = self.subscriptions.range(from..).map(|(key, _)| key.clone());
+        let batch = keys.by_ref().take(CHECKS_MAX).collect();
+        (batch, keys.next().unwrap_or_default())
+    }
+
+    /// Returns the time of the next sweep, which starts at `next`, if any pull is left.
+    pub(super) fn end_sweep(&mut self, next: Key, now: Time) -> Option<Time> {
+        if self.subscriptions.is_empty() {
+            return None;
+        }
+        self.sweep_from = Some(next);
+        Some(now + SWEEP_INTERVAL)
+    }
+
+    /// Takes the subscription of a pull that has ended.
+    pub(super) fn pop_ended(&mut self) -> Option<SubscriptionId> {
+        self.ended.pop()
+    }
+
+    pub(super) fn contains(&self, request: &ImportedRequest, name: Name) -> bool {
+        !self.subscriptions.is_empty() && self.subscriptions.contains_key(&key_of(request, name))
+    }
+
+    /// The first few pulls that have the account and the reply subject of a request.
+    pub(super) fn with_reply_of(&self, request: &ImportedRequest) -> impl Iterator<Item = Name> {
+        /// An inbox rarely serves more consumers.
+        const CANDIDATES_MAX: usize = 8;
+        let keys = key_of(request, Name::default())..=key_of(request, [u8::MAX; 6]);
+        self.subscriptions.range(keys).map(|((_, _, name), _)| *name).take(CANDIDATES_MAX)
+    }
+
+    /// Forgets a request, if it is a pull.
+    pub(super) fn remove(&mut self, request: &ImportedRequest, name: Name) {
+        if !self.subscriptions.is_empty() {
+            self.ended.extend(self.subscriptions.remove(&key_of(request, name)));
+        }
+    }
+}
+
+/// Whether a subject is a pull request to a consumer, in any domain.
+pub(super) fn is_pull(account: AccountId, subject: &[u8]) -> bool {
+    let namespace = Namespace::of(account, subject);
+    matches!(namespace, Namespace::JetStreamApi(call) if call.starts_with(b"CONSUMER.MSG.NEXT."))
+}
+
+fn key_of(request: &ImportedRequest, name: Name) -> Key {
+    (request.account, request.reply.as_bytes().into(), name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sweeps_and_unsubscribes_examine_bounded_batches() {
+        let mut pulls = ImportedPulls::default();
+        let sweeps = (0..=CHECKS_MAX).filter_map(|number| {
+            let reply = format!("inbox.{number:04}").into_bytes().into();
+            let key = (AccountId::GLOBAL, reply, Name::default());
+            pulls.insert(key, SubscriptionId::at(number), Time::ZERO)
+        });
+        assert_eq!(sweeps.count(), 1);
+        for expected in [CHECKS_MAX, 1, CHECKS_MAX] {
+            let (batch, next) = pulls.begin_sweep();
+            assert_eq!(batch.len(), expected);
+            assert!(pulls.end_sweep(next, Time::ZERO).is_some());
+        }
+        for (filter, expected) in [("inbox.0007", 1), ("inbox.*", CHECKS_MAX), ("other.>", 0)] {
+            assert_eq!(pulls.affected_by(AccountId::GLOBAL, filter.as_bytes()).len(), expected);
+        }
+        assert!(pulls.affected_by(AccountId(7), b">").is_empty());
+    }
+}

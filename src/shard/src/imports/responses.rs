@@ -1,0 +1,399 @@
+//! Responses from imported services.
+//!
+//! A request that leaves its account gets a generated reply subject, `_R_.<shard>.<request>`, which
+//! maps the response back to the requester.
+//!
+//! One wildcard subscription per shard receives the responses. Pull requests are the exception; see
+//! [`pulls`](super::pulls).
+//!
+//! Bounds: pending requests are limited per importer and exporter. At the limit the oldest request
+//! of that pair fails with status 503; other accounts are not affected.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use auth::account::imports::ResponsePolicy;
+use auth::permissions::Principal;
+use auth::permissions::namespace::Namespace;
+use base::ids::{AccountId, ConnSlot};
+use base::subject::{Subject, SubjectBuf};
+use fastrand::Rng;
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+use ring::{Time, Token};
+use routing::router::{Delivered, Message, WITH_CRLF};
+
+use super::pulls::ImportedPulls;
+
+/// Pending requests from one account to another, per shard.
+const PENDING_MAX: usize = 16_384;
+/// Bytes of the subjects and reply subjects of those requests.
+const PENDING_BYTES_MAX: usize = 8 << 20;
+/// Nested forwards of one response. A request can name a pending request's reply subject as its
+/// own, and each link of such a chain is a level of recursion.
+const DEPTH_MAX: u8 = 16;
+/// The internal subscription id for responses.
+pub(crate) const RESPONSES: u32 = WITH_CRLF - 1;
+
+/// The reserved prefix of generated reply subjects.
+const PREFIX: &[u8] = b"_R_.";
+const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+
+/// A random token that identifies a request or a shard.
+pub(super) type Name = [u8; 6];
+
+/// Requests that await a response.
+#[derive(Default)]
+pub(super) struct PendingResponses {
+    /// This shard's token in reply subjects, generated on first use.
+    shard: Option<Name>,
+    /// Accounts in which this shard subscribes to responses.
+    subscribed_in: Vec<AccountId>,
+    waiting: HashMap<Name, Pending, FixedState>,
+    /// Usage by requesting and responding account.
+    quotas: BTreeMap<(AccountId, AccountId), Quota>,
+    /// The responses that are being forwarded, each from within the previous one.
+    depth: u8,
+    /// The pending requests that are pulls.
+    pub(super) pulls: ImportedPulls,
+}
+
+/// The pending requests from one account to another.
+#[derive(Default)]
+struct Quota {
+    /// The requests, oldest first. Some may already have their response.
+    order: VecDeque<Name>,
+    count: usize,
+    bytes: usize,
+}
+
+struct Pending {
+    /// The responding account.
+    from: AccountId,
+    request: ImportedRequest,
+    responses: ResponsePolicy,
+    due: Time,
+    /// The client to notify if the request is evicted.
+    requester: Option<Token>,
+}
+
+impl Pending {
+    const fn accounts(&self) -> (AccountId, AccountId) {
+        (self.request.account, self.from)
+    }
+
+    fn bytes(&self) -> usize {
+        self.request.subject.len() + self.request.reply.len()
+    }
+}
+
+/// A request as the client sent it.
+#[derive(Clone)]
+pub(crate) struct ImportedRequest {
+    pub(crate) account: AccountId,
+    pub(crate) subject: SubjectBuf,
+    pub(crate) reply: SubjectBuf,
+    /// The connection of this shard that sent the request.
+    pub(crate) client: Option<ConnSlot>,
+}
+
+impl ImportedRequest {
+    /// Describes a request whose responses go to `reply`.
+    pub(crate) fn of(message: &Message<'_>, reply: &Subject) -> Self {
+        let account = message.account;
+        let subject = message.subject.into();
+        Self { account, subject, reply: reply.into(), client: message.origin.client() }
+    }
+}
+
+/// Where a response goes.
+#[derive(Debug)]
+pub(super) struct Destination {
+    pub(super) name: Name,
+    pub(super) account: AccountId,
+    pub(super) reply: SubjectBuf,
+}
+
+impl PendingResponses {
+    /// The wildcard subject on which this shard must subscribe to responses from an account;
+    /// `None` if it was returned before.
+    pub(super) fn first_subscription(
+        &mut self,
+        from: AccountId,
+        random: &mut Rng,
+    ) -> Option<Vec<u8>> {
+        let shard = *self.shard.get_or_insert_with(|| random_name(random));
+        if self.subscribed_in.contains(&from) {
+            return None;
+        }
+        self.subscribed_in.push(from);
+        Some([PREFIX, &shard, b".>"].concat())
+    }
+
+    /// Adds a request that expects responses from an account. Returns its name, and the evicted
+    /// requests whose `requester` must get status 503.
+    pub(super) fn register(
+        &mut self,
+        (from, responses): (AccountId, ResponsePolicy),
+        request: ImportedRequest,
+        requester: Option<Token>,
+        now: Time,
+        random: &mut Rng,
+    ) -> (Name, Vec<(Token, ImportedRequest)>) {
+        let name = random_name(random);
+        let pending =
+            Pending { from, request, responses, due: now + responses.threshold, requester };
+        let evicted = self.insert(name, pending, now).into_iter();
+        (name, evicted.filter_map(|old| Some((old.requester?, old.request))).collect())
+    }
+
+    /// The reply subject of a registered request, in the responding account.
+    pub(super) fn reply_subject(&self, name: Name) -> SubjectBuf {
+        self.subject(b".", name)
+    }
+
+    /// The reply subject of a registered pull. Its extra letter keeps the wildcard subscription
+    /// from matching.
+    pub(super) fn pull_reply_subject(&self, name: Name) -> SubjectBuf {
+        self.subject(b"p.", name)
+    }
+
+    fn subject(&self, separator: &[u8], name: Name) -> SubjectBuf {
+        let shard = self.shard.expect("the shard subscribes before it registers a request");
+        SubjectBuf::new([PREFIX, &shard, separator, &name].concat())
+            .expect("names are alphanumeric")
+    }
+
+    /// Matches a response from an account with its request, and ends the request unless more
+    /// responses may follow. Returns `None` if the response is unexpected or late.
+    pub(super) fn on_response(
+        &mut self,
+        (from, subject): (AccountId, &[u8]),
+        is_empty: bool,
+        now: Time,
+        is_still_imported: impl FnOnce(&ImportedRequest) -> bool,
+    ) -> Option<Destination> {
+        let name = name_of(subject)?;
+        let waiting = self.waiting.get_mut(&name).filter(|waiting| waiting.from == from)?;
+        // Each response extends the deadline, so a response stream could outlive its import.
+        let is_revoked = waiting.responses.is_streamed && !is_still_imported(&waiting.request);
+        // A consumer delivers for as long as it sees interest, so a pull lasts until that ends.
+        // Nor does an empty message end a pull.
+        let is_pull = self.pulls.contains(&waiting.request, name);
+        let is_late = (waiting.due <= now && !is_pull) || is_revoked;
+        waiting.requester = None;
+        waiting.due = now + waiting.responses.threshold;
+        let ImportedRequest { account, ref reply, .. } = waiting.request;
+        let destination = (!is_late).then(|| Destination { name, account, reply: reply.clone() });
+        if is_late || (is_empty && !is_pull) || !waiting.responses.is_streamed {
+            self.remove(name);
+        }
+        destination
+    }
+
+    /// Starts to forward a response. Returns false if too many are nested; otherwise
+    /// [`end_forwarding`](Self::end_forwarding) must follow.
+    pub(super) fn begin_forwarding(&mut self) -> bool {
+        let has_room = self.depth < DEPTH_MAX;
+        self.depth += u8::from(has_room);
+        has_room
+    }
+
+    pub(super) const fn end_forwarding(&mut self) {
+        self.depth -= 1;
+    }
+
+    /// The account from which a request expects its response.
+    pub(super) fn responder_of(&self, name: Name) -> Option<AccountId> {
+        self.waiting.get(&name).map(|waiting| waiting.from)
+    }
+
+    /// Removes a request.
+    pub(super) fn end(&mut self, name: Name) -> Option<ImportedRequest> {
+        self.remove(name).map(|waiting| waiting.request)
+    }
+
+    /// Adds a request. Returns the unexpired requests of the same accounts that it evicts.
+    fn insert(&mut self, name: Name, request: Pending, now: Time) -> Vec<Pending> {
+        self.remove(name);
+        let quota = self.quotas.entry(request.accounts()).or_default();
+        let is_ours = |other: &&Pending| other.accounts() == request.accounts();
+        let mut evicted = Vec::new();
+        while let Some(oldest) = quota.order.front() {
+            if let Some(waiting) = self.waiting.get(oldest).filter(is_ours) {
+                let is_full = quota.count >= PENDING_MAX || quota.bytes >= PENDING_BYTES_MAX;
+                if waiting.due > now && !is_full {
+                    break;
+                }
+                quota.count -= 1;
+                quota.bytes -= waiting.bytes();
+                self.pulls.remove(&waiting.request, *oldest);
+                evicted.extend(self.waiting.remove(oldest).filter(|oldest| oldest.due > now));
+            }
+            quota.order.pop_front();
+        }
+        if quota.order.len() >= 2 * PENDING_MAX {
+            quota.order.retain(|name| self.waiting.contains_key(name));
+        }
+        quota.order.push_back(name);
+        quota.count += 1;
+        quota.bytes += request.bytes();
+        self.waiting.insert(name, request);
+        evicted
+    }
+
+    fn remove(&mut self, name: Name) -> Option<Pending> {
+        let waiting = self.waiting.remove(&name)?;
+        self.pulls.remove(&waiting.request, name);
+        let quota = self.quotas.get_mut(&waiting.accounts())?;
+        quota.count -= 1;
+        quota.bytes -= waiting.bytes();
+        Some(waiting)
+    }
+
+    /// Extends the timeout of an identical pull with streamed responses, if there is one. Returns
+    /// the name of that request.
+    pub(super) fn renew_pull(
+        &mut self,
+        from: AccountId,
+        responses: ResponsePolicy,
+        request: &ImportedRequest,
+        now: Time,
+    ) -> Option<Name> {
+        if !responses.is_streamed {
+            return None;
+        }
+        let is_same = |other: &Pending| {
+            other.from == from
+                && other.responses == responses
+                && other.request.subject == request.subject
+        };
+        let mut names = self.pulls.with_reply_of(request);
+        let name = names.find(|name| self.waiting.get(name).is_some_and(is_same))?;
+        self.waiting.get_mut(&name)?.due = now + responses.threshold;
+        Some(name)
+    }
+
+    /// Whether a request has not timed out.
+    pub(super) fn is_pending(&self, name: Name, now: Time) -> bool {
+        self.waiting.get(&name).is_some_and(|waiting| waiting.due > now)
+    }
+}
+
+/// The request that a generated reply subject identifies.
+pub(super) fn name_of(reply: &[u8]) -> Option<Name> {
+    reply.strip_prefix(PREFIX)?.split(|byte| *byte == b'.').nth(1)?.try_into().ok()
+}
+
+/// The principal of a response on the requester's reply subject. A stream may store the response
+/// only if it could have stored the original, and never as MQTT state.
+pub(super) fn principal_of(responder: Principal, account: AccountId, reply: &[u8]) -> Principal {
+    if responder.may_be_stored() && !Namespace::of(account, reply).is_mqtt() {
+        Principal::Delivery
+    } else {
+        Principal::Response
+    }
+}
+
+/// The reply subject of a response, if the requester may reply to it.
+pub(super) fn next_reply(response: &Delivered) -> Option<&Subject> {
+    // Only servers generate such a reply subject. Following it could chain through every pending
+    // request.
+    Subject::new(response.reply.as_deref().filter(|reply| !reply.starts_with(PREFIX))?).ok()
+}
+
+fn random_name(random: &mut Rng) -> Name {
+    std::array::from_fn(|_| DIGITS[random.usize(..DIGITS.len())])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(number: usize) -> Name {
+        let digits = format!("{number:06}");
+        *digits.as_bytes().first_chunk().unwrap()
+    }
+
+    fn insert_request(responses: &mut PendingResponses, number: usize, now: Time) {
+        let account = AccountId::GLOBAL;
+        let reply = Subject::from_static("a").into();
+        let request = ImportedRequest {
+            account,
+            subject: Subject::from_static("a").into(),
+            reply,
+            client: None,
+        };
+        let due = now + ResponsePolicy::default().threshold;
+        let waiting = Pending {
+            from: account,
+            request,
+            responses: ResponsePolicy::default(),
+            due,
+            requester: None,
+        };
+        responses.insert(name(number), waiting, now);
+    }
+
+    fn queued(responses: &PendingResponses) -> usize {
+        responses.quotas.values().map(|quota| quota.order.len()).sum()
+    }
+
+    #[test]
+    fn oldest_requests_are_evicted_at_the_limit() {
+        let mut responses = PendingResponses::default();
+        (0..PENDING_MAX + 10).for_each(|number| insert_request(&mut responses, number, Time::ZERO));
+        assert_eq!(responses.waiting.len(), PENDING_MAX);
+        assert!(
+            !responses.waiting.contains_key(&name(9)) && responses.waiting.contains_key(&name(10))
+        );
+        insert_request(&mut responses, 0, Time::ZERO + ResponsePolicy::default().threshold);
+        assert_eq!((responses.waiting.len(), queued(&responses)), (1, 1), "all others are late");
+    }
+
+    #[test]
+    fn completed_requests_do_not_accumulate_behind_a_pending_one() {
+        let mut responses = PendingResponses::default();
+        insert_request(&mut responses, 0, Time::ZERO);
+        for number in 1..5 * PENDING_MAX {
+            insert_request(&mut responses, number, Time::ZERO);
+            let reply = [PREFIX, b"shard0.", &name(number)].concat();
+            assert!(responses.remove(name_of(&reply).unwrap()).is_some());
+            assert!(queued(&responses) <= 2 * PENDING_MAX);
+        }
+        assert!(responses.waiting.contains_key(&name(0)));
+    }
+
+    #[test]
+    fn a_response_is_forwarded_only_while_its_request_is_pending() {
+        const EXPORTER: AccountId = AccountId(5);
+        let single = ResponsePolicy::default();
+        let streamed = ResponsePolicy { is_streamed: true, ..single };
+        let early = Time::ZERO;
+        let late = early + single.threshold;
+        // The expectation is whether the response is forwarded, and whether the request stays
+        // pending.
+        for (case, policy, from, is_empty, at, is_imported, expected) in [
+            ("single", single, EXPORTER, false, early, true, (true, false)),
+            ("streamed", streamed, EXPORTER, false, early, true, (true, true)),
+            ("end of stream", streamed, EXPORTER, true, early, true, (true, false)),
+            ("late", streamed, EXPORTER, false, late, true, (false, false)),
+            ("revoked", streamed, EXPORTER, false, early, false, (false, false)),
+            ("wrong account", single, AccountId(6), false, early, true, (false, true)),
+        ] {
+            let mut responses = PendingResponses::default();
+            let random = &mut Rng::with_seed(1);
+            assert!(responses.first_subscription(EXPORTER, random).is_some());
+            assert!(responses.first_subscription(EXPORTER, random).is_none());
+            let message = crate::imports::test_request("a");
+            let request = ImportedRequest::of(&message, message.reply.unwrap());
+            let (name, _) = responses.register((EXPORTER, policy), request, None, early, random);
+            let subject = responses.reply_subject(name);
+            let sent = responses.on_response((from, &subject), is_empty, at, |_| is_imported);
+            assert_eq!(
+                (sent.is_some(), responses.responder_of(name).is_some()),
+                expected,
+                "{case}"
+            );
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Service imports.
+//!
+//! A message that matches an import is republished in the exporting account, where it may match
+//! another import. Each import applies at most once per message, which prevents cycles.
+
+use std::sync::Arc;
+
+use auth::account::Accounts;
+use auth::account::imports::ServiceImport;
+use base::ids::{AccountId, ConnSlot};
+use base::subject::{Name, SubjectBuf};
+use routing::router::{Message, Origin, Provenance, Traced};
+
+/// An account that a request has reached.
+pub(super) struct Hop {
+    pub(super) account: AccountId,
+    /// The subject in that account, which earlier imports of the chain may have changed.
+    pub(super) subject: SubjectBuf,
+    /// The trace, unless an earlier import in the chain does not allow tracing.
+    pub(super) traced: Option<Traced>,
+}
+
+/// The progress of one message through service imports.
+pub(super) struct ServiceChain<'a> {
+    accounts: &'a Accounts,
+    /// The account in which the message was published.
+    origin: AccountId,
+    used: Vec<&'a Arc<ServiceImport>>,
+    /// The hops whose imports have not been matched yet.
+    hops: Vec<Hop>,
+}
+
+impl<'a> ServiceChain<'a> {
+    /// Starts in the account where the message was published.
+    pub(super) fn new(accounts: &'a Accounts, first: Hop) -> Self {
+        Self { accounts, origin: first.account, used: Vec::new(), hops: vec![first] }
+    }
+
+    /// The next account whose imports are to be matched.
+    pub(super) fn next_hop(&mut self) -> Option<Hop> {
+        self.hops.pop()
+    }
+
+    /// Uses up an import of the hop's account, if it applies. Returns the exporter, and the subject
+    /// in that account.
+    pub(super) fn apply(
+        &mut self,
+        hop: &Hop,
+        service: &'a Arc<ServiceImport>,
+    ) -> Option<(AccountId, SubjectBuf)> {
+        if self.used.iter().any(|other| Arc::ptr_eq(other, service)) {
+            return None;
+        }
+        let wanted = service.request(&hop.subject)?;
+        let exporter = self.accounts.find(service.exporter.as_bytes())?;
+        // An account that imports its own service has this request already.
+        if exporter == hop.account && hop.account != self.origin && wanted == hop.subject {
+            return None;
+        }
+        self.used.push(service);
+        Some((exporter, wanted))
+    }
+
+    /// Continues in an account where the message has been republished.
+    pub(super) fn follow(&mut self, hop: Hop) {
+        self.hops.push(hop);
+    }
+
+    /// Whether any import has applied.
+    pub(super) fn has_matched(&self) -> bool {
+        !self.used.is_empty()
+    }
+}
+
+/// The origin of a request in the exporting account. A hub sends its request to every member of
+/// this cluster, so it must not cross routes there either.
+pub(super) fn origin_in_exporter<'a>(
+    slot: ConnSlot,
+    request: &Message<'_>,
+    hub: Option<&'a Name>,
+) -> Origin<'a> {
+    if request.origin.provenance() == Provenance::Hub {
+        Origin::HubRequest { slot, hub }
+    } else {
+        Origin::Client { slot, echo: true }
+    }
+}

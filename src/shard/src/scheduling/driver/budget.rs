@@ -1,0 +1,122 @@
+//! Serves the run queue and bulk input within the turn's budget.
+
+use base::ids::ConnSlot;
+use base::work;
+use conn::{PauseReason, Publisher, ReadState, Timer};
+use ring::Token;
+
+use crate::Engine;
+use crate::scheduling::bulk_limit::SHORT_WORK;
+
+impl Engine {
+    /// Charges the router's delivery work. Returns whether the current share is spent.
+    pub(crate) fn is_share_used(&mut self) -> bool {
+        self.budget.spend(std::mem::take(&mut self.router.work) + work::take_incurred());
+        self.budget.is_share_used()
+    }
+
+    /// Records a receive of `len` bytes, from which the connection's rate is judged.
+    pub(crate) fn note_receive(&mut self, token: Token, len: usize) {
+        if self.links.is_live(token)
+            && let Some(publisher) = self.sessions.publisher_mut(ConnSlot::of(token))
+        {
+            self.budget.note_receive(self.now, len, &mut publisher.bulk_until);
+        }
+    }
+
+    /// Adds a session to the run queue.
+    pub(crate) fn await_turn(&mut self, slot: ConnSlot) {
+        if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            publisher.state = ReadState::AwaitsTurn;
+            self.budget.enqueue(self.links.token(slot));
+        }
+    }
+
+    /// Starts a client's cooldown if matching its last message took more than a short turn.
+    #[inline]
+    pub(crate) fn pause_if_expensive(&mut self, slot: ConnSlot) {
+        let work = self.router.load.excess_work;
+        if work > SHORT_WORK
+            && let Some(client) = self.sessions.get_mut(slot)
+            && !client.is_paused()
+            && !client.kind.profile().is_multiplexed
+            && let Some(until) = self.budget.start_cooldown(self.now, work)
+        {
+            client.publisher.pause(PauseReason::Cooldown(until));
+            self.timers.schedule(until, self.links.token(slot), Timer::Cooldown);
+        }
+    }
+
+    /// Resumes a client whose cooldown has ended.
+    pub(crate) fn on_cooldown_end(&mut self, slot: ConnSlot) {
+        let reason = self.sessions.publisher(slot).and_then(Publisher::pause_reason);
+        if matches!(reason, Some(PauseReason::Cooldown(until)) if *until <= self.now) {
+            self.resume(slot);
+        }
+    }
+
+    /// Whether to defer bulk input and JetStream, so that pending deliveries are flushed first.
+    /// Never true twice in a row.
+    pub(crate) fn should_yield(&mut self) -> bool {
+        let has_jetstream_work = self.jetstream_host.has_messages(self.backpressure.full_routes());
+        let should_yield = self.budget.should_yield(has_jetstream_work, self.counters.out_msgs);
+        if should_yield {
+            self.defer_bulk();
+        }
+        should_yield
+    }
+
+    /// Moves this turn's bulk input to the run queue, copying it to release the ring's buffers.
+    fn defer_bulk(&mut self) {
+        let mut chunks = self.budget.take_chunks();
+        for (token, bytes) in chunks.drain(..) {
+            self.received(token, &bytes);
+            drop(bytes);
+            if self.links.is_live(token) && self.links.is_open(ConnSlot::of(token)) {
+                self.arm_unless_paused(ConnSlot::of(token));
+            }
+        }
+        self.budget.recycle(chunks);
+    }
+
+    /// Serves the run queue, then this turn's bulk input.
+    pub(crate) fn serve_waiting(&mut self) {
+        let work = self.options.work_per_turn;
+        let bulk_work = self.budget.bulk_work(self.now, work);
+        let queued = self.budget.begin_bulk(work, bulk_work);
+        let dirty_before = self.links.dirty_count();
+        let mut chunks = self.budget.take_chunks();
+        let all = queued + chunks.len();
+        for at in 0..queued {
+            let Some(token) = self.budget.next_waiting() else { break };
+            if self.links.is_live(token) {
+                self.budget.divide_among(all - at);
+                self.resume(ConnSlot::of(token));
+            }
+        }
+        let bulk = chunks.len();
+        for (at, (token, bytes)) in chunks.drain(..).enumerate() {
+            self.budget.divide_among(bulk - at);
+            self.received(token, &bytes);
+            let len = bytes.len();
+            drop(bytes);
+            if self.links.is_live(token) && self.links.is_open(ConnSlot::of(token)) {
+                self.size_next_receive(ConnSlot::of(token), len);
+                self.arm_unless_paused(ConnSlot::of(token));
+            }
+        }
+        self.budget.recycle(chunks);
+        let sockets = all + self.links.dirty_count() - dirty_before;
+        self.budget.end_bulk(work, bulk_work, sockets);
+    }
+
+    /// Adapts the receive size to what the session's share could process.
+    fn size_next_receive(&mut self, slot: ConnSlot, len: usize) {
+        let awaits_turn = |publisher: &&Publisher| matches!(publisher.state, ReadState::AwaitsTurn);
+        let publisher = self.sessions.publisher(slot).filter(awaits_turn);
+        let rest = publisher.map_or(0, |publisher| publisher.input.buffered());
+        if let Some(link) = self.links.at_mut(slot) {
+            link.receive_mode = link.receive_mode.adapted(len, rest);
+        }
+    }
+}
