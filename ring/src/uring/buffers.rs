@@ -89,7 +89,7 @@ impl Buffers {
         // Shrink slowly, because too few buffers make receives fail.
         self.underused = if self.published * 2 >= self.target { self.underused + 1 } else { 0 };
         if self.underused >= SHRINK_AFTER_RECEIVES && self.target > self.group.published_min {
-            self.target = self.target - 1;
+            self.target -= 1;
             self.underused = 0;
         }
         crate::Lease::pooled(Rc::clone(&self.memory) as Rc<dyn LeasePool>, id, filled)

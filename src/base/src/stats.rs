@@ -62,10 +62,6 @@ counters! {
     barrier_timeouts,
     /// Routes closed as stale connections.
     stale_routes,
-    /// Remote subscriptions retained after a route disconnected.
-    interest_kept,
-    /// Retained subscriptions restored without being resent.
-    interest_restored,
     /// Subscriptions sent to other servers in full interest syncs.
     interest_announced,
     /// Gateways closed as stale connections.

@@ -6,7 +6,9 @@ use proto::client::ParseError;
 /// The reason for closing a connection, and the `-ERR` to send first, if any.
 #[derive(Clone, Copy, Debug)]
 pub struct Disconnect {
+    /// The reason that monitoring reports.
     pub reason: CloseReason,
+    /// The `-ERR` to send first.
     pub error: Option<ErrorText>,
 }
 

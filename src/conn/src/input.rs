@@ -23,7 +23,7 @@ pub struct Input {
 /// A partly received large message. The allocation is reused.
 #[derive(Default)]
 pub struct PartialPayload {
-    /// Its control line.
+    /// The message's control line.
     pub line: Vec<u8>,
     /// The headers, payload and CRLF received so far; `None` between messages.
     pub body: Option<Arc<Block>>,
@@ -107,7 +107,8 @@ impl Input {
             bytes.clear();
             self.carry = bytes;
         } else if self.carry.is_empty() {
-            (self.carry, self.taken) = (bytes, from);
+            self.carry = bytes;
+            self.taken = from;
         }
         None
     }

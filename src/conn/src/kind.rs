@@ -2,7 +2,6 @@
 
 use super::gateway::Gateway;
 use super::leaf::Leaf;
-use super::mqtt::Mqtt;
 
 /// The protocol, transport and direction of a connection. Routes have their own session type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,9 +28,13 @@ pub enum ConnectionKind {
 /// The protocol of a [`ConnectionKind`], which selects the module that handles it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
+    /// The NATS client protocol.
     Client,
+    /// MQTT 3.1.1.
     Mqtt,
+    /// The leaf node protocol.
     Leaf,
+    /// The gateway protocol.
     Gateway,
 }
 
@@ -39,12 +42,13 @@ pub enum Protocol {
 #[derive(Clone, Copy, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the properties are independent")]
 pub struct Profile {
-    /// It carries the traffic of many accounts. It is therefore never paused for one slow
-    /// recipient or JetStream backlog, and is left out of account statistics.
+    /// The connection carries the traffic of many accounts. It is therefore never paused for one
+    /// slow recipient or JetStream backlog, and is left out of account statistics.
     pub is_multiplexed: bool,
-    /// It counts towards `max_connections`, has a connection report, and closes in lame duck mode.
+    /// The connection counts towards `max_connections`, has a connection report, and closes in lame
+    /// duck mode.
     pub is_counted: bool,
-    /// It may start with a PROXY protocol header.
+    /// The connection may start with a PROXY protocol header.
     pub allows_proxy_header: bool,
     /// The peer sends the first bytes, so no INFO is sent on accept.
     pub peer_sends_first: bool,
@@ -52,7 +56,7 @@ pub struct Profile {
     pub always_has_nonce: bool,
     /// CONNECT is mandatory even if authentication is not.
     pub requires_connect: bool,
-    /// The server sends it PINGs.
+    /// The server sends PINGs to the peer.
     pub is_pinged: bool,
     /// The `type` in `/connz`.
     pub client_type: &'static str,
@@ -131,19 +135,19 @@ impl ConnectionKind {
         }
     }
 
-    /// Whether it uses the leaf node protocol.
+    /// Whether this kind uses the leaf node protocol.
     #[must_use]
     pub const fn is_leaf(self) -> bool {
         matches!(self, Self::InboundLeaf | Self::OutboundLeaf)
     }
 
-    /// Whether it uses the gateway protocol.
+    /// Whether this kind uses the gateway protocol.
     #[must_use]
     pub const fn is_gateway(self) -> bool {
         matches!(self, Self::InboundGateway | Self::OutboundGateway)
     }
 
-    /// Whether it uses MQTT.
+    /// Whether this kind uses MQTT.
     #[must_use]
     pub const fn is_mqtt(self) -> bool {
         matches!(self, Self::Mqtt | Self::MqttWebSocket)
@@ -161,7 +165,7 @@ pub enum ProtocolState {
     /// A gateway connection, in either direction.
     Gateway(Box<Gateway>),
     /// An MQTT client that has sent CONNECT.
-    Mqtt(Box<Mqtt>),
+    Mqtt(Box<mqtt::Session>),
 }
 
 impl ProtocolState {
@@ -192,12 +196,12 @@ impl ProtocolState {
     }
 
     /// The gateway state, if any.
-    pub(crate) fn gateway_mut(&mut self) -> Option<&mut Gateway> {
+    pub fn gateway_mut(&mut self) -> Option<&mut Gateway> {
         if let Self::Gateway(state) = self { Some(state) } else { None }
     }
 
     /// The gateway state, created on first use.
-    pub(crate) fn init_gateway(&mut self) -> &mut Gateway {
+    pub fn init_gateway(&mut self) -> &mut Gateway {
         if self.gateway().is_none() {
             debug_assert!(matches!(self, Self::None), "a connection never changes its protocol");
             *self = Self::Gateway(Box::default());
@@ -207,17 +211,17 @@ impl ProtocolState {
 
     /// The MQTT state, if any.
     #[must_use]
-    pub fn mqtt(&self) -> Option<&Mqtt> {
+    pub fn mqtt(&self) -> Option<&mqtt::Session> {
         if let Self::Mqtt(state) = self { Some(state) } else { None }
     }
 
     /// The MQTT state, if any.
-    pub(crate) fn mqtt_mut(&mut self) -> Option<&mut Mqtt> {
+    pub fn mqtt_mut(&mut self) -> Option<&mut mqtt::Session> {
         if let Self::Mqtt(state) = self { Some(state) } else { None }
     }
 
-    /// Removes the MQTT state, which outlives its connection until the end of the turn.
-    pub(crate) fn take_mqtt(&mut self) -> Option<Box<Mqtt>> {
+    /// Removes the MQTT state from a closing connection.
+    pub fn take_mqtt(&mut self) -> Option<Box<mqtt::Session>> {
         match std::mem::take(self) {
             Self::Mqtt(state) => Some(state),
             other => {

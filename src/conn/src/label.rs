@@ -11,7 +11,9 @@ use super::session::{Claim, ClientMetadata, Phase, Session};
 /// Displays the peer address and connection id and, once authenticated, the client library and
 /// user.
 pub struct Label<'a> {
+    /// The session that the log line is about.
     pub client: &'a Session,
+    /// The table that has the name of the session's account.
     pub accounts: &'a Accounts,
 }
 
@@ -36,7 +38,7 @@ impl fmt::Display for Label<'_> {
         };
         write!(f, "{peer} - {prefix}:{cid}")?;
         if let Some(mqtt) = self.client.state.mqtt() {
-            return write!(f, " - {}", Quoted(mqtt.record.id.as_bytes()));
+            return write!(f, " - {}", Quoted(mqtt.client_id().as_bytes()));
         }
         // nats-server adds nothing for server connections.
         let is_client = !kind.is_leaf() && !kind.is_gateway();

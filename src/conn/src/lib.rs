@@ -1,24 +1,27 @@
-//! Connection state and protocol handlers, with one module per connection kind.
+//! Connection state, and the state machines of the NATS protocols.
 //!
-//! Each of [`client`], [`mqtt`], [`route`], [`leaf`] and [`gateway`] owns its state and its
-//! handlers. Handlers reach the rest of the server through the `Context` trait, which the shard
-//! implements; nothing here can name the event loop. The files at this level hold the state that
-//! the kinds share.
+//! [`client`], [`route`], [`leaf`] and [`gateway`] hold the decisions of one connection kind each,
+//! and [`peer`] what the last three share. MQTT has its own crate, `mqtt`. The files at this level
+//! hold the state that all kinds have in common.
 //!
-//! A new kind needs a directory here, a [`ConnectionKind`] variant with its `Profile`, a
-//! configuration block, and its arms in `shard/dispatch.rs`. ARCHITECTURE.md has the full list.
+//! The state machines are sans-io. They take parsed input, the time and a read-only view of what
+//! they need, and return actions, so their tests need no shard. A driver per kind, in
+//! `src/shard/src/protocols`, feeds them and carries out the actions. Messages bypass the machines:
+//! the drivers pass them directly to the publish pipeline.
+//!
+//! A new kind needs its state machines, a [`ConnectionKind`] variant with its `Profile`, a
+//! configuration block, a driver, and its arms in `src/shard/src/dispatch.rs`. ARCHITECTURE.md has
+//! the full list.
 
 #![forbid(unsafe_code)]
 
 pub mod client;
-mod context;
 mod disconnect;
 pub mod gateway;
 mod input;
 mod kind;
 mod label;
 pub mod leaf;
-pub mod mqtt;
 mod options;
 pub mod peer;
 mod policy;
@@ -35,7 +38,7 @@ use std::time::Duration;
 pub use input::{DetachedInput, INLINE_MESSAGE_MAX, Input, PartialPayload};
 pub use kind::{ConnectionKind, ProtocolState};
 pub use options::{
-    ClientLimits, ClientTls, EngineOptions, TraceOptions, WebSocketRules, WriteLimit,
+    ClientLimits, ClientTls, EngineOptions, MqttRules, TraceOptions, WebSocketRules, WriteLimit,
 };
 pub use publisher::{PauseReason, Publisher, ReadState};
 pub use session::{
@@ -45,9 +48,8 @@ pub use session::{
 pub use sids::{SidIndex, Sids};
 pub use table::SessionTable;
 
-pub use context::{Context, Parts};
 pub use disconnect::Disconnect;
-pub use kind::Protocol;
+pub use kind::{Profile, Protocol};
 pub use label::{Label, member};
 pub use policy::{Ingested, Policy, Sender, Trust};
 pub use timer::Timer;

@@ -15,7 +15,6 @@ use transport::websocket::upgrade::Rules;
 use super::gateway::{GatewayRules, ping_interval};
 use super::kind::ConnectionKind;
 use super::leaf::LeafnodeRules;
-use super::mqtt::MqttRules;
 use super::route::RouteOptions;
 use super::session::Session;
 
@@ -126,22 +125,22 @@ impl EngineOptions {
     /// Whether this server serves the JetStream API by itself, outside a replication group.
     #[must_use]
     pub fn has_standalone_jetstream(&self) -> bool {
-        let is_standalone = |it: &Arc<JetStreamOptions>| !it.is_replicated;
+        let is_standalone = |options: &Arc<JetStreamOptions>| !options.is_replicated;
         self.jetstream.as_ref().is_some_and(is_standalone)
     }
 
     /// The JetStream domain of an account's MQTT streams; empty for none.
     #[must_use]
-    pub(crate) fn mqtt_domain(&self, account: AccountId) -> &str {
+    pub fn mqtt_domain(&self, account: AccountId) -> &str {
         let default = self.accounts.get(account).default_js_domain.as_deref();
         let configured = self.mqtt.as_ref().map(|mqtt| &*mqtt.js_domain);
-        let named = default.into_iter().chain(configured).find(|it| !it.is_empty());
+        let named = default.into_iter().chain(configured).find(|domain| !domain.is_empty());
         named.unwrap_or_else(|| self.own_domain())
     }
 
     /// Whether an account's MQTT streams are in another domain than this server.
     #[must_use]
-    pub(crate) fn has_remote_mqtt_store(&self, account: AccountId) -> bool {
+    pub fn has_remote_mqtt_store(&self, account: AccountId) -> bool {
         self.mqtt.is_some() && self.mqtt_domain(account) != self.own_domain()
     }
 
@@ -154,7 +153,7 @@ impl EngineOptions {
     /// The JetStream domain of this server; empty for none.
     #[must_use]
     pub(crate) fn own_domain(&self) -> &str {
-        self.jetstream.as_ref().map_or("", |it| &it.domain)
+        self.jetstream.as_ref().map_or("", |jetstream| &jetstream.domain)
     }
 
     /// The TLS options of the listener that accepts this kind of connection.
@@ -180,10 +179,10 @@ impl EngineOptions {
             ConnectionKind::Client
             | ConnectionKind::OutboundLeaf
             | ConnectionKind::OutboundGateway => None,
-            ConnectionKind::WebSocket => websocket.map(|it| &it.auth),
-            ConnectionKind::MqttWebSocket => websocket.and_then(|it| it.mqtt_auth.as_ref()),
+            ConnectionKind::WebSocket => websocket.map(|rules| &rules.auth),
+            ConnectionKind::MqttWebSocket => websocket.and_then(|rules| rules.mqtt_auth.as_ref()),
             ConnectionKind::InboundLeaf if session.is_tunnelled() => {
-                websocket.and_then(|it| it.leaf_auth.as_ref())
+                websocket.and_then(|rules| rules.leaf_auth.as_ref())
             }
             ConnectionKind::InboundLeaf => self.leafnodes.as_ref().map(|leafnodes| &leafnodes.auth),
             ConnectionKind::InboundGateway => self.gateways.as_ref().map(|gateways| &gateways.auth),
@@ -230,6 +229,18 @@ pub struct WebSocketRules {
     pub leaf_auth: Option<Arc<Authenticator>>,
     /// The PING interval.
     pub ping_interval: Duration,
+}
+
+/// Options of the MQTT listener.
+pub struct MqttRules {
+    /// Authenticates MQTT clients.
+    pub auth: Arc<Authenticator>,
+    /// TLS, if enabled.
+    pub tls: Option<Arc<ClientTls>>,
+    /// The JetStream domain of accounts without a default one; empty for the local domain.
+    pub js_domain: String,
+    /// The options of the listener's sessions.
+    pub sessions: mqtt::Options,
 }
 
 /// The TLS options of a listener.

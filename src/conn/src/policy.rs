@@ -20,8 +20,9 @@ pub struct Policy {
 pub enum Trust {
     /// Nothing. A violation drops the message, and a NATS client gets `-ERR`.
     Client,
-    /// It may relay subjects and replies that only servers create. It was sent its permissions,
-    /// so a violation closes the connection. They apply to the subject before mappings.
+    /// The peer may relay subjects and replies that only servers create. It was sent its
+    /// permissions, so a violation closes the connection. They apply to the subject before
+    /// mappings.
     Leaf,
     /// Like a leaf node, but it may assert `Nats-Request-Info`, and a violation only drops the
     /// message.
@@ -34,13 +35,16 @@ impl Policy {
     /// NATS and MQTT clients, over any transport.
     pub const CLIENT: Self =
         Self { principal: Principal::User, trust: Trust::Client, has_backpressure: true };
+    /// A leaf node that has connected to this server.
     pub const LEAF: Self =
         Self { principal: Principal::Leaf, trust: Trust::Leaf, has_backpressure: true };
-    pub(crate) const HUB: Self =
+    /// A hub that this server has connected to.
+    pub const HUB: Self =
         Self { principal: Principal::Leaf, trust: Trust::Hub, has_backpressure: true };
     /// Pausing a route stalls every account that shares it, so only a full mailbox does.
     pub const ROUTE: Self =
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: false };
+    /// An inbound gateway.
     pub const GATEWAY: Self =
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: true };
     /// Replication messages, and no others, on a leaf node connection that extends JetStream. They
@@ -51,17 +55,23 @@ impl Policy {
 /// The connection that publishes a message.
 #[derive(Clone, Copy)]
 pub struct Sender {
+    /// The connection's slot.
     pub slot: ConnSlot,
+    /// The account in which the message is published.
     pub account: AccountId,
+    /// The settings of the connection's kind.
     pub policy: Policy,
 }
 
 /// The outcome of a publish from a connection.
 pub enum Ingested {
-    /// It was published, under this subject if a mapping changed it.
-    Published { mapped: Option<SubjectBuf> },
-    /// It was not authorized.
+    /// The message was published.
+    Published {
+        /// The new subject, if a mapping changed it.
+        mapped: Option<SubjectBuf>,
+    },
+    /// The message was not authorized.
     Dropped,
-    /// It was not authorized, and the connection must be closed.
+    /// The message was not authorized, and the connection must be closed.
     Fatal,
 }

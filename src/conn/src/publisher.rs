@@ -20,7 +20,7 @@ pub struct Publisher {
     pub last_read_at: Time,
     /// The time of the last message or interest change.
     pub active_at: Time,
-    /// Until this time it counts as a bulk connection, for which turns are not shortened.
+    /// Until this time the connection counts as bulk, so turns are not shortened for it.
     pub bulk_until: Time,
     /// Messages received.
     pub in_msgs: u64,
@@ -56,15 +56,15 @@ pub enum PauseReason {
     FullRoutes(Vec<Token>),
     /// The mailboxes of these other shards are full.
     FullMailboxes(ShardSet),
-    /// Its account has filled a route of one of these shards.
+    /// The connection's account has filled a route of one of these shards.
     FullRemoteRoutes(AccountId, ShardSet),
     /// The server-wide limit on pending bytes is reached.
     FullMemory,
     /// The JetStream queue that it publishes to is above its high-water mark.
     JetStreamBacklog,
-    /// It has changed interest faster than the other shards apply it.
+    /// The connection has changed interest faster than the other shards apply it.
     InterestBacklog,
-    /// Its last message was expensive to match, so it waits until this time.
+    /// The connection's last message was expensive to match, so it waits until this time.
     Cooldown(Time),
     /// Authentication or the TLS handshake is in progress.
     Login,
@@ -104,7 +104,7 @@ impl Publisher {
         self.state = ReadState::Paused(Box::new(reason));
     }
 
-    /// Why it is paused; `None` if it is ready or only out of budget.
+    /// Why the connection is paused; `None` if it is ready or only out of budget.
     #[must_use]
     pub fn pause_reason(&self) -> Option<&PauseReason> {
         match &self.state {

@@ -89,7 +89,7 @@ pub struct Pings {
     pub outstanding: u32,
     /// Whether the first PING after CONNECT is scheduled.
     pub first_scheduled: bool,
-    /// When the last one was sent.
+    /// When the last PING was sent.
     pub sent_at: Time,
     /// The last measured round-trip time.
     pub rtt: Duration,
@@ -158,7 +158,7 @@ pub struct Session {
     pub phase: Phase,
     /// Progress of the initial exchange.
     pub handshake: HandshakeProgress,
-    /// The account to which it is bound.
+    /// The account to which the session is bound.
     pub account: AccountId,
     /// The options of its CONNECT.
     pub options: ClientOptions,
@@ -166,12 +166,12 @@ pub struct Session {
     pub kind: ConnectionKind,
     /// The state that is specific to its protocol.
     pub state: ProtocolState,
-    /// Whether it counts towards its account's connection limit.
+    /// Whether the session counts towards its account's connection limit.
     pub is_counted: bool,
     /// Whether an auth callout, rather than the configuration, admitted it.
     pub is_from_callout: bool,
-    /// It tunnels MQTT or the leaf protocol through WebSocket, with a certificate that the listener
-    /// of that protocol would reject. Such a certificate is not a credential.
+    /// The peer tunnels MQTT or the leaf protocol through WebSocket, with a certificate that the
+    /// listener of that protocol would reject. Such a certificate is not a credential.
     pub has_untrusted_certificate: bool,
     /// The TLS handshake has preceded INFO.
     pub is_tls_first: bool,
@@ -185,7 +185,7 @@ pub struct Session {
     pub expiry: Option<Expiry>,
     /// When the pending expiry timer fires.
     pub expiry_check_at: Time,
-    /// Its subscriptions.
+    /// The session's subscriptions.
     pub sids: Sids,
     /// Metadata for monitoring and logs.
     pub metadata: Option<Box<ClientMetadata>>,
@@ -196,9 +196,9 @@ pub struct Session {
     pub nonce: Option<Box<str>>,
     /// Keep-alive state.
     pub pings: Pings,
-    /// How often backpressure has paused it.
+    /// How often backpressure has paused the session.
     pub stalls: u64,
-    /// Its interest has changed since the last PING, so the next PONG waits for the cluster.
+    /// The session's interest has changed since the last PING, so its PONG waits for the cluster.
     pub touched_cluster: bool,
     /// Other shards where all its recipients are slow.
     pub slow_shards: ShardSet,
@@ -244,39 +244,44 @@ impl Session {
         let Identity { user, display_name, tags, account, issuer, permissions, limits, expiry } =
             identity;
         self.phase = Phase::Open(Authenticated(()));
-        (self.account, self.permissions) = (account, permissions);
-        (self.limits, self.identity_limits, self.expiry) = (limits, limits, expiry);
+        self.account = account;
+        self.permissions = permissions;
+        self.limits = limits;
+        self.identity_limits = limits;
+        self.expiry = expiry;
         if let (Some(user), Some(issuer)) = (&user, issuer) {
             let metadata = self.metadata.get_or_insert_default();
-            (metadata.claim, metadata.issuer) = (Some(Claim::Jwt(user.clone())), issuer);
+            metadata.claim = Some(Claim::Jwt(user.clone()));
+            metadata.issuer = issuer;
         }
         if user.is_some() || self.metadata.is_some() {
             let metadata = self.metadata.get_or_insert_default();
             metadata.tags = tags;
-            (metadata.user, metadata.display_name) = (user.unwrap_or_default(), display_name);
+            metadata.user = user.unwrap_or_default();
+            metadata.display_name = display_name;
         }
     }
 
-    /// Whether it already has the account and the permissions of an identity.
+    /// Whether the session already has the account and the permissions of an identity.
     #[must_use]
     pub fn has_rights_of(&self, identity: &Identity) -> bool {
         self.account == identity.account && self.permissions == identity.permissions
     }
 
-    /// Whether it has an identity.
+    /// Whether the session has an identity.
     #[must_use]
     pub const fn is_open(&self) -> bool {
         matches!(self.phase, Phase::Open(_))
     }
 
-    /// Whether it tunnels MQTT or the leaf protocol through the WebSocket listener.
+    /// Whether the session tunnels MQTT or the leaf protocol through the WebSocket listener.
     #[must_use]
     pub fn is_tunnelled(&self) -> bool {
         self.kind == ConnectionKind::MqttWebSocket
             || (self.kind == ConnectionKind::InboundLeaf && self.is_websocket_leaf())
     }
 
-    /// Whether it has sent CONNECT.
+    /// Whether the session has sent CONNECT.
     #[must_use]
     pub fn has_connected(&self) -> bool {
         self.handshake >= HandshakeProgress::Connected
@@ -284,15 +289,20 @@ impl Session {
 
     /// The defaults for a repeated CONNECT, whose omitted fields keep their previous values.
     #[must_use]
-    pub(crate) fn take_last_connect(&mut self) -> Connect {
+    pub fn take_last_connect(&mut self) -> Connect {
         let mut connect = Connect::default();
         if let Some(last) = self.login.take() {
-            (connect.user, connect.pass, connect.auth_token) = (last.user, last.pass, last.token);
-            (connect.nkey, connect.sig, connect.jwt) = (last.nkey, last.signature, last.jwt);
+            connect.user = last.user;
+            connect.pass = last.pass;
+            connect.auth_token = last.token;
+            connect.nkey = last.nkey;
+            connect.sig = last.signature;
+            connect.jwt = last.jwt;
         }
         if self.has_connected() {
             let options = &self.options;
-            (connect.verbose, connect.pedantic) = (options.verbose, options.pedantic);
+            connect.verbose = options.verbose;
+            connect.pedantic = options.pedantic;
             connect.echo = options.echo;
             connect.headers = options.headers != HeaderSupport::No;
             connect.no_responders = options.headers == HeaderSupport::NoResponders;
@@ -324,7 +334,8 @@ impl Session {
 
     /// Takes the client metadata out of a CONNECT.
     pub fn describe(&mut self, connect: &mut Connect) {
-        let (name, lang) = (connect.name.take(), connect.lang.take());
+        let name = connect.name.take();
+        let lang = connect.lang.take();
         let version = connect.version.take();
         if name.is_some() || lang.is_some() || version.is_some() {
             let metadata = self.metadata.get_or_insert_default();
@@ -359,44 +370,31 @@ impl Session {
         Some(next)
     }
 
-    /// Completes the gateway handshake. Returns the name of the remote cluster.
-    pub(crate) fn join_gateway(&mut self, id: &str, name: &str) -> String {
-        self.metadata.get_or_insert_default().name = name.into();
-        let gateway = self.state.init_gateway();
-        (gateway.has_joined, gateway.server_id) = (true, id.into());
-        gateway.name.to_string()
-    }
-
-    /// Whether it is a gateway connection that has completed its handshake.
-    #[must_use]
-    pub(crate) fn has_joined_gateway(&self) -> bool {
-        self.state.gateway().is_some_and(|gateway| gateway.has_joined)
-    }
-
     /// Whether input is buffered instead of processed.
     #[must_use]
     pub const fn is_paused(&self) -> bool {
         self.publisher.is_paused()
     }
 
-    /// Its credentials, given the TLS state of its connection.
+    /// The session's credentials, given the TLS state of its connection.
     #[must_use]
     pub fn credentials<'a>(&'a self, tls: Option<&'a Tls>, now: Time) -> Credentials<'a> {
         let certificate =
             tls.and_then(Tls::client_certificate).filter(|_| !self.has_untrusted_certificate);
         let presented = self.login.as_deref().map(Login::credentials).unwrap_or_default();
         let connection = self.connection_type();
-        let (nonce, address) = (self.nonce.as_deref(), self.peer.ip());
+        let nonce = self.nonce.as_deref();
+        let address = self.peer.ip();
         Credentials { certificate, nonce, connection, address, now, ..presented }
     }
 
-    /// Whether it is a leaf node connection over WebSocket.
+    /// Whether the session is a leaf node connection over WebSocket.
     #[must_use]
     pub fn is_websocket_leaf(&self) -> bool {
         self.state.leaf().is_some_and(|leaf| leaf.is_websocket)
     }
 
-    /// Its type for the purpose of `allowed_connection_types`.
+    /// The session's type for the purpose of `allowed_connection_types`.
     #[must_use]
     pub fn connection_type(&self) -> ConnectionTypes {
         match self.kind {

@@ -73,7 +73,7 @@ impl Sids {
 
     /// Up to `limit` subscriptions, in no particular order.
     #[must_use]
-    pub(crate) fn first_ids(&self, limit: usize) -> Vec<SubscriptionId> {
+    pub fn first_ids(&self, limit: usize) -> Vec<SubscriptionId> {
         match self {
             Self::Few(ids) => ids.iter().copied().take(limit).collect(),
             Self::Many(index) => index.table.iter().take(limit).collect(),

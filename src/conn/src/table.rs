@@ -30,7 +30,7 @@ impl SessionTable {
     }
 
     /// Inserts a route into a vacant slot.
-    pub(crate) fn insert_route(&mut self, slot: ConnSlot, route: Route) {
+    pub fn insert_route(&mut self, slot: ConnSlot, route: Route) {
         *self.vacant_entry(slot) = Entry::Route(Box::new(route));
     }
 
@@ -56,7 +56,7 @@ impl SessionTable {
     }
 
     /// Removes a route.
-    pub(crate) fn remove_route(&mut self, slot: ConnSlot) -> Option<Box<Route>> {
+    pub fn remove_route(&mut self, slot: ConnSlot) -> Option<Box<Route>> {
         let entry = self.slots.get_mut(slot.index())?;
         match std::mem::take(entry) {
             Entry::Route(route) => Some(route),
@@ -160,7 +160,7 @@ impl SessionTable {
 
     /// The slots of all routes.
     #[must_use]
-    pub(crate) fn route_slots(&self) -> Vec<ConnSlot> {
+    pub fn route_slots(&self) -> Vec<ConnSlot> {
         let is_route = |slot: &ConnSlot| self.is_route(*slot);
         (0..self.slots.len()).map(ConnSlot::at).filter(is_route).collect()
     }

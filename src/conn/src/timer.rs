@@ -35,8 +35,6 @@ pub enum Timer {
     Throttled,
     /// Connect timeout.
     Dial,
-    /// Expiry of the interest retained from a lost route.
-    RetainedInterest,
     /// MQTT keep-alive.
     MqttKeepAlive,
     /// Delayed rejection of an MQTT client whose client id is flapping.

@@ -89,10 +89,8 @@ impl EngineOptions {
         router.set_export_deny(&self.routes.export.deny);
         router.has_gateways = self.has_gateways();
         if let Some(rules) = &self.gateways {
-            let (cluster, server) = (
-                crate::peer::name_hash(&rules.info.gateway),
-                crate::peer::name_hash(&self.server_id),
-            );
+            let cluster = crate::peer::name_hash(&rules.info.gateway);
+            let server = crate::peer::name_hash(&self.server_id);
             router.replies.set_prefix(format!("_GR_.{cluster}.{server}.").as_bytes());
         }
     }

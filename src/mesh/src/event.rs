@@ -199,8 +199,6 @@ pub struct Registration {
     pub supports_queues_only: bool,
     /// Whether the peer supports the fence groups of streams.
     pub supports_fences: bool,
-    /// Whether the peer retains interest for a grace period after a disconnect.
-    pub retains_interest: bool,
     /// The accounts that the connection carries.
     pub lane: Lane,
     /// The negotiated pool size.

@@ -13,7 +13,7 @@ use super::close::CloseCause;
 use super::conn::{Conn, PoolFallback, Remote, Stage};
 use super::event::{Action, Lane, Registration};
 use super::handshake::Refusal;
-use super::state::{CAP_FENCES, CAP_INTEREST_GRACE, CAP_QUEUES_ONLY, Mesh, REMOTES_MAX, Step};
+use super::state::{CAP_FENCES, CAP_QUEUES_ONLY, Mesh, REMOTES_MAX, Step};
 use super::target::Endpoint;
 use super::urls::ClientUrls;
 
@@ -293,10 +293,6 @@ impl Mesh {
                 .as_ref()
                 .is_some_and(|peer| peer.can(CAP_QUEUES_ONLY)),
             supports_fences: info.ringmesh.as_ref().is_some_and(|peer| peer.can(CAP_FENCES)),
-            retains_interest: info
-                .ringmesh
-                .as_ref()
-                .is_some_and(|peer| peer.can(CAP_INTEREST_GRACE)),
             lane: lane.clone(),
             pool_size: remote.pool_size.unwrap_or(1),
             pinned_accounts: self.pinned_accounts(remote),

@@ -275,14 +275,11 @@ const CAP_PICK: &str = "pick";
 /// Capability: messages can be flagged for queue groups only.
 pub(super) const CAP_QUEUES_ONLY: &str = "queues-only";
 
-/// Capability: interest is retained after a disconnect and reused on reconnect.
-pub(super) const CAP_INTEREST_GRACE: &str = "interest-grace";
-
 /// Capability: messages name the fence groups of the streams that they are for.
 pub(super) const CAP_FENCES: &str = "fences";
 
 /// The protocol extensions that this server supports.
-const CAPS: [&str; 4] = [CAP_PICK, CAP_QUEUES_ONLY, CAP_INTEREST_GRACE, CAP_FENCES];
+const CAPS: [&str; 3] = [CAP_PICK, CAP_QUEUES_ONLY, CAP_FENCES];
 
 /// The length of nats-server's nonces.
 const NONCE_LEN: usize = 15;

@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use auth::HashJob;
 use base::ids::{ConnId, ShardId};
-use conn::route::{RouteCommand, RouteEvent};
+use conn::route::{RouteCommand, RouteEvent, RouteLane};
 use proto::route_info::MESSAGE_TRACES;
 use ring::Time;
-use routing::router::RouteLane;
 
 use super::event::{Action, Event, Lane, Registration};
 use super::state::Mesh;
@@ -167,7 +166,6 @@ fn session_registration(registration: Registration) -> conn::route::Registration
         supports_queues_only: registration.supports_queues_only,
         supports_fences: registration.supports_fences,
         supports_trace_only: registration.proto >= MESSAGE_TRACES,
-        retains_interest: registration.retains_interest,
         solicited: registration.solicited,
         configured: registration.configured,
         compression: registration.compression,

@@ -200,7 +200,7 @@ impl Monitor {
         let jetstream = Some(JetStreamRequest::default());
         let request = ReportRequest { jetstream, ..ReportRequest::default() };
         let reports = self.source.reports(request).await;
-        self.with_varz(&*self.source.details(), &reports, |varz| renderer.render(varz))
+        self.with_varz(&self.source.details(), &reports, |varz| renderer.render(varz))
     }
 
     async fn metrics(&self, info: &ServerDetails) -> HttpReply {

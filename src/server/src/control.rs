@@ -374,9 +374,11 @@ impl Control {
                     self.broadcast_options(false, true);
                     self.update_event_metadata();
                 }
-                Outcome::Joined => drop(self.step_events(Some(system_account::Event::Joined))),
+                Outcome::Joined => {
+                    self.step_events(Some(system_account::Event::Joined));
+                }
                 Outcome::Left(id) => {
-                    drop(self.step_events(Some(system_account::Event::Left { id })))
+                    self.step_events(Some(system_account::Event::Left { id }));
                 }
                 Outcome::Gateway(name, urls) => self.on_gateway_gossip(&name, &urls, false),
                 Outcome::JetStreamPeers(peers) => self.on_jetstream_peers(peers),

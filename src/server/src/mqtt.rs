@@ -5,7 +5,7 @@ use std::sync::Arc;
 use auth::ConnectionTypes;
 use base::report::MqttSettings;
 use config::{MqttOptions, Options};
-use conn::mqtt::MqttRules;
+use conn::MqttRules;
 
 use super::authenticators::authenticator;
 use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT};
@@ -16,15 +16,17 @@ pub(super) fn rules(options: &Options, derived: &DerivedOptions) -> Option<Arc<M
     Some(Arc::new(MqttRules {
         auth: Arc::new(authenticator(options, &derived.accounts, ConnectionTypes::MQTT)),
         tls: derived.tls.mqtt.clone(),
-        ack_wait: mqtt.ack_wait,
-        max_ack_pending: mqtt.max_ack_pending,
-        api_timeout: mqtt.api_timeout,
         js_domain: mqtt.js_domain.clone(),
-        replicas: mqtt.stream_replicas,
-        keeps_consumers_in_memory: mqtt.keeps_consumers_in_memory,
-        consumer_inactive_threshold: mqtt.consumer_inactive_threshold,
-        rejects_qos2: mqtt.rejects_qos2,
-        downgrades_qos2: mqtt.downgrades_qos2,
+        sessions: mqtt::Options {
+            ack_wait: mqtt.ack_wait,
+            max_ack_pending: mqtt.max_ack_pending,
+            api_timeout: mqtt.api_timeout,
+            replicas: mqtt.stream_replicas,
+            keeps_consumers_in_memory: mqtt.keeps_consumers_in_memory,
+            consumer_inactive_threshold: mqtt.consumer_inactive_threshold,
+            rejects_qos2: mqtt.rejects_qos2,
+            downgrades_qos2: mqtt.downgrades_qos2,
+        },
     }))
 }
 

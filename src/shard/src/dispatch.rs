@@ -1,5 +1,5 @@
-//! Dispatch by connection kind: the calls from the event loop into the protocols of
-//! [`conn`].
+//! Dispatch by connection kind: the calls from the event loop into the drivers of
+//! [`protocols`].
 //!
 //! The functions follow the life of a connection. Matches have no wildcard arm, so the compiler
 //! lists the decisions that a new kind needs. Differences that are plain data are in
@@ -11,9 +11,9 @@ use std::sync::atomic::Ordering;
 
 use auth::Identity;
 use base::close::{CloseReason, ErrorText};
-use base::ids::{ConnSlot, SubscriptionId};
+use base::ids::{ConnId, ConnSlot, SubscriptionId};
 use base::report::{ConnectionKind as ReportedKind, Peer};
-use conn::peer::{Dialect, PeerContext, read_assembled};
+use conn::peer::Dialect;
 use conn::route::RoutePhase;
 use conn::{
     ConnectionKind, Disconnect, INLINE_MESSAGE_MAX, Phase, Protocol, ProtocolState, Session, Timer,
@@ -24,11 +24,12 @@ use proto::encode::{self, CRLF, Violation};
 use proto::mqtt;
 use proto::route::{self, RouteOp};
 use ring::{Block, OwnedSocket, Token};
-use routing::mailbox::ListenerKind;
+use routing::mailbox::{ListenerKind, ShardMessage};
 use routing::outbound::Link;
 use routing::sublist::{Owner, Subscription};
 
 use super::Engine;
+use crate::protocols::{self, peer};
 
 /// The limit on a shard's gateway connections, which do not count towards `max_connections`.
 const GATEWAYS_MAX: usize = 1024;
@@ -37,6 +38,11 @@ impl Engine {
     /// The protocol of a connection; `None` for a route or a closed connection.
     fn protocol(&self, slot: ConnSlot) -> Option<Protocol> {
         self.sessions.get(slot).map(|client| client.kind.protocol())
+    }
+
+    /// The server-wide id of a connection of this shard.
+    pub(crate) fn conn_id(&self, slot: ConnSlot) -> ConnId {
+        ConnId { shard: self.mail.shard, token: self.links.token(slot) }
     }
 
     /// Starts serving an accepted connection.
@@ -49,14 +55,14 @@ impl Engine {
                 self.adopt_client(socket, peer, ConnectionKind::InboundGateway)
             }
             ListenerKind::Mqtt => self.adopt_client(socket, peer, ConnectionKind::Mqtt),
-            ListenerKind::Routes => conn::route::on_connected(self, socket, peer, None),
+            ListenerKind::Routes => protocols::route::on_connected(self, socket, peer, None),
         }
     }
 
     /// Counts an accepted connection. Returns whether it exceeds the limit of its kind.
     pub(super) fn count_accepted(&mut self, kind: ConnectionKind) -> bool {
         match kind.protocol() {
-            Protocol::Gateway => conn::gateway::slots(self).len() >= GATEWAYS_MAX,
+            Protocol::Gateway => protocols::gateway::slots(self).len() >= GATEWAYS_MAX,
             Protocol::Client | Protocol::Mqtt | Protocol::Leaf => {
                 debug_assert!(kind.profile().is_counted, "closing must release the count");
                 self.counters.total_connections += 1;
@@ -68,7 +74,7 @@ impl Engine {
 
     pub(super) fn log_accepted(&self, slot: ConnSlot) {
         let Some(session) = self.sessions.get(slot) else { return };
-        let (peer, cid) = (session.peer, session.cid);
+        let Session { peer, cid, .. } = session;
         match session.kind.protocol() {
             Protocol::Leaf => tracing::info!("{peer} - lid:{cid} - Leafnode connection created"),
             Protocol::Gateway => {
@@ -95,9 +101,11 @@ impl Engine {
     /// Sends INFO in the connection's protocol.
     pub(super) fn send_info(&mut self, slot: ConnSlot) {
         match self.protocol(slot) {
-            Some(Protocol::Leaf) => conn::leaf::send_info(self, slot),
-            Some(Protocol::Gateway) => conn::gateway::send_info(self, slot),
-            Some(Protocol::Client | Protocol::Mqtt) => conn::client::send_server_info(self, slot),
+            Some(Protocol::Leaf) => protocols::leaf::send_info(self, slot),
+            Some(Protocol::Gateway) => protocols::gateway::send_info(self, slot),
+            Some(Protocol::Client | Protocol::Mqtt) => {
+                protocols::client::send_server_info(self, slot)
+            }
             None => {}
         }
     }
@@ -110,7 +118,7 @@ impl Engine {
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
         if self.sessions.is_route(slot) {
-            return conn::route::read_operation(self, slot, bytes);
+            return protocols::route::read_operation(self, slot, bytes);
         }
         let Some(client) = self.sessions.get(slot) else { return Ok(0) };
         let kind = client.kind;
@@ -118,24 +126,25 @@ impl Engine {
             return Ok(0);
         }
         match kind.protocol() {
-            Protocol::Client => conn::client::read_operation(self, slot, bytes),
-            Protocol::Leaf => conn::leaf::read_operation(self, slot, bytes),
-            Protocol::Gateway => conn::gateway::read_operation(self, slot, bytes),
-            Protocol::Mqtt => conn::mqtt::read_packet(self, slot, bytes),
+            Protocol::Client => protocols::client::read_operation(self, slot, bytes),
+            Protocol::Leaf => protocols::leaf::read_operation(self, slot, bytes),
+            Protocol::Gateway => protocols::gateway::read_operation(self, slot, bytes),
+            Protocol::Mqtt => protocols::mqtt::read_packet(self, slot, bytes),
         }
     }
 
     /// How many bytes of `next` the incomplete operation in `waiting` needs, as far as is known.
     pub(super) fn missing(&self, slot: ConnSlot, waiting: &[u8], next: &[u8]) -> usize {
-        let dialect = match self.sessions.get(slot).map(|it| (it.kind.protocol(), it)) {
-            Some((Protocol::Mqtt, client)) => {
-                return mqtt::missing(waiting, conn::mqtt::max_packet_len(self, client));
-            }
-            Some((Protocol::Client, _)) => None,
-            Some((Protocol::Leaf | Protocol::Gateway, _)) | None => {
-                Dialect::of(&self.sessions, slot)
-            }
-        };
+        let dialect =
+            match self.sessions.get(slot).map(|session| (session.kind.protocol(), session)) {
+                Some((Protocol::Mqtt, client)) => {
+                    return mqtt::missing(waiting, protocols::mqtt::max_packet_len(self, client));
+                }
+                Some((Protocol::Client, _)) => None,
+                Some((Protocol::Leaf | Protocol::Gateway, _)) | None => {
+                    Dialect::of(&self.sessions, slot)
+                }
+            };
         let message_len = match dialect.map(|dialect| dialect.parse(waiting)) {
             Some(step) => match step {
                 route::Step::Incomplete => None,
@@ -169,22 +178,22 @@ impl Engine {
         body: &Arc<Block>,
     ) -> Result<(), Disconnect> {
         if let Some(dialect) = Dialect::of(&self.sessions, slot) {
-            return read_assembled(self, slot, dialect, line, body, |engine, frame| {
+            return peer::read_assembled(self, slot, dialect, line, body, |engine, frame| {
                 match dialect {
-                    Dialect::Route { .. } => conn::route::on_message(engine, slot, frame),
-                    Dialect::Gateway => conn::gateway::on_message(engine, slot, frame),
-                    Dialect::Leaf => conn::leaf::on_message(engine, slot, frame)?,
+                    Dialect::Route { .. } => protocols::route::on_message(engine, slot, frame),
+                    Dialect::Gateway => protocols::gateway::on_message(engine, slot, frame),
+                    Dialect::Leaf => protocols::leaf::on_message(engine, slot, frame)?,
                 }
                 Ok(())
             });
         }
         self.trace_line(slot, line);
-        conn::client::publish_large(self, slot, line, body)
+        protocols::client::publish_large(self, slot, line, body)
     }
 
     pub(super) fn send_error(&mut self, slot: ConnSlot, text: ErrorText) {
         match self.protocol(slot) {
-            Some(Protocol::Mqtt) => conn::mqtt::reject_connect(self, slot, text),
+            Some(Protocol::Mqtt) => protocols::mqtt::reject_connect(self, slot, text),
             Some(Protocol::Client | Protocol::Leaf | Protocol::Gateway) | None => {
                 self.send(slot, |out| encode::error(out, text));
             }
@@ -205,9 +214,9 @@ impl Engine {
         let slot = ConnSlot::of(token);
         match self.protocol(slot) {
             Some(Protocol::Leaf) if self.leafs.is_outbound(slot) => {
-                return conn::leaf::on_handshake_timeout(self, slot);
+                return protocols::leaf::on_handshake_timeout(self, slot);
             }
-            Some(Protocol::Gateway) => return conn::gateway::on_handshake_timeout(self, slot),
+            Some(Protocol::Gateway) => return protocols::gateway::on_handshake_timeout(self, slot),
             Some(Protocol::Client | Protocol::Mqtt | Protocol::Leaf) | None => {}
         }
         let waits = |phase| phase == Phase::Unauthenticated || phase == Phase::Verifying;
@@ -223,7 +232,7 @@ impl Engine {
     /// Applies the listener's account binding to an authenticated identity.
     pub(super) fn bind_identity(&self, slot: ConnSlot, identity: Identity) -> Identity {
         match self.protocol(slot) {
-            Some(Protocol::Leaf) => conn::leaf::bind_account(self, identity),
+            Some(Protocol::Leaf) => protocols::leaf::bind_account(self, identity),
             Some(Protocol::Client | Protocol::Mqtt | Protocol::Gateway) | None => identity,
         }
     }
@@ -232,16 +241,16 @@ impl Engine {
     pub(super) fn on_authenticated(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         match self.protocol(slot) {
             Some(Protocol::Leaf) => {
-                conn::leaf::on_authenticated(self, slot);
+                protocols::leaf::on_authenticated(self, slot);
                 self.note_leaf_connected(slot);
             }
-            Some(Protocol::Gateway) => conn::gateway::on_authenticated(self, slot)?,
+            Some(Protocol::Gateway) => protocols::gateway::on_authenticated(self, slot)?,
             Some(Protocol::Client | Protocol::Mqtt) | None => {
                 if !self.note_connected(slot) {
                     return Err(CloseReason::MaxAccountConnectionsExceeded.into());
                 }
                 if self.protocol(slot) == Some(Protocol::Mqtt) {
-                    conn::mqtt::establish_session(self, slot);
+                    protocols::mqtt::establish_session(self, slot);
                 }
                 if self.sessions.get(slot).is_some_and(Session::has_connected) {
                     self.acknowledge(slot);
@@ -281,7 +290,6 @@ impl Engine {
             Timer::Deferred => self.try_deferred(),
             Timer::ImportedPulls => self.sweep_pulls(),
             Timer::ServiceLatency => self.sweep_measurements(),
-            Timer::RetainedInterest => conn::route::expire_retained(self),
             Timer::Recheck => self.recheck_next(),
             Timer::Throttled => self.log_throttled(),
             Timer::Barrier => self.on_barrier_timeout(token),
@@ -294,15 +302,15 @@ impl Engine {
             Timer::Linger => self.on_linger_timeout(token),
             Timer::Cooldown => self.on_cooldown_end(slot),
             Timer::Expiry => self.on_expiry_timer(token),
-            Timer::MqttFlapping => conn::mqtt::close_duplicate(self, slot),
-            Timer::MqttRequest => conn::mqtt::on_request_timeout(self, token),
-            Timer::MqttRetained => conn::mqtt::read_retained(self, slot),
-            Timer::MqttKeepAlive => conn::mqtt::check_keep_alive(self, token),
-            Timer::RoutePing => conn::route::on_ping_timer(self, token),
+            Timer::MqttFlapping => protocols::mqtt::close_duplicate(self, slot),
+            Timer::MqttRequest => protocols::mqtt::on_request_timeout(self, token),
+            Timer::MqttRetained => protocols::mqtt::read_retained(self, slot),
+            Timer::MqttKeepAlive => protocols::mqtt::check_keep_alive(self, token),
+            Timer::RoutePing => protocols::route::on_ping_timer(self, token),
             Timer::Handshake if self.handshakes.has(slot) => {
                 self.on_tls_timeout(token);
             }
-            Timer::Handshake => conn::route::on_tls_timeout(self, token),
+            Timer::Handshake => protocols::route::on_tls_timeout(self, token),
             Timer::TlsFirstFallback => self.on_tls_first_timeout(token),
             Timer::Upgrade => self.on_upgrade_timeout(token),
         }
@@ -310,10 +318,9 @@ impl Engine {
 
     /// Continues the incremental transfer of interest to other servers.
     pub(super) fn sync_interest(&mut self) {
-        conn::route::start_requested_syncs(self);
-        conn::route::continue_sync(self);
-        conn::leaf::continue_sync(self);
-        conn::gateway::continue_sync(self);
+        protocols::route::continue_sync(self);
+        protocols::leaf::continue_sync(self);
+        protocols::gateway::continue_sync(self);
     }
 
     pub(super) fn count_slow_consumer(&mut self, slot: ConnSlot) {
@@ -355,28 +362,37 @@ impl Engine {
         tracing::info!("{label} - {kind} connection closed: {reason}{remote}{name}");
     }
 
+    /// Closes a connection of any shard that a newer one has replaced.
+    pub(crate) fn evict(&mut self, conn: ConnId) {
+        if conn.shard == self.mail.shard {
+            self.on_evicted(conn.token);
+        } else {
+            self.mail.post(conn.shard, ShardMessage::Evict(conn.token));
+        }
+    }
+
     /// Closes a connection that a newer one of the same leaf node or MQTT client has replaced.
     pub(super) fn on_evicted(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         match self.protocol(slot).filter(|_| self.links.is_live(token)) {
-            Some(Protocol::Leaf) => conn::leaf::close_duplicate(self, slot),
-            Some(Protocol::Mqtt) => conn::mqtt::replace_session(self, slot),
+            Some(Protocol::Leaf) => protocols::leaf::close_duplicate(self, slot),
+            Some(Protocol::Mqtt) => protocols::mqtt::replace_session(self, slot),
             Some(Protocol::Client | Protocol::Gateway) | None => {}
         }
     }
 
     /// Reports a closing connection while its session still exists.
     pub(super) fn on_closing(&mut self, slot: ConnSlot, end: Disconnect) {
-        conn::route::on_closing(self, slot, end.reason);
-        conn::leaf::on_closing(self, slot, end.reason);
-        conn::gateway::on_closing(self, slot, end.reason);
-        self.set_peer(slot, None);
+        protocols::route::on_closing(self, slot, end.reason);
+        protocols::leaf::on_closing(self, slot, end.reason);
+        protocols::gateway::on_closing(self, slot, end.reason);
+        peer::set_peer(self, slot, None);
         if end.reason.is_authentication_failure() {
             self.counters.auth_errors += 1;
         }
         self.record_closed(slot, end.reason);
         self.note_closed(slot, end.reason);
-        conn::mqtt::detach_session(self, slot);
+        protocols::mqtt::detach_session(self, slot);
     }
 
     /// The subscriptions that a closed connection leaves to be torn down.
@@ -386,8 +402,8 @@ impl Engine {
         client: &Session,
     ) -> Vec<SubscriptionId> {
         match client.kind.protocol() {
-            Protocol::Leaf => conn::leaf::unregister(self, slot, client.account),
-            Protocol::Gateway => conn::gateway::unregister(self, slot),
+            Protocol::Leaf => protocols::leaf::unregister(self, slot, client.account),
+            Protocol::Gateway => protocols::gateway::unregister(self, slot),
             Protocol::Client | Protocol::Mqtt => client.sids.ids(),
         }
     }

@@ -33,7 +33,6 @@
 #![forbid(unsafe_code)]
 
 mod auth;
-mod context;
 mod control;
 mod dispatch;
 pub mod event_loop;
@@ -43,6 +42,7 @@ mod io;
 mod jetstream;
 mod mailbox;
 mod pipeline;
+mod protocols;
 mod scheduling;
 mod subscriptions;
 mod telemetry;
@@ -56,12 +56,13 @@ use base::ids::AccountId;
 use base::report::MessageTrace;
 use base::stats::Counters;
 use base::system::ClientEvent;
-use conn::gateway::{GatewayEvent, Gateways};
+use conn::gateway::GatewayEvent;
 use conn::leaf::{HubEvent, Leafs};
-use conn::mqtt::MqttState;
 use conn::peer::InterestTables;
-use conn::route::{RouteEvent, Routes};
+use conn::route::RouteEvent;
 use conn::{EngineOptions, SessionTable};
+use protocols::gateway::Gateways;
+use protocols::route::Routes;
 use ring::{Completion, Op, Outcome, RegisteredPool, Time, Token};
 use routing::mailbox::{Inbound, Mailboxes};
 use routing::outbound::LinkTable;
@@ -143,7 +144,7 @@ pub struct Engine {
     requests: pipeline::no_responders::Requests,
     jetstream_host: jetstream::host::JetStreamHost,
     traces: pipeline::message_trace::MessageTraces,
-    mqtt: MqttState,
+    mqtt: protocols::mqtt::MqttState,
     /// The number of internal subscriptions.
     internal_subscriptions: usize,
     events: control::events::PendingEvents,
@@ -178,7 +179,7 @@ impl Engine {
         options.apply_to(&mut router);
         router.set_cached(options.sublist_cache);
         let replicas = if options.routes.enabled { 3 } else { 1 };
-        let mqtt = MqttState::new(replicas, &options.server_name);
+        let mqtt = protocols::mqtt::MqttState::new(replicas, &options.server_name);
         Self {
             options,
             shared,
@@ -234,7 +235,7 @@ impl Engine {
         self.counters.turns += 1;
         self.input_sources = io::read::InputSources::default();
         self.continue_teardowns();
-        conn::route::decode_deferred(self);
+        protocols::route::decode_deferred(self);
     }
 
     /// Handles a completion from the ring.
@@ -273,8 +274,8 @@ impl Engine {
         }
         // MQTT sessions publish next, and must not be paused for the previous publisher.
         self.router.load.clear();
-        conn::mqtt::process_responses(self);
-        conn::mqtt::finish_disconnects(self);
+        protocols::mqtt::process_responses(self);
+        protocols::mqtt::finish_disconnects(self);
         self.settle_overflowed();
         self.resume_paused();
         self.rearm_starved();

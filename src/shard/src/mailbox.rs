@@ -128,9 +128,6 @@ impl Engine {
                 self.router.directory.set(self.mail.shard, (from, slot), peer);
             }
             ShardMessage::Evict(token) => self.evict_for(from, token),
-            ShardMessage::LostRoute(lost) => {
-                conn::route::on_lost_route(self, lost);
-            }
             ShardMessage::Batch(_) => unreachable!("the caller delivers batches"),
             ShardMessage::Requester(client) => drop(self.incoming.requesters.insert(from, client)),
             ShardMessage::JetStream(packet) => self.jetstream_host.push_packet(packet),
@@ -167,7 +164,7 @@ impl Engine {
     /// including its will.
     fn evict_for(&mut self, from: ShardId, token: Token) {
         self.on_evicted(token);
-        conn::mqtt::finish_disconnects(self);
+        crate::protocols::mqtt::finish_disconnects(self);
         for shard in self.mail.others().iter() {
             self.relays.note(Upstream { shard: from, hops: 0 }, shard);
         }
@@ -258,7 +255,7 @@ impl Engine {
     /// Delivers one message of a batch. Returns the length of its body.
     fn deliver_batched(&mut self, from: ShardId, batched: &BatchedMessage<'_>) -> usize {
         let message = &batched.message;
-        if conn::gateway::forward_reply(self, message) {
+        if crate::protocols::gateway::forward_reply(self, message) {
             return message.body.len();
         }
         let traced = message.traced.map(|traced| self.trace_for_shard(from, traced, message));
@@ -268,7 +265,7 @@ impl Engine {
         let redirected = self.redirect_unserved(from, batched);
         let is_unanswered = delivery.has_no_recipient() && !redirected;
         if is_unanswered {
-            conn::mqtt::on_undelivered(self, &message);
+            crate::protocols::mqtt::on_undelivered(self, &message);
         }
         if let Some(id) = batched.source.request_id.filter(|_| is_unanswered) {
             self.report_no_responders(batched, id);

@@ -1,11 +1,10 @@
-//! Ringmesh servers retain each other's interest across a brief disconnect.
+//! A closed route's interest is dropped, and is resent when the route reconnects.
 //!
 //! The tests record route traffic to check how much is resent.
 
 use std::net::TcpStream;
 use std::time::Duration;
 
-use proto::route::{Digest, encode_digest};
 use support::client::await_interest_all;
 use support::layout::on_each;
 use support::relay::{Direction, Relay};
@@ -68,10 +67,6 @@ fn recorded_lines(relay: &Relay, prefix: &str) -> Vec<String> {
     lines.filter(|line| line.starts_with(prefix)).collect()
 }
 
-fn restored(cluster: &Cluster, node: usize) -> u64 {
-    cluster.nodes[node].counter("interest_restored")
-}
-
 /// Polls until a request gets the no-responders status.
 #[track_caller]
 fn await_no_responders(client: &mut Client, subject: &str) {
@@ -80,7 +75,7 @@ fn await_no_responders(client: &mut Client, subject: &str) {
 }
 
 #[test]
-fn unchanged_interest_is_not_resent_after_a_reconnect() {
+fn interest_is_dropped_in_an_outage_and_resent_after_it() {
     on_each(&shards(), |layout| {
         let (cluster, relay) = behind_relay(layout, "");
         let mut clients = cluster.clients();
@@ -92,21 +87,11 @@ fn unchanged_interest_is_not_resent_after_a_reconnect() {
         }
         await_interest_all(&mut clients);
         begin_outage(&cluster, &relay);
-        // Retained interest does not count as a responder.
         await_no_responders(&mut clients[0], "kept.far.1");
         await_no_responders(&mut clients[1], "kept.near.job.1");
         end_outage(&cluster, &relay);
         await_interest_all(&mut clients);
-        let (again, resyncs) =
-            (recorded_lines(&relay, "RS+ $G kept."), recorded_lines(&relay, "RI- $G"));
-        assert_eq!((again.len(), resyncs.len()), (0, 0), "{layout}: {:?}", again.first());
-        for direction in [Direction::Out, Direction::Back] {
-            let output = announced(&relay.lines(direction), "RI= $G ");
-            assert!(output > 0, "{layout}");
-        }
-        for node in 0..2 {
-            assert!(restored(&cluster, node) >= 200, "{layout}: {}", restored(&cluster, node));
-        }
+        assert_eq!(recorded_lines(&relay, "RS+ $G kept.").len(), 400, "{layout}");
         for (from, to, side) in [(0, 1, "far"), (1, 0, "near")] {
             for subject in [format!("kept.{side}.7"), format!("kept.{side}.job.7")] {
                 clients[from].publish(&subject, "x");
@@ -117,7 +102,7 @@ fn unchanged_interest_is_not_resent_after_a_reconnect() {
 }
 
 #[test]
-fn only_accounts_whose_interest_changed_are_announced_again() {
+fn changes_during_an_outage_take_effect_after_it() {
     on_each(&shards(), |layout| {
         let (cluster, relay) = behind_relay(layout, ACCOUNTS);
         let users = ["calm", "busy", "group"];
@@ -150,9 +135,10 @@ fn only_accounts_whose_interest_changed_are_announced_again() {
         await_interest(&mut near_busy, &mut busy);
         assert_eq!(busy.message_of(new).subject, "kept.2");
         assert!(near_busy.request("kept.1", "?").is_no_responders(), "{layout}");
-        assert!(recorded_lines(&relay, "RS+ calm kept.").is_empty(), "{layout}");
         assert!(recorded_lines(&relay, "RS+ busy kept.1").is_empty(), "{layout}");
-        for line in ["RS+ busy kept.0", "RS+ busy kept.2", "RS+ group jobs workers 2"] {
+        for line in
+            ["RS+ calm kept.0", "RS+ busy kept.0", "RS+ busy kept.2", "RS+ group jobs workers 2"]
+        {
             assert_eq!(recorded_lines(&relay, line).len(), 1, "{layout}: {line}");
         }
         near_calm.publish("kept.0", "x");
@@ -179,10 +165,7 @@ fn restarted_server_gets_a_full_sync_and_its_old_interest_is_dropped() {
         let mut new = cluster.client(1);
         await_interest(&mut new, &mut near);
         await_interest(&mut near, &mut new);
-        assert_eq!(recorded_lines(&relay, "RI="), [""; 0], "{layout}");
         assert_eq!(recorded_lines(&relay, "RS+ $G kept."), ["RS+ $G kept.near"], "{layout}");
-        assert!(cluster.nodes[0].counter("interest_kept") > 0, "{layout}: what it wanted was kept");
-        assert_eq!((restored(&cluster, 0), restored(&cluster, 1)), (0, 0), "{layout}");
         assert!(near.request("kept.far", "?").is_no_responders(), "{layout}");
         new.publish("kept.near", "x");
         assert_eq!(near.message().subject, "kept.near");
@@ -253,14 +236,12 @@ fn single_node(shards: u8) -> Cluster {
     Plan::new(&Layout(vec![Kind::Ringmesh { shards }])).launch()
 }
 
-const GRACEFUL: &str = ",\"ringmesh\":{\"v\":1,\"caps\":[\"pick\",\"interest-grace\"]}";
-
 fn announced(lines: &[String], prefix: &str) -> usize {
     lines.iter().filter(|line| line.starts_with(prefix)).count()
 }
 
 #[test]
-fn peer_without_interest_retention_always_gets_a_full_sync() {
+fn every_new_route_gets_a_full_sync() {
     for shards in [1, 2] {
         for extension in ["", ",\"ringmesh\":{\"v\":1,\"caps\":[\"pick\"]}"] {
             let cluster = single_node(shards);
@@ -269,17 +250,9 @@ fn peer_without_interest_retention_always_gets_a_full_sync() {
             client.flush();
             for _ in 0..2 {
                 let mut peer = Wire::peer(&cluster, extension);
-                let lines = peer.lines_until("RS+ $G kept");
-                assert_eq!(announced(&lines, "RI"), 0, "{lines:?}");
+                peer.lines_until("RS+ $G kept");
                 peer.leave(&cluster);
             }
-            let mut peer = Wire::peer(&cluster, extension);
-            peer.send(b"RI- $G\r\n");
-            let mut last = None;
-            while let Some(line) = peer.0.line() {
-                last = Some(line);
-            }
-            assert_eq!(last.as_deref(), Some("-ERR 'Unknown Protocol Operation'"));
         }
     }
 }
@@ -301,71 +274,6 @@ fn only_a_peer_with_the_capability_joins_a_fence_group() {
 }
 
 #[test]
-fn digest_mismatch_requests_one_full_sync() {
-    for shards in [1, 2] {
-        let cluster = single_node(shards);
-        let mut client = cluster.client(0);
-        client.subscribe("kept");
-        client.flush();
-        let mut peer = Wire::peer(&cluster, GRACEFUL);
-        peer.lines_until("RS+ $G kept");
-        peer.leave(&cluster);
-        let mut peer = Wire::peer(&cluster, GRACEFUL);
-        let lines = peer.lines_until("RI= $G ");
-        assert_eq!(announced(&lines, "RS+ $G"), 0, "{lines:?}");
-        peer.send(b"RI- $G\r\n");
-        peer.lines_until("RS+ $G kept");
-        peer.send(b"RI- $G\r\n");
-        let lines = peer.flush();
-        assert_eq!(announced(&lines, "RS+ $G"), 0, "{lines:?}");
-    }
-}
-
-/// Encodes the interest digest of these subjects.
-fn digest_line(subjects: &[&str]) -> Vec<u8> {
-    let mut digest = Digest::new(42);
-    subjects.iter().for_each(|subject| digest.add(subject.as_bytes(), None, 1));
-    let mut line = Vec::new();
-    encode_digest(&mut line, Some(base::subject::Name::from_static("$G")), &digest);
-    line
-}
-
-#[test]
-fn retained_interest_is_restored_only_if_the_digest_matches() {
-    for shards in [1, 2] {
-        let cluster = single_node(shards);
-        let mut client = cluster.client(0);
-        let mut check = |output: Vec<u8>, resyncs: usize, wanted: &[&str]| {
-            let mut peer = Wire::peer(&cluster, GRACEFUL);
-            peer.send(b"RS+ $G a\r\nRS+ $G b\r\n");
-            peer.flush();
-            assert!(!client.has_no_responders("a"));
-            peer.leave(&cluster);
-            await_no_responders(&mut client, "a");
-            let mut peer = Wire::peer(&cluster, GRACEFUL);
-            assert!(client.has_no_responders("a"), "nothing was sent yet");
-            peer.send(&output);
-            let lines = peer.flush();
-            let output = String::from_utf8_lossy(&output).into_owned();
-            assert_eq!(announced(&lines, "RI- $G"), resyncs, "{output}: {lines:?}");
-            for subject in ["a", "b"] {
-                let nobody = client.has_no_responders(subject);
-                assert_eq!(nobody, !wanted.contains(&subject), "{output}: {subject}");
-            }
-            peer.leave(&cluster);
-        };
-        check(digest_line(&["b", "a"]), 0, &["a", "b"]);
-        check(digest_line(&["a"]), 1, &[]);
-        check(digest_line(&["a", "c"]), 1, &[]);
-        check(b"RS+ $G b\r\n".into(), 0, &["b"]);
-        // Updates after the digest apply to the restored interest.
-        check([digest_line(&["a", "b"]), b"RS- $G a\r\n".into()].concat(), 0, &["b"]);
-        // The first digest consumes the retained interest.
-        check([digest_line(&["a"]), digest_line(&["a", "b"])].concat(), 2, &[]);
-    }
-}
-
-#[test]
 fn cluster_barrier_waits_for_interest_resync() {
     for shards in [1, 2] {
         let layout = Layout(vec![Kind::Ringmesh { shards }]);
@@ -373,7 +281,7 @@ fn cluster_barrier_waits_for_interest_resync() {
         let mut other = cluster.client(0);
         other.subscribe("kept");
         other.flush();
-        let mut peer = Wire::peer(&cluster, GRACEFUL);
+        let mut peer = Wire::peer(&cluster, "");
         peer.lines_until("RS+ $G kept");
         peer.leave(&cluster);
         let node = &cluster.nodes[0];
@@ -381,13 +289,10 @@ fn cluster_barrier_waits_for_interest_resync() {
         client.send(b"CONNECT {\"verbose\":false}\r\nPING\r\n");
         client.lines_until("PONG");
         client.send(b"SUB new 1\r\n");
-        let mut peer = Wire::peer(&cluster, GRACEFUL);
-        peer.lines_until("RI= $G ");
+        let mut peer = Wire::peer(&cluster, "");
+        peer.lines_until("RS+ $G kept");
         client.send(b"PING\r\n");
         peer.lines_until("PING");
-        // This PONG follows the resync request, so it does not complete the barrier.
-        peer.send(b"RI- $G\r\nPONG\r\n");
-        peer.lines_until("RS+ $G kept");
         assert!(!client.receives_soon(), "the client was answered too early");
         // One for each PING that may be in flight.
         peer.send(b"PONG\r\nPONG\r\nPONG\r\n");

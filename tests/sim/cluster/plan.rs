@@ -98,8 +98,6 @@ pub struct Stats {
     pub partitions: u64,
     pub clients_lost: u64,
     pub dials: u64,
-    /// Subjects restored from retained interest after a reconnect.
-    pub restored: u64,
     /// The longest times to form the mesh and to recover it.
     pub formation_time: Duration,
     pub recovery_time: Duration,
@@ -116,7 +114,6 @@ impl Stats {
         self.partitions += other.partitions;
         self.clients_lost += other.clients_lost;
         self.dials += other.dials;
-        self.restored += other.restored;
         self.formation_time = self.formation_time.max(other.formation_time);
         self.recovery_time = self.recovery_time.max(other.recovery_time);
         self.trace ^= other.trace;

@@ -5,8 +5,6 @@ use base::ids::ConnId;
 use proto::gateway_handshake::{GOSSIP, GatewayInfo};
 use routing::mailbox::Inbound;
 
-use super::context::GatewayContext;
-
 /// The maximum number of URLs accepted from one INFO.
 const URLS_MAX: usize = 64;
 
@@ -34,7 +32,7 @@ pub enum GatewayEvent {
     OutboundClosed {
         /// The name of the remote cluster.
         name: String,
-        /// Why it closed.
+        /// Why the gateway closed.
         reason: CloseReason,
     },
     /// An inbound gateway was registered.
@@ -69,16 +67,14 @@ impl GatewayUrls {
     pub fn size(&self) -> usize {
         self.urls.iter().map(String::len).sum::<usize>() + TEXT_MAX
     }
-}
 
-/// Forwards the gateway URLs of an INFO to the control plane.
-pub(super) fn report_urls(ctx: &mut impl GatewayContext, info: GatewayInfo) {
-    let GatewayInfo { gateway: name, gateway_urls: mut urls, gateway_cmd, .. } = info;
-    let is_complete = gateway_cmd != GOSSIP;
-    urls.retain(|url| is_usable(url));
-    urls.truncate(URLS_MAX);
-    if is_usable(&name) && !urls.is_empty() {
-        ctx.emit_discovered(GatewayUrls { name, urls, is_complete });
+    /// The usable URLs of an INFO, if it has any.
+    pub(super) fn of(info: GatewayInfo) -> Option<Self> {
+        let GatewayInfo { gateway: name, gateway_urls: mut urls, gateway_cmd, .. } = info;
+        let is_complete = gateway_cmd != GOSSIP;
+        urls.retain(|url| is_usable(url));
+        urls.truncate(URLS_MAX);
+        (is_usable(&name) && !urls.is_empty()).then_some(Self { name, urls, is_complete })
     }
 }
 

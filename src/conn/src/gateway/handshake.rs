@@ -1,244 +1,509 @@
-//! The INFO exchange that registers inbound and outbound gateways.
+//! The state machine of the gateway handshake, in both directions.
 
-use routing::outbound::LinkKind;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::Identity;
-use base::close::CloseReason;
-use base::ids::ConnSlot;
+use base::close::{CloseReason, ErrorText};
+use base::ids::ConnId;
+use proto::client::ParseError;
+use proto::connect::Connect;
 use proto::encode;
 use proto::gateway_handshake::{GatewayInfo, JetStreamRole};
 use proto::route_info::{MESSAGE_TRACES, RouteConnect};
-use ring::OwnedSocket;
-use routing::mailbox::ListenerKind;
 use routing::router::Peer;
 
-use super::context::GatewayContext;
-use super::event::{GatewayEvent, report_urls};
-use super::interest::start_sync;
+use super::event::{GatewayEvent, GatewayUrls};
 use super::options::RemoteCluster;
-use super::session::Gateway;
-use crate::peer::{name_hash, new_outbound, reject, start_tls};
-use crate::{ConnectionKind, Disconnect, HandshakeProgress, ProtocolState, Timer};
+use crate::Disconnect;
+use crate::peer::name_hash;
 
-/// The timeout for the first INFO on an outbound gateway.
-const FIRST_INFO_TIMEOUT: Duration = Duration::from_secs(2);
+/// The handshake of one gateway connection. The default is that of an accepted connection.
+#[derive(Debug, Default)]
+pub struct Handshake {
+    phase: Phase,
+    cluster: String,
+    server_id: String,
+}
 
-/// Sends this server's gateway INFO.
-pub fn send_info(ctx: &mut impl GatewayContext, slot: ConnSlot) {
-    if let Some(rules) = ctx.options().gateways.clone() {
-        ctx.send(slot, |out| rules.info.encode(out));
+#[derive(Debug, Default)]
+enum Phase {
+    /// An inbound connection has yet to send CONNECT.
+    #[default]
+    AwaitingConnect,
+    /// The credentials of the CONNECT are being checked.
+    Authenticating,
+    /// An authenticated inbound connection has yet to send INFO.
+    AwaitingInfo,
+    /// An inbound gateway is registered.
+    Inbound,
+    /// A dialled server has yet to send its first INFO.
+    Dialled(Arc<RemoteCluster>),
+    /// An outbound gateway is registered.
+    Outbound { is_configured: bool },
+}
+
+/// What the handshake needs to know about this server.
+pub struct LocalServer<'a> {
+    /// This server's gateway INFO.
+    pub info: &'a GatewayInfo,
+    /// Whether JetStream is enabled.
+    pub has_jetstream: bool,
+    /// Whether this server or another member of its cluster has a name.
+    pub is_member: &'a dyn Fn(&str) -> bool,
+}
+
+/// A step for the shard to carry out, in order.
+#[derive(Debug)]
+pub enum Action {
+    /// Send complete protocol lines.
+    Send(Vec<u8>),
+    /// Accept messages from the peer, and start sending it this cluster's interest.
+    OpenInbound {
+        /// The peer's name.
+        server_name: String,
+        /// Whether JetStream's subjects cross the gateway.
+        shares_jetstream: bool,
+    },
+    /// Start routing messages to the peer. One PING is outstanding.
+    OpenOutbound {
+        /// The peer's name.
+        server_name: String,
+        /// Whether JetStream's subjects cross the gateway.
+        shares_jetstream: bool,
+        /// Whether the peer supports message headers.
+        headers: bool,
+        /// Whether the peer supports trace-only messages.
+        supports_trace_only: bool,
+    },
+    /// Log a notice.
+    Log(String),
+    /// Send an event to the control plane.
+    Report(GatewayEvent),
+    /// Tell the control plane about the URLs of a cluster.
+    Discover(GatewayUrls),
+}
+
+/// The decision to close the connection.
+#[derive(Debug)]
+pub struct Rejection {
+    /// The error to log.
+    pub log: Option<String>,
+    /// The text of an `-ERR` to send, if `end` has none.
+    pub error: Option<String>,
+    /// The reason for closing.
+    pub end: Disconnect,
+}
+
+impl Rejection {
+    fn logged(log: impl Into<String>, end: impl Into<Disconnect>) -> Self {
+        Self { log: Some(log.into()), error: None, end: end.into() }
+    }
+
+    fn explained(log: String, reason: CloseReason, error: String) -> Self {
+        Self { log: Some(log), error: Some(error), end: Disconnect { reason, error: None } }
+    }
+
+    fn out_of_order(reason: CloseReason) -> Self {
+        Self { log: None, error: None, end: reason.into() }
     }
 }
 
-/// Resends INFO to all inbound gateways, because this cluster's URLs may have changed.
-pub fn resend_info(ctx: &mut impl GatewayContext) {
-    for slot in ctx.gateways().inbound.clone() {
-        send_info(ctx, slot);
-    }
-}
-
-/// Creates the session of an outbound gateway, which then waits for the peer's INFO.
-pub fn on_connected(
-    ctx: &mut impl GatewayContext,
-    socket: OwnedSocket,
-    peer: SocketAddr,
-    cluster: Arc<RemoteCluster>,
-) {
-    if ctx.has_stopped(ListenerKind::Gateways) {
-        return ctx.close_socket(socket);
-    }
-    let (token, mut session) = new_outbound(ctx, socket, peer);
-    let (slot, cid) = (ConnSlot::of(token), session.cid);
-    session.kind = ConnectionKind::OutboundGateway;
-    session.state = ProtocolState::Gateway(Box::new(Gateway {
-        name: cluster.name.as_str().into(),
-        hash: name_hash(&cluster.name).into(),
-        is_configured: cluster.is_configured,
-        ..Gateway::default()
-    }));
-    ctx.sessions_mut().insert(slot, session);
-    let name = &cluster.name;
-    tracing::info!("{peer} - gid:{cid} - Creating outbound gateway connection to {name:?}");
-    let timeout = cluster.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
-    ctx.schedule(ctx.now() + FIRST_INFO_TIMEOUT + timeout, token, Timer::Login);
-    ctx.arm(slot);
-    let tls = cluster.tls.as_ref().map(|tls| start_tls(ctx, slot, tls));
-    ctx.gateways_mut().handshaking.push((slot, cluster));
-    if let Some(Err(end)) = tls {
-        ctx.close(slot, end);
-    }
-}
-
-pub(super) fn on_info(
-    ctx: &mut impl GatewayContext,
-    slot: ConnSlot,
-    json: &[u8],
-) -> Result<(), Disconnect> {
-    let Ok(info) = GatewayInfo::parse(json) else {
-        ctx.log_error(slot, "INFO cannot be read");
-        return Err(Disconnect { reason: CloseReason::ParseError, error: None });
-    };
-    let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
-    let has_joined = session.has_joined_gateway();
-    match session.kind {
-        ConnectionKind::OutboundGateway if !has_joined => register_outbound(ctx, slot, info),
-        _ if !has_joined => register_inbound(ctx, slot, info),
-        _ if info.is_about_interest() => Ok(()),
-        _ => {
-            report_urls(ctx, info);
-            Ok(())
+impl Handshake {
+    /// The handshake of a connection that this server has dialled.
+    pub fn outbound(remote: Arc<RemoteCluster>) -> Self {
+        Self {
+            cluster: remote.name.clone(),
+            server_id: String::new(),
+            phase: Phase::Dialled(remote),
         }
+    }
+
+    /// The name of the peer's cluster; empty before the CONNECT of an inbound connection.
+    pub fn cluster(&self) -> &str {
+        &self.cluster
+    }
+
+    /// The peer's server id; empty before the registration.
+    pub fn server_id(&self) -> &str {
+        &self.server_id
+    }
+
+    /// Whether this is a registered gateway to a configured, not a discovered, cluster.
+    pub const fn is_configured(&self) -> bool {
+        matches!(self.phase, Phase::Outbound { is_configured: true })
+    }
+
+    /// Whether the connection is inbound and not authenticated, so that it may send only CONNECT.
+    pub const fn is_unauthenticated(&self) -> bool {
+        matches!(self.phase, Phase::AwaitingConnect | Phase::Authenticating)
+    }
+
+    /// Whether the handshake is complete.
+    pub const fn is_registered(&self) -> bool {
+        self.accepts_messages() || self.accepts_interest()
+    }
+
+    /// Whether the peer may send messages.
+    pub const fn accepts_messages(&self) -> bool {
+        matches!(self.phase, Phase::Inbound)
+    }
+
+    /// Whether the peer may send interest.
+    pub const fn accepts_interest(&self) -> bool {
+        matches!(self.phase, Phase::Outbound { .. })
+    }
+
+    /// Handles CONNECT. Returns the options and credentials with which to authenticate the peer.
+    ///
+    /// # Errors
+    /// If the CONNECT is malformed, or is not the first operation of an inbound connection.
+    pub fn on_connect(&mut self, json: &[u8]) -> Result<Connect, Rejection> {
+        if !matches!(self.phase, Phase::AwaitingConnect) {
+            return Err(Rejection::out_of_order(CloseReason::ProtocolViolation));
+        }
+        let (Ok(introduction), Ok(connect)) = (RouteConnect::parse(json), Connect::parse(json))
+        else {
+            return Err(Rejection::logged("CONNECT cannot be read", ParseError::BadArguments));
+        };
+        self.cluster = introduction.gateway;
+        self.phase = Phase::Authenticating;
+        // A gateway gets neither `+OK` nor the INFO updates of clients, whatever it requests.
+        Ok(Connect { verbose: false, pedantic: false, protocol: 0, ..connect })
+    }
+
+    /// Admits a peer whose credentials are valid. `own` is the name of this cluster, and `known`
+    /// the clusters that may connect, or `None` for all.
+    ///
+    /// # Errors
+    /// If the peer is not a gateway, or its cluster is not allowed.
+    pub fn on_authenticated(
+        &mut self,
+        own: &str,
+        known: Option<&[String]>,
+    ) -> Result<(), Rejection> {
+        if !matches!(self.phase, Phase::Authenticating) {
+            return Err(Rejection::out_of_order(CloseReason::AuthenticationFailure));
+        }
+        let name = &self.cluster;
+        if name.is_empty() {
+            let error = ErrorText::GatewayPort;
+            let end = Disconnect { reason: CloseReason::IncorrectPort, error: Some(error) };
+            return Err(Rejection::logged(error.to_string(), end));
+        }
+        if known.is_some_and(|known| !known.contains(name)) {
+            return Err(Rejection::explained(
+                format!("Rejecting connection from gateway {name:?}"),
+                CloseReason::WrongGateway,
+                format!("Connection to gateway {own:?} rejected"),
+            ));
+        }
+        self.phase = Phase::AwaitingInfo;
+        Ok(())
+    }
+
+    /// Handles INFO on the connection `conn`. The first registers the gateway; later ones are gossip.
+    ///
+    /// # Errors
+    /// If the INFO is malformed or precedes authentication, or the peer is not an acceptable server.
+    pub fn on_info(
+        &mut self,
+        json: &[u8],
+        local: &LocalServer<'_>,
+        conn: ConnId,
+    ) -> Result<Vec<Action>, Rejection> {
+        let Ok(info) = GatewayInfo::parse(json) else {
+            let end = Disconnect { reason: CloseReason::ParseError, error: None };
+            return Err(Rejection::logged("INFO cannot be read", end));
+        };
+        let mut actions = match &self.phase {
+            Phase::AwaitingConnect | Phase::Authenticating => {
+                return Err(Rejection::out_of_order(CloseReason::AuthenticationFailure));
+            }
+            Phase::AwaitingInfo => self.register_inbound(&info, local, conn)?,
+            Phase::Dialled(remote) => self.register_outbound(&Arc::clone(remote), &info, local)?,
+            // This server always uses interest-only mode, so a switch to it changes nothing.
+            Phase::Inbound | Phase::Outbound { .. } if info.is_about_interest() => {
+                return Ok(Vec::new());
+            }
+            Phase::Inbound | Phase::Outbound { .. } => Vec::new(),
+        };
+        actions.extend(GatewayUrls::of(info).map(Action::Discover));
+        Ok(actions)
+    }
+
+    fn register_inbound(
+        &mut self,
+        info: &GatewayInfo,
+        local: &LocalServer<'_>,
+        conn: ConnId,
+    ) -> Result<Vec<Action>, Rejection> {
+        check_name(info, local)?;
+        self.phase = Phase::Inbound;
+        self.server_id.clone_from(&info.server_id);
+        let Self { cluster: name, server_id: id, .. } = self;
+        Ok(vec![
+            Action::OpenInbound {
+                server_name: info.server_name.clone(),
+                shares_jetstream: local.info.jetstream_boundary(info).is_none(),
+            },
+            Action::Log(format!("Inbound gateway connection from {name:?} ({id}) registered")),
+            Action::Report(GatewayEvent::InboundRegistered { name: name.clone(), conn }),
+        ])
+    }
+
+    fn register_outbound(
+        &mut self,
+        remote: &RemoteCluster,
+        info: &GatewayInfo,
+        local: &LocalServer<'_>,
+    ) -> Result<Vec<Action>, Rejection> {
+        // The CONNECT has credentials, so it is sent only to the expected cluster.
+        check_cluster(&remote.name, info, local)?;
+        check_name(info, local)?;
+        self.phase = Phase::Outbound { is_configured: remote.is_configured };
+        self.server_id.clone_from(&info.server_id);
+        let mut greeting = Vec::new();
+        remote.connect.encode_line(&mut greeting);
+        local.info.encode(&mut greeting);
+        greeting.extend_from_slice(encode::PING);
+        let boundary = local.info.jetstream_boundary(info);
+        let Self { cluster: name, server_id: id, .. } = self;
+        let mut actions = vec![
+            Action::Send(greeting),
+            Action::OpenOutbound {
+                server_name: info.server_name.clone(),
+                shares_jetstream: boundary.is_none(),
+                headers: info.headers,
+                supports_trace_only: info.proto >= MESSAGE_TRACES,
+            },
+            Action::Log(format!("Outbound gateway connection to {name:?} ({id}) registered")),
+        ];
+        if let Some(reason) = boundary.filter(|_| local.has_jetstream) {
+            actions.push(Action::Log(format!(
+                "JetStream is not shared with gateway {name:?}: {reason}"
+            )));
+        }
+        let is_member = boundary.is_none()
+            && matches!(info.ringmesh_jetstream, Some(JetStreamRole::Member { .. }));
+        actions.push(Action::Report(GatewayEvent::OutboundRegistered {
+            name: name.clone(),
+            is_member,
+        }));
+        Ok(actions)
+    }
+
+    /// Why the connection closes when the handshake's time is up; `None` if it is registered.
+    pub const fn on_timeout(&self) -> Option<CloseReason> {
+        match self.phase {
+            Phase::AwaitingConnect | Phase::Authenticating | Phase::AwaitingInfo => {
+                Some(CloseReason::AuthenticationTimeout)
+            }
+            Phase::Dialled(_) => Some(CloseReason::StaleConnection),
+            Phase::Inbound | Phase::Outbound { .. } => None,
+        }
+    }
+
+    /// The event for a closing connection. The control plane redials even if an outbound handshake
+    /// has failed, but knows an inbound connection only once it is registered.
+    pub fn on_closing(&self, reason: CloseReason) -> Option<GatewayEvent> {
+        let name = self.cluster.clone();
+        match self.phase {
+            Phase::AwaitingConnect | Phase::Authenticating | Phase::AwaitingInfo => None,
+            Phase::Inbound => Some(GatewayEvent::InboundClosed { name }),
+            Phase::Dialled(_) | Phase::Outbound { .. } => {
+                Some(GatewayEvent::OutboundClosed { name, reason })
+            }
+        }
+    }
+
+    /// The router's directory entry, which only a registered outbound gateway has.
+    pub fn directory_entry(&self, rtt: Duration) -> Option<Peer> {
+        self.accepts_interest()
+            .then(|| Peer::Gateway { hash: name_hash(&self.cluster).into(), rtt })
     }
 }
 
 /// Rejects a peer that has the name of a member of this cluster.
-fn check_name(ctx: &impl GatewayContext, slot: ConnSlot, name: &str) -> Result<(), Disconnect> {
-    if *ctx.options().server_name != *name && !ctx.router().directory.has_member(name) {
-        return Ok(());
+fn check_name(info: &GatewayInfo, local: &LocalServer<'_>) -> Result<(), Rejection> {
+    let name = &info.server_name;
+    if (local.is_member)(name) {
+        let log = format!("Remote server has a duplicate name: {name:?}");
+        return Err(Rejection::logged(log, CloseReason::DuplicateServerName));
     }
-    ctx.log_error(slot, format_args!("Remote server has a duplicate name: {name:?}"));
-    Err(CloseReason::DuplicateServerName.into())
-}
-
-/// Registers an inbound gateway and starts its interest sync.
-fn register_inbound(
-    ctx: &mut impl GatewayContext,
-    slot: ConnSlot,
-    info: GatewayInfo,
-) -> Result<(), Disconnect> {
-    check_name(ctx, slot, &info.server_name)?;
-    let Some(session) = ctx.sessions_mut().get_mut(slot) else { return Ok(()) };
-    let name = session.join_gateway(&info.server_id, &info.server_name);
-    let id = &info.server_id;
-    let text = format!("Inbound gateway connection from {name:?} ({id}) registered");
-    ctx.log_notice(slot, &text);
-    set_jetstream_boundary(ctx, slot, &info);
-    let conn = ctx.conn_id(slot);
-    ctx.emit_gateway(GatewayEvent::InboundRegistered { name, conn });
-    report_urls(ctx, info);
-    start_sync(ctx, slot);
     Ok(())
 }
 
-/// Completes the handshake of an outbound gateway on the peer's first INFO.
-fn register_outbound(
-    ctx: &mut impl GatewayContext,
-    slot: ConnSlot,
-    info: GatewayInfo,
-) -> Result<(), Disconnect> {
-    let Some(cluster) = ctx.gateways_mut().take_handshaking(slot) else { return Ok(()) };
-    check_cluster(ctx, slot, &cluster.name, &info)?;
-    send_connect(ctx, slot, &cluster.connect);
-    open_outbound(ctx, slot, &info);
-    let (name, id) = (&cluster.name, &info.server_id);
-    ctx.log_notice(slot, &format!("Outbound gateway connection to {name:?} ({id}) registered"));
-    let boundary = set_jetstream_boundary(ctx, slot, &info);
-    if let Some(reason) = boundary.filter(|_| ctx.options().jetstream.is_some()) {
-        ctx.log_notice(slot, &format!("JetStream is not shared with gateway {name:?}: {reason}"));
-    }
-    let is_member =
-        boundary.is_none() && matches!(info.ringmesh_jetstream, Some(JetStreamRole::Member { .. }));
-    ctx.emit_gateway(GatewayEvent::OutboundRegistered { name: name.clone(), is_member });
-    report_urls(ctx, info);
-    Ok(())
-}
-
-/// Decides whether JetStream's subjects cross a gateway. Returns the reason if they do not.
-fn set_jetstream_boundary(
-    ctx: &mut impl GatewayContext,
-    slot: ConnSlot,
-    info: &GatewayInfo,
-) -> Option<&'static str> {
-    let boundary = ctx.options().gateways.as_ref()?.info.jetstream_boundary(info);
-    match &mut ctx.links_mut().at_mut(slot)?.kind {
-        LinkKind::OutboundGateway { shares_jetstream, .. } => {
-            *shares_jetstream = boundary.is_none()
-        }
-        inbound => *inbound = LinkKind::InboundGateway { shares_jetstream: boundary.is_none() },
-    }
-    boundary
-}
-
-/// Checks that the peer belongs to the expected cluster and supports interest-only mode.
+/// Checks that a dialled peer belongs to the expected cluster and supports interest-only mode.
 fn check_cluster(
-    ctx: &mut impl GatewayContext,
-    slot: ConnSlot,
     expected: &str,
     info: &GatewayInfo,
-) -> Result<(), Disconnect> {
+    local: &LocalServer<'_>,
+) -> Result<(), Rejection> {
     let found = &info.gateway;
     if found.is_empty() {
         let text = format!("Attempt to connect to gateway {expected:?} using wrong port");
-        ctx.log_error(slot, &text);
-        return Err(reject(ctx, slot, CloseReason::IncorrectPort, &text));
+        return Err(Rejection::explained(text.clone(), CloseReason::IncorrectPort, text));
     }
     if found != expected {
-        ctx.log_error(
-            slot,
-            format_args!(
-                "Failing connection to gateway {expected:?}, remote gateway name is {found:?}"
-            ),
-        );
-        let own = ctx.options().gateways.as_ref().map_or("", |rules| &rules.info.gateway);
-        let text = format!(
+        let own = &local.info.gateway;
+        let log =
+            format!("Failing connection to gateway {expected:?}, remote gateway name is {found:?}");
+        let error = format!(
             "Connection from {own:?} rejected, wanted to connect to {expected:?}, this is {found:?}"
         );
-        return Err(reject(ctx, slot, CloseReason::WrongGateway, &text));
+        return Err(Rejection::explained(log, CloseReason::WrongGateway, error));
     }
     if !info.gateway_iom {
-        let text = "Remote gateway lacks interest-only mode, which requires version 2.9 or later";
-        ctx.log_error(slot, text);
-        return Err(CloseReason::ProtocolViolation.into());
+        let log = "Remote gateway lacks interest-only mode, which requires version 2.9 or later";
+        return Err(Rejection::logged(log, CloseReason::ProtocolViolation));
     }
-    check_name(ctx, slot, &info.server_name)
+    Ok(())
 }
 
-fn send_connect(ctx: &mut impl GatewayContext, slot: ConnSlot, connect: &RouteConnect) {
-    ctx.send(slot, |out| connect.encode_line(out));
-    send_info(ctx, slot);
-    ctx.send_static(slot, encode::PING);
-}
+#[cfg(test)]
+mod tests {
+    use base::ids::ShardId;
+    use ring::Token;
 
-/// Opens the session and makes the gateway available to the router.
-fn open_outbound(ctx: &mut impl GatewayContext, slot: ConnSlot, info: &GatewayInfo) {
-    let (now, headers) = (ctx.now(), info.headers && ctx.options().headers);
-    if let Some(link) = ctx.links_mut().at_mut(slot) {
-        let supports_trace_only = info.proto >= MESSAGE_TRACES;
-        link.kind = LinkKind::OutboundGateway { shares_jetstream: false, supports_trace_only };
-        link.headers = headers;
+    use super::*;
+
+    const CONNECT: &str = r#"CONNECT {"gateway":"B"}"#;
+    const LOGIN: &str = "authenticated";
+    const INFO: &str =
+        r#"INFO {"server_id":"ID","server_name":"b","gateway":"B","gateway_iom":true}"#;
+
+    fn dialled() -> Handshake {
+        Handshake::outbound(Arc::new(RemoteCluster {
+            name: "B".to_owned(),
+            is_configured: true,
+            connect: RouteConnect::default(),
+            tls: None,
+        }))
     }
-    let parts = ctx.parts();
-    let Some(session) = parts.sessions.get_mut(slot) else { return };
-    // A dialled server is identified by its address and certificate, and is not a user.
-    session.open(Identity::default());
-    session.handshake = HandshakeProgress::Connected;
-    (session.pings.sent_at, session.pings.outstanding) = (now, 1);
-    session.join_gateway(&info.server_id, &info.server_name);
-    let interval = parts.options.ping_interval_of(session);
-    ctx.schedule_ping(ctx.links().token(slot), interval);
-    set_rtt(ctx, slot, Duration::MAX);
-}
 
-/// Lists an outbound gateway in the directory. The nearest cluster serves queue groups without a
-/// local member.
-pub(super) fn set_rtt(ctx: &mut impl GatewayContext, slot: ConnSlot, rtt: Duration) {
-    let session = ctx.sessions().get(slot).filter(|it| it.kind == ConnectionKind::OutboundGateway);
-    if let Some(gateway) = session.and_then(|it| it.state.gateway()).filter(|it| it.has_joined) {
-        ctx.set_peer(slot, Some(Peer::Gateway { hash: gateway.hash.clone(), rtt }));
-    }
-}
-
-/// Closes a gateway that has not completed its handshake in time.
-pub fn on_handshake_timeout(ctx: &mut impl GatewayContext, slot: ConnSlot) {
-    let session = ctx.sessions().get(slot).filter(|session| !session.has_joined_gateway());
-    match session.map(|session| session.kind) {
-        Some(ConnectionKind::OutboundGateway) => {
-            ctx.close(slot, CloseReason::StaleConnection.into())
+    /// Feeds inputs to a server `a` of cluster `A` that admits only `B`. Describes the actions of
+    /// the last input, or returns the reason of the first rejection.
+    fn run(handshake: &mut Handshake, inputs: &[&str]) -> Result<String, CloseReason> {
+        let info = GatewayInfo {
+            gateway: "A".to_owned(),
+            ringmesh_jetstream: Some(JetStreamRole::Member { domain: String::new() }),
+            ..GatewayInfo::own()
+        };
+        let local =
+            LocalServer { info: &info, has_jetstream: true, is_member: &|name| name == "a" };
+        let conn = ConnId { shard: ShardId(0), token: Token::new(1, 1) };
+        let mut actions = Vec::new();
+        for input in inputs {
+            let outcome = match input.split_once(' ') {
+                Some(("CONNECT", json)) => {
+                    handshake.on_connect(json.as_bytes()).map(|_| Vec::new())
+                }
+                Some((_, json)) => handshake.on_info(json.as_bytes(), &local, conn),
+                None => {
+                    handshake.on_authenticated("A", Some(&["B".to_owned()])).map(|()| Vec::new())
+                }
+            };
+            actions = outcome.map_err(|rejection| rejection.end.reason)?;
         }
-        Some(_) => ctx.close(slot, CloseReason::AuthenticationTimeout.into()),
-        None => {}
+        Ok(actions.iter().map(describe).collect::<Vec<_>>().join(", "))
+    }
+
+    fn describe(action: &Action) -> String {
+        match action {
+            Action::Send(bytes) => {
+                let lines = std::str::from_utf8(bytes).unwrap().lines();
+                lines.filter_map(|line| line.split(' ').next()).collect::<Vec<_>>().join(" ")
+            }
+            Action::OpenInbound { shares_jetstream, .. } => format!("inbound {shares_jetstream}"),
+            Action::OpenOutbound { shares_jetstream, .. } => format!("outbound {shares_jetstream}"),
+            Action::Log(_) => "log".to_owned(),
+            Action::Report(GatewayEvent::OutboundRegistered { is_member: true, .. }) => {
+                "member".to_owned()
+            }
+            Action::Report(_) => "report".to_owned(),
+            Action::Discover(found) => {
+                format!("{} {:?} {}", found.name, found.urls, found.is_complete)
+            }
+        }
+    }
+
+    #[test]
+    fn an_inbound_gateway_registers_after_its_login_and_info() {
+        let mut handshake = Handshake::default();
+        for input in [CONNECT, LOGIN] {
+            assert!(handshake.is_unauthenticated());
+            run(&mut handshake, &[input]).unwrap();
+            assert!(!handshake.is_registered());
+            assert_eq!(handshake.on_timeout(), Some(CloseReason::AuthenticationTimeout));
+            assert!(handshake.on_closing(CloseReason::ClientClosed).is_none());
+        }
+        assert_eq!(run(&mut handshake, &[INFO]).unwrap(), "inbound false, log, report");
+        assert_eq!((handshake.cluster(), handshake.server_id()), ("B", "ID"));
+        assert!(handshake.accepts_messages() && !handshake.accepts_interest());
+        assert!(
+            handshake.on_timeout().is_none() && handshake.directory_entry(Duration::ZERO).is_none()
+        );
+        let closed = handshake.on_closing(CloseReason::ClientClosed);
+        assert!(matches!(closed, Some(GatewayEvent::InboundClosed { .. })));
+    }
+
+    #[test]
+    fn an_outbound_gateway_registers_on_the_first_info() {
+        let member = INFO.replace('}', r#","ringmesh_jetstream":{"role":"member","domain":""}}"#);
+        for (info, expected) in [
+            (INFO, "CONNECT INFO PING, outbound false, log, log, report"),
+            (&member, "CONNECT INFO PING, outbound true, log, member"),
+        ] {
+            let mut handshake = dialled();
+            assert_eq!(handshake.on_timeout(), Some(CloseReason::StaleConnection));
+            let closed = handshake.on_closing(CloseReason::ClientClosed);
+            assert!(matches!(closed, Some(GatewayEvent::OutboundClosed { .. })));
+            assert_eq!(run(&mut handshake, &[info]).unwrap(), expected);
+            assert!(handshake.accepts_interest() && !handshake.accepts_messages());
+            assert!(handshake.is_configured() && handshake.on_timeout().is_none());
+            assert!(handshake.directory_entry(Duration::ZERO).is_some());
+        }
+    }
+
+    #[test]
+    fn later_infos_only_report_usable_urls() {
+        for (info, expected) in [
+            (INFO, ""),
+            (r#"INFO {"gateway":"B","gateway_urls":["b:1","b 2"]}"#, r#"B ["b:1"] true"#),
+            (
+                r#"INFO {"gateway":"C","gateway_urls":["c:1"],"gateway_cmd":1}"#,
+                r#"C ["c:1"] false"#,
+            ),
+            (r#"INFO {"gateway":"B","gateway_urls":["b:1"],"gateway_cmd":2}"#, ""),
+        ] {
+            assert_eq!(run(&mut dialled(), &[INFO, info]).unwrap(), expected, "{info}");
+        }
+    }
+
+    #[test]
+    fn unacceptable_and_out_of_order_input_is_rejected() {
+        use CloseReason::*;
+        let namesake = INFO.replace(r#""b""#, r#""a""#);
+        let malformed = Disconnect::from(proto::client::ParseError::BadArguments).reason;
+        let inbound = Handshake::default;
+        for (mut handshake, inputs, expected) in [
+            (inbound(), &["CONNECT {"][..], malformed),
+            (inbound(), &["CONNECT {}", LOGIN], IncorrectPort),
+            (inbound(), &[r#"CONNECT {"gateway":"C"}"#, LOGIN], WrongGateway),
+            (inbound(), &[CONNECT, LOGIN, &namesake], DuplicateServerName),
+            (inbound(), &[INFO], AuthenticationFailure),
+            (inbound(), &[LOGIN], AuthenticationFailure),
+            (inbound(), &[CONNECT, INFO], AuthenticationFailure),
+            (inbound(), &[CONNECT, LOGIN, CONNECT], ProtocolViolation),
+            (dialled(), &["INFO {"], ParseError),
+            (dialled(), &["INFO {}"], IncorrectPort),
+            (dialled(), &[r#"INFO {"gateway":"C"}"#], WrongGateway),
+            (dialled(), &[r#"INFO {"gateway":"B"}"#], ProtocolViolation),
+            (dialled(), &[&namesake], DuplicateServerName),
+            (dialled(), &[CONNECT], ProtocolViolation),
+        ] {
+            assert_eq!(run(&mut handshake, inputs), Err(expected), "{inputs:?}");
+            assert!(!handshake.is_registered(), "{inputs:?}");
+        }
     }
 }

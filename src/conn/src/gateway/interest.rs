@@ -1,19 +1,18 @@
-//! Interest propagation over gateways, in interest-only mode.
+//! The state machines of interest propagation over gateways, in interest-only mode.
 //!
-//! Interest is received on outbound gateways and sent on inbound ones. That of one remote cluster
-//! is never forwarded to another, because a message crosses at most one gateway.
+//! Interest is received on outbound gateways and sent on inbound ones. The interest of one remote
+//! cluster is never forwarded to another, because a message crosses at most one gateway.
 
-use base::close::{CloseReason, ErrorText};
-use base::ids::ConnSlot;
-use base::subject::{FilterBuf, NameBuf, SubjectError};
-use proto::gateway_handshake::encode_account;
-use proto::route::{Interest, encode_interest, interest_len_max};
-use routing::router::{InterestKey, Sum, crosses_gateway};
-use routing::sublist::Owner;
+use std::collections::BTreeMap;
 
-use super::context::GatewayContext;
-use crate::peer::{LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor, touch_shards};
-use crate::{ConnectionKind, Disconnect};
+use base::close::CloseReason;
+use base::ids::AccountId;
+use base::subject::SubjectError;
+use proto::route::Interest;
+use ring::Token;
+use routing::router::{InterestKey, LocalInterest, Part, Sum, stays_in_domain};
+
+use crate::peer::{LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor};
 
 /// The maximum number of subscriptions of one gateway. Each costs a few hundred bytes.
 const INTEREST_MAX: u32 = 1 << 22;
@@ -22,173 +21,305 @@ const PONGS_MAX: u32 = 64;
 /// The prefix of gateway replies, which are routed without advertised interest.
 const REPLY_PREFIX: &[u8] = b"_GR_.";
 
-/// Whether interest in a subject crosses gateways.
+/// Whether interest in a subject can cross any gateway.
 fn is_advertised(key: &InterestKey<'_>) -> bool {
     !key.subject.starts_with(REPLY_PREFIX)
         && !key.subject.starts_with(LOOP_PREFIX)
         && !key.is_fence()
 }
 
-/// Handles `RS+` or `RS-` from a gateway.
-pub(super) fn on_interest(
-    ctx: &mut impl GatewayContext,
-    slot: ConnSlot,
-    interest: &Interest<'_>,
-) -> Result<(), Disconnect> {
-    let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
-    if session.kind != ConnectionKind::OutboundGateway
-        || !session.has_joined_gateway()
-        || interest.leaf
-    {
-        ctx.log_error(slot, "Unexpected interest update on this gateway connection");
-        return Err(CloseReason::ProtocolViolation.into());
+/// Selects the part of a shard's total interest that other clusters are told about.
+pub struct ClusterInterest {
+    /// Interest that is not sent to gateways: their own, and that meant only for leaf nodes.
+    hidden: LocalInterest,
+}
+
+impl ClusterInterest {
+    /// Hides nothing yet. `seed` keys the hashes.
+    pub fn new(seed: u64) -> Self {
+        Self { hidden: LocalInterest::new(seed) }
     }
-    let Interest { add, subject, queue, .. } = *interest;
-    // An unknown account has no local publishers.
-    let account = interest.account.and_then(|name| ctx.options().accounts.find(name));
-    let Some(account) = account else { return Ok(()) };
-    let key = match InterestKey::new(account, subject, queue) {
-        Ok(key) => key,
-        Err(SubjectError::Token) => {
-            ctx.refuse(slot, ErrorText::InvalidSubscription);
-            return Ok(());
+
+    /// Records a change of the total interest that gateways must not see.
+    pub fn hide(&mut self, key: InterestKey<'_>, change: i32) {
+        self.hidden.change(Part::Own, key, change);
+    }
+
+    /// Decides on a change of the total interest. Returns whether the subject now has subscribers,
+    /// or `None` if gateways see no difference.
+    pub fn on_change(&self, key: InterestKey<'_>, before: Sum, after: Sum) -> Option<bool> {
+        let is_subscribed = self.is_subscribed(key, after);
+        (is_subscribed != self.is_subscribed(key, before)).then_some(is_subscribed)
+    }
+
+    fn is_subscribed(&self, key: InterestKey<'_>, total: Sum) -> bool {
+        is_advertised(&key) && total.all() > self.hidden.sum(key).all()
+    }
+}
+
+/// An `RS+` or `RS-` to send to the peer.
+#[derive(Clone, Copy, Debug)]
+pub struct Update<'a> {
+    /// The account, subject and queue group.
+    pub key: InterestKey<'a>,
+    /// Whether the update is `RS+`.
+    pub is_subscribed: bool,
+    /// The account must be switched to interest-only mode first.
+    pub is_first_of_account: bool,
+}
+
+/// What to do with an interest update from the peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Received<'a> {
+    /// Drop the update silently.
+    Ignored,
+    /// Send `-ERR`, because the subject is malformed.
+    Invalid,
+    /// Drop the update, and log that the gateway has too many subscriptions.
+    OverLimit,
+    /// Set the interest in the router, and [count](GatewayInterest::count) the difference.
+    Set {
+        /// The account, subject and queue group.
+        key: InterestKey<'a>,
+        /// Whether the remote cluster has subscribers.
+        is_subscribed: bool,
+    },
+}
+
+/// When to respond to a PING.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pong {
+    /// The peer has been sent all interest.
+    Now,
+    /// [`SyncProgress::Complete`] will include the PONG.
+    AfterSync,
+}
+
+/// The outcome of one step of a sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SyncProgress {
+    /// More interest remains to be sent.
+    Pending,
+    /// All interest has been sent.
+    Complete {
+        /// The number of PONGs that are now due.
+        pongs: u32,
+    },
+}
+
+/// The interest exchange of one registered gateway.
+#[derive(Debug, Default)]
+pub struct GatewayInterest {
+    shares_jetstream: bool,
+    /// The number of subscriptions that were sent or received, in all accounts.
+    subscriptions: u32,
+    accounts: BTreeMap<AccountId, Counts>,
+    sync: Option<InitialSync>,
+}
+
+/// The subscriptions of one account.
+#[derive(Debug, Default)]
+struct Counts {
+    plain: u32,
+    queues: u32,
+}
+
+#[derive(Debug)]
+struct InitialSync {
+    cursor: SyncCursor,
+    deferred_pongs: u32,
+}
+
+impl GatewayInterest {
+    /// The state after the handshake, which has decided whether JetStream's subjects cross.
+    pub fn new(shares_jetstream: bool) -> Self {
+        Self { shares_jetstream, ..Self::default() }
+    }
+
+    /// Each account that has had interest, with its numbers of plain and of queue subscriptions.
+    pub fn accounts(&self) -> impl Iterator<Item = (AccountId, u32, u32)> {
+        self.accounts.iter().map(|(account, counts)| (*account, counts.plain, counts.queues))
+    }
+
+    fn crosses(&self, key: &InterestKey<'_>) -> bool {
+        self.shares_jetstream || !stays_in_domain(key.account, key.subject)
+    }
+
+    /// Decides on `RS+` or `RS-`. `account` is `None` if this server does not know the account,
+    /// which then has no local publishers.
+    pub fn on_remote<'a>(
+        &self,
+        interest: &Interest<'a>,
+        account: Option<AccountId>,
+    ) -> Received<'a> {
+        let Some(account) = account else { return Received::Ignored };
+        match InterestKey::new(account, interest.subject, interest.queue) {
+            Ok(key) if !is_advertised(&key) || !self.crosses(&key) => Received::Ignored,
+            Ok(_) if interest.add && self.subscriptions >= INTEREST_MAX => Received::OverLimit,
+            Ok(key) => Received::Set { key, is_subscribed: interest.add },
+            Err(SubjectError::Token) => Received::Invalid,
+            // The peer may have laxer limits, and an error would make it close the gateway.
+            Err(_) => Received::Ignored,
         }
-        // The peer may have laxer limits, and an error would make it close the gateway.
-        Err(_) => return Ok(()),
-    };
-    if is_advertised(&key) && crosses_gateway(ctx.links(), slot, account, key.subject) {
-        set_interest(ctx, slot, key, add);
-        touch_shards(ctx, slot, ctx.other_shards());
     }
-    Ok(())
-}
 
-fn set_interest(
-    ctx: &mut impl GatewayContext,
-    slot: ConnSlot,
-    key: InterestKey<'_>,
-    is_subscribed: bool,
-) {
-    let parts = ctx.parts();
-    let Some(session) = parts.sessions.get_mut(slot) else { return };
-    let Some(gateway) = session.state.gateway_mut() else { return };
-    if is_subscribed && gateway.subscriptions >= INTEREST_MAX {
-        return ctx.log_subscription_limit(slot);
+    /// Counts an added (1) or removed (-1) subscription.
+    pub fn count(&mut self, key: &InterestKey<'_>, change: i32) {
+        self.subscriptions = self.subscriptions.saturating_add_signed(change);
+        let counts = self.accounts.entry(key.account).or_default();
+        let count = if key.queue.is_some() { &mut counts.queues } else { &mut counts.plain };
+        *count = count.saturating_add_signed(change);
     }
-    let before = parts.router.set_interest(Owner::Gateway(slot), key, is_subscribed.into());
-    let change = i32::from(is_subscribed) - before.cast_signed();
-    if change == 0 {
-        return;
-    }
-    gateway.note_interest(key.account, key.queue.is_some(), change);
-    ctx.propagate_gateway_interest(slot, key, change);
-}
 
-/// Starts sending this cluster's interest to an inbound gateway at the end of the turn.
-pub(super) fn start_sync(ctx: &mut impl GatewayContext, slot: ConnSlot) {
-    ctx.gateways_mut().inbound.push(slot);
-    let gateway = ctx.links().token(slot);
-    ctx.gateways_mut().syncs.push_back(SyncCursor::new(gateway));
-}
+    /// The update for a change of this cluster's interest, if the subject crosses this gateway.
+    pub fn announce<'a>(
+        &mut self,
+        key: InterestKey<'a>,
+        is_subscribed: bool,
+    ) -> Option<Update<'a>> {
+        if !self.crosses(&key) {
+            return None;
+        }
+        let is_first_of_account = !self.accounts.contains_key(&key.account);
+        self.count(&key, if is_subscribed { 1 } else { -1 });
+        Some(Update { key, is_subscribed, is_first_of_account })
+    }
 
-/// Notifies inbound gateways when a subject gains its first subscriber or loses its last.
-pub fn send_interest(ctx: &mut impl GatewayContext, key: InterestKey<'_>, before: Sum, after: Sum) {
-    if !ctx.options().has_gateways() || !is_advertised(&key) {
-        return;
+    /// Schedules all existing interest to be sent.
+    pub fn start_sync(&mut self, gateway: Token) {
+        debug_assert!(self.sync.is_none(), "a gateway is registered once");
+        self.sync = Some(InitialSync { cursor: SyncCursor::new(gateway), deferred_pongs: 0 });
     }
-    let (before, after) =
-        (ctx.gateways().advertised(key, before), ctx.gateways().advertised(key, after));
-    if (before == 0) == (after == 0) {
-        return;
-    }
-    if after > 0 {
-        let parts = ctx.parts();
-        parts.router.replies.note_interest(key.account, key.subject, parts.now);
-    }
-    for index in 0..ctx.gateways().inbound.len() {
-        write_interest(ctx, ctx.gateways().inbound[index], key, after > 0);
-    }
-}
 
-/// Sends `RS+` or `RS-`, preceded by the switch to interest-only mode for a new account.
-fn write_interest(
-    ctx: &mut impl GatewayContext,
-    slot: ConnSlot,
-    key: InterestKey<'_>,
-    is_subscribed: bool,
-) {
-    if !crosses_gateway(ctx.links(), slot, key.account, key.subject) {
-        return;
+    /// Passes the next batch of the shard's `total` interest to `send`.
+    pub fn continue_sync(
+        &mut self,
+        total: &LocalInterest,
+        cluster: &ClusterInterest,
+        mut send: impl FnMut(Update<'_>),
+    ) -> SyncProgress {
+        let Some(mut sync) = self.sync.take() else { return SyncProgress::Complete { pongs: 0 } };
+        let batch = sync.cursor.advance(total, SYNC_BATCH_SIZE);
+        for (key, sum) in total.range(batch.entries) {
+            if cluster.is_subscribed(key, sum)
+                && let Some(update) = self.announce(key, true)
+            {
+                send(update);
+            }
+        }
+        if batch.is_last {
+            return SyncProgress::Complete { pongs: sync.deferred_pongs };
+        }
+        self.sync = Some(sync);
+        SyncProgress::Pending
     }
-    let parts = ctx.parts();
-    let Some(rules) = &parts.options.gateways else { return };
-    let Some(session) = parts.sessions.get_mut(slot) else { return };
-    let Some(gateway) = session.state.gateway_mut() else { return };
-    let Some((link, pool)) = parts.links.writer(slot) else { return };
-    let account = parts.options.accounts.name(key.account);
-    let is_new = !gateway.accounts.contains_key(&key.account);
-    gateway.note_interest(key.account, key.queue.is_some(), if is_subscribed { 1 } else { -1 });
-    let mut bytes = Vec::new();
-    if is_new {
-        encode_account(&mut bytes, &rules.info.gateway, account);
-    }
-    let account = Some(parts.options.accounts.wire_name(key.account));
-    let capacity = bytes.len() + interest_len_max(None, account, key.subject, key.queue);
-    link.queue.write(pool, capacity, |out| {
-        out.extend_from_slice(&bytes);
-        encode_interest(out, is_subscribed, None, account, key.subject, key.queue, 1);
-    });
-}
 
-/// Sends the next batch of one pending interest sync.
-pub fn continue_sync(ctx: &mut impl GatewayContext) {
-    let Some(mut sync) = ctx.gateways_mut().syncs.pop_front() else { return };
-    let slot = ConnSlot::of(sync.conn);
-    let is_gateway = ctx.sessions().get(slot).is_some_and(|session| session.kind.is_gateway());
-    if !ctx.links().is_live(sync.conn) || !is_gateway {
-        return;
-    }
-    let batch = sync.advance(&ctx.interest().total, SYNC_BATCH_SIZE);
-    let interest = ctx
-        .interest()
-        .total
-        .range(batch.entries)
-        .filter(|(key, sum)| is_advertised(key) && ctx.gateways().advertised(*key, *sum) > 0);
-    let interest: Vec<_> = interest
-        .map(|(key, _)| (key.account, FilterBuf::from(key.subject), key.queue.map(NameBuf::from)))
-        .collect();
-    ctx.counters_mut().interest_announced += interest.len() as u64;
-    for (account, subject, queue) in interest {
-        let key = InterestKey { account, subject: &subject, queue: queue.as_deref() };
-        write_interest(ctx, slot, key, true);
-    }
-    if batch.is_last {
-        send_deferred_pongs(ctx, slot);
-    } else {
-        ctx.gateways_mut().syncs.push_back(sync);
+    /// Decides on a PING. Its PONG tells the peer that it has all interest, so it follows the sync.
+    ///
+    /// # Errors
+    /// If the peer has sent more than 64 PINGs during the sync.
+    pub const fn on_ping(&mut self) -> Result<Pong, CloseReason> {
+        let Some(sync) = &mut self.sync else { return Ok(Pong::Now) };
+        if sync.deferred_pongs == PONGS_MAX {
+            return Err(CloseReason::ProtocolViolation);
+        }
+        sync.deferred_pongs += 1;
+        Ok(Pong::AfterSync)
     }
 }
 
-/// Handles PING. The PONG is deferred until the interest sync is complete.
-pub(super) fn on_ping(ctx: &mut impl GatewayContext, slot: ConnSlot) -> Result<(), Disconnect> {
-    let is_syncing = ctx.gateways().syncs.iter().any(|it| ConnSlot::of(it.conn) == slot);
-    if !is_syncing {
-        ctx.on_ping(slot);
-        return Ok(());
-    }
-    let gateway = ctx.sessions_mut().get_mut(slot).and_then(|session| session.state.gateway_mut());
-    let Some(gateway) = gateway else { return Ok(()) };
-    gateway.deferred_pongs += 1;
-    if gateway.deferred_pongs > PONGS_MAX {
-        return Err(CloseReason::ProtocolViolation.into());
-    }
-    Ok(())
-}
+#[cfg(test)]
+mod tests {
+    use proto::route::{self, RouteOp, Step};
 
-fn send_deferred_pongs(ctx: &mut impl GatewayContext, slot: ConnSlot) {
-    let gateway = ctx.sessions_mut().get_mut(slot).and_then(|session| session.state.gateway_mut());
-    let deferred_pongs = gateway.map_or(0, |gateway| std::mem::take(&mut gateway.deferred_pongs));
-    for _ in 0..deferred_pongs {
-        ctx.pong(slot);
+    use super::*;
+
+    const ACCOUNT: AccountId = AccountId::GLOBAL;
+    const GATEWAY: Token = Token::new(1, 1);
+
+    /// Parses `subject` or `subject queue`.
+    fn key(text: &str) -> InterestKey<'_> {
+        let mut words = text.split(' ').map(str::as_bytes);
+        InterestKey::new(ACCOUNT, words.next().unwrap(), words.next()).unwrap()
+    }
+
+    #[test]
+    fn gateways_see_the_first_and_the_last_visible_subscriber() {
+        let mut cluster = ClusterInterest::new(7);
+        cluster.hide(key("hidden"), 1);
+        let sum = |own| Sum { own, others: 0 };
+        for (text, before, after, expected) in [
+            ("a", 0, 1, Some(true)),
+            ("a", 1, 0, Some(false)),
+            ("a q", 1, 2, None),
+            ("hidden", 0, 1, None),
+            ("hidden", 1, 2, Some(true)),
+            ("_GR_.a", 0, 1, None),
+            ("$LDS.a", 0, 1, None),
+            ("a _js_fence_1", 0, 1, None),
+        ] {
+            assert_eq!(cluster.on_change(key(text), sum(before), sum(after)), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_account_is_switched_once_and_jetstream_stays_in_its_domain() {
+        let mut interest = GatewayInterest::new(false);
+        for (text, is_subscribed, expected) in [
+            ("$JS.API.INFO", true, None),
+            ("a", true, Some(true)),
+            ("a", false, Some(false)),
+            ("b q", true, Some(false)),
+        ] {
+            let update = interest.announce(key(text), is_subscribed);
+            assert_eq!(update.map(|update| update.is_first_of_account), expected, "{text}");
+        }
+        assert_eq!(interest.accounts().collect::<Vec<_>>(), [(ACCOUNT, 0, 1)]);
+        assert!(GatewayInterest::new(true).announce(key("$JS.API.INFO"), true).is_some());
+    }
+
+    #[test]
+    fn pongs_follow_the_last_batch_and_are_bounded() {
+        let mut total = LocalInterest::new(7);
+        for number in 0..SYNC_BATCH_SIZE + 2 {
+            total.change(Part::Own, key(&format!("s.{number}")), 1);
+        }
+        let mut cluster = ClusterInterest::new(7);
+        cluster.hide(key("s.0"), 1);
+        let mut interest = GatewayInterest::new(false);
+        interest.start_sync(GATEWAY);
+        let mut sent = 0;
+        assert_eq!(interest.continue_sync(&total, &cluster, |_| sent += 1), SyncProgress::Pending);
+        for _ in 0..PONGS_MAX {
+            assert_eq!(interest.on_ping(), Ok(Pong::AfterSync));
+        }
+        assert_eq!(interest.on_ping(), Err(CloseReason::ProtocolViolation));
+        let progress = interest.continue_sync(&total, &cluster, |_| sent += 1);
+        assert_eq!(progress, SyncProgress::Complete { pongs: PONGS_MAX });
+        assert_eq!(sent, SYNC_BATCH_SIZE + 1);
+        assert_eq!(interest.on_ping(), Ok(Pong::Now));
+    }
+
+    #[test]
+    fn remote_interest_is_filtered_and_bounded() {
+        let set = |is_subscribed| Received::Set { key: key("a"), is_subscribed };
+        for (subscriptions, account, line, expected) in [
+            (0, Some(ACCOUNT), "RS+ A a", set(true)),
+            (0, None, "RS+ A a", Received::Ignored),
+            (0, Some(ACCOUNT), "RS+ A a..b", Received::Invalid),
+            (0, Some(ACCOUNT), "RS+ A _GR_.a", Received::Ignored),
+            (0, Some(ACCOUNT), "RS+ A $JS.API.INFO", Received::Ignored),
+            (INTEREST_MAX, Some(ACCOUNT), "RS+ A a", Received::OverLimit),
+            (INTEREST_MAX, Some(ACCOUNT), "RS- A a", set(false)),
+        ] {
+            let line = format!("{line}\r\n");
+            let Step::Op { op: RouteOp::Interest(interest), .. } =
+                route::next(line.as_bytes(), true)
+            else {
+                panic!("{line}");
+            };
+            let machine = GatewayInterest { subscriptions, ..GatewayInterest::default() };
+            assert_eq!(machine.on_remote(&interest, account), expected, "{line}");
+        }
     }
 }

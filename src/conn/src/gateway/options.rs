@@ -1,5 +1,6 @@
 //! Gateway options.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ pub struct GatewayRules {
 }
 
 /// The PING interval of gateways, given that of clients.
-pub fn ping_interval(client_interval: Duration) -> Duration {
+pub(crate) fn ping_interval(client_interval: Duration) -> Duration {
     client_interval.min(PING_INTERVAL_MAX)
 }
 
@@ -43,4 +44,11 @@ pub struct RemoteCluster {
     pub connect: RouteConnect,
     /// The TLS configuration, if TLS is enabled.
     pub tls: Option<OutboundTls>,
+}
+
+impl fmt::Debug for RemoteCluster {
+    /// Shows only the name, because the CONNECT has credentials.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RemoteCluster").field("name", &self.name).finish_non_exhaustive()
+    }
 }

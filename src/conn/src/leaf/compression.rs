@@ -10,145 +10,47 @@
 //!
 //! If the negotiation disables compression, the leaf node sends CONNECT immediately.
 
-use std::time::Duration;
-
 use base::close::CloseReason;
-use base::ids::ConnSlot;
 use proto::hub_handshake::HubInfo;
-use proto::leaf_handshake::LeafInfo;
+use ring::Time;
 use transport::{Compression, Level, Mode, UnsupportedMode, negotiate};
 
-use super::context::LeafContext;
-use super::info::send_info;
-use crate::peer::compress;
+use super::action::{Action, close_silently};
 use crate::{Disconnect, Session};
 
-/// Negotiates compression from the INFO that a leaf node sends before CONNECT.
-pub(super) fn negotiate_inbound(
-    ctx: &mut impl LeafContext,
-    slot: ConnSlot,
-    json: &[u8],
-) -> Result<(), Disconnect> {
-    let own = ctx.options().leafnodes.as_ref().map(|rules| rules.compression.clone());
-    let own = own.filter(|own| own.mode.negotiates() && !is_websocket(ctx, slot));
-    let (Some(own), Some(info)) = (own, HubInfo::parse(json)) else {
-        return Err(CloseReason::AuthenticationFailure.into());
-    };
-    let mode = negotiated_mode(ctx, slot, own.mode, &info)?;
-    let Some(session) = ctx.sessions_mut().get_mut(slot) else { return Ok(()) };
-    let leaf = session.state.init_leaf();
-    if leaf.compression.is_some() {
-        return Err(CloseReason::AuthenticationFailure.into());
-    }
-    leaf.compression = Some(Compression { mode, ..own });
-    leaf.is_switching = mode.compresses();
-    if leaf.is_switching {
-        // The input after this line is already compressed.
-        ctx.await_turn(slot);
-    }
-    Ok(())
-}
-
-/// The negotiated mode, which may be [`Mode::Off`].
-fn negotiated_mode(
-    ctx: &impl LeafContext,
-    slot: ConnSlot,
+/// The mode that results from `own` and the peer's INFO. It may be [`Mode::Off`].
+pub(super) fn negotiated_mode(
     own: Mode,
     info: &HubInfo,
+    out: &mut Vec<Action>,
 ) -> Result<Mode, Disconnect> {
     negotiate(own, Some(&info.compression)).map_err(|UnsupportedMode(mode)| {
-        ctx.log_error(slot, format_args!("unsupported compression mode {mode:?}"));
-        Disconnect { reason: CloseReason::ProtocolViolation, error: None }
+        out.push(Action::log_error(format!("unsupported compression mode {mode:?}")));
+        close_silently(CloseReason::ProtocolViolation)
     })
 }
 
-/// Enables the compression that an inbound leaf node has just negotiated.
-pub fn start_compression(ctx: &mut impl LeafContext, slot: ConnSlot) {
-    let parts = ctx.parts();
-    let Some(session) = parts.sessions.get_mut(slot) else { return };
-    let rtt = parts.now - session.start;
-    let Some(leaf) = session.state.leaf_mut() else { return };
-    leaf.is_switching = false;
-    if let Some(compression) = leaf.compression.clone() {
-        compress(ctx, slot, &compression, rtt);
-        send_info(ctx, slot);
-    }
-}
-
-/// Negotiates compression with a hub, once. Returns the mode for CONNECT, or `None` if the hub must
-/// resend INFO first.
-pub(super) fn negotiate_outbound(
-    ctx: &mut impl LeafContext,
-    slot: ConnSlot,
+/// The compression of an outbound connection, given the hub's first INFO.
+pub(super) fn negotiate_with_hub(
     own: &Compression,
     info: &HubInfo,
-) -> Result<Option<&'static str>, Disconnect> {
-    let known = |session: &Session| session.state.leaf()?.compression.as_ref().map(|it| it.mode);
-    if let Some(mode) = ctx.sessions().get(slot).and_then(known) {
-        return Ok(Some(mode.as_str()));
-    }
-    let preferred = if is_websocket(ctx, slot) { Mode::Off } else { own.mode };
-    let mode = match negotiated_mode(ctx, slot, preferred, info)? {
-        Mode::Auto if is_same_host(ctx, slot, own) && has_no_preference(info) => Mode::Off,
+    session: &Session,
+    now: Time,
+    out: &mut Vec<Action>,
+) -> Result<Compression, Disconnect> {
+    // WebSocket has its own compression.
+    let preferred = if session.is_websocket_leaf() { Mode::Off } else { own.mode };
+    let mode = match negotiated_mode(preferred, info, out)? {
+        _ if info.compression.is_empty() || own.mode == Mode::NotSupported => Mode::NotSupported,
+        Mode::Auto if is_same_host(own, session, now) && has_no_preference(info) => Mode::Off,
         mode => mode,
     };
-    let is_unsupported = info.compression.is_empty() || own.mode == Mode::NotSupported;
-    let compression = Compression {
-        mode: if is_unsupported { Mode::NotSupported } else { mode },
-        thresholds: own.thresholds.clone(),
-    };
-    if let Some(session) = ctx.sessions_mut().get_mut(slot) {
-        session.state.init_leaf().compression = Some(compression.clone());
-    }
-    if !mode.compresses() {
-        return Ok(Some(compression.mode.as_str()));
-    }
-    compress_to_hub(ctx, slot, &compression);
-    Ok(None)
-}
-
-/// Whether the connection uses WebSocket, which has its own compression.
-pub(super) fn is_websocket(ctx: &impl LeafContext, slot: ConnSlot) -> bool {
-    ctx.sessions().get(slot).is_some_and(Session::is_websocket_leaf)
+    Ok(Compression { mode, thresholds: own.thresholds.clone() })
 }
 
 /// Whether the hub is on this host and not behind a tunnel, so that S2 framing is pure overhead.
-fn is_same_host(ctx: &impl LeafContext, slot: ConnSlot, own: &Compression) -> bool {
-    ctx.sessions().get(slot).is_some_and(|session| {
-        let level = own.level(ctx.now() - session.start);
-        session.peer.ip().is_loopback() && level == Level::Uncompressed
-    })
-}
-
-/// Sends the negotiated mode to the hub and enables compression.
-fn compress_to_hub(ctx: &mut impl LeafContext, slot: ConnSlot, compression: &Compression) {
-    let Some(session) = ctx.sessions().get(slot) else { return };
-    let (client_id, rtt) = (session.cid, ctx.now() - session.start);
-    let info = LeafInfo {
-        server_id: ctx.options().server_id.to_string(),
-        server_name: ctx.options().server_name.to_string(),
-        client_id,
-        compression: Some(compression.mode.as_str()),
-        ..LeafInfo::default()
-    };
-    ctx.send(slot, |out| info.encode(out));
-    if let Some((link, pool)) = ctx.links_mut().with_pool(slot) {
-        link.seal_before_upgrade(pool);
-    }
-    compress(ctx, slot, compression, rtt);
-}
-
-/// Adapts the compression level to the latest RTT.
-pub(super) fn adapt_compression(ctx: &mut impl LeafContext, slot: ConnSlot) {
-    let parts = ctx.parts();
-    let Some(session) = parts.sessions.get(slot) else { return };
-    let rtt = session.pings.rtt;
-    if let Some(compression) = session.state.leaf().and_then(|leaf| leaf.compression.as_ref())
-        && rtt > Duration::ZERO
-        && let Some(transport) = parts.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
-    {
-        transport.choose_level(compression, rtt);
-    }
+fn is_same_host(own: &Compression, session: &Session, now: Time) -> bool {
+    session.peer.ip().is_loopback() && own.level(now - session.start) == Level::Uncompressed
 }
 
 /// Whether the hub does not request a specific level.

@@ -1,66 +1,66 @@
 //! The INFO that is sent to inbound leaf nodes.
 
-use auth::permissions::{Lists, Permissions};
-use base::ids::{AccountId, ConnSlot};
-use proto::leaf_handshake::{LeafBinding, LeafInfo};
+use auth::permissions::Lists;
+use proto::leaf_handshake::{ExtensionVerdict, LeafBinding, LeafInfo};
 use proto::route_info::SubjectRules;
 use transport::Mode;
 
-use super::compression::is_websocket;
-use super::context::LeafContext;
+use super::action::Action;
+use super::view::View;
+use crate::Session;
 
-/// Sends the first INFO to a leaf node.
-pub fn send_info(ctx: &mut impl LeafContext, slot: ConnSlot) {
-    let Some(session) = ctx.sessions().get(slot) else { return };
-    let nonce = session.nonce.as_deref().map(ToOwned::to_owned);
-    let mode = ctx.options().leafnodes.as_ref().map(|rules| rules.compression.mode);
-    let mode = if is_websocket(ctx, slot) { Some(Mode::Off) } else { mode };
-    let mode = mode.filter(|mode| *mode != Mode::NotSupported).map(Mode::as_str);
-    write_info(ctx, slot, |info| (info.nonce, info.compression) = (nonce, mode));
+/// Sends the INFO that opens the handshake, with the nonce and the compression mode.
+pub fn send_first_info(session: &Session, view: &View<'_>, out: &mut Vec<Action>) {
+    let Some(listener) = view.listener else { return };
+    // WebSocket has its own compression.
+    let mode = if session.is_websocket_leaf() { Mode::Off } else { listener.compression.mode };
+    send_info(session, view, out, |info| {
+        info.nonce = session.nonce.as_deref().map(ToOwned::to_owned);
+        info.compression = (mode != Mode::NotSupported).then(|| mode.as_str());
+    });
 }
 
-/// Resends INFO to all inbound leaf nodes.
-pub fn resend_info(ctx: &mut impl LeafContext) {
-    for slot in ctx.leafs().joined.clone() {
-        if !ctx.leafs().is_outbound(slot) {
-            write_info(ctx, slot, |_| {});
-        }
+/// Sends the listener's current INFO to a leaf node that has completed its handshake.
+pub fn send_updated_info(session: &Session, view: &View<'_>, out: &mut Vec<Action>) {
+    send_info(session, view, out, |_| {});
+}
+
+/// Sends the INFO that completes the handshake, with the leaf node's account and permissions.
+pub(super) fn send_binding(
+    verdict: Option<ExtensionVerdict>,
+    session: &Session,
+    view: &View<'_>,
+    out: &mut Vec<Action>,
+) {
+    let mut binding = LeafBinding::to(view.account.name, view.is_system());
+    if let Some(permissions) = &session.permissions {
+        binding.import = subject_rules(&permissions.rules().subscribe);
+        binding.export = subject_rules(&permissions.rules().publish);
     }
+    binding.ringmesh_extension = verdict;
+    send_info(session, view, out, |info| info.joined = Some(binding));
 }
 
-pub(super) fn write_info(
-    ctx: &mut impl LeafContext,
-    slot: ConnSlot,
+fn send_info(
+    session: &Session,
+    view: &View<'_>,
+    out: &mut Vec<Action>,
     complete: impl FnOnce(&mut LeafInfo),
 ) {
-    let Some(rules) = &ctx.options().leafnodes else { return };
-    let Some(session) = ctx.sessions().get(slot) else { return };
-    let mut info = LeafInfo { client_id: session.cid, ..rules.info.clone() };
+    let Some(listener) = view.listener else { return };
+    let mut info = LeafInfo { client_id: session.cid, ..listener.info.clone() };
     if let Some(limit) = session.limits.payload {
         // The leaf node can then drop an oversized message instead of losing its connection.
         info.max_payload = info.max_payload.min(limit);
     }
     complete(&mut info);
-    ctx.send(slot, |out| info.encode(out));
+    out.push(Action::send(|bytes| info.encode(bytes)));
 }
 
-/// The INFO fields that carry a leaf node's account and permissions.
-pub(super) fn login_info(
-    ctx: &impl LeafContext,
-    account: AccountId,
-    permissions: Option<&Permissions>,
-) -> LeafBinding {
-    let name = ctx.options().accounts.name(account);
-    let mut joined = LeafBinding::to(name, account == AccountId::SYSTEM);
-    if let Some(rules) = permissions.map(Permissions::rules) {
-        (joined.import, joined.export) = (lists(&rules.subscribe), lists(&rules.publish));
-    }
-    joined
-}
-
-fn lists(lists: &Lists) -> SubjectRules {
+fn subject_rules(lists: &Lists) -> SubjectRules {
     let Lists { mut allow, deny } = lists.clone();
     if !allow.is_empty() {
+        // Loop detection must work whatever the permissions.
         allow.push("$LDS.>".to_owned());
     }
     SubjectRules { allow, deny }

@@ -1,222 +1,316 @@
 //! Interest propagation over leaf node connections.
 //!
 //! A leaf node receives the total interest of its account, minus that of its own origin cluster.
+//! [`Advertiser`] decides what is sent, and [`judge_interest`] what is accepted. Both run for every
+//! subscription, so they report their decisions without an action list.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Mutex;
 
-use base::close::ErrorText;
-use base::ids::{AccountId, ConnSlot, SubscriptionId};
-use base::subject::FilterBuf;
-use proto::route::{Interest, encode_leaf_interest, interest_len_max};
-use routing::outbound::{Link, Pool};
-use routing::router::{InterestKey, OriginClusters, Sum, is_jetstream_subject, must_announce};
-use routing::sublist::Owner;
-
-use super::context::LeafContext;
-use super::loop_detection::loop_subject;
-use super::permissions::{GATEWAY_REPLIES, authorize_interest, may_publish_to};
-use super::session::Leaf;
-use crate::peer::{
-    InterestSource, InterestTables, SYNC_BATCH_SIZE, SyncCursor, touch_shards, weight_of,
+use auth::permissions::Permissions;
+use base::ids::{AccountId, ConnId, ConnSlot};
+use base::subject::{self, FilterBuf};
+use proto::route::Interest;
+use ring::Token;
+use routing::router::{
+    InterestKey, LocalInterest, OriginClusters, Sum, is_jetstream_subject, must_announce,
 };
-use crate::{Disconnect, note_interest};
+
+use super::permissions::{GATEWAY_REPLIES, has_queue_rule, may_publish_to};
+use super::registry::{Registry, lock};
+use super::session::Leaf;
+use crate::peer::{InterestTables, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor, weight_of};
+use crate::{ConnectionKind, EngineOptions, Session, note_interest};
 
 /// Caps the queue weight from a leaf node, so that sums cannot overflow.
 const WEIGHT_MAX: u32 = 1 << 12;
 
-/// Registers a leaf node and starts sending it interest at the end of the turn.
-pub(super) fn register(ctx: &mut impl LeafContext, slot: ConnSlot, account: AccountId) {
-    refresh_imports(ctx);
-    let subject = loop_subject(ctx, account);
-    if let Some((link, pool)) = ctx.links_mut().writer(slot) {
-        write_interest(link, pool, InterestKey { account, subject: &subject, queue: None }, 1);
+/// Decides which interest the leaf node connections of a shard are sent.
+#[derive(Default)]
+pub struct Advertiser {
+    /// The connections by account, so that a change costs nothing for those of other accounts.
+    accounts: BTreeMap<AccountId, Vec<ConnSlot>>,
+    len: usize,
+    /// The connections that have yet to receive part of the existing interest.
+    syncs: VecDeque<SyncCursor>,
+    /// The [`implicit_interest`] that is part of the total; `None` until it is first needed.
+    implicit: Option<Vec<(AccountId, FilterBuf)>>,
+}
+
+/// A change of the total interest.
+#[derive(Clone, Copy, Debug)]
+pub struct InterestChange<'a> {
+    /// The interest that changed.
+    pub key: InterestKey<'a>,
+    /// The origin cluster, if leaf nodes caused the change.
+    pub from: Option<u32>,
+    /// The total before the change.
+    pub before: Sum,
+    /// The total after the change.
+    pub after: Sum,
+}
+
+/// A read-only view of a connection that is sent interest.
+pub struct Recipient<'a> {
+    pub(super) account: AccountId,
+    pub(super) leaf: &'a Leaf,
+    pub(super) permissions: Option<&'a Permissions>,
+    /// The part of the total that is withheld: the interest of the peer's origin cluster or, if the
+    /// peer is isolated, of all leaf nodes.
+    pub(super) withheld: &'a LocalInterest,
+    pub(super) is_hub: bool,
+}
+
+impl<'a> Recipient<'a> {
+    /// The view of a session; `None` unless it is a leaf node connection that has joined.
+    pub fn of(
+        session: &'a Session,
+        tables: &'a InterestTables,
+        origins: &'a OriginClusters,
+    ) -> Option<Self> {
+        let leaf = session.state.leaf().filter(|leaf| leaf.has_joined)?;
+        let cluster = origins.get(leaf.cluster);
+        Some(Self {
+            account: session.account,
+            leaf,
+            permissions: session.permissions.as_deref(),
+            withheld: if leaf.connect.isolate { &tables.leafs } else { &cluster.interest },
+            is_hub: cluster.is_hub(),
+        })
     }
-    ctx.leafs_mut().joined.push(slot);
-    *ctx.leaf_count_mut(account) += 1;
-    let leaf = ctx.links().token(slot);
-    ctx.leafs_mut().syncs.push_back(SyncCursor::new(leaf));
+
+    /// Whether the peer may learn of this interest. A fence concerns only this cluster.
+    fn may_see(&self, key: &InterestKey<'_>) -> bool {
+        key.account == self.account
+            && !key.is_fence()
+            && may_publish_to(self.leaf, self.permissions, key)
+    }
+
+    /// The subscriber count to advertise. A hub sees only this server's interest, because each
+    /// member of this cluster has its own connection to it.
+    fn weight(&self, total: Sum, withheld: Sum) -> u32 {
+        if self.is_hub {
+            total.own.saturating_sub(withheld.own)
+        } else {
+            total.all().saturating_sub(withheld.all())
+        }
+    }
+
+    /// The new weight, if the peer must be told of a change.
+    fn weight_after(&self, change: &InterestChange<'_>) -> Option<u32> {
+        let is_withheld = |from: u32| from == self.leaf.cluster || self.leaf.connect.isolate;
+        if change.from.is_some_and(is_withheld) || !self.may_see(&change.key) {
+            return None;
+        }
+        let withheld = self.withheld.sum(change.key);
+        let before = self.weight(change.before, withheld);
+        let after = self.weight(change.after, withheld);
+        must_announce(&change.key, before, after).then_some(after)
+    }
 }
 
-/// Unregisters a closed leaf node. Returns its subscriptions for teardown.
-pub fn unregister(
-    ctx: &mut impl LeafContext,
-    slot: ConnSlot,
-    account: AccountId,
-) -> Vec<SubscriptionId> {
-    let before = ctx.leafs().len();
-    ctx.leafs_mut().joined.retain(|other| *other != slot);
-    *ctx.leaf_count_mut(account) -= (before - ctx.leafs().len()) as u64;
-    ctx.router_mut().detach_interest(|owner| owner == Owner::Leaf(slot))
+impl Advertiser {
+    /// Starts to send changes to a connection, and queues a sync of the existing interest.
+    pub fn add(&mut self, account: AccountId, conn: Token) {
+        self.accounts.entry(account).or_default().push(ConnSlot::of(conn));
+        self.len += 1;
+        self.start_sync(conn);
+    }
+
+    /// Stops sending to a connection. Returns whether it had been added.
+    pub fn remove(&mut self, account: AccountId, slot: ConnSlot) -> bool {
+        let Some(slots) = self.accounts.get_mut(&account) else { return false };
+        let Some(position) = slots.iter().position(|other| *other == slot) else { return false };
+        slots.remove(position);
+        if slots.is_empty() {
+            self.accounts.remove(&account);
+        }
+        self.len -= 1;
+        true
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The connections of all accounts.
+    pub fn slots(&self) -> Vec<ConnSlot> {
+        self.accounts.values().flatten().copied().collect()
+    }
+
+    /// Calls `send` with the new weight for each connection that must learn of a change. Only the
+    /// connections of the change's account are looked up with `recipient`.
+    pub fn on_change<'a>(
+        &self,
+        change: &InterestChange<'_>,
+        mut recipient: impl FnMut(ConnSlot) -> Option<Recipient<'a>>,
+        mut send: impl FnMut(ConnSlot, u32),
+    ) {
+        for &slot in self.accounts.get(&change.key.account).into_iter().flatten() {
+            if let Some(weight) = recipient(slot).and_then(|peer| peer.weight_after(change)) {
+                send(slot, weight);
+            }
+        }
+    }
+
+    /// Queues a sync of all existing interest to a connection.
+    pub fn start_sync(&mut self, conn: Token) {
+        self.syncs.push_back(SyncCursor::new(conn));
+    }
+
+    /// The connection that [`continue_sync`](Self::continue_sync) serves next. It may have closed.
+    pub fn next_sync(&self) -> Option<Token> {
+        self.syncs.front().map(|sync| sync.conn)
+    }
+
+    /// Sends one batch of `total` to the connection of [`next_sync`](Self::next_sync), or abandons
+    /// that sync if `recipient` is `None`. Syncs take turns, so a turn costs one batch however many
+    /// are pending.
+    pub fn continue_sync(
+        &mut self,
+        total: &LocalInterest,
+        recipient: Option<Recipient<'_>>,
+        mut send: impl FnMut(InterestKey<'_>, u32),
+    ) {
+        let (Some(mut sync), Some(recipient)) = (self.syncs.pop_front(), recipient) else { return };
+        let batch = sync.advance(total, SYNC_BATCH_SIZE);
+        for (key, sum) in total.range(batch.entries).filter(|(key, _)| recipient.may_see(key)) {
+            let weight = recipient.weight(sum, recipient.withheld.sum(key));
+            if weight > 0 {
+                send(key, weight);
+            }
+        }
+        if !batch.is_last {
+            self.syncs.push_back(sync);
+        }
+    }
+
+    /// The implicit interest that is part of the total; `None` if it has never been set.
+    pub fn implicit(&self) -> Option<&[(AccountId, FilterBuf)]> {
+        self.implicit.as_deref()
+    }
+
+    /// Replaces the implicit interest, and returns the changes to apply to the total. Additions
+    /// come first, so that interest which stays never lapses.
+    pub fn set_implicit(
+        &mut self,
+        current: Vec<(AccountId, FilterBuf)>,
+    ) -> Vec<(AccountId, FilterBuf, i32)> {
+        let previous = self.implicit.replace(current.clone()).unwrap_or_default();
+        if previous == current {
+            return Vec::new();
+        }
+        let added = current.into_iter().map(|(account, subject)| (account, subject, 1));
+        added.chain(previous.into_iter().map(|(account, subject)| (account, subject, -1))).collect()
+    }
 }
 
-/// Updates the interest that is advertised for mappings and service imports.
-pub fn refresh_imports(ctx: &mut impl LeafContext) {
-    let accounts = Arc::clone(&ctx.options().accounts);
-    let now: Vec<(AccountId, FilterBuf)> = accounts
-        .iter()
+/// The subjects that are advertised without subscribers, such as mapping sources and imported
+/// services.
+pub fn implicit_interest(options: &EngineOptions) -> Vec<(AccountId, FilterBuf)> {
+    let accounts = options.accounts.iter();
+    accounts
         .flat_map(|(id, account)| {
             // A server that extends JetStream applies its own imports of these subjects.
             let is_offered = move |subject: &&str| {
                 account.shares_jetstream_api() || !is_jetstream_subject(id, subject.as_bytes())
             };
-            let services = account.services.iter().map(|it| it.local()).filter(is_offered);
+            let services = account.services.iter().map(|import| import.local()).filter(is_offered);
             let mapped = account.mappings.iter().map(|mapping| mapping.source());
-            let replies = ctx.options().has_gateways().then_some(GATEWAY_REPLIES);
+            let replies = options.has_gateways().then_some(GATEWAY_REPLIES);
             // In a cluster the API is an implicit import, without a subscriber in the account.
-            let has_api = account.jetstream && ctx.options().routes.enabled;
+            let has_api = account.jetstream && options.routes.enabled;
             let api = (has_api && account.shares_jetstream_api()).then_some("$JS.API.>");
             let subjects = services.chain(mapped).chain(replies).chain(api);
             subjects.filter_map(move |subject| Some((id, FilterBuf::new(subject).ok()?)))
         })
-        .collect();
-    if ctx.leafs().imports == now {
-        return;
-    }
-    let before = std::mem::replace(&mut ctx.leafs_mut().imports, now.clone());
-    let changes = now.iter().map(|it| (it, 1)).chain(before.iter().map(|it| (it, -1)));
-    for ((account, subject), change) in changes {
-        let key = InterestKey { account: *account, subject, queue: None };
-        ctx.update_total_interest(key, change, InterestSource::Accounts);
-    }
+        .collect()
 }
 
-/// Handles `LS+` or `LS-`.
-pub(super) fn on_interest(
-    ctx: &mut impl LeafContext,
-    slot: ConnSlot,
-    interest: &Interest<'_>,
-) -> Result<(), Disconnect> {
-    let parts = ctx.parts();
-    let Some(session) = parts.sessions.get_mut(slot) else { return Ok(()) };
-    session.publisher.active_at = parts.now;
-    let account = session.account;
-    let Some(leaf) = session.state.leaf() else { return Ok(()) };
-    let (cluster, count) = (leaf.cluster, leaf.subscriptions);
-    let Interest { add, subject, queue, .. } = *interest;
-    let Ok(key) = InterestKey::new(account, subject, queue) else {
-        ctx.refuse(slot, ErrorText::InvalidSubject);
-        return Ok(());
+/// What a peer's `LS+` or `LS-` does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InterestVerdict<'a> {
+    /// Set the peer's weight for the key, where 0 unsubscribes, and call [`record_interest`].
+    Apply(InterestKey<'a>, u32),
+    /// Do nothing.
+    Ignore,
+    /// Send `-ERR` for an invalid subject or queue group, and keep the connection.
+    Invalid,
+    /// Send `-ERR` for the subscription limit, and keep the connection.
+    OverLimit,
+    /// Report a permissions violation. It is fatal, because the leaf node was sent its permissions.
+    Denied,
+    /// The account's own loop detection subject has come back. Call
+    /// [`Leafs::on_loop`](super::Leafs::on_loop).
+    Loop,
+}
+
+/// Decides an `LS+` or `LS-`. `subscriptions_max` is the server's limit per connection, or 0 for
+/// none.
+pub fn judge_interest<'a>(
+    interest: &Interest<'a>,
+    session: &Session,
+    subscriptions_max: usize,
+) -> InterestVerdict<'a> {
+    let Some(leaf) = session.state.leaf() else { return InterestVerdict::Ignore };
+    let Ok(key) = InterestKey::new(session.account, interest.subject, interest.queue) else {
+        return InterestVerdict::Invalid;
     };
     // A leaf node must not compete with a stream for its messages.
     if key.is_fence() {
-        return Ok(());
+        return InterestVerdict::Ignore;
     }
-    if add && !authorize_interest(ctx, slot, account, subject, queue)? {
-        return Ok(());
-    }
-    if add && enforce_subscription_limit(ctx, slot, count) {
-        return Ok(());
-    }
-    let weight = weight_of(interest, 1..=WEIGHT_MAX);
-
-    let before = ctx.set_leaf_interest(slot, key, weight);
-    ctx.propagate_leaf_interest(cluster, key, weight.cast_signed() - before.cast_signed());
-    touch_shards(ctx, slot, ctx.other_shards());
-    let session = ctx.sessions_mut().get_mut(slot);
-    if let Some(leaf) = session.and_then(|session| session.state.leaf_mut()) {
-        note_interest(&mut leaf.subscriptions, before, weight);
-        if add
-            && !std::mem::replace(&mut leaf.has_subscribed, true)
-            && let Some(leaf) = ctx.sessions().get(slot).and_then(|it| it.state.leaf())
+    if interest.add {
+        if let Some(refusal) = refusal(interest, session, leaf) {
+            return refusal;
+        }
+        let count = leaf.subscriptions;
+        if (subscriptions_max > 0 && count as usize >= subscriptions_max)
+            || session.limits.subscriptions.is_some_and(|max| count >= max)
         {
-            ctx.leaf_registry().of(account).note_subscribed(ctx.conn_id(slot), &leaf.connect);
+            return InterestVerdict::OverLimit;
         }
     }
-    Ok(())
+    InterestVerdict::Apply(key, weight_of(interest, 1..=WEIGHT_MAX))
 }
 
-/// Sends `-ERR` and returns true if the leaf node is at its subscription limit.
-fn enforce_subscription_limit(ctx: &mut impl LeafContext, slot: ConnSlot, count: u32) -> bool {
-    let max = ctx.options().limits.max_subscriptions;
-    let own = ctx.sessions().get(slot).and_then(|session| session.limits.subscriptions);
-    let is_full = (max > 0 && count as usize >= max) || own.is_some_and(|max| count >= max);
-    if is_full {
-        ctx.log_subscription_limit(slot);
-        ctx.refuse(slot, ErrorText::MaxSubscriptionsExceeded);
-    }
-    is_full
-}
-
-/// Sends a change of the total interest to the leaf nodes outside the origin cluster `from`.
-pub fn send_interest(
-    ctx: &mut impl LeafContext,
-    key: InterestKey<'_>,
-    from: Option<u32>,
-    before: Sum,
-    after: Sum,
-) {
-    let (leafs, tables, parts) = ctx.split_leafs();
-    for slot in &leafs.joined {
-        let Some(session) = parts.sessions.get(*slot) else { continue };
-        let Some(leaf) = session.state.leaf().filter(|_| session.account == key.account) else {
-            continue;
-        };
-        let is_excluded = |from: u32| from == leaf.cluster || leaf.connect.isolate;
-        let permissions = session.permissions.as_deref();
-        if from.is_some_and(is_excluded) || !may_publish_to(leaf, permissions, &key) {
-            continue;
-        }
-        let before = advertised_weight(tables, &parts.router.origins, leaf, key, before);
-        let after = advertised_weight(tables, &parts.router.origins, leaf, key, after);
-        if must_announce(&key, before, after)
-            && let Some((link, pool)) = parts.links.writer(*slot)
-        {
-            write_interest(link, pool, key, after);
-        }
-    }
-}
-
-/// Sends the next batch of one pending interest sync.
-pub fn continue_sync(ctx: &mut impl LeafContext) {
-    let (leafs, tables, parts) = ctx.split_leafs();
-    let Some(mut sync) = leafs.syncs.pop_front() else { return };
-    let slot = ConnSlot::of(sync.conn);
-    if !parts.links.is_live(sync.conn) {
-        return;
-    }
-    let Some(session) = parts.sessions.get(slot) else { return };
-    let Some(leaf) = session.state.leaf() else { return };
-    let batch = sync.advance(&tables.total, SYNC_BATCH_SIZE);
-    for (key, sum) in tables.total.range(batch.entries) {
-        let weight = advertised_weight(tables, &parts.router.origins, leaf, key, sum);
-        if key.account == session.account
-            && weight > 0
-            && may_publish_to(leaf, session.permissions.as_deref(), &key)
-            && let Some((link, pool)) = parts.links.writer(slot)
-        {
-            parts.counters.interest_announced += 1;
-            write_interest(link, pool, key, weight);
-        }
-    }
-    if !batch.is_last {
-        leafs.syncs.push_back(sync);
-    }
-}
-
-/// Queues `LS+`, or `LS-` for weight 0.
-fn write_interest(link: &mut Link, pool: &mut Pool, key: InterestKey<'_>, weight: u32) {
-    let capacity = interest_len_max(None, None, key.subject, key.queue);
-    link.queue
-        .write(pool, capacity, |out| encode_leaf_interest(out, key.subject, key.queue, weight));
-}
-
-/// The subscriber count to advertise to a leaf node. A hub sees only this server's interest.
-fn advertised_weight(
-    tables: &InterestTables,
-    origins: &OriginClusters,
+/// The verdict on a subscription that forms a loop or that the permissions forbid.
+fn refusal(
+    interest: &Interest<'_>,
+    session: &Session,
     leaf: &Leaf,
-    key: InterestKey<'_>,
-    interest: Sum,
-) -> u32 {
-    if key.is_fence() {
-        return 0;
+) -> Option<InterestVerdict<'static>> {
+    let Interest { subject, queue, .. } = *interest;
+    if subject.starts_with(LOOP_PREFIX) {
+        let is_own = leaf.loop_subject.as_ref().is_some_and(|own| own.as_bytes() == subject);
+        return is_own.then_some(InterestVerdict::Loop);
     }
-    let cluster = origins.get(leaf.cluster);
-    let excluded =
-        if leaf.connect.isolate { tables.leafs.sum(key) } else { cluster.interest.sum(key) };
-    if cluster.is_hub() {
-        interest.own.saturating_sub(excluded.own)
-    } else {
-        interest.all().saturating_sub(excluded.all())
+    let permissions = session.permissions.as_ref()?;
+    // Wildcards, and all subscriptions of a hub, are filtered on delivery instead.
+    if session.kind == ConnectionKind::OutboundLeaf
+        || subject::has_wildcard(subject)
+        || permissions.may_subscribe(subject, queue)
+    {
+        return None;
+    }
+    // Not every leaf node applies rules for queue groups, and one client's subscription must not
+    // disconnect all others.
+    let is_excused = has_queue_rule(&permissions.rules().subscribe, subject);
+    Some(if is_excused { InterestVerdict::Ignore } else { InterestVerdict::Denied })
+}
+
+/// Records that the peer's weight for one key has gone from `before` to `after`.
+pub fn record_interest(
+    session: &mut Session,
+    conn: ConnId,
+    registry: &Mutex<Registry>,
+    before: u32,
+    after: u32,
+) {
+    let Some(leaf) = session.state.leaf_mut() else { return };
+    note_interest(&mut leaf.subscriptions, before, after);
+    // Only the first subscription takes the lock. It decides between two mutual connections.
+    if after > 0 && !std::mem::replace(&mut leaf.has_subscribed, true) {
+        lock(registry).of(session.account).note_subscribed(conn, &leaf.connect);
     }
 }

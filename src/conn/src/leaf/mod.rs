@@ -1,43 +1,50 @@
 //! Leaf node connections: each joins one local account to an account on another server.
 //!
-//! An inbound connection comes from a leaf node, which `auth` authenticates like a client. An
-//! `outbound` connection makes this server a leaf node of a hub. After the handshake the two are
-//! symmetric: `LS+` and `LS-` go to `interest`, and `LMSG` to `publish`.
+//! An [`Inbound`] connection comes from a leaf node, which authenticates like a client. An
+//! [`Outbound`] connection makes this server a leaf node of a hub. Both handshakes are sans-io
+//! state machines. They take a parsed operation, the connection's session and a [`View`] of the
+//! server, and push [`Action`]s. A method that returns an error asks the shard to close the
+//! connection after it has applied those actions.
 //!
-//! They run on any shard. Each shard has all interest, by origin cluster, and the `registry` makes
-//! the decisions that concern several connections.
+//! After the handshake the two directions are symmetric. `interest` decides what `LS+` and `LS-`
+//! do, and which interest each peer is sent. `extension` lets JetStream's subjects cross. Messages
+//! pass through no state machine: the shard publishes them directly.
+//!
+//! Leaf node connections run on any shard. Each shard has all interest, by origin cluster, and the
+//! [`Registry`] makes the decisions that concern several connections.
 
-mod auth;
+mod action;
 mod compression;
-mod context;
 mod extension;
+mod inbound;
 mod info;
 mod interest;
 mod loop_detection;
 mod options;
 mod outbound;
 mod permissions;
-mod publish;
-mod read;
 mod registry;
 mod report;
 mod session;
 mod state;
+#[cfg(test)]
+mod tests;
+mod view;
 
+pub use action::{Action, Extended, Severity};
+pub use extension::{is_imported_by_peer, reconcile_extension};
+pub use inbound::{Inbound, reject_duplicate};
+pub use info::{send_first_info, send_updated_info};
+pub use interest::{
+    Advertiser, InterestChange, InterestVerdict, Recipient, implicit_interest, judge_interest,
+    record_interest,
+};
+pub use loop_detection::loop_subject;
 pub use options::{Hub, LeafnodeRules};
-pub use outbound::HubEvent;
-pub use session::Leaf;
-
-pub use auth::{bind_account, close_duplicate, on_authenticated};
-pub use compression::start_compression;
-pub use context::LeafContext;
-pub use extension::{is_imported_by_peer, set_extension_status};
-pub use info::{resend_info, send_info};
-pub use interest::{continue_sync, refresh_imports, send_interest, unregister};
-pub use outbound::{on_closing, on_connected, on_handshake_timeout};
+pub use outbound::{HubEvent, Outbound};
 pub use permissions::is_local_only;
-pub use publish::on_message;
-pub use read::read_operation;
 pub use registry::Registry;
 pub use report::compression_mode;
+pub use session::Leaf;
 pub use state::Leafs;
+pub use view::View;

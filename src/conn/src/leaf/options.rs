@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use auth::{Authenticator, UserKey};
+use auth::{Authenticator, Identity, UserKey};
 use base::ids::AccountId;
 use proto::hub_handshake::HubConnect;
 use proto::leaf_handshake::{LeafInfo, Version};
@@ -29,6 +29,14 @@ pub struct LeafnodeRules {
     pub min_version: Option<Version>,
     /// The INFO template, without per-connection fields.
     pub info: LeafInfo,
+}
+
+impl LeafnodeRules {
+    /// Binds an identity to the listener's account, if one is configured.
+    #[must_use]
+    pub fn bind(&self, identity: Identity) -> Identity {
+        Identity { account: self.account.unwrap_or(identity.account), ..identity }
+    }
 }
 
 /// A leaf node remote: a hub that this server connects to.

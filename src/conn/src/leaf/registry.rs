@@ -5,6 +5,7 @@
 //! a message.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use base::ids::{AccountId, ConnId};
 use base::subject::FilterBuf;
@@ -47,6 +48,11 @@ pub(super) type HubId = (String, String);
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct LimitExceeded;
 
+/// Locks the registry. No update can panic halfway, so a poisoned registry is still consistent.
+pub(super) fn lock(registry: &Mutex<Registry>) -> MutexGuard<'_, Registry> {
+    registry.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl Registry {
     /// The connections of an account.
     pub(super) fn of(&mut self, account: AccountId) -> &mut Connections {
@@ -69,7 +75,8 @@ impl Connections {
         if max.is_some_and(|max| others >= max as usize) {
             return Err(LimitExceeded);
         }
-        Ok(self.inbound.insert(id, Inbound { conn, has_subscribed: false }).map(|it| it.conn))
+        let earlier = self.inbound.insert(id, Inbound { conn, has_subscribed: false });
+        Ok(earlier.map(|inbound| inbound.conn))
     }
 
     /// Registers an outbound connection.
@@ -86,7 +93,7 @@ impl Connections {
     pub(super) fn remove(&mut self, conn: ConnId, connect: &LeafConnect) {
         self.outbound.retain(|(other, _)| *other != conn);
         let id = LeafId::of(conn, connect);
-        if self.inbound.get(&id).is_some_and(|it| it.conn == conn) {
+        if self.inbound.get(&id).is_some_and(|inbound| inbound.conn == conn) {
             self.inbound.remove(&id);
         }
     }
@@ -101,8 +108,9 @@ impl Connections {
     /// Whether `hub` is also connected as a leaf node of the cluster `own`, and that connection
     /// wins. After a simultaneous connect neither has interest yet, and the names break the tie.
     pub(super) fn is_dialled_by(&self, hub: &str, own: &str) -> bool {
-        let wins =
-            |(id, it): (&LeafId, &Inbound)| id.cluster == hub && (it.has_subscribed || own >= hub);
+        let wins = |(id, inbound): (&LeafId, &Inbound)| {
+            id.cluster == hub && (inbound.has_subscribed || own >= hub)
+        };
         !hub.is_empty() && self.inbound.iter().any(wins)
     }
 }

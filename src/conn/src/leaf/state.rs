@@ -1,86 +1,139 @@
 //! Per-shard leaf node state.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 
-use base::ids::{AccountId, ConnSlot};
+use base::close::CloseReason;
+use base::ids::{AccountId, ConnId, ConnSlot};
 use base::jetstream::ExtensionStatus;
 use base::subject::FilterBuf;
-use proto::route_info::SubjectRules;
-use ring::Time;
+use proto::route::RouteOp;
 use transport::websocket::upgrade::{ClientHandshake, Key};
 
-use super::options::Hub;
-use crate::peer::SyncCursor;
+use super::action::Action;
+use super::inbound::Inbound;
+use super::interest::Advertiser;
+use super::loop_detection::reject_loop;
+use super::outbound::{HubEvent, Outbound};
+use super::registry::{Registry, lock};
+use super::view::View;
+use crate::{Disconnect, Session};
 
-/// The leaf node state of a shard.
+/// The leaf node state machines of a shard.
 #[derive(Default)]
 pub struct Leafs {
-    /// Registered leaf node connections, inbound and outbound.
-    pub(super) joined: Vec<ConnSlot>,
-    /// The outbound connections, at most one per configured remote.
-    pub(super) hubs: Vec<HubLink>,
-    /// Mapping sources and imported service subjects, which are advertised without subscribers.
-    pub(super) imports: Vec<(AccountId, FilterBuf)>,
-    pub(super) syncs: VecDeque<SyncCursor>,
+    /// An inbound connection gets its entry with its first operation.
+    inbound: BTreeMap<ConnSlot, Inbound>,
+    /// There is at most one outbound connection per configured remote.
+    outbound: BTreeMap<ConnSlot, Outbound>,
+    /// Sends interest to the connections that have completed their handshake.
+    pub advertiser: Advertiser,
     /// The state of this server's JetStream, as of the last turn.
-    pub(super) extension_status: ExtensionStatus,
+    pub extension_status: ExtensionStatus,
 }
 
 impl Leafs {
-    /// Whether a hub is connected in a slot.
-    pub fn is_outbound(&self, slot: ConnSlot) -> bool {
-        self.hubs.iter().any(|link| link.slot == slot)
+    /// The handshake of an inbound connection.
+    pub fn inbound(&mut self, slot: ConnSlot) -> &mut Inbound {
+        self.inbound.entry(slot).or_default()
     }
 
-    /// The connection of the remote with this [index](Hub::index).
+    /// The handshake of an outbound connection.
+    pub fn outbound(&self, slot: ConnSlot) -> Option<&Outbound> {
+        self.outbound.get(&slot)
+    }
+
+    /// Adds an outbound connection.
+    pub fn insert_outbound(&mut self, slot: ConnSlot, outbound: Outbound) {
+        self.outbound.insert(slot, outbound);
+    }
+
+    /// Passes an operation to the handshake of its connection. `None` is an invalid line.
+    ///
+    /// # Errors
+    /// The connection must be closed.
+    pub fn on_operation(
+        &mut self,
+        slot: ConnSlot,
+        op: Option<&RouteOp<'_>>,
+        session: &mut Session,
+        view: &View<'_>,
+        out: &mut Vec<Action>,
+    ) -> Result<(), Disconnect> {
+        match self.outbound.get_mut(&slot) {
+            Some(outbound) => outbound.on_operation(op, session, view, out),
+            None => self.inbound(slot).on_operation(op, session, view, out),
+        }
+    }
+
+    /// Ends a connection whose interest has revealed a [loop](super::InterestVerdict::Loop).
+    pub fn on_loop(
+        &mut self,
+        slot: ConnSlot,
+        view: &View<'_>,
+        out: &mut Vec<Action>,
+    ) -> Disconnect {
+        match self.outbound.get_mut(&slot) {
+            Some(outbound) => outbound.on_loop(view, out),
+            None => reject_loop(view, out),
+        }
+    }
+
+    /// Forgets a closing connection. For an outbound one, returns the index of its remote and the
+    /// event for the control plane.
+    pub fn on_closing(
+        &mut self,
+        conn: ConnId,
+        session: &Session,
+        registry: &Mutex<Registry>,
+        reason: CloseReason,
+    ) -> Option<(usize, HubEvent)> {
+        if let Some(leaf) = session.state.leaf().filter(|leaf| leaf.has_joined) {
+            lock(registry).of(session.account).remove(conn, &leaf.connect);
+        }
+        let slot = ConnSlot::of(conn.token);
+        self.inbound.remove(&slot);
+        self.outbound.remove(&slot).map(|outbound| outbound.on_closed(reason))
+    }
+
+    /// Whether a hub is connected in a slot.
+    pub fn is_outbound(&self, slot: ConnSlot) -> bool {
+        self.outbound.contains_key(&slot)
+    }
+
+    /// Whether a connection has [paused its input](Action::PauseInput) to start compression.
+    pub fn is_switching(&self, slot: ConnSlot) -> bool {
+        self.inbound.get(&slot).is_some_and(Inbound::is_switching)
+    }
+
+    /// The connection of the remote with this [index](super::Hub::index).
     pub fn slot_of_hub(&self, index: usize) -> Option<ConnSlot> {
-        self.hubs.iter().find(|link| link.hub.index == index).map(|link| link.slot)
+        let mut connections = self.outbound.iter();
+        connections.find(|(_, outbound)| outbound.index() == index).map(|(slot, _)| *slot)
     }
 
     /// The subjects that are advertised without subscribers.
     pub fn imports(&self) -> &[(AccountId, FilterBuf)] {
-        &self.imports
+        self.advertiser.implicit().unwrap_or_default()
     }
 
     /// The WebSocket upgrade request of an outbound connection, and its key.
     pub fn upgrade_request(&self, slot: ConnSlot) -> Option<(ClientHandshake, Key)> {
-        let link = self.hubs.iter().find(|link| link.slot == slot)?;
-        Some((link.hub.websocket.clone()?, link.key))
+        self.outbound.get(&slot)?.upgrade_request()
     }
 
-    pub(super) fn hub_mut(&mut self, slot: ConnSlot) -> Option<&mut HubLink> {
-        self.hubs.iter_mut().find(|link| link.slot == slot)
-    }
-
-    /// Sets the delay before reconnecting. Does nothing for an inbound connection.
-    pub(super) fn delay_reconnect(&mut self, slot: ConnSlot, reconnect_delay: Duration) {
-        if let Some(link) = self.hub_mut(slot) {
-            link.reconnect_delay = Some(reconnect_delay);
-        }
-    }
-
-    /// The number of registered connections.
+    /// The number of connections that have completed their handshake.
     pub const fn len(&self) -> usize {
-        self.joined.len()
+        self.advertiser.len()
+    }
+
+    /// Whether no connection has completed its handshake.
+    pub const fn is_empty(&self) -> bool {
+        self.len() == 0
     }
 
     /// Whether no interest sync is in progress.
     pub fn is_idle(&self) -> bool {
-        self.syncs.is_empty()
+        self.advertiser.next_sync().is_none()
     }
-}
-
-pub(super) struct HubLink {
-    pub(super) slot: ConnSlot,
-    pub(super) hub: Arc<Hub>,
-    /// The deadline of the current handshake step.
-    pub(super) deadline: Time,
-    pub(super) reconnect_delay: Option<Duration>,
-    pub(super) urls: Vec<String>,
-    /// The `Sec-WebSocket-Key` of the upgrade request.
-    pub(super) key: Key,
-    /// The import and export permissions from the hub's INFO.
-    pub(super) rules: (SubjectRules, SubjectRules),
 }

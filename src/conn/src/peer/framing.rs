@@ -3,18 +3,20 @@
 use std::sync::Arc;
 
 use base::ids::{AccountId, ConnSlot};
-use proto::encode::CRLF;
-use proto::route::{self, RouteError, RouteOp, Routed, Step};
+use proto::route::{self, RouteError, Routed, Step};
 use ring::Block;
 use routing::router::{Message, Origin};
 
-use crate::{Context, Disconnect, Policy, SessionTable};
+use crate::{Disconnect, Policy, SessionTable};
 
 /// A variant of the server-to-server wire protocol.
 #[derive(Clone, Copy, Debug)]
 pub enum Dialect {
     /// A route. One that is dedicated to an account omits the account from control lines.
-    Route { names_accounts: bool },
+    Route {
+        /// Whether control lines include the account.
+        names_accounts: bool,
+    },
     /// A leaf node connection, which is bound to one account.
     Leaf,
     /// A gateway.
@@ -42,7 +44,7 @@ impl Dialect {
     }
 
     /// Whether protocol tracing logs this dialect.
-    const fn is_traced(self) -> bool {
+    pub const fn is_traced(self) -> bool {
         !matches!(self, Self::Route { .. })
     }
 }
@@ -52,9 +54,9 @@ pub struct Frame<'a> {
     /// The parsed control line.
     pub routed: &'a Routed<'a>,
     /// The headers, the payload and the trailing CRLF.
-    body: &'a [u8],
+    pub body: &'a [u8],
     /// The shared buffer that holds `body`, if it was assembled from several reads.
-    block: Option<&'a Arc<Block>>,
+    pub block: Option<&'a Arc<Block>>,
 }
 
 impl<'a> Frame<'a> {
@@ -79,51 +81,6 @@ impl<'a> Frame<'a> {
             traced: None,
         })
     }
-}
-
-/// Frames the message at the start of `bytes` and passes it to `publish`. `routed` is its control
-/// line, of `line_len` bytes.
-///
-/// Returns the bytes consumed. An incomplete message consumes none, unless it is large enough for
-/// a buffer of its own; that one is completed by [`read_assembled`].
-#[inline]
-pub fn read_message<C: Context>(
-    ctx: &mut C,
-    slot: ConnSlot,
-    dialect: Dialect,
-    routed: &Routed<'_>,
-    line_len: usize,
-    bytes: &[u8],
-    publish: impl FnOnce(&mut C, &Frame<'_>) -> Result<(), Disconnect>,
-) -> Result<usize, Disconnect> {
-    let (line, rest) = bytes.split_at(line_len);
-    let size = routed.size as usize;
-    let len = size + CRLF.len();
-    let Some(body) = rest.get(..len) else { return ctx.await_payload(slot, line, rest, len) };
-    if dialect.is_traced() {
-        ctx.trace_line(slot, line);
-    }
-    ctx.check_payload_end(slot, line_len + size, &rest[size..])?;
-    publish(ctx, &Frame { routed, body, block: None })?;
-    Ok(line_len + len)
-}
-
-/// Frames a message whose body was assembled from several reads and passes it to `publish`.
-pub fn read_assembled<C: Context>(
-    ctx: &mut C,
-    slot: ConnSlot,
-    dialect: Dialect,
-    line: &[u8],
-    body: &Arc<Block>,
-    publish: impl FnOnce(&mut C, &Frame<'_>) -> Result<(), Disconnect>,
-) -> Result<(), Disconnect> {
-    if dialect.is_traced() {
-        ctx.trace_line(slot, line);
-    }
-    let Step::Op { op: RouteOp::Message(routed), .. } = dialect.parse(line) else { return Ok(()) };
-    let size = routed.size as usize;
-    ctx.check_payload_end(slot, line.len() + size, &body[size..])?;
-    publish(ctx, &Frame { routed: &routed, body, block: Some(body) })
 }
 
 impl From<RouteError> for Disconnect {

@@ -8,12 +8,9 @@
 use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 
-use base::ids::{ConnSlot, ShardSet};
 use proto::route::Interest;
 use ring::Token;
 use routing::router::LocalInterest;
-
-use crate::Context;
 
 /// The number of table entries that an interest sync visits per turn.
 pub const SYNC_BATCH_SIZE: usize = 4096;
@@ -25,7 +22,7 @@ pub struct InterestTables {
     /// The interest of the clients behind this shard's routes, which is advertised to other shards.
     pub routed: LocalInterest,
     /// All local and remote interest, from which that for leaf nodes and gateways is derived.
-    /// It is maintained only once either has been configured.
+    /// The table is maintained only once either has been configured.
     pub total: LocalInterest,
     /// Earlier options have needed `total`, so it stays maintained.
     pub retains_total: bool,
@@ -36,6 +33,7 @@ pub struct InterestTables {
 }
 
 impl InterestTables {
+    /// Empty tables. `seed` keys their hashes.
     pub fn new(seed: u64) -> Self {
         Self {
             local: LocalInterest::new(seed),
@@ -49,6 +47,7 @@ impl InterestTables {
 }
 
 /// The progress of sending an interest table to one peer.
+#[derive(Debug)]
 pub struct SyncCursor {
     /// The connection, which may have closed since the last batch.
     pub conn: Token,
@@ -57,11 +56,13 @@ pub struct SyncCursor {
 
 /// The table entries to send in one step.
 pub struct SyncBatch {
+    /// The slots of the table, some of which may be vacant.
     pub entries: Range<usize>,
     pub(crate) is_last: bool,
 }
 
 impl SyncCursor {
+    /// A cursor at the start of a table.
     pub const fn new(conn: Token) -> Self {
         Self { conn, next: 0 }
     }
@@ -104,10 +105,3 @@ pub enum InterestSource {
 
 /// The prefix of the subjects that detect leaf node loops.
 pub const LOOP_PREFIX: &[u8] = b"$LDS.";
-
-/// Defers the connection's next PONG until these shards have processed its operations.
-pub fn touch_shards(ctx: &mut impl Context, slot: ConnSlot, shards: ShardSet) {
-    if let Some(publisher) = ctx.sessions_mut().publisher_mut(slot) {
-        publisher.touched_shards |= shards;
-    }
-}

@@ -4,30 +4,23 @@
 //! |---|---|
 //! | `framing` | the dialects of the wire protocol, and message framing |
 //! | `interest` | the interest tables, and the incremental sync to a new peer |
-//! | `transport` | outbound sessions, TLS, compression and rejection |
+//! | `options` | the TLS options of outbound connections |
 //!
-//! The protocols never call each other. They report interest changes through their contexts, and
-//! the shard propagates them to the other protocols and shards.
+//! The protocols never call each other. The shard propagates the interest that one of them
+//! receives to the other protocols and shards.
 
-mod context;
 mod framing;
 mod interest;
-mod transport;
+mod options;
 
 use base::subject::GATEWAY_HASH_LEN;
 use proto::route::node_hash;
 
-pub use transport::OutboundTls;
-
-pub use context::PeerContext;
-pub use framing::{Dialect, Frame, read_assembled, read_message};
+pub use framing::{Dialect, Frame};
 pub use interest::{
-    InterestSource, InterestTables, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncCursor, touch_shards,
-    weight_of,
+    InterestSource, InterestTables, LOOP_PREFIX, SYNC_BATCH_SIZE, SyncBatch, SyncCursor, weight_of,
 };
-pub use transport::{
-    check_certificate_names, compress, lift_decompression_limit, new_outbound, reject, start_tls,
-};
+pub use options::OutboundTls;
 
 /// The hash of a cluster name or server id in a gateway reply prefix.
 pub fn name_hash(name: &str) -> String {

@@ -4,19 +4,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use base::close::CloseReason;
-use base::ids::ConnSlot;
-use proto::encode;
 use ring::Token;
-use transport::{Compression, Mode};
+use transport::Mode;
 
-use super::auth::resume_parsing;
-use super::context::RouteContext;
-use super::handshake::{register, start_compression};
-use super::ping::send_ping;
-use super::reload::{remove_account_interest, set_pinned_accounts};
 use super::session::Registration;
-use super::sync::start_sync;
-use crate::Disconnect;
 
 /// A route command from the control plane to a shard.
 pub enum RouteCommand {
@@ -99,60 +90,4 @@ pub enum RouteCommand {
         /// The text of an `-ERR` to send first.
         error: Option<String>,
     },
-}
-
-pub fn on_command(ctx: &mut impl RouteContext, command: RouteCommand) {
-    match command {
-        RouteCommand::Dial { dial, address, tls_name } => ctx.dial(dial, address, tls_name),
-        RouteCommand::Send { token, bytes } => {
-            if ctx.links().is_live(token) {
-                ctx.send(ConnSlot::of(token), |out| out.extend_from_slice(&bytes));
-            }
-        }
-        RouteCommand::Compress { token, mode, thresholds } => {
-            start_compression(ctx, token, Compression { mode, thresholds });
-        }
-        RouteCommand::Register { token, registration } => register(ctx, token, *registration),
-        RouteCommand::Continue { token } => {
-            if ctx.links().is_live(token) {
-                resume_parsing(ctx, ConnSlot::of(token));
-            }
-        }
-        RouteCommand::Ping { token } => {
-            if ctx.links().is_live(token) {
-                send_ping(ctx, ConnSlot::of(token), None);
-            }
-        }
-        RouteCommand::RemoveAccount { token, account } => {
-            remove_account_interest(ctx, token, &account)
-        }
-        RouteCommand::Announce { token } => {
-            if is_live_route(ctx, token) {
-                start_sync(ctx, ConnSlot::of(token), None);
-            }
-        }
-        RouteCommand::SetPinnedAccounts { token, accounts } => {
-            set_pinned_accounts(ctx, token, accounts)
-        }
-        RouteCommand::SetSolicited { token, solicited, configured } => {
-            if ctx.links().is_live(token)
-                && let Some(route) = ctx.sessions_mut().route_mut(ConnSlot::of(token))
-                && let Some(registration) = &mut route.registration
-            {
-                (registration.solicited, registration.configured) = (solicited, configured);
-            }
-        }
-        RouteCommand::Close { token, reason, error } => {
-            if is_live_route(ctx, token) {
-                if let Some(text) = error {
-                    ctx.send(ConnSlot::of(token), |out| encode::error_text(out, &text));
-                }
-                ctx.close(ConnSlot::of(token), Disconnect { reason, error: None });
-            }
-        }
-    }
-}
-
-pub(super) fn is_live_route(ctx: &impl RouteContext, token: Token) -> bool {
-    ctx.links().is_live(token) && ctx.sessions().is_route(ConnSlot::of(token))
 }

@@ -1,144 +1,492 @@
-//! Interest updates sent and received over routes.
+//! The state machine that decides which interest a route sends and accepts.
+//!
+//! ```text
+//!  closed ── open ──▶ current ── start_sync ──▶ syncing
+//!                        ▲──── the last batch ─────┘
+//! ```
+//!
+//! Nothing outlives a route: after a reconnect, both servers send all their interest again.
 
-use auth::account::Accounts;
-use base::close::ErrorText;
-use base::ids::{AccountId, ConnSlot};
+use std::collections::VecDeque;
+
+use base::ids::AccountId;
 use base::subject::{Name, SubjectError};
-use proto::encode;
-use proto::route::{Interest, encode_interest, interest_len_max};
-use routing::outbound::{Link, Pool};
-use routing::router::{InterestKey, must_announce};
-use routing::sublist::Owner;
+use proto::route::Interest;
+use ring::Token;
+use routing::router::{InterestKey, LocalInterest, OriginClusters, must_announce};
 
-use super::context::RouteContext;
-use super::session::RoutePhase;
-use crate::note_interest;
-use crate::peer::{touch_shards, weight_of};
+use super::session::SubjectRule;
+use crate::peer::{SyncCursor, weight_of};
 
-/// Handles `RS+`, `RS-`, `LS+` or `LS-` from a route.
-pub(super) fn on_interest(ctx: &mut impl RouteContext, slot: ConnSlot, interest: &Interest<'_>) {
-    let parts = ctx.parts();
-    let Some(route) = parts.sessions.route_mut(slot) else { return };
-    route.publisher.active_at = parts.now;
-    if route.phase != RoutePhase::Registered {
-        return;
+/// The interest that this server advertises over routes.
+pub struct InterestView<'a> {
+    /// The interest of the clients of all shards.
+    pub clients: &'a LocalInterest,
+    /// The interest of leaf nodes, by origin cluster.
+    pub origins: &'a OriginClusters,
+    /// The route permission that filters it.
+    pub import: &'a SubjectRule,
+}
+
+/// A subscription or unsubscription to send to the peer.
+#[derive(Clone, Copy, Debug)]
+pub struct Update<'a> {
+    /// The origin cluster of leaf node interest; `None` for the interest of clients.
+    pub leafs: Option<&'a Name>,
+    /// The account, subject and queue group.
+    pub key: InterestKey<'a>,
+    /// The number of subscribers; 0 unsubscribes.
+    pub weight: u32,
+}
+
+impl<'a> Update<'a> {
+    /// The update for a change in the number of local subscribers, if routes need one. It goes to
+    /// each route that [sends](RouteInterest::sends) its key.
+    pub fn of_change(
+        leafs: Option<&'a Name>,
+        key: InterestKey<'a>,
+        before: u32,
+        after: u32,
+        import: &SubjectRule,
+    ) -> Option<Self> {
+        let is_needed = must_announce(&key, before, after) && import.permits(key.subject);
+        is_needed.then_some(Self { leafs, key, weight: after })
     }
-    // An unknown account has no local clients.
-    let Some(account) = account_of(ctx, slot, interest.account) else { return };
-    let key = match InterestKey::new(account, interest.subject, interest.queue) {
-        Ok(key) => key,
-        Err(SubjectError::Token) => {
-            return ctx.send(slot, |out| encode::error(out, ErrorText::InvalidSubscription));
+}
+
+/// What to do with an interest update from the peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Received<'a> {
+    /// Drop the update silently.
+    Ignored,
+    /// Send `-ERR`, because the subject is malformed.
+    Invalid,
+    /// Set the interest of the peer's clients.
+    Clients {
+        /// The account, subject and queue group.
+        key: InterestKey<'a>,
+        /// The new weight; 0 removes the interest.
+        weight: u32,
+    },
+    /// Set the interest of leaf nodes behind the peer.
+    Leafs {
+        /// The account, subject and queue group.
+        key: InterestKey<'a>,
+        /// The new weight; 0 removes the interest.
+        weight: u32,
+    },
+}
+
+/// The outcome of one step of a sync.
+#[derive(Debug, PartialEq, Eq)]
+pub enum SyncProgress {
+    /// More interest remains to be sent.
+    Pending,
+    /// All interest has been sent.
+    Complete {
+        /// The barrier rounds whose PING is now due.
+        rounds: Vec<Token>,
+    },
+}
+
+/// The interest exchange of one route.
+#[derive(Default)]
+pub struct RouteInterest {
+    phase: Phase,
+    /// By account index, whether the account is in the route's lane.
+    carried: Box<[bool]>,
+    supports_fences: bool,
+}
+
+#[derive(Default)]
+enum Phase {
+    /// The route is not registered yet.
+    #[default]
+    Closed,
+    /// Existing interest is being sent, in addition to changes.
+    Syncing {
+        /// The unfinished passes, which take turns.
+        passes: VecDeque<Pass>,
+        /// The barrier rounds whose PING must follow the last pass.
+        rounds: Vec<Token>,
+    },
+    /// Only changes are sent.
+    Current,
+}
+
+/// One scan of an interest table.
+struct Pass {
+    source: Source,
+    cursor: SyncCursor,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// The fence groups, which precede the rest of the clients' table. A peer that knew a stream's
+    /// plain interest first would route publishes that the stream ignores.
+    Fences,
+    /// The clients' table without the fence groups.
+    Clients,
+    /// The leaf nodes of this origin cluster.
+    Leafs(u32),
+}
+
+impl RouteInterest {
+    /// Starts the exchange on a route that was just registered.
+    pub(super) fn open(&mut self, carried: Box<[bool]>, supports_fences: bool) {
+        if matches!(self.phase, Phase::Closed) {
+            self.phase = Phase::Current;
         }
-        // The peer may have laxer limits, and an error would make it close the route.
-        Err(_) => return,
-    };
-    if !ctx.options().routes.export.permits(interest.subject) {
-        return;
+        self.carried = carried;
+        self.supports_fences = supports_fences;
     }
-    // The clients of other servers must not compete with a stream for its messages.
-    if key.is_fence() && !ctx.links().at(slot).is_some_and(|link| link.kind.supports_fences()) {
-        return;
-    }
-    let weight = weight_of(interest, 0..=u32::MAX);
-    if interest.leaf {
-        let before = ctx.set_routed_leaf_interest(slot, interest.origin, key, weight);
-        count_subscription(ctx, slot, before, weight);
-        return touch_shards(ctx, slot, ctx.other_shards());
-    }
-    apply_interest(ctx, slot, key, weight);
-}
 
-/// Sets a route's interest, and defers its next PONG until the other shards have it.
-pub(super) fn apply_interest(
-    ctx: &mut impl RouteContext,
-    slot: ConnSlot,
-    key: InterestKey<'_>,
-    weight: u32,
-) {
-    set_route_interest(ctx, slot, key, weight);
-    let others = ctx.other_shards();
-    if let Some(publisher) = ctx.sessions_mut().publisher_mut(slot) {
-        publisher.touched_shards = others;
+    /// Whether an account is in the route's lane.
+    pub fn carries(&self, account: AccountId) -> bool {
+        is_set(&self.carried, account)
     }
-}
 
-/// Sets the weight of a route's subscription and propagates the change.
-fn set_route_interest(
-    ctx: &mut impl RouteContext,
-    slot: ConnSlot,
-    key: InterestKey<'_>,
-    weight: u32,
-) {
-    let before = ctx.router_mut().set_interest(Owner::Route(slot), key, weight);
-    count_subscription(ctx, slot, before, weight);
-    ctx.propagate_route_interest(key, weight.cast_signed().wrapping_sub(before.cast_signed()));
-}
+    /// Whether this route is the one that tells the peer about some interest.
+    pub fn sends(&self, key: &InterestKey<'_>) -> bool {
+        self.carries(key.account) && self.understands(key)
+    }
 
-pub(super) fn count_subscription(
-    ctx: &mut impl RouteContext,
-    slot: ConnSlot,
-    before: u32,
-    weight: u32,
-) {
-    if let Some(route) = ctx.sessions_mut().route_mut(slot) {
-        note_interest(&mut route.subscriptions, before, weight);
+    /// Fence groups are exchanged only with peers that support them. The clients of other servers
+    /// must not compete with a stream for its messages.
+    fn understands(&self, key: &InterestKey<'_>) -> bool {
+        self.supports_fences || !key.is_fence()
     }
-}
 
-/// The account of a route operation, or `None` if it is unknown.
-pub(super) fn account_of(
-    ctx: &impl RouteContext,
-    slot: ConnSlot,
-    named: Option<&[u8]>,
-) -> Option<AccountId> {
-    match named {
-        Some(name) => ctx.options().accounts.find(name),
-        None => ctx.sessions().route(slot)?.account,
+    /// Decides on `RS+`, `RS-`, `LS+` or `LS-`. `account` is `None` if this server does not know
+    /// the account, which then has no local publishers.
+    pub fn on_remote<'a>(
+        &self,
+        interest: &Interest<'a>,
+        account: Option<AccountId>,
+        export: &SubjectRule,
+    ) -> Received<'a> {
+        let Some(account) = account.filter(|_| !matches!(self.phase, Phase::Closed)) else {
+            return Received::Ignored;
+        };
+        let key = match InterestKey::new(account, interest.subject, interest.queue) {
+            Ok(key) => key,
+            Err(SubjectError::Token) => return Received::Invalid,
+            // The peer may have laxer limits, and an error would make it close the route.
+            Err(_) => return Received::Ignored,
+        };
+        if !export.permits(key.subject) || !self.understands(&key) {
+            return Received::Ignored;
+        }
+        let weight = weight_of(interest, 0..=u32::MAX);
+        if interest.leaf {
+            Received::Leafs { key, weight }
+        } else {
+            Received::Clients { key, weight }
+        }
     }
-}
 
-/// Sends an interest change of clients, or of a leaf node cluster, to the routes that carry its
-/// account.
-pub fn send_interest(
-    ctx: &mut impl RouteContext,
-    leafs: Option<&Name>,
-    key: InterestKey<'_>,
-    before: u32,
-    after: u32,
-) {
-    let (routes, _, parts) = ctx.split_routes();
-    if routes.registered().is_empty() || !must_announce(&key, before, after) {
-        return;
+    /// Whether a sync is in progress.
+    pub const fn is_syncing(&self) -> bool {
+        matches!(self.phase, Phase::Syncing { .. })
     }
-    if !parts.options.routes.import.permits(key.subject) {
-        return;
+
+    /// Schedules all interest to be sent, even if an earlier sync is still in progress. Does
+    /// nothing before the route is registered. `has_fences` is whether streams may exist.
+    pub fn start_sync(&mut self, route: Token, origins: &OriginClusters, has_fences: bool) {
+        if matches!(self.phase, Phase::Current) {
+            self.phase = Phase::Syncing { passes: VecDeque::new(), rounds: Vec::new() };
+        }
+        let Phase::Syncing { passes, .. } = &mut self.phase else { return };
+        let first = if has_fences { Source::Fences } else { Source::Clients };
+        let sources = [first].into_iter().chain(origins.clusters().map(Source::Leafs));
+        passes.extend(sources.map(|source| Pass { source, cursor: SyncCursor::new(route) }));
     }
-    for slot in routes.registered() {
-        if parts.sessions.route(*slot).is_some_and(|route| route.carries(key.account))
-            && let Some((link, pool)) = parts.links.writer(*slot)
-        {
-            write_interest(link, pool, &parts.options.accounts, leafs, &key, after);
+
+    /// Passes the next batch of one table to `send`. Visits at most `budget` entries, and deducts
+    /// them from it.
+    pub fn continue_sync(
+        &mut self,
+        view: &InterestView<'_>,
+        budget: &mut usize,
+        send: impl FnMut(Update<'_>),
+    ) -> SyncProgress {
+        let Phase::Syncing { passes, .. } = &mut self.phase else {
+            return SyncProgress::Complete { rounds: Vec::new() };
+        };
+        let mut pass = passes.pop_front().expect("a sync ends with its last pass");
+        let is_last = self.send_batch(&mut pass, view, budget, send);
+        let Phase::Syncing { passes, .. } = &mut self.phase else { unreachable!("checked above") };
+        if !is_last {
+            passes.push_back(pass);
+        } else if pass.source == Source::Fences {
+            let cursor = SyncCursor::new(pass.cursor.conn);
+            passes.push_back(Pass { source: Source::Clients, cursor });
+        }
+        if passes.is_empty() {
+            SyncProgress::Complete { rounds: self.end_sync() }
+        } else {
+            SyncProgress::Pending
+        }
+    }
+
+    /// Sends one batch of a pass. Returns whether it was the last.
+    fn send_batch(
+        &self,
+        pass: &mut Pass,
+        view: &InterestView<'_>,
+        budget: &mut usize,
+        mut send: impl FnMut(Update<'_>),
+    ) -> bool {
+        let (leafs, table) = match pass.source {
+            Source::Fences | Source::Clients => (None, view.clients),
+            Source::Leafs(cluster) => match view.origins.interest_of(cluster) {
+                Some((name, table)) => (Some(name), table),
+                // The cluster's last leaf node has left since the sync began.
+                None => return true,
+            },
+        };
+        let batch = pass.cursor.advance(table, *budget);
+        *budget -= batch.entries.len();
+        for (key, sum) in table.range(batch.entries) {
+            // Each server advertises only its own leaf nodes.
+            let weight = if leafs.is_some() { sum.own } else { sum.all() };
+            if weight > 0
+                && key.is_fence() == (pass.source == Source::Fences)
+                && self.sends(&key)
+                && view.import.permits(key.subject)
+            {
+                send(Update { leafs, key, weight });
+            }
+        }
+        batch.is_last
+    }
+
+    /// Holds back the PING of a barrier round during a sync, because its PONG must prove that the
+    /// peer has all interest. Returns false if the PING can be sent now.
+    pub fn defer_round(&mut self, round: Token) -> bool {
+        let Phase::Syncing { rounds, .. } = &mut self.phase else { return false };
+        rounds.push(round);
+        true
+    }
+
+    /// Ends the sync, if any, and returns the barrier rounds that have waited for it. The caller
+    /// uses this when the route closes.
+    pub fn end_sync(&mut self) -> Vec<Token> {
+        let Phase::Syncing { rounds, .. } = &mut self.phase else { return Vec::new() };
+        let rounds = std::mem::take(rounds);
+        self.phase = Phase::Current;
+        rounds
+    }
+
+    /// Changes the lane, and passes to `send` the interest that the peer gains or loses by that and
+    /// by the change from the `previous` import permission.
+    pub(super) fn reassign(
+        &mut self,
+        carried: Box<[bool]>,
+        view: &InterestView<'_>,
+        previous: &SubjectRule,
+        mut send: impl FnMut(Update<'_>),
+    ) {
+        let carried_before = std::mem::replace(&mut self.carried, carried);
+        let clients = view.clients.iter().map(|(key, sum)| (None, key, sum.all()));
+        let clusters = view.origins.clusters().filter_map(|id| view.origins.interest_of(id));
+        let leafs = clusters.flat_map(|(name, table)| {
+            table.iter().map(move |(key, sum)| (Some(name), key, sum.own))
+        });
+        for (leafs, key, weight) in clients.chain(leafs) {
+            let was_sent = is_set(&carried_before, key.account) && previous.permits(key.subject);
+            let is_sent = self.carries(key.account) && view.import.permits(key.subject);
+            if weight > 0 && was_sent != is_sent && self.understands(&key) {
+                send(Update { leafs, key, weight: if is_sent { weight } else { 0 } });
+            }
         }
     }
 }
 
-/// Queues a subscription, or an unsubscription for weight 0. `leafs` is the origin cluster of leaf
-/// node interest.
-pub(super) fn write_interest(
-    link: &mut Link,
-    pool: &mut Pool,
-    accounts: &Accounts,
-    leafs: Option<&Name>,
-    key: &InterestKey<'_>,
-    weight: u32,
-) {
-    if key.is_fence() && !link.kind.supports_fences() {
-        return;
+/// An account that was added after the lane was computed is not in it.
+fn is_set(carried: &[bool], account: AccountId) -> bool {
+    carried.get(account.index()).copied().unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::route::{self, RouteOp, Step};
+    use routing::router::Part;
+
+    use super::*;
+
+    const ACCOUNT: AccountId = AccountId::GLOBAL;
+    const ROUTE: Token = Token::new(1, 1);
+    const ROUND: Token = Token::new(7, 1);
+
+    /// Parses `subject` or `subject queue`.
+    fn key(text: &str) -> InterestKey<'_> {
+        let mut words = text.split(' ').map(str::as_bytes);
+        InterestKey::new(ACCOUNT, words.next().unwrap(), words.next()).unwrap()
     }
-    let account = link.kind.names_accounts().then(|| accounts.wire_name(key.account));
-    let capacity = interest_len_max(leafs, account, key.subject, key.queue);
-    link.control_queue().write(pool, capacity, |out| {
-        encode_interest(out, weight > 0, leafs, account, key.subject, key.queue, weight);
-    });
+
+    fn lane(account: AccountId) -> Box<[bool]> {
+        (0..=account.index()).map(|index| index == account.index()).collect()
+    }
+
+    fn opened(supports_fences: bool) -> RouteInterest {
+        let mut interest = RouteInterest::default();
+        interest.open(lane(ACCOUNT), supports_fences);
+        interest
+    }
+
+    fn denying(subject: &str) -> SubjectRule {
+        SubjectRule { allow: None, deny: vec![subject.to_owned()] }
+    }
+
+    fn table(keys: &[&str]) -> LocalInterest {
+        let mut table = LocalInterest::new(7);
+        for text in keys {
+            table.change(Part::Own, key(text), 1);
+        }
+        table
+    }
+
+    fn describe(update: Update<'_>) -> String {
+        let origin = update.leafs.map(|name| format!("{}:", String::from_utf8_lossy(name)));
+        let subject = String::from_utf8_lossy(update.key.subject);
+        format!("{}{subject}={}", origin.unwrap_or_default(), update.weight)
+    }
+
+    /// Runs a sync to its end, one entry at a time. Returns the updates and the due rounds.
+    fn drain(interest: &mut RouteInterest, view: &InterestView<'_>) -> (String, Vec<Token>) {
+        let mut sent = Vec::new();
+        loop {
+            let before = sent.len();
+            let progress =
+                interest.continue_sync(view, &mut 1, |update| sent.push(describe(update)));
+            assert!(sent.len() <= before + 1, "the budget bounds a batch");
+            if let SyncProgress::Complete { rounds } = progress {
+                return (sent.join(" "), rounds);
+            }
+        }
+    }
+
+    #[test]
+    fn a_sync_sends_fences_first_and_only_what_the_peer_may_have() {
+        let mut clients = table(&["a", "s _js_fence_1", "denied", "b q", "b q"]);
+        clients.change(Part::Own, InterestKey { account: AccountId::SYSTEM, ..key("other") }, 1);
+        let origins = OriginClusters::new(7);
+        let view =
+            InterestView { clients: &clients, origins: &origins, import: &denying("denied") };
+        for (supports_fences, expected) in [(true, "s=1 a=1 b=2"), (false, "a=1 b=2")] {
+            let mut interest = opened(supports_fences);
+            interest.start_sync(ROUTE, &origins, true);
+            assert_eq!(drain(&mut interest, &view).0, expected);
+        }
+    }
+
+    #[test]
+    fn a_sync_includes_only_this_servers_leaf_nodes() {
+        let mut origins = OriginClusters::new(7);
+        let id = origins.acquire(Some(Name::from_static("edge")));
+        let leafs = &mut origins.get_mut(id).unwrap().interest;
+        leafs.change(Part::Own, key("ours"), 1);
+        leafs.change(Part::Others, key("theirs"), 1);
+        let view =
+            InterestView { clients: &table(&["a"]), origins: &origins, import: &denying("x") };
+        let mut interest = opened(true);
+        interest.start_sync(ROUTE, &origins, false);
+        assert_eq!(drain(&mut interest, &view).0, "a=1 edge:ours=1");
+    }
+
+    #[test]
+    fn a_barrier_waits_for_every_sync_or_for_the_close() {
+        let origins = OriginClusters::new(7);
+        let view =
+            InterestView { clients: &table(&["a"]), origins: &origins, import: &denying("x") };
+        let mut interest = opened(true);
+        assert!(!interest.defer_round(ROUND));
+        interest.start_sync(ROUTE, &origins, false);
+        assert!(interest.defer_round(ROUND));
+        interest.start_sync(ROUTE, &origins, false);
+        assert_eq!(drain(&mut interest, &view), ("a=1 a=1".to_owned(), vec![ROUND]));
+        assert!(!interest.defer_round(ROUND));
+        interest.start_sync(ROUTE, &origins, false);
+        assert!(interest.defer_round(ROUND));
+        assert_eq!(interest.end_sync(), [ROUND]);
+    }
+
+    #[test]
+    fn only_a_change_that_affects_routing_is_sent() {
+        for (text, before, after, expected) in [
+            ("a", 0, 1, Some(1)),
+            ("a", 1, 2, None),
+            ("a", 1, 0, Some(0)),
+            ("a q", 1, 2, Some(2)),
+            ("denied", 0, 1, None),
+        ] {
+            let update = Update::of_change(None, key(text), before, after, &denying("denied"));
+            assert_eq!(update.map(|update| update.weight), expected, "{text} {before} {after}");
+        }
+    }
+
+    #[test]
+    fn a_reload_sends_the_difference() {
+        let origins = OriginClusters::new(7);
+        let clients = table(&["a", "b", "c", "s _js_fence_1"]);
+        let view = InterestView { clients: &clients, origins: &origins, import: &denying("b") };
+        for (account, expected) in [(ACCOUNT, "a=1 b=0"), (AccountId::SYSTEM, "b=0 c=0")] {
+            let mut sent = Vec::new();
+            opened(false).reassign(lane(account), &view, &denying("a"), |update| {
+                sent.push(describe(update))
+            });
+            assert_eq!(sent.join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn remote_interest_is_filtered() {
+        let fence = Received::Clients { key: key("a _js_fence_1"), weight: 1 };
+        for (machine, account, line, expected) in [
+            (
+                opened(false),
+                Some(ACCOUNT),
+                "RS+ A a",
+                Received::Clients { key: key("a"), weight: 1 },
+            ),
+            (
+                opened(false),
+                Some(ACCOUNT),
+                "RS- A a",
+                Received::Clients { key: key("a"), weight: 0 },
+            ),
+            (
+                opened(false),
+                Some(ACCOUNT),
+                "LS+ edge A a q 3",
+                Received::Leafs { key: key("a q"), weight: 3 },
+            ),
+            (opened(false), Some(ACCOUNT), "RS+ A a..b", Received::Invalid),
+            (opened(false), Some(ACCOUNT), "RS+ A denied", Received::Ignored),
+            (opened(false), Some(ACCOUNT), "RS+ A a _js_fence_1 1", Received::Ignored),
+            (opened(true), Some(ACCOUNT), "RS+ A a _js_fence_1 1", fence),
+            (opened(false), None, "RS+ A a", Received::Ignored),
+            (RouteInterest::default(), Some(ACCOUNT), "RS+ A a", Received::Ignored),
+        ] {
+            let line = format!("{line}\r\n");
+            let Step::Op { op: RouteOp::Interest(interest), .. } =
+                route::next(line.as_bytes(), true)
+            else {
+                panic!("{line}");
+            };
+            assert_eq!(
+                machine.on_remote(&interest, account, &denying("denied")),
+                expected,
+                "{line}"
+            );
+        }
+    }
+
+    #[test]
+    fn nothing_is_sent_before_the_registration() {
+        let mut interest = RouteInterest::default();
+        interest.start_sync(ROUTE, &OriginClusters::new(7), false);
+        assert!(!interest.is_syncing() && !interest.sends(&key("a")));
+    }
 }

@@ -65,16 +65,6 @@ pub struct RouteOptions {
     pub tls: Option<Arc<RouteTls>>,
 }
 
-impl RouteOptions {
-    /// Whether both options send the same interest over the same routes.
-    #[must_use]
-    pub(crate) fn carries_alike(&self, other: &Self) -> bool {
-        self.pool_size == other.pool_size
-            && self.import == other.import
-            && self.export == other.export
-    }
-}
-
 /// The TLS configuration of routes.
 pub struct RouteTls {
     /// For inbound routes.

@@ -7,9 +7,8 @@
 //!
 //! Parsing is paused while the control plane checks a CONNECT or INFO.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use auth::account::Accounts;
@@ -17,10 +16,24 @@ use base::ids::{AccountId, ShardSet};
 use base::subject;
 use proto::route::pool_index;
 use ring::{Time, Token};
-use routing::router::RouteLane;
 use transport::{Compression, Mode, Transport};
 
+use super::interest::{InterestView, RouteInterest, Update};
 use crate::Publisher;
+
+/// The maximum number of outstanding PINGs of a route, in each direction.
+pub const PINGS_MAX: usize = 1024;
+
+/// The accounts that a route carries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RouteLane {
+    /// The accounts that hash to this pool index.
+    Pool(u16),
+    /// One pinned account, which control lines omit.
+    Account(String),
+    /// All accounts, because the peer does not support pooling.
+    Unpooled,
+}
 
 /// The handshake state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,8 +86,6 @@ pub struct Registration {
     pub supports_fences: bool,
     /// The peer supports trace-only messages.
     pub supports_trace_only: bool,
-    /// Both sides retain each other's interest briefly after a disconnect.
-    pub retains_interest: bool,
     /// This server is responsible for reconnecting.
     pub solicited: bool,
     /// The route is configured, not discovered.
@@ -83,16 +94,40 @@ pub struct Registration {
     pub compression: Mode,
 }
 
+impl Registration {
+    /// By account index, whether the account is in the lane. Accounts that are not pinned are
+    /// hashed over `pool_size` routes.
+    fn carried(&self, accounts: &Accounts, pool_size: u16) -> Box<[bool]> {
+        accounts
+            .iter()
+            .map(|(_, account)| match &self.lane {
+                RouteLane::Unpooled => true,
+                RouteLane::Account(name) => **name == *account.name,
+                RouteLane::Pool(index) => {
+                    !self.pinned_accounts.iter().any(|name| **name == *account.name)
+                        && pool_index(account.name.as_bytes(), pool_size) == *index
+                }
+            })
+            .collect()
+    }
+
+    /// The account of a dedicated route, if this server knows it.
+    fn dedicated_account(&self, accounts: &Accounts) -> Option<AccountId> {
+        match &self.lane {
+            RouteLane::Account(name) => accounts.find(name.as_bytes()),
+            RouteLane::Unpooled | RouteLane::Pool(_) => None,
+        }
+    }
+}
+
 /// An outstanding PING.
 #[derive(Clone, Copy, Debug)]
 pub struct PingSent {
-    /// When it was sent.
+    /// When the PING was sent.
     pub at: Time,
     /// The barrier round that waits for the PONG; `None` for a keepalive.
     pub round: Option<Token>,
-    /// A resync has superseded this PING, and the round waits for a later one.
-    pub is_superseded: bool,
-    /// Monitoring has requested it, so it does not count towards `ping_max`.
+    /// Monitoring has requested the PING, so it does not count towards `ping_max`.
     pub is_probe: bool,
 }
 
@@ -114,8 +149,8 @@ pub struct Route {
     pub undecoded: bool,
     /// The negotiated parameters, once registered.
     pub registration: Option<Box<Registration>>,
-    /// By account, whether the connection carries its interest.
-    pub carried: Arc<[bool]>,
+    /// Which interest is sent and accepted, and the progress of the sync.
+    pub interest: RouteInterest,
     /// The pinned account of a dedicated route.
     pub account: Option<AccountId>,
     /// Outstanding PINGs, oldest first.
@@ -130,12 +165,6 @@ pub struct Route {
     pub compression: Compression,
     /// The number of remote subscriptions.
     pub subscriptions: u32,
-    /// Accounts for which a digest was sent. The peer may request one full sync of each.
-    pub digests_sent: BTreeSet<AccountId>,
-    /// Accounts for which the peer requested a full sync in this turn.
-    pub resync_accounts: BTreeSet<AccountId>,
-    /// Barrier rounds whose PING is deferred until the sync is complete.
-    pub deferred_rounds: Vec<Token>,
 }
 
 impl Route {
@@ -151,7 +180,7 @@ impl Route {
             awaits_info: false,
             undecoded: false,
             registration: None,
-            carried: Arc::from([]),
+            interest: RouteInterest::default(),
             account: None,
             pings: VecDeque::new(),
             pongs: VecDeque::new(),
@@ -159,9 +188,6 @@ impl Route {
             rtt: Duration::ZERO,
             compression: Compression { mode: Mode::Off, thresholds: Vec::new() },
             subscriptions: 0,
-            digests_sent: BTreeSet::new(),
-            resync_accounts: BTreeSet::new(),
-            deferred_rounds: Vec::new(),
         }
     }
 
@@ -177,42 +203,37 @@ impl Route {
         self.is_paused() || self.undecoded
     }
 
-    /// Whether this server's interest of an account goes over this connection.
-    #[must_use]
-    pub(crate) fn carries(&self, account: AccountId) -> bool {
-        self.carried.get(account.index()).copied().unwrap_or(false)
+    /// Completes the handshake with the parameters that the control plane has negotiated.
+    pub fn register(&mut self, registration: Registration, accounts: &Accounts, pool_size: u16) {
+        self.phase = RoutePhase::Registered;
+        self.account = registration.dedicated_account(accounts);
+        self.interest.open(registration.carried(accounts, pool_size), registration.supports_fences);
+        self.registration = Some(Box::new(registration));
     }
 
-    /// Computes the accounts that the route carries. Call it again when accounts are added.
-    ///
-    /// Accounts that are not pinned are hashed over `pool_size` routes.
-    pub(crate) fn assign_accounts(&mut self, accounts: &Accounts, pool_size: u16) {
+    /// Recomputes the lane after the accounts or permissions have changed, and passes the resulting
+    /// interest changes to `send`. `previous` is the import permission before the change.
+    pub fn reassign(
+        &mut self,
+        accounts: &Accounts,
+        pool_size: u16,
+        view: &InterestView<'_>,
+        previous: &SubjectRule,
+        send: impl FnMut(Update<'_>),
+    ) {
         let Some(registration) = &self.registration else { return };
-        self.carried = accounts
-            .iter()
-            .map(|(_, account)| match &registration.lane {
-                RouteLane::Unpooled => true,
-                RouteLane::Account(name) => **name == *account.name,
-                RouteLane::Pool(index) => {
-                    !registration.pinned_accounts.iter().any(|name| **name == *account.name)
-                        && pool_index(account.name.as_bytes(), pool_size) == *index
-                }
-            })
-            .collect();
-        self.account = match &registration.lane {
-            RouteLane::Account(name) => accounts.find(name.as_bytes()),
-            RouteLane::Unpooled | RouteLane::Pool(_) => None,
-        };
+        self.account = registration.dedicated_account(accounts);
+        self.interest.reassign(registration.carried(accounts, pool_size), view, previous, send);
     }
 
     /// Adapts the transport's compression level to the latest RTT.
-    pub(crate) fn choose_level(&self, transport: &mut Transport) {
+    pub fn choose_level(&self, transport: &mut Transport) {
         transport.choose_level(&self.compression, self.rtt);
     }
 
     /// The number of outstanding keepalive PINGs.
     #[must_use]
-    pub(crate) fn pings_outstanding(&self) -> usize {
+    pub fn pings_outstanding(&self) -> usize {
         self.pings.iter().filter(|ping| ping.round.is_none() && !ping.is_probe).count()
     }
 

@@ -28,7 +28,7 @@ pub struct RoutedHead<'a, Q> {
     /// The reply subject.
     pub reply: Option<&'a Subject>,
     /// The queue groups of which the peer is to choose one member each.
-    /// Those beyond the line limit are left out; see [`overflow`](Self::overflow).
+    /// Names beyond the line limit are left out; see [`overflow`](Self::overflow).
     pub queues: Q,
     /// Only these groups receive it. A Ringmesh extension; ignored if there are no groups.
     pub queues_only: bool,
@@ -182,12 +182,12 @@ pub fn interest_len_max(
 }
 
 #[inline]
-pub(super) fn name_len(name: Option<&Name>) -> usize {
+fn name_len(name: Option<&Name>) -> usize {
     name.map_or(0, |name| word_len(name))
 }
 
 #[inline]
-pub(super) fn word(out: &mut Vec<u8>, word: &[u8]) {
+fn word(out: &mut Vec<u8>, word: &[u8]) {
     out.push(b' ');
     out.extend_from_slice(word);
 }

@@ -20,13 +20,11 @@ use super::line::{
     plain_size, plain_sizes, space_after_word,
 };
 
-mod digest;
 mod encode;
 mod leaf;
 mod naming;
 mod queues;
 
-pub use digest::{Digest, digest_len_max, encode_digest, encode_digest_mismatch};
 pub use encode::{RoutedHead, encode_interest, encode_leaf_interest, interest_len_max};
 pub use leaf::next_of_leaf;
 pub use naming::{node_hash, pool_index};
@@ -41,18 +39,6 @@ pub enum RouteOp<'a> {
     Info(&'a [u8]),
     /// `RS+`, `RS-`, `LS+` or `LS-`.
     Interest(Interest<'a>),
-    /// `RI=`, a Ringmesh extension: the digest of an account's interest.
-    Digest {
-        /// The account; `None` on a dedicated route.
-        account: Option<&'a [u8]>,
-        /// The digest.
-        digest: Digest,
-    },
-    /// `RI-`, a Ringmesh extension: the digest did not match.
-    DigestMismatch {
-        /// The account; `None` on a dedicated route.
-        account: Option<&'a [u8]>,
-    },
     /// `RMSG`, `HMSG` or `LMSG`; the message follows in the stream.
     Message(Routed<'a>),
     /// `PING`.
@@ -74,7 +60,7 @@ pub enum RouteOp<'a> {
 pub struct Interest<'a> {
     /// Whether the interest is added or removed.
     pub add: bool,
-    /// Whether it belongs to a leaf node of the peer.
+    /// Whether the interest belongs to a leaf node of the peer.
     pub leaf: bool,
     /// The cluster of that leaf node, if it names one.
     pub origin: Option<&'a [u8]>,
@@ -86,7 +72,7 @@ pub struct Interest<'a> {
     pub queue: Option<&'a [u8]>,
     /// The number of queue members; 0 for plain interest and for removals.
     ///
-    /// It is untrusted and can reach 999,999,999, so no work may be proportional to it.
+    /// The value is untrusted and can reach 999,999,999, so no work may be proportional to it.
     pub weight: u32,
 }
 
@@ -131,7 +117,7 @@ pub enum Step<'a> {
     Op {
         /// The operation.
         op: RouteOp<'a>,
-        /// Its length in bytes, with the line end.
+        /// The line's length in bytes, with the line end.
         line_len: usize,
     },
     /// More input is needed.
@@ -350,8 +336,6 @@ impl<'a> Target<'a> {
 enum Verb {
     Interest { add: bool, leaf: bool },
     Message { headers: bool, leaf: bool },
-    Digest,
-    DigestMismatch,
     Ping,
     Pong,
     Info,
@@ -362,7 +346,7 @@ enum Verb {
 }
 
 /// PUB and HPUB are omitted: nats-server ignores them on routes, and never sends them.
-const VERBS: [VerbName<Verb>; 19] = [
+const VERBS: [VerbName<Verb>; 17] = [
     (b"RS+", Verb::Interest { add: true, leaf: false }, true),
     (b"RS-", Verb::Interest { add: false, leaf: false }, true),
     (b"RMSG", Verb::Message { headers: false, leaf: false }, true),
@@ -370,8 +354,6 @@ const VERBS: [VerbName<Verb>; 19] = [
     (b"LMSG", Verb::Message { headers: true, leaf: true }, true),
     (b"LS+", Verb::Interest { add: true, leaf: true }, true),
     (b"LS-", Verb::Interest { add: false, leaf: true }, true),
-    (b"RI=", Verb::Digest, true),
-    (b"RI-", Verb::DigestMismatch, false),
     (b"PING", Verb::Ping, false),
     (b"PONG", Verb::Pong, false),
     (b"INFO", Verb::Info, false),
@@ -412,10 +394,6 @@ fn operation(verb: Verb, args: &[u8], accounts: bool) -> Result<RouteOp<'_>, Rou
         Verb::Message { headers, leaf } => {
             message(args, headers, leaf, accounts).map(RouteOp::Message)
         }
-        Verb::Digest => digest::parse_digest(args, accounts)
-            .map(|(account, digest)| RouteOp::Digest { account, digest }),
-        Verb::DigestMismatch => digest::parse_digest_mismatch(args, accounts)
-            .map(|account| RouteOp::DigestMismatch { account }),
         Verb::Ping => Ok(RouteOp::Ping),
         Verb::Pong => Ok(RouteOp::Pong),
         Verb::Info => Ok(RouteOp::Info(args.trim_ascii())),

@@ -228,7 +228,7 @@ fn judge(assignment: &Assignment, positions: &Positions) -> Verdict {
         }
         // Half of the voters intersect every quorum, so one of them has each committed entry.
         let complete =
-            |voters: &[ReplicaId]| survivors().filter(|(id, _)| voters.contains(&id)).count();
+            |voters: &[ReplicaId]| survivors().filter(|(id, _)| voters.contains(id)).count();
         if halves.all(|voters| 2 * complete(voters) >= voters.len())
             && let Some((survivor, _)) = survivors().max_by_key(|(_, position)| position.last)
         {

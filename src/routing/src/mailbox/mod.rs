@@ -24,8 +24,7 @@ use ring::spsc::{self, Consumer, Producer};
 use ring::{Doorbell, OwnedSocket, Time, Token};
 
 use crate::router::{
-    Delivered, LostRoute, Message, Origin, Peer, Provenance, RemoteTarget, Requester, Traced,
-    WeightedInterest,
+    Delivered, Message, Origin, Peer, Provenance, RemoteTarget, Requester, Traced, WeightedInterest,
 };
 
 pub use inbound::Inbound;
@@ -66,8 +65,6 @@ pub enum ShardMessage {
     Peer(ConnSlot, Option<Peer>),
     /// Closes a leaf node or MQTT connection that a newer one has replaced.
     Evict(Token),
-    /// The retained interest of a disconnected route.
-    LostRoute(Arc<LostRoute>),
     /// Messages for the receiver's clients.
     Batch(MessageBatch),
     /// The client of the JetStream API request that begins the next batch, for its advisories.

@@ -27,10 +27,16 @@ pub fn crosses_gateway(
     account: AccountId,
     subject: &[u8],
 ) -> bool {
-    let stays_in_domain = is_jetstream_subject(account, subject)
+    !stays_in_domain(account, subject)
+        || links.at(slot).is_some_and(|link| link.kind.shares_jetstream())
+}
+
+/// Whether a subject or filter crosses only the gateways that share JetStream.
+#[must_use]
+pub fn stays_in_domain(account: AccountId, subject: &[u8]) -> bool {
+    is_jetstream_subject(account, subject)
         || is_mqtt_session_subject(subject)
-        || subject.starts_with(OBJECTS);
-    !stays_in_domain || links.at(slot).is_some_and(|link| link.kind.shares_jetstream())
+        || subject.starts_with(OBJECTS)
 }
 
 /// Whether a subject or filter lies within the MQTT session subjects.

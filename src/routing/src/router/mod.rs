@@ -21,7 +21,6 @@ mod publish;
 mod queue_group;
 pub mod repeat;
 mod replies;
-mod retained;
 mod shadows;
 #[cfg(test)]
 mod tests;
@@ -48,11 +47,11 @@ pub use interest::{InterestKey, WeightedInterest};
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use local_subjects::{
     SESSIONS, crosses_gateway, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
+    stays_in_domain,
 };
 pub use origin::{Cluster, OriginClusters, Provenance, UNNAMED};
 pub use publish::Delivery;
 pub use replies::Replies;
-pub use retained::{LostRoute, RETAINED_FOR, RetainedInterest, RouteLane};
 pub use shadows::ImportingStream;
 pub use traced::{Hop, Hops, Offer, Refusal, Traced};
 

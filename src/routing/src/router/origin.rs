@@ -144,7 +144,9 @@ pub struct OriginClusters {
 }
 
 impl OriginClusters {
-    pub(super) fn new(seed: u64) -> Self {
+    /// A table without leaf nodes. `seed` keys the hashes of their interest.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
         let mut clusters = Slab::new();
         // This reference is never released.
         let hubs = clusters.insert(Cluster { references: 1, ..Cluster::new(None, seed) });

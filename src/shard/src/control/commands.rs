@@ -35,7 +35,7 @@ impl Engine {
             ShardCommand::DialGateway { dial, address, cluster } => {
                 self.dial_gateway(dial, address, cluster);
             }
-            ShardCommand::Route(command) => conn::route::on_command(self, command),
+            ShardCommand::Route(command) => crate::protocols::route::on_command(self, command),
             ShardCommand::Internal(command) => self.on_internal_command(command),
             ShardCommand::Client { cid, command, respond } => {
                 respond(self.on_client_command(cid, command));
@@ -45,8 +45,8 @@ impl Engine {
                 self.accepting.end();
                 self.close_jetstream();
                 self.close_some(&AtomicUsize::new(usize::MAX), CloseReason::ServerShutdown);
-                conn::route::close_all(self, CloseReason::ServerShutdown);
-                for slot in conn::gateway::slots(self) {
+                crate::protocols::route::close_all(self, CloseReason::ServerShutdown);
+                for slot in crate::protocols::gateway::slots(self) {
                     self.close(slot, CloseReason::ServerShutdown.into());
                 }
             }
@@ -62,10 +62,10 @@ impl Engine {
         // Cached control lines were validated under the old options.
         self.sessions.publishers_mut().for_each(Publisher::invalidate_publish_cache);
         self.incoming.invalidate_publish_cache();
-        conn::route::on_reload(self, &before.routes);
+        crate::protocols::route::on_reload(self, &before.routes);
         self.update_jetstream_accounts();
         self.renew_shadows(&before);
-        conn::leaf::refresh_imports(self);
+        crate::protocols::leaf::refresh_imports(self);
         if recheck {
             self.recheck_pins(&before);
             self.recheck_server_names(&before);
@@ -92,8 +92,8 @@ impl Engine {
         let [now, before] =
             [&*self.options, before].map(|options| Some(&options.leafnodes.as_ref()?.info));
         if now != before {
-            conn::leaf::resend_info(self);
+            crate::protocols::leaf::resend_info(self);
         }
-        conn::gateway::resend_info(self);
+        crate::protocols::gateway::resend_info(self);
     }
 }

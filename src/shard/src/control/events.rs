@@ -275,7 +275,7 @@ impl Engine {
         let Some((slot, _)) = found else { return false };
         match command {
             ClientCommand::Kick => self.close(slot, CloseReason::Kicked.into()),
-            ClientCommand::Warn => conn::client::send_lame_duck_info(self, slot),
+            ClientCommand::Warn => crate::protocols::client::send_lame_duck_info(self, slot),
         }
         true
     }

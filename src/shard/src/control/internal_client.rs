@@ -92,7 +92,7 @@ impl Engine {
         }
         let mut inbox = std::mem::take(&mut self.router.inbox);
         inbox
-            .extract_if(.., |one| conn::mqtt::is_response(one))
+            .extract_if(.., |one| mqtt::is_response(one))
             .for_each(|response| self.mqtt.queue_response(response));
         for response in inbox.extract_if(.., |one| one.subscription == responses::RESPONSES) {
             self.forward_response(&response);

@@ -35,7 +35,7 @@ pub struct Shared {
     /// The leaf node connections.
     pub(crate) leafs: Mutex<conn::leaf::Registry>,
     /// The MQTT sessions.
-    pub(crate) mqtt: Mutex<conn::mqtt::Registry>,
+    pub(crate) mqtt: Mutex<mqtt::Registry>,
 }
 
 /// A message from the control plane to a shard.

@@ -8,9 +8,10 @@ use base::close::CloseReason;
 use conn::Timer;
 use conn::gateway::{GatewayEvent, RemoteCluster};
 use conn::leaf::{Hub, HubEvent};
-use conn::route::{RouteDial, RouteEvent};
+use conn::route::RouteEvent;
 use ring::{Errno, Op, OwnedSocket, Token};
 
+use crate::protocols::route::RouteDial;
 use crate::{Engine, NO_CONNECTION, ShardEvent};
 
 /// Pending connection attempts.
@@ -122,11 +123,13 @@ impl Engine {
             Ok(socket) => {
                 let address = dial.address;
                 match dial.target.clone() {
-                    Target::Hub(hub) => conn::leaf::on_connected(self, socket, address, hub),
-                    Target::Cluster(cluster) => {
-                        conn::gateway::on_connected(self, socket, address, cluster)
+                    Target::Hub(hub) => {
+                        crate::protocols::leaf::on_connected(self, socket, address, hub)
                     }
-                    Target::Route => conn::route::on_connected(
+                    Target::Cluster(cluster) => {
+                        crate::protocols::gateway::on_connected(self, socket, address, cluster)
+                    }
+                    Target::Route => crate::protocols::route::on_connected(
                         self,
                         socket,
                         address,

@@ -254,7 +254,7 @@ impl Engine {
     pub(crate) fn received_wrapped(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
         if self.sessions.is_route(slot) {
-            return conn::route::on_encoded_input(self, slot, bytes);
+            return crate::protocols::route::on_encoded_input(self, slot, bytes);
         }
         let Some(entry) = self.handshakes.entries.get_mut(&slot) else {
             return self.received_encoded(token, bytes);

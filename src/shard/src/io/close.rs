@@ -84,7 +84,7 @@ impl Engine {
     /// Removes a session and starts the teardown of its subscriptions.
     fn remove_session(&mut self, slot: ConnSlot) {
         let Some(mut client) = self.sessions.remove(slot) else {
-            return conn::route::unregister(self, slot);
+            return crate::protocols::route::unregister(self, slot);
         };
         self.rechecks.remove(slot);
         self.handshakes.remove(slot);

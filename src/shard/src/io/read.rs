@@ -281,10 +281,10 @@ impl Engine {
     /// Stops receiving from a connection with too much buffered input.
     fn limit_buffered_input(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.get(slot) else {
-            return conn::route::limit_buffered_input(self, slot);
+            return crate::protocols::route::limit_buffered_input(self, slot);
         };
-        if client.state.leaf().is_some_and(|leaf| leaf.is_switching) {
-            conn::leaf::start_compression(self, slot);
+        if self.leafs.is_switching(slot) {
+            crate::protocols::leaf::start_compression(self, slot);
             return;
         }
         let is_open = client.is_open();

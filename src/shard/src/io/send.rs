@@ -43,7 +43,7 @@ impl Engine {
         if client.handshake == HandshakeProgress::Connected {
             client.handshake = HandshakeProgress::Complete;
             if client.options.async_info {
-                conn::client::send_account_info(self, slot);
+                crate::protocols::client::send_account_info(self, slot);
             }
         }
     }

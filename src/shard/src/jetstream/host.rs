@@ -393,7 +393,7 @@ impl Engine {
         self.advance_phase(&mut jetstream);
         let status = jetstream.extension_status();
         self.jetstream_host.jetstream = Some(jetstream);
-        conn::leaf::set_extension_status(self, status);
+        crate::protocols::leaf::set_extension_status(self, status);
     }
 
     /// Each forwarding server bounds its requests per account, so they need no throttling.

@@ -1,8 +1,8 @@
 //! The delivery stage, and the fast path for repeated control lines.
 //!
 //! ```text
-//!  PUB, HPUB ──▶ conn::client::on_publish ─────┐
-//!  RMSG ──▶ conn::route::on_message ───────────┴▶ ingest ─▶ deliver ─▶ Router::publish ─┬▶ queues
+//!  PUB, HPUB ──▶ protocols::client::on_publish ┐
+//!  RMSG ──▶ protocols::route::on_message ──────┴▶ ingest ─▶ deliver ─▶ Router::publish ─┬▶ queues
 //!  the same line again ──▶ publish_repeated ──▶ Router::publish_repeated ───────────────┘
 //! ```
 //!

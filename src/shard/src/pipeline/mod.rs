@@ -49,7 +49,7 @@ impl Engine {
         let sender = Sender { slot, account: message.account, policy };
         if policy.trust == Trust::Peer
             && self.options.has_gateways()
-            && conn::gateway::route_reply(self, slot, message)
+            && crate::protocols::gateway::route_reply(self, slot, message)
         {
             return Ingested::Published { mapped: None };
         }

@@ -83,11 +83,7 @@ impl Engine {
         let slot = self.barriers.rounds.insert(Round { waiters, left, generation });
         let round = Token::new(u32::try_from(slot).unwrap_or(u32::MAX), generation);
         for slot in routes_to_ping {
-            match self.sessions.route_mut(slot) {
-                // The PING must follow the initial interest sync.
-                Some(route) if self.routes.is_syncing(slot) => route.deferred_rounds.push(round),
-                Some(_) | None => conn::route::send_ping(self, slot, Some(round)),
-            }
+            crate::protocols::route::ping_for_barrier(self, slot, round);
         }
         self.timers.schedule(self.now + ROUND_TIMEOUT, round, Timer::Barrier);
     }
@@ -131,7 +127,7 @@ impl Engine {
         self.counters.barrier_timeouts += waiting.left as u64;
         for slot in self.routes.registered() {
             let Some(route) = self.sessions.route(*slot) else { continue };
-            if route.pings.iter().any(|ping| ping.round == Some(round) && !ping.is_superseded) {
+            if route.pings.iter().any(|ping| ping.round == Some(round)) {
                 let rid = route.rid;
                 let slot = slot.index();
                 tracing::warn!(

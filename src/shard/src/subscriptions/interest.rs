@@ -38,7 +38,7 @@ impl Engine {
         if must_announce(&key, before.own, after.own) {
             self.post_interest(Side::Clients, key, after.own);
         }
-        conn::route::send_interest(self, None, key, before.all(), after.all());
+        crate::protocols::route::send_interest(self, None, key, before.all(), after.all());
         // A barrier must reach all other shards: another client's update may still be in flight.
         others
     }
@@ -91,7 +91,7 @@ impl Engine {
         self.update_total_interest(key, change, source);
         if side == Side::Clients && self.options.routes.enabled {
             let (before, after) = self.interest.local.change(Part::Others, key, change);
-            conn::route::send_interest(self, None, key, before.all(), after.all());
+            crate::protocols::route::send_interest(self, None, key, before.all(), after.all());
         }
     }
 
@@ -171,7 +171,13 @@ impl Engine {
         if let Some(known) = self.router.origins.get_mut(cluster) {
             let (before, after) = known.interest.change(Part::Own, key, change);
             if let Some(name) = known.name.clone() {
-                conn::route::send_interest(self, Some(&*name), key, before.own, after.own);
+                crate::protocols::route::send_interest(
+                    self,
+                    Some(&*name),
+                    key,
+                    before.own,
+                    after.own,
+                );
             }
         }
         self.interest.leafs.change(Part::Own, key, change);
@@ -258,10 +264,10 @@ impl Engine {
         match source {
             InterestSource::Gateways | InterestSource::Accounts => self.gateways.hide(key, change),
             InterestSource::Clients | InterestSource::Leafs(_) | InterestSource::Routes(_) => {
-                conn::gateway::send_interest(self, key, before, after);
+                crate::protocols::gateway::send_interest(self, key, before, after);
             }
         }
-        conn::leaf::send_interest(self, key, from, before, after);
+        crate::protocols::leaf::send_interest(self, key, from, before, after);
     }
 }
 

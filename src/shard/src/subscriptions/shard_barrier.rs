@@ -82,6 +82,11 @@ impl Relays {
 }
 
 impl Engine {
+    /// Sends a connection's barrier to other shards.
+    pub(crate) fn post_barrier(&mut self, shards: ShardSet, token: Token) {
+        self.mail.post_all(shards, || ShardMessage::Barrier { token, hops: 0 });
+    }
+
     /// Acknowledges or relays a barrier.
     pub(crate) fn on_barrier(&mut self, from: ShardId, token: Token, hops: u8) {
         match self.relays.begin(Upstream { shard: from, hops }, token) {
@@ -101,11 +106,11 @@ impl Engine {
         if token.index != RELAY {
             let slot = ConnSlot::of(token);
             return if self.sessions.is_route(slot) && self.links.is_live(token) {
-                conn::route::on_barrier_done(self, slot, from);
+                crate::protocols::route::on_barrier_done(self, slot, from);
             } else if self.links.is_live(token)
                 && self.sessions.get(slot).is_some_and(|session| session.kind.is_mqtt())
             {
-                conn::mqtt::on_barrier_done(self, slot);
+                crate::protocols::mqtt::on_barrier_done(self, slot);
             } else {
                 self.on_client_barrier_done(from, token);
             };

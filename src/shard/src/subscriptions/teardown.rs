@@ -10,8 +10,6 @@ use std::collections::VecDeque;
 use base::ids::{ConnSlot, SubscriptionId};
 use base::work;
 use conn::Session;
-use conn::route::Route;
-use routing::sublist::{Owner, Subscription};
 
 use crate::Engine;
 
@@ -32,12 +30,7 @@ pub(crate) enum EndedSession {
     /// Any kind but a route.
     Client(Box<Session>),
     /// A route.
-    Route {
-        /// The route's session.
-        route: Box<Route>,
-        /// The subscriptions removed so far, to be retained for a reconnect.
-        removed: Vec<Subscription>,
-    },
+    Route,
 }
 
 impl Teardowns {
@@ -47,8 +40,7 @@ impl Teardowns {
 
     /// The number of route subscriptions still to remove.
     pub(crate) fn routed_subscriptions(&self) -> usize {
-        let is_route =
-            |teardown: &&Teardown| matches!(teardown.session, EndedSession::Route { .. });
+        let is_route = |teardown: &&Teardown| matches!(teardown.session, EndedSession::Route);
         self.0.iter().filter(is_route).map(|teardown| teardown.ids.len()).sum()
     }
 }
@@ -100,14 +92,10 @@ impl Engine {
                 EndedSession::Client(client) => {
                     self.withdraw_interest(*slot, client, id, &subscription);
                 }
-                EndedSession::Route { removed, .. } => {
+                EndedSession::Route => {
                     let owner = subscription.owner;
                     debug_assert!(owner.is_behind(*slot));
                     self.remove_route_interest(owner, subscription.key(), subscription.weight);
-                    // Leaf node interest is always resent, so it is not retained.
-                    if owner == Owner::Route(*slot) {
-                        removed.push(subscription);
-                    }
                 }
             }
         }
@@ -117,9 +105,7 @@ impl Engine {
     /// Releases a connection whose last subscription is removed.
     fn finish_teardown(&mut self, teardown: Teardown) {
         match teardown.session {
-            EndedSession::Route { route, removed } => {
-                conn::route::retain_interest(self, &route, removed)
-            }
+            EndedSession::Route => {}
             EndedSession::Client(client) => self.on_torn_down(&client),
         }
         if let Some(link) = self.links.at_mut(teardown.slot)

@@ -146,7 +146,7 @@ impl Engine {
 
     pub(crate) fn report(&mut self, request: &ReportRequest) -> ShardReport {
         if request.probe_routes {
-            conn::route::probe_all(self);
+            crate::protocols::route::probe_all(self);
         }
         let jetstream = request.jetstream.as_ref().and_then(|query| self.jetstream_report(query));
         let page = request.jetstream_metrics.as_ref();
@@ -156,7 +156,7 @@ impl Engine {
         // The clients' own subscriptions exclude remote and internal interest.
         let foreign = self.router.remote_len() + self.teardowns.routed_subscriptions();
         let own = (self.router.subscriptions.len() - foreign - self.internal_subscriptions) as u64;
-        let routed = conn::route::subscription_count(self);
+        let routed = crate::protocols::route::subscription_count(self);
         let clients = self.account_counters.sum();
         let registered = self.links.pool.registered.counters;
         ShardReport {
@@ -172,7 +172,8 @@ impl Engine {
             },
             connections_open: (self.sessions.iter().count()
                 - self.leafs.len()
-                - conn::gateway::slots(self).len()) as u64,
+                - crate::protocols::gateway::slots(self).len())
+                as u64,
             routes_open: self.routes.registered().len() as u64,
             leafs_open: self.leafs.len() as u64,
             subscriptions_open: own,
@@ -196,9 +197,15 @@ impl Engine {
             subscriptions: request.subscriptions.as_ref().map_or_else(Vec::new, |query| {
                 pages(query).filter_map(|id| reporter.subscription_at(id)).collect()
             }),
-            routes: if request.routes { conn::route::reports(self) } else { Vec::new() },
+            routes: if request.routes {
+                crate::protocols::route::reports(self)
+            } else {
+                Vec::new()
+            },
             gateways: if request.gateways {
-                conn::gateway::reports(self, |session, link| reporter.connection(session, link))
+                crate::protocols::gateway::reports(self, |session, link| {
+                    reporter.connection(session, link)
+                })
             } else {
                 Vec::new()
             },
@@ -232,7 +239,7 @@ impl Engine {
     fn remote_subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
         let subscription = self.router.subscriptions.get(id)?;
         let Owner::Gateway(slot) = subscription.owner else {
-            return conn::route::subscription_report(self, id);
+            return crate::protocols::route::subscription_report(self, id);
         };
         Some(self.subscription_report(subscription, self.sessions.get(slot)?.cid))
     }

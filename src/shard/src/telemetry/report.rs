@@ -95,7 +95,7 @@ impl Reporter<'_> {
             mqtt_client: client
                 .state
                 .mqtt()
-                .map_or_else(String::new, |mqtt| mqtt.record.id.clone()),
+                .map_or_else(String::new, |mqtt| mqtt.client_id().into()),
             tls: link
                 .wire
                 .transport()

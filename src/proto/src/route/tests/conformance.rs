@@ -5,13 +5,13 @@ use super::*;
 /// The effect on the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// It stayed open and responded to a PING.
+    /// The route stayed open and responded to a PING.
     Open,
-    /// It stayed open after `-ERR 'Invalid Subscription'`, which is not the parser's concern.
+    /// The route stayed open after `-ERR 'Invalid Subscription'`, which is not the parser's concern.
     OpenWithError,
-    /// It was closed without an error.
+    /// The route was closed without an error.
     Silent,
-    /// It was closed after this `-ERR`.
+    /// The route was closed after this `-ERR`.
     ClosedWith(&'static str),
 }
 
@@ -277,7 +277,7 @@ fn outcomes_match_nats_server() {
 
 #[test]
 fn client_publish_is_rejected_on_a_route() {
-    // It drops the message without a trace, and no server sends one.
+    // nats-server drops the message without a trace, and no server sends one.
     for line in ["PUB foo 2\r\nhi\r\n", "HPUB foo 0 2\r\nhi\r\n"] {
         assert_eq!(ours(line.as_bytes(), true), UNKNOWN, "{line:?}");
     }

@@ -72,22 +72,6 @@ const fn listed<'a>(reply: Option<&'a [u8]>, queues: &'a [u8]) -> Routed<'a> {
 }
 
 #[test]
-fn digest_lines_are_parsed() {
-    let (seed, sum) = ("0123456789abcdef".repeat(2), "fedcba9876543210".repeat(2));
-    let number = |text: &str| u128::from_str_radix(text, 16).unwrap();
-    let digest = Digest { seed: number(&seed), count: 42, sum: number(&sum) };
-    for (account, named) in [(Some(&b"$G"[..]), "$G "), (None, "")] {
-        let line = format!("RI= {named}{seed} 42 {sum}\r\n");
-        check(line.as_bytes(), account.is_some(), Ok(RouteOp::Digest { account, digest }));
-        let line = format!("RI-{}{}\r\n", if named.is_empty() { "" } else { " " }, named.trim());
-        check(line.as_bytes(), account.is_some(), Ok(RouteOp::DigestMismatch { account }));
-    }
-    check(b"RI= $G 1 2 3\r\n", true, Err(RouteError::BadArguments));
-    check(b"RI- $G $G\r\n", true, Err(RouteError::BadArguments));
-    check(b"RI+ $G\r\n", true, Err(RouteError::UnknownOperation));
-}
-
-#[test]
 fn a_message_names_a_subject_an_optional_reply_and_a_size() {
     check_message("RMSG $G foo 5\r\n", PLAIN);
     check_message("RMSG $G foo 000000005\r\n", PLAIN);
@@ -147,7 +131,8 @@ fn a_message_through_a_leaf_node_names_its_cluster_and_always_two_sizes() {
     check_message("LMSG L $G foo 0 5\r\n", through);
     check_message("LMSG _ $G foo 0 5\r\n", Routed { origin: None, ..through });
     check_message("LMSG L $G foo bar 0 5\r\n", Routed { reply: Some(b"bar"), ..through });
-    let (queues, has_queue_list) = (Queues::new(b"q"), true);
+    let queues = Queues::new(b"q");
+    let has_queue_list = true;
     check_message("LMSG L $G foo | q 0 5\r\n", Routed { queues, has_queue_list, ..through });
     let reply = Some(&b"bar"[..]);
     let listed = Routed { reply, queues, has_queue_list, ..through };
@@ -171,7 +156,8 @@ fn names_are_any_bytes_but_blanks() {
         let expected = Routed { account: Some(name), subject: name, ..listed(Some(name), name) };
         check(&line, true, Ok(RouteOp::Message(expected)));
         let line = [&b"RS- "[..], name, b" ", name, b" ", name, b"\r\n"].concat();
-        let (account, queue) = (Some(name), Some(name));
+        let account = Some(name);
+        let queue = Some(name);
         let expected = Interest { add: false, account, subject: name, queue, ..INTEREST };
         check(&line, true, Ok(RouteOp::Interest(expected)));
     }

@@ -198,17 +198,20 @@ proptest! {
     fn interest_round_trips(
         add: bool,
         account in prop::option::of(name()),
-        subject in name().prop_filter("a filter", |it| base::subject::is_valid_filter(it)),
+        subject in name().prop_filter("a filter", |name| base::subject::is_valid_filter(name)),
         queue in prop::option::of(name()),
         weight in 1_u32..1_000_000_000,
     ) {
-        let (account, queue) = (account.as_deref(), queue.as_deref());
+        let account = account.as_deref();
+        let queue = queue.as_deref();
         let mut line = Vec::new();
-        let (name, group) = (account.map(valid::name), queue.map(valid::name));
+        let name = account.map(valid::name);
+        let group = queue.map(valid::name);
         encode_interest(&mut line, add, None, name, valid::filter(&subject), group, weight);
         prop_assert!(line.len() <= interest_len_max(None, name, valid::filter(&subject), group));
         let weight = if add && queue.is_some() { weight } else { 0 };
-        let (leaf, origin) = (false, None);
+        let leaf = false;
+        let origin = None;
         let expected = Interest { add, leaf, origin, account, subject: &subject, queue, weight };
         let op = RouteOp::Interest(expected);
         prop_assert_eq!(next(&line, account.is_some()), Step::Op { op, line_len: line.len() });
@@ -251,7 +254,8 @@ fn lines_are_written_as_servers_write_them() {
     };
     check_written(|out| head.encode(out), "HMSG m rep 12 4294967295\r\n");
 
-    let (account, queue) = (Some(valid::name(b"$G")), Some(valid::name(b"q")));
+    let account = Some(valid::name(b"$G"));
+    let queue = Some(valid::name(b"q"));
     check_written(
         |out| encode_interest(out, true, None, account, valid::filter(b"a.*"), queue, 3),
         "RS+ $G a.* q 3\r\n",
@@ -316,7 +320,8 @@ fn mutated_input_parses_the_same_however_it_is_fragmented() {
 fn the_longest_values_fit_a_line_and_further_queue_groups_overflow() {
     use base::subject::Bounds;
     let (subject, name) = (vec![b's'; Bounds::WIRE.bytes], vec![b'n'; Bounds::NAME.bytes]);
-    let (subject, name) = (valid::subject(&subject), valid::name(&name));
+    let subject = valid::subject(&subject);
+    let name = valid::name(&name);
     let (mut rest, mut groups) = (Some(iter::repeat_n(name, 40)), 0);
     while let Some(queues) = rest {
         let head = RoutedHead {

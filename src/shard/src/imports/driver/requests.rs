@@ -267,7 +267,7 @@ impl Engine {
         };
         let publisher = slot.map_or(NO_PUBLISHER, |slot| self.links.token(slot));
         let delivery = self.deliver(publisher, needs_responder, &forwarded);
-        conn::mqtt::store_imported(self, &forwarded);
+        crate::protocols::mqtt::store_imported(self, &forwarded);
         if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
             self.cancel_request(&reply);
         }

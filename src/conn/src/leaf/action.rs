@@ -1,0 +1,123 @@
+//! What the leaf node state machines ask of their shard.
+
+use auth::Identity;
+use base::close::CloseReason;
+use base::ids::ConnId;
+use base::subject::SharedName;
+use proto::connect::Connect;
+use proto::encode;
+use ring::Time;
+use routing::outbound::LeafLink;
+use transport::Compression;
+use transport::websocket::upgrade::{ClientHandshake, Key};
+
+use super::outbound::HubEvent;
+use crate::Disconnect;
+use crate::peer::OutboundTls;
+
+/// An effect on one connection. The shard applies actions in order, and drops the remainder if one
+/// of them fails or closes the connection.
+pub enum Action {
+    /// Queue protocol lines.
+    Send(Vec<u8>),
+    /// Log a line with the connection's prefix.
+    Log(Severity, String),
+    /// Call [`Outbound::on_timeout`](super::Outbound::on_timeout) at this time.
+    SetTimer(Time),
+    /// Start a TLS client handshake.
+    StartTls(OutboundTls),
+    /// Send a WebSocket upgrade request.
+    RequestUpgrade(ClientHandshake, Key),
+    /// Stop parsing, because the rest of the input is compressed, and then call
+    /// [`Inbound::on_input_paused`](super::Inbound::on_input_paused).
+    PauseInput,
+    /// Encode the queued output now, so that a following [`Compress`](Self::Compress) spares it.
+    SealOutput,
+    /// Compress both directions, including the buffered input.
+    Compress(Compression),
+    /// Answer a PING.
+    Pong,
+    /// Set whether the messages to the peer may have headers.
+    SetHeaders(bool),
+    /// Check the credentials, and call
+    /// [`Inbound::on_authenticated`](super::Inbound::on_authenticated) if they are accepted.
+    Authenticate(Box<Connect>),
+    /// Bind an outbound connection to its account and permissions, and start its keepalive.
+    OpenSession(Box<Identity>),
+    /// Close the previous connection of the same leaf node, which may be on another shard.
+    Evict(ConnId),
+    /// Make the connection a member of its origin cluster, and able to carry messages.
+    Join {
+        /// The origin cluster; `None` if the peer is a hub.
+        origin: Option<SharedName>,
+        /// The delivery rules, to which the shard adds the origin cluster.
+        link: Box<LeafLink>,
+    },
+    /// Send the loop detection subject, and then the interest of the account.
+    Advertise,
+    /// Let more subjects cross, and send the interest that was withheld.
+    Extend(Extended),
+    /// Tell JetStream that a hub lets this server extend its own.
+    NotifyJetStream,
+    /// Send an event of the remote with this [index](super::Hub::index) to the control plane.
+    Report(usize, HubEvent),
+    /// Publish the connect event of an outbound connection.
+    PublishConnectEvent,
+}
+
+/// The level of a log line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants are the usual log levels")]
+pub enum Severity {
+    Debug,
+    Info,
+    Warning,
+    Error,
+}
+
+/// What a connection carries once it extends JetStream.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Extended {
+    /// The replication subjects with this prefix. Only the system account has them.
+    Replication(Box<str>),
+    /// The JetStream subjects of the account.
+    Api {
+        /// The filters that remain barred.
+        denied: Vec<String>,
+    },
+}
+
+impl Action {
+    /// Sends what `encode` writes.
+    pub(super) fn send(encode: impl FnOnce(&mut Vec<u8>)) -> Self {
+        let mut bytes = Vec::new();
+        encode(&mut bytes);
+        Self::Send(bytes)
+    }
+
+    pub(super) fn log_error(text: impl Into<String>) -> Self {
+        Self::Log(Severity::Error, text.into())
+    }
+
+    /// Logs the text of a peer's `-ERR`.
+    pub(super) fn log_peer_error(text: &str) -> Self {
+        Self::log_error(format!("Leafnode Error {text}"))
+    }
+}
+
+/// Closes a connection without the `-ERR` that `reason` would otherwise imply.
+pub(super) const fn close_silently(reason: CloseReason) -> Disconnect {
+    Disconnect { reason, error: None }
+}
+
+/// Sends `-ERR` with `text`, and returns the matching disconnect.
+pub(super) fn reject(reason: CloseReason, text: &str, out: &mut Vec<Action>) -> Disconnect {
+    out.push(Action::send(|bytes| encode::error_text(bytes, text)));
+    close_silently(reason)
+}
+
+/// Like [`reject`], and also logs `text`.
+pub(super) fn log_and_reject(reason: CloseReason, text: &str, out: &mut Vec<Action>) -> Disconnect {
+    out.push(Action::log_error(text));
+    reject(reason, text, out)
+}

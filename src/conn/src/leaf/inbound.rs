@@ -1,0 +1,245 @@
+//! The handshake of an inbound connection, which comes from a leaf node.
+//!
+//! ```text
+//!  Greeted ── INFO ──▶ (Switching ──▶) Negotiated
+//!     │                                    │
+//!     └────────────── CONNECT ─────────────┴──▶ Authenticating ── accepted ──▶ Joined
+//! ```
+//!
+//! The shard completes TLS and the WebSocket upgrade, and checks the credentials, as it does for
+//! all listeners.
+
+use base::close::{CloseReason, ErrorText};
+use base::subject::Name;
+use proto::client::ParseError;
+use proto::connect::Connect;
+use proto::hub_handshake::HubInfo;
+use proto::leaf_handshake::{LeafConnect, Version};
+use proto::route::RouteOp;
+use proto::route_info::MESSAGE_TRACES;
+use routing::outbound::LeafLink;
+use routing::router::UNNAMED;
+use transport::Compression;
+
+use super::action::{Action, Severity, log_and_reject, reject};
+use super::compression::negotiated_mode;
+use super::extension;
+use super::info::{send_binding, send_first_info};
+use super::permissions::{link_rules, set_jetstream_scope};
+use super::registry::{LimitExceeded, lock};
+use super::view::View;
+use crate::{Disconnect, Session};
+
+/// The error for a cluster name that would break a control line.
+const CLUSTER_NAME_HAS_SPACES: &str = "cluster name cannot contain spaces";
+
+/// The state machine of an inbound connection. It starts after the
+/// [first INFO](super::send_first_info).
+#[derive(Debug, Default)]
+pub struct Inbound {
+    phase: Phase,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+enum Phase {
+    /// The leaf node may negotiate compression, or send CONNECT.
+    #[default]
+    Greeted,
+    /// Compression starts after the line that was just parsed.
+    Switching(Compression),
+    /// Compression is settled, so only CONNECT may follow.
+    Negotiated,
+    /// The shard is checking the credentials.
+    Authenticating,
+    /// The leaf node was admitted.
+    Joined,
+}
+
+impl Inbound {
+    /// Handles any operation before admission, and INFO, CONNECT and `-ERR` after it. `None` is an
+    /// invalid line.
+    pub(super) fn on_operation(
+        &mut self,
+        op: Option<&RouteOp<'_>>,
+        session: &mut Session,
+        view: &View<'_>,
+        out: &mut Vec<Action>,
+    ) -> Result<(), Disconnect> {
+        match (&self.phase, op) {
+            (Phase::Greeted, Some(RouteOp::Info(json))) => self.negotiate(json, session, view, out),
+            (Phase::Greeted | Phase::Negotiated, Some(RouteOp::Connect(json))) => {
+                self.on_connect(json, session, view, out)
+            }
+            (Phase::Joined, Some(RouteOp::Info(json))) => on_later_info(json, session, view, out),
+            (Phase::Joined, Some(RouteOp::Err(text))) => {
+                out.push(Action::log_peer_error(&String::from_utf8_lossy(text)));
+                Ok(())
+            }
+            (Phase::Joined, _) => Err(CloseReason::ProtocolViolation.into()),
+            _ => Err(CloseReason::AuthenticationFailure.into()),
+        }
+    }
+
+    /// Negotiates compression from the INFO that a leaf node sends before CONNECT.
+    fn negotiate(
+        &mut self,
+        json: &[u8],
+        session: &mut Session,
+        view: &View<'_>,
+        out: &mut Vec<Action>,
+    ) -> Result<(), Disconnect> {
+        let offered = view.listener.map(|listener| listener.compression);
+        let offered = offered.filter(|own| own.mode.negotiates() && !session.is_websocket_leaf());
+        // Unless compression was offered, INFO is like any other operation before CONNECT.
+        let (Some(own), Some(info)) = (offered, HubInfo::parse(json)) else {
+            return Err(CloseReason::AuthenticationFailure.into());
+        };
+        let mode = negotiated_mode(own.mode, &info, out)?;
+        let compression = Compression { mode, ..own.clone() };
+        session.state.init_leaf().compression = Some(compression.clone());
+        if mode.compresses() {
+            self.phase = Phase::Switching(compression);
+            out.push(Action::PauseInput);
+        } else {
+            self.phase = Phase::Negotiated;
+        }
+        Ok(())
+    }
+
+    pub(super) const fn is_switching(&self) -> bool {
+        matches!(self.phase, Phase::Switching(_))
+    }
+
+    /// Starts the negotiated compression, now that the shard has buffered the unparsed input.
+    pub fn on_input_paused(&mut self, session: &Session, view: &View<'_>, out: &mut Vec<Action>) {
+        let Phase::Switching(compression) = &self.phase else { return };
+        out.push(Action::Compress(compression.clone()));
+        send_first_info(session, view, out);
+        self.phase = Phase::Negotiated;
+    }
+
+    fn on_connect(
+        &mut self,
+        json: &[u8],
+        session: &mut Session,
+        view: &View<'_>,
+        out: &mut Vec<Action>,
+    ) -> Result<(), Disconnect> {
+        let (Some(mut leaf_connect), Ok(mut connect)) =
+            (LeafConnect::parse(json), Connect::parse(json))
+        else {
+            out.push(Action::log_error("CONNECT cannot be read"));
+            return Err(ParseError::BadArguments.into());
+        };
+        leaf_connect.isolate |= view.listener.is_some_and(|listener| listener.are_isolated);
+        // These options exist only in the client protocol.
+        connect.verbose = false;
+        connect.pedantic = false;
+        connect.echo = false;
+        connect.no_responders = false;
+        connect.protocol = 0;
+        let headers = connect.headers && view.headers;
+        session.state.init_leaf().connect = leaf_connect;
+        session.describe(&mut connect);
+        session.connect(&connect, headers, view.now);
+        self.phase = Phase::Authenticating;
+        out.push(Action::SetHeaders(headers));
+        out.push(Action::Authenticate(Box::new(connect)));
+        Ok(())
+    }
+
+    /// Admits a leaf node whose session has been opened: sends its account and permissions, and
+    /// starts to advertise interest. Does nothing unless credentials were being checked.
+    ///
+    /// # Errors
+    /// The CONNECT is unacceptable, or the account is at its limit of leaf nodes.
+    pub fn on_authenticated(
+        &mut self,
+        session: &mut Session,
+        view: &View<'_>,
+        out: &mut Vec<Action>,
+    ) -> Result<(), Disconnect> {
+        if self.phase != Phase::Authenticating {
+            return Ok(());
+        }
+        let leaf = session.state.init_leaf();
+        if let Some((reason, text)) = objection(&leaf.connect, view) {
+            return Err(log_and_reject(reason, text, out));
+        }
+        admit(&leaf.connect, view, out)?;
+        self.phase = Phase::Joined;
+        set_jetstream_scope(leaf, view);
+        let cluster = Name::parse(leaf.connect.cluster.as_bytes()).unwrap_or(UNNAMED);
+        let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;
+        out.push(Action::Join {
+            origin: (!leaf.connect.is_hub).then(|| cluster.into()),
+            link: Box::new(LeafLink { supports_trace_only, ..link_rules(leaf, view) }),
+        });
+        let version = Version::parse(&leaf.connect.version);
+        let verdict = extension::on_request(session, view, out);
+        send_binding(verdict, session, view, out);
+        let min_version = view.listener.and_then(|listener| listener.min_version);
+        if let Some(min) = min_version.filter(|min| version < Some(*min)) {
+            let text = format!("connection rejected since minimum version required is \"{min}\"");
+            return Err(log_and_reject(CloseReason::MinimumVersionRequired, &text, out));
+        }
+        out.push(Action::Advertise);
+        Ok(())
+    }
+}
+
+/// Why the CONNECT of an authenticated peer is unacceptable, with the text of the `-ERR`.
+fn objection(connect: &LeafConnect, view: &View<'_>) -> Option<(CloseReason, &'static str)> {
+    let cluster = &connect.cluster;
+    if !connect.lang.is_empty() {
+        Some((CloseReason::IncorrectPort, ErrorText::LeafNodePort.as_str()))
+    } else if cluster.contains(|c: char| c.is_whitespace() || c.is_control()) {
+        // The name becomes an argument of route control lines.
+        Some((CloseReason::ProtocolViolation, CLUSTER_NAME_HAS_SPACES))
+    } else if !cluster.is_empty() && Name::parse(cluster.as_bytes()).is_err() {
+        Some((CloseReason::ProtocolViolation, "cluster name is too long"))
+    } else if !cluster.is_empty() && cluster == view.cluster_name {
+        Some((CloseReason::ClusterNamesIdentical, "remote leafnode has same cluster name"))
+    } else if !connect.gateway.is_empty() {
+        Some((CloseReason::WrongGateway, "Rejecting connection from gateway on the leafnode port"))
+    } else {
+        None
+    }
+}
+
+/// Enters a leaf node in the registry, and evicts its previous connection if it has reconnected.
+fn admit(connect: &LeafConnect, view: &View<'_>, out: &mut Vec<Action>) -> Result<(), Disconnect> {
+    let earlier = lock(view.registry)
+        .of(view.account.id)
+        .add_inbound(view.conn, connect, view.account.leafs_max)
+        .map_err(|LimitExceeded| CloseReason::MaxAccountConnectionsExceeded)?;
+    if let Some(earlier) = earlier {
+        out.push(Action::Log(Severity::Warning, "Replacing connection from same server".into()));
+        out.push(Action::Evict(earlier));
+    }
+    Ok(())
+}
+
+/// Handles INFO after the handshake. It is only validated, unless it has a proof of JetStream
+/// membership.
+fn on_later_info(
+    json: &[u8],
+    session: &mut Session,
+    view: &View<'_>,
+    out: &mut Vec<Action>,
+) -> Result<(), Disconnect> {
+    let Some(info) = HubInfo::parse(json) else { return Ok(()) };
+    if let Some(proof) = info.ringmesh_member {
+        return extension::on_proof(proof, session, view, out);
+    }
+    if info.cluster.contains(' ') {
+        return Err(reject(CloseReason::ProtocolViolation, CLUSTER_NAME_HAS_SPACES, out));
+    }
+    Ok(())
+}
+
+/// Ends a connection that was [evicted](Action::Evict) because its leaf node has reconnected.
+pub fn reject_duplicate(out: &mut Vec<Action>) -> Disconnect {
+    let reason = CloseReason::DuplicateRemoteLeafNodeConnection;
+    reject(reason, reason.as_str(), out)
+}

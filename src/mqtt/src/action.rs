@@ -1,0 +1,132 @@
+//! What a session sees of its shard, and what it asks the shard to do.
+
+use base::ids::{AccountId, ConnId, ShardSet};
+use proto::mqtt::Qos;
+use ring::Time;
+
+use crate::{Node, Options, Released, Request, Retained};
+
+/// The surroundings of a session during one call.
+pub struct Env<'a> {
+    /// The current time.
+    pub now: Time,
+    /// The session's connection.
+    pub conn: ConnId,
+    /// The account of the connection.
+    pub account: AccountId,
+    /// The JetStream domain of the account's streams; empty for none.
+    pub domain: &'a str,
+    /// The current options.
+    pub options: &'a Options,
+    /// The state that the sessions of this shard share.
+    pub node: &'a mut Node,
+    /// A seeded generator, for the names of consumers.
+    pub random: &'a mut fastrand::Rng,
+    /// The other shards that the connection has affected since its last barrier.
+    pub touched_shards: &'a mut ShardSet,
+    /// The output of the call.
+    pub actions: &'a mut Vec<Action>,
+}
+
+impl Env<'_> {
+    pub(crate) fn push(&mut self, action: Action) {
+        self.actions.push(action);
+    }
+
+    /// Sends a packet to the client.
+    pub(crate) fn send(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
+        let mut packet = Vec::new();
+        encode(&mut packet);
+        self.push(Action::Send(packet));
+    }
+
+    /// Sends a request to JetStream without asking for a response.
+    pub(crate) fn notify(&mut self, request: Request<'static>) {
+        self.push(Action::Request { request, reply: None });
+    }
+}
+
+/// An effect that the shard carries out for a session.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Send an encoded packet to the client.
+    Send(Vec<u8>),
+    /// Send a request to JetStream.
+    Request {
+        /// The request.
+        request: Request<'static>,
+        /// The subject of the response, if the session waits for one.
+        reply: Option<String>,
+    },
+    /// Add an internal subscription for responses in the session's account.
+    Listen {
+        /// The internal subscription id.
+        id: u32,
+        /// The subject filter.
+        subject: String,
+    },
+    /// Add a subscription of the connection.
+    Subscribe {
+        /// The subject filter.
+        subject: String,
+        /// The sid, which tells the router how to encode deliveries.
+        sid: Vec<u8>,
+    },
+    /// Remove the connection's subscription with this sid, if it exists.
+    Unsubscribe(Vec<u8>),
+    /// Close the connection that held the session before, on any shard.
+    Evict(ConnId),
+    /// Call [`Session::on_barrier`](crate::Session::on_barrier) for each of these shards, once it
+    /// has processed everything that was posted to it.
+    Barrier(ShardSet),
+    /// Start a timer.
+    SetTimer(Time, Timer),
+    /// The handshake has succeeded: let the link take deliveries.
+    Open {
+        /// Whether the link continues with the packet ids of the previous connection.
+        session_present: bool,
+    },
+    /// Authorize a filter of a resumed session. If it is still allowed, call
+    /// [`Session::restore`](crate::Session::restore).
+    Reauthorize(String, Qos),
+    /// Publish a QoS 2 message that the client has released.
+    Publish(Released),
+    /// Send a retained message to the client, if permissions allow it.
+    Deliver(Retained),
+    /// Call [`Session::read_retained`](crate::Session::read_retained). Whether the client is slow
+    /// is known only after the preceding actions.
+    ReadRetained,
+    /// Warn that the account's session stream does not have the configured number of replicas.
+    ReplicaMismatch {
+        /// The replica count of the stream.
+        current: i64,
+        /// The value of `stream_replicas`.
+        configured: u16,
+    },
+    /// Close the connection.
+    Close(Close),
+}
+
+/// Why a session closes its connection.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Close {
+    /// JetStream has failed or refused a request. The text is for the log.
+    Failed(String),
+    /// The will is larger than the connection's maximum payload.
+    OversizedWill,
+    /// A later connection with the same client id has persisted the session.
+    Replaced,
+}
+
+/// The purpose of a timer. Timers are never cancelled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timer {
+    /// Call [`Session::check_keep_alive`](crate::Session::check_keep_alive).
+    KeepAlive,
+    /// Close the connection as a duplicate, because its client id is flapping.
+    Flapping,
+    /// Call [`Session::on_request_timer`](crate::Session::on_request_timer).
+    Request,
+    /// Call [`Session::read_retained`](crate::Session::read_retained).
+    Retained,
+}

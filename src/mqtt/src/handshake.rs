@@ -1,0 +1,324 @@
+//! From CONNECT to CONNACK.
+//!
+//! The steps are: authenticate, claim the session, create the account's streams, load the session,
+//! persist it, send CONNACK, and restore subscriptions. The connection is paused meanwhile.
+
+use std::time::Duration;
+
+use base::ids::{AccountId, ShardSet};
+use proto::mqtt::record::Record;
+use proto::mqtt::{Connack, Connect, Packet, Qos, connack};
+use proto::route::node_hash;
+use serde_json::json;
+
+use crate::registry::{Claim, TAKEOVER_COOLDOWN};
+use crate::request::consumers_of;
+use crate::response::{NO_MESSAGE, Purpose, Stored};
+use crate::session::{Phase, random_id};
+use crate::{
+    Action, Close, Env, KeepAlive, Node, Options, Registry, Reply, Request, Session, Timer, Will,
+};
+
+/// Maximum topic filters per packet.
+const FILTERS_MAX: usize = 1000;
+/// JetStream error codes that are expected during setup.
+const NAME_IN_USE: u32 = 10058;
+const WRONG_LAST_SEQUENCE: u32 = 10071;
+/// How often a connecting client reloads a session record that has changed meanwhile.
+const CONFLICTS_MAX: u8 = 3;
+/// Error codes for a replica count that the cluster cannot satisfy.
+const TOO_MANY_REPLICAS: [u32; 3] = [10005, 10023, 10074];
+
+/// The configurations of the streams that back MQTT in an account.
+fn streams(replicas: u8) -> [serde_json::Value; 5] {
+    let stream = |name: &str, subject: &str, retention: &str, per_subject: i8, discard: &str| {
+        json!({
+            "name": name, "subjects": [subject], "retention": retention, "storage": "file",
+            "max_msgs_per_subject": per_subject, "discard": discard,
+            "discard_new_per_subject": discard == "new", "num_replicas": replicas,
+        })
+    };
+    let mut retained = stream("$MQTT_rmsgs", "$MQTT.rmsgs.>", "limits", 1, "old");
+    // Tombstones expire.
+    retained["allow_msg_ttl"] = true.into();
+    [
+        stream("$MQTT_sess", "$MQTT.sess.>", "limits", 1, "old"),
+        stream("$MQTT_msgs", "$MQTT.msgs.>", "interest", -1, "old"),
+        retained,
+        stream("$MQTT_qos2in", "$MQTT.qos2.in.>", "limits", 1, "new"),
+        stream("$MQTT_out", "$MQTT.out.>", "interest", -1, "old"),
+    ]
+}
+
+/// What an authenticated client waits for before CONNACK.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Handshake {
+    /// The timer that closes the connection, because the session was taken over a moment ago.
+    Flapping,
+    /// The shard of the session's previous holder, which has to close that connection.
+    Evicting,
+    /// `remaining` of the streams, which this attempt creates with `replicas` replicas.
+    Creating { replicas: u8, remaining: usize },
+    /// The stored record. `conflicts` counts how often it has changed before it could be saved.
+    Loading { conflicts: u8 },
+    /// The acknowledgement of the new record.
+    Saving { conflicts: u8, session_present: bool },
+}
+
+/// Why a packet closes its connection.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Rejection {
+    /// The CONNACK to send first, if the protocol defines one.
+    pub connack: Option<Connack>,
+    /// The text for the log.
+    pub why: &'static str,
+}
+
+/// Checks that a packet may come at this point of a connection.
+///
+/// # Errors
+/// Unless CONNECT is the first packet and only that, or if a packet has over 1,000 topic filters.
+#[inline]
+pub fn check_packet(packet: &Packet<'_>, is_first: bool) -> Result<(), Rejection> {
+    let why = match packet {
+        Packet::Connect(_) if is_first => return Ok(()),
+        Packet::Connect(_) => "received a second CONNECT packet",
+        _ if is_first => "the first packet should be a CONNECT",
+        Packet::Subscribe { filters, .. } | Packet::Unsubscribe { filters, .. }
+            if filters.count() > FILTERS_MAX =>
+        {
+            "too many topic filters in a packet"
+        }
+        _ => return Ok(()),
+    };
+    Err(Rejection { connack: None, why })
+}
+
+/// The credentials of a CONNECT, as those of a NATS client. The password may also be a token or a
+/// JWT.
+#[must_use]
+pub fn credentials(packet: &Connect<'_>) -> proto::connect::Connect {
+    let password = packet.password.map(|bytes| Box::<str>::from(String::from_utf8_lossy(bytes)));
+    proto::connect::Connect {
+        verbose: false,
+        pedantic: false,
+        headers: true,
+        user: packet.user.map(Into::into),
+        pass: password.clone(),
+        auth_token: password.clone(),
+        jwt: password,
+        ..proto::connect::Connect::default()
+    }
+}
+
+impl Session {
+    /// Handles CONNECT. The caller checks its [`credentials`], and then calls
+    /// [`on_authenticated`](Self::on_authenticated).
+    ///
+    /// # Errors
+    /// If the will has QoS 2 and the options reject that.
+    pub fn connect(
+        packet: &Connect<'_>,
+        options: &Options,
+        node: &Node,
+        random: &mut fastrand::Rng,
+    ) -> Result<Self, Rejection> {
+        if options.rejects_qos2 && packet.will.is_some_and(|will| will.qos == Qos::ExactlyOnce) {
+            let why = "server does not accept QoS2 for Will messages";
+            return Err(Rejection { connack: Some(Connack::Will), why });
+        }
+        let id = match packet.client_id {
+            "" => random_id(random),
+            id => id.into(),
+        };
+        let origin = node.origin().to_string();
+        Ok(Self {
+            hash: node_hash(&id).into(),
+            record: Record { origin, id, is_clean: packet.is_clean, ..Record::default() },
+            keep_alive: Duration::from_secs(packet.keep_alive.into()),
+            will: packet.will.as_ref().and_then(Will::of),
+            ..Self::default()
+        })
+    }
+
+    /// Starts to load the session, taking it over from any other connection. `max_payload` is the
+    /// limit of the authenticated user, in bytes.
+    pub fn on_authenticated(
+        &mut self,
+        env: &mut Env<'_>,
+        registry: &mut Registry,
+        max_payload: u32,
+    ) {
+        if !matches!(self.phase, Phase::Authenticating) {
+            return;
+        }
+        if env.account == AccountId::SYSTEM {
+            // The system account has no JetStream, so requests would time out.
+            return self.fail(env, "JetStream not enabled for account (10039)");
+        }
+        if self.will.as_ref().is_some_and(|will| will.payload.len() > max_payload as usize) {
+            return env.push(Action::Close(Close::OversizedWill));
+        }
+        match registry.claim(self.key(env.account), env.conn, env.now) {
+            Claim::Vacant => self.prepare(env),
+            Claim::Succeeds(earlier) => {
+                env.push(Action::Evict(earlier));
+                if earlier.shard == env.conn.shard {
+                    self.prepare(env);
+                } else {
+                    self.phase = Phase::Connecting(Handshake::Evicting);
+                    env.push(Action::Barrier(ShardSet::of(earlier.shard)));
+                }
+            }
+            Claim::Flapping => {
+                // Two devices with the same client id would otherwise evict each other in a tight
+                // loop.
+                self.phase = Phase::Connecting(Handshake::Flapping);
+                env.push(Action::SetTimer(env.now + TAKEOVER_COOLDOWN, Timer::Flapping));
+            }
+        }
+    }
+
+    /// Loads the session, after creating the account's streams if necessary.
+    pub(crate) fn prepare(&mut self, env: &mut Env<'_>) {
+        env.node.listen(env.conn.shard, env.account, env.actions);
+        if env.node.ready.contains(&env.account) {
+            self.load(env, 0);
+        } else {
+            let replicas = env.options.replicas.unwrap_or(env.node.replicas);
+            self.create_streams(env, replicas);
+        }
+    }
+
+    /// Creates the account's streams unless they exist.
+    fn create_streams(&mut self, env: &mut Env<'_>, replicas: u8) {
+        let streams = streams(replicas);
+        self.phase = Phase::Connecting(Handshake::Creating { replicas, remaining: streams.len() });
+        for stream in streams {
+            let call = format!("STREAM.CREATE.{}", stream["name"].as_str().unwrap_or_default());
+            let request = Request::api(call, stream.to_string());
+            self.requests.send(env, Purpose::Step, replicas.into(), request);
+        }
+    }
+
+    fn load(&mut self, env: &mut Env<'_>, conflicts: u8) {
+        self.phase = Phase::Connecting(Handshake::Loading { conflicts });
+        let body = json!({ "last_by_subj": self.record_subject(env.domain) }).to_string();
+        self.requests.send(env, Purpose::Step, 0, Request::api("STREAM.MSG.GET.$MQTT_sess", body));
+    }
+
+    /// Handles a response during the handshake. `attempt` is the replica count of a request that
+    /// creates a stream, and otherwise 0.
+    pub(crate) fn on_handshake_reply(&mut self, env: &mut Env<'_>, attempt: u16, reply: &Reply) {
+        let Phase::Connecting(step) = self.phase else { return };
+        match step {
+            Handshake::Creating { replicas, remaining } if attempt == u16::from(replicas) => {
+                self.on_stream_created(env, replicas, remaining, reply);
+            }
+            Handshake::Loading { conflicts } if attempt == 0 => match &reply.error {
+                Some(error) if error.err_code != NO_MESSAGE => self.fail_step(env, error),
+                _ => self.on_loaded(env, conflicts, reply.message.as_ref()),
+            },
+            Handshake::Saving { conflicts, session_present } if attempt == 0 => {
+                self.on_saved(env, conflicts, session_present, reply);
+            }
+            // The response belongs to an earlier attempt with more replicas, or to no request.
+            _ => {}
+        }
+    }
+
+    fn on_stream_created(
+        &mut self,
+        env: &mut Env<'_>,
+        replicas: u8,
+        remaining: usize,
+        reply: &Reply,
+    ) {
+        if let Some(error) = reply.error.as_ref().filter(|error| error.err_code != NAME_IN_USE) {
+            let may_lower = replicas > 1 && env.options.replicas.is_none();
+            if may_lower && TOO_MANY_REPLICAS.contains(&error.err_code) {
+                // A tenant can forge this error, so the lower count applies to this attempt only.
+                return self.create_streams(env, replicas - 1);
+            }
+            return self.fail_step(env, error);
+        }
+        if remaining > 1 {
+            let remaining = remaining - 1;
+            self.phase = Phase::Connecting(Handshake::Creating { replicas, remaining });
+            return;
+        }
+        env.node.ready.push(env.account);
+        // The streams exist with another configuration, and `stream_replicas` does not change it.
+        if reply.error.is_some()
+            && let Some(configured) = env.options.replicas
+        {
+            let request = Request::api("STREAM.INFO.$MQTT_sess", "");
+            self.requests.send(env, Purpose::Inspected, configured.into(), request);
+        }
+        self.load(env, 0);
+    }
+
+    /// Resumes or discards the stored session, if any, and persists the result.
+    fn on_loaded(&mut self, env: &mut Env<'_>, conflicts: u8, found: Option<&Stored>) {
+        self.record_seq = found.map_or(0, |message| message.seq);
+        let earlier =
+            found.and_then(|message| serde_json::from_slice::<Record>(&message.payload()).ok());
+        let mut session_present = false;
+        if let Some(mut earlier) = earlier {
+            earlier.sanitize(&self.hash);
+            if earlier.id != self.record.id {
+                env.send(|out| connack(out, Connack::ClientId));
+                return self.fail(env, "another client ID has the same hash");
+            }
+            session_present = !earlier.is_clean && !self.record.is_clean;
+            if session_present {
+                let origin = std::mem::take(&mut self.record.origin);
+                self.record = Record { origin, ..earlier };
+            } else {
+                for (stream, consumer) in consumers_of(&earlier) {
+                    env.notify(Request::delete_consumer(stream, consumer));
+                }
+            }
+        }
+        if !session_present {
+            self.discard_staged(env);
+        }
+        self.phase = Phase::Connecting(Handshake::Saving { conflicts, session_present });
+        self.save(env);
+    }
+
+    /// Sends CONNACK and restores the session's subscriptions, if its record was stored.
+    fn on_saved(&mut self, env: &mut Env<'_>, conflicts: u8, session_present: bool, reply: &Reply) {
+        if let Some(error) = &reply.error {
+            if error.err_code != WRONG_LAST_SEQUENCE || conflicts == CONFLICTS_MAX {
+                return self.fail_step(env, error);
+            }
+            // The last writes of the previous connection can arrive after the record was loaded, if
+            // that connection was on another shard or server.
+            let Record { origin, id, is_clean, .. } = std::mem::take(&mut self.record);
+            self.record = Record { origin, id, is_clean, ..Record::default() };
+            self.record_seq = 0;
+            return self.load(env, conflicts + 1);
+        }
+        if reply.seq > 0 {
+            self.record_seq = reply.seq;
+        }
+        self.phase = Phase::Open;
+        env.push(Action::Open { session_present });
+        // The connection was not read during the handshake, so its idle time starts now.
+        if let KeepAlive::Until(due) = self.check_keep_alive(env.now, env.now) {
+            env.push(Action::SetTimer(due, Timer::KeepAlive));
+        }
+        env.send(|out| connack(out, Connack::Accepted { session_present }));
+        self.restore_subscriptions(env);
+    }
+
+    /// Detects a takeover from the acknowledgement of a record of this session that another shard
+    /// or server has persisted.
+    pub fn on_foreign_record(&self, env: &mut Env<'_>, reply: &Reply) {
+        // A client that is still connecting meets the conflict when it persists its own record.
+        if self.is_accepted() && reply.error.is_none() && reply.seq > self.record_seq {
+            env.push(Action::Close(Close::Replaced));
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! MQTT 3.1.1 sessions, as sans-I/O state machines.
+//!
+//! A [`Session`] is the state of one connection from CONNECT on. Its methods take a parsed packet,
+//! a JetStream response or a timer, and push [`Action`]s into an [`Env`]. The shard applies them in
+//! order once the method has returned, because an action can close any connection. The shard also
+//! owns sockets, permissions and the publish pipeline, `proto` has the codec, and the router
+//! encodes deliveries.
+//!
+//! Sessions, retained messages and QoS 1 and 2 messages are stored in streams with the names and
+//! formats of nats-server. The streams are reached by [`Request`] and [`Reply`], so they can live
+//! on any shard or server. The handshake is:
+//!
+//! ```text
+//! CONNECT ▶ authenticating ▶ (evicting) ▶ (creating streams) ▶ loading ▶ saving ▶ CONNACK
+//!                 └▶ flapping ▶ closed                            ▲─ conflict ─┘
+//! ```
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `handshake` | CONNECT, takeover, loading and saving the session, CONNACK |
+//! | `session` | phases, requests in flight, barriers and timeouts |
+//! | `publish` | the QoS 1 and 2 acknowledgement flows |
+//! | `subscribe` | subscriptions and their consumers |
+//! | `retained`, `scans` | retained messages |
+//! | `disconnect` | wills and session cleanup |
+//! | `request`, `response` | the formats of JetStream requests and responses |
+//! | `node`, `registry` | the state of a shard, and of the whole server |
+//!
+//! A QoS 0 message that is not retained does not touch its session. For the others, the session
+//! returns reply subjects and acknowledgements directly, so no payload is copied into an action.
+//!
+//! Invariant: after SUBACK, UNSUBACK or PINGRESP, the client's earlier subscriptions are active on
+//! every shard, and its earlier messages are queued for every local recipient.
+
+#![forbid(unsafe_code)]
+
+mod action;
+mod disconnect;
+mod handshake;
+mod node;
+mod options;
+mod publish;
+mod registry;
+mod request;
+mod response;
+mod retained;
+mod scans;
+mod session;
+mod subscribe;
+
+#[cfg(test)]
+mod tests;
+
+pub use action::{Action, Close, Env, Timer};
+pub use disconnect::{Disconnected, Will};
+pub use handshake::{Rejection, check_packet, credentials};
+pub use node::Node;
+pub use options::Options;
+pub use publish::{Released, Stage};
+pub use registry::{Registry, SessionKey};
+pub use request::{Header, Request, qos_header, write_message};
+pub use response::{Recipient, Reply, Tag, is_response};
+pub use retained::Retained;
+pub use session::{KeepAlive, Session};
+pub use subscribe::{Change, subject_filter, subjects};

@@ -1,0 +1,176 @@
+//! Retained messages: their format, and their delivery to new subscriptions, one read at a time.
+
+use std::time::Duration;
+
+use auth::Authenticator;
+use base::ids::AccountId;
+use proto::headers;
+use proto::mqtt::{Publish, Qos, sparkplug, topic};
+use routing::router::mqtt::{FLAGS_HEADER, RETAINED, is_wide};
+use serde_json::json;
+
+use crate::request::EXPECTED_SEQUENCE;
+use crate::response::{Purpose, Stored};
+use crate::scans::RetainedScan;
+use crate::session::Phase;
+use crate::{Action, Env, Reply, Request, Session, Timer, subjects};
+
+/// The delay before the next read for a slow consumer.
+const BACKOFF: Duration = Duration::from_millis(5);
+/// The configured user that published a retained message.
+const SOURCE_HEADER: &str = "Nmqtt-RSource";
+/// The server that accepted a retained message.
+const ORIGIN_HEADER: &str = "Nmqtt-ROrigin";
+
+/// A retained message for a new subscription.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Retained {
+    /// The subject to which the message was published.
+    pub subject: String,
+    /// The QoS of the message, capped by that of the subscription.
+    pub qos: Qos,
+    /// The payload, which is never empty.
+    pub payload: Vec<u8>,
+    /// The configured user of this account that published the message.
+    user: Option<String>,
+    /// Whether this server accepted the message.
+    is_local: bool,
+}
+
+impl Retained {
+    /// Parses a message of `$MQTT_rmsgs`; `None` if it is not to be delivered.
+    fn of(message: &Stored, max_qos: Qos, env: &Env<'_>) -> Option<Self> {
+        let subject = message.subject.strip_prefix(RETAINED)?;
+        let block = message.headers();
+        let header = |name: &str| headers::value(&block, name.as_bytes());
+        let flags = header(FLAGS_HEADER).and_then(|flags| flags.first());
+        let qos = flags.and_then(|flags| Qos::from_bits(flags.wrapping_sub(b'0') >> 1 & 3));
+        let payload = message.payload();
+        // An empty message is a tombstone.
+        if payload.is_empty() || (env.options.rejects_qos2 && qos == Some(Qos::ExactlyOnce)) {
+            return None;
+        }
+        // A message that was sourced from another stream names a user of that stream's account.
+        let user = header(SOURCE_HEADER).filter(|_| header("Nats-Stream-Source").is_none());
+        Some(Self {
+            subject: subject.into(),
+            qos: qos.unwrap_or_default().min(max_qos),
+            payload,
+            user: user.map(|user| String::from_utf8_lossy(user).into_owned()),
+            is_local: header(ORIGIN_HEADER) == Some(env.node.origin().as_bytes()),
+        })
+    }
+
+    /// Whether the publisher has since lost its permission for the topic. The permission for a
+    /// Sparkplug birth covers its certificate.
+    #[must_use]
+    pub fn is_revoked(&self, auth: &Authenticator, account: AccountId) -> bool {
+        let Some(user) = &self.user else { return false };
+        // Another server may have users that this one does not know.
+        let is_denied = |subject: &[u8]| {
+            auth.user_may_publish(user, account, subject).map_or(self.is_local, |may| !may)
+        };
+        let subject = self.subject.as_bytes();
+        is_denied(subject) && sparkplug::birth_of(subject).is_none_or(is_denied)
+    }
+}
+
+impl<'a> Request<'a> {
+    /// Replaces the retained message of a subject, or deletes it if the payload is empty. `origin`
+    /// is [`Node::origin`](crate::Node::origin), and `user` is the configured user on whose
+    /// permission the message depends.
+    #[must_use]
+    pub fn retain(
+        subject: &str,
+        packet: &Publish<'a>,
+        origin: &'a str,
+        user: Option<&'a str>,
+    ) -> Self {
+        let retained_subject = format!("{RETAINED}{subject}");
+        if packet.payload.is_empty() {
+            let body = json!({ "filter": retained_subject }).to_string();
+            return Self::api("STREAM.PURGE.$MQTT_rmsgs", body);
+        }
+        let mut name = Vec::new();
+        let _ = topic::write(subject.as_bytes(), &mut name);
+        let name = String::from_utf8(name)
+            .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned());
+        let flags = (packet.qos.bits() << 1 | 1).to_string();
+        let mut headers = vec![
+            ("Nmqtt-RTopic", name.into()),
+            (FLAGS_HEADER, flags.into()),
+            (ORIGIN_HEADER, origin.into()),
+        ];
+        headers.extend(user.map(|user| (SOURCE_HEADER, user.into())));
+        Self::Store { subject: retained_subject, headers, payload: packet.payload.into() }
+    }
+
+    /// The empty message that follows the purge of a retained one, because a purge does not reach
+    /// the streams that source `$MQTT_rmsgs`. A stream that does not allow TTLs rejects it.
+    pub(crate) fn tombstone(subject: &str) -> Self {
+        // The tombstone must not replace a message that another client has retained since the purge.
+        let condition = (EXPECTED_SEQUENCE, "0".into());
+        Self::Store {
+            subject: format!("{RETAINED}{subject}"),
+            headers: vec![(FLAGS_HEADER, "-1".into()), ("Nats-TTL", "1s".into()), condition],
+            payload: Vec::new().into(),
+        }
+    }
+}
+
+impl Session {
+    /// Queues a scan of the retained messages that match a new subscription.
+    pub(crate) fn scan_retained(&mut self, env: &Env<'_>, filter: &str, qos: Qos) {
+        for subject in subjects(filter) {
+            self.scans.push(RetainedScan {
+                filter: filter.into(),
+                subject: subject.into(),
+                qos,
+                next: 1,
+                until: env.now,
+            });
+        }
+    }
+
+    pub(crate) fn continue_scans(&self, env: &mut Env<'_>) {
+        if !self.scans.is_empty() {
+            env.push(Action::ReadRetained);
+        }
+    }
+
+    /// Requests the next retained message, or waits if the client `is_slow`. A pending SUBACK goes
+    /// first, and then resumes the scans.
+    pub fn read_retained(&mut self, env: &mut Env<'_>, is_slow: bool) {
+        if self.reads_retained || !matches!(self.phase, Phase::Open) {
+            return;
+        }
+        let Some(RetainedScan { subject, next, .. }) = self.scans.current() else { return };
+        if is_slow {
+            return env.push(Action::SetTimer(env.now + BACKOFF, Timer::Retained));
+        }
+        let body = json!({ "seq": next, "next_by_subj": format!("{RETAINED}{subject}") });
+        let request = Request::api("STREAM.MSG.GET.$MQTT_rmsgs", body.to_string());
+        self.reads_retained = true;
+        self.requests.send(env, Purpose::Retained, 0, request);
+    }
+
+    /// Delivers a retained message or ends the scan, then continues.
+    pub(crate) fn on_retained(&mut self, env: &mut Env<'_>, reply: &Reply) {
+        self.reads_retained = false;
+        let Some(scan) = self.scans.current() else { return };
+        match &reply.message {
+            Some(message) if message.nanos() <= scan.until.nanos() => {
+                scan.next = message.seq + 1;
+                // A filter that starts with a wildcard matches no topic that starts with `$`.
+                let is_wide = is_wide(scan.subject.as_bytes());
+                if let Some(retained) = Retained::of(message, scan.qos, env)
+                    && !(is_wide && retained.subject.starts_with('$'))
+                {
+                    env.push(Action::Deliver(retained));
+                }
+            }
+            _ => self.scans.finish(),
+        }
+        self.continue_scans(env);
+    }
+}

@@ -1,0 +1,101 @@
+//! A session's unfinished scans for retained messages.
+
+use std::collections::BTreeMap;
+
+use proto::mqtt::Qos;
+use ring::Time;
+
+/// A cursor over the retained messages that match a subscription.
+#[derive(Clone, Debug)]
+pub(crate) struct RetainedScan {
+    /// The filter in the client's subscription.
+    pub(crate) filter: Box<str>,
+    /// The subject filter to scan.
+    pub(crate) subject: Box<str>,
+    /// The granted QoS, which caps that of each message.
+    pub(crate) qos: Qos,
+    /// The next stream sequence to read.
+    pub(crate) next: u64,
+    /// The time of the subscription. Later messages are delivered live.
+    pub(crate) until: Time,
+}
+
+/// Scans in subscription order. At most one waits per subject, so the session's subscriptions bound
+/// their number.
+#[derive(Debug, Default)]
+pub(crate) struct RetainedScans {
+    /// The scan to which a read in flight belongs.
+    current: Option<Box<RetainedScan>>,
+    /// The scans that have not started, by a number that increases.
+    waiting: BTreeMap<u64, RetainedScan>,
+    /// The numbers of the waiting scans, by subject.
+    numbers: BTreeMap<Box<str>, u64>,
+}
+
+impl RetainedScans {
+    /// Queues a scan, or replaces the waiting one of its subject.
+    pub(crate) fn push(&mut self, scan: RetainedScan) {
+        let next = self.waiting.last_key_value().map_or(0, |(number, _)| number + 1);
+        let number = *self.numbers.entry(scan.subject.clone()).or_insert(next);
+        self.waiting.insert(number, scan);
+    }
+
+    /// The scan in progress. Starts the next one if there is none.
+    pub(crate) fn current(&mut self) -> Option<&mut RetainedScan> {
+        if self.current.is_none() {
+            let (_, scan) = self.waiting.pop_first()?;
+            self.numbers.remove(&scan.subject);
+            self.current = Some(Box::new(scan));
+        }
+        self.current.as_deref_mut()
+    }
+
+    /// Whether no scan is in progress or waiting.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.current.is_none() && self.waiting.is_empty()
+    }
+
+    /// Ends the scan in progress.
+    pub(crate) fn finish(&mut self) {
+        self.current = None;
+    }
+
+    /// Cancels the scan of `subject` if it serves the subscription to `filter`.
+    pub(crate) fn cancel(&mut self, filter: &str, subject: &str) {
+        if let Some(scan) = self.current.as_mut().filter(|scan| *scan.filter == *filter) {
+            // Discard the result of any read in flight.
+            scan.until = Time::ZERO;
+        }
+        let number = self.numbers.get(subject).copied();
+        if let Some(number) = number.filter(|number| *self.waiting[number].filter == *filter) {
+            self.waiting.remove(&number);
+            self.numbers.remove(subject);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn scan(subject: &str) -> RetainedScan {
+        let (filter, subject) = (subject.into(), subject.into());
+        RetainedScan { filter, subject, qos: Qos::AtMostOnce, next: 1, until: Time::ZERO }
+    }
+
+    #[test]
+    fn resubscribing_and_unsubscribing_leave_one_scan_per_subscription() {
+        let mut scans = RetainedScans::default();
+        for subject in ["b", "a", "gone", "b", "c"] {
+            scans.push(scan(subject));
+        }
+        scans.cancel("gone", "gone");
+        let mut order = Vec::new();
+        while let Some(scan) = scans.current() {
+            order.push(scan.subject.to_string());
+            scans.finish();
+        }
+        assert_eq!(order, ["b", "a", "c"]);
+        assert!(scans.numbers.is_empty());
+    }
+}

@@ -1,0 +1,434 @@
+//! Sessions against scripted JetStream responses, without a shard.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use base::ids::{AccountId, ConnId, ShardId, ShardSet};
+use data_encoding::BASE64;
+use proto::mqtt::{AckKind, Connack, Packet, Publish, Qos, Step, next};
+use ring::{Time, Token};
+use routing::outbound::MqttLink;
+use routing::router::Delivered;
+use serde_json::{Value, json};
+
+use crate::response::RESPONSES;
+use crate::*;
+
+/// CONNECT for the client id `dev`, with a persistent session and a keep-alive of 60 seconds.
+const CONNECT: &[u8] = b"\x10\x0f\0\x04MQTT\x04\x00\0\x3c\0\x03dev";
+/// CONNECT for `dev`, with a clean session and the QoS 2 will `bye` on the topic `w`.
+const CONNECT_WITH_WILL: &[u8] = b"\x10\x17\0\x04MQTT\x04\x16\0\0\0\x03dev\0\x01w\0\x03bye";
+const PINGREQ: &[u8] = b"\xc0\0";
+const LOAD: &str = "STREAM.MSG.GET.$MQTT_sess";
+const SAVE: &str = "$MQTT.sess.";
+const PURGE_STAGED: &str = "STREAM.PURGE.$MQTT_qos2in";
+
+fn packet(bytes: &[u8]) -> Packet<'_> {
+    let Step::Packet(packet, _) = next(bytes, 1024) else { panic!("invalid packet") };
+    packet
+}
+
+fn options() -> Options {
+    Options {
+        ack_wait: Duration::from_secs(30),
+        max_ack_pending: 1024,
+        api_timeout: Duration::from_secs(5),
+        replicas: None,
+        keeps_consumers_in_memory: false,
+        consumer_inactive_threshold: Duration::ZERO,
+        rejects_qos2: false,
+        downgrades_qos2: false,
+    }
+}
+
+fn error(code: u32) -> Value {
+    json!({ "error": { "err_code": code, "description": "no" } })
+}
+
+fn stored_record(record: &Value) -> Value {
+    json!({ "message": { "seq": 4, "data": BASE64.encode(record.to_string().as_bytes()) } })
+}
+
+fn conn(shard: u16, index: u32) -> ConnId {
+    ConnId { shard: ShardId(shard), token: Token::new(index, 1) }
+}
+
+fn failed(why: &str) -> Action {
+    Action::Close(Close::Failed(why.into()))
+}
+
+/// A session, and the part of a shard that it needs.
+struct Rig {
+    session: Session,
+    now: Time,
+    account: AccountId,
+    options: Options,
+    node: Node,
+    random: fastrand::Rng,
+    touched_shards: ShardSet,
+    /// The bytes sent to the client.
+    sent: Vec<u8>,
+    /// The call or subject, and the reply subject, of each unanswered request.
+    requests: VecDeque<(String, String)>,
+    /// All other actions.
+    actions: Vec<Action>,
+}
+
+impl Rig {
+    fn new(connect: &[u8]) -> Self {
+        let Packet::Connect(connect) = packet(connect) else { panic!("not a CONNECT") };
+        let node = Node::new(3, "server");
+        let mut random = fastrand::Rng::with_seed(1);
+        Self {
+            session: Session::connect(&connect, &options(), &node, &mut random).unwrap(),
+            now: Time::from_nanos(1_000_000_000),
+            account: AccountId::GLOBAL,
+            options: options(),
+            node,
+            random,
+            touched_shards: ShardSet::NONE,
+            sent: Vec::new(),
+            requests: VecDeque::new(),
+            actions: Vec::new(),
+        }
+    }
+
+    /// A session that waits for its record, in an account whose streams exist.
+    fn loading(connect: &[u8], registry: &mut Registry) -> Self {
+        let mut rig = Self::new(connect);
+        rig.node.ready.push(rig.account);
+        rig.authenticate(registry);
+        rig
+    }
+
+    /// A new session after CONNACK.
+    fn open(connect: &[u8], registry: &mut Registry) -> Self {
+        let mut rig = Self::loading(connect, registry);
+        rig.respond(LOAD, &error(10037));
+        rig.respond(PURGE_STAGED, &json!({}));
+        rig.respond(SAVE, &json!({ "seq": 1 }));
+        rig.sent.clear();
+        rig.actions.clear();
+        rig
+    }
+
+    fn call<T>(&mut self, call: impl FnOnce(&mut Session, &mut Env<'_>) -> T) -> T {
+        let mut actions = Vec::new();
+        let mut env = Env {
+            now: self.now,
+            conn: conn(0, 7),
+            account: self.account,
+            domain: "",
+            options: &self.options,
+            node: &mut self.node,
+            random: &mut self.random,
+            touched_shards: &mut self.touched_shards,
+            actions: &mut actions,
+        };
+        let outcome = call(&mut self.session, &mut env);
+        for action in actions {
+            match action {
+                Action::Send(packet) => self.sent.extend(packet),
+                Action::Request {
+                    request: Request::Api { call: name, .. } | Request::Store { subject: name, .. },
+                    reply: Some(reply),
+                } => self.requests.push_back((name, reply)),
+                other => self.actions.push(other),
+            }
+        }
+        outcome
+    }
+
+    fn authenticate(&mut self, registry: &mut Registry) {
+        self.call(|session, env| session.on_authenticated(env, registry, 1024));
+    }
+
+    /// Answers the oldest request, whose call or subject must start with `expected`.
+    #[track_caller]
+    fn respond(&mut self, expected: &str, body: &Value) {
+        let (name, reply) = self.requests.pop_front().expect("a request is in flight");
+        assert!(name.starts_with(expected), "{name} instead of {expected}");
+        self.respond_to(&reply, body);
+    }
+
+    fn respond_to(&mut self, reply: &str, body: &Value) {
+        let response = self.response(reply, body);
+        let Some(Recipient::Requester(token, tag)) = Recipient::of(&response, &self.node) else {
+            panic!("{reply} names no requester");
+        };
+        assert_eq!(token, conn(0, 7).token);
+        self.call(|session, env| session.on_reply(env, tag, &Reply::of(&response)));
+    }
+
+    fn response(&self, subject: &str, body: &Value) -> Delivered {
+        Delivered {
+            subscription: RESPONSES,
+            account: self.account,
+            subject: subject.as_bytes().into(),
+            reply: None,
+            header_len: 0,
+            body: body.to_string().into_bytes().into(),
+            requester: None,
+            traced: None,
+            principal: auth::permissions::Principal::Response,
+        }
+    }
+
+    fn subscribe(&mut self, filter: &str, qos: Qos) {
+        self.call(|session, env| {
+            let mut change = Change::subscribe(9);
+            session.subscribe(env, &mut change, &subject_filter(filter).unwrap(), qos);
+            session.commit(env, &change);
+        });
+    }
+
+    fn acks(&mut self) -> Vec<(AckKind, u16)> {
+        std::iter::from_fn(|| self.session.next_ack()).collect()
+    }
+}
+
+#[test]
+fn connect_creates_the_streams_and_saves_the_session_before_connack() {
+    let mut rig = Rig::new(CONNECT);
+    rig.authenticate(&mut Registry::default());
+    for stream in ["sess", "msgs", "rmsgs", "qos2in", "out"] {
+        rig.respond(&format!("STREAM.CREATE.$MQTT_{stream}"), &json!({}));
+    }
+    rig.respond(LOAD, &error(10037));
+    rig.respond(PURGE_STAGED, &json!({}));
+    assert!(rig.session.is_blocked() && rig.sent.is_empty());
+    rig.respond(SAVE, &json!({ "seq": 1 }));
+    assert_eq!(rig.sent, b"\x20\x02\0\0");
+    assert!(!rig.session.is_blocked() && rig.requests.is_empty());
+    let keep_alive = Action::SetTimer(rig.now + Duration::from_secs(90), Timer::KeepAlive);
+    assert!(rig.actions.ends_with(&[Action::Open { session_present: false }, keep_alive]));
+}
+
+#[test]
+fn stored_record_decides_the_connack() {
+    let persistent = json!({ "id": "dev", "subs": { "a": 0, "$MQTT.sess.>": 0 } });
+    let cases: [(&[u8], Value, &[u8]); 4] = [
+        (CONNECT, persistent.clone(), b"\x20\x02\x01\0"),
+        (CONNECT_WITH_WILL, persistent, b"\x20\x02\0\0"),
+        (CONNECT, json!({ "id": "dev", "clean": true }), b"\x20\x02\0\0"),
+        (CONNECT, json!({ "id": "other" }), b"\x20\x02\0\x02"),
+    ];
+    for (connect, record, connack) in cases {
+        let mut rig = Rig::loading(connect, &mut Registry::default());
+        rig.respond(LOAD, &stored_record(&record));
+        while !rig.requests.is_empty() {
+            rig.respond("", &json!({ "seq": 5 }));
+        }
+        assert_eq!(rig.sent, connack, "{record}");
+        rig.actions.retain(|action| matches!(action, Action::Reauthorize(..)));
+        let restored = (connack[2] == 1).then(|| Action::Reauthorize("a".into(), Qos::AtMostOnce));
+        assert_eq!(rig.actions, Vec::from_iter(restored), "{record}");
+    }
+}
+
+#[test]
+fn connect_must_be_the_first_packet_and_only_that() {
+    for (bytes, is_first, is_ok) in [
+        (CONNECT, true, true),
+        (CONNECT, false, false),
+        (PINGREQ, true, false),
+        (PINGREQ, false, true),
+    ] {
+        assert_eq!(check_packet(&packet(bytes), is_first).is_ok(), is_ok);
+    }
+}
+
+#[test]
+fn unacceptable_clients_are_closed_before_any_request() {
+    let Packet::Connect(connect) = packet(CONNECT_WITH_WILL) else { panic!("not a CONNECT") };
+    let mut rig = Rig::new(CONNECT);
+    rig.options.rejects_qos2 = true;
+    let rejection = Session::connect(&connect, &rig.options, &rig.node, &mut rig.random);
+    assert_eq!(rejection.unwrap_err().connack, Some(Connack::Will));
+
+    let no_jetstream = failed("unable to connect: JetStream not enabled for account (10039)");
+    for (account, max_payload, close) in [
+        (AccountId::SYSTEM, 3, no_jetstream),
+        (AccountId::GLOBAL, 2, Action::Close(Close::OversizedWill)),
+    ] {
+        let mut rig = Rig::new(CONNECT_WITH_WILL);
+        rig.account = account;
+        rig.call(|session, env| {
+            session.on_authenticated(env, &mut Registry::default(), max_payload)
+        });
+        assert_eq!(rig.actions, [close]);
+        assert!(rig.requests.is_empty());
+    }
+}
+
+#[test]
+fn takeover_waits_for_the_previous_shard_and_a_second_one_is_refused() {
+    let mut registry = Registry::default();
+    let mut rig = Rig::new(CONNECT);
+    registry.claim(rig.session.key(rig.account), conn(1, 2), rig.now);
+    rig.authenticate(&mut registry);
+    assert_eq!(rig.actions, [Action::Evict(conn(1, 2)), Action::Barrier(ShardSet::of(ShardId(1)))]);
+    rig.respond_to("$MQTT.JSA.n.AN.a0_7_1", &json!({}));
+    assert!(rig.requests.is_empty(), "a response does not stand in for the barrier");
+    rig.call(Session::on_barrier);
+    assert_eq!(rig.requests.len(), 5);
+
+    let third = Rig::loading(CONNECT, &mut registry);
+    let due = third.now + Duration::from_secs(1);
+    assert_eq!(third.actions, [Action::SetTimer(due, Timer::Flapping)]);
+    assert!(third.session.is_blocked());
+}
+
+#[test]
+fn late_responses_to_an_attempt_with_more_replicas_are_ignored() {
+    let mut rig = Rig::new(CONNECT);
+    rig.authenticate(&mut Registry::default());
+    for _ in 0..5 {
+        rig.respond("STREAM.CREATE", &error(10005));
+    }
+    for _ in 0..5 {
+        rig.respond("STREAM.CREATE", &error(10058));
+    }
+    rig.respond(LOAD, &error(1));
+    assert_eq!(rig.actions.pop(), Some(failed("unable to connect: no (1)")));
+    assert!(rig.node.ready.is_empty());
+}
+
+#[test]
+fn conflicting_record_is_reloaded_three_times() {
+    let mut rig = Rig::loading(CONNECT, &mut Registry::default());
+    for _ in 0..4 {
+        rig.respond(LOAD, &stored_record(&json!({ "id": "dev" })));
+        rig.respond(SAVE, &error(10071));
+    }
+    assert_eq!(rig.actions.pop(), Some(failed("unable to connect: no (10071)")));
+    assert!(rig.sent.is_empty() && rig.requests.is_empty());
+}
+
+#[test]
+fn only_a_later_foreign_record_replaces_an_accepted_session() {
+    for (is_open, seq, is_replaced) in [(true, 2, true), (true, 1, false), (false, 2, false)] {
+        let start = if is_open { Rig::open } else { Rig::loading };
+        let mut rig = start(CONNECT, &mut Registry::default());
+        let reply = Reply::of(&rig.response("a", &json!({ "seq": seq })));
+        rig.call(|session, env| session.on_foreign_record(env, &reply));
+        assert_eq!(rig.actions.contains(&Action::Close(Close::Replaced)), is_replaced);
+    }
+}
+
+#[test]
+fn unanswered_request_times_out() {
+    let mut rig = Rig::loading(CONNECT, &mut Registry::default());
+    let due = rig.now + rig.options.api_timeout;
+    rig.actions.clear();
+    rig.call(Session::on_request_timer);
+    rig.now = due;
+    rig.call(Session::on_request_timer);
+    let timeout = failed("unable to connect: timeout: JetStream does not answer");
+    assert_eq!(rig.actions, [Action::SetTimer(due, Timer::Request), timeout]);
+}
+
+#[test]
+fn suback_waits_for_consumers_the_record_and_other_shards() {
+    let mut rig = Rig::open(CONNECT, &mut Registry::default());
+    rig.subscribe("a/#", Qos::ExactlyOnce);
+    rig.touched_shards = ShardSet::of(ShardId(1));
+    for stream in ["msgs", "msgs", "out"] {
+        rig.respond(&format!("CONSUMER.DURABLE.CREATE.$MQTT_{stream}"), &json!({}));
+    }
+    rig.call(Session::on_barrier);
+    rig.respond(SAVE, &json!({ "seq": 2 }));
+    assert!(rig.session.is_blocked() && rig.sent.is_empty());
+    rig.call(Session::on_barrier);
+    assert_eq!(rig.sent, b"\x90\x03\0\x09\x02");
+
+    rig.actions.clear();
+    rig.call(|session, env| {
+        session.unsubscribe(env, "a/#");
+        session.commit(env, &Change::unsubscribe(10));
+    });
+    assert!(matches!(
+        rig.actions[..],
+        [Action::Unsubscribe(_), _, _, Action::Unsubscribe(_), Action::Request { .. }, _]
+    ));
+    rig.respond(SAVE, &json!({ "seq": 3 }));
+    assert!(rig.sent.ends_with(b"\xb0\x02\0\x0a"));
+}
+
+#[test]
+fn pubacks_keep_the_order_of_the_publishes() {
+    let mut rig = Rig::open(CONNECT, &mut Registry::default());
+    let plain = Publish { qos: Qos::AtLeastOnce, id: 2, payload: b"x", ..Publish::default() };
+    let retained = Publish { id: 1, is_retained: true, ..plain };
+    let first = rig.call(|session, env| session.on_published(env, "a", &retained)).unwrap();
+    let second = rig.call(|session, env| session.on_published(env, "a", &plain)).unwrap();
+    rig.session.on_denied(&Publish { id: 3, ..plain });
+    for reply in [&second, &first] {
+        rig.respond_to(reply, &json!({ "seq": 1 }));
+        assert_eq!(rig.acks(), []);
+    }
+    rig.respond_to(&first, &json!({ "seq": 1 }));
+    assert_eq!(rig.acks(), [1, 2, 3].map(|id| (AckKind::Acknowledged, id)));
+}
+
+#[test]
+fn qos_2_message_is_staged_once_and_completed_after_it_is_unstaged() {
+    let mut rig = Rig::open(CONNECT, &mut Registry::default());
+    let publish = Publish { qos: Qos::ExactlyOnce, id: 1, payload: b"x", ..Publish::default() };
+    let stage = rig.call(|session, env| session.stage(env, "a", &publish)).unwrap();
+    assert!(rig.call(|session, env| session.stage(env, "a", &publish)).is_none());
+    assert_eq!(rig.acks(), []);
+    rig.respond_to(&stage.reply, &json!({ "seq": 8 }));
+    assert_eq!(rig.acks(), [(AckKind::Received, 1); 2]);
+
+    let Request::Store { headers, .. } = stage.request else { panic!("not stored") };
+    let mut block = Vec::new();
+    write_message(&mut block, &headers, b"");
+    let message = json!({ "seq": 8, "hdrs": BASE64.encode(&block), "data": BASE64.encode(b"x") });
+    rig.call(|session, env| session.on_pubrel(env, 1));
+    rig.respond("STREAM.MSG.GET.$MQTT_qos2in", &json!({ "message": message }));
+    let Some(Action::Publish(released)) = rig.actions.pop() else { panic!("not released") };
+    assert_eq!((&*released.subject, released.packet()), ("a", publish));
+    let reply = rig.call(|session, env| session.on_published(env, "a", &publish)).unwrap();
+    rig.respond_to(&reply, &json!({ "seq": 1 }));
+    assert!(rig.sent.is_empty());
+    rig.respond(PURGE_STAGED, &json!({}));
+    assert_eq!(rig.sent, b"\x70\x02\0\x01");
+}
+
+#[test]
+fn retained_scan_skips_reserved_topics_and_waits_for_a_slow_client() {
+    let mut rig = Rig::open(CONNECT_WITH_WILL, &mut Registry::default());
+    rig.subscribe("#", Qos::AtMostOnce);
+    assert_eq!(rig.actions.pop(), Some(Action::ReadRetained));
+    rig.call(|session, env| session.read_retained(env, true));
+    assert!(matches!(rig.actions.pop(), Some(Action::SetTimer(_, Timer::Retained))));
+    for (subject, is_delivered) in [("$a", false), ("b", true)] {
+        rig.actions.clear();
+        rig.call(|session, env| session.read_retained(env, false));
+        let message = json!({ "subject": format!("$MQTT.rmsgs.{subject}"), "data": "eA==" });
+        rig.respond("STREAM.MSG.GET.$MQTT_rmsgs", &json!({ "message": message }));
+        assert_eq!(matches!(rig.actions[0], Action::Deliver(_)), is_delivered);
+    }
+}
+
+#[test]
+fn close_returns_deliveries_and_deletes_only_a_clean_session_that_is_still_held() {
+    for (connect, closing, requests, keeps_ids) in [
+        (CONNECT, conn(0, 7), 1, true),
+        (CONNECT_WITH_WILL, conn(0, 7), 2, false),
+        (CONNECT_WITH_WILL, conn(0, 6), 1, false),
+    ] {
+        let mut registry = Registry::default();
+        let rig = Rig::open(connect, &mut registry);
+        let key = rig.session.key(rig.account);
+        let mut link = Box::<MqttLink>::default();
+        link.number(b"$JS.ACK.$MQTT_msgs.c.1.1.1.1.0");
+        link.number(b"$JS.ACK.ORDERS.c.1.1.1.1.0");
+        let closed = rig.session.close(&mut registry, rig.account, closing, Some(link)).unwrap();
+        assert!(matches!(closed.requests[0], Request::Ack { body: b"-NAK\r\n", .. }));
+        assert_eq!(closed.requests.len(), requests);
+        assert_eq!(closed.will.is_some(), connect == CONNECT_WITH_WILL);
+        assert_eq!(registry.take_ids(&key).is_some(), keeps_ids);
+    }
+}

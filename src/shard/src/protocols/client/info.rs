@@ -1,0 +1,54 @@
+//! The INFO messages sent to clients.
+
+use base::ids::{AccountId, ConnSlot};
+use conn::{EngineOptions, Session};
+use proto::info::{ConnectInfo, InfoExtra};
+
+use crate::Engine;
+
+/// Bytes reserved for an INFO message; a longer one grows its block.
+const INFO_LEN: usize = 512;
+
+/// Sends the initial INFO, or an update after a change of configuration or topology.
+pub(crate) fn send_server_info(engine: &mut Engine, slot: ConnSlot) {
+    write_info(engine, slot, |client, _| {
+        // The nonce is signed once, so later INFO messages omit it.
+        let nonce = client.nonce.as_deref().filter(|_| !client.has_connected());
+        InfoExtra { nonce, ..InfoExtra::default() }
+    });
+}
+
+/// Sends the account and payload limit that resulted from authentication.
+pub(crate) fn send_account_info(engine: &mut Engine, slot: ConnSlot) {
+    write_info(engine, slot, |client, options| {
+        let remote_account = options.accounts.name(client.account);
+        let is_system = client.account == AccountId::SYSTEM;
+        let connect_info = Some(ConnectInfo { remote_account, is_system });
+        let max_payload = client.limits.payload;
+        InfoExtra { connect_info, max_payload, ..InfoExtra::default() }
+    });
+}
+
+/// Sends a lame duck INFO to one client, prompting it to reconnect elsewhere.
+pub(crate) fn send_lame_duck_info(engine: &mut Engine, slot: ConnSlot) {
+    if engine.sessions.get(slot).is_some_and(|client| client.options.async_info) {
+        write_info(engine, slot, |_, _| InfoExtra { lame_duck: true, ..InfoExtra::default() });
+    }
+}
+
+fn write_info(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    extra: impl for<'a> FnOnce(&'a Session, &'a EngineOptions) -> InfoExtra<'a>,
+) {
+    let is_proxy = engine.proxied.awaits(slot);
+    let Some(client) = engine.sessions.get(slot) else { return };
+    let info = engine.options.info_of(client);
+    let extra = extra(client, &engine.options);
+    if let Some((link, pool)) = engine.links.writer(slot) {
+        // Do not report the proxy's address as the client's.
+        let ip = (!is_proxy).then(|| client.peer.ip());
+        let cid = client.cid;
+        link.control_queue().write(pool, INFO_LEN, |out| info.encode(out, cid, ip, extra));
+    }
+}

@@ -1,0 +1,36 @@
+//! The driver of gateways: connections between clusters.
+//!
+//! The state machines of [`conn::gateway`] decide the handshake and which interest is exchanged.
+//! This module parses input, passes messages to the publish pipeline, routes replies, and carries
+//! out the decisions of the machines.
+
+mod close;
+mod handshake;
+mod interest;
+mod publish;
+mod read;
+mod reply;
+mod report;
+mod state;
+
+use base::ids::ConnSlot;
+use conn::SessionTable;
+use conn::gateway::Gateway;
+
+pub(crate) use close::{on_closing, slots, unregister};
+pub(crate) use handshake::{
+    on_authenticated, on_connected, on_handshake_timeout, resend_info, send_info,
+};
+pub(crate) use interest::{continue_sync, send_interest};
+pub(crate) use publish::on_message;
+pub(crate) use read::read_operation;
+pub(crate) use reply::{forward_reply, route_reply};
+pub(crate) use report::reports;
+pub(crate) use state::Gateways;
+
+/// The state of the gateway in a slot, or `None` if the slot has no gateway. An accepted connection
+/// gets its state on first use.
+fn gateway_mut(sessions: &mut SessionTable, slot: ConnSlot) -> Option<&mut Gateway> {
+    let session = sessions.get_mut(slot).filter(|session| session.kind.is_gateway())?;
+    Some(session.state.init_gateway())
+}

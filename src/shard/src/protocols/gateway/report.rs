@@ -1,0 +1,33 @@
+//! Monitoring reports of gateways.
+
+use base::report::{AccountInterest, ConnectionReport, GatewayReport};
+use conn::{ConnectionKind, Session};
+use routing::outbound::Link;
+
+use crate::Engine;
+
+/// The registered gateways, for `/gatewayz`. `report` supplies the fields common to all kinds.
+pub(crate) fn reports(
+    engine: &Engine,
+    report: impl Fn(&Session, &Link) -> ConnectionReport,
+) -> Vec<GatewayReport> {
+    let gateways = engine.sessions.iter().filter_map(|(slot, session)| {
+        let gateway =
+            session.state.gateway().filter(|gateway| gateway.handshake.is_registered())?;
+        let handshake = &gateway.handshake;
+        let interest = |(account, plain, queues): (_, u32, u32)| AccountInterest {
+            name: engine.options.accounts.name(account).to_owned(),
+            subscriptions: plain + queues,
+            queue_subscriptions: queues,
+        };
+        let connection = report(session, engine.links.at(slot)?);
+        Some(GatewayReport {
+            cluster: handshake.cluster().to_owned(),
+            is_outbound: session.kind == ConnectionKind::OutboundGateway,
+            is_configured: handshake.is_configured(),
+            accounts: gateway.interest.accounts().map(interest).collect(),
+            connection: ConnectionReport { name: handshake.server_id().to_owned(), ..connection },
+        })
+    });
+    gateways.collect()
+}

@@ -1,0 +1,34 @@
+//! Per-shard gateway state.
+
+use std::collections::VecDeque;
+
+use base::ids::ConnSlot;
+use conn::gateway::ClusterInterest;
+use ring::Token;
+use routing::router::InterestKey;
+
+/// The gateway state of a shard.
+pub(crate) struct Gateways {
+    /// Registered inbound gateways, which receive this cluster's interest.
+    pub(super) inbound: Vec<ConnSlot>,
+    /// Selects the interest that they receive.
+    pub(super) interest: ClusterInterest,
+    /// Gateways with an interest sync in progress, in the order in which they are served.
+    pub(super) syncing: VecDeque<Token>,
+}
+
+impl Gateways {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { inbound: Vec::new(), interest: ClusterInterest::new(seed), syncing: VecDeque::new() }
+    }
+
+    /// Whether no interest sync is in progress.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.syncing.is_empty()
+    }
+
+    /// Records an interest change that is visible only to leaf nodes.
+    pub(crate) fn hide(&mut self, key: InterestKey<'_>, change: i32) {
+        self.interest.hide(key, change);
+    }
+}

@@ -1,0 +1,67 @@
+//! Authorization of MQTT operations.
+//!
+//! MQTT clients have the same permissions as NATS clients, applied to the subject that a topic
+//! translates to. MQTT 3.1.1 cannot reject a PUBLISH, so a denied one is logged and dropped.
+
+use base::ids::ConnSlot;
+use base::subject;
+use conn::{Policy, Sender};
+use mqtt::{Will, subjects};
+use proto::encode::Violation;
+
+use super::account_at;
+use crate::Engine;
+
+/// Maps and authorizes a will while its connection, and so its permissions, still exist.
+pub(super) fn authorize_will(engine: &mut Engine, slot: ConnSlot, mut will: Will) -> Option<Will> {
+    let account = account_at(engine, slot)?;
+    if let Some(mapped) = engine.map_in(account, will.subject.as_bytes()) {
+        will.subject = String::from_utf8_lossy(&mapped).into();
+    }
+    will.user = retaining_user(engine, slot, &will.subject);
+    let sender = Sender { slot, account, policy: Policy::CLIENT };
+    let subject = will.subject.as_bytes();
+    engine.authorize_subject(sender, subject, subject).is_ok().then_some(will)
+}
+
+/// Authorizes a QoS 2 message before it is stored. Another user with the same client id could
+/// otherwise release it with its own permissions.
+pub(super) fn authorize_qos2(engine: &mut Engine, slot: ConnSlot, subject: &str) -> bool {
+    let Some(account) = account_at(engine, slot) else { return false };
+    let mapped = engine.map_in(account, subject.as_bytes());
+    let subject = mapped.as_ref().map_or(subject.as_bytes(), |mapped| mapped.as_bytes());
+    let sender = Sender { slot, account, policy: Policy::CLIENT };
+    let is_authorized = engine.authorize_subject(sender, subject, subject).is_ok();
+    if !is_authorized {
+        engine.log_violation(slot, Violation::Publish(subject), b"");
+    }
+    is_authorized
+}
+
+/// Checks a new or restored subscription against the client's limits and permissions.
+pub(super) fn authorize_filter(engine: &mut Engine, slot: ConnSlot, filter: &str) -> bool {
+    if engine.sessions.get(slot).is_none_or(|client| engine.is_at_subscription_limit(client)) {
+        engine.log_subscription_limit(slot);
+        return false;
+    }
+    let limit = engine.options.limits.max_sub_tokens;
+    if limit > 0 && subject::token_count(filter.as_bytes()) > limit {
+        engine.log_violation(slot, Violation::TooManyTokens(filter.as_bytes()), b"");
+        return false;
+    }
+    for subject in subjects(filter).map(str::as_bytes) {
+        if !engine.may_subscribe(slot, subject, None) {
+            engine.log_violation(slot, Violation::Subscription { subject, queue: None }, b"");
+            return false;
+        }
+    }
+    true
+}
+
+/// The configured user on whose permission a retained message depends.
+pub(super) fn retaining_user(engine: &Engine, slot: ConnSlot, subject: &str) -> Option<Box<str>> {
+    let client = engine.sessions.get(slot)?;
+    let user = &client.metadata.as_ref()?.user;
+    let may = engine.options.auth.user_may_publish(user, client.account, subject.as_bytes())?;
+    (may && !user.contains(char::is_control)).then(|| user.clone())
+}

@@ -1,0 +1,103 @@
+//! The events in the life of an MQTT connection, other than its packets.
+
+use std::sync::Arc;
+
+use base::close::{CloseReason, ErrorText};
+use base::ids::{ConnId, ConnSlot};
+use conn::{Disconnect, Timer};
+use mqtt::{Disconnected, KeepAlive, Session};
+use proto::mqtt::{Connack, connack};
+use ring::Token;
+
+use super::authorize::authorize_will;
+use super::publish::publish_will;
+use super::{drive, jetstream, registry, resume_if_unblocked};
+use crate::Engine;
+
+/// Starts to load the session of an authenticated client.
+pub(crate) fn establish_session(engine: &mut Engine, slot: ConnSlot) {
+    let max_payload = engine.publish_limits(slot).max_payload;
+    let shared = Arc::clone(&engine.shared);
+    drive(engine, slot, |session, env| {
+        session.on_authenticated(env, &mut registry(&shared), max_payload);
+    });
+}
+
+/// Reports an authentication failure in CONNACK. Other errors just close the connection.
+pub(crate) fn reject_connect(engine: &mut Engine, slot: ConnSlot, text: ErrorText) {
+    let client = engine.sessions.get(slot);
+    let is_connecting =
+        client.is_some_and(|client| !client.is_open() && client.state.mqtt().is_some());
+    if is_connecting && text == ErrorText::AuthorizationViolation {
+        engine.send(slot, |out| connack(out, Connack::Refused));
+    }
+}
+
+/// Handles a shard's acknowledgement of a barrier.
+pub(crate) fn on_barrier_done(engine: &mut Engine, slot: ConnSlot) {
+    drive(engine, slot, Session::on_barrier);
+    resume_if_unblocked(engine, slot);
+}
+
+/// Handles the timer of a connection's JetStream requests.
+pub(crate) fn on_request_timeout(engine: &mut Engine, token: Token) {
+    drive(engine, ConnSlot::of(token), Session::on_request_timer);
+}
+
+/// Closes a connection that has been idle for too long, or rearms the timer.
+pub(crate) fn check_keep_alive(engine: &mut Engine, token: Token) {
+    let slot = ConnSlot::of(token);
+    let Some(client) = engine.sessions.get(slot) else { return };
+    let Some(session) = client.state.mqtt() else { return };
+    // A paused connection is not read, so it cannot be considered idle.
+    let last_read_at = if client.is_paused() { engine.now } else { client.publisher.last_read_at };
+    match session.check_keep_alive(engine.now, last_read_at) {
+        KeepAlive::Disabled => {}
+        KeepAlive::Until(due) => engine.timers.schedule(due, token, Timer::MqttKeepAlive),
+        KeepAlive::Expired => engine.close(slot, CloseReason::ReadError.into()),
+    }
+}
+
+/// Closes a connection because another one holds its client id.
+pub(crate) fn close_duplicate(engine: &mut Engine, slot: ConnSlot) {
+    engine.close(slot, Disconnect { reason: CloseReason::DuplicateClientId, error: None });
+}
+
+/// Closes the previous holder of a session after a takeover.
+pub(crate) fn replace_session(engine: &mut Engine, slot: ConnSlot) {
+    if let Some(client) = engine.sessions.get(slot)
+        && let Some(session) = client.state.mqtt()
+    {
+        let label = engine.label(client);
+        let id = session.client_id();
+        tracing::warn!("{label} - Replacing old client {id:?} since both have the same client ID");
+    }
+    close_duplicate(engine, slot);
+}
+
+/// Detaches the session from a closing connection. A close can happen during a publish, so
+/// everything that publishes is left to [`finish_disconnects`].
+pub(crate) fn detach_session(engine: &mut Engine, slot: ConnSlot) {
+    let Some(client) = engine.sessions.get_mut(slot) else { return };
+    let account = client.account;
+    let Some(session) = client.state.take_mqtt() else { return };
+    let link = engine.links.at_mut(slot).and_then(|link| link.kind.take_mqtt());
+    let conn = ConnId { shard: engine.mail.shard, token: engine.links.token(slot) };
+    let closed = session.close(&mut registry(&engine.shared), account, conn, link);
+    if let Some(mut closed) = closed {
+        closed.will = closed.will.and_then(|will| authorize_will(engine, slot, will));
+        engine.mqtt.disconnected.push(closed);
+    }
+}
+
+/// Publishes the wills and cleans up the sessions of the clients that disconnected in this turn.
+pub(crate) fn finish_disconnects(engine: &mut Engine) {
+    for Disconnected { account, will, requests } in std::mem::take(&mut engine.mqtt.disconnected) {
+        if let Some(will) = will {
+            publish_will(engine, account, &will);
+        }
+        for request in requests {
+            jetstream::send(engine, account, &request, None);
+        }
+    }
+}

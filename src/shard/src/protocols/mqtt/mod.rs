@@ -1,0 +1,219 @@
+//! The driver of MQTT connections. It feeds their [`Session`]s and applies the actions.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `read` | packets from the client |
+//! | `lifecycle` | login, timers, takeover and disconnect |
+//! | `publish` | the path of a PUBLISH or will, and the delivery of retained messages |
+//! | `authorize` | permissions for wills, staged messages and subscriptions |
+//! | `jetstream` | carries requests to the backing streams, and their responses back |
+//!
+//! Publishing can close any connection, including the one being served. A session is therefore
+//! borrowed only within [`drive`]'s closure, and looked up again for each action.
+
+mod authorize;
+mod jetstream;
+mod lifecycle;
+mod publish;
+mod read;
+
+use std::sync::{MutexGuard, PoisonError};
+
+use base::close::CloseReason;
+use base::ids::{AccountId, ConnId, ConnSlot};
+use conn::{PauseReason, Timer};
+use mqtt::{Action, Close, Disconnected, Env, Node, Registry, Session};
+use routing::mailbox::ShardMessage;
+use routing::outbound::LinkKind;
+use routing::router::{Delivered, InterestKey};
+
+pub(crate) use jetstream::{on_undelivered, process_responses};
+pub(crate) use lifecycle::{
+    check_keep_alive, close_duplicate, detach_session, establish_session, finish_disconnects,
+    on_barrier_done, on_request_timeout, reject_connect, replace_session,
+};
+pub(crate) use publish::{read_retained, store_imported};
+pub(crate) use read::{max_packet_len, read_packet};
+
+use crate::{Engine, Shared};
+
+/// The state shared by the MQTT connections of a shard.
+pub(crate) struct MqttState {
+    node: Node,
+    /// A scratch buffer for message bodies.
+    body: Vec<u8>,
+    /// A scratch buffer for actions.
+    actions: Vec<Action>,
+    /// The connection whose packet is being handled. Backpressure from the messages that the
+    /// server publishes on its behalf applies to it.
+    publisher: Option<ConnSlot>,
+    /// Responses received in this turn.
+    responses: Vec<Delivered>,
+    /// Clients that disconnected in this turn.
+    disconnected: Vec<Disconnected>,
+}
+
+impl MqttState {
+    pub(crate) fn new(replicas: u8, server_name: &str) -> Self {
+        Self {
+            node: Node::new(replicas, server_name),
+            body: Vec::new(),
+            actions: Vec::new(),
+            publisher: None,
+            responses: Vec::new(),
+            disconnected: Vec::new(),
+        }
+    }
+
+    /// Queues a JetStream response for the end of the turn.
+    pub(crate) fn queue_response(&mut self, response: Delivered) {
+        self.responses.push(response);
+    }
+
+    /// Whether no work is queued.
+    pub(crate) const fn is_idle(&self) -> bool {
+        self.responses.is_empty() && self.disconnected.is_empty()
+    }
+}
+
+/// Calls a connection's session and applies the actions. Returns `None` if there is no session.
+fn drive<T>(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    call: impl FnOnce(&mut Session, &mut Env<'_>) -> T,
+) -> Option<T> {
+    let client = engine.sessions.get_mut(slot)?;
+    let account = client.account;
+    let session = client.state.mqtt_mut()?;
+    let mut env = Env {
+        now: engine.now,
+        conn: ConnId { shard: engine.mail.shard, token: engine.links.token(slot) },
+        account,
+        domain: engine.options.mqtt_domain(account),
+        options: &engine.options.mqtt.as_ref()?.sessions,
+        node: &mut engine.mqtt.node,
+        random: &mut engine.random,
+        touched_shards: &mut client.publisher.touched_shards,
+        actions: &mut engine.mqtt.actions,
+    };
+    let outcome = call(session, &mut env);
+    if !engine.mqtt.actions.is_empty() {
+        pause_if_blocked(engine, slot);
+        let mut actions = std::mem::take(&mut engine.mqtt.actions);
+        for action in actions.drain(..) {
+            apply(engine, slot, account, action);
+        }
+        engine.mqtt.actions = actions;
+    }
+    Some(outcome)
+}
+
+fn apply(engine: &mut Engine, slot: ConnSlot, account: AccountId, action: Action) {
+    // After an earlier action has closed the connection, only what outlives it is still done.
+    let outlives = matches!(action, Action::Request { .. } | Action::Listen { .. });
+    if !outlives && session_mut(engine, slot).is_none() {
+        return;
+    }
+    match action {
+        Action::Send(packet) => engine.send(slot, |out| out.extend_from_slice(&packet)),
+        Action::Request { request, reply } => {
+            jetstream::send(engine, account, &request, reply.as_deref());
+        }
+        Action::Listen { id, subject } => {
+            let key =
+                InterestKey::plain(account, subject.as_bytes()).expect("a hash is alphanumeric");
+            engine.announce(key, 1);
+            engine.subscribe_internal(id, key);
+        }
+        Action::Subscribe { subject, sid } => {
+            if let Ok(key) = InterestKey::plain(account, subject.as_bytes()) {
+                engine.subscribe_client(slot, key, &sid);
+            }
+        }
+        Action::Unsubscribe(sid) => {
+            if let Some(id) = engine.find_subscription(slot, &sid) {
+                engine.end_subscription(slot, id);
+            }
+        }
+        Action::Evict(conn) if conn.shard == engine.mail.shard => engine.on_evicted(conn.token),
+        Action::Evict(conn) => {
+            engine.mail.post(conn.shard, ShardMessage::Evict(conn.token));
+        }
+        Action::Barrier(shards) => {
+            let token = engine.links.token(slot);
+            engine.mail.post_all(shards, || ShardMessage::Barrier { token, hops: 0 });
+        }
+        Action::SetTimer(at, timer) => {
+            let timer = match timer {
+                mqtt::Timer::KeepAlive => Timer::MqttKeepAlive,
+                mqtt::Timer::Flapping => Timer::MqttFlapping,
+                mqtt::Timer::Request => Timer::MqttRequest,
+                mqtt::Timer::Retained => Timer::MqttRetained,
+            };
+            engine.timers.schedule(at, engine.links.token(slot), timer);
+        }
+        Action::Open { session_present } => {
+            let Some(key) = session_mut(engine, slot).map(|session| session.key(account)) else {
+                return;
+            };
+            let ids = registry(&engine.shared).take_ids(&key).filter(|_| session_present);
+            if let Some(link) = engine.links.at_mut(slot) {
+                link.kind = LinkKind::Mqtt(ids.unwrap_or_default());
+            }
+        }
+        Action::Reauthorize(filter, qos) => {
+            if authorize::authorize_filter(engine, slot, &filter) {
+                drive(engine, slot, |session, env| session.restore(env, &filter, qos));
+            }
+        }
+        Action::Publish(released) => publish::publish_released(engine, slot, &released),
+        Action::Deliver(retained) => publish::deliver_retained(engine, slot, account, &retained),
+        Action::ReadRetained => read_retained(engine, slot),
+        Action::ReplicaMismatch { current, configured } => {
+            let account = engine.options.accounts.name(account);
+            tracing::warn!(
+                "MQTT sessions stream replicas mismatch: current is {current} but configuration is \
+                 {configured} for '{account} > $MQTT_sess'"
+            );
+        }
+        Action::Close(Close::Failed(why)) => {
+            let end = read::protocol_violation(engine, slot, why);
+            engine.close(slot, end);
+        }
+        Action::Close(Close::OversizedWill) => {
+            engine.log_error(slot, "maximum payload exceeded by the will");
+            engine.close(slot, CloseReason::MaxPayloadExceeded.into());
+        }
+        Action::Close(Close::Replaced) => replace_session(engine, slot),
+    }
+}
+
+fn session_mut(engine: &mut Engine, slot: ConnSlot) -> Option<&mut Session> {
+    engine.sessions.get_mut(slot)?.state.mqtt_mut()
+}
+
+fn account_at(engine: &Engine, slot: ConnSlot) -> Option<AccountId> {
+    engine.sessions.get(slot).map(|client| client.account)
+}
+
+/// Locks the registry. No action may be applied meanwhile, because closing a session locks it too.
+fn registry(shared: &Shared) -> MutexGuard<'_, Registry> {
+    shared.mqtt.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Pauses a connection whose session waits for JetStream or another shard.
+fn pause_if_blocked(engine: &mut Engine, slot: ConnSlot) {
+    let Some(client) = engine.sessions.get_mut(slot) else { return };
+    if client.state.mqtt().is_some_and(Session::is_blocked) {
+        client.publisher.pause(PauseReason::JetStream);
+    }
+}
+
+/// Resumes a connection whose session no longer waits.
+fn resume_if_unblocked(engine: &mut Engine, slot: ConnSlot) {
+    let Some(client) = engine.sessions.get(slot) else { return };
+    let waits = client.state.mqtt().is_some_and(Session::is_blocked);
+    if !waits && client.publisher.pause_reason() == Some(&PauseReason::JetStream) {
+        engine.resume(slot);
+    }
+}

@@ -1,0 +1,264 @@
+//! The path of a PUBLISH or a will, and the delivery of retained messages.
+
+use std::rc::Rc;
+
+use base::close::CloseReason;
+use base::ids::{AccountId, ConnSlot};
+use base::subject::Subject;
+use conn::{Disconnect, Ingested, Policy};
+use mqtt::{Released, Request, Retained, Session, Will, qos_header, write_message};
+use proto::encode::CRLF;
+use proto::mqtt::{PacketError, Publish, PublishHead, Qos, acknowledge, sparkplug, topic};
+use routing::router::mqtt::published_qos;
+use routing::router::{Message, Origin};
+
+use super::authorize::{authorize_qos2, retaining_user};
+use super::jetstream::{self, internal_message};
+use super::read::{protocol_violation, refuse_packet};
+use super::{account_at, drive, pause_if_blocked, session_mut};
+use crate::Engine;
+
+/// An authorized message on its way to the streams.
+#[derive(Clone, Copy)]
+struct Outgoing<'a> {
+    account: AccountId,
+    /// The subject after mappings.
+    subject: &'a str,
+    packet: &'a Publish<'a>,
+    /// The configured user on whose permission the message depends once it is retained.
+    user: Option<&'a str>,
+}
+
+pub(super) fn on_publish_packet(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    packet: &Publish<'_>,
+) -> Result<(), Disconnect> {
+    let subject = topic::subject(packet.topic)
+        .map_err(|refusal| refuse_packet(engine, slot, PacketError::Topic(refusal)))?;
+    if packet.payload.len() > engine.publish_limits(slot).max_payload as usize {
+        engine.log_error(slot, "maximum payload exceeded");
+        return Err(CloseReason::MaxPayloadExceeded.into());
+    }
+    engine.count_in(slot, 1, packet.payload.len() as u64);
+    let is_allowed = match packet.qos {
+        Qos::AtMostOnce | Qos::AtLeastOnce => publish_packet(engine, slot, &subject, packet, None),
+        Qos::ExactlyOnce => stage(engine, slot, &subject, packet)?,
+    };
+    if packet.qos > Qos::AtMostOnce {
+        if !is_allowed && let Some(session) = session_mut(engine, slot) {
+            session.on_denied(packet);
+        }
+        pause_if_blocked(engine, slot);
+        flush_acks(engine, slot);
+    }
+    Ok(())
+}
+
+/// Sends the PUBACKs and PUBRECs that are due.
+pub(super) fn flush_acks(engine: &mut Engine, slot: ConnSlot) {
+    while let Some((kind, id)) = session_mut(engine, slot).and_then(Session::next_ack) {
+        engine.send(slot, |out| acknowledge(out, kind, id));
+    }
+}
+
+/// Stages a QoS 2 message until its PUBREL. Returns whether the message is authorized.
+fn stage(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    subject: &str,
+    packet: &Publish<'_>,
+) -> Result<bool, Disconnect> {
+    if engine.options.mqtt.as_ref().is_some_and(|rules| rules.sessions.rejects_qos2) {
+        return Err(protocol_violation(
+            engine,
+            slot,
+            "QoS2 messages are not accepted by the server",
+        ));
+    }
+    let Some(account) = account_at(engine, slot) else { return Ok(false) };
+    if !authorize_qos2(engine, slot, subject) {
+        return Ok(false);
+    }
+    let stage = drive(engine, slot, |session, env| session.stage(env, subject, packet));
+    if let Some(stage) = stage.flatten() {
+        jetstream::send(engine, account, &stage.request, Some(&stage.reply));
+    }
+    Ok(true)
+}
+
+/// Publishes a staged message after its PUBREL.
+pub(super) fn publish_released(engine: &mut Engine, slot: ConnSlot, released: &Released) {
+    let packet = released.packet();
+    if !publish_packet(engine, slot, &released.subject, &packet, Some(&released.message_id)) {
+        drive(engine, slot, |session, env| session.unstage(env, packet.id));
+    }
+}
+
+/// Submits a message to the publish pipeline, which maps, authorizes and delivers it. Only then is
+/// it stored or retained. Returns whether it was published. `id` deduplicates it in the stream.
+fn publish_packet(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    named: &str,
+    packet: &Publish<'_>,
+    id: Option<&str>,
+) -> bool {
+    let stamped = stamp_death(engine, named, packet.payload);
+    let packet = &Publish { payload: stamped.as_deref().unwrap_or(packet.payload), ..*packet };
+    let Ok(subject) = Subject::parse(named.as_bytes()) else {
+        engine.log_error(slot, "invalid subject in a stored MQTT message");
+        return false;
+    };
+    let Some(client) = engine.sessions.get(slot) else { return false };
+    let account = client.account;
+    let origin = Origin::Client { slot, echo: client.options.echo };
+    let mut body = std::mem::take(&mut engine.mqtt.body);
+    let header_len = write_message(&mut body, &[qos_header(packet.qos)], packet.payload);
+    let message = Message {
+        account,
+        subject,
+        reply: None,
+        header_len,
+        body: &body,
+        block: None,
+        origin,
+        principal: Policy::CLIENT.principal,
+        traced: None,
+    };
+    let outcome = engine.ingest(slot, Policy::CLIENT, &message);
+    engine.mqtt.body = body;
+    let Ingested::Published { mapped } = outcome else { return false };
+    let mapped = mapped.as_ref().map(|subject| String::from_utf8_lossy(subject));
+    let subject = mapped.as_deref().unwrap_or(named);
+    if is_birth(subject, packet.payload) {
+        let user = retaining_user(engine, slot, subject);
+        publish_certificate(engine, Outgoing { account, subject, packet, user: user.as_deref() });
+    }
+    if packet.qos > Qos::AtMostOnce || packet.is_retained {
+        let reply = drive(engine, slot, |session, env| session.on_published(env, subject, packet));
+        pause_if_blocked(engine, slot);
+        let user = packet.is_retained.then(|| retaining_user(engine, slot, subject)).flatten();
+        let message = Outgoing { account, subject, packet, user: user.as_deref() };
+        store(engine, message, id, reply.flatten().as_deref());
+    }
+    true
+}
+
+/// Publishes an authorized will.
+pub(super) fn publish_will(engine: &mut Engine, account: AccountId, will: &Will) {
+    let subject = &*will.subject;
+    let stamped = stamp_death(engine, subject, &will.payload);
+    let payload = stamped.as_deref().unwrap_or(&will.payload);
+    let mut body = Vec::new();
+    let header_len = write_message(&mut body, &[qos_header(will.qos)], payload);
+    let Some(plain) = internal_message(account, subject.as_bytes(), None, &body) else { return };
+    engine.publish_internal(&Message { header_len, ..plain.sent_by(Policy::CLIENT.principal) });
+    let packet =
+        &Publish { qos: will.qos, is_retained: will.is_retained, payload, ..Publish::default() };
+    let message = Outgoing { account, subject, packet, user: will.user.as_deref() };
+    if is_birth(subject, payload) {
+        publish_certificate(engine, message);
+    }
+    store(engine, message, None, None);
+}
+
+/// Stores a QoS 1 or 2 message that a service import has republished, because subscriptions of
+/// that QoS receive it only from their own account's stream. Its other headers are dropped.
+pub(crate) fn store_imported(engine: &mut Engine, message: &Message<'_>) {
+    let qos = published_qos(message);
+    if qos == Qos::AtMostOnce || message.traced.is_some_and(|trace| trace.is_trace_only) {
+        return;
+    }
+    let Ok(subject) = std::str::from_utf8(message.subject) else { return };
+    let payload = &message.body[message.headers().len()..message.body.len() - CRLF.len()];
+    let packet = &Publish { qos, payload, ..Publish::default() };
+    store(engine, Outgoing { account: message.account, subject, packet, user: None }, None, None);
+}
+
+/// Updates the retained message and, for QoS 1 and 2, stores the message. Each stream responds to
+/// `reply`.
+fn store(engine: &mut Engine, message: Outgoing<'_>, id: Option<&str>, reply: Option<&str>) {
+    if message.packet.is_retained {
+        retain(engine, message, reply);
+    }
+    if let Some(request) = Request::store(message.subject, message.packet, id) {
+        jetstream::send(engine, message.account, &request, reply);
+    }
+}
+
+fn retain(engine: &mut Engine, message: Outgoing<'_>, reply: Option<&str>) {
+    let origin = Rc::clone(engine.mqtt.node.origin());
+    let request = Request::retain(message.subject, message.packet, &origin, message.user);
+    jetstream::send(engine, message.account, &request, reply);
+}
+
+/// Whether a message is a Sparkplug B birth. An empty one is not, or it would delete the
+/// certificate.
+fn is_birth(subject: &str, payload: &[u8]) -> bool {
+    sparkplug::is_birth(subject.as_bytes()) && !payload.is_empty()
+}
+
+/// Retains and publishes the certificate of a birth. As in nats-server, the permission for a birth
+/// covers its certificate.
+fn publish_certificate(engine: &mut Engine, birth: Outgoing<'_>) {
+    let subject = format!("{}{}", sparkplug::CERTIFICATES, birth.subject);
+    retain(engine, Outgoing { subject: &subject, ..birth }, None);
+    let mut body = Vec::new();
+    let header_len = write_message(&mut body, &[], birth.packet.payload);
+    if let Some(plain) = internal_message(birth.account, subject.as_bytes(), None, &body) {
+        let message = Message { header_len, ..plain.sent_by(Policy::CLIENT.principal) };
+        jetstream::publish(engine, &message);
+    }
+}
+
+/// The payload of a Sparkplug B death with the current time; `None` for any other message.
+fn stamp_death(engine: &Engine, subject: &str, payload: &[u8]) -> Option<Vec<u8>> {
+    sparkplug::stamp_death(subject.as_bytes(), payload, engine.now.nanos() / 1_000_000)
+}
+
+/// Continues the scans for the retained messages of a connection's new subscriptions.
+pub(crate) fn read_retained(engine: &mut Engine, slot: ConnSlot) {
+    let Some(account) = account_at(engine, slot) else { return };
+    let is_slow =
+        engine.links.at(slot).is_some_and(|link| link.is_slow(account, &engine.router.marks));
+    drive(engine, slot, |session, env| session.read_retained(env, is_slow));
+}
+
+/// Sends a retained message if its publisher and the subscriber are both allowed its topic.
+pub(super) fn deliver_retained(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    account: AccountId,
+    retained: &Retained,
+) {
+    if retained.is_revoked(&engine.options.auth, account) {
+        return;
+    }
+    let Retained { subject, qos, payload, .. } = retained;
+    let Some((link, pool)) = engine.links.writer(slot) else { return };
+    let permissions = link.guard.as_ref().map(|guard| guard.permissions());
+    if permissions.is_some_and(|permissions| !permissions.may_subscribe(subject.as_bytes(), None)) {
+        return;
+    }
+    let mut name = Vec::new();
+    if !topic::write(subject.as_bytes(), &mut name) {
+        return;
+    }
+    let id = match link.kind.mqtt_mut().filter(|_| *qos > Qos::AtMostOnce) {
+        None => 0,
+        Some(ids) => {
+            // Retained messages have no JetStream acknowledgement subject.
+            let Some((id, _)) = ids.number(b"") else { return };
+            id
+        }
+    };
+    let size = payload.len();
+    let head =
+        PublishHead { topic: &name, qos: *qos, is_retained: true, is_duplicate: false, id, size };
+    link.queue.write(pool, head.len_max() + size, |out| {
+        head.encode(out);
+        out.extend_from_slice(payload);
+    });
+    link.count_out(1, size as u64);
+}

@@ -1,0 +1,110 @@
+//! Connection setup that the server-to-server protocols share.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use base::close::CloseReason;
+use base::ids::ConnSlot;
+use conn::peer::OutboundTls;
+use conn::{Disconnect, Session};
+use proto::encode;
+use ring::{OwnedSocket, Token};
+use routing::outbound::{Link, Wire};
+use transport::tls::Tls;
+use transport::tls::user::ServerNames;
+use transport::{Compression, Progress, Transport};
+
+use super::next_connection_id;
+use crate::Engine;
+
+/// The decompression limit before the peer is authenticated, in bytes.
+const UNTRUSTED_BYTES_MAX: usize = 1 << 20;
+
+/// Creates the link and the session of a dialled leaf node or gateway connection. The caller
+/// completes the session and inserts it into the slot of the token.
+pub(crate) fn new_outbound(
+    engine: &mut Engine,
+    socket: OwnedSocket,
+    peer: SocketAddr,
+) -> (Token, Session) {
+    let now = engine.now;
+    let token = engine.links.insert(Link::new(socket, now, !peer.ip().is_loopback()));
+    (token, Session::new(next_connection_id(engine), peer, now))
+}
+
+/// Starts a TLS client handshake on the connection.
+pub(crate) fn start_tls(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    options: &OutboundTls,
+) -> Result<(), Disconnect> {
+    let tls = options.connector.as_ref().map_err(Clone::clone).and_then(|connector| {
+        Tls::connect(connector, &options.name).map_err(|error| error.to_string())
+    });
+    let tls = tls.map_err(|error| {
+        engine.log_error(slot, format_args!("TLS leafnode handshake error: {error}"));
+        Disconnect { reason: CloseReason::TlsHandshakeFailure, error: None }
+    })?;
+    if let Some(link) = engine.links.at_mut(slot) {
+        link.wire = Wire::Sealed(Box::new(Transport::tls(tls)));
+    }
+    engine.links.touch(slot);
+    Ok(())
+}
+
+/// Enables compression in both directions, including for buffered input.
+pub(crate) fn compress(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    compression: &Compression,
+    rtt: Duration,
+) {
+    let Some(publisher) = engine.sessions.publisher_mut(slot) else { return };
+    let Some(link) = engine.links.at_mut(slot) else { return };
+    let waiting = publisher.input.take();
+    link.wire.add_layers();
+    let Some(transport) = link.wire.transport_mut() else { return };
+    let level = compression.level(rtt);
+    let mut plain = Vec::new();
+    let opened = transport.compress(level, UNTRUSTED_BYTES_MAX, waiting.as_slice(), &mut plain);
+    transport.choose_level(compression, rtt);
+    publisher.input.append(&plain);
+    engine.links.touch(slot);
+    // The remainder of a single read never pauses the decoder.
+    if !matches!(opened, Ok(Progress::Done)) {
+        engine.close(slot, CloseReason::ReadError.into());
+    }
+}
+
+/// Lifts the decompression limit once the peer is authenticated.
+pub(crate) fn lift_decompression_limit(engine: &mut Engine, slot: ConnSlot) {
+    if let Some(transport) = engine.links.at_mut(slot).and_then(|link| link.wire.transport_mut()) {
+        transport.set_budget(usize::MAX);
+    }
+}
+
+/// Sends `-ERR` and returns the matching disconnect.
+pub(crate) fn reject(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    reason: CloseReason,
+    text: &str,
+) -> Disconnect {
+    engine.send(slot, |out| encode::error_text(out, text));
+    Disconnect { reason, error: None }
+}
+
+/// Checks that the certificate of an inbound route or gateway has one of the required names.
+pub(crate) fn check_certificate_names(
+    engine: &Engine,
+    slot: ConnSlot,
+    names: Option<&ServerNames>,
+) -> Result<(), Disconnect> {
+    let Some(names) = names else { return Ok(()) };
+    let tls = engine.links.at(slot).and_then(|link| link.wire.transport()?.tls_layer());
+    let certificate = tls.and_then(|tls| tls.client_certificate());
+    if certificate.is_some_and(|certificate| names.admit(certificate.der())) {
+        return Ok(());
+    }
+    Err(CloseReason::AuthenticationFailure.into())
+}

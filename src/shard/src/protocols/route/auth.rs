@@ -1,0 +1,63 @@
+//! Authentication of routes.
+//!
+//! CONNECT and INFO are checked by the control plane (the crate `mesh`). Nothing that follows them is
+//! parsed until it responds.
+
+use base::ids::ConnSlot;
+use conn::route::{RouteEvent, RoutePhase};
+use conn::{Disconnect, PauseReason, ReadState};
+
+use super::emit;
+use crate::Engine;
+use crate::protocols::peer::check_certificate_names;
+
+/// Hands the CONNECT of an inbound route to the control plane, which authenticates it.
+pub(super) fn on_connect(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    json: &[u8],
+) -> Result<(), Disconnect> {
+    if engine.sessions.route(slot).is_none_or(|route| route.phase != RoutePhase::Greeted) {
+        return Ok(());
+    }
+    let names = engine.options.routes.tls.as_ref().and_then(|tls| tls.names.as_ref());
+    check_certificate_names(engine, slot, names)?;
+    if let Some(route) = engine.sessions.route_mut(slot) {
+        route.phase = RoutePhase::Introduced;
+        route.awaits_info = true;
+    }
+    let conn = engine.conn_id(slot);
+    await_control_plane(engine, slot, RouteEvent::Connect { conn, json: json.to_vec() });
+    Ok(())
+}
+
+/// Hands an INFO to the control plane, or reports with `None` that the peer has omitted it.
+/// Pausing after registration too applies backpressure to an INFO flood.
+pub(super) fn on_info(engine: &mut Engine, slot: ConnSlot, json: Option<&[u8]>) {
+    if let Some(route) = engine.sessions.route_mut(slot) {
+        route.awaits_info = false;
+    }
+    let conn = engine.conn_id(slot);
+    let event = match json {
+        Some(json) => RouteEvent::Info { conn, json: json.to_vec() },
+        None => RouteEvent::InfoOmitted { conn },
+    };
+    await_control_plane(engine, slot, event);
+}
+
+/// Emits an event and pauses parsing until the control plane responds.
+fn await_control_plane(engine: &mut Engine, slot: ConnSlot, event: RouteEvent) {
+    if let Some(publisher) = engine.sessions.publisher_mut(slot) {
+        publisher.pause(PauseReason::ControlPlane);
+    }
+    emit(engine, event);
+}
+
+/// Resumes parsing after the control plane has accepted a CONNECT or INFO.
+pub(super) fn resume_parsing(engine: &mut Engine, slot: ConnSlot) {
+    let Some(publisher) = engine.sessions.publisher(slot) else { return };
+    // A route that is waiting for its turn is resumed by the scheduler.
+    if !matches!(publisher.state, ReadState::AwaitsTurn) {
+        engine.resume(slot);
+    }
+}

@@ -1,0 +1,111 @@
+//! Interest updates sent and received over routes.
+
+use auth::account::Accounts;
+use base::close::ErrorText;
+use base::ids::{AccountId, ConnSlot};
+use base::subject::Name;
+use conn::peer::InterestTables;
+use conn::route::{InterestView, Received, Update};
+use conn::{EngineOptions, note_interest};
+use proto::encode;
+use proto::route::{Interest, encode_interest, interest_len_max};
+use routing::outbound::{Link, Pool};
+use routing::router::{InterestKey, Router};
+use routing::sublist::Owner;
+
+use crate::Engine;
+use crate::protocols::peer::touch_shards;
+
+/// Handles `RS+`, `RS-`, `LS+` or `LS-` from a route.
+pub(super) fn on_interest(engine: &mut Engine, slot: ConnSlot, interest: &Interest<'_>) {
+    let account = account_of(engine, slot, interest.account);
+    let Some(route) = engine.sessions.route_mut(slot) else { return };
+    route.publisher.active_at = engine.now;
+    match route.interest.on_remote(interest, account, &engine.options.routes.export) {
+        Received::Ignored => return,
+        Received::Invalid => {
+            return engine.send(slot, |out| encode::error(out, ErrorText::InvalidSubscription));
+        }
+        Received::Clients { key, weight } => {
+            let before = engine.router.set_interest(Owner::Route(slot), key, weight);
+            count_subscription(engine, slot, before, weight);
+            let change = weight.cast_signed().wrapping_sub(before.cast_signed());
+            engine.propagate_route_interest(key, change);
+        }
+        Received::Leafs { key, weight } => {
+            let before = engine.set_routed_leaf_interest(slot, interest.origin, key, weight);
+            count_subscription(engine, slot, before, weight);
+        }
+    }
+    // The route's next PONG waits until the other shards have the change.
+    touch_shards(engine, slot, engine.mail.others());
+}
+
+pub(super) fn count_subscription(engine: &mut Engine, slot: ConnSlot, before: u32, weight: u32) {
+    if let Some(route) = engine.sessions.route_mut(slot) {
+        note_interest(&mut route.subscriptions, before, weight);
+    }
+}
+
+/// The account of a route operation, or `None` if it is unknown.
+pub(super) fn account_of(
+    engine: &Engine,
+    slot: ConnSlot,
+    named: Option<&[u8]>,
+) -> Option<AccountId> {
+    match named {
+        Some(name) => engine.options.accounts.find(name),
+        None => engine.sessions.route(slot)?.account,
+    }
+}
+
+/// Sends an interest change of clients, or of a leaf node cluster, to the routes that carry its
+/// account.
+pub(crate) fn send_interest(
+    engine: &mut Engine,
+    leafs: Option<&Name>,
+    key: InterestKey<'_>,
+    before: u32,
+    after: u32,
+) {
+    if engine.routes.registered.is_empty() {
+        return;
+    }
+    let import = &engine.options.routes.import;
+    let Some(update) = Update::of_change(leafs, key, before, after, import) else { return };
+    for slot in &engine.routes.registered {
+        if engine.sessions.route(*slot).is_some_and(|route| route.interest.sends(&key))
+            && let Some((link, pool)) = engine.links.writer(*slot)
+        {
+            write_interest(link, pool, &engine.options.accounts, update);
+        }
+    }
+}
+
+/// The interest that this shard advertises over routes.
+pub(super) fn interest_view<'a>(
+    tables: &'a InterestTables,
+    router: &'a Router,
+    options: &'a EngineOptions,
+) -> InterestView<'a> {
+    InterestView {
+        clients: &tables.local,
+        origins: &router.origins,
+        import: &options.routes.import,
+    }
+}
+
+/// Queues an update on a route.
+pub(super) fn write_interest(
+    link: &mut Link,
+    pool: &mut Pool,
+    accounts: &Accounts,
+    update: Update<'_>,
+) {
+    let Update { leafs, key, weight } = update;
+    let account = link.kind.names_accounts().then(|| accounts.wire_name(key.account));
+    let capacity = interest_len_max(leafs, account, key.subject, key.queue);
+    link.control_queue().write(pool, capacity, |out| {
+        encode_interest(out, weight > 0, leafs, account, key.subject, key.queue, weight);
+    });
+}

@@ -1,0 +1,50 @@
+//! Messages from routes.
+
+use auth::permissions::namespace::Namespace;
+use base::ids::ConnSlot;
+use base::subject::{self, Name};
+use conn::Policy;
+use conn::peer::Frame;
+use conn::route::RoutePhase;
+use proto::route::Routed;
+use routing::router::Origin;
+
+use super::interest::account_of;
+use crate::Engine;
+
+/// Passes a complete route message to the publish pipeline.
+pub(crate) fn on_message(engine: &mut Engine, slot: ConnSlot, frame: &Frame<'_>) {
+    let routed = frame.routed;
+    engine.count_in(slot, 1, routed.size.into());
+    let Some(route) = engine.sessions.route_mut(slot) else { return };
+    route.publisher.active_at = engine.now;
+    if route.phase != RoutePhase::Registered {
+        return;
+    }
+    let Some(account) = account_of(engine, slot, routed.account) else { return };
+    engine.account_counters.of(account).from_routes.count(1, routed.size.into());
+    let groups = routed.queues.raw();
+    let leaf_cluster = routed.origin.and_then(|name| Name::new(name).ok());
+    let names_fences = engine.links.at(slot).is_some_and(|link| link.kind.supports_fences());
+    let is_redirected = routed.queues_only;
+    let origin = Origin::Route { groups, is_redirected, leaf_cluster, names_fences };
+    let Some(message) = frame.message(account, origin, Policy::ROUTE) else { return };
+    engine.ingest(slot, Policy::ROUTE, &message);
+}
+
+/// Caches the control line of a plain message for the repeated-publish fast path.
+pub(super) fn cache_control_line(
+    engine: &mut Engine,
+    slot: ConnSlot,
+    routed: &Routed<'_>,
+    line: &[u8],
+) {
+    let has_gateway_prefix = |subject: &[u8]| subject::without_gateway_prefix(subject).is_some();
+    let crosses =
+        has_gateway_prefix(routed.subject) || routed.reply.is_some_and(has_gateway_prefix);
+    let is_plain = routed.header_len.is_none() && !routed.has_queue_list && !crosses;
+    let account = account_of(engine, slot, routed.account).filter(|account| {
+        is_plain && Namespace::of(*account, routed.subject) != Namespace::Replication
+    });
+    engine.cache_line(slot, line, routed.size, account);
+}

@@ -1,0 +1,106 @@
+//! Route reports for monitoring.
+
+use base::ids::ConnSlot;
+use base::report::{RouteReport, SubscriptionReport, WireCounts};
+use base::subject::Name;
+use conn::route::{Route, RouteLane};
+use routing::sublist::{Owner, Subscription};
+use transport::{Level, Mode};
+
+use crate::Engine;
+
+/// All registered routes.
+pub(crate) fn reports(engine: &Engine) -> Vec<RouteReport> {
+    engine.routes.registered().iter().filter_map(|slot| route_report(engine, *slot)).collect()
+}
+
+/// The number of subscriptions received over routes.
+pub(crate) fn subscription_count(engine: &Engine) -> u64 {
+    let routes = engine.routes.registered().iter().filter_map(|slot| engine.sessions.route(*slot));
+    routes.map(|route| u64::from(route.subscriptions)).sum()
+}
+
+/// Reports the subscription with this id, if it belongs to a route.
+pub(crate) fn subscription_report(engine: &Engine, id: usize) -> Option<SubscriptionReport> {
+    let subscription =
+        engine.router.subscriptions.get(id).filter(|entry| !entry.key().is_fence())?;
+    let (Owner::Route(slot) | Owner::RouteLeafs(slot, _)) = subscription.owner else { return None };
+    let route = engine.sessions.route(slot)?;
+    let report = engine.subscription_report(subscription, route.rid);
+    let origin =
+        subscription.owner.leaf_cluster().and_then(|id| engine.router.origins.cluster_name(id));
+    let sid = route_sid(route, subscription, &report.account, origin.as_deref());
+    Some(SubscriptionReport { sid, ..report })
+}
+
+fn route_report(engine: &Engine, slot: ConnSlot) -> Option<RouteReport> {
+    let route = engine.sessions.route(slot)?;
+    let link = engine.links.at(slot)?;
+    let registration = route.registration.as_deref()?;
+    let (pool_index, account) = match &registration.lane {
+        RouteLane::Pool(slot) => (Some(*slot), None),
+        RouteLane::Account(name) => (None, Some(name.clone())),
+        RouteLane::Unpooled => (None, None),
+    };
+    let transport = link.wire.transport();
+    let level = transport.and_then(|transport| transport.level());
+    Some(RouteReport {
+        rid: route.rid,
+        remote_id: registration.remote_id.to_string(),
+        remote_name: registration.remote_name.to_string(),
+        did_solicit: registration.solicited,
+        is_configured: registration.configured,
+        is_ringmesh: registration.is_ringmesh,
+        peer: route.peer,
+        start: route.start,
+        last_activity: route.publisher.active_at.max(link.active_at),
+        rtt: route.rtt,
+        silence: route.silence(engine.now),
+        pending_bytes: link.pending_bytes() as u64,
+        in_msgs: route.publisher.in_msgs,
+        out_msgs: link.out_msgs,
+        in_bytes: route.publisher.in_bytes,
+        out_bytes: link.out_bytes,
+        subscriptions: route.subscriptions,
+        account,
+        pool_index,
+        compression: level.map_or(Mode::Off.as_str(), Level::as_str),
+        wire: transport.map_or_else(WireCounts::default, |transport| {
+            let counts = transport.counts();
+            WireCounts {
+                wire_in: counts.wire_in,
+                plain_in: counts.plain_in,
+                plain_out: counts.plain_out,
+                wire_out: counts.wire_out,
+            }
+        }),
+        sealing: link
+            .account_queues
+            .as_ref()
+            .map_or_else(<_>::default, |account_queues| account_queues.sealing),
+    })
+}
+
+/// The sid that nats-server reports for a route subscription. `origin` is the cluster of a leaf
+/// node that has subscribed.
+fn route_sid(
+    route: &Route,
+    subscription: &Subscription,
+    account: &str,
+    origin: Option<&Name>,
+) -> String {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let mut sid = if origin.is_some() { "L" } else { "R" }.to_owned();
+    let account = route.names_accounts().then(|| account.to_owned());
+    let queue = subscription.queue.as_deref().map(|queue| text(queue));
+    for part in account
+        .into_iter()
+        .chain([text(&subscription.subject)])
+        .chain(queue)
+        .chain(origin.map(|origin| text(origin)))
+    {
+        sid.push(' ');
+        sid.push_str(&part);
+    }
+    sid
+}

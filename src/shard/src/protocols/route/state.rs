@@ -1,0 +1,34 @@
+//! Per-shard route state.
+
+use std::collections::VecDeque;
+
+use base::ids::ConnSlot;
+use ring::Token;
+
+/// The route state of a shard.
+#[derive(Default)]
+pub(crate) struct Routes {
+    /// Routes that have completed the handshake.
+    pub(super) registered: Vec<ConnSlot>,
+    /// Routes with more input than one turn may decode.
+    pub(super) undecoded: VecDeque<Token>,
+    /// Routes with an interest sync in progress, in the order in which they are served.
+    pub(super) syncing: VecDeque<Token>,
+}
+
+impl Routes {
+    /// The slots of the routes that are registered.
+    pub(crate) fn registered(&self) -> &[ConnSlot] {
+        &self.registered
+    }
+
+    /// Whether no work is left for the next turn.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.undecoded.is_empty() && self.syncing.is_empty()
+    }
+
+    /// Defers decoding a route's remaining input to the next turn.
+    pub(crate) fn defer_decoding(&mut self, route: Token) {
+        self.undecoded.push_back(route);
+    }
+}
