@@ -64,9 +64,11 @@ impl Mesh {
         self.schedule_all(&endpoint, now);
     }
 
-    /// Whether an address is this server's own route port.
+    /// Whether an address is known to be this server's route listener. Any other address that leads
+    /// here is dialled until a handshake reveals that.
     fn is_own(&self, address: SocketAddr) -> bool {
-        address.port() == self.options.port && self.options.interfaces.contains(&address.ip())
+        address.port() == self.options.port
+            && self.options.interfaces.contains(&address.ip().to_canonical())
     }
 
     pub(super) fn expire_names(&mut self, step: &mut Step<'_>) {

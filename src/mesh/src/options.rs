@@ -25,7 +25,8 @@ pub struct MeshOptions {
     pub host: String,
     /// The port that was bound.
     pub port: u16,
-    /// Local interface addresses, used to avoid dialling this server itself.
+    /// The addresses at which the route listener accepts, which are never dialled at `port`. Other
+    /// addresses of the host may belong to other servers.
     pub interfaces: Vec<IpAddr>,
     /// The address advertised to peers instead of `host` and `port`.
     pub advertise: Option<(String, u16)>,

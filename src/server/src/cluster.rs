@@ -20,7 +20,7 @@ use shard::ShardCommand;
 use tokio::sync::mpsc;
 
 use super::derived::Identity;
-use super::listener::address;
+use super::listener::{accepting_addresses, address};
 
 /// Cluster information advertised to clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,6 +55,8 @@ pub(super) struct Cluster {
     info: RefCell<ClusterInfo>,
     thresholds: RefCell<Vec<Duration>>,
     shards: u16,
+    /// The address that the route listener is bound to.
+    bound: Option<IpAddr>,
     /// The last verified password.
     verified: Arc<Mutex<Option<HashJob>>>,
 }
@@ -66,10 +68,11 @@ impl Cluster {
         cluster: &ClusterOptions,
         identity: &Identity,
         shards: u16,
+        bound: Option<IpAddr>,
         now: Time,
     ) -> (Self, mpsc::UnboundedReceiver<Event>) {
         let (results, receiver) = mpsc::unbounded_channel();
-        let mesh = Mesh::new(mesh_options(options, cluster, identity), now.nanos(), now);
+        let mesh = Mesh::new(mesh_options(options, cluster, identity, bound), now.nanos(), now);
         let name = mesh.cluster_name().to_owned();
         let info = ClusterInfo { name, ..ClusterInfo::default() };
         let cluster = Self {
@@ -78,6 +81,7 @@ impl Cluster {
             info: RefCell::new(info),
             thresholds: RefCell::new(cluster.rtt_thresholds.clone()),
             shards,
+            bound,
             verified: Arc::default(),
         };
         (cluster, receiver)
@@ -130,7 +134,7 @@ impl Cluster {
     pub(super) fn reload(&self, now: Time, options: &Options, identity: &Identity) -> Vec<Outcome> {
         let Some(cluster) = &options.cluster else { return Vec::new() };
         self.thresholds.borrow_mut().clone_from(&cluster.rtt_thresholds);
-        let options = mesh_options(options, cluster, identity);
+        let options = mesh_options(options, cluster, identity, self.bound);
         self.handle(now, Some(Event::Options(Box::new(options))))
     }
 
@@ -195,11 +199,12 @@ impl Cluster {
     }
 }
 
-/// Derives the mesh options.
+/// Derives the mesh options. `bound` is the address of the route listener.
 pub(super) fn mesh_options(
     options: &Options,
     cluster: &ClusterOptions,
     identity: &Identity,
+    bound: Option<IpAddr>,
 ) -> MeshOptions {
     let auth = |user: &str, password: &str| mesh::RouteAuth {
         user: user.to_owned(),
@@ -215,7 +220,7 @@ pub(super) fn mesh_options(
         cluster: cluster.name.clone(),
         host: cluster.host.clone(),
         port,
-        interfaces: files::local_addresses(),
+        interfaces: bound.map(accepting_addresses).unwrap_or_default(),
         advertise: cluster
             .advertise
             .as_ref()

@@ -10,8 +10,8 @@ use std::thread;
 
 use shard::HashRequest;
 
-/// The number of workers.
-const HASHERS: usize = 2;
+/// The minimum number of workers, so that one costly hash does not block all logins.
+const HASHERS_MIN: usize = 2;
 /// The capacity of the request channel.
 pub(super) const CHANNEL_CAPACITY: usize = 1024;
 /// Maximum queued requests per address. Further clients hit their authentication timeout.
@@ -19,14 +19,15 @@ const PENDING_PER_ADDRESS_MAX: usize = 512;
 /// The length of the history used for fairness.
 const HISTORY_LEN: usize = 64;
 
-/// Starts the workers, which exit after the shards. `on_done` receives each request and whether its
-/// password matched.
+/// Starts a worker for each of the `cores`. The workers exit after the shards. `on_done` receives
+/// each request and whether its password matched.
 pub(super) fn start(
+    cores: usize,
     requests: mpsc::Receiver<HashRequest>,
     on_done: impl Fn(HashRequest, bool) + Clone + Send + 'static,
 ) -> Result<(), String> {
     let queue = Arc::new(Mutex::new(Queue::new(requests)));
-    for number in 0..HASHERS {
+    for number in 0..cores.max(HASHERS_MIN) {
         let queue = Arc::clone(&queue);
         let on_done = on_done.clone();
         let hash = move || {
@@ -149,6 +150,27 @@ mod tests {
                 (address.octets()[3], job.user().unwrap().to_owned())
             });
         served.collect()
+    }
+
+    #[test]
+    fn every_core_gets_a_worker() {
+        const CORES: usize = 6;
+        let (queue, _waiters) = queue_of(&[(1, "ann"); CORES]);
+        // A worker blocks at the gate after its first hash, so each result needs another worker.
+        let gate = Arc::new(Mutex::new(()));
+        let _closed = gate.lock().unwrap();
+        let (done, results) = mpsc::channel();
+        let (sender, requests) = mpsc::channel();
+        let worker_gate = Arc::clone(&gate);
+        let on_done = move |_, _| {
+            done.send(()).unwrap();
+            drop(worker_gate.lock());
+        };
+        start(CORES, requests, on_done).unwrap();
+        for request in queue.requests.try_iter() {
+            sender.send(request).unwrap();
+            results.recv_timeout(support::TIMEOUT).expect("no worker is free");
+        }
     }
 
     #[test]

@@ -142,9 +142,11 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     let (listener, bound) = listener::clients(&mut loaded.options)?;
     let routes = listener::routes(&mut loaded.options)?;
     let routes_at = routes.as_ref().map(|(_, at)| *at);
-    let files = files_of(&loaded.options, program, bound, routes_at, monitor.as_ref());
+    let websockets_at = websockets.as_ref().map(|(_, at)| *at);
+    let files =
+        files_of(&loaded.options, program, bound, routes_at, websockets_at, monitor.as_ref());
     let (shard_events, receiver) = cluster::shard_events();
-    let (mesh, mesh_results) = start_mesh(&loaded.options, &identity);
+    let (mesh, mesh_results) = start_mesh(&loaded.options, &identity, routes_at);
     let derived = DerivedOptions {
         accounts: Arc::new(derived::accounts(&loaded.options, None)),
         cluster: cluster::info_of(&mesh, &loaded.options, &identity.info.server_name),
@@ -215,8 +217,10 @@ pub fn derive_options(options: &Options, id: &str) -> (EngineOptions, Option<mes
         tls: Certificates::default(),
         bindings: leaf_bindings::Bindings::default(),
     };
-    let mesh =
-        options.cluster.as_ref().map(|cluster| cluster::mesh_options(options, cluster, &identity));
+    let mesh = options
+        .cluster
+        .as_ref()
+        .map(|cluster| cluster::mesh_options(options, cluster, &identity, None));
     (derived::engine(options, &identity, &derived, false), mesh)
 }
 
@@ -224,13 +228,15 @@ pub fn derive_options(options: &Options, id: &str) -> (EngineOptions, Option<mes
 fn start_mesh(
     options: &Options,
     identity: &Identity,
+    routes_at: Option<SocketAddr>,
 ) -> (cluster::Handle, mpsc::UnboundedReceiver<mesh::Event>) {
     let cluster = options.cluster.as_ref().filter(|cluster| cluster.port.is_some());
     match cluster {
         Some(cluster) => {
             let shards = shards::shard_count(options.shards);
             let now = control::wall_clock();
-            let (mesh, mesh_results) = Cluster::new(options, cluster, identity, shards, now);
+            let bound = routes_at.map(|at| at.ip());
+            let (mesh, mesh_results) = Cluster::new(options, cluster, identity, shards, bound, now);
             (Some(Rc::new(mesh)), mesh_results)
         }
         None => (None, mpsc::unbounded_channel().1),
@@ -321,6 +327,7 @@ fn files_of(
     program: &str,
     bound: SocketAddr,
     routes: Option<SocketAddr>,
+    websockets: Option<SocketAddr>,
     monitor: Option<&std::net::TcpListener>,
 ) -> control::Files {
     let monitoring = monitor.and_then(|socket| socket.local_addr().ok());
@@ -331,8 +338,7 @@ fn files_of(
         cluster: routes.map_or_else(Vec::new, |at| files::listen_urls("nats", at)),
         websocket: options.websocket.as_ref().map_or_else(Vec::new, |websocket| {
             let scheme = if websocket.tls.is_some() { "wss" } else { "ws" };
-            let at = websocket.host.parse().map(|ip| SocketAddr::new(ip, websocket.port));
-            at.map_or_else(|_| Vec::new(), |at| files::listen_urls(scheme, at))
+            websockets.map_or_else(Vec::new, |at| files::listen_urls(scheme, at))
         }),
         ..files::Ports::default()
     };

@@ -5,11 +5,13 @@
 
 use std::io::{ErrorKind, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use base::files::os_error;
+use base::files::{local_addresses, os_error};
 use config::{GatewayOptions, HandshakeFirst, Options};
 use ring::{OwnedSocket, socket};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::cluster::advertised_addresses;
 
@@ -27,20 +29,51 @@ pub(super) fn clients(options: &mut Options) -> Result<(OwnedSocket, SocketAddr)
     Ok((socket, bound))
 }
 
-fn bind_to(host: &str, port: u16) -> Result<(OwnedSocket, SocketAddr), String> {
+/// Binds the socket of any listener, by the rules of Go's `net.Listen`: either wildcard accepts
+/// both IPv4 and IPv6, and a name stands for the one address that [`preferred`] selects.
+fn bind_to<S: From<OwnedFd>>(host: &str, port: u16) -> Result<(S, SocketAddr), String> {
     let address = resolve(host, port)?;
-    if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
-        // The wildcard is dual-stack, with a fallback to IPv4.
-        let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-        match bind_with_retry(both) {
-            Ok(bound) => return Ok(bound),
-            Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                return Err(cannot_bind(address, &error));
+    let bound = if address.ip().is_unspecified() {
+        match bind_with_retry((Ipv6Addr::UNSPECIFIED, port).into()) {
+            // The host may lack IPv6.
+            Err(error) if error.kind() != ErrorKind::AddrInUse => {
+                bind_with_retry((Ipv4Addr::UNSPECIFIED, port).into())
             }
-            Err(_) => {}
+            bound => bound,
         }
+    } else {
+        bind_with_retry(address)
+    };
+    let (socket, bound) = bound.map_err(|error| cannot_bind(address, &error))?;
+    Ok((socket.into(), bound))
+}
+
+/// Creates and binds a socket that does not listen yet. Accepted connections inherit its options.
+fn bind(address: SocketAddr) -> std::io::Result<(OwnedFd, SocketAddr)> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    sockopt::set_tcp_nodelay(&socket, true)?;
+    if address.is_ipv6() {
+        // Otherwise the sysctl `net.ipv6.bindv6only` decides whether the wildcard accepts IPv4.
+        sockopt::set_ipv6_v6only(&socket, false)?;
     }
-    bind_with_retry(address).map_err(|error| cannot_bind(address, &error))
+    if address.ip().is_loopback() {
+        // Pacing only adds latency on loopback. The ring selects the same algorithm when it dials.
+        // A connection without the option works, only slower.
+        let _ = sockopt::set_tcp_congestion(&socket, "reno");
+    }
+    net::bind(&socket, &address)?;
+    let bound = SocketAddr::try_from(net::getsockname(&socket)?)?;
+    Ok((socket, bound))
+}
+
+/// The addresses of this host at which a listener that is bound to `ip` accepts connections.
+pub(super) fn accepting_addresses(ip: IpAddr) -> Vec<IpAddr> {
+    if !ip.is_unspecified() {
+        return vec![ip];
+    }
+    local_addresses().into_iter().filter(|local| ip.is_ipv6() || local.is_ipv4()).collect()
 }
 
 /// Formats a bind error like Go.
@@ -50,18 +83,18 @@ fn cannot_bind(address: SocketAddr, error: &std::io::Error) -> String {
 
 /// Binds, retrying briefly if the address is in use but no broker responds: the kernel releases a
 /// killed server's io_uring sockets up to 40 ms after exit.
-fn bind_with_retry(address: SocketAddr) -> std::io::Result<(OwnedSocket, SocketAddr)> {
+fn bind_with_retry(address: SocketAddr) -> std::io::Result<(OwnedFd, SocketAddr)> {
     const STEP: Duration = Duration::from_millis(10);
     const TRIES: u32 = 20;
     for _ in 1..TRIES {
-        match socket::bind(address) {
+        match bind(address) {
             Err(error) if error.kind() == ErrorKind::AddrInUse && !is_broker_listening(address) => {
                 std::thread::park_timeout(STEP);
             }
             bound => return bound,
         }
     }
-    socket::bind(address)
+    bind(address)
 }
 
 /// Whether a running broker listens at this address: it sends its INFO at once.
@@ -78,7 +111,7 @@ fn is_broker_listening(address: SocketAddr) -> bool {
 pub(super) fn routes(options: &mut Options) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
     let Some(cluster) = &mut options.cluster else { return Ok(None) };
     let Some(port) = cluster.port else { return Ok(None) };
-    let (socket, bound) = bind_to(&cluster.host, port)
+    let (socket, bound) = bind_to::<OwnedSocket>(&cluster.host, port)
         .map_err(|error| format!("Error listening on router port: {port} - {error}"))?;
     socket::set_notsent_lowat(socket.id());
     cluster.port = Some(bound.port());
@@ -203,6 +236,9 @@ fn announce_gateway(gateway: &GatewayOptions) {
     }
 }
 
+/// The listen backlog of the monitor.
+const MONITOR_BACKLOG: i32 = 128;
+
 /// Opens the monitoring listener, if configured.
 ///
 /// # Errors
@@ -219,10 +255,10 @@ pub(super) fn monitor(options: &Options) -> Result<Option<TcpListener>, String> 
     let Some(port) = options.http_port.or(options.https_port) else { return Ok(None) };
     let host = &options.http_host;
     let listen = || {
-        let address = resolve(host, port)?;
-        let listener = TcpListener::bind(address)
-            .and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
-        listener.map_err(|error| cannot_bind(address, &error))
+        let (listener, bound) = bind_to::<TcpListener>(host, port)?;
+        let started = net::listen(&listener, MONITOR_BACKLOG).map_err(std::io::Error::from);
+        let started = started.and_then(|()| listener.set_nonblocking(true));
+        started.map(|()| listener).map_err(|error| cannot_bind(bound, &error))
     };
     let listener = listen().map_err(|error| {
         format!("Can't start monitoring: can't listen to the monitor port: {error}")
@@ -243,7 +279,47 @@ pub(super) fn address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
+/// The address to bind. An empty host is the wildcard.
 fn resolve(host: &str, port: u16) -> Result<SocketAddr, String> {
-    let found = (host, port).to_socket_addrs().ok().and_then(|mut all| all.next());
+    if host.is_empty() {
+        return Ok((Ipv4Addr::UNSPECIFIED, port).into());
+    }
+    let found = (host, port).to_socket_addrs().ok().and_then(preferred);
     found.ok_or_else(|| format!("listen tcp: lookup {host}: no such host"))
+}
+
+/// The first IPv4 address, or else the first address. An IPv4-mapped address counts as IPv4.
+fn preferred(addresses: impl Iterator<Item = SocketAddr>) -> Option<SocketAddr> {
+    let unmapped = addresses.map(|address| match address.ip().to_canonical() {
+        IpAddr::V4(ip) => SocketAddr::from((ip, address.port())),
+        // Rebuilding the address would lose its zone.
+        IpAddr::V6(_) => address,
+    });
+    unmapped.min_by_key(SocketAddr::is_ipv6)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_stands_for_its_first_ipv4_address() {
+        for (found, expected) in [
+            (&["[::1]:1", "127.0.0.1:1", "127.0.0.2:1"][..], "127.0.0.1:1"),
+            (&["[::2]:1", "[::1]:1"], "[::2]:1"),
+            (&["[::1]:1", "[::ffff:10.0.0.1]:1"], "10.0.0.1:1"),
+            (&["[fe80::1%2]:1"], "[fe80::1%2]:1"),
+        ] {
+            let found = found.iter().map(|address| address.parse().unwrap());
+            assert_eq!(preferred(found), expected.parse().ok());
+        }
+    }
+
+    #[test]
+    fn only_a_wildcard_accepts_at_other_addresses() {
+        let second = IpAddr::from([127, 0, 0, 2]);
+        assert_eq!(accepting_addresses(second), [second]);
+        assert_eq!(accepting_addresses(Ipv6Addr::UNSPECIFIED.into()), local_addresses());
+        assert!(accepting_addresses(Ipv4Addr::UNSPECIFIED.into()).iter().all(IpAddr::is_ipv4));
+    }
 }

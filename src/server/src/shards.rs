@@ -161,9 +161,14 @@ impl Shards {
         let handles = controls.into_iter().zip(bells.into_iter().map(|(_, bell)| bell)).collect();
         let handles = ShardHandles(handles);
         let hashers = handles.clone();
-        hashing::start(hash_receiver, move |HashRequest { shard, token, job, .. }, is_right| {
-            hashers.send_to(shard, ShardCommand::Verdict { token, job, is_right });
-        })?;
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        hashing::start(
+            cores,
+            hash_receiver,
+            move |HashRequest { shard, token, job, .. }, is_right| {
+                hashers.send_to(shard, ShardCommand::Verdict { token, job, is_right });
+            },
+        )?;
         let handshakers = handles.clone();
         handshakers::start(steps, move |shard, done| {
             handshakers.send_to(shard, ShardCommand::Handshake(Box::new(done)));

@@ -3,11 +3,13 @@
 //! Where output is compared, nats-server provides the expected text. Ringmesh then runs under the
 //! name `nats-server`, which selects its compatible output.
 
+mod addresses;
 mod dashboard;
 mod diagnostics;
 mod examples;
 mod logging;
 mod packaging;
+mod prometheus;
 mod registered_buffers;
 mod reload;
 mod seccomp;

@@ -1,7 +1,6 @@
 //! The JetStream metrics. Those that start with `jetstream_` have the names, types and labels of
 //! prometheus-nats-exporter with `-jsz=all`.
 
-use std::fmt::Write as _;
 use std::path::Path;
 
 use base::report::{
@@ -9,7 +8,8 @@ use base::report::{
     StreamMetrics,
 };
 
-use super::{Text, escape, float};
+use super::float;
+use super::text::{Kind, Labels, MetricName, Text};
 use crate::Source;
 use crate::inventory::Inventory;
 
@@ -37,7 +37,7 @@ impl Inventory {
         self.write_stores(text);
     }
 
-    fn server_labels(&self, server_id: &str, server_name: &str) -> String {
+    fn server_labels(&self, server_id: &str, server_name: &str) -> Labels {
         let meta =
             self.totals.as_ref().map(|totals| &totals.meta_cluster).filter(|meta| !meta.is_null());
         let field = |key: &str| meta.and_then(|meta| meta[key].as_str()).unwrap_or_default();
@@ -50,10 +50,10 @@ impl Inventory {
             ("meta_leader", field("leader")),
             ("is_meta_leader", boolean(leads)),
         ];
-        extend("", &labels)
+        Labels::new(&labels)
     }
 
-    fn write_accounts(&self, text: &mut Text, server: &str, totals: &JetStreamReport) {
+    fn write_accounts(&self, text: &mut Text, server: &Labels, totals: &JetStreamReport) {
         let describe = |(name, max_memory, max_storage): &(String, i64, i64)| {
             let (memory, storage) =
                 totals.details.get(name).map_or((0, 0), |usage| (usage.memory, usage.storage));
@@ -65,7 +65,7 @@ impl Inventory {
         write_rows(text, "jetstream_account", &ACCOUNT_ROWS, &accounts);
     }
 
-    fn write_streams(&self, text: &mut Text, server: &str, server_name: &str) {
+    fn write_streams(&self, text: &mut Text, server: &Labels, server_name: &str) {
         let mut streams = Vec::new();
         let mut leaders = Vec::new();
         let mut consumers = Vec::new();
@@ -93,15 +93,15 @@ impl Inventory {
     }
 
     fn write_followers(&self, text: &mut Text) {
-        let name = "ringmesh_stream_replica_lag";
-        text.describe(name, "Committed log entries that a follower lacks.", "gauge");
+        let name = MetricName::new("ringmesh_stream_replica_lag");
+        let mut family = text.gauge(name, "Committed log entries that a follower lacks.");
         for stream in &self.streams {
             for follower in stream.led.iter().flat_map(|led| &led.followers) {
                 let account = stream.account.as_str();
                 let stream = stream.name.as_str();
                 let labels =
                     [("account", account), ("stream_name", stream), ("replica", &follower.name)];
-                text.sample(name, &labels, &follower.lag);
+                family.sample(&Labels::new(&labels), follower.lag);
             }
         }
     }
@@ -130,17 +130,16 @@ impl Inventory {
             rows.push(("store_free_bytes", "Free space on the store's volume.", free));
             rows.push(("store_size_bytes", "The size of the store's volume.", size));
         }
+        let labels = Labels::new(&[("server_name", server_name)]);
         for (name, help, value) in rows {
-            let name = format!("ringmesh_{name}");
-            text.describe(&name, help, "gauge");
-            text.sample(&name, &[("server_name", server_name)], &value);
+            text.gauge(MetricName::join("ringmesh", name), help).sample(&labels, value);
         }
     }
 
     fn write_omitted(&self, text: &mut Text, server_name: &str, totals: &JetStreamReport) {
         let led = || self.streams.iter().filter_map(|stream| Some(&stream.led.as_ref()?.children));
-        let name = "ringmesh_jetstream_metrics_omitted";
-        text.describe(name, "Objects whose series are omitted to bound cardinality.", "gauge");
+        let name = MetricName::new("ringmesh_jetstream_metrics_omitted");
+        let mut family = text.gauge(name, "Objects whose series are omitted to bound cardinality.");
         for (kind, all, exported) in [
             ("account", totals.accounts, self.server.accounts.len()),
             ("stream", totals.streams, self.streams.len()),
@@ -148,22 +147,23 @@ impl Inventory {
             ("source", self.children[1], led().map(|children| children.sources.len()).sum()),
         ] {
             let labels = [("server_name", server_name), ("kind", kind)];
-            text.sample(name, &labels, &all.saturating_sub(exported as u64));
+            family.sample(&Labels::new(&labels), all.saturating_sub(exported as u64));
         }
     }
 
     fn write_stores(&self, text: &mut Text) {
-        text.describe("ringmesh_store_state", "1 for the state that the store is in.", "gauge");
+        let name = MetricName::new("ringmesh_store_state");
+        let mut family = text.gauge(name, "1 for the state that the store is in.");
         for (shard, store) in &self.stores {
             for state in StoreMetrics::STATES {
                 let labels = [("shard", shard.as_str()), ("state", state)];
-                text.sample("ringmesh_store_state", &labels, &u8::from(store.state == state));
+                family.sample(&Labels::new(&labels), u8::from(store.state == state));
             }
         }
         for (name, kind, help, of) in STORE_ROWS {
-            text.describe(name, help, kind);
+            let mut family = text.family(MetricName::new(name), help, kind);
             for (shard, store) in &self.stores {
-                text.sample(name, &[("shard", shard)], &of(store));
+                family.sample(&Labels::new(&[("shard", shard)]), of(store));
             }
         }
     }
@@ -172,66 +172,55 @@ impl Inventory {
 /// The end of a gauge's name, and its value if it has one.
 type Row<T> = (&'static str, fn(&T) -> Option<f64>);
 
-/// Writes each gauge for all `items`, which come with their encoded labels.
+/// Writes each gauge for all `items`, which come with their labels.
 fn write_rows<T>(
     text: &mut Text,
     prefix: &str,
     rows: &[Row<T>],
-    items: &[(String, impl std::borrow::Borrow<T>)],
+    items: &[(Labels, impl std::borrow::Borrow<T>)],
 ) {
     for (key, of) in rows {
-        let name = format!("{prefix}_{key}");
-        text.describe(&name, key, "gauge");
+        let mut family = text.gauge(MetricName::join(prefix, key), key);
         for (labels, item) in items {
             if let Some(value) = of(item.borrow()) {
-                let _ = writeln!(text.out, "{name}{{{labels}}} {value}");
+                family.sample(labels, value);
             }
         }
     }
 }
 
-/// Appends to encoded labels.
-fn extend(encoded: &str, labels: &[(&str, &str)]) -> String {
-    let mut encoded = encoded.to_owned();
-    for (label, value) in labels {
-        let comma = if encoded.is_empty() { "" } else { "," };
-        let _ = write!(encoded, "{comma}{label}=\"{}\"", escape(value));
-    }
-    encoded
+fn account_labels(server: &Labels, name: &str) -> Labels {
+    server.with(&[("account", name), ("account_name", name), ("account_id", name)])
 }
 
-fn account_labels(server: &str, name: &str) -> String {
-    extend(server, &[("account", name), ("account_name", name), ("account_id", name)])
-}
-
-fn stream_labels(server: &str, stream: &StreamMetrics, server_name: &str) -> String {
+fn stream_labels(server: &Labels, stream: &StreamMetrics, server_name: &str) -> Labels {
     let labels = [
         ("stream_name", stream.name.as_str()),
         ("stream_leader", &stream.leader),
         ("is_stream_leader", boolean(stream.leader == server_name)),
         ("stream_raft_group", &stream.raft_group),
     ];
-    extend(&account_labels(server, &stream.account), &labels)
+    account_labels(server, &stream.account).with(&labels)
 }
 
-fn consumer_labels(stream: &str, consumer: &ConsumerMetrics, server_name: &str) -> String {
+fn consumer_labels(stream: &Labels, consumer: &ConsumerMetrics, server_name: &str) -> Labels {
     let labels = [
         ("consumer_name", consumer.name.as_str()),
         ("consumer_leader", server_name),
         ("is_consumer_leader", "true"),
         ("consumer_desc", &consumer.description),
     ];
-    extend(stream, &labels)
+    stream.with(&labels)
 }
 
-fn source_labels(stream: &str, source: &SourceMetrics) -> String {
+fn source_labels(stream: &Labels, source: &SourceMetrics) -> Labels {
     let [name, api, deliver] = if source.is_mirror {
         ["mirror_name", "mirror_api", "mirror_deliver"]
     } else {
         ["source_name", "source_api", "source_deliver"]
     };
     let values = source.labels.each_ref().map(String::as_str);
-    extend(stream, &[(name, values[0]), (api, values[1]), (deliver, values[2])])
+    stream.with(&[(name, values[0]), (api, values[1]), (deliver, values[2])])
 }
 
 const fn boolean(value: bool) -> &'static str {
@@ -294,16 +283,22 @@ const CONSUMER_ROWS: [Row<ConsumerMetrics>; 10] = [
 ];
 
 /// The name, type, help text and value of a store's metric.
-type StoreRow = (&'static str, &'static str, &'static str, fn(&StoreMetrics) -> f64);
+type StoreRow = (&'static str, Kind, &'static str, fn(&StoreMetrics) -> f64);
 
 const STORE_ROWS: [StoreRow; 3] = [
-    ("ringmesh_store_wal_bytes", "gauge", "The size of the WAL's files.", |store| {
+    ("ringmesh_store_wal_bytes", Kind::Gauge, "The size of the WAL's files.", |store| {
         float(store.wal_bytes)
     }),
-    ("ringmesh_store_fsync_pending_seconds", "gauge", "Age of the oldest WAL write.", |store| {
-        store.fsync_pending.as_secs_f64()
-    }),
-    ("ringmesh_store_blocking_reads_total", "counter", "Reads that stalled the shard.", |store| {
-        float(store.blocking_reads)
-    }),
+    (
+        "ringmesh_store_fsync_pending_seconds",
+        Kind::Gauge,
+        "Age of the oldest WAL write.",
+        |store| store.fsync_pending.as_secs_f64(),
+    ),
+    (
+        "ringmesh_store_blocking_reads_total",
+        Kind::Counter,
+        "Reads that stalled the shard.",
+        |store| float(store.blocking_reads),
+    ),
 ];

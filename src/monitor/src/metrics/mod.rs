@@ -5,15 +5,16 @@
 //! metrics start with `ringmesh_`.
 
 mod jetstream;
+mod text;
 
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
 
 use ring::{PoolState, Time};
 use serde::Serialize;
 use serde_json::Value;
 
 pub(super) use self::jetstream::collect;
-use base::hist::{CLASSIC_BOUNDS_NANOS, Hist};
+use self::text::{Kind, Labels, MetricName, Text};
 use base::report::{RouteReport, ShardReport, Stage};
 use base::stats::Counters;
 
@@ -48,7 +49,7 @@ pub(super) struct Scrape<'a> {
 impl Scrape<'_> {
     /// Renders all metrics.
     pub(super) fn reply(&self) -> HttpReply {
-        let mut text = Text { out: String::with_capacity(TEXT_BYTES) };
+        let mut text = Text::with_capacity(TEXT_BYTES);
         let subsz = Subsz::new(self.server_id.to_owned(), &subsz::merged(self.reports), self.now);
         self.endpoint(&mut text, "gnatsd_varz", self.varz);
         self.endpoint(&mut text, "gnatsd_subsz", &subsz);
@@ -59,7 +60,7 @@ impl Scrape<'_> {
         self.jetstream.write(&mut text, self.server_id, self.server_name);
         self.shards(&mut text);
         self.latencies(&mut text);
-        HttpReply { status: 200, kind: ContentType::Prometheus, body: text.out }
+        HttpReply { status: 200, kind: ContentType::Prometheus, body: text.finish() }
     }
 
     fn endpoint(&self, text: &mut Text, prefix: &str, endpoint: &impl Serialize) {
@@ -81,7 +82,7 @@ impl Scrape<'_> {
                     }
                 }
             }
-            Value::Number(number) => self.gauge(text, &format!("{prefix}_{path}"), path, number),
+            Value::Number(number) => self.gauge(text, MetricName::join(prefix, path), path, number),
             Value::String(string) => self.string(text, prefix, path, string),
             Value::Null | Value::Bool(_) | Value::Array(_) => {}
         }
@@ -89,25 +90,27 @@ impl Scrape<'_> {
 
     /// Writes timestamps as milliseconds and identifying strings as labels. Skips other strings.
     fn string(&self, text: &mut Text, prefix: &str, path: &str, string: &str) {
-        let name = format!("{prefix}_{path}");
+        let name = MetricName::join(prefix, path);
         match path {
             "start" | "config_load_time" => {
                 if let Ok(time) = string.parse::<jiff::Timestamp>() {
-                    self.gauge(text, &name, path, &time.as_millisecond());
+                    self.gauge(text, name, path, &time.as_millisecond());
                 }
             }
             "server_id" | "server_name" | "version" | "ringmesh" | "io" => {
-                text.describe(&name, path, "gauge");
-                let labels = [("server_id", self.server_id), ("value", string)];
-                text.sample(&name, &labels, &1);
+                text.gauge(name, path).sample(&self.labels(&[("value", string)]), 1);
             }
             _ => {}
         }
     }
 
-    fn gauge(&self, text: &mut Text, name: &str, help: &str, value: &impl Display) {
-        text.describe(name, help, "gauge");
-        text.sample(name, &[("server_id", self.server_id)], value);
+    fn gauge(&self, text: &mut Text, name: MetricName, help: &str, value: &impl Display) {
+        text.gauge(name, help).sample(&self.labels(&[]), value);
+    }
+
+    /// The exporter's `server_id` label, followed by `more`.
+    fn labels(&self, more: &[(&'static str, &str)]) -> Labels {
+        Labels::new(&[("server_id", self.server_id)]).with(more)
     }
 
     /// Writes the connection metrics. The exporter sums over open connections. These counters
@@ -115,22 +118,21 @@ impl Scrape<'_> {
     fn connz(&self, text: &mut Text) {
         let sum = |of: fn(&ShardReport) -> u64| self.reports.iter().map(of).sum::<u64>();
         let open = sum(|report| report.connections_open);
-        let rows: [(&str, &str, u64); 10] = [
-            ("num_connections", "gauge", open.min(LIST_DEFAULT as u64)),
-            ("total", "gauge", open),
-            ("offset", "gauge", 0),
-            ("limit", "gauge", LIST_DEFAULT as u64),
-            ("pending_bytes", "gauge", sum(|report| report.pending_bytes)),
-            ("subscriptions", "gauge", sum(|report| report.subscriptions_open)),
-            ("in_bytes", "counter", sum(|report| report.counters.in_client_bytes)),
-            ("in_msgs", "counter", sum(|report| report.counters.in_client_msgs)),
-            ("out_bytes", "counter", sum(|report| report.counters.out_client_bytes)),
-            ("out_msgs", "counter", sum(|report| report.counters.out_client_msgs)),
+        let rows: [(&str, Kind, u64); 10] = [
+            ("num_connections", Kind::Gauge, open.min(LIST_DEFAULT as u64)),
+            ("total", Kind::Gauge, open),
+            ("offset", Kind::Gauge, 0),
+            ("limit", Kind::Gauge, LIST_DEFAULT as u64),
+            ("pending_bytes", Kind::Gauge, sum(|report| report.pending_bytes)),
+            ("subscriptions", Kind::Gauge, sum(|report| report.subscriptions_open)),
+            ("in_bytes", Kind::Counter, sum(|report| report.counters.in_client_bytes)),
+            ("in_msgs", Kind::Counter, sum(|report| report.counters.in_client_msgs)),
+            ("out_bytes", Kind::Counter, sum(|report| report.counters.out_client_bytes)),
+            ("out_msgs", Kind::Counter, sum(|report| report.counters.out_client_msgs)),
         ];
         for (key, kind, value) in rows {
-            let name = format!("gnatsd_connz_{key}");
-            text.describe(&name, key, kind);
-            text.sample(&name, &[("server_id", self.server_id)], &value);
+            let name = MetricName::join("gnatsd_connz", key);
+            text.family(name, key, kind).sample(&self.labels(&[]), value);
         }
     }
 
@@ -139,16 +141,16 @@ impl Scrape<'_> {
         let open: u64 = self.reports.iter().map(|report| report.routes_open).sum();
         self.string(text, "gnatsd_routez", "server_id", self.server_id);
         self.string(text, "gnatsd_routez", "server_name", self.server_name);
-        self.gauge(text, "gnatsd_routez_num_routes", "num_routes", &open);
+        self.gauge(text, MetricName::new("gnatsd_routez_num_routes"), "num_routes", &open);
         if let Some(missing) = self.missing_links {
             let help = "Expected routes that are not connected.";
-            self.gauge(text, "ringmesh_mesh_missing_links", help, &missing);
+            self.gauge(text, MetricName::new("ringmesh_mesh_missing_links"), help, &missing);
         }
         let routes: Vec<_> = self.reports.iter().flat_map(|report| &report.routes).collect();
         if routes.is_empty() {
             return;
         }
-        text.describe("gnatsd_routez_route_info", "route_info", "gauge");
+        let mut family = text.gauge(MetricName::new("gnatsd_routez_route_info"), "route_info");
         for route in &routes {
             let labels = [
                 ("server_id", self.server_id),
@@ -159,18 +161,17 @@ impl Scrape<'_> {
                 ("ip", &route.peer.ip().to_canonical().to_string()),
                 ("compression", route.compression),
             ];
-            text.sample("gnatsd_routez_route_info", &labels, &1);
+            family.sample(&Labels::new(&labels), 1);
         }
         for (name, help, of) in ROUTE_ROWS {
-            let name = format!("gnatsd_routez_route_{name}");
-            text.describe(&name, help, "gauge");
+            let mut family = text.gauge(MetricName::join("gnatsd_routez_route", name), help);
             for route in &routes {
-                let labels = [("server_id", self.server_id), ("rid", &route.rid.to_string())];
-                text.sample(&name, &labels, &of(route, self.now));
+                let labels = self.labels(&[("rid", &route.rid.to_string())]);
+                family.sample(&labels, of(route, self.now));
             }
         }
         for (name, help, of) in OWN_ROUTE_ROWS {
-            text.describe(name, help, "gauge");
+            let mut family = text.gauge(MetricName::new(name), help);
             for route in &routes {
                 let rid = route.rid.to_string();
                 let pool_index = route.pool_index.map_or_else(String::new, |i| i.to_string());
@@ -180,7 +181,7 @@ impl Scrape<'_> {
                     ("pool_index", &pool_index),
                     ("account", route.account.as_deref().unwrap_or_default()),
                 ];
-                text.sample(name, &labels, &of(route, self.now));
+                family.sample(&Labels::new(&labels), of(route, self.now));
             }
         }
     }
@@ -188,8 +189,7 @@ impl Scrape<'_> {
     /// Writes the per-account metrics.
     fn accstatz(&self, text: &mut Text) {
         for (key, of) in ACCOUNT_ROWS {
-            let name = format!("gnatsd_accstatz_{key}");
-            text.describe(&name, key, "gauge");
+            let mut family = text.gauge(MetricName::join("gnatsd_accstatz", key), key);
             for account in self.accounts {
                 let labels = [
                     ("server_id", self.server_id),
@@ -197,17 +197,21 @@ impl Scrape<'_> {
                     ("account_id", &account.acc),
                     ("account_name", &account.name),
                 ];
-                text.sample(&name, &labels, &of(account));
+                family.sample(&Labels::new(&labels), of(account));
             }
         }
     }
 
     fn healthz(&self, text: &mut Text) {
         let status = if self.healthy { "ok" } else { "error" };
-        self.gauge(text, "gnatsd_healthz_status", "status", &u8::from(!self.healthy));
-        text.describe("gnatsd_healthz_status_value", "status", "gauge");
-        let labels = [("server_id", self.server_id), ("value", status)];
-        text.sample("gnatsd_healthz_status_value", &labels, &1);
+        self.gauge(
+            text,
+            MetricName::new("gnatsd_healthz_status"),
+            "status",
+            &u8::from(!self.healthy),
+        );
+        let name = MetricName::new("gnatsd_healthz_status_value");
+        text.gauge(name, "status").sample(&self.labels(&[("value", status)]), 1);
     }
 
     /// Writes the counters and gauges of each shard.
@@ -232,36 +236,41 @@ impl Scrape<'_> {
             }),
         ];
         for (name, help, of) in gauges {
-            text.describe(name, help, "gauge");
-            self.reports.iter().for_each(|report| {
-                text.sample(name, &[("shard", &report.shard.to_string())], &of(report));
-            });
+            let mut family = text.gauge(MetricName::new(name), help);
+            for report in self.reports {
+                family.sample(&shard_labels(report), of(report));
+            }
         }
         for (index, (name, help)) in counter_names().into_iter().enumerate() {
-            let name = format!("ringmesh_{name}_total");
-            text.describe(&name, help, "counter");
+            let name = MetricName::new(&format!("ringmesh_{name}_total"));
+            let mut family = text.family(name, help, Kind::Counter);
             for report in self.reports {
-                let value = counter_values(&report.counters)[index];
-                text.sample(&name, &[("shard", &report.shard.to_string())], &value);
+                family.sample(&shard_labels(report), counter_values(&report.counters)[index]);
             }
         }
     }
 
     fn latencies(&self, text: &mut Text) {
         for (stage, help) in STAGES {
-            let name = format!("ringmesh_{}_latency_seconds", stage.name());
-            let mut is_described = false;
+            let mut measured = Vec::new();
             for report in self.reports {
-                for (_, hist) in report.latency.iter().filter(|(of, _)| of == stage) {
-                    if !is_described {
-                        text.describe(&name, help, "histogram");
-                        is_described = true;
-                    }
-                    text.histogram(&name, &report.shard.to_string(), hist);
-                }
+                let hists = report.latency.iter().filter(|(of, _)| of == stage);
+                measured.extend(hists.map(|(_, hist)| (report, hist)));
+            }
+            if measured.is_empty() {
+                continue;
+            }
+            let name = MetricName::new(&format!("ringmesh_{}_latency_seconds", stage.name()));
+            let mut family = text.family(name, help, Kind::Histogram);
+            for (report, hist) in measured {
+                family.histogram(&shard_labels(report), hist);
             }
         }
     }
+}
+
+fn shard_labels(report: &ShardReport) -> Labels {
+    Labels::new(&[("shard", &report.shard.to_string())])
 }
 
 /// Extracts a route metric.
@@ -325,47 +334,6 @@ fn counter_values(counters: &Counters) -> Vec<u64> {
     let mut values = Vec::new();
     counters.each(|_, _, value| values.push(value));
     values
-}
-
-/// A writer for the Prometheus text format, version 0.0.4.
-struct Text {
-    out: String,
-}
-
-impl Text {
-    fn describe(&mut self, name: &str, help: &str, kind: &str) {
-        let _ = writeln!(self.out, "# HELP {name} {help}\n# TYPE {name} {kind}");
-    }
-
-    fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: &impl Display) {
-        self.out.push_str(name);
-        for (index, (label, value)) in labels.iter().enumerate() {
-            let before = if index == 0 { '{' } else { ',' };
-            let _ = write!(self.out, "{before}{label}=\"{}\"", escape(value));
-        }
-        let _ = writeln!(self.out, "}} {value}");
-    }
-
-    fn histogram(&mut self, name: &str, shard: &str, hist: &Hist) {
-        let bucket = format!("{name}_bucket");
-        for (bound, count) in CLASSIC_BOUNDS_NANOS.iter().zip(hist.classic()) {
-            let labels = [("shard", shard), ("le", &seconds(*bound).to_string())];
-            self.sample(&bucket, &labels, &count);
-        }
-        self.sample(&bucket, &[("shard", shard), ("le", "+Inf")], &hist.count());
-        let labels = [("shard", shard)];
-        self.sample(&format!("{name}_sum"), &labels, &seconds(hist.sum_nanos()));
-        self.sample(&format!("{name}_count"), &labels, &hist.count());
-    }
-}
-
-fn escape(label: &str) -> String {
-    label.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
-}
-
-#[expect(clippy::cast_precision_loss, reason = "53 bits of nanoseconds are 104 days")]
-fn seconds(nanos: u64) -> f64 {
-    nanos as f64 / 1e9
 }
 
 /// The help texts of the stages' histograms.
