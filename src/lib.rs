@@ -31,7 +31,9 @@
 //!   format, the level and the destination. `log_file` is an error.
 //! - It uses your global allocator. The executable uses mimalloc, which has shorter pauses.
 //!
-//! As in the executable, a failure of io_uring or epoll itself aborts the process.
+//! As in the executable, the process aborts if the server cannot go on: when one of its event loops
+//! panics, when io_uring or epoll itself fails, or when a store that a reload has enabled turns out
+//! to be unreadable.
 
 #![forbid(unsafe_code)]
 

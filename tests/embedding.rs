@@ -3,6 +3,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::io::Read;
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_nats::jetstream::{self, stream};
@@ -40,22 +43,38 @@ fn a_second_server_takes_over_the_port_and_the_store() {
 fn a_server_leaves_no_thread_descriptor_or_signal_handler() {
     let _alone = alone();
     let directory = tempfile::tempdir().unwrap();
-    let config = format!(
-        "{ANY_PORT}, http: 127.0.0.1:-1, shards: 2, jetstream {{ store_dir: {:?} }}",
-        directory.path()
-    );
+    let store = format!("shards: 2, jetstream {{ store_dir: {:?} }}", directory.path());
     // The C library installs handlers of its own with the first thread.
     std::thread::spawn(|| ()).join().unwrap();
-    let (handlers, descriptors) = (status("SigCgt"), open_descriptors());
-    for _ in 0..3 {
-        let server = start(&config);
+    let handlers = status("SigCgt");
+    let descriptors = open_descriptors();
+    for (config, clients) in
+        [("", 0), ("", 3), ("io: epoll", 3), ("http: 127.0.0.1:-1", 0), (&store, 3)]
+    {
+        let server = start(&format!("{ANY_PORT}\n{config}"));
         assert_eq!(status("SigCgt"), handlers);
+        let clients: Vec<_> = (0..clients).map(|_| connect(&server)).collect();
         server.shutdown();
+        drop(clients);
+        assert_nothing_is_left(descriptors, config);
     }
-    // Worker threads end when their queue closes, which `shutdown` does not wait for.
-    support::eventually("the server's threads and descriptors are gone", || {
-        server_threads().is_empty() && open_descriptors() == descriptors
-    });
+}
+
+#[test]
+fn a_failed_start_leaves_nothing_behind() {
+    let _alone = alone();
+    let directory = tempfile::tempdir().unwrap();
+    let store = format!("shards: 2, jetstream {{ store_dir: {:?} }}", directory.path());
+    let descriptors = open_descriptors();
+    start(&format!("{ANY_PORT}, {store}")).shutdown();
+    // Only the shards notice this damage, when the client port already listens.
+    assert!(replace_manifests(directory.path()) > 0);
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let route_port = format!("cluster {{ name: c, listen: {} }}", taken.local_addr().unwrap());
+    for config in [&store, &route_port] {
+        Server::start(Options::parse(&format!("{ANY_PORT}, {config}")).unwrap()).unwrap_err();
+        assert_nothing_is_left(descriptors + 1, config);
+    }
 }
 
 #[test]
@@ -77,6 +96,37 @@ fn errors_say_what_is_wrong() {
 
 fn start(config: &str) -> Server {
     Server::start(Options::parse(config).unwrap()).unwrap()
+}
+
+/// Opens a connection, and waits until the server has accepted it.
+fn connect(server: &Server) -> TcpStream {
+    let mut client = TcpStream::connect(server.url().strip_prefix("nats://").unwrap()).unwrap();
+    client.read_exact(&mut [0; 4]).unwrap();
+    client
+}
+
+/// Replaces the manifests below `directory` by directories, which cannot be read. Returns their
+/// number.
+fn replace_manifests(directory: &Path) -> usize {
+    let mut count = 0;
+    let entries: Vec<_> = std::fs::read_dir(directory).unwrap().collect();
+    for path in entries.into_iter().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            count += replace_manifests(&path);
+        } else if path.file_name().unwrap().to_string_lossy().starts_with("manifest") {
+            std::fs::remove_file(&path).unwrap();
+            std::fs::create_dir(&path).unwrap();
+            count += 1;
+        }
+    }
+    count
+}
+
+fn assert_nothing_is_left(descriptors: usize, config: &str) {
+    // Worker threads end when their queue closes, which `shutdown` does not wait for.
+    support::eventually(&format!("no thread or descriptor is left of {config:?}"), || {
+        server_threads().is_empty() && open_descriptors() <= descriptors
+    });
 }
 
 /// Keeps the other tests from running, so that their resources are not counted.

@@ -226,8 +226,8 @@ fn only_pinned_certificates_are_accepted(kind: Kind) {
     let ca = Authority::new();
     let pin = |certificate: CertificateDer<'_>| {
         use sha2::Digest as _;
-        let (_, it) = x509_parser::parse_x509_certificate(&certificate).unwrap();
-        let digest = sha2::Sha256::digest(it.public_key().raw);
+        let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).unwrap();
+        let digest = sha2::Sha256::digest(parsed.public_key().raw);
         digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
     let (ann, bob) = (ca.sign("ann", Vec::new()), ca.sign("bob", Vec::new()));
@@ -331,7 +331,8 @@ fn a_certificate_that_peers_would_reject_does_not_replace_a_valid_one() {
     let (before, read) = (shown(), |name: &str| std::fs::read_to_string(ca.path(name)).unwrap());
     let sign = |name: &str, not_before, not_after| {
         let mut params = CertificateParams::default();
-        (params.not_before, params.not_after) = (not_before, not_after);
+        params.not_before = not_before;
+        params.not_after = not_after;
         ca.sign_with(name, vec![SanType::IpAddress([127, 0, 0, 1].into())], params)
     };
     let install = |name: &str, issuers: &str| {

@@ -40,7 +40,8 @@ fn another_domain_in_the_cluster_is_a_separate_jetstream() {
     let mut cluster = Cluster::new(2, STANDALONE);
     let [edge, _] = ["edge1", "edge2"].map(|name| {
         let mut plan = cluster.nodes[0].plan.clone();
-        (plan.name, plan.routes) = (name.into(), vec!["nats://{0}".into()]);
+        plan.name = name.into();
+        plan.routes = vec!["nats://{0}".into()];
         plan.top = "jetstream { store_dir: {dir}, domain: edge }\n".into();
         cluster.join(plan)
     });

@@ -88,7 +88,8 @@ impl Inbox {
         let (left, spare_min) = (self.end - self.start, self.capacity / 2);
         if left <= CHEAP_MOVE_BYTES || self.bytes.len() - self.end < spare_min {
             self.bytes.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, left);
+            self.start = 0;
+            self.end = left;
         }
         if self.bytes.len() - self.end < spare_min {
             self.bytes.resize((self.end + spare_min).next_power_of_two(), 0);
@@ -108,7 +109,8 @@ impl Inbox {
 
     /// Discards buffered data, for reuse with another connection.
     pub(crate) fn clear(&mut self) {
-        (self.start, self.end) = (0, 0);
+        self.start = 0;
+        self.end = 0;
     }
 
     /// Counts `len` bytes that were read into [`spare`](Self::spare).

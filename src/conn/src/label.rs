@@ -48,9 +48,9 @@ impl fmt::Display for Label<'_> {
         if !library.is_empty() {
             write!(f, " - {}", Quoted(library.as_bytes()))?;
         }
-        if let Some(member) = member(metadata) {
-            let member = format!("{}/{member}", self.accounts.label(*account));
-            write!(f, " - {}", Quoted(member.as_bytes()))?;
+        if let Some(identity) = identity_label(metadata) {
+            let identity = format!("{}/{identity}", self.accounts.label(*account));
+            write!(f, " - {}", Quoted(identity.as_bytes()))?;
         }
         Ok(())
     }
@@ -67,7 +67,7 @@ fn library(metadata: &ClientMetadata) -> String {
 }
 
 /// The identity of a client: `user:ann`.
-pub fn member(metadata: &ClientMetadata) -> Option<String> {
+pub fn identity_label(metadata: &ClientMetadata) -> Option<String> {
     match &metadata.claim {
         Some(Claim::Nkey(key)) => Some(format!("nkey:{key}")),
         Some(Claim::User(user)) => Some(format!("user:{user}")),

@@ -50,7 +50,7 @@ pub use table::SessionTable;
 
 pub use disconnect::Disconnect;
 pub use kind::{Profile, Protocol};
-pub use label::{Label, member};
+pub use label::{Label, identity_label};
 pub use policy::{Ingested, Policy, Sender, Trust};
 pub use timer::Timer;
 

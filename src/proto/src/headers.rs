@@ -3,7 +3,7 @@
 //! A block is `NATS/1.0[ status[ text]]`, `Key: value` lines and an empty line, each ending in
 //! CRLF. The broker forwards malformed blocks unchanged, so these functions never fail.
 //!
-//! This is the only header parser: a header that one reader sees and another misses escapes
+//! Parse headers only here: a header that one reader sees and another misses escapes
 //! authorization. It is as lenient as any client. A bare LF ends a line, and so does the end of the
 //! block.
 

@@ -10,16 +10,45 @@ use std::time::Duration;
 
 use base::files::{local_addresses, os_error};
 use config::{GatewayOptions, HandshakeFirst, Options};
-use ring::{OwnedSocket, socket};
+use ring::{OwnedSocket, Socket, socket};
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::cluster::advertised_addresses;
+
+/// A bound socket that no shard has taken yet. Unlike an [`OwnedSocket`] it closes on drop, so that
+/// a failed start leaves its ports free.
+pub(super) struct Bound(Option<OwnedSocket>);
+
+impl Bound {
+    pub(super) fn id(&self) -> Socket {
+        self.0.as_ref().expect("only `into_socket` takes the socket").id()
+    }
+
+    /// Hands the socket to a ring, which must close it.
+    pub(super) fn into_socket(mut self) -> OwnedSocket {
+        self.0.take().expect("only `into_socket` takes the socket")
+    }
+}
+
+impl From<OwnedFd> for Bound {
+    fn from(descriptor: OwnedFd) -> Self {
+        Self(Some(descriptor.into()))
+    }
+}
+
+impl Drop for Bound {
+    fn drop(&mut self) {
+        if let Some(socket) = self.0.take() {
+            socket::close(socket);
+        }
+    }
+}
 
 /// Binds the client listener and stores the bound port in `options`.
 ///
 /// # Errors
 /// The address cannot be resolved or bound.
-pub(super) fn clients(options: &mut Options) -> Result<(OwnedSocket, SocketAddr), String> {
+pub(super) fn clients(options: &mut Options) -> Result<(Bound, SocketAddr), String> {
     let failed = |error: String| {
         let address = address(&options.host, options.port);
         format!("Error listening on port: {address}, {error:?}")
@@ -108,10 +137,10 @@ fn is_broker_listening(address: SocketAddr) -> bool {
 ///
 /// # Errors
 /// The address cannot be resolved or bound.
-pub(super) fn routes(options: &mut Options) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
+pub(super) fn routes(options: &mut Options) -> Result<Option<(Bound, SocketAddr)>, String> {
     let Some(cluster) = &mut options.cluster else { return Ok(None) };
     let Some(port) = cluster.port else { return Ok(None) };
-    let (socket, bound) = bind_to::<OwnedSocket>(&cluster.host, port)
+    let (socket, bound) = bind_to::<Bound>(&cluster.host, port)
         .map_err(|error| format!("Error listening on router port: {port} - {error}"))?;
     socket::set_notsent_lowat(socket.id());
     cluster.port = Some(bound.port());
@@ -122,9 +151,7 @@ pub(super) fn routes(options: &mut Options) -> Result<Option<(OwnedSocket, Socke
 ///
 /// # Errors
 /// The address cannot be resolved or bound.
-pub(super) fn websockets(
-    options: &mut Options,
-) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
+pub(super) fn websockets(options: &mut Options) -> Result<Option<(Bound, SocketAddr)>, String> {
     let Some(websocket) = &mut options.websocket else { return Ok(None) };
     let (socket, bound) = bind_to(&websocket.host, websocket.port)
         .map_err(|error| format!("Unable to listen for websocket connections: {error}"))?;
@@ -136,7 +163,7 @@ pub(super) fn websockets(
 ///
 /// # Errors
 /// The address cannot be resolved or bound.
-pub(super) fn mqtt(options: &mut Options) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
+pub(super) fn mqtt(options: &mut Options) -> Result<Option<(Bound, SocketAddr)>, String> {
     let Some(mqtt) = &mut options.mqtt else { return Ok(None) };
     let (socket, bound) = bind_to(&mqtt.host, mqtt.port)
         .map_err(|error| format!("Unable to listen for MQTT connections: {error}"))?;
@@ -148,9 +175,7 @@ pub(super) fn mqtt(options: &mut Options) -> Result<Option<(OwnedSocket, SocketA
 ///
 /// # Errors
 /// The address cannot be resolved or bound.
-pub(super) fn leafnodes(
-    options: &mut Options,
-) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
+pub(super) fn leafnodes(options: &mut Options) -> Result<Option<(Bound, SocketAddr)>, String> {
     let Some(leafnodes) = &mut options.leafnodes else { return Ok(None) };
     let port = leafnodes.port;
     let (socket, bound) = bind_to(&leafnodes.host, port)
@@ -163,7 +188,7 @@ pub(super) fn leafnodes(
 ///
 /// # Errors
 /// The address cannot be resolved or bound.
-pub(super) fn gateways(options: &mut Options) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
+pub(super) fn gateways(options: &mut Options) -> Result<Option<(Bound, SocketAddr)>, String> {
     let Some(gateway) = &mut options.gateway else { return Ok(None) };
     let port = gateway.port;
     let (socket, bound) = bind_to(&gateway.host, port)

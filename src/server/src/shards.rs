@@ -1,5 +1,6 @@
 //! Starts the shard threads and sends them commands.
 
+use std::panic::{self, AssertUnwindSafe};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc;
 use std::sync::{Arc, Barrier, Mutex, PoisonError};
@@ -11,7 +12,7 @@ use config::Options;
 use conn::EngineOptions;
 use ring::epoll::Epoll;
 use ring::uring::{Uring, UringOptions};
-use ring::{BusyPoll, Doorbell, OwnedSocket, RegisteredPool, Ring, socket};
+use ring::{BusyPoll, Doorbell, RegisteredPool, Ring, socket};
 use routing::mailbox::{self, ListenerKind, Mailboxes};
 use rustix::process::{Resource, getrlimit};
 use shard::event_loop::Shard;
@@ -22,6 +23,7 @@ use super::derived::{self, DerivedOptions, Identity};
 use super::handshakers::{self, Handshakers};
 use super::hashing;
 use super::io::IoChoice;
+use super::listener::Bound;
 use super::streams::StoreDir;
 
 /// How long the listeners wait for the streams to load. Connections queue in the kernel meanwhile.
@@ -39,17 +41,17 @@ pub(super) struct Shards {
 /// The bound listener sockets.
 pub(super) struct Listeners {
     /// NATS clients.
-    pub(super) clients: OwnedSocket,
+    pub(super) clients: Bound,
     /// Routes.
-    pub(super) routes: Option<OwnedSocket>,
+    pub(super) routes: Option<Bound>,
     /// MQTT clients.
-    pub(super) mqtt: Option<OwnedSocket>,
+    pub(super) mqtt: Option<Bound>,
     /// WebSocket clients.
-    pub(super) websockets: Option<OwnedSocket>,
+    pub(super) websockets: Option<Bound>,
     /// Leaf nodes.
-    pub(super) leafnodes: Option<OwnedSocket>,
+    pub(super) leafnodes: Option<Bound>,
     /// Gateways.
-    pub(super) gateways: Option<OwnedSocket>,
+    pub(super) gateways: Option<Bound>,
 }
 
 impl Listeners {
@@ -146,13 +148,23 @@ impl Shards {
             // The first shard accepts for all.
             let shard_events = shard_events.clone();
             let listeners = listeners.take();
-            let run = move || open_ring(&start, mail, listeners, count, shard_events);
+            let run = move || {
+                let shard = || open_ring(&start, mail, listeners, count, shard_events);
+                // The executable aborts on any panic, but a program that embeds the server may
+                // unwind. The other shards would then wait for this one for ever.
+                if panic::catch_unwind(AssertUnwindSafe(shard)).is_err() {
+                    std::process::abort();
+                }
+            };
             let spawned = thread::Builder::new().name(name).spawn(run);
             threads.push(spawned.map_err(|error| format!("A shard cannot start: {error}"))?);
         }
         // Each shard reaches the gate after it has registered its doorbell or recorded a failure.
         start.gate.wait();
-        if let Some(error) = lock(&start.failure).take() {
+        // The failure stays recorded, because it also tells the shards to exit.
+        let failure = lock(&start.failure).clone();
+        if let Some(error) = failure {
+            join(threads);
             return Err(error);
         }
         let mut bells = lock(&start.bells).clone();
@@ -218,10 +230,13 @@ impl Shards {
     /// Stops all shards and joins their threads.
     pub(super) fn end(&mut self) {
         self.broadcast(|| ShardCommand::End);
-        for thread in self.threads.drain(..) {
-            // A shard's panic was reported when it happened.
-            let _ = thread.join();
-        }
+        join(std::mem::take(&mut self.threads));
+    }
+}
+
+fn join(threads: Vec<JoinHandle<()>>) {
+    for thread in threads {
+        thread.join().expect("a panic of a shard aborts the process");
     }
 }
 
@@ -304,7 +319,7 @@ fn run_shard<R: Ring>(
             (gateways, ListenerKind::Gateways),
         ] {
             if let Some(socket) = socket {
-                loop_.listen(socket, kind, shards);
+                loop_.listen(socket.into_socket(), kind, shards);
             }
         }
     }

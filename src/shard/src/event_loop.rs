@@ -81,7 +81,9 @@ impl<R: Ring> Shard<R> {
         while !self.engine.has_ended() || !self.acceptors.is_empty() {
             self.turn(Duration::MAX)?;
         }
-        Ok(())
+        // The last turn has only queued its closes. A program that embeds the server would keep
+        // those sockets open, and with them the port.
+        self.ring.turn(Duration::ZERO, &mut self.done)
     }
 
     /// Runs one turn: waits up to `timeout`, handles all completions and queues new operations.

@@ -127,14 +127,20 @@ fn check(kind: Kind, seed: u64, random: &mut fastrand::Rng, denied: &[Vec<String
             had.get(&(subscription.user, subscription.sid, message)).copied().unwrap_or(0)
         };
         let context = format!("seed {seed}, {subject}");
-        for it in &accepted {
-            let most = usize::from(may(&it));
+        for subscription in &accepted {
+            let most = usize::from(may(&subscription));
             let label = format!(
                 "{context}: SUB {} {:?} of u{}, {:?}",
-                it.filter, it.queue, it.user, denied[it.user]
+                subscription.filter,
+                subscription.queue,
+                subscription.user,
+                denied[subscription.user]
             );
-            assert!(count(it) <= most, "{label} had it");
-            assert!(it.queue.is_some() || count(it) == most, "{label} did not have it");
+            assert!(count(subscription) <= most, "{label} had it");
+            assert!(
+                subscription.queue.is_some() || count(subscription) == most,
+                "{label} did not have it"
+            );
         }
         // A queue group is identified by name, regardless of its members' filters.
         for queue in [Some("p"), Some("q")] {

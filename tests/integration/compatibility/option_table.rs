@@ -48,7 +48,8 @@ fn rows() -> Vec<Row> {
     for line in TABLE.lines().skip_while(|line| *line != "[] @").filter(|line| !line.is_empty()) {
         let (first, rest) = split(line);
         if first.starts_with('[') {
-            (block, template) = (first.trim_matches(['[', ']']), rest);
+            block = first.trim_matches(['[', ']']);
+            template = rest;
         } else {
             let (status, rest) = split(rest);
             rows.push(Row { block, template, names: first.split(',').collect(), status, rest });

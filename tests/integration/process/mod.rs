@@ -140,6 +140,15 @@ fn signalling_a_missing_process_fails_like_nats_server() {
 }
 
 #[test]
+fn help_and_manual_say_what_the_program_is() {
+    let dir = tempfile::tempdir().unwrap();
+    for flag in ["--help", "--man"] {
+        let stdout = String::from_utf8(RINGMESH.run(&[flag], dir.path()).stdout).unwrap();
+        assert!(stdout.contains("message broker"), "{flag}: {stdout}");
+    }
+}
+
+#[test]
 fn binary_named_ringmesh_prints_its_own_version() {
     let dir = tempfile::tempdir().unwrap();
     let output = RINGMESH.run(&["-v"], dir.path());

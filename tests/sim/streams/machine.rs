@@ -115,7 +115,8 @@ impl Machine {
             None => self.disk.crash(),
         }
         self.disk.set_error_rate(0);
-        (self.crash_at, self.faults.has_failed) = (None, false);
+        self.crash_at = None;
+        self.faults.has_failed = false;
     }
 
     /// Ends the process if its time has come. Returns whether it has.

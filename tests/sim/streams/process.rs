@@ -196,7 +196,7 @@ impl Process {
             }
             Shutdown::No | Shutdown::Resigning(_) => false,
             Shutdown::Closing => self.threads.iter().all(|id| match sim.node(*id) {
-                Some(Thread::Shard(it)) => it.shard.engine_mut().has_ended(),
+                Some(Thread::Shard(thread)) => thread.shard.engine_mut().has_ended(),
                 Some(Thread::Control(_)) => true,
                 None => false,
             }),

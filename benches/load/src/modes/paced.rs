@@ -146,7 +146,8 @@ impl Burst {
         self.written += publisher.send(&self.bytes[self.written..self.filled])?;
         self.blocked = self.written < self.filled || publisher.has_unsent();
         if !self.blocked {
-            (self.filled, self.written) = (0, 0);
+            self.filled = 0;
+            self.written = 0;
         }
         Ok(())
     }
@@ -186,7 +187,8 @@ pub(crate) fn run(
         poller.add(client.socket(), key, Interest::Read).map_err(Fault::os("epoll"))
     };
     for (key, subscriber) in subscribers.iter_mut().enumerate() {
-        (subscriber.got, subscriber.disordered) = (0, 0);
+        subscriber.got = 0;
+        subscriber.disordered = 0;
         watch(&subscriber.client, key)?;
     }
     watch(publisher, subscribers.len())?;

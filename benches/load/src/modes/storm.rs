@@ -102,7 +102,8 @@ impl Storm<'_> {
             progress.set(self.done);
             let now = sys::now_ns();
             if self.done != seen {
-                (seen, moved_ns) = (self.done, now);
+                seen = self.done;
+                moved_ns = now;
             } else if now - moved_ns > self.bench.lost_after_ns {
                 return Ok(());
             }

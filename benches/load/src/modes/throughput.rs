@@ -153,7 +153,8 @@ impl Flow<'_> {
             progress.set(self.delivered);
             let now = sys::now_ns();
             if self.delivered != seen {
-                (seen, moved_ns) = (self.delivered, now);
+                seen = self.delivered;
+                moved_ns = now;
             } else if now - moved_ns > lost_after_ns {
                 break;
             }

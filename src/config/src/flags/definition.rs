@@ -27,7 +27,7 @@ A switch takes a value only after '=' (--logtime=false). Flags override the conf
 
 /// The whole command line.
 #[derive(Debug, Parser)]
-#[command(version, about, long_about = None, after_help = SYNTAX)]
+#[command(version, about = "An io_uring-based, low-latency message broker that speaks the NATS protocols", long_about = None, after_help = SYNTAX)]
 #[command(disable_help_flag = true, disable_version_flag = true, args_override_self = true)]
 pub(super) struct Cli {
     /// Read this configuration file

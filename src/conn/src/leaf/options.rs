@@ -55,7 +55,7 @@ pub struct Hub {
     pub dial_timeout: Duration,
     /// The timeout for the hub's first INFO.
     pub first_info_timeout: Duration,
-    /// Subjects that are never sent to the hub (`deny_exports`).
+    /// Subjects that are never sent to the hub (`deny_exports` and `deny_imports`).
     pub denied: Vec<String>,
     /// The TLS configuration.
     pub tls: OutboundTls,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::subject;
 use serde::{Deserialize, Serialize};
 
-/// A session.
+/// The stored state of an MQTT session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {

@@ -8,6 +8,7 @@ use super::links::Links;
 use super::meter::Meter;
 use super::{Config, DiskHealth, Event, GroupId, Limits, NodeId};
 
+/// What the Raft groups of one shard share: the time, the limits and the links to other shards.
 pub(super) struct Shard {
     pub(super) node: NodeId,
     pub(super) now: Time,

@@ -18,9 +18,10 @@ use routing::router::{Message, Origin};
 
 /// Requests of one account that may wait for a retry.
 const DEFERRED_MAX: usize = 1024;
-/// The retry interval, and the maximum number of attempts.
+/// The wait before a deferred request is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-const ATTEMPTS_MAX: u32 = 6;
+/// How often a request is tried again before it fails.
+const RETRIES_MAX: u32 = 6;
 pub(super) const PREFIX: &[u8] = b"$JS.API.";
 
 /// A request to a stream or consumer whose interest has not arrived yet.
@@ -139,7 +140,7 @@ impl DeferredRequests {
 
     /// Takes back a request whose retry has found no responder either.
     pub(super) fn retry(&mut self, mut request: Deferred, now: Time) -> Retry {
-        if request.attempts >= ATTEMPTS_MAX {
+        if request.attempts >= RETRIES_MAX {
             return Retry::GiveUp(request);
         }
         request.attempts += 1;
@@ -198,7 +199,7 @@ mod tests {
             due = next;
             retries += 1;
         }
-        assert_eq!(retries, ATTEMPTS_MAX);
+        assert_eq!(retries, RETRIES_MAX);
         assert!(requests.queue.is_empty());
     }
 

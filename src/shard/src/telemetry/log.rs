@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::close::CloseReason;
 use base::ids::ConnSlot;
-use conn::{Claim, ClientMetadata, EngineOptions, Label, Session, SessionTable, member};
+use conn::{Claim, ClientMetadata, EngineOptions, Label, Session, SessionTable, identity_label};
 use proto::encode::Violation;
 use proto::quote::{Plain, Quoted};
 use proto::redact;
@@ -89,7 +89,9 @@ impl<'a> Log<'a> {
         let metadata = client.metadata.as_deref();
         if is_full && client.has_connected() {
             let account = self.options.accounts.label(client.account);
-            let who = metadata.and_then(member).map_or_else(String::new, |who| format!(" - {who}"));
+            let who = metadata
+                .and_then(identity_label)
+                .map_or_else(String::new, |who| format!(" - {who}"));
             self.error(slot, format_args!("{error} - Account:{account}{who}"));
         } else if reason.is_authentication_failure() {
             self.error(slot, format_args!("authentication error{}", Who(metadata)));

@@ -22,6 +22,7 @@ pub struct SnapshotReceiver {
     losses: u64,
     /// The number of the chunk that is being consumed, or else is next.
     chunk_number: u64,
+    /// Whether `buffer` already holds the current chunk.
     is_buffered: bool,
     /// The unparsed input: at most one chunk, preceded by the start of a record from earlier
     /// chunks.

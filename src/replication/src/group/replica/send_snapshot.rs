@@ -17,6 +17,7 @@ pub(super) struct Outgoing {
     pub(super) to: Member,
     id: u64,
     pub(super) is_repair: bool,
+    /// The lowest log index that the receiver accepts for the snapshot.
     index_min: u64,
     stage: Stage,
     sent_chunks: u64,
@@ -175,7 +176,7 @@ impl Replica {
             let index_min =
                 outgoing.index_min.max(self.node.store().applied()).max(self.membership.index);
             if self.applied < index_min && outgoing.is_repair && outgoing.ticks >= BEHIND_TICKS {
-                // This replica may get no entries for long. The requester turns to another one.
+                // This replica may get no entries for a long time. The requester turns to another one.
                 return None;
             }
             if self.applied < index_min || self.is_absent(&outgoing.to, shard) {

@@ -23,7 +23,6 @@ use base::close::CloseReason;
 use base::ids::{AccountId, ConnId, ConnSlot};
 use conn::{PauseReason, Timer};
 use mqtt::{Action, Close, Disconnected, Env, Node, Registry, Session};
-use routing::mailbox::ShardMessage;
 use routing::outbound::LinkKind;
 use routing::router::{Delivered, InterestKey};
 
@@ -135,14 +134,8 @@ fn apply(engine: &mut Engine, slot: ConnSlot, account: AccountId, action: Action
                 engine.end_subscription(slot, id);
             }
         }
-        Action::Evict(conn) if conn.shard == engine.mail.shard => engine.on_evicted(conn.token),
-        Action::Evict(conn) => {
-            engine.mail.post(conn.shard, ShardMessage::Evict(conn.token));
-        }
-        Action::Barrier(shards) => {
-            let token = engine.links.token(slot);
-            engine.mail.post_all(shards, || ShardMessage::Barrier { token, hops: 0 });
-        }
+        Action::Evict(conn) => engine.evict(conn),
+        Action::Barrier(shards) => engine.post_barrier(shards, engine.links.token(slot)),
         Action::SetTimer(at, timer) => {
             let timer = match timer {
                 mqtt::Timer::KeepAlive => Timer::MqttKeepAlive,
