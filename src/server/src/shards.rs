@@ -15,7 +15,7 @@ use ring::uring::{Uring, UringOptions};
 use ring::{BusyPoll, Doorbell, RegisteredPool, Ring, socket};
 use routing::mailbox::{self, ListenerKind, Mailboxes};
 use rustix::process::{Resource, getrlimit};
-use shard::event_loop::Shard;
+use shard::event_loop::{KernelRing, Shard};
 use shard::{Engine, HashRequest, ShardCommand, ShardEvent, Shared};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -265,7 +265,7 @@ fn open_ring(
     }
 }
 
-fn run_shard<R: Ring>(
+fn run_shard<R: KernelRing>(
     start: &Start,
     mut ring: R,
     mut mail: Mailboxes<ShardCommand>,
@@ -323,7 +323,7 @@ fn run_shard<R: Ring>(
             }
         }
     }
-    if let Err(error) = recovered.and_then(|()| loop_.run()) {
+    if let Err(error) = recovered.and_then(|()| R::run(&mut loop_)) {
         // Abort so that all clients fail over, rather than leave this shard's clients hanging.
         tracing::error!(target: crate::logging::FATAL, "The ring of shard {shard} is broken: {error}");
         std::process::abort();

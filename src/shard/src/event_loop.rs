@@ -8,6 +8,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use base::ids::ShardId;
+use ring::epoll::Epoll;
+use ring::uring::Uring;
 use ring::{Completion, Errno, Op, Outcome, OwnedSocket, Ring, Time, Token};
 use routing::mailbox::ListenerKind;
 
@@ -28,6 +30,30 @@ pub struct Shard<R> {
     done: Vec<Completion>,
     acceptors: Vec<Acceptor>,
     pushed: bool,
+}
+
+/// A ring that a server runs on, as opposed to a simulated one.
+///
+/// Generic code is compiled in the crate that calls it, and the crate that starts the shards is
+/// hardly optimised. Calling the loop through this trait compiles it here instead.
+pub trait KernelRing: Ring + Sized {
+    /// Runs a shard until shutdown.
+    ///
+    /// # Errors
+    /// Only when the ring is broken.
+    fn run(shard: &mut Shard<Self>) -> io::Result<()>;
+}
+
+impl KernelRing for Uring {
+    fn run(shard: &mut Shard<Self>) -> io::Result<()> {
+        shard.run()
+    }
+}
+
+impl KernelRing for Epoll {
+    fn run(shard: &mut Shard<Self>) -> io::Result<()> {
+        shard.run()
+    }
 }
 
 struct Acceptor {
@@ -77,7 +103,7 @@ impl<R: Ring> Shard<R> {
     ///
     /// # Errors
     /// Only when the ring is broken.
-    pub fn run(&mut self) -> io::Result<()> {
+    fn run(&mut self) -> io::Result<()> {
         while !self.engine.has_ended() || !self.acceptors.is_empty() {
             self.turn(Duration::MAX)?;
         }
