@@ -50,7 +50,7 @@ pub(crate) enum Mode {
 /// The server under test.
 #[derive(Args, Debug)]
 pub(crate) struct TargetArgs {
-    /// Server: nats://[user:password@|token@]host[:port], or tls:// for one with TLS
+    /// Server: `nats://[user:password@|token@]host[:port]`, or `tls://` for one with TLS
     #[arg(short, long, default_value = "nats://127.0.0.1:4222", value_name = "URL")]
     pub(crate) server: ServerUrl,
     /// Server process on this machine, for its CPU time and memory; several with commas

@@ -28,10 +28,21 @@ fn startup_error(path: &Path, error: &dyn std::fmt::Display) -> String {
     format!("JetStream cannot start: {}: {error}", path.display())
 }
 
+/// The locked lock file of a store directory.
+#[derive(Debug)]
+struct StoreLock(File);
+
+impl Drop for StoreLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough. If a program that embeds the server starts a process, the
+        // child shares the lock until its `exec`.
+        let _ = flock(&self.0, FlockOperation::Unlock);
+    }
+}
+
 /// The result of trying to lock a store directory.
 enum Lock {
-    /// The lock is held while the file stays open.
-    Acquired(File),
+    Acquired(StoreLock),
     /// Another server holds the lock.
     Busy { domain: String },
 }
@@ -53,7 +64,7 @@ fn lock(directory: &Path, domain: &str) -> Result<Lock, String> {
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {
             file.set_len(0).and_then(|()| file.write_all(domain.as_bytes())).map_err(io_error)?;
-            Ok(Lock::Acquired(file))
+            Ok(Lock::Acquired(StoreLock(file)))
         }
         Err(Errno::WOULDBLOCK) => {
             Ok(Lock::Busy { domain: std::io::read_to_string(file).map_err(io_error)? })
@@ -67,21 +78,21 @@ fn lock(directory: &Path, domain: &str) -> Result<Lock, String> {
 /// As with nats-server, servers of different domains may share a `store_dir`. The first uses the
 /// directory itself. Each other one gets a subdirectory for its domain, which it keeps across
 /// restarts.
-fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, File), String> {
+fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, StoreLock), String> {
     let is_name = Path::new(domain).components().eq([Component::Normal(domain.as_ref())]);
     let subdir = is_name.then(|| store_dir.join(DOMAINS).join(domain));
     let other = match subdir.as_ref().filter(|subdir| subdir.exists()) {
         Some(_) => None,
         None => match lock(store_dir, domain)? {
-            Lock::Acquired(file) => return Ok((store_dir.to_owned(), file)),
+            Lock::Acquired(held) => return Ok((store_dir.to_owned(), held)),
             Lock::Busy { domain } => Some(domain),
         },
     };
     let subdir = subdir.filter(|_| other.as_deref() != Some(domain));
     if let Some(subdir) = subdir
-        && let Lock::Acquired(file) = lock(&subdir, domain)?
+        && let Lock::Acquired(held) = lock(&subdir, domain)?
     {
-        return Ok((subdir, file));
+        return Ok((subdir, held));
     }
     Err(startup_error(store_dir, &"another server stores there: give each its own store_dir"))
 }
@@ -123,7 +134,7 @@ pub(super) struct StoreDir {
     options: Arc<JetStreamOptions>,
     directory: Directory,
     shared: Arc<SharedState>,
-    _lock: File,
+    _lock: StoreLock,
 }
 
 impl StoreDir {
@@ -217,6 +228,15 @@ mod tests {
             drop(first);
         }
         assert_eq!(acquire(home.path(), "hub").unwrap().0, home.path());
+    }
+
+    #[test]
+    fn lock_is_released_while_a_child_process_has_its_descriptor() {
+        let home = tempfile::tempdir().unwrap();
+        let (_, held) = acquire(home.path(), "").unwrap();
+        let _inherited = held.0.try_clone().unwrap();
+        drop(held);
+        acquire(home.path(), "").unwrap();
     }
 
     #[test]
