@@ -37,7 +37,7 @@ use shard::Shard;
 ///    [`next_deadline`](Self::next_deadline).
 ///
 /// The catalog, the registry and the topology exist on shard 0 only. On other shards the catalog is
-/// empty and its mutations fail with [`Error::NotLeader`]. All times are monotonic.
+/// empty and its mutations fail with `NotLeader`. All times are monotonic.
 pub struct Node {
     shard: Shard,
     replicas: Replicas,

@@ -1,6 +1,6 @@
 //! The WebSocket upgrade, inbound and outbound.
 //!
-//! Invariant: at most [`upgrade::REQUEST_MAX`] bytes and one read are buffered per connection, and
+//! Invariant: at most 16 KiB and one read are buffered per connection, and
 //! only until the handshake timeout.
 
 use base::close::CloseReason;
