@@ -42,6 +42,7 @@ impl Drop for StoreLock {
 
 /// The result of trying to lock a store directory.
 enum Lock {
+    /// This server now holds the lock.
     Acquired(StoreLock),
     /// Another server holds the lock.
     Busy { domain: String },
