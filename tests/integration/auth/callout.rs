@@ -335,9 +335,10 @@ pub(crate) fn without_keys(mut requests: Vec<Value>) -> Vec<Value> {
     for request in &mut requests {
         let id = request["iss"].clone();
         assert_eq!(request["nats"]["server_id"]["id"], id);
-        let lasts = request["exp"].as_i64().unwrap() - request["iat"].as_i64().unwrap();
-        request["exp"] = lasts.into();
-        for own in ["iss", "iat", "jti"] {
+        // nats-server reads the clock once for `exp` and again for `iat`, so their difference
+        // varies. The unit tests of the callout check ours.
+        assert!(request["exp"].as_i64().unwrap() >= request["iat"].as_i64().unwrap());
+        for own in ["iss", "iat", "exp", "jti"] {
             request[own].take();
         }
         let nats = &mut request["nats"];

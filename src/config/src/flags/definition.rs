@@ -173,10 +173,8 @@ pub struct Flags {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, help_heading = TLS)]
     pub(super) tlscacert: Option<String>,
 
-    /// Accept routes at nats://[user:password@]host:port
-    /// (port -1: any); empty: none
     #[arg(long, visible_alias = "cluster_listen", value_name = "URL", help_heading = CLUSTER)]
-    #[arg(verbatim_doc_comment)]
+    #[arg(help = "Accept routes at nats://[user:password@]host:port\n(port -1: any); empty: none")]
     pub(super) cluster: Option<String>,
     /// Servers to connect to: comma-separated route URLs
     #[arg(long, value_name = "URLS", help_heading = CLUSTER)]

@@ -1,6 +1,6 @@
 //! Fair scheduling of a turn's work among connections.
 //!
-//! A turn does a bounded amount of [`work`](base::work), which bounds the latency of every
+//! A turn does a bounded amount of [`work`], which bounds the latency of every
 //! connection. Input beyond a session's share stays unparsed, and the session joins the run queue.
 //!
 //! A turn serves small reads in arrival order, each up to a quarter of the budget; then the run
