@@ -18,7 +18,7 @@ use auth::{AuthConfig, AuthMethod, Authenticator};
 use conn::{ClientLimits, EngineOptions};
 use proto::info::{InfoTemplate, ServerInfo};
 use ring::uring::{Uring, UringOptions};
-use ring::{Completion, Counters, Doorbell, Op, Ring, Time, Token};
+use ring::{Clocks, Completion, Counters, Doorbell, Op, Ring, Time, Token};
 use routing::mailbox;
 use routing::outbound::OutboundLimits;
 use shard::event_loop::Shard;
@@ -80,6 +80,10 @@ impl Ring for SteppedClock {
         self.now
     }
 
+    fn clocks(&self) -> Clocks {
+        Clocks { now: self.now, wall: self.uring.clocks().wall_at(self.now) }
+    }
+
     fn clock(&self) -> Time {
         self.now
     }
@@ -123,10 +127,10 @@ impl Rig {
         let mut uring = Uring::new(UringOptions { busy_poll: ring::BusyPoll::Off }).unwrap();
         let (mut boxes, _controls) = mailbox::connect(1);
         let (hash_requests, _) = mpsc::sync_channel(1);
-        let (seed, now) = (uring.random_seed(), uring.now());
+        let (seed, clocks) = (uring.random_seed(), uring.clocks());
         let (options, shared) = (Arc::new(options()), Arc::new(Shared::default()));
-        let engine = Engine::new(options, shared, boxes.remove(0), hash_requests, seed, now);
-        let mut shard = Shard::new(SteppedClock { uring, now }, engine);
+        let engine = Engine::new(options, shared, boxes.remove(0), hash_requests, seed, clocks);
+        let mut shard = Shard::new(SteppedClock { uring, now: clocks.now }, engine);
         shard.listen(listener, mailbox::ListenerKind::Clients, 1);
         Some(Self { shard, address })
     }

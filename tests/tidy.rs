@@ -36,7 +36,8 @@ fn only_the_ring_crate_may_be_unsafe() {
 #[test]
 fn the_data_plane_reads_no_clock_and_hashes_with_a_seed() {
     // Simulations replay only when time and the order of maps come from the ring's seed.
-    let banned = ["Instant::now", "SystemTime::now", "RandomState::new", "thread_local!"];
+    let banned =
+        ["Instant::now", "SystemTime::now", "Clocks::read", "RandomState::new", "thread_local!"];
     for (path, text) in rust_files().filter(|(path, _)| in_data_plane(path)) {
         // The converter drives a store itself, before any shard has started.
         if path.ends_with("jetstream/src/convert/writer.rs") {

@@ -35,12 +35,12 @@ pub mod socket;
 pub mod spsc;
 mod sync;
 mod tcp_stats;
+mod time;
 pub mod uring;
 
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::ops::{Add, Sub};
 use std::os::fd::{IntoRawFd, OwnedFd};
 use std::time::Duration;
 
@@ -54,6 +54,7 @@ pub use heap::{Heap, trim_heap};
 pub use quota::cpu_quota;
 pub use registered::{AllocateError, Extent, PoolState, PoolUsage, RegisteredPool};
 pub use tcp_stats::{Bottleneck, TcpStats};
+pub use time::{Clocks, Time, WallTime};
 
 /// Maximum bytes per completion of [`Op::Receive`].
 pub const RECEIVE_BYTES_MAX: usize = 16 << 10;
@@ -62,10 +63,13 @@ pub const RECEIVE_BYTES_MAX: usize = 16 << 10;
 /// 1 MiB.
 pub const BULK_RECEIVE_BYTES_MAX: usize = 512 << 10;
 
-/// An I/O backend and its clock.
+/// An I/O backend and its clocks.
 pub trait Ring {
     /// The time of the current turn. It moves only in [`turn`](Self::turn), and never backwards.
     fn now(&self) -> Time;
+
+    /// [`now`](Self::now) with its date. This reads the wall clock, so call it once per turn.
+    fn clocks(&self) -> Clocks;
 
     /// A fresh clock reading, for measurements only. Decisions must use [`now`](Self::now).
     fn clock(&self) -> Time;
@@ -135,51 +139,6 @@ impl Counters {
         } else {
             self.fallback_sends += 1;
         }
-    }
-}
-
-/// Nanoseconds since the Unix epoch, from a clock that never goes backwards.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Time(u64);
-
-impl Time {
-    /// The beginning of the Unix epoch; as a deadline: at once.
-    pub const ZERO: Self = Self(0);
-    /// Later than every other time; as a deadline: never.
-    pub const MAX: Self = Self(u64::MAX);
-
-    /// The time `nanos` nanoseconds after the Unix epoch.
-    #[must_use]
-    pub const fn from_nanos(nanos: u64) -> Self {
-        Self(nanos)
-    }
-
-    /// Nanoseconds since the Unix epoch.
-    #[must_use]
-    pub const fn nanos(self) -> u64 {
-        self.0
-    }
-
-    /// How long after `earlier` this is; zero when it is not after it.
-    #[must_use]
-    pub const fn since(self, earlier: Self) -> Duration {
-        Duration::from_nanos(self.0.saturating_sub(earlier.0))
-    }
-}
-
-impl Add<Duration> for Time {
-    type Output = Self;
-
-    fn add(self, span: Duration) -> Self {
-        Self(self.0.saturating_add(u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)))
-    }
-}
-
-impl Sub for Time {
-    type Output = Duration;
-
-    fn sub(self, earlier: Self) -> Duration {
-        self.since(earlier)
     }
 }
 

@@ -161,10 +161,10 @@ impl Server {
             {
                 mail.set_bell(other, bell.clone());
             }
-            let (seed, now) = (ring.random_seed(), ring.now());
+            let (seed, clocks) = (ring.random_seed(), ring.clocks());
             let id = ring.id();
             let (options, shared) = (Arc::clone(&options), Arc::clone(&shared));
-            let engine = Engine::new(options, shared, mail, command_sender.clone(), seed, now);
+            let engine = Engine::new(options, shared, mail, command_sender.clone(), seed, clocks);
             let mut turning = SimNode(Shard::new(ring, engine));
             if let Some(listener) = listener.take() {
                 turning.0.listen(listener, ListenerKind::Clients, config.shards);

@@ -19,12 +19,12 @@ use std::time::Duration;
 use crate::block::LeasePool;
 use crate::buffer_pool::{self, BufferPool};
 use crate::busy_poll::PollPolicy;
-use crate::clock::clock;
+use crate::clock::{clock, clocks_at};
 use crate::file::Worker;
 use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
-    Batch, BusyPoll, Completion, Counters, Doorbell, EndReason, Errno, Lease, Op, Outcome,
+    Batch, BusyPoll, Clocks, Completion, Counters, Doorbell, EndReason, Errno, Lease, Op, Outcome,
     OwnedSocket, RECEIVE_BYTES_MAX, Ring, SendMode, Socket, TcpStats, Time, Token,
 };
 use calls::{ENDED, Poller, READABLE, SLICES_MAX, URGENT, WRITABLE};
@@ -417,6 +417,10 @@ impl Epoll {
 impl Ring for Epoll {
     fn now(&self) -> Time {
         self.now
+    }
+
+    fn clocks(&self) -> Clocks {
+        clocks_at(self.now)
     }
 
     fn clock(&self) -> Time {

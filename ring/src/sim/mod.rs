@@ -4,6 +4,8 @@
 //! control. Everything runs in one thread. Time advances only through [`SimWorld::advance`], or
 //! through a [`Simulation`], which runs the rings in random order.
 //!
+//! Each host has its own wall clock, which [`SimWorld::step_wall_clock`] sets.
+//!
 //! [`SimRing::turn`](crate::Ring::turn) never blocks. When idle it returns immediately and records
 //! the requested wakeup time.
 //!
@@ -45,7 +47,7 @@ pub(crate) use self::server::socket;
 pub use self::world::Counts;
 
 use self::world::{Event, World};
-use crate::Time;
+use crate::{Time, WallTime};
 
 /// Simulation options.
 #[derive(Clone, Debug)]
@@ -54,8 +56,8 @@ pub struct SimOptions {
     pub seed: u64,
     /// The faults that happen, and how often.
     pub faults: Faults,
-    /// The initial time.
-    pub epoch: Time,
+    /// The initial date of every host's wall clock.
+    pub date: WallTime,
     /// How many receive buffers a ring has, and so how many leases can be held.
     pub buffers: usize,
     /// How many bytes a receive buffer holds.
@@ -83,9 +85,8 @@ impl Default for SimOptions {
         Self {
             seed: 0,
             faults: Faults::NONE,
-            // A date in 2023. Not zero, so that an uninitialized deadline is not accidentally
-            // correct.
-            epoch: Time::from_nanos(1_700_000_000_000_000_000),
+            // November 2023.
+            date: WallTime::from_unix_nanos(1_700_000_000_000_000_000),
             buffers: 64,
             buffer_bytes: 32 * 1024,
             pool_bytes: 512 * 1024,
@@ -172,6 +173,19 @@ impl SimWorld {
     #[must_use]
     pub fn now(&self) -> Time {
         self.read().now
+    }
+
+    /// The wall clock of the host at this address.
+    #[must_use]
+    pub fn wall_clock(&self, ip: IpAddr) -> WallTime {
+        let world = self.read();
+        world.wall_at(ip, world.now)
+    }
+
+    /// Steps the wall clock of the host at this address, back if `millis` is negative. The host
+    /// need not have a server, and keeps the setting across restarts. No ring is woken.
+    pub fn step_wall_clock(&self, ip: IpAddr, millis: i64) {
+        *self.write().wall_steps.entry(ip).or_default() += millis * 1_000_000;
     }
 
     /// Advances the clock to `time`, running the events that become due.

@@ -12,7 +12,8 @@ use super::SimWorld;
 use super::registered::FixedBuffers;
 use super::server::{LeaseCount, RingState};
 use crate::{
-    Completion, Counters, Doorbell, Op, OwnedSocket, RegisteredPool, Ring, Socket, Time, Token,
+    Clocks, Completion, Counters, Doorbell, Op, OwnedSocket, RegisteredPool, Ring, Socket, Time,
+    Token,
 };
 
 /// Identifies a ring in a [`Simulation`](super::Simulation).
@@ -125,7 +126,8 @@ impl SimRing {
         self.world.read().servers[self.server].open()
     }
 
-    /// Sets the server's clock ahead by `span`. The next process at its address has the right time.
+    /// Moves both clocks of the server ahead by `span`, as if it had been paused. This does not
+    /// affect the next process at its address.
     pub fn jump_clock(&self, span: Duration) {
         self.world.write().servers[self.server].clock_ahead += span;
     }
@@ -144,6 +146,11 @@ impl SimRing {
 impl Ring for SimRing {
     fn now(&self) -> Time {
         self.world.read().rings[self.id.0].now
+    }
+
+    fn clocks(&self) -> Clocks {
+        let now = self.now();
+        Clocks { now, wall: self.world.read().wall_at(self.ip(), now) }
     }
 
     fn clock(&self) -> Time {

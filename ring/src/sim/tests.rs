@@ -572,6 +572,19 @@ fn a_lease_kept_over_a_turn_is_counted() {
 }
 
 #[test]
+fn a_step_moves_only_the_wall_clock_of_one_host_and_outlasts_its_server() {
+    let world = SimWorld::new(0);
+    let (stepped, other) = (world.ring(), world.ring());
+    let (ip, before) = (stepped.ip(), stepped.clocks());
+    world.step_wall_clock(ip, -1_500);
+    let after = stepped.clocks();
+    assert_eq!((after.now, after.wall + Duration::from_millis(1_500)), (before.now, before.wall));
+    assert_eq!(other.clocks(), before);
+    drop(stepped);
+    assert_eq!(world.ring_at(ip).clocks(), after);
+}
+
+#[test]
 fn the_clock_of_a_server_can_leap_forward_and_never_back() {
     let faults = Faults { clock_jump: 3_000, ..Faults::NONE };
     let world = SimWorld::with(SimOptions { faults, ..SimOptions::default() });

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::mem;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::server::{Accept, LeaseCount, Notification, Receive, SendOp, Sending, 
 use super::world::{Dialer, Event, World};
 use crate::{
     Batch, Completion, Direction, EndReason, Errno, Lease, Op, Outcome, OwnedSocket,
-    RECEIVE_BYTES_MAX, SendMode, Time, Token,
+    RECEIVE_BYTES_MAX, SendMode, Time, Token, WallTime,
 };
 
 /// A turn's completions, grouped by the source within which they are ordered.
@@ -133,7 +133,14 @@ impl World {
         self.rings[ring].now = self.clock(ring);
     }
 
-    /// A server's clock.
+    /// What the wall clock of a host shows at `time`.
+    pub(super) fn wall_at(&self, ip: IpAddr, time: Time) -> WallTime {
+        let date = self.options.date + (time - Time::START);
+        let steps = self.wall_steps.get(&ip).copied().unwrap_or(0);
+        WallTime::from_unix_nanos(date.unix_nanos().saturating_add_signed(steps))
+    }
+
+    /// A server's monotonic clock.
     pub(super) fn clock(&self, ring: usize) -> Time {
         self.now + self.servers[self.rings[ring].server].clock_ahead
     }

@@ -20,6 +20,8 @@ use crate::{Errno, Time, Token};
 
 pub(super) struct World {
     pub(super) now: Time,
+    /// The sum of the steps of each host's wall clock, in nanoseconds.
+    pub(super) wall_steps: BTreeMap<IpAddr, i64>,
     events: BTreeMap<(Time, u64), Event>,
     scheduled: u64,
     pub(super) options: SimOptions,
@@ -113,7 +115,8 @@ impl World {
     pub(super) fn new(options: SimOptions) -> Self {
         let root = Rng::new(options.seed);
         Self {
-            now: options.epoch,
+            now: Time::START,
+            wall_steps: BTreeMap::new(),
             events: BTreeMap::new(),
             scheduled: 0,
             network: root.fork("network"),

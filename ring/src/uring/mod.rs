@@ -23,14 +23,14 @@ use std::time::Duration;
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 
 use crate::busy_poll::PollPolicy;
-use crate::clock::clock;
+use crate::clock::{clock, clocks_at};
 use crate::generation::Generation;
 use crate::registered::registration::Registration;
 use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
-    Batch, BusyPoll, Completion, Counters, Direction, Doorbell, EndReason, Errno, FileOp, Op,
-    Outcome, OwnedSocket, RegisteredPool, Ring, SendMode, Socket, TcpStats, Time, Token,
+    Batch, BusyPoll, Clocks, Completion, Counters, Direction, Doorbell, EndReason, Errno, FileOp,
+    Op, Outcome, OwnedSocket, RegisteredPool, Ring, SendMode, Socket, TcpStats, Time, Token,
 };
 use buffers::Buffers;
 use files::Files;
@@ -407,6 +407,10 @@ impl Uring {
 impl Ring for Uring {
     fn now(&self) -> Time {
         self.now
+    }
+
+    fn clocks(&self) -> Clocks {
+        clocks_at(self.now)
     }
 
     fn clock(&self) -> Time {

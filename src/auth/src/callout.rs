@@ -19,7 +19,7 @@ use data_encoding::{BASE32_NOPAD, BASE64};
 use nkeys::{KeyPair, XKey};
 use proto::quote::Quoted;
 use proto::redact;
-use ring::Time;
+use ring::WallTime;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512_256};
@@ -244,7 +244,7 @@ impl Callout {
     pub fn build_request(
         &self,
         callout_client: &CalloutClient,
-        now: Time,
+        now: WallTime,
         timeout: Duration,
     ) -> Result<AuthRequest, nkeys::error::Error> {
         let user = KeyPair::new_user().public_key();
@@ -307,7 +307,7 @@ impl Callout {
         pending: &AuthRequest,
         callout_client: &CalloutClient,
         response: &[u8],
-        now: Time,
+        now: WallTime,
     ) -> Result<Admission, Denial> {
         if response.is_empty() {
             return Err(Denial::Empty);
@@ -362,7 +362,7 @@ impl Callout {
         pending: &AuthRequest,
         callout_client: &CalloutClient,
         jwt: &str,
-        now: Time,
+        now: WallTime,
     ) -> Result<Admission, Denial> {
         let user = Jwt::<User>::decode(jwt).map_err(Denial::Jwt)?;
         user.validate(seconds(now)).map_err(|error| Denial::User(error.as_str()))?;
@@ -572,12 +572,12 @@ fn insert_if_set(object: &mut Map<String, Value>, key: &str, text: &str) {
 }
 
 impl CalloutClientTls {
-    fn claims(&self, now: Time) -> Value {
+    fn claims(&self, now: WallTime) -> Value {
         let mut claims = json!({ "version": self.version, "cipher": self.cipher });
         let path = self
             .acceptor
             .as_ref()
-            .map(|acceptor| acceptor.verified_path(&self.certificates, now - Time::ZERO));
+            .map(|acceptor| acceptor.verified_path(&self.certificates, now.since_epoch()));
         let chain: Vec<String> = path.iter().flatten().map(|der| pem(der)).collect();
         if !chain.is_empty() {
             claims["verified_chains"] = json!([chain]);
@@ -645,7 +645,7 @@ mod tests {
         (callout, issuer, sealing, callout_client)
     }
 
-    const NOW: Time = Time::from_nanos(1_000_000_000_000);
+    const NOW: WallTime = WallTime::from_unix_nanos(1_000_000_000_000);
 
     fn claims(jwt: &str) -> Value {
         let body = jwt.split('.').nth(1).unwrap();
@@ -687,7 +687,7 @@ mod tests {
         assert_eq!((&*admission.account, &*admission.user), ("APP", "ann"));
         assert_eq!(admission.limits, SessionLimits { payload: Some(3), subscriptions: None });
         assert!(!admission.permissions.unwrap().may_publish(b"y"));
-        assert_eq!(admission.expiry.unwrap().at, Time::from_nanos(2_000_000_000_000));
+        assert_eq!(admission.expiry.unwrap().at, WallTime::from_unix_nanos(2_000_000_000_000));
 
         let rights = json!({"src": ["10.0.0.0/8"]});
         let payload = response(&issuer, &request, &rights);

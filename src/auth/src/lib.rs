@@ -53,7 +53,7 @@ use std::time::Duration;
 
 use base::ids::AccountId;
 use nkeys::KeyPair;
-use ring::Time;
+use ring::WallTime;
 use subtle::ConstantTimeEq;
 use transport::tls::VerifiedCertificate;
 
@@ -142,7 +142,7 @@ pub struct Credentials<'a> {
     /// The client's address.
     pub address: IpAddr,
     /// The current time.
-    pub now: Time,
+    pub now: WallTime,
 }
 
 impl Default for Credentials<'_> {
@@ -159,7 +159,7 @@ impl Default for Credentials<'_> {
             nonce: None,
             connection: ConnectionTypes::STANDARD,
             address: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-            now: Time::ZERO,
+            now: WallTime::UNIX_EPOCH,
         }
     }
 }
@@ -210,11 +210,11 @@ impl SessionLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiry {
     /// The expiry time.
-    pub at: Time,
+    pub at: WallTime,
     /// The account expires, rather than the user.
     pub is_account: bool,
     /// When the user expires, even if the account does so first.
-    pub user_at: Option<Time>,
+    pub user_at: Option<WallTime>,
 }
 
 /// Credentials retained for reauthentication.

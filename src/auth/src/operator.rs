@@ -10,7 +10,7 @@ use base::ids::AccountId;
 use base::subject::is_valid_filter;
 use ipnet::IpNet;
 use nkeys::KeyPair;
-use ring::Time;
+use ring::WallTime;
 
 use super::account::{Accounts, Discovery};
 use super::callout;
@@ -358,7 +358,7 @@ impl Expiry {
     /// The earlier of two expiry times in Unix seconds.
     pub(super) fn first(user: Option<i64>, account: Option<i64>) -> Option<Self> {
         let time = |seconds: i64| {
-            Time::from_nanos(u64::try_from(seconds).unwrap_or(0).saturating_mul(NANOS))
+            WallTime::from_unix_nanos(u64::try_from(seconds).unwrap_or(0).saturating_mul(NANOS))
         };
         let user_at = user.map(time);
         let of = |seconds: Option<i64>, is_account| {
@@ -371,8 +371,8 @@ impl Expiry {
 
 const NANOS: u64 = 1_000_000_000;
 
-pub(super) fn seconds(now: Time) -> i64 {
-    i64::try_from(now.nanos() / NANOS).unwrap_or(i64::MAX)
+pub(super) fn seconds(now: WallTime) -> i64 {
+    i64::try_from(now.unix_nanos() / NANOS).unwrap_or(i64::MAX)
 }
 
 /// A permission entry is not a valid subject filter.
@@ -459,7 +459,7 @@ mod tests {
     fn earliest_expiry_wins() {
         let first = |user, account| {
             Expiry::first(user, account)
-                .map(|expiry| (expiry.at.nanos() / NANOS, expiry.is_account))
+                .map(|expiry| (expiry.at.unix_nanos() / NANOS, expiry.is_account))
         };
         assert_eq!(first(None, None), None);
         assert_eq!(first(Some(5), None), Some((5, false)));

@@ -11,7 +11,7 @@ const NO: Credentials<'_> = Credentials {
     nonce: None,
     connection: ConnectionTypes::STANDARD,
     address: IpAddr::V4(Ipv4Addr::LOCALHOST),
-    now: Time::ZERO,
+    now: WallTime::UNIX_EPOCH,
 };
 
 fn user(name: &str, password: &str) -> User {

@@ -13,7 +13,8 @@
 //! | [`api`] | the table of JetStream and system request subjects |
 //! | [`limits`], [`close`] | protocol size limits; close reasons and `-ERR` texts |
 //! | [`work`] | the cost model that divides a turn of the event loop among connections |
-//! | [`timer`], [`slot_index`] | a timer wheel; a hash index that never rehashes much at once |
+//! | [`timer`], [`calendar`] | timers for intervals, and for dates |
+//! | [`slot_index`] | a hash index that never rehashes much at once |
 //! | [`stats`], [`hist`], [`report`] | counters, histograms and the reports that shards send |
 //! | [`jetstream`], [`system`] | what other layers know of JetStream and the system account |
 //! | [`fields`] | the binary encoding of persisted stream and consumer state |
@@ -31,6 +32,7 @@
 #![forbid(unsafe_code)]
 
 pub mod api;
+pub mod calendar;
 pub mod close;
 pub mod duration;
 pub mod fields;

@@ -194,7 +194,7 @@ fn slot_of(tick: u64, level: usize) -> usize {
     (tick >> (level * SLOT_BITS) & 0x3f) as usize
 }
 
-const TICK_NANOS: u64 = 4_000_000;
+pub(crate) const TICK_NANOS: u64 = 4_000_000;
 const SLOT_BITS: usize = 6;
 const SLOTS: usize = 1 << SLOT_BITS;
 /// Enough levels for every tick of a [`Time`].

@@ -11,7 +11,7 @@ use auth::permissions::Permissions;
 use auth::{ConnectionTypes, Credentials, Expiry, Identity, Login, SessionLimits};
 use base::ids::{AccountId, ShardSet};
 use proto::connect::Connect;
-use ring::Time;
+use ring::{Time, WallTime};
 use transport::tls::Tls;
 
 use super::kind::{ConnectionKind, ProtocolState};
@@ -183,8 +183,6 @@ pub struct Session {
     pub identity_limits: SessionLimits,
     /// When its credentials expire.
     pub expiry: Option<Expiry>,
-    /// When the pending expiry timer fires.
-    pub expiry_check_at: Time,
     /// The session's subscriptions.
     pub sids: Sids,
     /// Metadata for monitoring and logs.
@@ -227,7 +225,6 @@ impl Session {
             limits: SessionLimits::default(),
             identity_limits: SessionLimits::default(),
             expiry: None,
-            expiry_check_at: Time::ZERO,
             sids: Sids::default(),
             metadata: None,
             login: None,
@@ -355,21 +352,6 @@ impl Session {
         }
     }
 
-    /// Returns when to start the next expiry timer, or `None` if no new timer is needed.
-    #[must_use]
-    pub fn next_expiry_check(&mut self, now: Time) -> Option<Time> {
-        /// Timers cannot be cancelled and a JWT can be valid for years. Polling bounds how long a
-        /// timer outlives its connection.
-        const CHECK_INTERVAL: Duration = Duration::from_secs(120);
-        let next = self.expiry?.at.min(now + CHECK_INTERVAL);
-        // Repeated logins must not accumulate timers.
-        if self.expiry_check_at > now && self.expiry_check_at <= next {
-            return None;
-        }
-        self.expiry_check_at = next;
-        Some(next)
-    }
-
     /// Whether input is buffered instead of processed.
     #[must_use]
     pub const fn is_paused(&self) -> bool {
@@ -378,7 +360,7 @@ impl Session {
 
     /// The session's credentials, given the TLS state of its connection.
     #[must_use]
-    pub fn credentials<'a>(&'a self, tls: Option<&'a Tls>, now: Time) -> Credentials<'a> {
+    pub fn credentials<'a>(&'a self, tls: Option<&'a Tls>, now: WallTime) -> Credentials<'a> {
         let certificate =
             tls.and_then(Tls::client_certificate).filter(|_| !self.has_untrusted_certificate);
         let presented = self.login.as_deref().map(Login::credentials).unwrap_or_default();

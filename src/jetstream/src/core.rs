@@ -7,13 +7,14 @@ use std::sync::Arc;
 
 use auth::account::Accounts;
 use auth::permissions::Principal;
+use base::calendar::Calendar;
 use base::hist::Hist;
 use base::ids::AccountId;
 use base::jetstream::JetStreamOptions;
 use base::report::Step;
 use base::timer::Wheel;
 use proto::encode::single_line;
-use ring::Time;
+use ring::{Clocks, Time, WallTime};
 use slab::Slab;
 use storage::Health;
 
@@ -63,10 +64,14 @@ impl Timer {
 /// The clock, timers and accounting that streams and consumers share.
 pub(crate) struct Core {
     pub(crate) options: Arc<JetStreamOptions>,
-    /// The wall clock, in nanoseconds.
+    /// The monotonic clock, in nanoseconds. It is for intervals, and is never stored or reported.
     pub(crate) now: u64,
+    /// The date of `now`.
+    pub(crate) wall: WallTime,
     pub(crate) random: fastrand::Rng,
     pub(crate) timers: Wheel<Timer>,
+    /// The timers that wait for a date, by stream slot and consumer slot.
+    pub(crate) calendar: Calendar<(u32, Option<u32>), Timer>,
     /// Expired timers that did not fit into their turn.
     pub(crate) expired: VecDeque<Timer>,
     /// Stream and consumer slots that may have messages to deliver, without duplicates.
@@ -148,13 +153,15 @@ impl Core {
         self.visited.set(self.visited.get() + visits as u64);
     }
 
-    pub(crate) fn new(options: Arc<JetStreamOptions>, seed: u64, now: Time) -> Self {
+    pub(crate) fn new(options: Arc<JetStreamOptions>, seed: u64, clocks: Clocks) -> Self {
         let ledger = Ledger::new(options.consumer_limits);
         Self {
             options,
-            now: now.nanos(),
+            now: clocks.now.nanos(),
+            wall: clocks.wall,
             random: fastrand::Rng::with_seed(seed),
-            timers: Wheel::new(now),
+            timers: Wheel::new(clocks.now),
+            calendar: Calendar::default(),
             expired: VecDeque::new(),
             ready: Vec::new(),
             unbound: Unbound::default(),
@@ -179,6 +186,15 @@ impl Core {
             commit_latency: Hist::new(),
             last_id: 0,
         }
+    }
+
+    /// The wall clock, in nanoseconds since the Unix epoch. It can be stepped either way.
+    pub(crate) const fn date(&self) -> u64 {
+        self.wall.unix_nanos()
+    }
+
+    pub(crate) const fn clocks(&self) -> Clocks {
+        Clocks { now: Time::from_nanos(self.now), wall: self.wall }
     }
 
     /// Allocates a unique stream or consumer id.
@@ -225,7 +241,7 @@ impl Core {
         (0..len).map(|_| char::from(BASE62[random.usize(..BASE62.len())])).collect()
     }
 
-    /// Schedules a timer for `at`, unless `armed` shows that an earlier one is pending.
+    /// Schedules a timer for the monotonic time `at`, unless `armed` shows an earlier one.
     pub(crate) fn arm(&mut self, armed: &mut Option<u64>, at: u64, due: Timer) {
         if at != u64::MAX && armed.is_none_or(|pending| at < pending) {
             *armed = Some(at);
@@ -302,7 +318,7 @@ impl Core {
         let advisory = Advisory {
             r#type: format!("io.nats.jetstream.{kind}"),
             id: &id,
-            timestamp: Stamp(self.now),
+            timestamp: Stamp(self.date()),
             what,
             domain: &self.options.domain,
         };

@@ -11,7 +11,7 @@ use auth::account::Accounts;
 use base::ids::AccountId;
 use base::jetstream::JetStreamOptions;
 use base::work;
-use ring::Time;
+use ring::{Clocks, Time};
 use routing::router::Delivered;
 use slab::Slab;
 use storage::{Health, Partition};
@@ -65,9 +65,9 @@ pub(crate) struct Streams {
 }
 
 impl Streams {
-    pub(crate) fn new(options: Arc<JetStreamOptions>, seed: u64, now: Time) -> Self {
+    pub(crate) fn new(options: Arc<JetStreamOptions>, seed: u64, clocks: Clocks) -> Self {
         Self {
-            core: Core::new(options, seed, now),
+            core: Core::new(options, seed, clocks),
             streams: Slab::new(),
             groups: BTreeMap::new(),
             dormant: BTreeMap::new(),
@@ -375,9 +375,10 @@ impl Streams {
         }
     }
 
-    /// Updates the clock and resets the work budget.
-    pub(crate) fn begin_turn(&mut self, now: Time) {
-        self.core.now = now.nanos();
+    /// Updates the clocks and resets the work budget.
+    pub(crate) fn begin_turn(&mut self, clocks: Clocks) {
+        self.core.now = clocks.now.nanos();
+        self.core.wall = clocks.wall;
         self.core.visited.set(0);
     }
 
@@ -389,7 +390,8 @@ impl Streams {
     /// The earliest timer deadline.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         let backlogs = self.backlogs.next_deadline(self.core.now);
-        let deadlines = [self.core.timers.next_deadline(), backlogs];
+        let dates = self.core.calendar.next_deadline(self.core.clocks());
+        let deadlines = [self.core.timers.next_deadline(), dates, backlogs];
         deadlines.into_iter().flatten().min()
     }
 
@@ -498,6 +500,7 @@ impl Streams {
     /// Runs expired timers. They have their own budget, so that they cannot starve deliveries.
     fn expire(&mut self, bus: &mut dyn MessageBus) {
         self.core.timers.advance(Time::from_nanos(self.core.now), &mut self.due);
+        self.core.calendar.advance(self.core.wall, &mut self.due);
         self.core.expired.extend(self.due.drain(..));
         let visited = self.core.visited.take();
         while !self.core.is_budget_spent()
@@ -552,7 +555,7 @@ impl Streams {
         if consumer.on_timer(core, bus, parent, stream_slot) {
             return self.remove_consumer(stream_slot, slot, bus);
         }
-        if !consumer.is_paused(core.now) && std::mem::take(&mut consumer.was_paused) {
+        if !consumer.is_paused(core.date()) && std::mem::take(&mut consumer.was_paused) {
             let pause_until = consumer.config.pause_until;
             stream.send_pause_advisory(core, bus, slot, pause_until);
         }

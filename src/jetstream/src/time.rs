@@ -1,7 +1,23 @@
 //! Time units. All times and durations in JetStream are in nanoseconds.
+//!
+//! Deadlines of intervals count from [`Core::now`](crate::core::Core::now), which is monotonic.
+//! Whatever is stored or reported counts from [`Core::date`](crate::core::Core::date).
+
+use ring::{Clocks, Time, WallTime};
 
 /// One second.
 pub(crate) const SECOND: u64 = 1_000_000_000;
+
+/// The date of a monotonic time.
+pub(crate) const fn date_at(clocks: Clocks, time: u64) -> u64 {
+    clocks.wall_at(Time::from_nanos(time)).unix_nanos()
+}
+
+/// The monotonic time of a past event that was recorded with `date`. If the clock that recorded it
+/// was ahead of this one, the result is now, so a wait that began then never exceeds its length.
+pub(crate) fn past_time_at(clocks: Clocks, date: u64) -> u64 {
+    clocks.time_at(WallTime::from_unix_nanos(date)).min(clocks.now).nanos()
+}
 
 /// Parses a Go-style duration into nanoseconds.
 pub(crate) fn duration(text: &str) -> Option<u64> {

@@ -82,7 +82,7 @@ pub(super) async fn accountz(source: &dyn Source, params: &Params) -> Accountz {
     };
     Accountz {
         server_id: info.server_id.clone(),
-        now: time(source.now()),
+        now: time(source.clocks().wall),
         system_account: info.system_account.clone(),
         accounts: listed,
         account_detail,
@@ -138,7 +138,7 @@ impl StatsParams {
 pub(super) async fn accstatz(source: &dyn Source, params: &StatsParams) -> Accstatz {
     let info = source.details();
     let account_statz = params.stats(source, &account_reports(source).await);
-    Accstatz { server_id: info.server_id.clone(), now: time(source.now()), account_statz }
+    Accstatz { server_id: info.server_id.clone(), now: time(source.clocks().wall), account_statz }
 }
 
 async fn account_reports(source: &dyn Source) -> Vec<ShardReport> {

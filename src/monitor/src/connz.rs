@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use auth::is_public_user_key;
 use base::report::{CertificateReport, ConnectionReport, SubscriptionReport};
 use base::subject::overlap;
-use ring::Time;
+use ring::{Clocks, Time};
 use serde::{Deserialize, Serialize};
 
 use super::format::{duration, is_zero, time, uptime};
@@ -17,20 +17,20 @@ use super::{GLOBAL_ACCOUNT, LIST_MAX, Source, gather};
 /// Builds the response.
 pub(super) async fn connz(source: &dyn Source, mut params: Params) -> Connz {
     let info = source.details();
-    let now = source.now();
+    let clocks = source.clocks();
     if !params.account.is_empty() && !info.accounts.contains(&params.account) {
         // nats-server returns early here, leaving `server_id` empty.
-        return Connz::unknown_account(&params, now);
+        return Connz::unknown_account(&params, clocks);
     }
     if !params.subject.is_empty() {
         params.find_subscribers(source).await;
     }
-    let mut page = Page::new(params, now);
+    let mut page = Page::new(params, clocks);
     page.gather(source).await;
     let connections = page.connections(source).await;
     Connz {
         server_id: info.server_id.clone(),
-        now: time(now),
+        now: time(clocks.wall),
         num_connections: connections.len(),
         total: page.total,
         offset: page.params.offset,
@@ -278,14 +278,14 @@ fn reason(connection: &ConnectionReport) -> &'static str {
 /// Collects one page of connections, truncating periodically to bound memory.
 struct Page {
     params: Params,
-    now: Time,
+    clocks: Clocks,
     total: usize,
     found: Vec<ConnectionReport>,
 }
 
 impl Page {
-    const fn new(params: Params, now: Time) -> Self {
-        Self { params, now, total: 0, found: Vec::new() }
+    const fn new(params: Params, clocks: Clocks) -> Self {
+        Self { params, clocks, total: 0, found: Vec::new() }
     }
 
     async fn gather(&mut self, source: &dyn Source) {
@@ -313,7 +313,7 @@ impl Page {
 
     fn sort_and_truncate(&mut self) {
         let sort = self.params.sort;
-        let now = self.now;
+        let now = self.clocks.now;
         self.found.sort_unstable_by(|a, b| sort.compare(a, b, now));
         self.found.truncate(self.params.page_end());
     }
@@ -329,7 +329,7 @@ impl Page {
         };
         let entry = |report: ConnectionReport| {
             let subs = subscriptions.remove(&report.cid).unwrap_or_default();
-            Connection::new(report, subs, &self.params, self.now)
+            Connection::new(report, subs, &self.params, self.clocks)
         };
         listed.into_iter().map(entry).collect()
     }
@@ -369,10 +369,10 @@ pub(super) struct Connz {
 
 impl Connz {
     /// The response for an unknown account.
-    fn unknown_account(params: &Params, now: Time) -> Self {
+    fn unknown_account(params: &Params, clocks: Clocks) -> Self {
         Self {
             server_id: String::new(),
-            now: time(now),
+            now: time(clocks.wall),
             num_connections: 0,
             total: 0,
             offset: params.offset,
@@ -445,9 +445,9 @@ impl Connection {
         report: ConnectionReport,
         open_subscriptions: Vec<SubscriptionReport>,
         params: &Params,
-        now: Time,
+        clocks: Clocks,
     ) -> Self {
-        let until = lifetime_end(&report, now);
+        let until = lifetime_end(&report, clocks.now);
         let auth_fields = AuthFields::of(&report, params.auth);
         let tls = report.tls.map(|tls| *tls).unwrap_or_default();
         let (subscriptions_list, subscriptions_list_detail) =
@@ -458,9 +458,9 @@ impl Connection {
             r#type: report.client_type,
             ip: report.peer.ip().to_canonical().to_string(),
             port: report.peer.port(),
-            start: time(report.start),
-            last_activity: time(report.last_activity),
-            stop: report.end.map(|end| time(end.at)),
+            start: time(clocks.wall_at(report.start)),
+            last_activity: time(clocks.wall_at(report.last_activity)),
+            stop: report.end.map(|end| time(clocks.wall_at(end.at))),
             reason: report.end.map_or("", |end| end.reason),
             rtt: if report.rtt.is_zero() { String::new() } else { duration(report.rtt) },
             uptime: uptime(until.since(report.start)),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use ring::Time;
+use ring::WallTime;
 use serde::{Serialize, Serializer};
 
 pub(super) use base::duration::show as duration;
@@ -37,8 +37,8 @@ fn escape_html(json: &str) -> String {
 }
 
 /// A time as RFC 3339 in UTC, with as many fractional digits as it needs.
-pub(super) fn time(time: Time) -> String {
-    let nanos = i128::from(time.nanos());
+pub(super) fn time(time: WallTime) -> String {
+    let nanos = i128::from(time.unix_nanos());
     Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
 }
 
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn timestamp_omits_trailing_zeros() {
-        let check = |nanos, text: &str| assert_eq!(time(Time::from_nanos(nanos)), text);
+        let check = |nanos, text: &str| assert_eq!(time(WallTime::from_unix_nanos(nanos)), text);
         check(0, "1970-01-01T00:00:00Z");
         check(1_795_425_444_949_520_000, "2026-11-23T09:17:24.94952Z");
     }

@@ -6,7 +6,7 @@ use auth::account::GLOBAL;
 use base::report::{
     AccountInterest, ConnectionReport, GatewayReport, ReportRequest, SubscriptionReport,
 };
-use ring::Time;
+use ring::Clocks;
 use serde::{Deserialize, Serialize};
 
 use super::format::{duration, is_zero, time, uptime};
@@ -73,11 +73,11 @@ pub(super) async fn gatewayz(source: &dyn Source, params: &Params) -> Gatewayz {
     } else {
         BTreeMap::new()
     };
-    let now = source.now();
+    let clocks = source.clocks();
     let settings = info.gateway.as_ref();
     let mut body = Gatewayz {
         server_id: info.server_id.clone(),
-        now: time(now),
+        now: time(clocks.wall),
         name: settings.map_or_else(String::new, |gateway| gateway.name.clone()),
         host: settings.map_or_else(String::new, |gateway| gateway.host.clone()),
         port: settings.map_or(0, |gateway| gateway.port.into()),
@@ -88,7 +88,7 @@ pub(super) async fn gatewayz(source: &dyn Source, params: &Params) -> Gatewayz {
         let listed = subscriptions.remove(&report.connection.cid).unwrap_or_default();
         let cluster = report.cluster.clone();
         let is_outbound = report.is_outbound;
-        let gateway = Gateway::new(report, listed, params, now);
+        let gateway = Gateway::new(report, listed, params, clocks);
         if is_outbound {
             body.outbound_gateways.insert(cluster, gateway);
         } else {
@@ -127,7 +127,7 @@ impl Gateway {
         mut report: GatewayReport,
         listed: Vec<SubscriptionReport>,
         params: &Params,
-        now: Time,
+        clocks: Clocks,
     ) -> Self {
         // Every server has the global account, and nats-server always has interest in it.
         if report.accounts.iter().all(|account| account.name != GLOBAL) {
@@ -153,7 +153,7 @@ impl Gateway {
             connection: Connection::new(
                 report.connection,
                 if is_outbound { subscriptions } else { 0 },
-                now,
+                clocks,
             ),
         }
     }
@@ -182,17 +182,17 @@ struct Connection {
 }
 
 impl Connection {
-    fn new(report: ConnectionReport, subscriptions: u32, now: Time) -> Self {
+    fn new(report: ConnectionReport, subscriptions: u32, clocks: Clocks) -> Self {
         Self {
             cid: report.cid,
             kind: report.kind.name(),
             ip: report.peer.ip().to_canonical().to_string(),
             port: report.peer.port(),
-            start: time(report.start),
-            last_activity: time(report.last_activity),
+            start: time(clocks.wall_at(report.start)),
+            last_activity: time(clocks.wall_at(report.last_activity)),
             rtt: if report.rtt.is_zero() { String::new() } else { duration(report.rtt) },
-            uptime: uptime(now.since(report.start)),
-            idle: uptime(now.since(report.last_activity)),
+            uptime: uptime(clocks.now.since(report.start)),
+            idle: uptime(clocks.now.since(report.last_activity)),
             pending_bytes: report.pending_bytes,
             in_msgs: report.in_msgs,
             out_msgs: report.out_msgs,

@@ -227,7 +227,7 @@ impl Monitor {
                 jetstream: &jetstream,
                 healthy: self.source.readiness_error().is_none(),
                 missing_links: self.source.mesh().map(|mesh| mesh.missing_links()),
-                now: self.source.now(),
+                clocks: self.source.clocks(),
             }
             .reply()
         })
@@ -239,15 +239,15 @@ impl Monitor {
         reports: &[ShardReport],
         render: impl FnOnce(&Varz<'_>) -> T,
     ) -> T {
-        let now = self.source.now();
+        let clocks = self.source.clocks();
         let process = ProcessStats {
             resident_bytes: process::resident_bytes(),
-            cpu_percent: self.meter.borrow_mut().cpu_percent(info.start, now),
+            cpu_percent: self.meter.borrow_mut().cpu_percent(info.start.now, clocks.now),
             cores: process::cores(),
         };
         let requests = self.requests.borrow();
         let remotes = self.source.mesh().map_or(0, |mesh| mesh.remotes()) as u64;
-        render(&Varz::new(info, process, &requests, (reports, remotes), now))
+        render(&Varz::new(info, process, &requests, (reports, remotes), clocks))
     }
 }
 

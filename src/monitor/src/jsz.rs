@@ -102,7 +102,7 @@ pub(super) async fn jsz(source: &dyn Source, params: Params) -> Jsz {
     Jsz {
         stats: Stats::new(&report),
         server_id: source.details().server_id.clone(),
-        now: time(source.now()),
+        now: time(source.clocks().wall),
         disabled: !has_streams,
         config: Config::new(&report),
         limits: has_streams.then(|| Limits::new(&report)),

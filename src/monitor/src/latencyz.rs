@@ -19,7 +19,7 @@ pub(super) async fn latencyz(source: &dyn Source, buckets: bool) -> Latencyz {
     };
     Latencyz {
         server_id: source.details().server_id.clone(),
-        now: time(source.now()),
+        now: time(source.clocks().wall),
         stages: merged(&reports).iter().map(latency).collect(),
         shards: reports.iter().map(ShardLatency::new).collect(),
     }

@@ -58,7 +58,7 @@ pub(super) async fn leafz(source: &dyn Source, params: &LeafParams) -> Leafz {
     }
     Leafz {
         server_id: source.details().server_id.clone(),
-        now: time(source.now()),
+        now: time(source.clocks().wall),
         leafnodes: leafs.len(),
         leafs,
     }

@@ -60,7 +60,7 @@ use std::sync::Arc;
 use auth::account::Accounts;
 use base::report::{ReportRequest, ServerDetails, ShardReport};
 use config::AccountOptions;
-use ring::Time;
+use ring::Clocks;
 
 pub use account_stats::{AccountStats, Traffic};
 pub use body::{Body, Refused};
@@ -71,8 +71,8 @@ pub use process::{ProcessMeter, cores, resident_bytes};
 
 /// The monitor's interface to the server.
 pub trait Source: 'static {
-    /// The current time.
-    fn now(&self) -> Time;
+    /// The current time and date.
+    fn clocks(&self) -> Clocks;
 
     /// The TLS configuration for HTTPS, or `None` for plain HTTP.
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {

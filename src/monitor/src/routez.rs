@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::report::{ReportRequest, RouteReport, ShardReport, SubscriptionReport};
-use ring::Time;
+use ring::Clocks;
 use serde::{Deserialize, Serialize};
 
 use super::format::{Float, duration, ratio, time, uptime};
@@ -58,18 +58,18 @@ pub(super) async fn routez(source: &dyn Source, params: &Params) -> Routez {
         }
     };
     let info = source.details();
-    let now = source.now();
+    let clocks = source.clocks();
     let mesh = source.mesh();
     let rules = |rid| mesh.as_ref().and_then(|mesh| mesh.remote_rules.get(&rid)).cloned();
     let routes = reports.into_iter().map(|report| {
         let of_route = subscriptions.remove(&report.rid).unwrap_or_default();
-        Route::new(&report, rules(report.rid).unwrap_or_default(), lists(of_route, subs), now)
+        Route::new(&report, rules(report.rid).unwrap_or_default(), lists(of_route, subs), clocks)
     });
     let routes: Vec<_> = routes.collect();
     Routez {
         server_id: info.server_id.clone(),
         server_name: info.server_name.clone(),
-        now: time(now),
+        now: time(clocks.wall),
         own_rules: mesh.as_ref().map(|mesh| mesh.own_rules.clone()).unwrap_or_default(),
         num_routes: routes.len(),
         routes,
@@ -181,7 +181,7 @@ struct RouteExtensions {
 }
 
 impl Route {
-    fn new(report: &RouteReport, rules: RouteRules, lists: Lists, now: Time) -> Self {
+    fn new(report: &RouteReport, rules: RouteRules, lists: Lists, clocks: Clocks) -> Self {
         Self {
             rid: report.rid,
             remote_id: report.remote_id.clone(),
@@ -190,11 +190,11 @@ impl Route {
             is_configured: report.is_configured,
             ip: report.peer.ip().to_canonical().to_string(),
             port: report.peer.port(),
-            start: time(report.start),
-            last_activity: time(report.last_activity),
+            start: time(clocks.wall_at(report.start)),
+            last_activity: time(clocks.wall_at(report.last_activity)),
             rtt: if report.rtt.is_zero() { String::new() } else { duration(report.rtt) },
-            uptime: uptime(now.since(report.start)),
-            idle: uptime(now.since(report.last_activity)),
+            uptime: uptime(clocks.now.since(report.start)),
+            idle: uptime(clocks.now.since(report.last_activity)),
             rules,
             pending_size: report.pending_bytes,
             in_msgs: report.in_msgs,

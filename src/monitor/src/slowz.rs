@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::net::IpAddr;
 
 use base::report::{INCIDENTS_MAX, Incident, PendingSubject, ReportRequest};
-use ring::{Bottleneck, TcpStats};
+use ring::{Bottleneck, Clocks, TcpStats};
 use serde::Serialize;
 
 use super::Source;
@@ -16,13 +16,14 @@ pub(super) async fn slowz(source: &dyn Source) -> Slowz {
     // The sort is stable, so incidents of one turn also end up newest first.
     let mut all: Vec<_> = reports.iter().flat_map(|report| report.incidents.iter().rev()).collect();
     all.sort_by_key(|incident| Reverse(incident.at));
+    let clocks = source.clocks();
     Slowz {
         server_id: source.details().server_id.clone(),
-        now: time(source.now()),
+        now: time(clocks.wall),
         incidents: all
             .into_iter()
             .take(INCIDENTS_MAX)
-            .map(|incident| Entry::new(incident))
+            .map(|incident| Entry::new(incident, clocks))
             .collect(),
     }
 }
@@ -60,9 +61,9 @@ struct Entry {
 }
 
 impl Entry {
-    fn new(incident: &Incident) -> Self {
+    fn new(incident: &Incident, clocks: Clocks) -> Self {
         Self {
-            time: time(incident.at),
+            time: time(clocks.wall_at(incident.at)),
             r#type: if incident.close_reason.is_some() { "slow_consumer" } else { "stall" },
             reason: incident.close_reason.map(|reason| reason.as_str()),
             cid: incident.cid,

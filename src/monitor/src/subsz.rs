@@ -2,7 +2,7 @@
 
 use base::ids::AccountId;
 use base::report::{ReportRequest, ShardReport, SublistStats, SubscriptionReport};
-use ring::Time;
+use ring::WallTime;
 use serde::{Deserialize, Serialize};
 
 use super::format::{Float, is_zero, ratio, time};
@@ -25,7 +25,7 @@ pub(super) async fn subsz(source: &dyn Source, params: &Params) -> Subsz {
         offset: params.offset,
         limit: params.limit,
         subscriptions_list: list,
-        ..Subsz::new(source.details().server_id.clone(), &stats, source.now())
+        ..Subsz::new(source.details().server_id.clone(), &stats, source.clocks().wall)
     }
 }
 
@@ -166,7 +166,7 @@ pub(super) struct Subsz {
 
 impl Subsz {
     /// The response to a request without parameters.
-    pub(super) fn new(server_id: String, stats: &SublistStats, now: Time) -> Self {
+    pub(super) fn new(server_id: String, stats: &SublistStats, now: WallTime) -> Self {
         Self {
             server_id,
             now: time(now),

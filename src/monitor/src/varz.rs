@@ -7,7 +7,7 @@ use base::report::{
     WebSocketSettings,
 };
 use base::stats::Counters;
-use ring::Time;
+use ring::Clocks;
 use serde::Serialize;
 
 use super::RequestCounts;
@@ -442,14 +442,14 @@ impl<'a> Varz<'a> {
         process: ProcessStats,
         requests: &'a RequestCounts,
         (reports, remotes): (&[ShardReport], u64),
-        now: Time,
+        clocks: Clocks,
     ) -> Self {
         let counters = merged(reports);
         Self {
             settings: Settings::new(info, reports),
-            start: time(info.start),
-            now: time(now),
-            uptime: uptime(now.since(info.start)),
+            start: time(info.start.wall),
+            now: time(clocks.wall),
+            uptime: uptime(clocks.now.since(info.start.now)),
             mem: process.resident_bytes,
             cores: process.cores,
             gomaxprocs: info.shards,

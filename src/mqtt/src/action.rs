@@ -2,7 +2,7 @@
 
 use base::ids::{AccountId, ConnId, ShardSet};
 use proto::mqtt::Qos;
-use ring::Time;
+use ring::{Time, WallTime};
 
 use crate::{Node, Options, Released, Request, Retained};
 
@@ -10,6 +10,8 @@ use crate::{Node, Options, Released, Request, Retained};
 pub struct Env<'a> {
     /// The current time.
     pub now: Time,
+    /// The current date.
+    pub wall: WallTime,
     /// The session's connection.
     pub conn: ConnId,
     /// The account of the connection.

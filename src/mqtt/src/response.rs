@@ -6,6 +6,7 @@
 use data_encoding::BASE64;
 use proto::headers;
 use ring::Token;
+use ring::WallTime;
 use routing::router::{Delivered, WITH_CRLF};
 use serde::Deserialize;
 
@@ -171,9 +172,10 @@ impl Stored {
     }
 
     /// When the message was stored, in nanoseconds of the Unix epoch.
-    pub(crate) fn nanos(&self) -> u64 {
+    pub(crate) fn stored_at(&self) -> WallTime {
         let time = self.time.parse::<jiff::Timestamp>();
-        time.map_or(0, |time| u64::try_from(time.as_nanosecond()).unwrap_or_default())
+        let nanos = time.ok().and_then(|time| u64::try_from(time.as_nanosecond()).ok());
+        WallTime::from_unix_nanos(nanos.unwrap_or_default())
     }
 }
 

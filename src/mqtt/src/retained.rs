@@ -127,7 +127,7 @@ impl Session {
                 subject: subject.into(),
                 qos,
                 next: 1,
-                until: env.now,
+                until: Some(env.wall),
             });
         }
     }
@@ -159,7 +159,7 @@ impl Session {
         self.reads_retained = false;
         let Some(scan) = self.scans.current() else { return };
         match &reply.message {
-            Some(message) if message.nanos() <= scan.until.nanos() => {
+            Some(message) if scan.covers(message.stored_at(), env.wall) => {
                 scan.next = message.seq + 1;
                 // A filter that starts with a wildcard matches no topic that starts with `$`.
                 let is_wide = is_wide(scan.subject.as_bytes());

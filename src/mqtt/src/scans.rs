@@ -1,9 +1,10 @@
 //! A session's unfinished scans for retained messages.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use proto::mqtt::Qos;
-use ring::Time;
+use ring::WallTime;
 
 /// A cursor over the retained messages that match a subscription.
 #[derive(Clone, Debug)]
@@ -16,8 +17,18 @@ pub(crate) struct RetainedScan {
     pub(crate) qos: Qos,
     /// The next stream sequence to read.
     pub(crate) next: u64,
-    /// The time of the subscription. Later messages are delivered live.
-    pub(crate) until: Time,
+    /// The date of the subscription; `None` once the scan is cancelled.
+    pub(crate) until: Option<WallTime>,
+}
+
+impl RetainedScan {
+    /// Whether a message was stored before the subscription. Later ones are delivered live.
+    pub(crate) fn covers(&self, stored_at: WallTime, wall: WallTime) -> bool {
+        /// How far the clock of the stream's leader is assumed to be ahead, at most.
+        const SKEW_MAX: Duration = Duration::from_secs(1);
+        // A timestamp in the future dates from before a step back of the clock.
+        self.until.is_some_and(|until| stored_at <= until || stored_at > wall + SKEW_MAX)
+    }
 }
 
 /// Scans in subscription order. At most one waits per subject, so the session's subscriptions bound
@@ -64,7 +75,7 @@ impl RetainedScans {
     pub(crate) fn cancel(&mut self, filter: &str, subject: &str) {
         if let Some(scan) = self.current.as_mut().filter(|scan| *scan.filter == *filter) {
             // Discard the result of any read in flight.
-            scan.until = Time::ZERO;
+            scan.until = None;
         }
         let number = self.numbers.get(subject).copied();
         if let Some(number) = number.filter(|number| *self.waiting[number].filter == *filter) {
@@ -80,7 +91,20 @@ mod tests {
 
     fn scan(subject: &str) -> RetainedScan {
         let (filter, subject) = (subject.into(), subject.into());
-        RetainedScan { filter, subject, qos: Qos::AtMostOnce, next: 1, until: Time::ZERO }
+        RetainedScan { filter, subject, qos: Qos::AtMostOnce, next: 1, until: None }
+    }
+
+    #[test]
+    fn a_scan_covers_messages_from_before_a_step_back() {
+        let date = |seconds| WallTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let scan = RetainedScan {
+            filter: "a".into(),
+            subject: "a".into(),
+            qos: Qos::AtMostOnce,
+            next: 1,
+            until: Some(date(10)),
+        };
+        assert_eq!([9, 11, 3600].map(|at| scan.covers(date(at), date(12))), [true, false, true]);
     }
 
     #[test]

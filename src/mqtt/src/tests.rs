@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::ids::{AccountId, ConnId, ShardId, ShardSet};
 use data_encoding::BASE64;
 use proto::mqtt::{AckKind, Connack, Packet, Publish, Qos, Step, next};
-use ring::{Time, Token};
+use ring::{Time, Token, WallTime};
 use routing::outbound::MqttLink;
 use routing::router::Delivered;
 use serde_json::{Value, json};
@@ -116,6 +116,7 @@ impl Rig {
         let mut actions = Vec::new();
         let mut env = Env {
             now: self.now,
+            wall: WallTime::from_unix_nanos(1_700_000_000_000_000_000),
             conn: conn(0, 7),
             account: self.account,
             domain: "",

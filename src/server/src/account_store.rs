@@ -16,11 +16,10 @@ use config::{
     AccountDeletion, AccountDirectory, CheckedAccount, OperatorOptions, Options, ResolvedAccounts,
     Resolver,
 };
+use ring::Clocks;
 use ring::file::{Disk as _, FileOp, FileOutcome, LocalDisk};
 use sha2::{Digest as _, Sha256};
 use system_account::{ClaimsRequest, ClaimsResponse, ResolverApi, ResolverSyncOptions};
-
-use super::control::wall_clock;
 
 /// The extension of an account's file.
 const EXTENSION: &str = "jwt";
@@ -489,12 +488,18 @@ pub(super) fn define_preloaded_accounts(options: &mut Options) {
     }
 }
 
-/// Completes once the wall clock has reached a Unix second; never for `None`.
-pub(super) async fn outdated(at: Option<i64>) {
-    let Some(at) = at else { return std::future::pending().await };
-    // Timers are monotonic, whereas the wall clock may be set.
-    while unix_now() < at {
-        let elapsed = Duration::from_nanos(wall_clock().nanos() % 1_000_000_000);
+/// Completes once the wall clock has reached the Unix second `at`, or has been stepped back since
+/// it was last `checked`. A step back can make an expired JWT valid again.
+pub(super) async fn outdated(at: Option<i64>, checked: &mut Clocks) {
+    loop {
+        let clocks = Clocks::read();
+        let expected = std::mem::replace(checked, clocks).wall_at(clocks.now);
+        let date = clocks.wall.since_epoch();
+        if clocks.wall < expected || at.is_some_and(|at| at <= date.as_secs().cast_signed()) {
+            return;
+        }
+        // A step wakes no timer, so the clock is checked at every full second.
+        let elapsed = Duration::from_nanos(date.subsec_nanos().into());
         tokio::time::sleep(Duration::from_secs(1).saturating_sub(elapsed)).await;
     }
 }
@@ -513,7 +518,7 @@ fn define<'a>(
 }
 
 fn unix_now() -> i64 {
-    (wall_clock().nanos() / 1_000_000_000).cast_signed()
+    Clocks::read().wall.since_epoch().as_secs().cast_signed()
 }
 
 fn write(path: &Path, text: &str) -> Result<(), String> {

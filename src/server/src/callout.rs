@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::account_lookup::Lookups;
-use super::control::{Control, wall_clock};
+use super::control::Control;
 
 /// Maximum concurrent signing and verification tasks.
 const CRYPTO_TASKS_MAX: usize = 2;
@@ -193,7 +193,8 @@ impl Control {
         // The blocking task owns the permit, because it keeps running if the callout times out.
         let work = Arc::clone(&self.callouts.work).acquire_owned().await.map_err(|_| FAILED)?;
         let signed = spawn_blocking(move || {
-            let pending = callout.build_request(&callout_client, wall_clock(), auth_timeout);
+            let pending =
+                callout.build_request(&callout_client, ring::Clocks::read().wall, auth_timeout);
             drop(work);
             (callout, callout_client, pending)
         });
@@ -216,8 +217,12 @@ impl Control {
         let response = receiver.await.map_err(|_| FAILED)?;
         let work = Arc::clone(&self.callouts.work).acquire_owned().await.map_err(|_| FAILED)?;
         let verified = spawn_blocking(move || {
-            let verified =
-                callout.verify_response(&pending, &callout_client, &response, wall_clock());
+            let verified = callout.verify_response(
+                &pending,
+                &callout_client,
+                &response,
+                ring::Clocks::read().wall,
+            );
             drop(work);
             verified.map_err(|denial| callout.explain(&denial))
         });

@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use config::{Options, TlsOptions};
-use ring::Time;
+use ring::WallTime;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::tls::{Certificates, Rejection};
@@ -64,7 +64,7 @@ pub(super) struct CertificateWatch {
     interval: Interval,
     changes: Changes,
     /// When the rejected files become valid.
-    retry_at: Option<Time>,
+    retry_at: Option<WallTime>,
 }
 
 impl CertificateWatch {
@@ -85,7 +85,7 @@ impl CertificateWatch {
         &mut self,
         options: &Options,
         current: &Certificates,
-        now: Time,
+        now: WallTime,
     ) -> Option<Certificates> {
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.changes.is_attempted = false;

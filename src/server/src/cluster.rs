@@ -15,7 +15,7 @@ use mesh::{Action, ClientUrls, Event, Mesh, MeshOptions, Task};
 use monitor::{Member, MeshView, RouteRules};
 use proto::info::COMPATIBLE_VERSION;
 use proto::route_info;
-use ring::Time;
+use ring::{Clocks, Time};
 use shard::ShardCommand;
 use tokio::sync::mpsc;
 
@@ -69,10 +69,14 @@ impl Cluster {
         identity: &Identity,
         shards: u16,
         bound: Option<IpAddr>,
-        now: Time,
+        clocks: Clocks,
     ) -> (Self, mpsc::UnboundedReceiver<Event>) {
         let (results, receiver) = mpsc::unbounded_channel();
-        let mesh = Mesh::new(mesh_options(options, cluster, identity, bound), now.nanos(), now);
+        let mesh = Mesh::new(
+            mesh_options(options, cluster, identity, bound),
+            clocks.wall.unix_nanos(),
+            clocks.now,
+        );
         let name = mesh.cluster_name().to_owned();
         let info = ClusterInfo { name, ..ClusterInfo::default() };
         let cluster = Self {
@@ -354,9 +358,9 @@ pub(super) fn shard_events() -> (mpsc::UnboundedSender<shard::ShardEvent>, Shard
 }
 
 /// Sleeps until the mesh's deadline; forever if there is none.
-pub(super) async fn due(cluster: Option<&Rc<Cluster>>, now: impl Fn() -> Time) {
+pub(super) async fn due(cluster: Option<&Rc<Cluster>>) {
     match cluster.and_then(|cluster| cluster.deadline()) {
-        Some(at) => tokio::time::sleep(at - now()).await,
+        Some(at) => tokio::time::sleep(at - Clocks::read().now).await,
         None => std::future::pending().await,
     }
 }

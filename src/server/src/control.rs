@@ -5,7 +5,7 @@ use std::path::Path;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use auth::account::Accounts;
 use auth::callout::ServerKeys;
@@ -18,7 +18,7 @@ use config::{AccountOptions, ChangedOption, LeafRemote, Loaded, Options, Reloade
 use mesh::Event;
 use monitor::{MeshView, Monitor, Reports, Source};
 use proto::info::ServerInfo;
-use ring::Time;
+use ring::{Clocks, WallTime};
 use shard::{ShardCommand, ShardEvent};
 use system_account::{ClaimsRequest, QueryResult, ResolverApi};
 use tokio::sync::{mpsc, oneshot};
@@ -118,15 +118,15 @@ impl Control {
         shards: Shards,
         files: Files,
     ) -> (Self, mpsc::UnboundedReceiver<QueryMessage>) {
-        let now = wall_clock();
+        let start = Clocks::read();
         let details = ServerDetails {
-            start: now,
-            config_load_time: now,
+            start,
+            config_load_time: start.wall,
             ..derived::monitoring(&loaded, &identity, &derived, shards.count())
         };
         let (system, queries) =
             SystemEvents::new(&loaded.options, &details, &derived.cluster.name, &derived.accounts);
-        let mut random = fastrand::Rng::with_seed(now.nanos());
+        let mut random = fastrand::Rng::with_seed(start.wall.unix_nanos());
         let control = Self {
             lookups: Lookups::new(&identity.info.server_id),
             loaded: RefCell::new(loaded),
@@ -215,7 +215,7 @@ impl Control {
     }
 
     /// Rebuilds the server details for monitoring.
-    fn refresh_details(&self, config_load_time: Time) {
+    fn refresh_details(&self, config_load_time: WallTime) {
         let before = Arc::clone(&self.details.borrow());
         let loaded = self.loaded.borrow();
         let derived = self.derived.borrow();
@@ -263,7 +263,9 @@ impl Control {
         self.hubs.reconcile(self);
         self.dial_gateways();
         let mut certificates = CertificateWatch::new();
+        let mut checked = self.details.borrow().start;
         loop {
+            let has_operator = self.options().operator.is_some();
             let has_tls_files = self.derived().tls.fingerprint.is_some();
             let outdated_at =
                 self.options().operator.as_ref().and_then(|operator| operator.outdated_at);
@@ -272,9 +274,9 @@ impl Control {
                 Some(notice) = channels.shard_events.recv() => self.on_shard_event(notice),
                 Some(event) = channels.mesh_results.recv() => self.step_mesh(Some(event)),
                 Some(message) = channels.queries.recv() => self.on_query_message(message, logging),
-                () = cluster::due(self.cluster.as_ref(), wall_clock) => self.step_mesh(None),
+                () = cluster::due(self.cluster.as_ref()) => self.step_mesh(None),
                 () = SystemEvents::due(self.system.as_ref()) => self.step_events(None),
-                () = account_store::outdated(outdated_at) => {
+                () = account_store::outdated(outdated_at, &mut checked), if has_operator => {
                     self.resolve_accounts();
                     Next::Wait
                 }
@@ -356,7 +358,7 @@ impl Control {
     /// Passes an event, or a timeout for `None`, to the mesh and executes its actions.
     pub(super) fn step_mesh(self: &Rc<Self>, event: Option<Event>) -> Next {
         if let Some(cluster) = &self.cluster {
-            let outcomes = cluster.handle(wall_clock(), event);
+            let outcomes = cluster.handle(Clocks::read().now, event);
             self.execute(outcomes);
         }
         Next::Wait
@@ -585,7 +587,7 @@ impl Control {
         changed
     }
 
-    /// Rebuilds the accounts because a JWT has expired or become valid.
+    /// Rebuilds the accounts because a JWT may have expired or become valid.
     fn resolve_accounts(self: &Rc<Self>) {
         match &mut *self.accounts.borrow_mut() {
             Some(store) => store.define_accounts(&mut self.loaded.borrow_mut().options),
@@ -608,7 +610,7 @@ impl Control {
 
     /// Switches new connections to certificates whose files have changed.
     fn poll_certificates(&self, watch: &mut CertificateWatch) -> Next {
-        let renewed = watch.poll(&self.options(), &self.derived().tls, wall_clock());
+        let renewed = watch.poll(&self.options(), &self.derived().tls, Clocks::read().wall);
         if let Some(tls) = renewed {
             self.derived.borrow_mut().tls = tls;
             let loaded_at = self.details.borrow().config_load_time;
@@ -632,7 +634,7 @@ impl Control {
             let tls = self
                 .derived()
                 .tls
-                .renew(options, wall_clock())
+                .renew(options, Clocks::read().wall)
                 .map_err(|rejection| rejection.reason)?;
             let store = AccountStore::apply(options, self.accounts.borrow().as_ref())?;
             let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
@@ -659,7 +661,7 @@ impl Control {
         let shards = self.shards.borrow().count();
         let options = derived::jetstream(new, &self.identity, &self.derived().bindings);
         let store_dir = StoreDir::open(options, new.encryption(), shards)?;
-        store_dir.iter().try_for_each(|store| store.check(shards, wall_clock()))?;
+        store_dir.iter().try_for_each(|store| store.check(shards, Clocks::read()))?;
         Ok(store_dir)
     }
 
@@ -694,7 +696,7 @@ impl Control {
         if changed(ChangedOption::PortsFileDir) {
             self.files.write_ports(&loaded.options);
         }
-        self.refresh_details(wall_clock());
+        self.refresh_details(Clocks::read().wall);
         let changes_info = changed(ChangedOption::ClientAdvertise) || store_dir.is_some();
         self.broadcast_options(true, changes_info);
         if let Some(store_dir) = store_dir {
@@ -704,7 +706,7 @@ impl Control {
         self.save_bindings();
         self.hubs.reconcile(self);
         if let Some(cluster) = &self.cluster {
-            self.execute(cluster.reload(wall_clock(), &loaded.options, &self.identity));
+            self.execute(cluster.reload(Clocks::read().now, &loaded.options, &self.identity));
         }
         let accounts = Arc::clone(&self.derived.borrow().accounts);
         self.step_events(Some(system_account::Event::Accounts(accounts)));
@@ -725,8 +727,8 @@ impl Control {
 }
 
 impl Source for Control {
-    fn now(&self) -> Time {
-        wall_clock()
+    fn clocks(&self) -> Clocks {
+        Clocks::read()
     }
 
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
@@ -777,9 +779,4 @@ impl Source for Control {
 
 fn count(clients: usize) -> u32 {
     u32::try_from(clients).unwrap_or(u32::MAX).max(1)
-}
-
-#[expect(clippy::disallowed_methods, reason = "the control plane is not simulated")]
-pub(super) fn wall_clock() -> Time {
-    Time::ZERO + SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

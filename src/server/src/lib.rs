@@ -234,9 +234,10 @@ fn start_mesh(
     match cluster {
         Some(cluster) => {
             let shards = shards::shard_count(options.shards);
-            let now = control::wall_clock();
+            let clocks = ring::Clocks::read();
             let bound = routes_at.map(|at| at.ip());
-            let (mesh, mesh_results) = Cluster::new(options, cluster, identity, shards, bound, now);
+            let (mesh, mesh_results) =
+                Cluster::new(options, cluster, identity, shards, bound, clocks);
             (Some(Rc::new(mesh)), mesh_results)
         }
         None => (None, mpsc::unbounded_channel().1),

@@ -193,8 +193,8 @@ impl Shards {
         let store_dir = Arc::new(store_dir);
         for shard in ShardId::first(self.count()) {
             let store_dir = Arc::clone(&store_dir);
-            let open = move |cluster: &str, now| {
-                store_dir.open_shard(shard, cluster, now).unwrap_or_else(|error| {
+            let open = move |cluster: &str, clocks| {
+                store_dir.open_shard(shard, cluster, clocks).unwrap_or_else(|error| {
                     // The other shards cannot serve without this one's streams.
                     tracing::error!(target: crate::logging::FATAL, "{error}");
                     std::process::abort()
@@ -275,7 +275,7 @@ fn run_shard<R: KernelRing>(
 ) {
     lock(&start.bells).push((mail.shard, ring.doorbell()));
     let open = |store_dir: &StoreDir| {
-        store_dir.open_shard(mail.shard, &start.options.cluster_name, ring.now())
+        store_dir.open_shard(mail.shard, &start.options.cluster_name, ring.clocks())
     };
     let jetstream = start.store_dir.as_ref().map(open).transpose().unwrap_or_else(|error| {
         *lock(&start.failure) = Some(error);
@@ -293,10 +293,10 @@ fn run_shard<R: KernelRing>(
         mail.set_bell(*other, bell.clone());
     }
     let seed = ring.random_seed();
-    let now = ring.now();
+    let clocks = ring.clocks();
     let options = Arc::clone(&start.options);
     let shared = Arc::clone(&start.shared);
-    let mut engine = Engine::new(options, shared, mail, start.hash_requests.clone(), seed, now);
+    let mut engine = Engine::new(options, shared, mail, start.hash_requests.clone(), seed, clocks);
     engine.set_event_sink(Box::new(move |notice| {
         // The receiver is gone once the server ends.
         let _ = shard_events.send(notice);

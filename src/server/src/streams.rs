@@ -9,7 +9,7 @@ use base::ids::ShardId;
 use base::jetstream::JetStreamOptions;
 use jetstream::convert::{self, STORE};
 use jetstream::{JetStream, SharedState};
-use ring::Time;
+use ring::Clocks;
 use ring::file::LocalDisk;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -180,8 +180,8 @@ impl StoreDir {
     ///
     /// # Errors
     /// A store is unreadable.
-    pub(super) fn check(&self, shards: u16, now: Time) -> Result<(), String> {
-        ShardId::first(shards).try_for_each(|shard| self.open_shard(shard, "", now).map(drop))
+    pub(super) fn check(&self, shards: u16, clocks: Clocks) -> Result<(), String> {
+        ShardId::first(shards).try_for_each(|shard| self.open_shard(shard, "", clocks).map(drop))
     }
 
     /// Recovers one shard's store, on that shard's thread.
@@ -192,15 +192,16 @@ impl StoreDir {
         &self,
         shard: ShardId,
         cluster: &str,
-        now: Time,
+        clocks: Clocks,
     ) -> Result<JetStream, String> {
-        let store = Store::open(&self.directory, shard.index(), now).map_err(cannot_start)?;
+        let store =
+            Store::open(&self.directory, shard.index(), clocks.now).map_err(cannot_start)?;
         for damage in store.damage() {
             tracing::error!("JetStream storage is damaged: {damage}");
         }
         let options = Arc::clone(&self.options);
         let shared = Arc::clone(&self.shared);
-        JetStream::open(options, (shared, shard), store, cluster, (fastrand::u64(..), now))
+        JetStream::open(options, (shared, shard), store, cluster, (fastrand::u64(..), clocks))
             .map_err(|error| startup_error(&self.options.store_dir, &error))
     }
 }
@@ -247,7 +248,7 @@ mod tests {
         let open = || {
             quarantine_if_lost(home.path(), &settings).unwrap();
             let directory = Directory::open(Arc::new(LocalDisk), settings.clone(), 2).unwrap();
-            Store::open(&directory, 1, Time::ZERO).unwrap();
+            Store::open(&directory, 1, ring::Time::ZERO).unwrap();
             has_quarantined_store(home.path())
         };
         let damage = |copy: &str| {

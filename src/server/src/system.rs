@@ -15,6 +15,7 @@ use base::report::{
 use base::system::{ClientCommand, Scope};
 use config::Options;
 use monitor::{ProcessMeter, Source, cores, jetstream_statsz, resident_bytes};
+use ring::Clocks;
 use shard::{InternalCommand, ShardCommand};
 use system_account::{
     Action, ClaimsRequest, Event, Events, GatewayTraffic, Query, QueryResult, RouteTraffic,
@@ -23,7 +24,7 @@ use system_account::{
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::control::{Control, Next, wall_clock};
+use super::control::{Control, Next};
 
 /// The timeout for shards to respond to a query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,13 +60,13 @@ impl SystemEvents {
         accounts: &Arc<Accounts>,
     ) -> (Option<Self>, mpsc::UnboundedReceiver<QueryMessage>) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let now = wall_clock();
+        let clocks = Clocks::read();
         let system = options.has_system_account().then(|| Self {
             events: RefCell::new(Events::new(
                 metadata_of(details, cluster),
                 Arc::clone(accounts),
-                now.nanos(),
-                now,
+                clocks.wall.unix_nanos(),
+                clocks,
             )),
             sender,
             meter: RefCell::default(),
@@ -79,7 +80,7 @@ impl SystemEvents {
         match this {
             Some(system) => {
                 let at = system.events.borrow().deadline();
-                tokio::time::sleep(at - wall_clock()).await;
+                tokio::time::sleep(at - Clocks::read().now).await;
             }
             None => std::future::pending().await,
         }
@@ -99,7 +100,7 @@ pub(super) fn metadata_of(details: &ServerDetails, cluster: &str) -> ServerMetad
         has_gateways: details.gateway.is_some(),
         tags: details.tags.clone(),
         metadata: details.metadata.clone(),
-        start: details.start,
+        start: details.start.wall,
     }
 }
 
@@ -107,7 +108,7 @@ impl Control {
     /// Handles an event, or a timeout for `None`, and executes the resulting actions.
     pub(super) fn step_events(self: &Rc<Self>, event: Option<Event>) -> Next {
         let Some(system) = &self.system else { return Next::Wait };
-        let now = wall_clock();
+        let clocks = Clocks::read();
         let mut actions = Vec::new();
         {
             let mut events = system.events.borrow_mut();
@@ -115,8 +116,8 @@ impl Control {
                 events.begin(self.resolver_api(), &mut actions);
             }
             match event {
-                Some(event) => events.handle(now, event, &mut actions),
-                None => events.expire(now, &mut actions),
+                Some(event) => events.handle(clocks, event, &mut actions),
+                None => events.expire(clocks, &mut actions),
             }
         }
         for action in actions {
@@ -243,7 +244,7 @@ impl Control {
 
     fn statistics(self: &Rc<Self>, reports: &[ShardReport]) -> Statistics {
         let details = self.details();
-        let now = wall_clock();
+        let clocks = Clocks::read();
         let mut sums = Statistics::default();
         for report in reports {
             sums.connections += report.connections_open;
@@ -252,10 +253,9 @@ impl Control {
         }
         let used =
             AccountReport::joined(reports).iter().filter(|account| account.clients > 0).count();
-        let cpu_percent = self
-            .system
-            .as_ref()
-            .map_or(0.0, |system| system.meter.borrow_mut().cpu_percent(details.start, now));
+        let cpu_percent = self.system.as_ref().map_or(0.0, |system| {
+            system.meter.borrow_mut().cpu_percent(details.start.now, clocks.now)
+        });
         Statistics {
             memory_bytes: resident_bytes(),
             cores: cores(),

@@ -9,7 +9,7 @@ use config::{HandshakeFirst, LeafRemote, Options, Resolver, RouteUrl, TlsOptions
 use conn::ClientTls;
 use conn::peer::OutboundTls;
 use conn::route::RouteTls;
-use ring::Time;
+use ring::WallTime;
 use transport::tls::user::ServerNames;
 use transport::tls::{self, Chain, ChainError, TlsAcceptor, TlsConnector, TlsFileError};
 
@@ -48,7 +48,7 @@ pub(super) struct Certificates {
 pub(super) struct Rejection {
     pub(super) reason: String,
     /// The time at which a certificate that is not valid yet becomes valid.
-    pub(super) retry_at: Option<Time>,
+    pub(super) retry_at: Option<WallTime>,
 }
 
 impl Certificates {
@@ -87,9 +87,9 @@ impl Certificates {
     /// # Errors
     /// As [`read`](Self::read), and if peers would reject a chain at `now`. One that is unchanged is
     /// not checked, so that its expiry does not prevent the renewal of others.
-    pub(super) fn renew(&self, options: &Options, now: Time) -> Result<Self, Rejection> {
+    pub(super) fn renew(&self, options: &Options, now: WallTime) -> Result<Self, Rejection> {
         let renewed = Self::read(options).map_err(|reason| Rejection { reason, retry_at: None })?;
-        let now = now.since(Time::ZERO).as_secs().cast_signed();
+        let now = now.since_epoch().as_secs().cast_signed();
         for (file, chain) in &renewed.chains {
             if self.chains.get(file) != Some(chain)
                 && let Err(error) = chain.check(now)
@@ -98,8 +98,8 @@ impl Certificates {
                     ChainError::NotYetValid(_, at) => u32::try_from(at.timestamp()).ok(),
                     ChainError::Malformed(_) | ChainError::Expired(..) => None,
                 };
-                let retry_at =
-                    retry_at.map(|seconds| Time::ZERO + Duration::from_secs(seconds.into()));
+                let retry_at = retry_at
+                    .map(|seconds| WallTime::UNIX_EPOCH + Duration::from_secs(seconds.into()));
                 return Err(Rejection { reason: format!("tls: {file}: {error}"), retry_at });
             }
         }

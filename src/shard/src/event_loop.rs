@@ -137,7 +137,7 @@ impl<R: Ring> Shard<R> {
         // The arrival time used for latency measurement.
         let waited = slept || (!wait.is_zero() && !self.pushed);
         let arrived_at = if waited { now } else { before };
-        self.engine.begin_turn(now, arrived_at);
+        self.engine.begin_turn(self.ring.clocks(), arrived_at);
         self.engine.note_ring(&counters);
         let mut done = std::mem::take(&mut self.done);
         let mut all = done.drain(..).peekable();

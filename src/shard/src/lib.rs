@@ -63,7 +63,7 @@ use conn::route::RouteEvent;
 use conn::{EngineOptions, SessionTable};
 use protocols::gateway::Gateways;
 use protocols::route::Routes;
-use ring::{Completion, Op, Outcome, RegisteredPool, Time, Token};
+use ring::{Clocks, Completion, Op, Outcome, RegisteredPool, Time, Token, WallTime};
 use routing::mailbox::{Inbound, Mailboxes};
 use routing::outbound::LinkTable;
 use routing::router::{Delivered, Router};
@@ -117,6 +117,8 @@ pub struct Engine {
     shared: Arc<Shared>,
     /// When this turn began.
     now: Time,
+    /// The date of `now`.
+    wall: WallTime,
     seed: u64,
     random: fastrand::Rng,
     /// Operations to submit at the end of the turn.
@@ -169,8 +171,9 @@ impl Engine {
         mail: Mailboxes<ShardCommand>,
         hashing: SyncSender<HashRequest>,
         seed: u64,
-        now: Time,
+        clocks: Clocks,
     ) -> Self {
+        let Clocks { now, wall } = clocks;
         let mut router = Router::new(
             conn::watermarks::marks(&options.outbound),
             Arc::clone(&options.accounts),
@@ -184,6 +187,7 @@ impl Engine {
             options,
             shared,
             now,
+            wall,
             seed,
             random: fastrand::Rng::with_seed(seed.rotate_left(17)),
             ops: Vec::new(),
@@ -226,9 +230,16 @@ impl Engine {
         }
     }
 
+    /// Both clocks, as of the beginning of this turn.
+    const fn clocks(&self) -> Clocks {
+        Clocks { now: self.now, wall: self.wall }
+    }
+
     /// Starts a turn. Latencies are measured from `arrived_at`.
-    pub fn begin_turn(&mut self, now: Time, arrived_at: Time) {
+    pub fn begin_turn(&mut self, clocks: Clocks, arrived_at: Time) {
+        let Clocks { now, wall } = clocks;
         self.now = now;
+        self.wall = wall;
         self.mail.now = now;
         self.router.now = now;
         self.telemetry.latency.begin_turn(arrived_at);
@@ -304,7 +315,8 @@ impl Engine {
         if !self.is_idle() || self.sends.is_awaited() || self.accepting.is_closing() {
             return Duration::ZERO;
         }
-        let deadlines = [self.timers.next_deadline(), self.jetstream_host.next_deadline()];
+        let deadlines =
+            [self.timers.next_deadline(self.clocks()), self.jetstream_host.next_deadline()];
         let timer = deadlines.into_iter().flatten().min().map_or(LONGEST, |at| at - self.now);
         timer.min(self.backpressure.tick().unwrap_or(LONGEST))
     }

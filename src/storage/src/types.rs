@@ -42,7 +42,8 @@ pub struct Meta {
 pub struct Message<'a> {
     /// The sequence: above the partition's last one, and at most [`SEQ_MAX`].
     pub seq: u64,
-    /// Nanoseconds since the Unix epoch. Lookups by time assume that it does not decrease.
+    /// Nanoseconds since the Unix epoch. It decreases if the clock is stepped back. A lookup by
+    /// time is a binary search, which may then miss messages from before the last decrease.
     pub time: u64,
     /// The subject, shorter than 64 KiB.
     pub subject: &'a [u8],

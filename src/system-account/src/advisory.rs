@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base::report::{ConnectionKind, ConnectionReport};
 use monitor::Traffic;
+use ring::Clocks;
 use serde::Serialize;
 
 use super::server_info::{ServerInfo, time};
@@ -70,11 +71,12 @@ impl<'a> Connected<'a> {
     pub(super) fn new(
         client: &'a ConnectionReport,
         id: String,
-        timestamp: String,
+        clocks: Clocks,
         server: ServerInfo<'a>,
     ) -> Self {
         let r#type = "io.nats.server.advisory.v1.client_connect";
-        Self { r#type, id, timestamp, server, client: Client::new(client) }
+        let timestamp = time(client.end.map_or(clocks.wall, |end| clocks.wall_at(end.at)));
+        Self { r#type, id, timestamp, server, client: Client::new(client, clocks) }
     }
 }
 
@@ -82,12 +84,12 @@ impl<'a> Disconnected<'a> {
     pub(super) fn new(
         client: &'a ConnectionReport,
         id: String,
-        timestamp: String,
+        clocks: Clocks,
         server: ServerInfo<'a>,
     ) -> Self {
         let r#type = "io.nats.server.advisory.v1.client_disconnect";
         Self {
-            who: Connected { r#type, ..Connected::new(client, id, timestamp, server) },
+            who: Connected { r#type, ..Connected::new(client, id, clocks, server) },
             sent: Traffic { msgs: client.in_msgs, bytes: client.in_bytes },
             received: Traffic { msgs: client.out_msgs, bytes: client.out_bytes },
             reason: client.end.map_or("", |end| end.reason),
@@ -100,9 +102,9 @@ impl<'a> Disconnected<'a> {
 }
 
 impl<'a> Client<'a> {
-    fn new(client: &'a ConnectionReport) -> Self {
+    fn new(client: &'a ConnectionReport, clocks: Clocks) -> Self {
         Self {
-            start: time(client.start),
+            start: time(clocks.wall_at(client.start)),
             host: client.peer.ip().to_canonical().to_string(),
             id: client.cid,
             acc: &client.account,
@@ -112,7 +114,7 @@ impl<'a> Client<'a> {
             ver: &client.version,
             // Reported only on disconnect.
             rtt: client.end.and_then(|_| nanos(client.rtt)),
-            stop: client.end.map(|end| time(end.at)),
+            stop: client.end.map(|end| time(clocks.wall_at(end.at))),
             issuer_key: &client.issuer,
             name_tag: client.account_tag(),
             tags: &client.tags,

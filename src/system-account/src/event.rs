@@ -10,7 +10,7 @@ use base::report::{AccountReport, MessageTrace};
 use base::stats::Counters;
 use base::system::{ClientCommand, ClientEvent, Scope};
 use monitor::{Body, Refused};
-use ring::Time;
+use ring::WallTime;
 use routing::router::Delivered;
 use serde_json::Value;
 
@@ -38,7 +38,7 @@ pub struct ServerMetadata {
     /// `server_metadata`.
     pub metadata: BTreeMap<String, String>,
     /// When the server started.
-    pub start: Time,
+    pub start: WallTime,
 }
 
 /// An input event.

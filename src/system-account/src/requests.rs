@@ -9,7 +9,7 @@ use base::report::AccountReport;
 use base::system::ClientCommand;
 use monitor::{Body, NOT_LEADER};
 use proto::headers;
-use ring::Time;
+use ring::{Time, WallTime};
 use routing::router::Delivered;
 use serde::Serialize;
 use serde_json::Value;
@@ -120,7 +120,8 @@ impl Events {
         let user = &requester.user;
         let user_name = &requester.display_name;
         // Clients decode `expires` as a signed integer, so it is capped at `i64::MAX`.
-        let remaining = |at: Time| at.nanos().saturating_sub(now.nanos()).min(u64::MAX >> 1);
+        let wall = self.stamper.clocks.wall.unix_nanos();
+        let remaining = |at: WallTime| at.unix_nanos().saturating_sub(wall).min(u64::MAX >> 1);
         let expires = requester.expires_at.map(remaining);
         let data = UserInfo { user, account, account_name, user_name, permissions, expires };
         let content = Content::Data { data };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use ring::Time;
+use ring::{Clocks, Time, WallTime};
 use serde::Serialize;
 
 use super::event::ServerMetadata;
@@ -35,12 +35,14 @@ pub(super) struct ServerInfo<'a> {
 #[derive(Debug)]
 pub(super) struct Stamper {
     pub(super) server: ServerMetadata,
+    /// The clocks as of the event that is being handled.
+    pub(super) clocks: Clocks,
     seq: u64,
 }
 
 impl Stamper {
-    pub(super) const fn new(server: ServerMetadata) -> Self {
-        Self { server, seq: 0 }
+    pub(super) const fn new(server: ServerMetadata, clocks: Clocks) -> Self {
+        Self { server, clocks, seq: 0 }
     }
 
     /// Returns the `server` field of the next message.
@@ -59,13 +61,13 @@ impl Stamper {
             jetstream: server.jetstream,
             flags: 0,
             seq: self.seq,
-            time: time(now),
+            time: time(self.clocks.wall_at(now)),
         }
     }
 }
 
 /// A time as RFC 3339 in UTC, with as many fractional digits as it needs.
-pub(super) fn time(time: Time) -> String {
-    let nanos = i128::from(time.nanos());
+pub(super) fn time(time: WallTime) -> String {
+    let nanos = i128::from(time.unix_nanos());
     Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
 }

@@ -11,7 +11,7 @@ use base::report::{AccountReport, ConnectionKind};
 use base::system::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, Scope};
 use fastrand::Rng;
 use monitor::AccountStats;
-use ring::Time;
+use ring::{Clocks, Time};
 
 use super::advisory::{Connected, Disconnected, LeafConnected};
 use super::connection_count::{CONNECTION_COUNT, ConnectionCount};
@@ -82,9 +82,10 @@ struct Counts {
 impl Events {
     /// The events of a server that starts now.
     #[must_use]
-    pub fn new(server: ServerMetadata, accounts: Arc<Accounts>, seed: u64, now: Time) -> Self {
+    pub fn new(server: ServerMetadata, accounts: Arc<Accounts>, seed: u64, clocks: Clocks) -> Self {
+        let now = clocks.now;
         Self {
-            stamper: Stamper::new(server),
+            stamper: Stamper::new(server, clocks),
             accounts,
             subscribed: 0,
             topics: Vec::new(),
@@ -148,7 +149,9 @@ impl Events {
     }
 
     /// Handles an event.
-    pub fn handle(&mut self, now: Time, event: Event, out: &mut Vec<Action>) {
+    pub fn handle(&mut self, clocks: Clocks, event: Event, out: &mut Vec<Action>) {
+        self.stamper.clocks = clocks;
+        let now = clocks.now;
         match event {
             Event::Deliveries(deliveries) => {
                 for delivered in &deliveries {
@@ -194,7 +197,9 @@ impl Events {
     }
 
     /// Runs the timers that are due.
-    pub fn expire(&mut self, now: Time, out: &mut Vec<Action>) {
+    pub fn expire(&mut self, clocks: Clocks, out: &mut Vec<Action>) {
+        self.stamper.clocks = clocks;
+        let now = clocks.now;
         for (reply, sum) in self.pending.take_due(now) {
             publish(&reply, sum.to_string().into_bytes(), out);
         }
@@ -331,7 +336,7 @@ impl Events {
         json(&ConnectionCount {
             r#type: CONNECTION_COUNT,
             id,
-            timestamp: time(now),
+            timestamp: time(self.stamper.clocks.wall),
             server: self.stamper.stamp(now),
             stats: AccountStats::new(&self.accounts, report),
         })
@@ -344,14 +349,14 @@ impl Events {
             return;
         }
         let id = self.event_id();
-        let at = client.end.map_or(now, |end| end.at);
+        let clocks = self.stamper.clocks;
         let of_account = |what| format!("$SYS.ACCOUNT.{}.{what}", client.account);
         let subject = match change {
             ClientChange::Connected => of_account("CONNECT"),
             ClientChange::Disconnected => of_account("DISCONNECT"),
             ClientChange::Refused => self.subject_of("CLIENT.AUTH.ERR"),
             ClientChange::RefusedByCallout(refusal) => {
-                let event = Disconnected::new(client, id, time(at), self.stamper.stamp(now));
+                let event = Disconnected::new(client, id, clocks, self.stamper.stamp(now));
                 return out.push(Action::Publish {
                     principal: Principal::Server,
                     account: refusal.account,
@@ -364,9 +369,9 @@ impl Events {
         };
         let server = self.stamper.stamp(now);
         let body = if matches!(change, ClientChange::Connected) {
-            json(&Connected::new(client, id, time(at), server))
+            json(&Connected::new(client, id, clocks, server))
         } else {
-            json(&Disconnected::new(client, id, time(at), server))
+            json(&Disconnected::new(client, id, clocks, server))
         };
         publish_as(Principal::Server, subject.as_bytes(), body, out);
         let is_new_leaf =

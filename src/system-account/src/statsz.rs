@@ -3,7 +3,7 @@
 use base::stats::Counters;
 use monitor::Traffic;
 use proto::info::OWN_VERSION;
-use ring::Time;
+use ring::WallTime;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -88,7 +88,7 @@ struct Gateway {
 impl Statsz {
     /// Statistics of a server that started at `start` and knows of this many servers, itself
     /// included.
-    pub(super) fn new(statistics: Statistics, start: Time, active_servers: usize) -> Self {
+    pub(super) fn new(statistics: Statistics, start: WallTime, active_servers: usize) -> Self {
         let count = &statistics.counters;
         Self {
             start: time(start),

@@ -9,7 +9,7 @@ use base::ids::AccountId;
 use base::report::{AccountReport, ConnectionKind, ConnectionReport, End};
 use base::system::{ClientChange, ClientCommand, ClientEvent, Scope};
 use monitor::Body;
-use ring::Time;
+use ring::{Clocks, Time, WallTime};
 use routing::router::{Delivered, Requester};
 use serde_json::{Value, json};
 
@@ -22,6 +22,10 @@ struct World {
     events: Events,
     subscribed: Vec<(u32, AccountId, String, Scope)>,
     now: Time,
+}
+
+fn clocks_at(now: Time) -> Clocks {
+    Clocks { now, wall: WallTime::from_unix_nanos(now.nanos()) }
 }
 
 impl World {
@@ -41,7 +45,7 @@ impl World {
             ..ServerMetadata::default()
         };
         let now = Time::ZERO + Duration::from_secs(1000);
-        let events = Events::new(server, Arc::new(accounts), 7, now);
+        let events = Events::new(server, Arc::new(accounts), 7, clocks_at(now));
         let mut world = Self { events, subscribed: Vec::new(), now };
         let mut out = Vec::new();
         world.events.begin(None, &mut out);
@@ -60,7 +64,7 @@ impl World {
     /// Hands in an event.
     fn handle(&mut self, event: Event) -> Vec<Action> {
         let mut out = Vec::new();
-        self.events.handle(self.now, event, &mut out);
+        self.events.handle(clocks_at(self.now), event, &mut out);
         self.note(&out);
         out
     }
@@ -69,7 +73,7 @@ impl World {
     fn wait(&mut self) -> Vec<Action> {
         self.now = self.now.max(self.events.deadline());
         let mut out = Vec::new();
-        self.events.expire(self.now, &mut out);
+        self.events.expire(clocks_at(self.now), &mut out);
         out
     }
 

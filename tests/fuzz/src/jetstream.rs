@@ -172,7 +172,8 @@ impl Harness {
         let store = Store::open(&directory, 0, now).ok()?;
         let shard = (SharedState::new(1, seed), ShardId::FIRST);
         let mut jetstream =
-            JetStream::open(Arc::clone(&options), shard, store, cluster, (seed, now)).ok()?;
+            JetStream::open(Arc::clone(&options), shard, store, cluster, (seed, ring.clocks()))
+                .ok()?;
         let mut bus = Bus::default();
         jetstream.configure(&options, &accounts, cluster, &mut bus);
         let mut harness = Self { tenants, world, ring, jetstream, bus, in_flight: 0 };
@@ -281,7 +282,7 @@ impl Harness {
     /// Returns whether JetStream is idle.
     pub(super) fn turn(&mut self) -> bool {
         let Self { ring, jetstream, bus, in_flight, .. } = self;
-        jetstream.begin_turn(ring.now());
+        jetstream.begin_turn(ring.clocks());
         jetstream.poll(bus);
         bus.queue.extend(jetstream.take_forwarded());
         for message in std::mem::take(&mut bus.queue) {

@@ -94,10 +94,11 @@ impl Cluster {
         let rings = all.iter().map(SimRing::id).collect();
         for (mut mail, mut ring) in boxes.into_iter().zip(all) {
             connect_bells(&mut mail, &bells);
-            let (seed, now) = (ring.random_seed(), ring.now());
+            let (seed, clocks) = (ring.random_seed(), ring.clocks());
             let ring_id = ring.id();
             let (options, shared) = (Arc::clone(&options), Arc::clone(&shared));
-            let mut engine = Engine::new(options, shared, mail, hash_requests.clone(), seed, now);
+            let mut engine =
+                Engine::new(options, shared, mail, hash_requests.clone(), seed, clocks);
             let (notices, bell) = (notices.clone(), control.doorbell());
             engine.set_event_sink(Box::new(move |notice| {
                 // The receiver is gone once the server ends.
@@ -158,6 +159,11 @@ impl Cluster {
 
     pub fn heal(&self, one: usize, other: usize) {
         self.sim.world().heal(self.nodes[one].ip, self.nodes[other].ip);
+    }
+
+    /// Steps a host's wall clock, back if `millis` is negative.
+    pub fn step_clock(&self, node: usize, millis: i64) {
+        self.sim.world().step_wall_clock(self.nodes[node].ip, millis);
     }
 
     pub fn run_for(&mut self, span: Duration) {

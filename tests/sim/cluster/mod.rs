@@ -7,6 +7,7 @@
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
 mod client;
+mod clocks;
 mod harness;
 mod history;
 pub mod node;

@@ -254,6 +254,7 @@ impl Scenario {
             5 => self.cluster.heal(one, other),
             6 => self.split(one),
             7 => self.worsen(),
+            8 => self.cluster.step_clock(one, if other % 2 == 0 { 3_600_000 } else { -3_600_000 }),
             _ => {}
         }
         for _ in 0..self.rng.between(1, 10) {

@@ -98,11 +98,6 @@ pub fn drain_consumers(world: &mut World) {
             all.filter(|(_, consumer)| consumer.created.is_some()).map(|(at, _)| (index, at)),
         );
     }
-    // A NAK delay ends later by as much as the clock of its leader was ahead.
-    for machine in &world.machines {
-        machine.process.iter().for_each(|process| process.ring.jump_clock(world.skew));
-    }
-    world.skew *= 2;
     eventually(world, |world| {
         while !world.deliveries.is_empty() {
             acknowledge_next(world, Some(Ack::Done));

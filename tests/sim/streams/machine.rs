@@ -22,7 +22,7 @@ pub struct Machine {
     pub faults: DiskState,
     /// The process is killed when the disk's mutation count reaches this.
     pub crash_at: Option<u64>,
-    config: String,
+    pub config: String,
     shards: usize,
     shards_max: usize,
     rng: Rng,

@@ -11,6 +11,7 @@
 
 mod audit;
 mod client;
+mod clocks;
 mod log;
 mod machine;
 mod model;

@@ -23,7 +23,10 @@ pub enum Fault {
     PowerLossEverywhere,
     Shutdown,
     Pause,
+    /// Both clocks of a process leap forward.
     ClockJump,
+    /// The wall clock of a host is set forward or back.
+    ClockStep,
     FullDisk,
     /// All disks refuse to create some files although they report free space.
     NoSpace,
@@ -55,6 +58,7 @@ impl Fault {
         Self::Shutdown,
         Self::Pause,
         Self::ClockJump,
+        Self::ClockStep,
         Self::FullDisk,
         Self::NoSpace,
         Self::StalledDisk,
@@ -212,6 +216,7 @@ impl Nemesis {
                     .for_each(|process| process.ring.jump_clock(span));
                 world.skew += span;
             }
+            Fault::ClockStep => step_clock(world, server),
             Fault::FullDisk | Fault::NoSpace | Fault::StalledDisk | Fault::IoErrors => {
                 break_disk(world, fault, server);
                 self.schedule(world, server, Repair::Disk);
@@ -304,6 +309,15 @@ fn exercise_failover(world: &mut World) {
         workload::act(world);
         world.run_for(Duration::from_millis(25));
     }
+}
+
+fn step_clock(world: &mut World, server: usize) {
+    let span = random_span(&mut world.rng, Duration::from_secs(120));
+    let sign = if world.rng.happens(5_000) { 1 } else { -1 };
+    let millis = sign * i64::try_from(span.as_millis()).unwrap();
+    world.sim.world().step_wall_clock(world.machines[server].ip, millis);
+    // A step can shorten a wait when a leader saves it, and again when the next one loads it.
+    world.skew += 2 * span;
 }
 
 fn break_disk(world: &mut World, fault: Fault, server: usize) {

@@ -115,16 +115,16 @@ impl Process {
         let mut listeners = listen(&ring, mesh.is_some());
         let mut threads: Vec<_> = rings.iter().map(SimRing::id).collect();
         for ((mut mail, ring), store) in mailboxes.into_iter().zip(rings).zip(stores) {
-            let (shard, now) = (mail.shard, ring.now());
+            let (shard, clocks) = (mail.shard, ring.clocks());
             let others = ShardId::first(shards).zip(&bells).filter(|(other, _)| *other != shard);
             others.for_each(|(other, bell)| mail.set_bell(other, bell.clone()));
             let (own, place) = (options.jetstream.clone().unwrap(), (Arc::clone(&state), shard));
             let jetstream =
-                JetStream::open(own, place, store, &options.cluster_name, (rng.any(), now));
+                JetStream::open(own, place, store, &options.cluster_name, (rng.any(), clocks));
             // No client has a hashed password.
             let (hashing, shared) = (mpsc::sync_channel(1).0, Arc::clone(&shared));
             let mut engine =
-                Engine::new(Arc::clone(&options), shared, mail, hashing, rng.any(), now);
+                Engine::new(Arc::clone(&options), shared, mail, hashing, rng.any(), clocks);
             let (events, bell) = (events.clone(), control.doorbell());
             engine.set_event_sink(Box::new(move |event| {
                 // A standalone server has no receiver.

@@ -27,7 +27,7 @@ pub struct World {
     pub calls: Vec<Call>,
     /// The deliveries that no client has acknowledged yet, with their streams and consumers.
     pub deliveries: VecDeque<(usize, usize, Delivery)>,
-    /// The sum of all clock jumps, which bounds how far any server's clock is ahead.
+    /// How much earlier a wait may end because of all clock jumps and steps.
     pub skew: Duration,
     /// Since when no leader can have changed.
     pub calm_since: Option<Tick>,

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ring::{PoolUsage, Time};
+use ring::{Clocks, PoolUsage, Time, WallTime};
 
 use crate::hist::Hist;
 use crate::ids::{AccountId, ShardId};
@@ -436,11 +436,11 @@ pub struct ServerDetails {
     /// How long pending output may make no progress.
     pub write_deadline: Duration,
     /// When the server started.
-    pub start: Time,
+    pub start: Clocks,
     /// The number of shards, reported as `gomaxprocs`.
     pub shards: u16,
     /// When the configuration was last loaded.
-    pub config_load_time: Time,
+    pub config_load_time: WallTime,
     /// The configuration's digest; empty without a file.
     pub config_digest: String,
     /// `server_tags`.

@@ -1,6 +1,6 @@
 //! Message trace events.
 
-use ring::Time;
+use ring::WallTime;
 use serde::{Serialize, Serializer};
 
 use crate::ids::AccountId;
@@ -29,7 +29,7 @@ pub enum Step {
     Ingress {
         /// The event time.
         #[serde(serialize_with = "time")]
-        ts: Time,
+        ts: WallTime,
         /// The sender.
         #[serde(flatten)]
         peer: Peer,
@@ -46,7 +46,7 @@ pub enum Step {
     Mapped {
         /// The event time.
         #[serde(serialize_with = "time")]
-        ts: Time,
+        ts: WallTime,
         /// The subject.
         to: String,
     },
@@ -55,7 +55,7 @@ pub enum Step {
     Service {
         /// The event time.
         #[serde(serialize_with = "time")]
-        ts: Time,
+        ts: WallTime,
         /// The exporting account.
         acc: String,
         /// The subject in the importing account.
@@ -68,7 +68,7 @@ pub enum Step {
     Export {
         /// The event time.
         #[serde(serialize_with = "time")]
-        ts: Time,
+        ts: WallTime,
         /// The importing account.
         acc: String,
         /// The subject in the importing account.
@@ -79,7 +79,7 @@ pub enum Step {
     Egress {
         /// The event time.
         #[serde(serialize_with = "time")]
-        ts: Time,
+        ts: WallTime,
         /// The receiver.
         #[serde(flatten)]
         peer: Peer,
@@ -104,7 +104,7 @@ pub enum Step {
     Stream {
         /// The event time.
         #[serde(serialize_with = "time")]
-        ts: Time,
+        ts: WallTime,
         /// The stream's name.
         stream: String,
         /// The subject under which it is stored.
@@ -174,7 +174,7 @@ const fn is_false(value: &bool) -> bool {
     !*value
 }
 
-fn time<S: Serializer>(time: &Time, serializer: S) -> Result<S::Ok, S::Error> {
-    let at = jiff::Timestamp::from_nanosecond(time.nanos().into());
+fn time<S: Serializer>(time: &WallTime, serializer: S) -> Result<S::Ok, S::Error> {
+    let at = jiff::Timestamp::from_nanosecond(time.unix_nanos().into());
     serializer.collect_str(&at.unwrap_or(jiff::Timestamp::UNIX_EPOCH))
 }

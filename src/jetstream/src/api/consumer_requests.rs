@@ -69,7 +69,7 @@ impl Streams {
             request.identity.replace(stream.identity());
         }
         let consumer = &mut stream.consumers[slot];
-        let reset_seq = consumer.reset(seq);
+        let reset_seq = consumer.reset(seq, core.clocks());
         consumer.log_state(core);
         consumer.wake(core, stream_slot);
         stream.recount(core, slot);

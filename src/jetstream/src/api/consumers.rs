@@ -131,7 +131,7 @@ impl Consumer {
         stream: &'a str,
         push_bound: bool,
     ) -> ConsumerInfo<'a> {
-        let paused = self.is_paused(core.now);
+        let paused = self.is_paused(core.date());
         let group = |name: &'a String| {
             let pin = self.pin_of(name);
             GroupInfo {
@@ -154,8 +154,8 @@ impl Consumer {
             num_pending: self.num_pending,
             push_bound,
             paused,
-            pause_remaining: if paused { self.config.pause_until.0 - core.now } else { 0 },
-            ts: Stamp(core.now),
+            pause_remaining: if paused { self.config.pause_until.0 - core.date() } else { 0 },
+            ts: Stamp(core.date()),
             priority_groups: self.config.priority_groups.iter().map(group).collect(),
         }
     }
@@ -231,7 +231,7 @@ impl Stream {
         pause_until: Stamp,
     ) {
         let (stream, consumer) = (&*self.config.name, &*self.consumers[slot].name);
-        let paused = pause_until.0 > core.now;
+        let paused = pause_until.0 > core.date();
         let advisory = PauseAdvisory { stream, consumer, paused, pause_until, pause_remaining: 0 };
         let subject = format!("ADVISORY.CONSUMER.PAUSE.{stream}.{consumer}");
         core.send_advisory(bus, self.account, &subject, "advisory.v1.consumer_pause", &advisory);
@@ -422,7 +422,7 @@ impl Streams {
         let subject = format!("ADVISORY.CONSUMER.CREATED.{}.{name}", stream.config.name);
         core.send_advisory(bus, stream.account, &subject, "advisory.v1.consumer_action", &advisory);
         let consumer = &stream.consumers[slot];
-        if consumer.is_paused(core.now) {
+        if consumer.is_paused(core.date()) {
             stream.send_pause_advisory(core, bus, slot, consumer.config.pause_until);
         }
         Ok(slot)
@@ -456,7 +456,7 @@ impl Streams {
         let is_reset = consumer.config.sourcing;
         if is_reset {
             // Redeliver what the sourcing stream has not acknowledged.
-            consumer.reset(0);
+            consumer.reset(0, core.clocks());
         } else if changes_subject {
             consumer.redeliver_pending();
             consumer.reset_flow_control();
@@ -561,7 +561,7 @@ impl Streams {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
         let consumer = &mut stream.consumers[slot];
-        let paused = params.pause_until.0 > core.now;
+        let paused = params.pause_until.0 > core.date();
         consumer.config.pause_until = if paused { params.pause_until } else { Stamp::default() };
         consumer.was_paused = paused;
         let is_level_1 = paused || consumer.config.priority_policy != PriorityPolicy::None;
@@ -571,7 +571,7 @@ impl Streams {
         stream.on_consumer_changed(core, &stream.consumers[slot].config);
         let pause_until = params.pause_until;
         stream.send_pause_advisory(core, bus, slot, pause_until);
-        let pause_remaining = if paused { pause_until.0 - core.now } else { 0 };
+        let pause_remaining = if paused { pause_until.0 - core.date() } else { 0 };
         json_response(&PauseAdvisory {
             stream: "",
             consumer: "",

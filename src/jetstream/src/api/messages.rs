@@ -266,7 +266,7 @@ impl Stream {
         params: &GetRequest,
         selected: Option<&Selected>,
     ) -> Result<(), NoResult> {
-        let meta = self.find(params, selected)?.filter(|meta| !self.hides(meta, core.now));
+        let meta = self.find(params, selected)?.filter(|meta| !self.hides(meta, core.date()));
         let meta = meta.ok_or(NOT_FOUND)?;
         core.charge(MESSAGE_VISITS);
         if bus.is_backlogged(to.account) {
@@ -350,7 +350,7 @@ impl Stream {
         if is_held && !self.may_hold_get() {
             return Err(Wait::Commit);
         }
-        let meta = match self.messages.get(seq)?.filter(|meta| !self.hides(meta, core.now)) {
+        let meta = match self.messages.get(seq)?.filter(|meta| !self.hides(meta, core.date())) {
             Some(meta) if self.read_uncommitted_body(core, &meta)? => meta,
             // It was removed during a wait, which the rest of the response reveals.
             Some(_) | None => {
@@ -530,7 +530,8 @@ impl Streams {
             &self.streams[self.stream_of(request).ok()? as usize]
         };
         let slot = stream.slot;
-        let params = GetRequest { expired_before: stream.expired_before(self.core.now), ..params };
+        let params =
+            GetRequest { expired_before: stream.expired_before(self.core.date()), ..params };
         let Ok(selection) = stream.plan(&params) else { return Some(Err(slot)) };
         self.streams[slot as usize].select(&mut self.core, selection?);
         Some(Ok(slot))
@@ -686,7 +687,8 @@ impl Streams {
             }
         };
         let slot = stream.slot;
-        let params = GetRequest { expired_before: stream.expired_before(self.core.now), ..params };
+        let params =
+            GetRequest { expired_before: stream.expired_before(self.core.date()), ..params };
         let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
         match stream.serve_get(core, bus, to, &params, request.selected.as_ref()) {
             Ok(()) => {}

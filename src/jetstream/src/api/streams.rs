@@ -168,7 +168,7 @@ impl Stream {
             mirror: upstreams(true).next(),
             sources: upstreams(false).collect(),
             alternates: None,
-            ts: Stamp(core.now),
+            ts: Stamp(core.date()),
             did_create: false,
         }
     }

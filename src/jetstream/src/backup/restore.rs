@@ -193,7 +193,7 @@ impl Streams {
             is_sent: false,
             is_read: false,
             bytes: 0,
-            started: core.now,
+            started: core.date(),
             last_activity: core.now,
             armed: None,
         });
@@ -313,7 +313,7 @@ impl Streams {
         let completed = CompletedAdvisory {
             stream: &name,
             start: Stamp(restore.started),
-            end: Stamp(self.core.now),
+            end: Stamp(self.core.date()),
             bytes: Some(restore.bytes),
             client: &restore.client,
             error: &text,
@@ -458,7 +458,7 @@ impl Stream {
         source_bytes: &mut usize,
     ) -> Result<(), ApiError> {
         let headers = PublishHeaders::of(&message.body[..message.header_len as usize]);
-        if (1..=core.now).contains(&self.restored_expiry(&headers, message.time))
+        if (1..=core.date()).contains(&self.restored_expiry(&headers, message.time))
             && message.seq > self.messages.last_seq()
         {
             self.messages.skip_to(message.seq);
@@ -484,7 +484,7 @@ impl Stream {
         }
         let headers = PublishHeaders::of(&body[..header_len as usize]);
         if self.config.allow_msg_schedules && headers.schedule.is_some_and(|it| !it.is_empty()) {
-            self.check_schedule(&headers, subject, time.min(core.now))?;
+            self.check_schedule(&headers, subject, time.min(core.date()))?;
         }
         if let Some((key, progress)) = headers.source.and_then(read_header) {
             let before =
@@ -510,14 +510,14 @@ impl Stream {
         let expires = self.restored_expiry(&headers, time);
         let id = headers.msg_id.unwrap_or_default();
         let window = self.config.duplicate_window.unsigned_abs();
-        let tracks_id = !id.is_empty() && window > 0 && time.saturating_add(window) > core.now;
+        let tracks_id = !id.is_empty() && window > 0 && time.saturating_add(window) > core.date();
         let mut admission = self
             .admit(core, Demand { bytes, ids: usize::from(tracks_id) })
             .map_err(|error| if error == INSUFFICIENT { STORAGE_MAX } else { error })?;
         if tracks_id {
             self.ids.insert(
                 self.is_persisted.then_some(&self.messages),
-                time.min(core.now),
+                time.min(core.date()),
                 id,
                 seq,
             );
@@ -562,7 +562,7 @@ impl Stream {
         let creator = if is_full { Principal::User } else { Principal::Source };
         let slot = self.add_consumer(core, &name, config, creator).map_err(rejected)?;
         let consumer = &mut self.consumers[slot];
-        consumer.restore(Progress::from(state));
+        consumer.restore_backup(Progress::from(state), core.clocks());
         if created > 0 {
             consumer.created = created;
         }

@@ -28,6 +28,7 @@ use crate::stream::bodies::{LoadedMessage, Reader, Wait};
 use crate::stream::config::StreamConfig;
 use crate::streams::Streams;
 use crate::time::SECOND;
+use crate::time::date_at;
 
 /// A snapshot in progress.
 pub(crate) struct Snapshot {
@@ -209,7 +210,8 @@ impl Snapshot {
         let name = stream.config.name.clone();
         let ack_prefix = format!("$JS.SNAPSHOT.ACK.{name}.{}.", core.random_name(22));
         let subject = format!("{ack_prefix}>");
-        let consumers = if params.no_consumers { Vec::new() } else { stream.stored_consumers() };
+        let consumers =
+            if params.no_consumers { Vec::new() } else { stream.stored_consumers(core) };
         let messages = &stream.messages;
         let state = StoredState {
             messages: messages.len(),
@@ -219,7 +221,7 @@ impl Snapshot {
             consumer_count: consumers.len() as u64,
         };
         let mut plain = Vec::new();
-        archive::begin(&mut plain, core.now, &state);
+        archive::begin(&mut plain, core.date(), &state);
         let copied = consumers.iter().map(|(name, _, state)| {
             let consumer = stream.consumers.slot_of(name).map(|slot| &stream.consumers[slot]);
             state.memory_size() + consumer.map_or(0, |it| it.permit.amount())
@@ -316,7 +318,7 @@ impl Snapshot {
         self.is_blocked = false;
         while work < STEP_BYTES {
             if let Some((name, config, state)) = self.consumers.pop() {
-                archive::write_consumer(&mut self.plain, core.now, &name, config, state);
+                archive::write_consumer(&mut self.plain, core.date(), &name, config, state);
                 work = self.plain.len().max(work + MESSAGE_OVERHEAD * 4);
                 continue;
             }
@@ -379,8 +381,8 @@ impl Snapshot {
         let error = status.split_once(' ').map_or("", |(_, text)| text);
         let completed = CompletedAdvisory {
             stream: &self.name,
-            start: Stamp(self.started),
-            end: Stamp(core.now),
+            start: Stamp(date_at(core.clocks(), self.started)),
+            end: Stamp(core.date()),
             bytes: None,
             client: &self.client,
             error,
@@ -398,11 +400,15 @@ impl Snapshot {
 
 impl Stream {
     /// Copies the state of all consumers except direct ones.
-    fn stored_consumers(&self) -> Vec<(Rc<str>, ConsumerConfig, ConsumerState)> {
+    fn stored_consumers(&self, core: &Core) -> Vec<(Rc<str>, ConsumerConfig, ConsumerState)> {
         let consumers = self.consumers.iter();
         let known = consumers.filter(|consumer| !consumer.config.direct);
         let stored = known.map(|it| {
-            (Rc::clone(&it.name), (*it.config).clone(), ConsumerState::from(it.backup_progress()))
+            (
+                Rc::clone(&it.name),
+                (*it.config).clone(),
+                ConsumerState::from(it.backup_progress(core.clocks())),
+            )
         });
         stored.collect()
     }

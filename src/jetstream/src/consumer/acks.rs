@@ -4,7 +4,7 @@ use routing::router::Delivered;
 
 use super::config::AckPolicy;
 use super::deliver::MessageAdvisory;
-use super::state::{Change, QUEUED};
+use super::state::Change;
 use super::{Consumer, StreamRef};
 use crate::bus::{Destination, MessageBus};
 use crate::core::{Core, MESSAGE_VISITS};
@@ -124,15 +124,14 @@ impl Stream {
         consumer.active_at = core.now;
         let is_pending = consumer.pending.contains_key(&seq);
         let parent = StreamRef { account: self.account, name: &self.config.name };
-        let (mut acked, at) = (Vec::new(), core.now);
+        let (mut acked, at) = (Vec::new(), core.date());
         match kind {
             AckKind::Ack | AckKind::Next(_) => {
                 consumer.sample(core, bus, parent, ack);
                 acked = consumer.acknowledge(core, seq, at);
             }
             AckKind::Nak(delay) if is_pending => {
-                let until = if delay == 0 { QUEUED } else { at.saturating_add(delay) };
-                consumer.record(core, Change::Delayed { seq, until });
+                consumer.record(core, Change::Delayed { seq, at, delay });
                 consumer.send_ack_advisory(core, bus, parent, ack, None);
             }
             AckKind::InProgress if is_pending => {

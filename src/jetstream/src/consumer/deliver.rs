@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use auth::permissions::Principal;
 use base::ids::AccountId;
+use ring::WallTime;
 use serde::Serialize;
 use storage::Meta;
 
@@ -89,7 +90,7 @@ impl Stream {
         }
         consumer.check_binding(core, bus, self.account, stream_slot);
         let mut acked = Vec::new();
-        if !consumer.is_paused(core.now) && consumer.delayed_until <= core.now {
+        if !consumer.is_paused(core.date()) && consumer.delayed_until <= core.now {
             let mut served = 0;
             while self.deliver_one(slot, core, bus, &mut acked) == Flow::Continue {
                 served += 1;
@@ -258,8 +259,8 @@ impl Stream {
         if sent == PublishOutcome::NoInterest {
             return consumer.on_no_interest(core, account, self.slot, pull_index);
         }
-        let change = Change::Delivered { seq, deliveries, at: core.now };
-        consumer.apply(change);
+        let change = Change::Delivered { seq, deliveries, at: core.date() };
+        consumer.apply(change, core.clocks());
         consumer.num_pending = left;
         consumer.update_pace(core.now, stored.time, size);
         if consumer.config.ack_policy == AckPolicy::None {
@@ -412,7 +413,7 @@ impl Consumer {
 
     /// Ends `no_wait` requests if no message is available, or the consumer is paused.
     fn end_no_wait_pulls(&mut self, core: &mut Core, bus: &mut dyn MessageBus, account: AccountId) {
-        let is_available = self.available() > 0 && !self.is_paused(core.now);
+        let is_available = self.available() > 0 && !self.is_paused(core.date());
         if is_available || !self.waiting.iter().any(|pull| pull.no_wait) {
             return;
         }
@@ -472,7 +473,7 @@ impl Consumer {
             PinAdvisory { stream, consumer: &self.name, group: &group, pinned_id: &id, reason: "" };
         let subject = format!("ADVISORY.CONSUMER.PINNED.{stream}.{}", self.name);
         core.send_advisory(bus, account, &subject, "advisory.v1.consumer_group_pinned", &advisory);
-        self.pins.push(Pin { group, id: id.clone(), since: core.now, until });
+        self.pins.push(Pin { group, id: id.clone(), since: core.date(), until });
         Some(id)
     }
 
@@ -537,9 +538,10 @@ impl Consumer {
         for pin in &self.pins {
             at = at.min(pin.until);
         }
-        if self.is_paused(core.now) {
+        if self.is_paused(core.date()) {
             self.was_paused = true;
-            at = at.min(self.config.pause_until.0);
+            let until = WallTime::from_unix_nanos(self.config.pause_until.0);
+            core.calendar.schedule((stream, Some(self.slot)), until, self.timer_key(stream));
         }
         if self.delayed_until > core.now {
             at = at.min(self.delayed_until);

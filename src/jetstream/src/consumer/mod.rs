@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use base::ids::{AccountId, SubscriptionId};
+use ring::Clocks;
 use serde::{Deserialize, Serialize};
 use storage::{Meta, Scan};
 
@@ -146,7 +147,7 @@ impl Consumer {
             id,
             name: name.into(),
             filters: config.filters(),
-            created: core.now,
+            created: core.date(),
             next: 1,
             skipped_from: None,
             listed: BTreeSet::new(),
@@ -201,10 +202,11 @@ impl Consumer {
 
     /// Restarts at `seq`, or after the ack floor if it is 0. Returns the new start sequence. The
     /// caller must recompute `num_pending`.
-    pub(crate) fn reset(&mut self, seq: u64) -> u64 {
+    pub(crate) fn reset(&mut self, seq: u64, clocks: Clocks) -> u64 {
         let next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
         let start = SequencePair { stream_seq: next - 1, ..SequencePair::default() };
-        self.restore(Progress { next, delivered: start, ack_floor: start, ..Progress::default() });
+        let progress = Progress { next, delivered: start, ack_floor: start, ..Progress::default() };
+        self.restore(progress, clocks);
         self.reset_flow_control();
         next
     }
@@ -222,8 +224,8 @@ impl Consumer {
         }
     }
 
-    pub(crate) fn is_paused(&self, now: u64) -> bool {
-        self.config.pause_until.0 > now
+    pub(crate) fn is_paused(&self, date: u64) -> bool {
+        self.config.pause_until.0 > date
     }
 
     /// Whether interest or work queue retention must keep a matching message for this consumer.

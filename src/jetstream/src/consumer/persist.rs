@@ -83,7 +83,7 @@ impl Consumer {
 
     fn log_progress(&mut self, core: &Core) {
         let mut value = Vec::new();
-        encode_progress(&mut Fields(&mut value), &self.progress());
+        encode_progress(&mut Fields(&mut value), &self.progress(core.clocks()));
         core.charge(value.len() / BYTES_PER_VISIT);
         if let Some(persistence) = &mut self.persistence {
             persistence.table.put(&persistence.progress_key, &value);
@@ -92,13 +92,13 @@ impl Consumer {
     }
 
     /// Restores the delivery state. Returns the number of changes since its checkpoint.
-    fn load_progress(&mut self, table: &Partition) -> Result<usize, String> {
+    fn load_progress(&mut self, core: &Core, table: &Partition) -> Result<usize, String> {
         let value = table.value(&Key::Progress(&self.name).encode()).unwrap_or_default();
         let mut fields = Reader(&value);
-        self.restore(decode_progress(&mut fields)?);
+        self.restore(decode_progress(&mut fields)?, core.clocks());
         let mut changes = 0;
         while !fields.0.is_empty() {
-            self.apply(decode_change(&mut fields)?);
+            self.apply(decode_change(&mut fields)?, core.clocks());
             changes += 1;
         }
         Ok(changes)
@@ -113,7 +113,7 @@ impl Consumer {
         let mut consumer =
             Self::new(core, "", 0, name, serde_json::from_slice(fields.0).ok()?, permit);
         consumer.created = created;
-        consumer.load_progress(table).ok()?;
+        consumer.load_progress(core, table).ok()?;
         consumer.num_pending = 0;
         Some(consumer)
     }
@@ -214,7 +214,7 @@ impl Stream {
         let slot = self.insert_consumer(core, name, config);
         let consumer = &mut self.consumers[slot];
         consumer.created = created;
-        let changes = consumer.load_progress(&self.messages)?;
+        let changes = consumer.load_progress(core, &self.messages)?;
         // A consumer that was persisted in a cluster stays so.
         let persistence = Persistence::new(&self.messages, name);
         consumer.persistence = Some(Persistence { changes: Some(changes), ..persistence });
@@ -228,7 +228,7 @@ fn encode_change(fields: &mut Fields<'_>, change: Change) {
         Change::Advanced { seq, consumer_seq, at } => &[1, seq, consumer_seq, at],
         Change::Acked { seq, at } => &[2, seq, at],
         Change::AckedUpTo { seq, at } => &[3, seq, at],
-        Change::Delayed { seq, until } => &[4, seq, until],
+        Change::Delayed { seq, at, delay } => &[4, seq, at, delay],
         Change::InProgress { seq, at } => &[5, seq, at],
         Change::Exhausted { seq } => &[6, seq],
         Change::Purged { first } => &[7, first],
@@ -244,7 +244,7 @@ fn decode_change(fields: &mut Reader<'_>) -> Result<Change, String> {
         1 => Change::Advanced { seq, consumer_seq: fields.number()?, at: fields.number()? },
         2 => Change::Acked { seq, at: fields.number()? },
         3 => Change::AckedUpTo { seq, at: fields.number()? },
-        4 => Change::Delayed { seq, until: fields.number()? },
+        4 => Change::Delayed { seq, at: fields.number()?, delay: fields.number()? },
         5 => Change::InProgress { seq, at: fields.number()? },
         6 => Change::Exhausted { seq },
         7 => Change::Purged { first: seq },

@@ -175,6 +175,7 @@ impl Pull {
 pub(crate) struct Pin {
     pub(crate) group: Box<str>,
     pub(crate) id: Box<str>,
+    /// The date of the pinning.
     pub(crate) since: u64,
     /// When the pin expires, unless the client pulls again.
     pub(crate) until: u64,

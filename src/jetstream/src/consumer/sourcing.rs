@@ -38,7 +38,7 @@ impl Stream {
             let block = &message.body[..message.header_len as usize];
             let last = headers::value(block, b"Nats-Last-Stream").and_then(number).unwrap_or(0);
             let acked = consumer.unacked_up_to(last);
-            consumer.record(core, Change::AckedUpTo { seq: last, at: core.now });
+            consumer.record(core, Change::AckedUpTo { seq: last, at: core.date() });
             self.release(core, &acked);
         }
         self.serve(slot, core, bus);

@@ -1,14 +1,20 @@
 //! The persistent state of a consumer, and the changes to it.
 //!
 //! The leader applies a [`Change`] and persists it; whoever loads the consumer applies the same change
-//! with the same code. Applying reads no clock and no stream, so both reach the same state.
+//! with the same code. Applying reads no stream, so both reach the same state.
 //! [`Progress`] is a checkpoint, which makes the changes before it obsolete.
+//!
+//! A wait is persisted as the date of its start, and runs on the monotonic clock. Whatever the
+//! clocks of two leaders show, the second one waits for the full length at most.
+
+use ring::Clocks;
 
 use super::config::AckPolicy;
 use super::{Consumer, SequencePair};
 use crate::core::Core;
 use crate::json::Stamp;
 use crate::stream::messages::Messages;
+use crate::time::{date_at, past_time_at};
 
 /// A change to a consumer's delivery state. Times are nanoseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,8 +27,8 @@ pub(crate) enum Change {
     Acked { seq: u64, at: u64 },
     /// A cumulative acknowledgement.
     AckedUpTo { seq: u64, at: u64 },
-    /// NAK: redeliver at `until`, or at once if it is [`QUEUED`].
-    Delayed { seq: u64, until: u64 },
+    /// NAK: redeliver after `delay` nanoseconds.
+    Delayed { seq: u64, at: u64, delay: u64 },
     /// The ack wait restarts.
     InProgress { seq: u64, at: u64 },
     /// The message has reached `max_deliver`, and its advisory was sent.
@@ -40,11 +46,11 @@ pub(crate) struct Progress {
     pub(crate) listed: Vec<u64>,
     pub(crate) delivered: SequencePair,
     pub(crate) ack_floor: SequencePair,
-    /// Stream sequence, first consumer sequence and start of the ack wait.
+    /// Stream sequence, first consumer sequence and the date on which its wait started.
     pub(crate) pending: Vec<(u64, u64, u64)>,
     pub(crate) deliveries: Vec<(u64, u32)>,
     pub(crate) exhausted: Vec<u64>,
-    /// Stream sequence and redelivery time of the pending messages with a NAK.
+    /// Stream sequence and delay of the pending messages with a NAK.
     pub(crate) delays: Vec<(u64, u64)>,
 }
 
@@ -53,7 +59,7 @@ pub(crate) struct Progress {
 pub(crate) struct Pending {
     /// The consumer sequence of its first delivery.
     pub(crate) consumer_seq: u64,
-    /// The start of its ack wait: its latest delivery or in-progress acknowledgement.
+    /// The monotonic start of its wait: its latest delivery, NAK or in-progress acknowledgement.
     pub(crate) since: u64,
     /// When it is redelivered, or [`QUEUED`].
     due: u64,
@@ -62,18 +68,22 @@ pub(crate) struct Pending {
 }
 
 /// The deadline of a message that is queued for redelivery.
-pub(crate) const QUEUED: u64 = 0;
+const QUEUED: u64 = 0;
 
 impl Consumer {
     /// Applies a change and logs it.
     pub(crate) fn record(&mut self, core: &mut Core, change: Change) {
-        self.apply(change);
+        self.apply(change, core.clocks());
         self.log(core, change);
     }
 
-    pub(crate) fn apply(&mut self, change: Change) {
+    pub(crate) fn apply(&mut self, change: Change, clocks: Clocks) {
+        let since = |at| past_time_at(clocks, at);
         match change {
-            Change::Delivered { seq, deliveries, at } => self.on_delivered(seq, deliveries, at),
+            Change::Delivered { seq, deliveries, at } => {
+                self.delivered.last_active = Stamp(at);
+                self.on_delivered(seq, deliveries, since(at));
+            }
             Change::Advanced { seq, consumer_seq, at } => {
                 self.advance_past(seq);
                 let last_active = Stamp(at);
@@ -88,8 +98,8 @@ impl Consumer {
                 self.mark_acked_up_to(seq);
                 self.ack_floor.last_active = Stamp(at);
             }
-            Change::Delayed { seq, until } => self.set_deadline(seq, until, true),
-            Change::InProgress { seq, at } => self.start_ack_wait(seq, at),
+            Change::Delayed { seq, at, delay } => self.start_delay(seq, since(at), delay),
+            Change::InProgress { seq, at } => self.start_ack_wait(seq, since(at)),
             // As in nats-server, the ack floor stays below the message.
             Change::Exhausted { seq } => {
                 if self.remove_pending(seq).is_some() {
@@ -108,9 +118,8 @@ impl Consumer {
         }
     }
 
-    fn on_delivered(&mut self, seq: u64, deliveries: u32, at: u64) {
+    fn on_delivered(&mut self, seq: u64, deliveries: u32, since: u64) {
         self.delivered.consumer_seq = self.delivered.consumer_seq.saturating_add(1);
-        self.delivered.last_active = Stamp(at);
         if deliveries == 1 {
             self.advance_past(seq);
             self.delivered.stream_seq = seq;
@@ -122,9 +131,9 @@ impl Consumer {
             return;
         }
         let consumer_seq = self.delivered.consumer_seq;
-        let pending = Pending { consumer_seq, since: at, due: QUEUED, is_delayed: false };
+        let pending = Pending { consumer_seq, since, due: QUEUED, is_delayed: false };
         self.pending.entry(seq).or_insert(pending);
-        self.start_ack_wait(seq, at);
+        self.start_ack_wait(seq, since);
     }
 
     /// Moves the cursor past `seq`. During replay the start list still has deleted messages.
@@ -154,6 +163,12 @@ impl Consumer {
         let Some(pending) = self.pending.get_mut(&seq) else { return };
         pending.since = at;
         self.set_deadline(seq, at.saturating_add(self.ack_wait(seq)), false);
+    }
+
+    fn start_delay(&mut self, seq: u64, at: u64, delay: u64) {
+        let Some(pending) = self.pending.get_mut(&seq) else { return };
+        pending.since = at;
+        self.set_deadline(seq, if delay == 0 { QUEUED } else { at.saturating_add(delay) }, true);
     }
 
     fn set_deadline(&mut self, seq: u64, due: u64, is_delayed: bool) {
@@ -281,7 +296,7 @@ impl Consumer {
     }
 
     /// Takes a checkpoint.
-    pub(crate) fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self, clocks: Clocks) -> Progress {
         let delayed = self.pending.iter().filter(|(_, it)| it.is_delayed);
         let pending = self.pending.iter();
         Progress {
@@ -289,28 +304,46 @@ impl Consumer {
             listed: self.listed.iter().copied().collect(),
             delivered: self.delivered,
             ack_floor: self.ack_floor,
-            pending: pending.map(|(seq, it)| (*seq, it.consumer_seq, it.since)).collect(),
+            pending: pending
+                .map(|(seq, open)| (*seq, open.consumer_seq, date_at(clocks, open.since)))
+                .collect(),
             deliveries: self.deliveries.iter().map(|(seq, count)| (*seq, *count)).collect(),
             exhausted: self.exhausted.iter().copied().collect(),
-            delays: delayed.map(|(seq, it)| (*seq, it.due)).collect(),
+            delays: delayed
+                .map(|(seq, open)| (*seq, open.due.saturating_sub(open.since)))
+                .collect(),
         }
     }
 
     /// A checkpoint for a backup, whose format has no NAK delays. As in nats-server, such a message
     /// gets the timestamp from which its ack wait ends at the same time.
-    pub(crate) fn backup_progress(&self) -> Progress {
-        let mut progress = Progress { delays: Vec::new(), ..self.progress() };
+    pub(crate) fn backup_progress(&self, clocks: Clocks) -> Progress {
+        let mut progress = Progress { delays: Vec::new(), ..self.progress(clocks) };
         for ((seq, _, since), pending) in progress.pending.iter_mut().zip(self.pending.values()) {
             if pending.is_delayed {
                 let due = if pending.due == QUEUED { pending.since } else { pending.due };
-                *since = due.saturating_sub(self.ack_wait(*seq)).min(i64::MAX.unsigned_abs());
+                *since = date_at(clocks, due)
+                    .saturating_sub(self.ack_wait(*seq))
+                    .min(i64::MAX.unsigned_abs());
             }
         }
         progress
     }
 
+    /// Like [`restore`](Self::restore), for a [backup](Self::backup_progress) or the state of
+    /// nats-server, in which a timestamp in the future stands for a NAK delay.
+    pub(crate) fn restore_backup(&mut self, progress: Progress, clocks: Clocks) {
+        let date = clocks.wall.unix_nanos();
+        let delayed = progress.pending.iter().filter(|(.., since)| *since > date);
+        let delayed: Vec<_> = delayed.map(|(seq, _, since)| (*seq, since - date)).collect();
+        self.restore(progress, clocks);
+        for (seq, ahead) in delayed {
+            self.start_delay(seq, clocks.now.nanos(), ahead.saturating_add(self.ack_wait(seq)));
+        }
+    }
+
     /// Replaces the delivery state with a checkpoint.
-    pub(crate) fn restore(&mut self, progress: Progress) {
+    pub(crate) fn restore(&mut self, progress: Progress, clocks: Clocks) {
         (self.next, self.skipped_from) = (progress.next, None);
         self.listed = progress.listed.into_iter().collect();
         self.charge_start_list();
@@ -322,12 +355,15 @@ impl Consumer {
         self.due.clear();
         self.pending.clear();
         for (seq, consumer_seq, since) in progress.pending {
+            let since = past_time_at(clocks, since);
             let pending = Pending { consumer_seq, since, due: QUEUED, is_delayed: false };
             self.pending.entry(seq).or_insert(pending);
             self.start_ack_wait(seq, since);
         }
-        for (seq, until) in progress.delays {
-            self.set_deadline(seq, until, true);
+        for (seq, delay) in progress.delays {
+            if let Some(pending) = self.pending.get(&seq) {
+                self.start_delay(seq, pending.since, delay);
+            }
         }
     }
 }

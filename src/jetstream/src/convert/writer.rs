@@ -7,14 +7,14 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use auth::account::{Accounts, GLOBAL};
 use base::ids::AccountId;
 use base::jetstream::JetStreamOptions;
 use replication::{Create, Destination, GroupId, Limits, Node, Profile, Spec};
 use ring::file::{Disk, LocalDisk};
-use ring::{Op, Time};
+use ring::{Clocks, Op};
 use roaring::RoaringTreemap;
 use storage::{Directory, Encryption, Health, Partition, Store, blocking};
 
@@ -32,8 +32,6 @@ use crate::stream::{Identity, Role, Stream};
 pub(super) struct Writer {
     node: Node,
     path: PathBuf,
-    /// The wall clock and the monotonic clock at the start.
-    started: (Time, Instant),
 }
 
 /// The server's and the accounts' limits apply to what is stored after the conversion.
@@ -49,7 +47,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 impl Writer {
     /// Opens the store with one shard. The server spreads the streams over its own.
     pub(super) fn open(path: PathBuf, encryption: Option<Encryption>) -> Result<Self> {
-        let now = Time::ZERO + SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = Clocks::read().now;
         let settings = storage::Options::new(path.clone(), fastrand::u64(..));
         let settings = storage::Options { encryption, ..settings };
         let directory = Directory::open(Arc::new(LocalDisk), settings, 1).map_err(failed)?;
@@ -70,7 +68,7 @@ impl Writer {
         };
         let store = Store::open(&directory, 0, now).map_err(failed)?;
         let node = Node::open(options, store, now).map_err(failed)?;
-        let mut writer = Self { node, path, started: (now, Instant::now()) };
+        let mut writer = Self { node, path };
         writer.run_until(|node| node.is_recovered() && node.is_metadata_leader())?;
         Ok(writer)
     }
@@ -84,7 +82,7 @@ impl Writer {
         if self.resume(source)? {
             return Ok("done before an interruption".into());
         }
-        let mut core = new_core(self.now());
+        let mut core = new_core(Clocks::read());
         let mut stream = self.create(source, &mut core)?;
         self.write_messages(source, &mut core, &mut stream, report)?;
         let count = source.consumers.len();
@@ -164,7 +162,7 @@ impl Writer {
                 Event::Message(message) => {
                     bytes += message.subject.len() + message.body.len();
                     // What had expired by then did not count towards the limits.
-                    stream.remove_expired_by(core, message.time.min(core.now));
+                    stream.remove_expired_by(core, message.time.min(core.date()));
                     if stream.check_restored(core, &message, &mut source_bytes).is_err() {
                         invalid.insert(message.seq);
                         return Ok(());
@@ -196,7 +194,9 @@ impl Writer {
 
     /// Removes what has expired by now, so that it is never served.
     fn expire(&mut self, core: &mut Core, stream: &mut Stream) -> Result<()> {
-        core.now = self.now().nanos();
+        let clocks = Clocks::read();
+        core.now = clocks.now.nanos();
+        core.wall = clocks.wall;
         loop {
             core.visited.set(0);
             blocking(|| {
@@ -230,7 +230,7 @@ impl Writer {
         loop {
             if self.turn() {
                 active = Instant::now();
-            } else if self.node.next_deadline().is_none_or(|at| at > self.now()) {
+            } else if self.node.next_deadline().is_none_or(|at| at > Clocks::read().now) {
                 if is_done(&mut self.node) {
                     return Ok(());
                 }
@@ -249,7 +249,7 @@ impl Writer {
 
     /// Returns whether there was any I/O.
     fn turn(&mut self) -> bool {
-        let now = self.now();
+        let now = Clocks::read().now;
         let (node, mut frames, mut ops) = (&mut self.node, Vec::new(), Vec::new());
         node.poll(now);
         while node.poll_event().is_some() {}
@@ -265,10 +265,6 @@ impl Writer {
             node.store().complete(token, LocalDisk.run(op));
         }
         is_active
-    }
-
-    fn now(&self) -> Time {
-        self.started.0 + self.started.1.elapsed()
     }
 }
 
@@ -290,9 +286,9 @@ fn failed(error: impl std::fmt::Display) -> Error {
 }
 
 /// The surroundings of one stream. Its real account need not be known.
-fn new_core(now: Time) -> Core {
+fn new_core(clocks: Clocks) -> Core {
     let options = JetStreamOptions { max_storage: UNLIMITED, ..JetStreamOptions::default() };
-    let mut core = Core::new(Arc::new(options), fastrand::u64(..), now);
+    let mut core = Core::new(Arc::new(options), fastrand::u64(..), clocks);
     let mut accounts = Accounts::default();
     accounts.add(GLOBAL, true);
     core.ledger.set_limits(&accounts);
@@ -312,7 +308,7 @@ fn add_consumer(core: &mut Core, stream: &mut Stream, source: SourceConsumer) {
     let slot = stream.insert_consumer(core, &name, config);
     let (consumer, messages) = (&mut stream.consumers[slot], &stream.messages);
     consumer.created = created;
-    consumer.restore(state.into());
+    consumer.restore_backup(state.into(), core.clocks());
     let mut from = Some(0);
     while let Some(seq) = from {
         from = blocking(|| consumer.drop_if_missing(core, messages, seq));

@@ -104,7 +104,7 @@ fn insert(
     let definition = Definition {
         account: account.into(),
         config,
-        created: ctx.now.nanos(),
+        created: ctx.streams.core.date(),
         version: 1,
         is_restoring,
         consumers: String::new(),

@@ -15,6 +15,7 @@ use super::context::Context;
 use super::replicas::Replicas;
 use super::{report, view};
 use crate::consumer::{Consumer, SequencePair};
+use crate::core::Core;
 use crate::mirror::upstream::Upstream;
 use crate::stream::Stream;
 
@@ -32,7 +33,7 @@ pub(super) fn page(
         MetricsRequest::Children(limits) => {
             let children = limits.iter().filter_map(|&(group, limit)| {
                 let stream = ctx.streams.stream(group).filter(|it| !it.is_reader)?;
-                Some((group, children(stream, limit, ctx.now.nanos())))
+                Some((group, children(stream, limit, &ctx.streams.core)))
             });
             return Some(MetricsPage { children: children.collect(), ..MetricsPage::default() });
         }
@@ -185,11 +186,12 @@ fn leader_metrics(stream: &Stream, followers: Vec<FollowerMetrics>) -> LeaderMet
 }
 
 /// Describes at most `limit` sources and consumers.
-fn children(stream: &Stream, limit: usize, now: u64) -> Children {
+fn children(stream: &Stream, limit: usize, core: &Core) -> Children {
     let sources: Vec<_> =
-        stream.upstreams.values().take(limit).map(|it| source_metrics(it, now)).collect();
+        stream.upstreams.values().take(limit).map(|it| source_metrics(it, core.now)).collect();
     let consumers = stream.consumers.by_name().filter(|it| !it.config.direct);
-    let consumers = consumers.take(limit - sources.len()).map(|it| consumer_metrics(it, now));
+    let consumers =
+        consumers.take(limit - sources.len()).map(|it| consumer_metrics(it, core.date()));
     Children { consumers: consumers.collect(), sources }
 }
 
@@ -204,9 +206,9 @@ fn source_metrics(upstream: &Upstream, now: u64) -> SourceMetrics {
     }
 }
 
-fn consumer_metrics(consumer: &Consumer, now: u64) -> ConsumerMetrics {
+fn consumer_metrics(consumer: &Consumer, date: u64) -> ConsumerMetrics {
     let position = |SequencePair { consumer_seq, stream_seq, last_active }| {
-        let age = (last_active.0 > 0).then(|| now.saturating_sub(last_active.0));
+        let age = (last_active.0 > 0).then(|| date.saturating_sub(last_active.0));
         ConsumerPosition { consumer_seq, stream_seq, age: age.map(Duration::from_nanos) }
     };
     ConsumerMetrics {

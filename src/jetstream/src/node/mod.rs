@@ -43,7 +43,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
 use bytes::Bytes;
 use replication::{Limits, Node, OpenError, Profile, Topology};
-use ring::{FileOutcome, Op, Time, Token};
+use ring::{Clocks, FileOutcome, Op, Time, Token};
 use storage::Store;
 
 use self::calls::Calls;
@@ -153,8 +153,9 @@ impl JetStream {
         (shared, shard): (Arc<SharedState>, ShardId),
         store: Store,
         cluster: &str,
-        (seed, now): (u64, Time),
+        (seed, clocks): (u64, Clocks),
     ) -> Result<Self, OpenError> {
+        let now = clocks.now;
         let mut random = fastrand::Rng::with_seed(seed);
         let (shard, shards) = (u32::from(shard.0), u32::from(shared.shards));
         let catchup_bytes =
@@ -173,7 +174,7 @@ impl JetStream {
         let is_reencrypting = options.is_encrypted;
         let mut node = Node::open(node_options, store, now)?;
         let extender = Extender::new(options.extends_hub, &mut node, now);
-        let mut streams = Streams::new(options, random.u64(..), now);
+        let mut streams = Streams::new(options, random.u64(..), clocks);
         streams.core.ledger.share(Arc::clone(&shared.usage));
         let ctx = Context {
             now,
@@ -293,10 +294,10 @@ impl JetStream {
         Arc::clone(&self.shared)
     }
 
-    /// Updates the clock and resets the work budget.
-    pub fn begin_turn(&mut self, now: Time) {
-        self.ctx.now = now;
-        self.ctx.streams.begin_turn(now);
+    /// Updates the clocks and resets the work budget.
+    pub fn begin_turn(&mut self, clocks: Clocks) {
+        self.ctx.now = clocks.now;
+        self.ctx.streams.begin_turn(clocks);
     }
 
     /// Whether a message is a packet from another server, which must not queue behind tenants.

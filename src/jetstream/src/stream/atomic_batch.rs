@@ -303,7 +303,7 @@ impl Stream {
     fn commit(&mut self, core: &mut Core, messages: Vec<Staged>) -> Result<u64, ApiError> {
         let mut draft = Draft::default();
         let mut checked = Vec::with_capacity(messages.len());
-        self.expire_ids(core.now);
+        self.expire_ids(core.date());
         let visits_max =
             core.visited.get() + VISITS_PER_REQUEST + self.messages.recent_subject_count();
         for mut message in messages {
@@ -321,7 +321,7 @@ impl Stream {
         self.check_disk(core, draft.bytes)?;
         for Checked { message, expires, is_marker, effects } in checked {
             let Staged { subject, header_len, body } = message;
-            let (time, subject) = (core.now, &*subject);
+            let (time, subject) = (core.date(), &*subject);
             let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
             let admission = self.has_interest(subject).then_some(&mut admission);
             self.store_checked(core, self.messages.last_seq() + 1, message, effects, admission);
@@ -344,14 +344,14 @@ impl Stream {
         }
         self.check_shape(header_len, body.len() - 2)?;
         self.check_headers(&headers, body.len() - 2 > header_len as usize)?;
-        let expires = self.expiry_of(core.now, &headers, Origin::Publisher)?;
+        let expires = self.expiry_of(core.date(), &headers, Origin::Publisher)?;
         if let Some(id) = headers.msg_id
             && (self.ids.find(id).is_some() || !draft.ids.insert(id.into()))
         {
             return Err(BATCH_DUPLICATE);
         }
         self.check_order(draft, &headers, &subject)?;
-        self.check_schedule(&headers, &subject, core.now)?;
+        self.check_schedule(&headers, &subject, core.date())?;
         self.check_rollup(&headers)?;
         let failed = |text: &str| Err(ApiError::new(500, 10111, text));
         match headers.rollup {

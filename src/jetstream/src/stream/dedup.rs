@@ -142,6 +142,9 @@ impl DedupWindow {
 
     /// Expires the ids older than `window` nanoseconds, and frees a bounded number of them.
     pub(crate) fn expire(&mut self, table: Option<&Partition>, now: u64, window: u64) {
+        if self.newest > now.saturating_add(window) {
+            self.backdate(now);
+        }
         self.expired_until = now.checked_sub(window);
         while let Some((page, newest)) = self.pages.front().copied()
             && let Some(table) = table.filter(|_| self.has_expired(newest))
@@ -168,6 +171,15 @@ impl DedupWindow {
             self.index.shrink_to(2 * len, |it| self.log.at(*it).digest[0]);
         }
         self.permit.resize(len);
+    }
+
+    /// Starts the window of the ids from the future at `now`. Ids are freed in order, so after a
+    /// step back of the clock all later ones would otherwise add up until the account's limit.
+    fn backdate(&mut self, now: u64) {
+        let entries = self.log.entries.iter_mut().map(|entry| &mut entry.time);
+        let pages = self.pages.iter_mut().map(|(_, newest)| newest);
+        entries.chain(pages).for_each(|time| *time = now.min(*time));
+        self.newest = now;
     }
 
     /// The timestamp of the entry that is removed next.
@@ -200,6 +212,17 @@ mod tests {
         ids.expire(None, 20, 10);
         assert_eq!((ids.find(b"a"), ids.find(b"b"), ids.oldest()), (None, Some(2), Some(20)));
         assert_eq!(ids.permit.amount(), 1);
+    }
+
+    #[test]
+    fn an_id_from_the_future_is_kept_for_one_window() {
+        let mut ids = empty();
+        ids.insert(None, 1_000, b"a", 1);
+        ids.expire(None, 20, 10);
+        ids.insert(None, 20, b"b", 2);
+        assert_eq!((ids.find(b"a"), ids.find(b"b")), (Some(1), Some(2)));
+        ids.expire(None, 30, 10);
+        assert_eq!(ids.permit.amount(), 0);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use storage::{Meta, Partition, Pending, Scan, SubjectState, blocking};
 use super::config::Storage;
 use super::filters::any_matches;
 use super::matching::SubjectPage;
+use crate::time::SECOND;
 
 /// The expiry time of a message with `Nats-TTL: never`.
 pub(crate) const NEVER: u64 = u64::MAX;
@@ -118,6 +119,16 @@ impl Messages {
     pub(crate) fn size_of(&self, meta: &Meta) -> u64 {
         let body_len = (meta.body_len as usize).saturating_sub(2);
         message_size(self.storage, meta.subject.len(), meta.header_len as usize, body_len)
+    }
+
+    /// The timestamp for a message that is stored at `date`.
+    ///
+    /// Lookups by time rely on the order of timestamps, so a clock that is slightly behind the last
+    /// one, as after a leader change, repeats it. A larger step back is followed. Otherwise one
+    /// timestamp from a wrong clock would be repeated until its date has come.
+    pub(crate) fn next_time(&self, date: u64) -> u64 {
+        let last = self.totals().last_time;
+        if last.saturating_sub(date) <= SECOND { last.max(date) } else { date }
     }
 
     /// The timestamp of the first message, or 0.

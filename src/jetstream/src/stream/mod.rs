@@ -33,6 +33,7 @@ use std::rc::Rc;
 use base::ids::{AccountId, SubscriptionId};
 use base::subject::NameBuf;
 use base::subject::transform::Transform;
+use ring::WallTime;
 use routing::router::fence::{self, INTEREST_ONLY};
 use storage::{Message, Meta, Partition, Settings};
 
@@ -101,10 +102,12 @@ pub(crate) struct Stream {
     fence: Option<NameBuf>,
     /// Subscriptions to acknowledgements and flow control, from the first consumer on.
     ack_subscriptions: Vec<SubscriptionId>,
+    /// The monotonic time and the date for which the stream's timer is scheduled.
     armed: Option<u64>,
+    armed_date: Option<u64>,
     /// No message that `max_age` applies to is older than this, or has a lower sequence.
     oldest: Option<(u64, u64)>,
-    /// Expiry waits for the disk until this time.
+    /// Expiry waits for the disk until this monotonic time.
     expiry_resumes_at: u64,
     pub(crate) account_name: Box<str>,
     /// Its state goes into the table, because it is a file stream or in a cluster.
@@ -208,6 +211,7 @@ impl Stream {
             fence: (role == Role::FencedLeader).then(|| fence::group(core.random.u64(..))),
             ack_subscriptions: Vec::new(),
             armed: None,
+            armed_date: None,
             expiry_resumes_at: 0,
             account_name,
             is_persisted,
@@ -511,7 +515,9 @@ impl Stream {
 
     /// Handles the stream's timer.
     pub(crate) fn on_timer(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
-        self.armed = None;
+        // If a date has fired the timer, the entry in the wheel is still pending.
+        self.armed.take_if(|at| *at <= core.now);
+        self.armed_date = None;
         if self.restore_deadline <= core.now {
             self.restore_deadline = u64::MAX;
             core.events.push(Event::RestoreFailed(self.group));
@@ -527,15 +533,29 @@ impl Stream {
         self.arm(core);
     }
 
-    /// Schedules the stream's timer for its earliest deadline.
+    /// Schedules the stream's timer for its earliest deadline, and for its earliest date.
     pub(crate) fn arm(&mut self, core: &mut Core) {
-        let mut at = self.batches.deadline().min(self.fast_batches.deadline());
-        at = at.min(self.schedules.deadline()).min(self.expiry_deadline());
-        if let Some(oldest) = self.ids.oldest() {
-            at = at.min(oldest.saturating_add(self.config.duplicate_window.unsigned_abs()));
-        }
-        let at = if self.is_complete { at } else { self.restore_deadline };
         let due = Timer::Stream { stream: self.slot, id: self.id };
+        if !self.is_complete {
+            return core.arm(&mut self.armed, self.restore_deadline, due);
+        }
+        let mut at = self.batches.deadline().min(self.fast_batches.deadline());
+        let window = self.config.duplicate_window.unsigned_abs();
+        let mut date = self.ids.oldest().map_or(u64::MAX, |oldest| oldest.saturating_add(window));
+        for (next, retry_at) in [
+            (self.next_expiry(), self.expiry_resumes_at),
+            (self.schedules.next_firing(), self.schedules.retry_at),
+        ] {
+            if retry_at > core.now {
+                at = at.min(retry_at);
+            } else {
+                date = date.min(next);
+            }
+        }
         core.arm(&mut self.armed, at, due);
+        if date < self.armed_date.unwrap_or(u64::MAX) {
+            self.armed_date = Some(date);
+            core.calendar.schedule((self.slot, None), WallTime::from_unix_nanos(date), due);
+        }
     }
 }

@@ -242,7 +242,7 @@ impl Stream {
         // nats-server has this order for replicated streams only.
         if origin == Origin::Publisher && (duplicate.is_none() || self.config.num_replicas == 1) {
             self.check_sequences(&headers, subject, self.messages.last_seq(), false)?;
-            self.check_schedule(&headers, subject, core.now)?;
+            self.check_schedule(&headers, subject, core.date())?;
         }
         if let Some(seq) = duplicate {
             return Ok(Accepted { seq, is_duplicate: true, is_stored: false, count: None });
@@ -264,7 +264,7 @@ impl Stream {
         let (seq, time) = match origin {
             Origin::Mirror(seq, time) => (seq, time),
             Origin::Publisher | Origin::Source | Origin::Schedule => {
-                (self.messages.last_seq() + 1, core.now)
+                (self.messages.last_seq() + 1, self.messages.next_time(core.date()))
             }
         };
         let expires = self.expiry_of(time, &headers, origin)?;
@@ -396,7 +396,7 @@ impl Stream {
         origin: Origin,
     ) -> Option<u64> {
         let id = headers.msg_id.filter(|_| !matches!(origin, Origin::Mirror(..)))?;
-        self.expire_ids(core.now);
+        self.expire_ids(core.date());
         let found = self.ids.find(id);
         core.is_read |= found.is_some();
         found
@@ -413,7 +413,7 @@ impl Stream {
     /// Records the message id for deduplication and `Nats-Expected-Last-Msg-Id`.
     fn record_id(&mut self, core: &Core, id: Option<Box<[u8]>>, seq: u64) {
         if let Some(id) = id.as_ref().filter(|_| self.config.duplicate_window > 0) {
-            self.ids.insert(self.is_persisted.then_some(&self.messages), core.now, id, seq);
+            self.ids.insert(self.is_persisted.then_some(&self.messages), core.date(), id, seq);
         }
         self.set_last_msg_id(id.unwrap_or_default());
     }

@@ -65,7 +65,9 @@ impl Stream {
         if message.expires == NEVER {
             return;
         }
-        self.oldest.get_or_insert((message.time, seq));
+        // After a step back of the clock, a new message can have the earliest timestamp.
+        let (time, _) = self.oldest.get_or_insert((message.time, seq));
+        *time = message.time.min(*time);
         self.index_ttl(seq, message.expires);
     }
 
@@ -101,12 +103,12 @@ impl Stream {
         meta.expires != NEVER && (is_old || (1..=now).contains(&meta.expires))
     }
 
-    /// When a message expires next, at the earliest.
-    pub(super) fn expiry_deadline(&self) -> u64 {
+    /// The date on which a message expires next, at the earliest.
+    pub(super) fn next_expiry(&self) -> u64 {
         let age = self.config.max_age.unsigned_abs();
         let by_age = self.oldest.filter(|_| age > 0).map(|(time, _)| time.saturating_add(age));
         let by_ttl = self.expiring.first().map(|(at, _)| *at);
-        by_age.into_iter().chain(by_ttl).min().map_or(u64::MAX, |at| at.max(self.expiry_resumes_at))
+        by_age.into_iter().chain(by_ttl).min().unwrap_or(u64::MAX)
     }
 
     /// Expires messages by `max_age` and by TTL. The timer fires again for what exceeds the budget.
@@ -126,13 +128,13 @@ impl Stream {
                 }
             }
         }
-        self.expire_ids(core.now);
+        self.expire_ids(core.date());
     }
 
     /// Removes at most one expired message. Returns whether there may be more.
     pub(super) fn expire_one(&mut self, core: &mut Core) -> Result<bool, Pending> {
         let age = self.config.max_age.unsigned_abs();
-        let is_old = |time: u64| age > 0 && time.saturating_add(age) <= core.now;
+        let is_old = |time: u64| age > 0 && time.saturating_add(age) <= core.date();
         if let Some((time, from)) = self.oldest.filter(|(time, _)| is_old(*time)) {
             match self.messages.next_from(from)? {
                 None => self.oldest = None,
@@ -142,11 +144,13 @@ impl Stream {
                     self.remove_expired(core, &meta)?;
                     self.oldest = Some((time, meta.seq + 1));
                 }
-                Some(meta) => self.oldest = Some((meta.time, meta.seq)),
+                // A message from the future may be removed before it expires, and those behind it
+                // must then not wait for its date.
+                Some(meta) => self.oldest = Some((meta.time.min(core.date()), meta.seq)),
             }
             return Ok(true);
         }
-        let due = self.expiring.first().copied().filter(|(at, _)| *at <= core.now);
+        let due = self.expiring.first().copied().filter(|(at, _)| *at <= core.date());
         let Some((at, seq)) = due else { return Ok(false) };
         if let Some(meta) = self.messages.get(seq)? {
             self.remove_expired(core, &meta)?;
@@ -180,10 +184,10 @@ impl Stream {
         let bytes = message_size(self.config.storage, subject.len(), headers.len(), headers.len());
         let Ok(mut admission) = self.admit(core, Demand { bytes, ids: 0 }) else { return };
         let message = Incoming {
-            time: core.now,
+            time: self.messages.next_time(core.date()),
             subject,
             header_len: u32::try_from(headers.len()).unwrap_or(u32::MAX),
-            expires: core.now + seconds * SECOND,
+            expires: core.date() + seconds * SECOND,
             is_marker: true,
             body: &[headers.as_bytes(), b"\r\n"].concat(),
         };

@@ -40,8 +40,8 @@ pub(crate) struct Schedules {
     by_subject: BTreeMap<Box<[u8]>, Schedule>,
     /// Subjects ordered by their next firing time.
     due: BTreeSet<(u64, Box<[u8]>)>,
-    /// Nothing fires before this time, because a message is being read.
-    retry_at: u64,
+    /// Nothing fires before this monotonic time, because a message is being read.
+    pub(super) retry_at: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -118,8 +118,9 @@ impl Pattern {
 }
 
 impl Schedules {
-    pub(crate) fn deadline(&self) -> u64 {
-        self.due.first().map_or(u64::MAX, |(at, _)| self.retry_at.max(*at))
+    /// The date of the next firing.
+    pub(crate) fn next_firing(&self) -> u64 {
+        self.due.first().map_or(u64::MAX, |(at, _)| *at)
     }
 
     fn insert(&mut self, subject: &[u8], schedule: Schedule) {
@@ -286,7 +287,7 @@ impl Stream {
 
     /// Fires the schedules that are due.
     pub(crate) fn fire_schedules(&mut self, core: &mut Core) {
-        let due = self.schedules.due.iter().take_while(|(at, _)| *at <= core.now);
+        let due = self.schedules.due.iter().take_while(|(at, _)| *at <= core.date());
         let mut due: Vec<(u64, Box<[u8]>)> = due
             .take(FIRED_PER_TURN)
             .filter_map(|(_, name)| Some((self.schedules.by_subject.get(name)?.seq, name.clone())))
@@ -322,7 +323,7 @@ impl Stream {
                     self.purge(core, &name, 0, 0);
                 }
                 // Retry: the stream may have capacity later.
-                (Err(_), _) => self.postpone_schedule(&name, core.now + SECOND),
+                (Err(_), _) => self.postpone_schedule(&name, core.date() + SECOND),
             }
         }
     }
@@ -336,7 +337,7 @@ impl Stream {
         core.charge(block.len() / 4);
         let headers = PublishHeaders::of(block);
         let pattern = Pattern::of(&headers).ok().flatten();
-        let next = pattern.filter(Pattern::is_repeated).map(|it| it.next(schedule.at, core.now));
+        let next = pattern.filter(Pattern::is_repeated).map(|it| it.next(schedule.at, core.date()));
         if next == Some(None) {
             return Ok(None);
         }

@@ -2,7 +2,6 @@
 
 use base::report::Step;
 use proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
-use ring::Time;
 use routing::router::Delivered;
 
 use super::Stream;
@@ -43,7 +42,7 @@ impl Stream {
             }
         };
         let would_be_stored = error.is_empty();
-        let (ts, stream) = (Time::from_nanos(core.now), self.config.name.clone());
+        let (ts, stream) = (core.wall, self.config.name.clone());
         core.trace_event = Some(Step::Stream { ts, stream, subject, is_unwanted, error });
         if !is_trace_only {
             // Later deliveries to consumers must not be traced.

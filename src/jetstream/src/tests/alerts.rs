@@ -34,7 +34,7 @@ impl Shard {
         let store = Store::open(&directory, 0, now).unwrap();
         ring.disk().set_free_space(free_bytes);
         let (options, shard) = (Arc::new(server_options()), (SharedState::new(1, 1), ShardId(0)));
-        let jetstream = JetStream::open(options, shard, store, "C", (1, now)).unwrap();
+        let jetstream = JetStream::open(options, shard, store, "C", (1, ring.clocks())).unwrap();
         let mut bus = TestBus::default();
         bus.add_interest(OUT_OF_STORAGE);
         bus.add_interest(LIMIT_REACHED);
@@ -45,7 +45,7 @@ impl Shard {
         for _ in 0..seconds * 10 {
             self.sim.advance(Duration::from_millis(100));
             let (now, mut ops, mut done) = (self.ring.now(), Vec::new(), Vec::new());
-            self.jetstream.begin_turn(now);
+            self.jetstream.begin_turn(self.ring.clocks());
             self.jetstream.poll(&mut self.bus);
             self.jetstream.end_turn(&mut self.bus);
             self.jetstream.take_ops(now, &mut ops);

@@ -67,7 +67,7 @@ fn the_end_of_a_pause_is_announced_once() {
     let mut server = Server::new(&json!({}));
     let subject = "$JS.EVENT.ADVISORY.CONSUMER.PAUSE.S.C";
     server.process.bus.add_interest(subject);
-    let until = crate::json::Stamp(server.process.jetstream.core.now + 2 * SECOND);
+    let until = crate::json::Stamp(server.process.jetstream.core.date() + 2 * SECOND);
     server.consumer("C", &json!({"pause_until": until}));
     (0..5).for_each(|_| server.advance(SECOND));
     let sent = server.take_sent(subject);

@@ -2,6 +2,7 @@
 
 mod alerts;
 mod bus;
+mod clocks;
 mod consumers;
 mod crashes;
 mod flow_control;

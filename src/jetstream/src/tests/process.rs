@@ -68,8 +68,8 @@ impl Process {
         let (seed, now) = (ring.random_seed(), ring.now());
         let directory = Directory::open(Arc::new(ring.disk()), options(seed), 1).unwrap();
         let mut process = Self {
+            jetstream: Streams::new(Arc::new(server_options()), seed, ring.clocks()),
             ring,
-            jetstream: Streams::new(Arc::new(server_options()), seed, now),
             bus: TestBus::default(),
             store: Store::open(&directory, 0, now).unwrap(),
             partitions: BTreeMap::new(),
@@ -174,7 +174,7 @@ impl Process {
         self.jetstream.end_turn(&mut self.bus);
         let visits = self.jetstream.core.visited.get();
         self.use_disk();
-        self.jetstream.begin_turn(self.ring.now());
+        self.jetstream.begin_turn(self.ring.clocks());
         self.jetstream.core.margin.must_pause = self.store.must_pause();
         self.jetstream.set_health(self.store.health(), &mut self.bus);
         for id in self.store.take_ready() {

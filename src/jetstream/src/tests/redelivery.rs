@@ -168,8 +168,9 @@ fn a_backup_keeps_the_deadline_of_a_nak() {
     server.consumer("C", &json!({"ack_wait": SECOND}));
     server.pull("C", 1);
     server.ack("C", 1, "-NAK 1h");
+    let clocks = server.process.jetstream.core.clocks();
     let consumer = &mut server.process.jetstream.streams[0].consumers[0];
     let deadline = consumer.next_ack_deadline();
-    consumer.restore(consumer.backup_progress());
+    consumer.restore_backup(consumer.backup_progress(clocks), clocks);
     assert_eq!(consumer.next_ack_deadline(), deadline);
 }

@@ -9,7 +9,7 @@ mod text;
 
 use std::fmt::Display;
 
-use ring::{PoolState, Time};
+use ring::{Clocks, PoolState, Time};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -43,14 +43,15 @@ pub(super) struct Scrape<'a> {
     /// The number of missing routes; `None` outside a cluster.
     pub(super) missing_links: Option<usize>,
     /// The time.
-    pub(super) now: Time,
+    pub(super) clocks: Clocks,
 }
 
 impl Scrape<'_> {
     /// Renders all metrics.
     pub(super) fn reply(&self) -> HttpReply {
         let mut text = Text::with_capacity(TEXT_BYTES);
-        let subsz = Subsz::new(self.server_id.to_owned(), &subsz::merged(self.reports), self.now);
+        let subsz =
+            Subsz::new(self.server_id.to_owned(), &subsz::merged(self.reports), self.clocks.wall);
         self.endpoint(&mut text, "gnatsd_varz", self.varz);
         self.endpoint(&mut text, "gnatsd_subsz", &subsz);
         self.connz(&mut text);
@@ -167,7 +168,7 @@ impl Scrape<'_> {
             let mut family = text.gauge(MetricName::join("gnatsd_routez_route", name), help);
             for route in &routes {
                 let labels = self.labels(&[("rid", &route.rid.to_string())]);
-                family.sample(&labels, of(route, self.now));
+                family.sample(&labels, of(route, self.clocks.now));
             }
         }
         for (name, help, of) in OWN_ROUTE_ROWS {
@@ -181,7 +182,7 @@ impl Scrape<'_> {
                     ("pool_index", &pool_index),
                     ("account", route.account.as_deref().unwrap_or_default()),
                 ];
-                family.sample(&Labels::new(&labels), of(route, self.now));
+                family.sample(&Labels::new(&labels), of(route, self.clocks.now));
             }
         }
     }

@@ -18,7 +18,7 @@ use base::report::{
     SublistStats, SubscriptionReport,
 };
 use base::stats::Counters;
-use ring::Time;
+use ring::{Clocks, Time, WallTime};
 use tokio::sync::oneshot;
 
 use super::{MeshView, Monitor, MonitorLimits, Reports, Source};
@@ -38,8 +38,8 @@ struct FakeServer {
 }
 
 impl Source for FakeServer {
-    fn now(&self) -> Time {
-        at(100)
+    fn clocks(&self) -> Clocks {
+        clocks_at(100)
     }
 
     fn details(&self) -> Arc<ServerDetails> {
@@ -101,7 +101,12 @@ fn slice<T: Clone>(list: &[T], slots: Option<Slots>) -> Vec<T> {
 }
 
 fn at(seconds: u64) -> Time {
-    Time::from_nanos((1_700_000_000 + seconds) * 1_000_000_000)
+    Time::from_nanos(seconds * 1_000_000_000)
+}
+
+fn clocks_at(seconds: u64) -> Clocks {
+    let wall = WallTime::from_unix_nanos((1_700_000_000 + seconds) * 1_000_000_000);
+    Clocks { now: at(seconds), wall }
 }
 
 fn facts() -> ServerDetails {
@@ -127,9 +132,9 @@ fn facts() -> ServerDetails {
         max_payload: 1 << 20,
         max_pending: 64 << 20,
         write_deadline: Duration::from_secs(10),
-        start: at(0),
+        start: clocks_at(0),
         shards: 2,
-        config_load_time: at(0),
+        config_load_time: clocks_at(0).wall,
         config_digest: "sha256:0".into(),
         tags: vec!["x".into(), "y".into()],
         metadata: BTreeMap::from([("k".into(), "v".into())]),

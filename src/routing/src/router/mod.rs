@@ -444,7 +444,7 @@ pub struct Requester {
     /// The name in the client's JWT; empty without one.
     pub display_name: Box<str>,
     /// When the client's user expires.
-    pub expires_at: Option<ring::Time>,
+    pub expires_at: Option<ring::WallTime>,
     /// The permissions of the client's user, if it has any.
     pub permissions: Option<Arc<Permissions>>,
     /// How advisories describe the client.

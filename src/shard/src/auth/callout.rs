@@ -173,7 +173,7 @@ impl Engine {
         let Admission { user, jwt, .. } = admission;
         client.login = Some(Box::new(Login { jwt, ..Login::default() }));
         let auth = self.options.auth_of(client);
-        let identity = match auth.check_signed(&client.credentials(None, self.now)) {
+        let identity = match auth.check_signed(&client.credentials(None, self.wall)) {
             Verdict::Accepted(identity) => identity,
             refused => return self.apply_verdict(slot, refused),
         };

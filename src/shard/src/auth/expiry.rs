@@ -2,24 +2,24 @@
 
 use base::close::{CloseReason, ErrorText};
 use base::ids::ConnSlot;
-use conn::{Disconnect, Timer};
+use conn::Disconnect;
 use ring::Token;
 
 use crate::Engine;
 
 impl Engine {
-    /// Schedules the next expiry check, if the credentials expire.
+    /// Schedules the end of a session, if its credentials expire.
     pub(crate) fn schedule_expiry(&mut self, token: Token) {
-        let client = self.sessions.get_mut(ConnSlot::of(token));
-        if let Some(next) = client.and_then(|client| client.next_expiry_check(self.now)) {
-            self.timers.schedule(next, token, Timer::Expiry);
+        let client = self.sessions.get(ConnSlot::of(token));
+        if let Some(expiry) = client.and_then(|client| client.expiry) {
+            self.timers.schedule_expiry(expiry.at, token);
         }
     }
 
     pub(crate) fn on_expiry_timer(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         match self.sessions.get(slot).and_then(|client| client.expiry) {
-            Some(expiry) if expiry.at <= self.now => self.close(slot, expired(expiry.is_account)),
+            Some(expiry) if expiry.at <= self.wall => self.close(slot, expired(expiry.is_account)),
             Some(_) | None => self.schedule_expiry(token),
         }
     }

@@ -68,7 +68,7 @@ impl Engine {
     /// The credentials of a connection, and the authenticator of its listener.
     pub(crate) fn credentials(&self, slot: ConnSlot) -> Option<(&Authenticator, Credentials<'_>)> {
         let client = self.sessions.get(slot)?;
-        Some((self.options.auth_of(client), client.credentials(self.tls_session(slot), self.now)))
+        Some((self.options.auth_of(client), client.credentials(self.tls_session(slot), self.wall)))
     }
 
     /// Checks the credentials of a connection.

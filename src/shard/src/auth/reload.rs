@@ -95,7 +95,7 @@ impl Engine {
                 let standing = if client.is_from_callout {
                     self.recheck_callout(client)
                 } else {
-                    let mut credentials = client.credentials(self.tls_session(slot), self.now);
+                    let mut credentials = client.credentials(self.tls_session(slot), self.wall);
                     if before.maps_certificate(&credentials) {
                         credentials.user = client.metadata.as_ref().map(|metadata| &*metadata.user);
                     }

@@ -10,7 +10,7 @@ use conn::{ConnectionKind, Timer};
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use proto::connect::Connect;
-use ring::{Time, Token};
+use ring::Token;
 use transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome};
 use transport::websocket::{Limits, WebSocket};
 
@@ -122,7 +122,7 @@ impl Engine {
         let client = self.sessions.get(slot).filter(|client| client.is_tunnelled());
         let native = client.and_then(|client| self.options.tls_of(client.kind.native()));
         let Some((native, tls)) = native.zip(self.tls_session(slot)) else { return };
-        let is_trusted = native.acceptor.accepts(tls.peer_certificates(), self.now - Time::ZERO);
+        let is_trusted = native.acceptor.accepts(tls.peer_certificates(), self.wall.since_epoch());
         self.budget.spend(work::SIGNATURE);
         if let Some(client) = self.sessions.get_mut(slot) {
             client.has_untrusted_certificate = !is_trusted;

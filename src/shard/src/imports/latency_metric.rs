@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proto::headers;
-use ring::Time;
+use ring::WallTime;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -72,13 +72,18 @@ pub(super) struct ResponderReport {
 
 impl Metric {
     /// The requester's part, for a request that has arrived at `now`.
-    pub(super) fn of_request(requestor: Value, header: TracingHeaders, now: Time) -> Self {
-        let sent_at = now.nanos().saturating_sub(rtt(&requestor).unsigned_abs());
-        Self { start: format_time(Time::from_nanos(sent_at)), requestor, header, ..Self::default() }
+    pub(super) fn of_request(requestor: Value, header: TracingHeaders, now: WallTime) -> Self {
+        let sent_at = now.unix_nanos().saturating_sub(rtt(&requestor).unsigned_abs());
+        Self {
+            start: format_time(WallTime::from_unix_nanos(sent_at)),
+            requestor,
+            header,
+            ..Self::default()
+        }
     }
 
     /// The responder's part, for a response that has arrived `elapsed` after the delivery.
-    pub(super) fn of_response(responder: Value, elapsed: Duration, now: Time) -> Self {
+    pub(super) fn of_response(responder: Value, elapsed: Duration, now: WallTime) -> Self {
         let service = (nanos(elapsed) - rtt(&responder)).max(0);
         let total = nanos(elapsed);
         let start = format_time(now);
@@ -100,7 +105,7 @@ impl Metric {
     }
 
     /// The JSON of the finished metric.
-    pub(super) fn encode(mut self, status: Status, id: String, now: Time) -> Vec<u8> {
+    pub(super) fn encode(mut self, status: Status, id: String, now: WallTime) -> Vec<u8> {
         let (code, description) = status.code_and_description();
         "io.nats.server.metric.v1.service_latency".clone_into(&mut self.r#type);
         self.id = id;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use base::ids::{AccountId, ConnSlot};
 use conn::{EngineOptions, SessionTable};
 use proto::headers;
-use ring::Time;
+use ring::{Clocks, WallTime};
 use routing::router::Message;
 
 /// How much the header discloses.
@@ -24,11 +24,16 @@ pub(crate) enum Disclosure {
 pub(crate) struct RequestInfo<'a> {
     sessions: &'a SessionTable,
     options: &'a EngineOptions,
+    clocks: Clocks,
 }
 
 impl<'a> RequestInfo<'a> {
-    pub(crate) const fn new(sessions: &'a SessionTable, options: &'a EngineOptions) -> Self {
-        Self { sessions, options }
+    pub(crate) const fn new(
+        sessions: &'a SessionTable,
+        options: &'a EngineOptions,
+        clocks: Clocks,
+    ) -> Self {
+        Self { sessions, options, clocks }
     }
 
     /// The description of a client, for a latency metric.
@@ -82,7 +87,7 @@ impl<'a> RequestInfo<'a> {
         let metadata = client.metadata.as_deref();
         let owned = |text: Option<&str>| text.unwrap_or_default().to_owned();
         let info = ClientInfo {
-            start: format_time(client.start),
+            start: format_time(self.clocks.wall_at(client.start)),
             host: host(client.peer),
             id: client.cid,
             acc,
@@ -156,7 +161,7 @@ fn host(peer: SocketAddr) -> String {
     peer.ip().to_string()
 }
 
-pub(super) fn format_time(time: Time) -> String {
-    let nanos = i128::from(time.nanos());
+pub(super) fn format_time(time: WallTime) -> String {
+    let nanos = i128::from(time.unix_nanos());
     jiff::Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
 }

@@ -16,7 +16,7 @@ use base::report::{JetStreamReport, JetStreamRequest, MetricsPage, MetricsReques
 use base::work;
 use bytes::Bytes;
 use jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
-use ring::{FileOutcome, Time, Token};
+use ring::{Clocks, FileOutcome, Time, Token};
 use routing::mailbox::ShardMessage;
 use routing::router::{Delivered, InterestKey, Message, Requester, WITH_CRLF};
 
@@ -47,7 +47,7 @@ pub(crate) struct JetStreamHost {
 }
 
 /// Recovers a shard's store on its thread, given the cluster name and the time.
-pub type JetStreamOpener = Box<dyn FnOnce(&str, Time) -> JetStream + Send>;
+pub type JetStreamOpener = Box<dyn FnOnce(&str, Clocks) -> JetStream + Send>;
 
 /// The life cycle of a shard's JetStream.
 #[derive(Default)]
@@ -190,7 +190,7 @@ impl Engine {
 
     /// Starts JetStream on a running shard, after the options that enable it.
     pub(crate) fn enable_jetstream(&mut self, open: JetStreamOpener) {
-        let mut jetstream = open(&self.options.cluster_name, self.now);
+        let mut jetstream = open(&self.options.cluster_name, self.clocks());
         if let Some(pool) = &self.jetstream_host.registered_pool {
             jetstream.set_registered_pool(pool);
         }
@@ -348,7 +348,7 @@ impl Engine {
     /// Moves JetStream out of the engine for a call that borrows both.
     fn with_jetstream(&mut self, act: impl FnOnce(&mut JetStream, &mut Self)) {
         if let Some(mut jetstream) = self.jetstream_host.jetstream.take() {
-            jetstream.begin_turn(self.now);
+            jetstream.begin_turn(self.clocks());
             act(&mut jetstream, self);
             self.jetstream_host.jetstream = Some(jetstream);
         }
@@ -357,7 +357,7 @@ impl Engine {
     /// Runs JetStream for one turn: queued messages, deliveries and timers.
     pub(crate) fn run_jetstream(&mut self) {
         let Some(mut jetstream) = self.jetstream_host.jetstream.take() else { return };
-        jetstream.begin_turn(self.now);
+        jetstream.begin_turn(self.clocks());
         if self.budget.has_delivered(self.counters.out_msgs) {
             self.jetstream_host.steps_until = self.now + STEPS_FOR;
         }

@@ -161,7 +161,7 @@ impl Engine {
         self.router.hops.begin(hop.unwrap_or_default());
         let listener = Listener::Subscriber { dest: dest.into(), headers: headers.into(), size };
         let step = Step::Ingress {
-            ts: self.now,
+            ts: self.wall,
             peer,
             acc: self.options.accounts.name(account).to_owned(),
             subj: text(subject),
@@ -253,7 +253,7 @@ impl Engine {
 
     /// A subject mapping event.
     pub(crate) fn mapped(&self, subject: &Subject) -> Step {
-        Step::Mapped { ts: self.now, to: text(subject.reported()) }
+        Step::Mapped { ts: self.wall, to: text(subject.reported()) }
     }
 
     /// Records the egress events of the message that was just delivered.
@@ -271,7 +271,7 @@ impl Engine {
             let leaf = self.sessions.get(hop.slot).filter(|session| session.kind.is_leaf());
             let acc = leaf.map_or("", |leaf| self.options.accounts.name(leaf.account));
             steps.push(Step::Egress {
-                ts: self.now,
+                ts: self.wall,
                 peer: self.peer(hop.slot),
                 hop: hop.name,
                 acc: acc.to_owned(),
@@ -296,13 +296,13 @@ impl Engine {
             let Some(client) = self.sessions.get(slot) else { continue };
             let acc = self.options.accounts.name(client.account).to_owned();
             if let Some(subject) = &offer.imported_as {
-                steps.push(Step::Export { ts: self.now, acc: acc.clone(), to: text(subject) });
+                steps.push(Step::Export { ts: self.wall, acc: acc.clone(), to: text(subject) });
                 if !self.router.allows_trace(offer.subscription) {
                     continue;
                 }
             }
             steps.push(Step::Egress {
-                ts: self.now,
+                ts: self.wall,
                 peer: self.peer(slot),
                 hop: String::new(),
                 acc,
@@ -317,7 +317,7 @@ impl Engine {
     /// A service import event.
     pub(crate) fn service_event(&self, account: AccountId, from: &[u8], to: &[u8]) -> Step {
         let acc = self.options.accounts.name(account).to_owned();
-        Step::Service { ts: self.now, acc, from: text(from), to: text(to) }
+        Step::Service { ts: self.wall, acc, from: text(from), to: text(to) }
     }
 
     /// The service import event of a request to a built-in API.

@@ -115,7 +115,7 @@ impl Engine {
             }
             Trust::Leaf => {
                 let disclosure = Disclosure::Account { by: sender.account };
-                let info = RequestInfo::new(&self.sessions, &self.options);
+                let info = RequestInfo::new(&self.sessions, &self.options, self.clocks());
                 Some(info.identify(Some(sender.slot), message, disclosure))
             }
             Trust::Hub | Trust::Peer => None,

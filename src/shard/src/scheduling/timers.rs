@@ -4,9 +4,11 @@
 
 use std::time::Duration;
 
+use base::calendar::Calendar;
+use base::ids::ConnSlot;
 use base::timer::Wheel;
 use conn::{EngineOptions, Timer};
-use ring::{Time, Token};
+use ring::{Clocks, Time, Token, WallTime};
 use routing::outbound::{Closing, Link};
 
 /// How long a connection that is being closed may still be read from.
@@ -15,13 +17,15 @@ pub(crate) const LINGER: Duration = Duration::from_secs(1);
 /// Scheduled timers.
 pub(crate) struct Timers {
     wheel: Wheel<(Token, Timer)>,
+    /// When the credentials of each connection expire.
+    expiries: Calendar<ConnSlot, (Token, Timer)>,
     /// A reusable buffer for expired timers.
     due: Vec<(Token, Timer)>,
 }
 
 impl Timers {
     pub(crate) fn new(now: Time) -> Self {
-        Self { wheel: Wheel::new(now), due: Vec::new() }
+        Self { wheel: Wheel::new(now), expiries: Calendar::default(), due: Vec::new() }
     }
 
     /// Schedules a timer, which fires at `at` or shortly after.
@@ -29,14 +33,20 @@ impl Timers {
         self.wheel.schedule(at, (token, timer));
     }
 
-    pub(crate) fn next_deadline(&self) -> Option<Time> {
-        self.wheel.next_deadline()
+    /// Replaces a connection's [`Timer::Expiry`], which follows the wall clock.
+    pub(crate) fn schedule_expiry(&mut self, at: WallTime, token: Token) {
+        self.expiries.schedule(ConnSlot::of(token), at, (token, Timer::Expiry));
+    }
+
+    pub(crate) fn next_deadline(&self, clocks: Clocks) -> Option<Time> {
+        self.wheel.next_deadline().into_iter().chain(self.expiries.next_deadline(clocks)).min()
     }
 
     /// Detaches the timers that have expired, so that their handlers can schedule new ones.
-    pub(super) fn take_due(&mut self, now: Time) -> Vec<(Token, Timer)> {
+    pub(super) fn take_due(&mut self, clocks: Clocks) -> Vec<(Token, Timer)> {
         let mut due = std::mem::take(&mut self.due);
-        self.wheel.advance(now, &mut due);
+        self.wheel.advance(clocks.now, &mut due);
+        self.expiries.advance(clocks.wall, &mut due);
         due
     }
 

@@ -30,8 +30,9 @@ impl Engine {
         let importer = request.account;
         let by = Disclosure::Account { by: importer };
         let disclosure = if service.shares_client_info { Disclosure::Client } else { by };
-        let requester = RequestInfo::new(&self.sessions, &self.options).json(slot, disclosure);
-        let metric = Metric::of_request(requester, header, self.now);
+        let requester =
+            RequestInfo::new(&self.sessions, &self.options, self.clocks()).json(slot, disclosure);
+        let metric = Metric::of_request(requester, header, self.wall);
         let Some(reply) = reply else {
             self.publish_metric(Finished {
                 exporter,
@@ -64,9 +65,9 @@ impl Engine {
     pub(crate) fn report_tracked_response(&mut self, slot: ConnSlot, response: &Message<'_>) {
         let answered = self.imports.latency.take_delivery(response.account, response.subject);
         let Some(Answered { report_to, req_id, delivered_at }) = answered else { return };
-        let responder =
-            RequestInfo::new(&self.sessions, &self.options).json(slot, Disclosure::Client);
-        let m2 = Metric::of_response(responder, self.now.since(delivered_at), self.now);
+        let responder = RequestInfo::new(&self.sessions, &self.options, self.clocks())
+            .json(slot, Disclosure::Client);
+        let m2 = Metric::of_response(responder, self.now.since(delivered_at), self.wall);
         let account = self.options.accounts.name(response.account).to_owned();
         let body = serde_json::to_vec(&ResponderReport { account, req_id, m2 });
         self.publish_json(AccountId::SYSTEM, &report_to, &body.unwrap_or_default());
@@ -100,7 +101,7 @@ impl Engine {
         const ID_LEN: usize = 22;
         let Finished { exporter, tracking, metric, status } = finished;
         let id = (0..ID_LEN).map(|_| self.random.alphanumeric()).collect();
-        self.publish_json(exporter, &tracking.results, &metric.encode(status, id, self.now));
+        self.publish_json(exporter, &tracking.results, &metric.encode(status, id, self.wall));
     }
 
     fn publish_json(&mut self, account: AccountId, subject: &Subject, json: &[u8]) {

@@ -72,12 +72,8 @@ impl Engine {
             let forwarded = ImportedRequest { client: None, ..ImportedRequest::of(message, reply) };
             self.expect_response(AccountId::SYSTEM, ResponsePolicy::default(), forwarded)
         });
-        let (header_len, body) = RequestInfo::new(&self.sessions, &self.options).export(
-            Some(slot),
-            message,
-            Disclosure::Client,
-            headers::TRACE_DISABLED,
-        );
+        let (header_len, body) = RequestInfo::new(&self.sessions, &self.options, self.clocks())
+            .export(Some(slot), message, Disclosure::Client, headers::TRACE_DISABLED);
         let imported = Message {
             account: AccountId::SYSTEM,
             reply: reply.as_deref(),
@@ -239,8 +235,8 @@ impl Engine {
             self.expect_response(exporter, responses, request)
         });
         let dest = dest.as_deref().map_or(headers::TRACE_DISABLED, Subject::as_bytes);
-        let (header_len, body) =
-            RequestInfo::new(&self.sessions, &self.options).export(slot, message, disclosure, dest);
+        let (header_len, body) = RequestInfo::new(&self.sessions, &self.options, self.clocks())
+            .export(slot, message, disclosure, dest);
         let mut reply = message.reply.map(|reply| {
             let request = ImportedRequest::of(message, reply);
             self.expect_service_response((exporter, subject), service.responses, request)

@@ -86,6 +86,7 @@ fn drive<T>(
     let session = client.state.mqtt_mut()?;
     let mut env = Env {
         now: engine.now,
+        wall: engine.wall,
         conn: ConnId { shard: engine.mail.shard, token: engine.links.token(slot) },
         account,
         domain: engine.options.mqtt_domain(account),

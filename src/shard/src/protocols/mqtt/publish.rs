@@ -214,7 +214,7 @@ fn publish_certificate(engine: &mut Engine, birth: Outgoing<'_>) {
 
 /// The payload of a Sparkplug B death with the current time; `None` for any other message.
 fn stamp_death(engine: &Engine, subject: &str, payload: &[u8]) -> Option<Vec<u8>> {
-    sparkplug::stamp_death(subject.as_bytes(), payload, engine.now.nanos() / 1_000_000)
+    sparkplug::stamp_death(subject.as_bytes(), payload, engine.wall.unix_nanos() / 1_000_000)
 }
 
 /// Continues the scans for the retained messages of a connection's new subscriptions.

@@ -15,7 +15,7 @@ use crate::scheduling::keep_alive::{self, KeepAlive, Liveness};
 impl Engine {
     /// Runs the expired timers.
     pub(crate) fn expire(&mut self) {
-        let mut due = self.timers.take_due(self.now);
+        let mut due = self.timers.take_due(self.clocks());
         for (token, timer) in due.drain(..) {
             self.on_timer(token, timer);
         }
