@@ -182,6 +182,7 @@ fn options() -> EngineOptions {
         leafnodes: None,
         gateways: None,
         has_hubs: false,
+        enforcement: auth::permissions::Enforcement::default(),
         leaf_write_limit: None,
         limits: ClientLimits {
             max_payload: 1 << 20,

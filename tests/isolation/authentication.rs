@@ -11,7 +11,7 @@ use support::{Broker, Client, Listener, await_interest, credentials};
 fn permissions_apply_to_subscriptions_made_before_connect() {
     let deny = "default_permissions { subscribe { deny: private } }";
     for config in [
-        format!("authorization {{ {deny} }}"),
+        format!("authorization {{ {deny} }}\n strict_permissions: true"),
         format!("authorization {{ {deny}, users: [{{user: guest}}] }}\n no_auth_user: guest"),
     ] {
         let broker = Broker::new(&config);

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use support::{Broker, Client, Cluster, await_interest, credentials, mqtt};
 
 const JETSTREAM: &str = "jetstream { store_dir: {dir}, domain: hub }\n mqtt { listen: {mqtt} }";
+const STRICT: &str = "strict_permissions: true";
 const PURGE: &str = "$JS.API.STREAM.PURGE.VAULT";
 const DOMAIN_PURGE: &str = "$JS.hub.API.STREAM.PURGE.VAULT";
 const GATEWAY_PREFIX: &str = "_GR_.aaaaaa.bbbbbb.";
@@ -47,7 +48,19 @@ fn device<'a>(id: &'a str, user: &'a str) -> mqtt::Options<'a> {
 
 /// Starts a broker whose stream VAULT holds one message, and logs in its owner.
 fn with_vault(permissions: &Value) -> (Broker, Client) {
-    let broker = Broker::new(&config(JETSTREAM, permissions));
+    start_vault(&config(JETSTREAM, permissions))
+}
+
+fn with_strict_vault(permissions: &Value) -> (Broker, Client) {
+    start_vault(&strict_config(permissions))
+}
+
+fn strict_config(permissions: &Value) -> String {
+    config(&format!("{JETSTREAM}\n{STRICT}"), permissions)
+}
+
+fn start_vault(config: &str) -> (Broker, Client) {
+    let broker = Broker::new(config);
     let mut owner = broker.login("a", "p");
     let vault = json!({
         "name": "VAULT", "subjects": ["vault.>", "$KV.vault.>"], "storage": "memory",
@@ -75,7 +88,7 @@ fn assert_violation(client: &mut Client) {
 
 #[test]
 fn a_domain_prefix_does_not_bypass_a_deny_rule() {
-    let (broker, mut owner) = with_vault(&deny(&["$JS.API.STREAM.>", "$KV.>"]));
+    let (broker, mut owner) = with_strict_vault(&deny(&["$JS.API.STREAM.>", "$KV.>"]));
     let mut client = broker.login("limited", "p");
     let mut leaf = broker.leaf(&credentials("limited", "p"));
     for subject in [DOMAIN_PURGE, "$JS.hub.API.$KV.vault.key"] {
@@ -154,7 +167,7 @@ fn api_subjects_are_rejected_as_replies_and_trace_destinations() {
 #[test]
 fn stream_headers_do_not_reach_denied_subjects() {
     let secret = json!({"deny": "vault.secret"});
-    let (broker, mut owner) = with_vault(&json!({"publish": secret, "subscribe": secret}));
+    let (broker, mut owner) = with_strict_vault(&json!({"publish": secret, "subscribe": secret}));
     let mut client = broker.login("limited", "p");
     let schedule = "Nats-Schedule: @at 2000-01-01T00:00:00Z";
     let target = "Nats-Schedule-Target: vault.out";
@@ -238,8 +251,7 @@ fn request_info_cannot_be_forged() {
 #[test]
 fn mqtt_storage_is_closed_to_every_kind_of_client() {
     let private = json!({"deny": "private"});
-    let broker =
-        Broker::new(&config(JETSTREAM, &json!({"publish": private, "subscribe": private})));
+    let broker = Broker::new(&strict_config(&json!({"publish": private, "subscribe": private})));
     let mut publisher = mqtt::Client::connect(&broker, &device("one", "limited"));
     let mut client = subscriber(&broker, "limited", "$MQTT.>");
     let mut leaf = broker.leaf(&credentials("limited", "p"));
@@ -364,7 +376,7 @@ fn a_republished_message_is_not_taken_for_a_response_to_an_mqtt_session() {
 
 #[test]
 fn mqtt_internals_do_not_disclose_a_denied_topic_to_a_leaf_node() {
-    let broker = Broker::new(&config(JETSTREAM, &json!({"subscribe": {"deny": "private"}})));
+    let broker = Broker::new(&strict_config(&json!({"subscribe": {"deny": "private"}})));
     let mut leaf = broker.leaf(&credentials("limited", "p"));
     leaf.subscribe(">");
     leaf.flush();
@@ -413,7 +425,7 @@ fn a_subscribe_deny_rule_covers_deliver_subjects_and_domain_prefixes() {
 #[test]
 fn wildcards_and_rollups_do_not_widen_a_permission() {
     let denied = ["$JS.API.DIRECT.GET.VAULT.vault.secret", "$KV.vault.secret"];
-    let (broker, mut owner) = with_vault(&deny(&denied));
+    let (broker, mut owner) = with_strict_vault(&deny(&denied));
     let mut client = broker.login("limited", "p");
     for api in ["$JS.API", "$JS.hub.API"] {
         client.publish(&format!("{api}.DIRECT.GET.VAULT.vault.*"), "");
@@ -433,7 +445,7 @@ fn a_user_cannot_grant_itself_a_subject_by_naming_it_as_reply() {
         "subscribe": ["ok", "inbox", "denied", "$KV.>"],
         "allow_responses": true,
     });
-    let broker = Broker::new(&config("", &permissions));
+    let broker = Broker::new(&config(STRICT, &permissions));
     let mut client = subscriber(&broker, "limited", "ok");
     for reply in ["denied", "unlisted", "$KV.vault.key"] {
         client.publish_with_reply("ok", reply, "");
@@ -443,6 +455,54 @@ fn a_user_cannot_grant_itself_a_subject_by_naming_it_as_reply() {
     }
     client.publish_with_reply("ok", "inbox", "");
     assert_eq!(client.message().reply.unwrap(), "inbox");
+}
+
+#[test]
+fn an_own_request_grants_only_a_reply_subject_that_the_user_may_receive() {
+    let permissions =
+        json!({"publish": "ok", "subscribe": ["ok", "inbox"], "allow_responses": true});
+    let broker = Broker::new(&config("", &permissions));
+    let mut client = subscriber(&broker, "limited", "ok");
+    for (reply, errors) in [("unlisted", 1), ("inbox", 0)] {
+        client.publish_with_reply("ok", reply, "");
+        assert_eq!(client.message().reply.unwrap(), reply);
+        client.publish(reply, "");
+        assert_eq!(client.errors().len(), errors, "{reply}");
+    }
+}
+
+#[test]
+fn a_client_reaches_neither_mqtt_sessions_nor_the_storage_of_a_denied_topic() {
+    let private = json!({"deny": "private"});
+    let broker =
+        Broker::new(&config(JETSTREAM, &json!({"publish": private, "subscribe": private})));
+    let mut client = subscriber(&broker, "limited", "$MQTT.*.*");
+    for subject in ["$MQTT.rmsgs.private", "$MQTT.msgs.private", "$MQTT.sess.x", "$MQTT.JSA.x"] {
+        client.publish(subject, "forged");
+        assert_violation(&mut client);
+    }
+    broker.await_log("clients may publish only to $MQTT.msgs and $MQTT.rmsgs");
+    let mut owner = broker.login("a", "p");
+    owner.publish("$MQTT.msgs.private", "");
+    owner.publish("$MQTT.msgs.public", "");
+    assert_eq!(client.message().subject, "$MQTT.msgs.public");
+}
+
+#[test]
+fn a_member_without_jetstream_knows_the_domain_of_its_cluster() {
+    let cluster = |peer: &str| {
+        format!("cluster {{ name: C, listen: {{route}}, routes: [\"nats://{peer}\"] }}")
+    };
+    let features = format!("server_name: S\n{JETSTREAM}\n{}", cluster("127.0.0.1:1"));
+    let store = Broker::new(&config(&features, &json!({})));
+    let features = cluster(&store.address(support::Listener::Route));
+    let member = Broker::new(&config(&features, &deny(&["$JS.API.>"])));
+    let mut client = member.login("limited", "p");
+    await_interest(&mut client, &mut store.login("a", "p"));
+    client.publish(DOMAIN_PURGE, "");
+    assert_violation(&mut client);
+    client.publish("$JS.edge.API.INFO", "");
+    assert_eq!(client.errors(), [""; 0]);
 }
 
 /// Account A has these imports of B, which exports everything.
@@ -527,7 +587,7 @@ fn a_system_response_is_not_stored_but_an_advisory_is() {
 #[test]
 fn a_leaf_node_cannot_show_subscribers_a_denied_subject() {
     let permissions = json!({"publish": {"allow": "ok", "deny": ["admin.>", "$KV.secret.>"]}});
-    let broker = Broker::new(&config(JETSTREAM, &permissions));
+    let broker = Broker::new(&strict_config(&permissions));
     let mut victim = subscriber(&broker, "a", "ok");
     let mut leaf = broker.leaf(&credentials("limited", "p"));
     for prefix in ["", GATEWAY_PREFIX] {
@@ -536,6 +596,7 @@ fn a_leaf_node_cannot_show_subscribers_a_denied_subject() {
         }
         assert_eq!(victim.message().subject, "$KV.public.key");
     }
+    broker.await_log("remove it from the leaf node's publish deny list");
 }
 
 #[test]

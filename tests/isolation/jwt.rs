@@ -92,9 +92,13 @@ fn an_invalid_account_admits_no_user() {
         (json!({"nbf": now() + 999}), false),
         (json!({"exp": now() - 9}), false),
         (json!({"nats": {"limits": {"exports": 0}, "exports": exports}}), false),
-        (json!({"nats": {"limits": {"wildcards": false}, "exports": exports}}), false),
+        (json!({"nats": {"limits": {"wildcards": false}, "exports": exports}}), true),
+        (
+            json!({"nats": {"limits": {"wildcards": false, "exports": 1}, "exports": exports}}),
+            false,
+        ),
         (json!({"nats": {"limits": {"imports": 0}, "imports": imports}}), false),
-        (json!({"nats": {"limits": {"data": 100}}}), false),
+        (json!({"nats": {"limits": {"data": 100}}}), true),
         (json!({"nats": {"limits": {"disallow_bearer": true}}}), false),
         (json!({"nats": {"exports": [{"subject": "a", "type": "Service"}]}}), false),
     ];

@@ -151,9 +151,9 @@ fn no_consumer_option_lifts_a_limit() {
     let mut add = |config: Value| {
         client.js("CONSUMER.CREATE.S", json!({"stream_name": "S", "config": config}))
     };
-    let unlimited = add(json!({"ack_policy": "explicit", "max_ack_pending": -1}));
-    assert_eq!(unlimited["error"]["err_code"], 10121);
-    assert_eq!(add(json!({"max_batch": -1}))["config"]["max_batch"], 5);
+    let unlimited = add(json!({"ack_policy": "explicit", "max_ack_pending": -1, "max_batch": -1}));
+    assert_eq!(unlimited["config"]["max_ack_pending"], 10);
+    assert_eq!(unlimited["config"]["max_batch"], 5);
     assert_eq!(add(json!({"sourcing": true}))["error"]["err_code"], 10026);
     assert_eq!(add(json!({"direct": true, "deliver_subject": "d"}))["error"]["err_code"], 10026);
     let like_a_mirror = json!({

@@ -85,6 +85,7 @@ impl Config {
             leafnodes: None,
             gateways: None,
             has_hubs: false,
+            enforcement: auth::permissions::Enforcement::default(),
             leaf_write_limit: None,
             limits: ClientLimits {
                 max_payload: self.max_payload,

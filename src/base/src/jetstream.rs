@@ -87,6 +87,8 @@ pub struct JetStreamOptions {
     pub consumer_limits: ConsumerLimits,
     /// Limits on streams and batches.
     pub stream_limits: StreamLimits,
+    /// `strict: false`: stream and consumer configurations may have unknown fields.
+    pub ignores_unknown_fields: bool,
     /// The server is a member of a cluster, or extends a hub.
     pub is_replicated: bool,
     /// Whether the server extends a hub. The value at startup applies.

@@ -23,6 +23,7 @@ pub(super) struct JetStreamSettings {
     max_buffered_size: Option<i64>,
     domain: Option<String>,
     will_extend: Option<bool>,
+    strict: Option<bool>,
     max_ack_pending: Option<i64>,
     max_request_batch: Option<i64>,
     max_ha_assets: Option<i64>,
@@ -54,6 +55,8 @@ pub struct JetStreamConfig {
     pub domain: String,
     /// `extension_hint`: true for `will_extend`, false for `no_extend`.
     pub will_extend: Option<bool>,
+    /// `strict: false`: stream and consumer configurations may have unknown fields.
+    pub ignores_unknown_fields: bool,
     /// The server's limit of each consumer's `max_ack_pending`; 0 for none.
     pub max_ack_pending: i64,
     /// The server's limit of each consumer's `max_batch`; 0 for none.
@@ -97,6 +100,7 @@ impl JetStreamSettings {
             max_storage: limit(self.max_storage),
             domain: self.domain.unwrap_or_default(),
             will_extend: self.will_extend,
+            ignores_unknown_fields: self.strict == Some(false),
             max_ack_pending: self.max_ack_pending.unwrap_or_default(),
             max_request_batch: self.max_request_batch.unwrap_or_default(),
             stream_limits,
@@ -253,7 +257,7 @@ impl ConfigReader {
                     self.jetstream_limit(key, value);
                 }
             }
-            "strict" if matches!(node.value, Value::Bool(true)) => {}
+            "strict" => self.set(node, |s| &mut s.jetstream.strict),
             name => self.unknown(key, name, node, unsupported::JETSTREAM),
         }
     }

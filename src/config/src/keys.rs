@@ -24,7 +24,12 @@ use super::unsupported::{self, KeyStatus, Unsupported};
 pub(super) struct ConfigReader {
     pub(super) settings: Settings,
     pub(super) errors: Vec<ConfigError>,
+    /// The warnings that nats-server has too. They fail `-t`, as they do there.
     pub(super) warnings: Vec<ConfigError>,
+    /// Warnings about settings that have no effect here. They do not fail `-t`.
+    pub(super) ignored: Vec<ConfigError>,
+    /// Warnings about settings that behave differently here. Only `-t` prints them, and succeeds.
+    pub(super) differences: Vec<ConfigError>,
     /// The operator mode keys, whose JWTs are decoded after all other keys are read.
     pub(super) operator: OperatorKeys,
     /// Whether one of the errors is for a key that has no effect without an operator.
@@ -37,6 +42,7 @@ pub(super) fn read(root: &Map, settings: Settings) -> ConfigReader {
     for (key, node) in in_file_order(root) {
         reader.top_level(key, node);
     }
+    reader.note_differences(root);
     reader
 }
 
@@ -166,6 +172,7 @@ impl ConfigReader {
             "io" => self.set(node, |s| &mut s.io),
             "max_pending_total" => self.set(node, |s| &mut s.max_pending_total),
             "sub_barrier" => self.set(node, |s| &mut s.sub_barrier),
+            "strict_permissions" => self.set(node, |s| &mut s.strict_permissions),
 
             name => {
                 if !self.operator(name, node) {
@@ -191,7 +198,7 @@ impl ConfigReader {
     }
 
     pub(super) fn tls(&mut self, node: &Node, side: tls::Side) -> Option<tls::TlsOptions> {
-        let read = tls::read(node, side, &mut self.warnings);
+        let read = tls::read(node, side, &mut self.ignored);
         self.take(read)
     }
 
@@ -212,6 +219,7 @@ impl ConfigReader {
     pub(super) fn unknown(&mut self, key: &str, name: &str, node: &Node, list: &[Unsupported]) {
         match unsupported::classify(list, key, name, node) {
             KeyStatus::Disabled => {}
+            KeyStatus::Ignored(warning) => self.ignored.push(warning),
             KeyStatus::Refused(error) => self.errors.push(error),
             KeyStatus::Unknown if node.used => {}
             KeyStatus::Unknown => {

@@ -18,7 +18,8 @@
 //! - `operator` and `resolver` implement operator mode, where JWTs define the accounts
 //!   ([`OperatorOptions`], [`Resolver`]).
 //! - `reload` compares two configurations and lists each [`Change`].
-//! - `unsupported` lists the keys of nats-server that are rejected, each with a remedy.
+//! - `unsupported` lists the keys of nats-server that are rejected or ignored, each with a remedy.
+//! - `differences` finds the settings that behave differently than in nats-server, for `-t`.
 //! - `signal` parses `--signal`.
 //!
 //! # Invariants
@@ -35,6 +36,7 @@ mod authorization;
 mod cluster;
 mod compression;
 mod default_js_domain;
+mod differences;
 mod flags;
 mod gateway;
 mod io;
@@ -163,7 +165,13 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
         return store(program, rest);
     }
     match flags::parse(program, &args) {
-        CommandLine::Run { flags, config, check } => run(program, *flags, config, check),
+        CommandLine::Run { flags, config, check, warnings } => {
+            let mut invocation = run(program, *flags, config, check);
+            if let Invocation::Run(loaded) = &mut invocation {
+                loaded.warnings.extend(warnings);
+            }
+            invocation
+        }
         CommandLine::Signal(request) => Invocation::Signal(request),
         CommandLine::Version => Invocation::Exit {
             stdout: format!("{program}: v{}\n", version(program)),
@@ -226,16 +234,19 @@ fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invo
     }
 }
 
-/// `-t`: checks the file without cross-option validation. Warnings count as errors.
+/// `-t`: checks the file without cross-option validation. As in nats-server, its warnings count as
+/// errors. Those that only Ringmesh has do not, so that a script that checks the file goes on.
 fn check_file(program: &str, path: &str, flags: &Flags) -> Invocation {
     let found = read_file(path, flags.credentials()).and_then(|file| match file.diagnostics() {
-        diagnostics if diagnostics.is_empty() => Ok(file.digest),
+        diagnostics if diagnostics.is_empty() => Ok((file.differences(), file.digest)),
         diagnostics => Err(diagnostics),
     });
     match found {
-        Ok(digest) => Invocation::Exit {
+        Ok((differences, digest)) => Invocation::Exit {
             stdout: String::new(),
-            stderr: format!("{program}: configuration file {path} is valid ({digest})\n"),
+            stderr: format!(
+                "{differences}{program}: configuration file {path} is valid ({digest})\n"
+            ),
             code: 0,
         },
         Err(text) => failed(program, &text),
@@ -297,7 +308,8 @@ fn finish_file(
     if !file.reader.errors.is_empty() {
         return Err(file.diagnostics());
     }
-    let warnings = file.warnings();
+    let mut warnings = file.warnings();
+    warnings.extend(file.reader.ignored.iter().map(ToString::to_string));
     let loaded = finish(file.reader.settings, flags, environment)?;
     Ok(Loaded {
         warnings,
@@ -347,6 +359,12 @@ impl File {
     fn warnings(&self) -> Vec<String> {
         let from_keys = self.reader.warnings.iter().map(ToString::to_string);
         self.empty.iter().cloned().chain(from_keys).collect()
+    }
+
+    /// The settings that are ignored or behave differently, each on a line with its newline.
+    fn differences(&self) -> String {
+        let all = self.reader.ignored.iter().chain(&self.reader.differences);
+        all.map(|warning| warning.to_string() + "\n").collect()
     }
 
     /// All warnings, then all errors, each on a line with its newline.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auth::account::mapping::Mapping;
-use auth::permissions::Permissions;
+use auth::permissions::{Enforcement, Permissions};
 use auth::{ConnectionTypes, is_bcrypt};
 use base::duration;
 
@@ -170,6 +170,8 @@ pub struct Options {
     pub max_pending_total: u64,
     /// `sub_barrier` (Ringmesh only).
     pub sub_barrier: SubBarrier,
+    /// `strict_permissions` (Ringmesh only).
+    pub enforcement: Enforcement,
 }
 
 impl Options {
@@ -354,6 +356,7 @@ impl Default for Options {
             io: Io::Auto,
             max_pending_total: MEMORY_BYTES_ASSUMED / PENDING_SHARE,
             sub_barrier: SubBarrier::Local,
+            enforcement: Enforcement::Compatible,
         }
     }
 }
@@ -392,7 +395,8 @@ pub struct Authorization {
     pub token: Option<String>,
     /// The list of users, each name once.
     pub users: Vec<User>,
-    /// `default_permissions`, for clients that are not in a user list.
+    /// `default_permissions`, for clients that are not in a user list. nats-server ignores them, so
+    /// they are set only with `strict_permissions`.
     pub permissions: Option<Arc<Permissions>>,
     /// How long a client may take to authenticate.
     pub timeout: Duration,

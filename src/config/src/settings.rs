@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auth::account::mapping::Mapping;
-use auth::permissions::Permissions;
+use auth::permissions::{Enforcement, Permissions};
 use base::duration;
 
 use super::accounts::AccountOptions;
@@ -101,6 +101,7 @@ pub(super) struct Settings {
     pub(super) io: Option<Io>,
     pub(super) max_pending_total: Option<i64>,
     pub(super) sub_barrier: Option<SubBarrier>,
+    pub(super) strict_permissions: Option<bool>,
 }
 
 /// Process properties that defaults depend on. Captured at startup, so that a reload derives the
@@ -297,7 +298,10 @@ impl Settings {
         authorization.password = non_empty(self.password.as_ref());
         authorization.token = non_empty(self.token.as_ref());
         authorization.users = self.users.unwrap_or_default();
-        authorization.permissions = self.permissions;
+        if self.strict_permissions == Some(true) {
+            options.enforcement = Enforcement::Strict;
+            authorization.permissions = self.permissions;
+        }
         authorization.callout = self.callout;
         if let Some(seconds) = self.auth_timeout_seconds
             && seconds != 0.0

@@ -178,7 +178,7 @@ pub(super) fn read(
                 let text = "verify_cert_and_check_known_urls not supported in this context";
                 return Err(value.error(text));
             }
-            name => other(key, name, value)?,
+            name => other(key, name, value, warnings)?,
         }
     }
     options.verify |= options.verify_and_map;
@@ -302,7 +302,7 @@ impl Algorithms {
 }
 
 fn unsupported_algorithm(node: &Node, name: &str) -> ConfigError {
-    node.error(format!("{name} is not supported and is ignored"))
+    node.warning(&format!("{name} is not supported and is ignored"))
 }
 
 fn named<'a>(key: &str, node: &'a Node) -> Result<&'a [Node], ConfigError> {
@@ -353,9 +353,18 @@ impl TlsFlags<'_> {
 }
 
 /// Reports an unsupported or unknown key.
-fn other(key: &str, name: &str, node: &Node) -> Result<(), ConfigError> {
+fn other(
+    key: &str,
+    name: &str,
+    node: &Node,
+    warnings: &mut Vec<ConfigError>,
+) -> Result<(), ConfigError> {
     match unsupported::classify(unsupported::TLS, key, name, node) {
         unsupported::KeyStatus::Disabled => Ok(()),
+        unsupported::KeyStatus::Ignored(warning) => {
+            warnings.push(warning);
+            Ok(())
+        }
         unsupported::KeyStatus::Refused(error) => Err(error),
         unsupported::KeyStatus::Unknown if node.used => Ok(()),
         unsupported::KeyStatus::Unknown => {

@@ -1,6 +1,7 @@
 //! nats-server keys that Ringmesh does not support, with remedies.
 //!
-//! They are rejected rather than silently ignored, unless the value disables the feature.
+//! A key that guards access or data is rejected. Any other is ignored with a warning, so that a
+//! file that starts nats-server starts Ringmesh too. A value that disables the feature is accepted.
 
 use base::duration::quote;
 
@@ -10,7 +11,9 @@ use super::syntax::tree::{ConfigError, Node, Value};
 pub(super) enum KeyStatus {
     /// The value disables the unsupported feature.
     Disabled,
-    /// The value enables it.
+    /// The value enables a feature that the server can run without.
+    Ignored(ConfigError),
+    /// The value enables a feature that the server must not run without.
     Refused(ConfigError),
     /// Unknown to nats-server too.
     Unknown,
@@ -22,6 +25,10 @@ pub(super) fn classify(list: &[Unsupported], key: &str, name: &str, node: &Node)
         None => KeyStatus::Unknown,
         Some(refused) if is_off(&node.value, refused.empty_is_off) => KeyStatus::Disabled,
         Some(refused) if refused.has_switch && is_switched_off(node) => KeyStatus::Disabled,
+        Some(ignored) if ignored.is_optional => {
+            let text = format!("{} is ignored: {}", quote(key), ignored.remedy);
+            KeyStatus::Ignored(node.warning(&text))
+        }
         Some(refused) => {
             let text = format!("{} is not supported yet: {}", quote(key), refused.remedy);
             KeyStatus::Refused(node.error(text))
@@ -37,15 +44,21 @@ pub(super) struct Unsupported {
     empty_is_off: bool,
     /// `enabled: false` in the block disables the feature.
     has_switch: bool,
+    /// The server starts without the feature.
+    is_optional: bool,
 }
 
 const fn not_yet(keys: &'static [&'static str], remedy: &'static str) -> Unsupported {
-    Unsupported { keys, remedy, empty_is_off: true, has_switch: false }
+    Unsupported { keys, remedy, empty_is_off: true, has_switch: false, is_optional: false }
+}
+
+const fn ignored(keys: &'static [&'static str], remedy: &'static str) -> Unsupported {
+    Unsupported { is_optional: true, ..not_yet(keys, remedy) }
 }
 
 /// For features that an empty block enables.
 const fn not_yet_even_if_empty(keys: &'static [&'static str], remedy: &'static str) -> Unsupported {
-    Unsupported { keys, remedy, empty_is_off: false, has_switch: false }
+    Unsupported { empty_is_off: false, ..not_yet(keys, remedy) }
 }
 
 /// Whether the value disables the feature.
@@ -68,14 +81,15 @@ fn is_switched_off(node: &Node) -> bool {
 }
 
 pub(super) const TOP_LEVEL: &[Unsupported] = &[
-    not_yet_even_if_empty(&["ocsp", "ocsp_cache"], "remove it, and renew certificates in time"),
-    not_yet(
+    not_yet_even_if_empty(&["ocsp"], "remove it, and renew certificates in time"),
+    ignored(&["ocsp_cache"], "remove it, no OCSP responses are fetched"),
+    ignored(
         &["syslog", "remote_syslog"],
         "use log_file, or let the service manager collect standard error",
     ),
-    not_yet(&["prof_port", "prof_block_rate"], "remove it, and use perf"),
+    ignored(&["prof_port", "prof_block_rate"], "remove it, and use perf"),
     not_yet(&["proxies"], "remove it, trusted proxies are not enforced"),
-    not_yet(&["feature_flags"], "remove it, no flag has an effect"),
+    ignored(&["feature_flags"], "remove it, no flag has an effect"),
 ];
 
 pub(super) const AUTHORIZATION: &[Unsupported] =
@@ -85,15 +99,16 @@ pub(super) const USER: &[Unsupported] =
     &[not_yet(&["proxy_required"], "remove it, clients connect directly")];
 
 /// Unsupported keys of an account.
-pub(super) const ACCOUNT: &[Unsupported] = &[not_yet(&["nkey"], "list users with passwords")];
+pub(super) const ACCOUNT: &[Unsupported] =
+    &[ignored(&["nkey"], "remove it, the account is known by its name")];
 
 /// Unsupported keys of the `gateway` block.
 pub(super) const GATEWAY: &[Unsupported] =
-    &[not_yet(&["write_deadline", "write_timeout"], "remove it, the top-level setting applies")];
+    &[ignored(&["write_deadline", "write_timeout"], "remove it, the top-level setting applies")];
 
 /// Unsupported keys of `remotes` in the `leafnodes` block.
 pub(super) const LEAF_REMOTES: &[Unsupported] = &[
-    not_yet(
+    ignored(
         &["jetstream_cluster_migrate", "js_cluster_migrate"],
         "remove it, leaders do not move when a hub is lost",
     ),
@@ -103,8 +118,7 @@ pub(super) const LEAF_REMOTES: &[Unsupported] = &[
 /// Unsupported keys of the `jetstream` block.
 pub(super) const JETSTREAM: &[Unsupported] = &[
     not_yet(&["tpm"], "set key from an environment variable"),
-    not_yet_even_if_empty(&["strict"], "remove it, unknown fields are refused"),
-    not_yet(
+    ignored(
         &["request_queue_limit", "info_queue_limit"],
         "use max_buffered_msgs, which limits each account's queued requests and messages",
     ),
@@ -116,15 +130,15 @@ pub(super) const ROUTE_AUTHORIZATION: &[Unsupported] =
 
 /// Unsupported keys of a `tls` block.
 pub(super) const TLS: &[Unsupported] = &[
-    not_yet(
+    ignored(
         &["verify_and_map", "verify_cert_and_check_known_urls"],
         "remove it, it applies only to accepted connections",
     ),
-    not_yet(
+    ignored(
         &["handshake_first", "first", "immediate"],
         "remove it, between servers the handshake comes first",
     ),
-    not_yet(&["connection_rate_limit"], "remove it, only listeners are rate limited"),
+    ignored(&["connection_rate_limit"], "remove it, only listeners are rate limited"),
     not_yet(&["ocsp_peer"], "remove it, and pin or renew certificates"),
     not_yet(
         &["cert_store", "cert_match_by", "cert_match", "cert_match_skip_invalid", "ca_certs_match"],

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use auth::Authenticator;
 use auth::account::Accounts;
+use auth::permissions::Enforcement;
 use base::ids::AccountId;
 use base::jetstream::JetStreamOptions;
 use proto::info::InfoTemplate;
@@ -56,6 +57,8 @@ pub struct EngineOptions {
     pub ping_max: u32,
     /// The authenticator of the client listener.
     pub auth: Arc<Authenticator>,
+    /// How far permissions reach.
+    pub enforcement: Enforcement,
     /// Whether messages may have headers.
     pub headers: bool,
     /// Whether the PROXY protocol is accepted.

@@ -3,12 +3,14 @@
 //! Decoding follows nats-server: `null` is treated as absent, field names are case-insensitive, and
 //! unknown fields are rejected by name.
 
+use base::jetstream::JetStreamOptions;
 use jiff::Timestamp;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::error::{ApiError, BAD_REQUEST};
+use super::lenient::Lenient;
 
 /// Bytes of a request body, whatever `max_payload` allows.
 const BODY_MAX: usize = 1 << 20;
@@ -27,7 +29,7 @@ pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
 
 /// Decodes an optional body. Anything but an object or array yields the default.
 pub(crate) fn read_optional<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, ApiError> {
-    if matches!(body.trim_ascii_start(), [b'{' | b'[', ..]) { read(body) } else { Ok(T::default()) }
+    if is_container(body) { read(body) } else { Ok(T::default()) }
 }
 
 /// Parses and normalizes a body. Every request passes here, so the bounds also cover new fields.
@@ -80,6 +82,30 @@ fn check_bounds(field: &str, value: &Value) -> Result<(), ApiError> {
 /// Deserializes a parsed body.
 pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
     serde_json::from_value(value).map_err(|error| ApiError::json(&describe_like_go(&error)))
+}
+
+/// Deserializes a parsed stream or consumer configuration, to which `strict: false` applies.
+pub(crate) fn from_config<T: DeserializeOwned>(
+    value: Value,
+    options: &JetStreamOptions,
+) -> Result<T, ApiError> {
+    if !options.ignores_unknown_fields {
+        return from_value(value);
+    }
+    T::deserialize(Lenient(value)).map_err(|error| ApiError::json(&describe_like_go(&error)))
+}
+
+/// Like [`read_optional`], for a request with a configuration; see [`from_config`].
+pub(crate) fn read_optional_config<T: DeserializeOwned + Default>(
+    body: &[u8],
+    options: &JetStreamOptions,
+) -> Result<T, ApiError> {
+    if is_container(body) { from_config(parse(body)?, options) } else { Ok(T::default()) }
+}
+
+/// Whether a body begins like an object or array.
+const fn is_container(body: &[u8]) -> bool {
+    matches!(body.trim_ascii_start(), [b'{' | b'[', ..])
 }
 
 /// Whether a body is empty, counting `{}`, `[]` and `null`.

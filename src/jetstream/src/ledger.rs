@@ -327,8 +327,12 @@ impl Ledger {
                 _ => {}
             }
         }
-        let is_unlimited = config.max_ack_pending < 0 && has_acks;
-        if is_unlimited || config.max_ack_pending > max { Err(too_many_acks(max)) } else { Ok(()) }
+        if config.max_ack_pending < 0 && has_acks {
+            // nats-server accepts "unlimited", which here means as many as the limits allow.
+            let of_stream = Some(stream.consumer_limits.max_ack_pending).filter(|max| *max > 0);
+            config.max_ack_pending = of_stream.map_or(max, |of_stream| of_stream.min(max));
+        }
+        if config.max_ack_pending > max { Err(too_many_acks(max)) } else { Ok(()) }
     }
 
     /// Checks that `more` bytes fit the account's storage limit. Without tiers every replica counts.

@@ -56,6 +56,7 @@ mod error;
 mod jobs;
 mod json;
 mod ledger;
+mod lenient;
 mod limits;
 mod margin;
 mod mirror;

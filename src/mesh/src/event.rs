@@ -193,6 +193,8 @@ pub struct Registration {
     pub remote_id: String,
     /// The peer's name.
     pub remote_name: String,
+    /// The peer's JetStream domain; empty for none.
+    pub domain: String,
     /// Whether the peer runs Ringmesh.
     pub ringmesh: bool,
     /// Whether the peer supports messages flagged for queue groups only.

@@ -287,6 +287,7 @@ impl Mesh {
         Registration {
             remote_id: info.server_id.clone(),
             remote_name: info.server_name.clone(),
+            domain: info.domain.clone(),
             ringmesh: info.ringmesh.is_some(),
             supports_queues_only: info
                 .ringmesh

@@ -155,6 +155,7 @@ fn session_registration(registration: Registration) -> conn::route::Registration
     conn::route::Registration {
         remote_id: registration.remote_id.into(),
         remote_name: registration.remote_name.into(),
+        domain: registration.domain.into(),
         lane: match registration.lane {
             Lane::Pool(index) => RouteLane::Pool(index),
             Lane::Account(name) => RouteLane::Account(name),

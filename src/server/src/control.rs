@@ -437,12 +437,12 @@ impl Control {
             let loaded = self.loaded.borrow();
             (loaded.options.lame_duck_duration, loaded.options.lame_duck_grace_period)
         };
-        if self.shards.borrow().clients() == 0 {
+        if self.shards.borrow().clients_and_leaf_nodes() == 0 {
             return;
         }
         self.broadcast_options(false, true);
         tokio::time::sleep(grace).await;
-        let clients = self.shards.borrow().clients();
+        let clients = self.shards.borrow().clients_and_leaf_nodes();
         tracing::info!("Closing existing clients");
         /// Keeps a server with few clients from waiting for the whole duration.
         const GAP_MAX: Duration = Duration::from_secs(1);
@@ -452,7 +452,7 @@ impl Control {
         let batch_size =
             if every < GAP_MIN { GAP_MIN.as_nanos() / every.as_nanos().max(1) } else { 1 };
         let batch_size = usize::try_from(batch_size).unwrap_or(1);
-        while self.shards.borrow().clients() > 0 {
+        while self.shards.borrow().clients_and_leaf_nodes() > 0 {
             self.close_some(batch_size, CloseReason::ServerShutdown);
             let jitter = 0.5 + self.random.borrow_mut().f64() / 2.0;
             tokio::time::sleep(every.max(GAP_MIN).mul_f64(jitter)).await;

@@ -215,6 +215,11 @@ impl Shards {
         self.shared.clients.load(Ordering::Relaxed)
     }
 
+    /// The connections that lame duck mode closes.
+    pub(super) fn clients_and_leaf_nodes(&self) -> usize {
+        self.clients() + self.shared.leaf_nodes.load(Ordering::Relaxed)
+    }
+
     /// Sends a command to one shard.
     pub(super) fn send_to(&self, shard: ShardId, control: ShardCommand) {
         self.handles.send_to(shard, control);

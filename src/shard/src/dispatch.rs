@@ -33,6 +33,9 @@ use crate::protocols::{self, peer};
 
 /// The limit on a shard's gateway connections, which do not count towards `max_connections`.
 const GATEWAYS_MAX: usize = 1024;
+/// The limit on a server's leaf node connections, unless `max_connections` is higher. As in
+/// nats-server, they are not counted with the clients.
+const LEAF_NODES_MAX: usize = 65_536;
 
 impl Engine {
     /// The protocol of a connection; `None` for a route or a closed connection.
@@ -66,8 +69,9 @@ impl Engine {
             Protocol::Client | Protocol::Mqtt | Protocol::Leaf => {
                 debug_assert!(kind.profile().is_counted, "closing must release the count");
                 self.counters.total_connections += 1;
-                let open = self.shared.clients.fetch_add(1, Ordering::Relaxed);
-                open >= self.options.limits.max_connections
+                let open = self.shared.open_connections(kind).fetch_add(1, Ordering::Relaxed);
+                let max = self.options.limits.max_connections;
+                open >= if kind.is_leaf() { max.max(LEAF_NODES_MAX) } else { max }
             }
         }
     }

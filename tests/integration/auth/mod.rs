@@ -5,6 +5,7 @@ mod callout;
 mod callout_jwt;
 mod denied;
 mod injection;
+mod least_privilege;
 mod matrix;
 mod nkey;
 mod operator;

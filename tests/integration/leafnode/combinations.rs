@@ -104,7 +104,9 @@ fn queue_permissions_do_not_disconnect_a_leaf_node(kind: Kind) {
 
 fn permissions_apply_to_the_subject_before_its_mapping(kind: Kind) {
     let rules = "{ publish: { allow: [old, alias], deny: secret } }";
-    let hub = restricting(kind, rules, "mappings { old: new, alias: secret }");
+    let strict = if kind == Kind::NatsServer { "" } else { "strict_permissions: true" };
+    let hub =
+        restricting(kind, rules, &format!("mappings {{ old: new, alias: secret }}\n{strict}"));
     let mut here = hub.login("a", "p");
     here.subscribe("new");
     if kind != Kind::NatsServer {

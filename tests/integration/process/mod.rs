@@ -301,7 +301,9 @@ fn mask_type_errors(output: RunOutput, start: &str) -> RunOutput {
         Some((position, _)) => format!("{position}: wrong type"),
         None => line.to_owned(),
     };
-    let lines: Vec<_> = output.stderr.split('\n').map(mask).collect();
+    // nats-server has no warnings about differences from itself.
+    let lines = output.stderr.split('\n').filter(|line| !line.contains(": warning: "));
+    let lines: Vec<_> = lines.map(mask).collect();
     RunOutput { stderr: lines.join("\n"), ..output }
 }
 

@@ -349,6 +349,7 @@ impl Cluster {
             leafnodes: None,
             gateways: None,
             has_hubs: false,
+            enforcement: auth::permissions::Enforcement::default(),
             leaf_write_limit: None,
             limits: ClientLimits {
                 max_payload: 1 << 20,

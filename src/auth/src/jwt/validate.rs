@@ -198,7 +198,7 @@ impl Rights {
         if self.proxy_required {
             return Err(Invalid::PROXY_REQUIRED);
         }
-        data_limit(self.data)
+        Ok(())
     }
 }
 
@@ -222,14 +222,16 @@ pub(super) fn account(token: &Jwt<Account>) -> Result<(), Invalid> {
         limits.tiered_limits.is_empty() || limits.jetstream == JetStreamLimits::default(),
         "JetStream limits and tiered JetStream limits are mutually exclusive",
     )?;
-    data_limit(limits.data)?;
     if let Some(trace) = &token.claims.trace {
         require(subject::is_valid_literal(trace.dest.as_bytes()), "invalid trace destination")?;
     }
     for export in exports {
         require(is_kind(&export.r#type), "invalid export type")?;
+        // As in nats-server, `wildcards` applies only together with a limit on the exports.
         require(
-            limits.wildcards || !subject::has_wildcard(export.subject.as_bytes()),
+            limits.wildcards
+                || limits.exports < 0
+                || !subject::has_wildcard(export.subject.as_bytes()),
             "the account contains wildcard exports that are not allowed by the operator",
         )?;
         if let Some(index) = export.account_token_position.checked_sub(1) {
@@ -252,11 +254,6 @@ pub(super) fn authorization_response(token: &Jwt<AuthorizationResponse>) -> Resu
     require(is_public_key(&token.audience, &['N']), "Audience must be a server public key")?;
     require(!error.is_empty() || !jwt.is_empty(), "Error or Jwt is required")?;
     require(error.is_empty() || jwt.is_empty(), "Only Error or Jwt can be set")
-}
-
-/// Zero is accepted because it is indistinguishable from an omitted field.
-const fn data_limit(bytes: i64) -> Result<(), Invalid> {
-    require(bytes <= 0, "the data limit is not supported: set it to -1")
 }
 
 fn is_kind(name: &str) -> bool {

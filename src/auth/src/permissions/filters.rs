@@ -43,12 +43,30 @@ pub(super) struct Found {
     pub(super) names_queue: bool,
 }
 
+impl Found {
+    /// The verdict of an allow list. An entry with a queue group excludes all other groups for its
+    /// subject.
+    pub(super) const fn allows(self) -> bool {
+        if self.has_queues { self.names_queue } else { self.plain }
+    }
+}
+
 /// Search parameters.
 #[derive(Clone, Copy)]
 struct Search<'a> {
     queue: Option<&'a [u8]>,
+    mode: Mode,
+}
+
+/// How a search compares `*` in an entry with `>`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// The wildcards of the subject are ordinary tokens.
+    Literal,
     /// The subject is a filter, and everything that it matches has to be matched.
-    covers: bool,
+    Covering,
+    /// A final `*` of an entry counts as `>`.
+    Widened,
 }
 
 impl Filters {
@@ -67,12 +85,17 @@ impl Filters {
 
     /// Which entries match a subject that is taken literally.
     pub(super) fn find(&self, subject: &[u8], queue: Option<&[u8]>) -> Found {
-        self.search(subject, Search { queue, covers: false })
+        self.search(subject, Search { queue, mode: Mode::Literal })
     }
 
     /// Which entries match everything that a filter matches.
     pub(super) fn find_covering(&self, filter: &[u8], queue: Option<&[u8]>) -> Found {
-        self.search(filter, Search { queue, covers: true })
+        self.search(filter, Search { queue, mode: Mode::Covering })
+    }
+
+    /// Which entries match a subject if their final `*` may stand for several tokens.
+    pub(super) fn find_widened(&self, subject: &[u8]) -> Found {
+        self.search(subject, Search { queue: None, mode: Mode::Widened })
     }
 
     fn search(&self, subject: &[u8], search: Search<'_>) -> Found {
@@ -130,9 +153,12 @@ impl Node {
         self.rest.note(search.queue, found);
         let (token, tail) = split(subject);
         // A `*` entry does not cover a final `>`, which also matches more than one token.
-        let is_rest = search.covers && token == b">" && tail.is_none();
+        let is_rest = search.mode == Mode::Covering && token == b">" && tail.is_none();
         if let Some(any) = self.any.as_ref().filter(|_| !is_rest) {
             any.find(tail, search, found);
+            if search.mode == Mode::Widened {
+                any.ends.note(search.queue, found);
+            }
         }
         if let Ok(index) = self.position(token) {
             self.literals[index].1.find(tail, search, found);

@@ -6,11 +6,12 @@ use base::subject;
 use ring::Time;
 
 use super::replies::Replies;
-use super::{Permissions, namespace};
+use super::{Enforcement, Permissions, namespace};
 
 /// Enforces a user's permissions on one connection.
 pub struct Guard {
     permissions: Arc<Permissions>,
+    enforcement: Enforcement,
     /// An accepted subscription overlaps the deny list.
     is_filtered: bool,
     replies: Option<Replies>,
@@ -31,9 +32,9 @@ impl Guard {
     /// The guard of a connection that has just logged in; `seed` keeps a peer from choosing reply
     /// subjects that collide.
     #[must_use]
-    pub fn new(permissions: Arc<Permissions>, seed: u64) -> Self {
+    pub fn new(permissions: Arc<Permissions>, enforcement: Enforcement, seed: u64) -> Self {
         let replies = permissions.rules().responses.map(|responses| Replies::new(responses, seed));
-        Self { permissions, is_filtered: false, replies }
+        Self { permissions, enforcement, is_filtered: false, replies }
     }
 
     /// The user's permissions.
@@ -54,7 +55,10 @@ impl Guard {
 
     /// Checks a subscription, and enables delivery filtering if part of it is denied.
     pub fn subscribe(&mut self, filter: &[u8], queue: Option<&[u8]>) -> bool {
-        let may = self.permissions.may_subscribe(filter, queue);
+        let may = match self.enforcement {
+            Enforcement::Compatible => self.permissions.may_subscribe(filter, queue),
+            Enforcement::Strict => self.permissions.may_subscribe_to_all(filter, queue),
+        };
         // Subjects under these prefixes can stand for a denied subject without overlapping the deny
         // list, so their deliveries are always checked.
         let is_aliased = [&b"$MQTT.>"[..], b"_GR_.>", b"$JS.*.API.>"]
@@ -73,22 +77,69 @@ impl Guard {
     /// Whether delivery to a subscription in `queue` is denied.
     #[must_use]
     pub fn withholds(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
-        let permissions = &*self.permissions;
-        // MQTT session state and JetStream responses embed messages of any topic.
-        let is_mqtt_state =
-            || subject.starts_with(b"$MQTT.") && !permissions.rules().subscribe.deny.is_empty();
         self.is_filtered
-            && (permissions.withholds(subject, queue)
-                || permissions.withholds_alias(subject, queue)
-                || namespace::split_domain(subject)
-                    .is_some_and(|(_, local)| permissions.withholds(&local, queue))
-                || is_mqtt_state())
+            && (self.permissions.withholds(subject, queue) || self.withholds_alias(subject, queue))
+    }
+
+    /// Whether a gateway, domain or MQTT prefix hides a subject that the user may not receive.
+    fn withholds_alias(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        if !namespace::may_have_prefix(subject) {
+            return false;
+        }
+        let permissions = &*self.permissions;
+        let subject = namespace::normalize(subject);
+        let topic = namespace::mqtt_topic(&subject);
+        if permissions.withholds(topic.unwrap_or(&subject), queue) {
+            return true;
+        }
+        // MQTT session state and JetStream responses embed messages of any topic.
+        self.enforcement == Enforcement::Strict
+            && namespace::has_mqtt_prefix(&subject)
+            && (!permissions.rules().subscribe.deny.is_empty()
+                || topic.is_some_and(|topic| !permissions.may_subscribe(topic, queue)))
+    }
+
+    /// Whether some subscription that the user may make would receive a subject. This authorizes
+    /// stored MQTT messages, which arrive without such a subscription.
+    #[must_use]
+    pub fn may_receive(&self, subject: &[u8]) -> bool {
+        let permissions = &*self.permissions;
+        match (self.enforcement, &permissions.subscribe.allow) {
+            (Enforcement::Compatible, Some(allow)) => {
+                allow.find_widened(subject).allows() && !permissions.withholds(subject, None)
+            }
+            (Enforcement::Strict, _) | (_, None) => permissions.may_subscribe(subject, None),
+        }
+    }
+
+    /// Whether a message may be sent to the leaf node or hub of this connection.
+    #[must_use]
+    pub fn may_forward(&self, subject: &[u8], reply: Option<&[u8]>, queue: Option<&[u8]>) -> bool {
+        let permissions = &*self.permissions;
+        let subject = namespace::strip_gateway_prefix(subject);
+        match self.enforcement {
+            Enforcement::Compatible => permissions.may_subscribe_as_leaf(subject, queue),
+            Enforcement::Strict => {
+                permissions.may_subscribe_to_all(subject, queue)
+                    && namespace::mqtt_topic(subject)
+                        .is_none_or(|topic| permissions.may_subscribe(topic, queue))
+                    && !permissions.withholds_mqtt_state(subject, reply)
+            }
+        }
     }
 
     /// Whether responding to `reply` requires a [recorded](Self::note_request) request.
     #[must_use]
     pub fn tracks_reply(&self, reply: &[u8]) -> bool {
         self.replies.is_some() && !self.permissions.may_publish(reply)
+    }
+
+    /// Records a request that the connection has sent to itself. It permits responses only if the
+    /// user could receive them; otherwise naming any subject as the reply would grant that subject.
+    pub fn note_own_request(&mut self, reply: &[u8], now: Time) {
+        if subject::is_reserved_reply(reply) || self.permissions.may_subscribe(reply, None) {
+            self.note_request(reply, now);
+        }
     }
 
     /// Records a delivered request, which permits responses to it.

@@ -4,7 +4,9 @@
 //! adds per-connection state: whether deliveries need filtering, and which responses are allowed.
 //! Unrestricted users have no guard and incur no cost.
 //!
-//! Invariant: a message that a rule forbids never reaches the user, whatever wildcard or queue
+//! The default [`Enforcement`] accepts what nats-server accepts.
+//!
+//! Invariant: a message that a deny rule forbids never reaches the user, whatever wildcard or queue
 //! group it has subscribed with.
 
 mod filters;
@@ -22,6 +24,16 @@ use filters::Filters;
 
 pub use guard::{Guard, Publishing};
 pub use principal::Principal;
+
+/// How far permissions reach; the setting `strict_permissions`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Enforcement {
+    /// Rules apply to subjects as they are written, as in nats-server.
+    #[default]
+    Compatible,
+    /// Rules also apply to the subjects that wildcards, replies, headers and MQTT storage lead to.
+    Strict,
+}
 
 /// Configured permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -120,27 +132,41 @@ impl Permissions {
             && !self.rules.publish.deny.iter().any(overlaps)
     }
 
-    /// Whether the user may publish to at least one subject that a filter matches.
+    /// Whether a leaf node may publish to at least one subject that a filter matches.
     #[must_use]
     pub fn may_publish_to_some(&self, filter: &[u8]) -> bool {
         let Lists { allow, deny } = &self.rules.publish;
         // Responses may go to any subject.
         let is_allowed = allow.is_empty()
             || self.rules.responses.is_some()
+            || namespace::has_mqtt_prefix(filter)
             || allow.iter().any(|entry| subject::overlap(entry.as_bytes(), filter));
         is_allowed && !deny.iter().any(|entry| subject::covers(entry.as_bytes(), filter))
     }
 
-    /// Whether the user may subscribe. An allow entry must cover the whole filter. A partly denied
-    /// filter is accepted, and denied messages are [withheld](Self::withholds).
+    /// Whether the user may subscribe. As in nats-server, the filter is taken literally, so `a.*`
+    /// allows `a.>`. A partly denied filter is accepted, and denied messages are
+    /// [withheld](Self::withholds).
     #[must_use]
     pub fn may_subscribe(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
-        let allowed = |allow: &Filters| {
-            let found = allow.find_covering(filter, queue);
-            // An entry with a queue group excludes all other groups for its subject.
-            if found.has_queues { found.names_queue } else { found.plain }
-        };
-        self.subscribe.allow.as_ref().is_none_or(allowed) && !self.withholds(filter, queue)
+        self.subscribe.allow.as_ref().is_none_or(|allow| allow.find(filter, queue).allows())
+            && !self.withholds(filter, queue)
+    }
+
+    /// Like [`may_subscribe`](Self::may_subscribe), but an allow entry must cover the whole filter.
+    fn may_subscribe_to_all(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
+        let is_covered = |allow: &Filters| allow.find_covering(filter, queue).allows();
+        self.subscribe.allow.as_ref().is_none_or(is_covered) && !self.withholds(filter, queue)
+    }
+
+    /// Whether a leaf node may subscribe. As in nats-server, `$MQTT.` needs no allow entry.
+    #[must_use]
+    pub fn may_subscribe_as_leaf(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
+        if namespace::has_mqtt_prefix(filter) {
+            !self.withholds(filter, queue)
+        } else {
+            self.may_subscribe(filter, queue)
+        }
     }
 
     /// Whether delivery to a subscription in `queue` is denied.
@@ -150,24 +176,10 @@ impl Permissions {
         found.plain || found.names_queue
     }
 
-    /// Whether a gateway or MQTT prefix hides a subject that the user may not receive.
-    #[must_use]
-    pub fn withholds_alias(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
-        if !namespace::may_have_prefix(subject) {
-            return false;
-        }
-        let subject = namespace::strip_gateway_prefix(subject);
-        match namespace::mqtt_topic(subject) {
-            Some(topic) => !self.may_subscribe(topic, queue),
-            None => self.withholds(subject, queue),
-        }
-    }
-
-    /// Whether a leaf node may not receive an internal MQTT message. Session state embeds messages
-    /// of any topic, so a leaf node with a deny list needs an explicit grant.
-    #[must_use]
-    pub fn withholds_mqtt_state(&self, subject: &[u8], reply: Option<&[u8]>) -> bool {
-        if !subject.starts_with(b"$MQTT.") {
+    /// Whether strict enforcement withholds an internal MQTT message from a leaf node. Session
+    /// state embeds messages of any topic, so a leaf node with a deny list needs an explicit grant.
+    fn withholds_mqtt_state(&self, subject: &[u8], reply: Option<&[u8]>) -> bool {
+        if !namespace::has_mqtt_prefix(subject) {
             return false;
         }
         let Lists { allow, deny } = &self.rules.subscribe;

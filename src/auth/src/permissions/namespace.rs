@@ -108,6 +108,12 @@ pub fn bucket_filter(subject: &[u8]) -> Option<Vec<u8>> {
     Some([&subject[..subject.len() - key.len()], b">"].concat())
 }
 
+/// Whether a subject or filter lies below `$MQTT.`.
+#[must_use]
+pub fn has_mqtt_prefix(subject: &[u8]) -> bool {
+    subject.starts_with(b"$MQTT.")
+}
+
 /// The application subject of a QoS or retained MQTT message on its way to its stream.
 #[must_use]
 pub fn mqtt_topic(subject: &[u8]) -> Option<&[u8]> {

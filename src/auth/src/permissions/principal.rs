@@ -7,7 +7,7 @@
 
 use base::ids::AccountId;
 
-use super::namespace::Namespace;
+use super::namespace::{self, Namespace};
 
 /// The authority under which a message is published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +47,8 @@ impl Principal {
     pub fn may_address(self, account: AccountId, subject: &[u8]) -> bool {
         match Namespace::of(account, subject) {
             Namespace::Application => true,
+            // NATS clients store QoS and retained messages this way, but never session state.
+            Namespace::MqttStore if self == Self::User => namespace::mqtt_topic(subject).is_some(),
             reserved => self.may_enter(reserved),
         }
     }

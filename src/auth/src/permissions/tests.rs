@@ -23,11 +23,11 @@ fn subscribing(allow: &[&str], deny: &[&str]) -> Permissions {
 fn may_subscribe(permissions: &Permissions, requested: &str) -> bool {
     let (filter, queue) =
         requested.split_once(' ').map_or((requested, None), |(f, q)| (f, Some(q)));
-    permissions.may_subscribe(filter.as_bytes(), queue.map(str::as_bytes))
+    permissions.may_subscribe_to_all(filter.as_bytes(), queue.map(str::as_bytes))
 }
 
 #[test]
-fn a_subscription_needs_an_entry_that_covers_all_of_it() {
+fn a_strict_subscription_needs_an_entry_that_covers_all_of_it() {
     for (allow, accepted, refused) in [
         (&["foo", "foo v1.*"][..], &["foo", "foo v1.a"][..], &["foo v1", "zz", "foo v1.a.b"][..]),
         (&["bar v2"], &["bar v2"], &["bar", "bar v3"]),
@@ -40,6 +40,18 @@ fn a_subscription_needs_an_entry_that_covers_all_of_it() {
         accepted.iter().for_each(|s| assert!(may_subscribe(&permissions, s), "{allow:?} {s}"));
         refused.iter().for_each(|s| assert!(!may_subscribe(&permissions, s), "{allow:?} {s}"));
     }
+}
+
+#[test]
+fn by_default_a_final_star_allows_every_depth_but_no_denied_subject() {
+    let permissions = Arc::new(subscribing(&["a.*", "b.*.c"], &["a.x.y"]));
+    let mut guard = Guard::new(Arc::clone(&permissions), Enforcement::Compatible, 1);
+    assert!(guard.subscribe(b"a.>", None) && !guard.subscribe(b"b.>", None));
+    assert!(guard.may_receive(b"a.b") && guard.may_receive(b"a.b.c"));
+    for subject in [&b"a"[..], b"a.x.y", b"b.b", b"b.b.c.d"] {
+        assert!(!guard.may_receive(subject), "{}", subject.escape_ascii());
+    }
+    assert!(!Guard::new(permissions, Enforcement::Strict, 1).may_receive(b"a.b.c"));
 }
 
 #[test]
@@ -57,7 +69,7 @@ fn deny_rejects_covered_filters_and_filters_overlapping_ones() {
     ] {
         assert_eq!(may_subscribe(&permissions, requested), may, "{requested}");
     }
-    let mut guard = Guard::new(Arc::new(permissions), 7);
+    let mut guard = Guard::new(Arc::new(permissions), Enforcement::Compatible, 7);
     assert!(guard.subscribe(b"free", None) && !guard.withholds(b"x", None), "nothing overlaps");
     assert!(guard.subscribe(b">", Some(b"grp")));
     for (subject, queue, withheld) in [
@@ -95,7 +107,11 @@ fn a_subject_is_published_where_it_is_allowed_and_not_denied() {
 /// A guard that allows only responses.
 fn responder(max: i64, expires: i64) -> Guard {
     let responses = Some(Responses { max, expires_nanos: expires });
-    Guard::new(Arc::new(Permissions::new(Rules { responses, ..Rules::default() })), 1)
+    Guard::new(
+        Arc::new(Permissions::new(Rules { responses, ..Rules::default() })),
+        Enforcement::Compatible,
+        1,
+    )
 }
 
 const SECOND: i64 = 1_000_000_000;
@@ -246,7 +262,7 @@ fn trie_matches_the_reference_model() {
         assert_eq!(found, naive_find(&rules.deny, &subject, queue), "seed {seed}: {subject}");
 
         let permissions = Permissions::new(Rules { subscribe: rules.clone(), ..Rules::default() });
-        let mut guard = Guard::new(Arc::new(permissions), seed);
+        let mut guard = Guard::new(Arc::new(permissions), Enforcement::Strict, seed);
         let requested = filter(random);
         let may = guard.subscribe(requested.as_bytes(), bytes);
         if may && subject::matches(requested.as_bytes(), subject.as_bytes()) {

@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use super::PING_INTERVAL_MAX;
 use super::permissions::route_permissions;
-use super::route_url::RouteUrl;
+use super::route_url::{RouteUrl, RouteUrlError};
 use super::settings::{ClusterSettings, check_name};
 use crate::authorization::AuthScope;
 use crate::keys::{ConfigReader, Listen, decode, field_warning, listen};
@@ -156,7 +156,14 @@ impl ConfigReader {
             seen.push(text);
             match RouteUrl::parse(text) {
                 Ok(route) => routes.push(route),
-                Err(error) => self.errors.push(entry.error(error.describe(text))),
+                Err(error @ RouteUrlError::Malformed(_)) => {
+                    self.errors.push(entry.error(error.describe(text)));
+                }
+                // nats-server starts with such a route, and never connects it.
+                Err(error) => {
+                    let text = format!("route is ignored: {}", error.describe(text));
+                    self.ignored.push(entry.warning(&text));
+                }
             }
         }
         Some(routes)

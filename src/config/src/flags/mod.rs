@@ -153,8 +153,8 @@ fn routes(text: &str) -> Result<Vec<RouteUrl>, String> {
 /// The parsed command line.
 #[derive(Debug, PartialEq)]
 pub(super) enum CommandLine {
-    /// Start, or with `check` only read the file.
-    Run { flags: Box<Flags>, config: Option<String>, check: bool },
+    /// Start, or with `check` only read the file. `warnings` name the flags that are ignored.
+    Run { flags: Box<Flags>, config: Option<String>, check: bool, warnings: Vec<String> },
     /// `--signal`.
     Signal(SignalRequest),
     /// `--version`.
@@ -196,27 +196,25 @@ pub(super) fn parse(program: &'static str, args: &[String]) -> CommandLine {
             "help" => CommandLine::Help,
             _ => CommandLine::Failed(format!("unrecognized command: {}", quote(word))),
         }
-    } else if let Some((flag, remedy)) = unsupported(&cli) {
-        CommandLine::Failed(format!("flag -{flag} is not supported yet: {remedy}"))
-    } else if let Some(signal) = cli.signal.filter(|text| !text.is_empty()) {
-        SignalRequest::parse(&signal).map_or_else(CommandLine::Failed, CommandLine::Signal)
+    } else if let Some(signal) = cli.signal.as_ref().filter(|text| !text.is_empty()) {
+        SignalRequest::parse(signal).map_or_else(CommandLine::Failed, CommandLine::Signal)
     } else {
+        let warnings = ignored(&cli);
         let config = cli.config.filter(|path| !path.is_empty());
-        CommandLine::Run { flags: Box::new(cli.flags), config, check: cli.check }
+        CommandLine::Run { flags: Box::new(cli.flags), config, check: cli.check, warnings }
     }
 }
 
-/// The first flag that enables an unsupported feature, and its remedy.
-fn unsupported(cli: &Cli) -> Option<(&'static str, &'static str)> {
-    if cli.syslog {
-        Some(("syslog", "use -l, or let the service manager collect the log"))
-    } else if cli.remote_syslog.as_ref().is_some_and(|address| !address.is_empty()) {
-        Some(("remote_syslog", "use -l, or let the service manager collect it"))
-    } else if cli.profile.is_some_and(|port| port != 0) {
-        Some(("profile", "leave it out, and use perf"))
-    } else {
-        None
-    }
+/// A warning for each flag that enables an unsupported feature.
+fn ignored(cli: &Cli) -> Vec<String> {
+    const LOG: &str = "use -l, or let the service manager collect the log";
+    let flags = [
+        ("syslog", cli.syslog, LOG),
+        ("remote_syslog", cli.remote_syslog.as_ref().is_some_and(|url| !url.is_empty()), LOG),
+        ("profile", cli.profile.is_some_and(|port| port != 0), "leave it out, and use perf"),
+    ];
+    let given = flags.into_iter().filter(|(_, is_given, _)| *is_given);
+    given.map(|(flag, _, remedy)| format!("warning: flag -{flag} is ignored: {remedy}")).collect()
 }
 
 /// The command as it is documented, with switches that show no value.
@@ -308,8 +306,12 @@ mod tests {
         for value in ["", "-", "--", "-D", "--help", "=x", "a=b", " "] {
             for name in ["-n", "--name", "-server_name"] {
                 let expected = Flags { server_name: Some(value.into()), ..Flags::default() };
-                let expected =
-                    CommandLine::Run { flags: Box::new(expected), config: None, check: false };
+                let expected = CommandLine::Run {
+                    flags: Box::new(expected),
+                    config: None,
+                    check: false,
+                    warnings: Vec::new(),
+                };
                 for args in [vec![name.into(), value.into()], vec![format!("{name}={value}")]] {
                     assert_eq!(parse("ringmesh", &args), expected, "{args:?}");
                 }

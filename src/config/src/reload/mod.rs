@@ -400,6 +400,9 @@ impl Changes {
         require_unchanged("BusyPoll", old.busy_poll, new.busy_poll)?;
         require_unchanged("IO", old.io, new.io)?;
         require_unchanged("MaxPendingTotal", old.max_pending_total, new.max_pending_total)?;
+        if old.enforcement != new.enforcement {
+            return Err(needs_restart("StrictPermissions", "strict_permissions"));
+        }
         require_unchanged("SubBarrier", old.sub_barrier, new.sub_barrier)
     }
 
@@ -440,6 +443,7 @@ impl Changes {
             max_memory,
             max_storage,
             inbox_limits: _,
+            ignores_unknown_fields: _,
             max_ack_pending: _,
             max_request_batch: _,
             stream_limits: _,

@@ -128,6 +128,11 @@ impl Node {
         ConfigError { position: Some(self.position.clone()), text: text.into() }
     }
 
+    /// A warning at this node's position that nats-server does not have.
+    pub(crate) fn warning(&self, text: &str) -> ConfigError {
+        self.error(format!("warning: {text}"))
+    }
+
     /// The error for a value of the wrong type, with a remedy if there is an obvious one.
     pub(crate) fn not_a(&self, expected: ValueKind) -> ConfigError {
         let found = self.value.kind();

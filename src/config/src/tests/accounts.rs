@@ -160,7 +160,6 @@ fn conflicting_accounts_are_rejected() {
 #[test]
 fn unsupported_account_keys_are_rejected() {
     for (key, error) in [
-        ("nkey: AX", "x.conf:1:15: \"nkey\" is not supported yet: "),
         ("limits { data: 1 }", "Unknown field \"data\" parsing account limits"),
         ("limits: 5", "Expected account limits to be a map/struct, got 5"),
     ] {

@@ -110,19 +110,22 @@ fn route_urls_default_the_port() {
 }
 
 #[test]
-fn route_without_host_is_rejected_with_a_remedy() {
-    for (url, rest) in [
-        ("h:6222", ": no host, write it as nats://host:6222"),
-        ("nats://:5", ": no host, write it as nats://host:6222"),
-        ("", ": no host, write it as nats://host:6222"),
-        ("nats://h:0", ": the port must be 1 to 65535"),
-        ("nats://h:70000", ": the port must be 1 to 65535"),
-        ("127.0.0.1:6222", ""),
-        ("nats://h:x", ""),
-        ("nats://a b:1", ""),
+fn route_without_host_is_ignored_with_a_remedy() {
+    let config = |url: &str| listening(&format!("routes: [\"{url}\"]"));
+    for (url, remedy) in [
+        ("h:6222", "no host, write it as nats://host:6222"),
+        ("nats://:5", "no host, write it as nats://host:6222"),
+        ("", "no host, write it as nats://host:6222"),
+        ("nats://h:0", "the port must be 1 to 65535"),
+        ("nats://h:70000", "the port must be 1 to 65535"),
     ] {
+        let loaded = load_text(config(url).as_bytes()).unwrap();
+        assert!(loaded.warnings[0].ends_with(&format!("[\"{url}\"]: {remedy}")), "{url}");
+        assert!(loaded.options.cluster.unwrap().routes.is_empty());
+    }
+    for url in ["127.0.0.1:6222", "nats://h:x", "nats://a b:1"] {
         let output = diagnostics(&format!("cluster {{ routes: [\"{url}\"] }}"));
-        assert_eq!(output, format!("x.conf:1:20: error parsing route url [\"{url}\"]{rest}"));
+        assert_eq!(output, format!("x.conf:1:20: error parsing route url [\"{url}\"]"));
     }
 }
 
@@ -347,9 +350,7 @@ fn tls_files_must_be_readable() {
 
 #[test]
 fn unsupported_tls_keys_are_rejected() {
-    for key in
-        ["handshake_first: true", "connection_rate_limit: 5", "ocsp_peer: true", "cert_store: a"]
-    {
+    for key in ["ocsp_peer: true", "cert_store: a"] {
         let name = key.split(':').next().unwrap();
         let output = diagnostics(&format!("cluster {{ tls {{ {key} }} }}"));
         let start = format!("x.conf:1:16: \"{name}\" is not supported yet: ");

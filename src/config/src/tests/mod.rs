@@ -6,6 +6,7 @@ mod cluster;
 mod cluster_examples;
 mod cluster_flags;
 mod cluster_reload;
+mod differences;
 mod flags_and_file;
 mod gateway;
 mod imports;
@@ -189,10 +190,6 @@ fn nesting_includes_and_variables_are_bounded() {
 #[test]
 fn unsupported_keys_are_rejected() {
     for (text, start) in [
-        (
-            "gateway { write_deadline: 1s }",
-            "x.conf:1:10: \"write_deadline\" is not supported yet: ",
-        ),
         ("port: 1\njetstream { tpm { pcr: 1 } }", "x.conf:2:13: \"tpm\" is not supported yet: "),
         ("ocsp: always", "x.conf:1:0: \"ocsp\" is not supported yet: "),
         ("system_account: \"$G\"", "x.conf:1:0: system_account \"$G\" is not supported yet: "),
@@ -220,6 +217,7 @@ fn jetstream_is_on_or_off_and_has_limits() {
         max_storage: Some(2_000_000_000),
         domain: "hub".into(),
         will_extend: None,
+        ignores_unknown_fields: false,
         max_ack_pending: 5,
         max_request_batch: 6,
         stream_limits: base::jetstream::StreamLimits::default(),

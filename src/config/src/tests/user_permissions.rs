@@ -69,10 +69,12 @@ fn users_inherit_default_permissions() {
 }
 
 #[test]
-fn default_permissions_apply_to_single_user_and_token() {
+fn default_permissions_apply_to_single_user_and_token_only_if_strict() {
     for text in ["user: a, password: p", "token: t", ""] {
         let text = format!("authorization {{ {text}, permissions {{ publish: a }} }}");
-        let options = options(&text.replace("{ ,", "{ ")).unwrap();
+        let text = text.replace("{ ,", "{ ");
+        assert_eq!(options(&text).unwrap().authorization.permissions, None);
+        let options = options(&format!("{text}\nstrict_permissions: true")).unwrap();
         let permissions = options.authorization.permissions.unwrap();
         assert_eq!(permissions.rules().publish, lists(&["a"], &[]), "{text:?}");
     }

@@ -289,7 +289,7 @@ fn refusal(
     // Wildcards, and all subscriptions of a hub, are filtered on delivery instead.
     if session.kind == ConnectionKind::OutboundLeaf
         || subject::has_wildcard(subject)
-        || permissions.may_subscribe(subject, queue)
+        || permissions.may_subscribe_as_leaf(subject, queue)
     {
         return None;
     }

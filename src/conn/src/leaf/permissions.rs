@@ -78,7 +78,7 @@ pub(super) fn may_publish_to(
     }
     let is_granted = |granted: &Permissions| {
         subject::has_wildcard(key.subject)
-            || granted.may_subscribe(key.subject, key.queue.map(Name::as_bytes))
+            || granted.may_subscribe_as_leaf(key.subject, key.queue.map(Name::as_bytes))
     };
     (!is_local_only(leaf, key.account, key.subject) || leaf.replicates(key.subject))
         && permissions.is_none_or(|permissions| permissions.may_publish_to_some(key.subject))

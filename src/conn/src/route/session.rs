@@ -72,6 +72,8 @@ pub struct Registration {
     pub remote_id: Box<str>,
     /// The remote name.
     pub remote_name: Box<str>,
+    /// The other server's JetStream domain; empty for none.
+    pub domain: Box<str>,
     /// The accounts that the route carries.
     pub lane: RouteLane,
     /// Pinned accounts, which have dedicated routes.

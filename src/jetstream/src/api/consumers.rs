@@ -341,7 +341,7 @@ impl Streams {
         is_durable_form: bool,
         bus: &mut dyn MessageBus,
     ) -> ApiResult {
-        let body: CreateRequest = json::read_optional(request.body)?;
+        let body: CreateRequest = json::read_optional_config(request.body, &self.core.options)?;
         let (action, pedantic) = (body.action, body.pedantic);
         let mut config = name_consumer(request, body, is_durable_form)?;
         if config.num_replicas > 1 && !self.core.options.is_replicated {

@@ -383,7 +383,10 @@ impl ConsumerConfig {
             self.max_ack_pending = MAX_ACK_PENDING;
         }
         let max = limits.max_ack_pending;
-        if max > 0 && (self.max_ack_pending > max || self.max_ack_pending < 0) {
+        if max > 0 && self.max_ack_pending < 0 && has_acks {
+            self.max_ack_pending = max;
+        }
+        if max > 0 && self.max_ack_pending > max {
             return Err(too_many_acks(max));
         }
         if self.inactive_threshold == 0 {

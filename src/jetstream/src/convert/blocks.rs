@@ -259,7 +259,7 @@ fn verified<'a>(bytes: &'a [u8], hasher: &HighwayHasher) -> Option<Record<'a>> {
 /// Version 2.10 writes no tombstones for what a rollup removes from the start of a stream.
 fn rollup(message: &StoredMessage) -> Option<Event> {
     let value = PublishHeaders::of(&message.body[..message.header_len as usize]).rollup?;
-    match &value.to_ascii_lowercase()[..] {
+    match value {
         b"sub" => Some(Event::RolledUp(Some(message.subject.clone()))),
         b"all" => Some(Event::RolledUp(None)),
         _ => None,

@@ -43,7 +43,7 @@ struct RestoreRequest {
 
 /// Handles `STREAM.CREATE`. An equal stream counts as success.
 pub(super) fn create(request: Request<'_>, ctx: &mut Context) -> Result<GroupId, ApiError> {
-    let (config, pedantic) = read_config(request.parsed.body)?;
+    let (config, pedantic) = read_config(request.parsed.body, ctx)?;
     check_name(request, &config)?;
     if config.mirror_direct && config.mirror.is_none() {
         return Err(ApiError::config("stream has no mirror but does have mirror direct"));
@@ -126,7 +126,7 @@ pub(super) fn check_update(
     request: Request<'_>,
     ctx: &Context,
 ) -> Result<(GroupId, Definition), ApiError> {
-    let (config, pedantic) = read_config(request.parsed.body)?;
+    let (config, pedantic) = read_config(request.parsed.body, ctx)?;
     let mut config = check_config(request.account, config, pedantic, ctx)?;
     check_name(request, &config)?;
     let (group, old) = find(ctx.account_name(request.account), &config.name, ctx)?;
@@ -181,13 +181,13 @@ fn spec_of(config: &StreamConfig, ctx: &Context) -> Spec {
 }
 
 /// Decodes a stream configuration and the `pedantic` flag.
-fn read_config(body: &[u8]) -> Result<(StreamConfig, bool), ApiError> {
+fn read_config(body: &[u8], ctx: &Context) -> Result<(StreamConfig, bool), ApiError> {
     if body.trim_ascii().is_empty() {
         return Err(STREAM_NAME_MISMATCH);
     }
     let mut value = json::parse(body)?;
     let pedantic = value.as_object_mut().and_then(|fields| fields.remove("pedantic"));
-    Ok((json::from_value(value)?, pedantic.is_some_and(|value| value == true)))
+    Ok((json::from_config(value, ctx.options())?, pedantic.is_some_and(|value| value == true)))
 }
 
 /// Checks that the subject and the body name the same stream.

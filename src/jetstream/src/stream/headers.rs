@@ -83,6 +83,7 @@ impl<'a> PublishHeaders<'a> {
             };
             field.get_or_insert(value);
         }
+        headers.rollup = headers.rollup.map(canonical_rollup);
         headers.without_empty_values()
     }
 
@@ -106,6 +107,12 @@ impl<'a> PublishHeaders<'a> {
         }
         self
     }
+}
+
+/// The lowercase form of a valid `Nats-Rollup` value, which is case-insensitive.
+fn canonical_rollup(value: &[u8]) -> &[u8] {
+    let valid: [&[u8]; 2] = [b"sub", b"all"];
+    valid.into_iter().find(|valid| valid.eq_ignore_ascii_case(value)).unwrap_or(value)
 }
 
 /// Removes `Nats-Request-Info`, which service imports add and streams must not store.

@@ -271,6 +271,7 @@ fn replay(partition: &Partition) {
 
 pub(super) fn server_options() -> JetStreamOptions {
     JetStreamOptions {
+        ignores_unknown_fields: false,
         inbox_limits: InboxLimits::default(),
         max_memory: 1 << 30,
         max_storage: 1 << 30,

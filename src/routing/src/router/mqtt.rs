@@ -120,8 +120,8 @@ impl FanOut<'_> {
         let ack = ack.filter(|_| source != Source::Publishers);
         // A consumer's filter is tenant-controlled state, so each delivery is authorized.
         let guard = self.links.at(slot).and_then(|link| link.guard.as_ref());
-        let is_allowed = source == Source::Publishers
-            || guard.is_none_or(|guard| guard.permissions().may_subscribe(subject, None));
+        let is_allowed =
+            source == Source::Publishers || guard.is_none_or(|guard| guard.may_receive(subject));
         let is_match = !(is_wide && subject.first() == Some(&b'$'));
         let is_taken =
             is_match && is_allowed && self.write_mqtt(id, slot, message, subject, qos, ack);

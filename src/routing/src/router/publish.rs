@@ -515,7 +515,11 @@ impl FanOut<'_> {
             offers.push(Offer { subscription: id, refusal: None, imported_as: None });
         }
         if let (Some(guard), Some(reply)) = (&mut link.guard, reply) {
-            guard.note_request(reply, self.now);
+            if message.origin.client() == Some(slot) {
+                guard.note_own_request(reply, self.now);
+            } else {
+                guard.note_request(reply, self.now);
+            }
         }
         let (header_len, from) = headers_for(link, message);
         let size = size_of_body(&message.body[from as usize..]);
@@ -715,10 +719,7 @@ pub(super) fn may_go_to_leaf(
     }
     let subject = message.subject;
     let is_allowed = link.guard.as_ref().is_none_or(|guard| {
-        let permissions = guard.permissions();
-        permissions.may_subscribe(namespace::strip_gateway_prefix(subject), queue)
-            && !permissions.withholds_alias(subject, queue)
-            && !permissions.withholds_mqtt_state(subject, message.reply.map(Subject::as_bytes))
+        guard.may_forward(subject, message.reply.map(Subject::as_bytes), queue)
     });
     let subject = namespace::strip_gateway_prefix(subject);
     is_allowed && !leaf.denied.iter().any(|filter| subject::matches(filter.as_bytes(), subject))

@@ -8,6 +8,7 @@ use base::subject::Name;
 use proto::encode::Violation;
 use routing::sublist::Subscription;
 
+use super::rule::Rule;
 use crate::Engine;
 
 impl Engine {
@@ -22,9 +23,10 @@ impl Engine {
             // The cached control line was authorized under the old permissions.
             client.publisher.invalidate_publish_cache();
         }
-        let seed = self.seed;
+        let guard =
+            |permissions| Box::new(Guard::new(permissions, self.options.enforcement, self.seed));
         if let Some(link) = self.links.at_mut(slot) {
-            link.guard = permissions.map(|permissions| Box::new(Guard::new(permissions, seed)));
+            link.guard = permissions.map(guard);
         }
     }
 
@@ -36,7 +38,14 @@ impl Engine {
         queue: Option<&[u8]>,
     ) -> bool {
         let guard = self.links.at_mut(slot).and_then(|link| link.guard.as_mut());
-        guard.is_none_or(|guard| guard.subscribe(filter, queue))
+        let Some(guard) = guard else { return true };
+        if guard.subscribe(filter, queue) {
+            return true;
+        }
+        if guard.permissions().may_subscribe(filter, queue) {
+            self.log_rule(slot, filter, Rule::WideSubscription);
+        }
+        false
     }
 
     /// Whether a client may publish to a subject. The control line stays cached only if the

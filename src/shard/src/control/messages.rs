@@ -10,12 +10,13 @@ use base::ids::{AccountId, ShardId};
 use base::jetstream::Peers;
 use base::report::{ReportRequest, ShardReport};
 use base::system::ClientCommand;
-use conn::EngineOptions;
 use conn::gateway::RemoteCluster;
 use conn::leaf::Hub;
 use conn::route::RouteCommand;
+use conn::{ConnectionKind, EngineOptions};
 use ring::Token;
 
+use crate::auth::domains::ClusterDomains;
 use crate::jetstream::host::JetStreamOpener;
 use crate::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand};
 
@@ -26,6 +27,8 @@ pub struct Shared {
     pub next_cid: AtomicU64,
     /// Connections that count towards `max_connections`.
     pub clients: AtomicUsize,
+    /// Leaf node connections of both directions, which have a separate limit.
+    pub leaf_nodes: AtomicUsize,
     /// Pending outbound bytes.
     pub pending_bytes: AtomicUsize,
     /// The TLS handshake rate limiter.
@@ -36,6 +39,15 @@ pub struct Shared {
     pub(crate) leafs: Mutex<conn::leaf::Registry>,
     /// The MQTT sessions.
     pub(crate) mqtt: Mutex<mqtt::Registry>,
+    /// The JetStream domains of the other cluster members.
+    pub(crate) cluster_domains: ClusterDomains,
+}
+
+impl Shared {
+    /// The counter of the open connections of a kind that is counted.
+    pub(crate) const fn open_connections(&self, kind: ConnectionKind) -> &AtomicUsize {
+        if kind.is_leaf() { &self.leaf_nodes } else { &self.clients }
+    }
 }
 
 /// A message from the control plane to a shard.

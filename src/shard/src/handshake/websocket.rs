@@ -3,6 +3,8 @@
 //! Invariant: at most 16 KiB and one read are buffered per connection, and
 //! only until the handshake timeout.
 
+use std::sync::atomic::Ordering;
+
 use base::close::CloseReason;
 use base::ids::ConnSlot;
 use base::work;
@@ -91,6 +93,8 @@ impl Engine {
                     if is_mqtt {
                         client.kind = ConnectionKind::MqttWebSocket;
                     } else if is_leaf {
+                        self.shared.leaf_nodes.fetch_add(1, Ordering::Relaxed);
+                        self.shared.clients.fetch_sub(1, Ordering::Relaxed);
                         client.kind = ConnectionKind::InboundLeaf;
                         client.nonce = Some(auth::nonce(self.seed, client.cid));
                         client.state.init_leaf().is_websocket = true;

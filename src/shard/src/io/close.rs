@@ -92,7 +92,7 @@ impl Engine {
         self.upgrades.remove(slot);
         self.drop_input(&mut client.publisher.input);
         if client.kind.profile().is_counted {
-            self.shared.clients.fetch_sub(1, Ordering::Relaxed);
+            self.shared.open_connections(client.kind).fetch_sub(1, Ordering::Relaxed);
         }
         let ids = self.take_subscriptions(slot, &client);
         self.tear_down(slot, ids, EndedSession::Client(client));
@@ -167,10 +167,13 @@ impl Engine {
         self.advance_closing(slot, false);
     }
 
-    /// Closes clients until the shared counter `left` reaches zero. Routes and gateways stay open.
+    /// Closes clients until the shared counter `left` reaches zero. Routes and gateways stay open,
+    /// and so do leaf nodes if the reason is `max_connections`.
     pub(crate) fn close_some(&mut self, left: &AtomicUsize, reason: CloseReason) {
+        let spares_leafs = reason == CloseReason::MaxConnectionsExceeded;
         let is_client = |slot: ConnSlot| {
-            self.sessions.get(slot).is_some_and(|client| client.kind.profile().is_counted)
+            let kind = self.sessions.get(slot).map(|client| client.kind);
+            kind.is_some_and(|kind| kind.profile().is_counted && !(spares_leafs && kind.is_leaf()))
         };
         let open: Vec<ConnSlot> = self
             .links

@@ -1,10 +1,11 @@
 //! The authorization point for everything that clients, MQTT sessions and leaf nodes publish.
 //!
 //! A message can name several subjects: its own, a reply subject, and targets in headers. Each is
-//! normalized and then checked here.
+//! normalized and then checked here. By default, permissions apply to its own subject, as in
+//! nats-server, and to the others only with [`Enforcement::Strict`].
 
-use auth::permissions::Permissions;
 use auth::permissions::namespace::{self, Namespace};
+use auth::permissions::{Enforcement, Permissions};
 use base::ids::AccountId;
 use base::subject::{self, Subject};
 use conn::{Sender, Trust};
@@ -14,6 +15,7 @@ use routing::router::Message;
 
 use super::stream_access::StreamAccess;
 use crate::Engine;
+use crate::auth::rule::Rule;
 use crate::imports::rules::ImportRules;
 
 /// Why a message is not authorized.
@@ -21,8 +23,10 @@ use crate::imports::rules::ImportRules;
 pub(crate) enum Denial<'a> {
     /// The subject, as written, violates the sender's permissions.
     Permission(Violation<'a>),
+    /// The subject is closed to this kind of connection, as it is in nats-server.
+    Reserved(Violation<'a>),
     /// A rule of this server forbids the message, which a well-behaved leaf node cannot know.
-    Rule(Violation<'a>),
+    Rule(Violation<'a>, Rule),
 }
 
 impl Engine {
@@ -35,8 +39,8 @@ impl Engine {
         subject: &'a [u8],
     ) -> Result<(), Denial<'a>> {
         let violation = Violation::Publish(subject);
-        if namespace::may_have_prefix(subject) && self.is_reserved_for(sender, subject) {
-            return Err(Denial::Rule(violation));
+        if namespace::may_have_prefix(subject) {
+            self.check_reserved(sender, subject)?;
         }
         if self.permissions_of(sender).is_none() {
             return Ok(());
@@ -46,14 +50,17 @@ impl Engine {
         if self.is_permitted(sender, checked) {
             let is_mapped = sender.policy.trust == Trust::Leaf && named != subject;
             if is_mapped && self.is_mapped_to_denied(sender, named, subject) {
-                return Err(Denial::Rule(violation));
+                return Err(Denial::Rule(violation, Rule::DeniedMapping));
             }
             Ok(())
         } else if self
             .permissions_of(sender)
             .is_some_and(|permissions| permissions.may_publish(checked))
         {
-            Err(Denial::Rule(violation))
+            Err(Denial::Rule(violation, Rule::Alias))
+        } else if self.is_strict() && namespace::has_mqtt_prefix(checked) {
+            // A leaf node expects these subjects to need no allow entry.
+            Err(Denial::Rule(violation, Rule::MqttStorage))
         } else {
             Err(Denial::Permission(violation))
         }
@@ -63,7 +70,7 @@ impl Engine {
     /// API that reads wildcards as a filter.
     #[cold]
     fn is_mapped_to_denied(&self, sender: Sender, named: &[u8], mapped: &[u8]) -> bool {
-        let Some(permissions) = self.permissions_of(sender) else { return false };
+        let Some(permissions) = self.strict_permissions_of(sender) else { return false };
         let targets = [mapped.into(), namespace::normalize(mapped)];
         let is_denied = |entry: &String| {
             targets.iter().any(|target| subject::overlap(entry.as_bytes(), target))
@@ -82,27 +89,39 @@ impl Engine {
     ) -> Result<(), Denial<'a>> {
         let Some(reply) = message.reply else { return Ok(()) };
         let is_server = sender.policy.trust != Trust::Client;
-        let is_allowed = match Namespace::of(sender.account, reply) {
+        if !is_server && subject::is_reserved_reply(reply) {
+            return Err(Denial::Reserved(Violation::Reply(reply)));
+        }
+        let broken_rule = match Namespace::of(sender.account, reply) {
             Namespace::Application => {
-                let is_denied = (!is_server && subject::is_reserved_reply(reply))
-                    || self.is_reply_denied(sender, message.subject, reply)
-                    || (self.options.accounts.has_rules() && self.is_api_alias(sender, reply));
-                !is_denied
+                if self.options.accounts.has_rules() && self.is_api_alias(sender, reply) {
+                    Some(Rule::ApiReply)
+                } else {
+                    self.is_reply_denied(sender, message.subject, reply)
+                        .then_some(Rule::UnrelatedReply)
+                }
             }
-            Namespace::Ack => is_server && !self.is_delivered_as_denied(sender, reply),
-            Namespace::FlowControl | Namespace::Snapshot => is_server,
-            Namespace::MqttResponse | Namespace::MqttInbox => {
-                is_server && self.may_use_mqtt_internals(sender)
+            Namespace::Ack if is_server => {
+                self.is_delivered_as_denied(sender, reply).then_some(Rule::DeniedDelivery)
+            }
+            Namespace::FlowControl | Namespace::Snapshot if is_server => None,
+            Namespace::MqttResponse | Namespace::MqttInbox if is_server => {
+                // A leaf node requests an acknowledgement of each QoS message that it may store.
+                let is_qos = namespace::mqtt_topic(message.subject).is_some()
+                    && reply.starts_with(b"$MQTT.JSA.");
+                (!is_qos && !self.may_use_mqtt_internals(sender)).then_some(Rule::MqttStorage)
             }
             Namespace::JetStreamApi(_)
+            | Namespace::Ack
+            | Namespace::FlowControl
+            | Namespace::Snapshot
             | Namespace::System
             | Namespace::Replication
-            | Namespace::MqttStore => false,
+            | Namespace::MqttStore
+            | Namespace::MqttResponse
+            | Namespace::MqttInbox => Some(Rule::ApiReply),
         };
-        // A leaf node requests an acknowledgement of each QoS message that it may store.
-        let is_qos =
-            || namespace::mqtt_topic(message.subject).is_some() && reply.starts_with(b"$MQTT.JSA.");
-        if is_allowed || is_qos() { Ok(()) } else { Err(Denial::Rule(Violation::Reply(reply))) }
+        broken_rule.map_or(Ok(()), |rule| Err(Denial::Rule(Violation::Reply(reply), rule)))
     }
 
     /// Authorizes the headers that make a stream write, read or purge other subjects.
@@ -112,7 +131,7 @@ impl Engine {
         sender: Sender,
         message: &Message<'a>,
     ) -> Result<(), Denial<'a>> {
-        let Some(permissions) = self.permissions_of(sender) else { return Ok(()) };
+        let Some(permissions) = self.strict_permissions_of(sender) else { return Ok(()) };
         let subject = namespace::normalize(message.subject);
         // Stored messages keep these headers when a leaf node delivers them to consumers.
         let is_delivery = subject.starts_with(b"_INBOX.") || subject.starts_with(b"$JS.");
@@ -127,7 +146,11 @@ impl Engine {
                         || (permissions.may_publish(source) && !permissions.withholds(source, None))
                 }
             });
-        if is_allowed { Ok(()) } else { Err(Denial::Rule(Violation::Publish(message.subject))) }
+        if is_allowed {
+            Ok(())
+        } else {
+            Err(Denial::Rule(Violation::Publish(message.subject), Rule::StreamHeader))
+        }
     }
 
     /// Whether a request for the exporter's `subject`, with its headers, makes streams access only
@@ -192,35 +215,61 @@ impl Engine {
         self.sessions.get(sender.slot)?.permissions.as_deref()
     }
 
-    /// Whether a subject is closed to this kind of connection.
-    fn is_reserved_for(&self, sender: Sender, subject: &[u8]) -> bool {
-        let Sender { slot, account, policy } = sender;
-        if !policy.principal.may_address(account, subject) {
-            return true;
-        }
-        let Some(leaf) = self.sessions.get(slot).and_then(|session| session.state.leaf()) else {
-            // As in nats-server, system users may address its Raft groups.
-            return subject::is_reserved(subject)
-                && !(account == AccountId::SYSTEM && subject::is_raft_subject(subject));
-        };
-        let subject = namespace::strip_gateway_prefix(subject);
-        let is_mqtt_internal =
-            Namespace::of(account, subject).is_mqtt() && namespace::mqtt_topic(subject).is_none();
-        subject::is_reserved(subject)
-            || conn::leaf::is_local_only(leaf, account, subject)
-            || (is_mqtt_internal && !self.may_use_mqtt_internals(sender))
+    fn is_strict(&self) -> bool {
+        self.options.enforcement == Enforcement::Strict
     }
 
-    /// MQTT session state can carry any topic, so a restricted leaf node needs an explicit grant.
+    /// The sender's permissions, for a check that only strict enforcement makes.
+    fn strict_permissions_of(&self, sender: Sender) -> Option<&Permissions> {
+        if self.is_strict() { self.permissions_of(sender) } else { None }
+    }
+
+    /// Refuses a subject that is closed to this kind of connection.
+    fn check_reserved<'a>(&self, sender: Sender, subject: &'a [u8]) -> Result<(), Denial<'a>> {
+        let Sender { slot, account, policy } = sender;
+        let violation = Violation::Publish(subject);
+        let is_mqtt = Namespace::of(account, subject).is_mqtt();
+        if !policy.principal.may_address(account, subject) {
+            return Err(if is_mqtt {
+                Denial::Rule(violation, Rule::MqttState)
+            } else {
+                Denial::Reserved(violation)
+            });
+        }
+        let (is_reserved, is_closed_storage) = if let Some(leaf) =
+            self.sessions.get(slot).and_then(|session| session.state.leaf())
+        {
+            let subject = namespace::strip_gateway_prefix(subject);
+            let is_state = is_mqtt && namespace::mqtt_topic(subject).is_none();
+            (
+                subject::is_reserved(subject) || conn::leaf::is_local_only(leaf, account, subject),
+                is_state && !self.may_use_mqtt_internals(sender),
+            )
+        } else {
+            // As in nats-server, system users may address its Raft groups.
+            let is_raft = account == AccountId::SYSTEM && subject::is_raft_subject(subject);
+            (subject::is_reserved(subject) && !is_raft, is_mqtt && self.is_strict())
+        };
+        if is_reserved {
+            Err(Denial::Reserved(violation))
+        } else if is_closed_storage {
+            Err(Denial::Rule(violation, Rule::MqttStorage))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// MQTT session state can carry any topic, so under strict enforcement a restricted leaf node
+    /// needs an explicit grant.
     fn may_use_mqtt_internals(&self, sender: Sender) -> bool {
-        self.permissions_of(sender).is_none_or(|permissions| {
+        self.strict_permissions_of(sender).is_none_or(|permissions| {
             let lists = &permissions.rules().publish;
             (lists.allow.is_empty() && lists.deny.is_empty())
                 || lists.allow.iter().any(|entry| entry.starts_with("$MQTT."))
         })
     }
 
-    /// Checks the sender's publish permissions against every spelling of a subject.
+    /// Checks the sender's publish permissions against a subject and those that it stands for.
     #[inline]
     fn is_permitted(&mut self, sender: Sender, subject: &[u8]) -> bool {
         let Sender { slot, account, .. } = sender;
@@ -229,11 +278,26 @@ impl Engine {
         }
         let subject = namespace::strip_gateway_prefix(subject);
         let Some(permissions) = self.permissions_of(sender) else { return true };
-        if namespace::mqtt_topic(subject).is_some_and(|topic| !permissions.may_publish(topic)) {
+        let is_strict = self.is_strict();
+        let is_client = sender.policy.trust == Trust::Client;
+        if !is_strict && !is_client && namespace::has_mqtt_prefix(subject) {
+            // As in nats-server, another server needs no allow entry to use MQTT's streams.
+            return !permissions.denies_publish(subject);
+        }
+        let is_topic_denied = |topic: &[u8]| {
+            if is_strict {
+                !permissions.may_publish(topic)
+            } else {
+                permissions.denies_publish(topic)
+            }
+        };
+        if namespace::mqtt_topic(subject).is_some_and(is_topic_denied) {
             return false;
         }
         // The API reads the tail of a direct get or consumer request as a filter.
-        let has_filter = matches!(Namespace::of(account, subject), Namespace::JetStreamApi(call) if subject::has_wildcard(call));
+        let has_filter = is_strict
+            && matches!(Namespace::of(account, subject), Namespace::JetStreamApi(_))
+            && subject::has_wildcard(&namespace::normalize(subject));
         let is_too_wide = |subject: &[u8]| {
             has_filter
                 && permissions.may_publish(subject)
@@ -243,15 +307,20 @@ impl Engine {
             return false;
         }
         if let Some((domain, local)) = namespace::split_domain(subject) {
+            // nats-server removes its own domain from a client's subject before it checks it, but
+            // checks a leaf node's as it was sent.
+            let checks_local = is_client || is_strict;
+            let checks_prefixed = !is_client || is_strict;
             let own = self.options.jetstream.as_ref().map(|jetstream| jetstream.domain.as_bytes());
             let is_own = own == Some(domain);
-            // A member without JetStream does not know the domain of its cluster.
-            let may_be_own = is_own || (own.is_none() && self.options.routes.enabled);
-            if may_be_own && (permissions.denies_publish(&local) || is_too_wide(&local)) {
+            if checks_local
+                && (permissions.denies_publish(&local) || is_too_wide(&local))
+                && (is_own || (own.is_none() && self.shared.cluster_domains.contains(domain)))
+            {
                 return false;
             }
             if is_own && permissions.may_publish(&local) {
-                return !permissions.denies_publish(subject);
+                return !(checks_prefixed && permissions.denies_publish(subject));
             }
         }
         self.may_publish(slot, account, subject)
@@ -264,7 +333,7 @@ impl Engine {
         if [&b"_INBOX"[..], b"_R_.", b"$JSC.R."].iter().any(|prefix| reply.starts_with(prefix)) {
             return false;
         }
-        let Some(permissions) = self.permissions_of(sender) else { return false };
+        let Some(permissions) = self.strict_permissions_of(sender) else { return false };
         let local = namespace::normalize(reply);
         if namespace::bucket_filter(&local).is_some() {
             return !permissions.may_publish(&local);
@@ -280,7 +349,7 @@ impl Engine {
     /// Whether a leaf node's `$JS.ACK...@subject` reply would show subscribers a subject in its
     /// publish deny list. The allow list need not name the subjects that its streams store.
     fn is_delivered_as_denied(&self, sender: Sender, reply: &[u8]) -> bool {
-        let Some(permissions) = self.permissions_of(sender) else { return false };
+        let Some(permissions) = self.strict_permissions_of(sender) else { return false };
         let (shown, _) = subject::delivered_as(b"", Some(namespace::strip_gateway_prefix(reply)));
         sender.policy.trust == Trust::Leaf
             && !shown.is_empty()

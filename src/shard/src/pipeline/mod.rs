@@ -76,7 +76,7 @@ impl Engine {
                 outcome
             }
             TraceDecision::Denied(dest) if sender.policy.trust == Trust::Client => {
-                self.reject(sender, message, Denial::Rule(Violation::Publish(&dest)))
+                self.reject(sender, message, Denial::Reserved(Violation::Publish(&dest)))
             }
             TraceDecision::Denied(dest) if sender.policy.trust == Trust::Peer => {
                 self.log().route_violation(sender.slot, &dest);
@@ -176,12 +176,19 @@ impl Engine {
         if let Some(publisher) = self.sessions.publisher_mut(sender.slot) {
             publisher.invalidate_publish_cache();
         }
-        let (Denial::Permission(violation) | Denial::Rule(violation)) = denial;
+        let (Denial::Permission(violation)
+        | Denial::Reserved(violation)
+        | Denial::Rule(violation, _)) = denial;
+        if let Denial::Rule(Violation::Publish(subject) | Violation::Reply(subject), rule) = denial
+        {
+            self.log_rule(sender.slot, subject, rule);
+        }
         self.record_trace_violation(message.traced, violation);
         let outcome = match (sender.policy.trust, denial) {
             (Trust::Client, _) => Ingested::Dropped,
             (Trust::Leaf, Denial::Permission(_)) => Ingested::Fatal,
-            (Trust::Leaf, Denial::Rule(_)) | (Trust::Hub | Trust::Peer, _) => {
+            (Trust::Leaf, Denial::Reserved(_) | Denial::Rule(..))
+            | (Trust::Hub | Trust::Peer, _) => {
                 return Ingested::Dropped;
             }
         };

@@ -16,6 +16,7 @@ use super::log::Log;
 use super::protocol_trace::{Direction, Tracer};
 use super::report::{Reporter, slots, sublist_stats};
 use crate::Engine;
+use crate::auth::rule::Rule;
 
 impl Engine {
     #[inline]
@@ -109,6 +110,14 @@ impl Engine {
     pub(crate) fn log_subscription_limit(&mut self, slot: ConnSlot) {
         if self.telemetry.log_throttle.admits_subscription_limit(self.now) {
             self.log_error(slot, "maximum subscriptions exceeded");
+        }
+    }
+
+    /// Logs why a rule has refused a subject, unless it has been explained recently.
+    #[cold]
+    pub(crate) fn log_rule(&mut self, slot: ConnSlot, subject: &[u8], rule: Rule) {
+        if self.telemetry.log_throttle.admits_rule(rule, self.now) {
+            self.log().rule(slot, subject, rule);
         }
     }
 

@@ -13,17 +13,23 @@ use proto::quote::{Plain, Quoted};
 use proto::redact;
 use ring::Time;
 
+use crate::auth::rule::Rule;
+
 /// When each rate-limited message was last logged.
 #[derive(Default)]
 pub(super) struct LogThrottle {
     max_connections: Option<Time>,
     max_subscriptions: Option<Time>,
+    /// The rules that have been explained recently.
+    rules: Vec<(Rule, Time)>,
 }
 
 /// The minimum interval between `max_connections` errors.
 const MAX_CONNECTIONS_EVERY: Duration = Duration::from_secs(1);
 /// The minimum interval between `max_subscriptions` errors.
 const MAX_SUBSCRIPTIONS_EVERY: Duration = Duration::from_secs(2);
+/// The minimum interval between explanations of one rule.
+const RULE_EVERY: Duration = Duration::from_secs(10);
 
 /// Whether a message may be logged again. If so, restarts its interval.
 fn is_due(last: &mut Option<Time>, now: Time, every: Duration) -> bool {
@@ -39,6 +45,16 @@ impl LogThrottle {
     pub(super) fn admits_close(&mut self, reason: CloseReason, now: Time) -> bool {
         reason != CloseReason::MaxConnectionsExceeded
             || is_due(&mut self.max_connections, now, MAX_CONNECTIONS_EVERY)
+    }
+
+    /// Whether to explain a rule now.
+    pub(super) fn admits_rule(&mut self, rule: Rule, now: Time) -> bool {
+        self.rules.retain(|(_, at)| now - *at < RULE_EVERY);
+        let is_due = self.rules.iter().all(|(logged, _)| *logged != rule);
+        if is_due {
+            self.rules.push((rule, now));
+        }
+        is_due
     }
 
     /// Whether to log now that a client has reached its subscription limit.
@@ -143,6 +159,11 @@ impl<'a> Log<'a> {
                 self.error(slot, format_args!("Subscription Violation Too Many Tokens - {what}"));
             }
         }
+    }
+
+    /// Logs why a rule has refused a subject, and the remedy.
+    pub(super) fn rule(self, slot: ConnSlot, subject: &[u8], rule: Rule) {
+        self.error(slot, format_args!("Refused {}: {}", Quoted(subject), rule.remedy()));
     }
 
     /// Logs that a route has named a subject that `import` does not permit.

@@ -2,7 +2,7 @@
 
 mod permitted;
 
-use auth::permissions::{Guard, Lists, Permissions, Publishing, Responses, Rules};
+use auth::permissions::{Enforcement, Guard, Lists, Permissions, Publishing, Responses, Rules};
 use base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
 use base::subject::valid;
 use ring::{OwnedSocket, Time, Token};
@@ -278,7 +278,7 @@ fn redirect_is_marked_queues_only_if_the_peer_supports_it() {
 fn denied(subject: &str) -> Link {
     let subscribe = Lists { deny: vec![subject.to_owned()], ..Lists::default() };
     let permissions = Permissions::new(Rules { subscribe, ..Rules::default() });
-    let mut guard = Guard::new(permissions.into(), 1);
+    let mut guard = Guard::new(permissions.into(), Enforcement::Strict, 1);
     assert!(guard.subscribe(b">", None));
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
     link.guard = Some(Box::new(guard));
@@ -322,7 +322,7 @@ fn denied_queue_message_is_redirected_to_one_server_at_most() {
 fn leaf(rules: Rules) -> Link {
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
     link.kind = LinkKind::Leaf(Box::default());
-    link.guard = Some(Box::new(Guard::new(Permissions::new(rules).into(), 1)));
+    link.guard = Some(Box::new(Guard::new(Permissions::new(rules).into(), Enforcement::Strict, 1)));
     link
 }
 

@@ -13,6 +13,7 @@ use proto::headers;
 use routing::router::{Delivery, Message, Origin};
 
 use crate::Engine;
+use crate::auth::rule::Rule;
 use crate::imports::jetstream_import::{OutOfScope, Retry};
 use crate::imports::request_info::{Disclosure, RequestInfo};
 use crate::imports::responses::ImportedRequest;
@@ -168,6 +169,9 @@ impl Engine {
                     &wanted,
                     message.headers(),
                 ) {
+                    if let Some(slot) = slot {
+                        self.log_rule(slot, message.subject, Rule::BeyondImport);
+                    }
                     // A leaf node would disconnect on the error.
                     if let Some(slot) = slot
                         && !self.sessions.get(slot).is_some_and(|session| session.kind.is_leaf())

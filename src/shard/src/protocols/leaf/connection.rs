@@ -30,7 +30,7 @@ pub(crate) fn on_connected(
     let (token, mut session) = new_outbound(engine, socket, peer);
     let slot = ConnSlot::of(token);
     // Closing releases the count, as for the connections that a listener has counted.
-    engine.shared.clients.fetch_add(1, Ordering::Relaxed);
+    engine.shared.leaf_nodes.fetch_add(1, Ordering::Relaxed);
     engine.counters.total_connections += 1;
     session.kind = ConnectionKind::OutboundLeaf;
     session.account = hub.account;

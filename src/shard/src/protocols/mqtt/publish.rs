@@ -237,8 +237,7 @@ pub(super) fn deliver_retained(
     }
     let Retained { subject, qos, payload, .. } = retained;
     let Some((link, pool)) = engine.links.writer(slot) else { return };
-    let permissions = link.guard.as_ref().map(|guard| guard.permissions());
-    if permissions.is_some_and(|permissions| !permissions.may_subscribe(subject.as_bytes(), None)) {
+    if link.guard.as_ref().is_some_and(|guard| !guard.may_receive(subject.as_bytes())) {
         return;
     }
     let mut name = Vec::new();

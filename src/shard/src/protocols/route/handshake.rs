@@ -140,6 +140,7 @@ pub(super) fn register(engine: &mut Engine, token: Token, registration: Registra
         hash: name_hash(&registration.remote_id).into(),
         name: (*registration.remote_name).into(),
     });
+    engine.shared.cluster_domains.insert(&registration.domain);
     route.register(registration, &engine.options.accounts, engine.options.routes.pool_size);
     if let Some(link) = engine.links.at_mut(slot) {
         link.headers = headers;

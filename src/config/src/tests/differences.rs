@@ -1,0 +1,58 @@
+//! The warnings about settings that are ignored or differ from nats-server's.
+
+use crate::{Invocation, command_line, load_text};
+
+/// The warnings that `-t` prints for a valid file, without their positions.
+#[track_caller]
+fn check(text: &str) -> Vec<String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let args = ["ringmesh", "-t", "-c", file.path().to_str().unwrap()];
+    let Invocation::Exit { stderr, code, .. } = command_line(args.map(Into::into).into_iter())
+    else {
+        panic!("-t exits");
+    };
+    assert_eq!(code, 0, "{text}: {stderr}");
+    let warnings = stderr.lines().filter_map(|line| line.split_once(": warning: "));
+    warnings.map(|(_, warning)| warning.to_owned()).collect()
+}
+
+#[test]
+fn an_ignored_setting_fails_neither_the_check_nor_startup() {
+    for (text, key) in [
+        ("prof_port: 65432", "prof_port"),
+        ("syslog: true", "syslog"),
+        ("accounts { A { nkey: AX } }", "nkey"),
+        ("jetstream { request_queue_limit: 5 }", "request_queue_limit"),
+        ("authorization { token: t, permissions { publish: a } }", "permissions"),
+    ] {
+        let start = format!("{key:?} is ignored");
+        assert!(matches!(&check(text)[..], [warning] if warning.starts_with(&start)), "{text}");
+        assert!(load_text(text.as_bytes()).unwrap().warnings[0].contains(&start), "{text}");
+    }
+    let Invocation::Run(loaded) = command_line(["ringmesh", "-s"].map(Into::into).into_iter())
+    else {
+        panic!("-s starts the server");
+    };
+    assert!(loaded.warnings[0].starts_with("warning: flag -syslog is ignored"));
+}
+
+#[test]
+fn the_check_names_each_setting_that_differs() {
+    let remote = "leafnodes { remotes: [{url: \"nats://h\", account: \"$SYS\"}] }";
+    for (text, keys) in [
+        ("jetstream { EK: k, sync: \"1m\", strict: false }", &["EK", "sync", "strict"][..]),
+        ("jetstream { sync: always, strict: true }", &[]),
+        ("jetstream { enabled: false, key: k }", &[]),
+        ("jetstream: on\ncluster { routes: [\"nats://h:1\"] }", &["jetstream"]),
+        (&format!("jetstream: on\n{remote}"), &["jetstream"]),
+        (&format!("jetstream {{ extension_hint: no_extend }}\n{remote}"), &[]),
+        ("accounts { A { jetstream { max_ack_pending: 5 } } }", &["max_ack_pending"]),
+        ("default_js_domain { A: \"\", B: hub }", &["A"]),
+        ("authorization { users: [{user: a}], default_permissions { publish: a } }", &[]),
+    ] {
+        let warnings = check(text);
+        let named: Vec<_> = warnings.iter().filter_map(|line| line.split('"').nth(1)).collect();
+        assert_eq!(named, keys, "{text}");
+    }
+}
