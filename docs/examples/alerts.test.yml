@@ -105,6 +105,8 @@ tests:
         values: 7x30
       - series: ringmesh_mesh_missing_links
         values: 1x30
+      - series: ringmesh_shed_msgs_total
+        values: 0+60x30
       - series: ringmesh_jetstream_metrics_omitted{kind="stream"}
         values: 1x30
     promql_expr_test:
@@ -126,4 +128,5 @@ tests:
           - { labels: '{alertname="RingmeshReplicaLag"}', value: 1 }
           - { labels: '{alertname="RingmeshConsumerStalled"}', value: 1 }
           - { labels: '{alertname="RingmeshMissingRoutes"}', value: 1 }
+          - { labels: '{alertname="RingmeshRouteSheds"}', value: 1 }
           - { labels: '{alertname="RingmeshMetricsOmitted"}', value: 1 }

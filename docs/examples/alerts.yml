@@ -97,6 +97,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The cluster is not fully connected. See /routez.
+      - alert: RingmeshRouteSheds
+        expr: rate(ringmesh_shed_msgs_total[5m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: A full route or gateway drops messages. See /slowz.
       - alert: RingmeshMetricsOmitted
         expr: ringmesh_jetstream_metrics_omitted > 0
         for: 15m

@@ -68,8 +68,10 @@ counters! {
     stale_gateways,
     /// Leaf nodes closed as stale connections.
     stale_leafs,
-    /// Times a publisher was paused because all its recipients were slow.
+    /// Times backpressure has paused a publisher.
     stalled_clients,
+    /// Messages that a full route or gateway has dropped.
+    shed_msgs,
     /// Messages matched against the subscriptions of this shard.
     routed_msgs,
     /// Messages that reached no subscription.

@@ -1,7 +1,8 @@
 //! The inbound side of a connection, common to all kinds.
 
-use base::ids::{AccountId, ShardId, ShardSet};
-use ring::{Time, Token};
+use base::close::CloseReason;
+use base::ids::{ShardId, ShardSet};
+use ring::Time;
 use routing::router::CachedPublish;
 
 use super::input::Input;
@@ -14,8 +15,10 @@ pub struct Publisher {
     pub state: ReadState,
     /// The last publish control line and its cached recipients.
     pub last_publish: Option<Box<CachedPublish>>,
-    /// EOF was received while input was still buffered.
+    /// The input has ended while some of it was still buffered.
     pub has_ended: bool,
+    /// The socket has failed. The connection closes for this reason once its input is executed.
+    pub failure: Option<CloseReason>,
     /// The time of the last read.
     pub last_read_at: Time,
     /// The time of the last message or interest change.
@@ -45,21 +48,10 @@ pub enum ReadState {
 /// Why a connection is paused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PauseReason {
-    /// All recipients of its last messages are slow consumers.
-    SlowRecipients {
-        /// The slow consumers on this shard.
-        slow: Vec<Token>,
-        /// Other shards on which it has recipients.
-        shards: ShardSet,
-    },
-    /// These routes exceed their pending limit, and its account has the largest backlog on them.
-    FullRoutes(Vec<Token>),
+    /// All its recent recipients lag, and one of them is near its limit.
+    SlowRecipients,
     /// The mailboxes of these other shards are full.
     FullMailboxes(ShardSet),
-    /// The connection's account has filled a route of one of these shards.
-    FullRemoteRoutes(AccountId, ShardSet),
-    /// The server-wide limit on pending bytes is reached.
-    FullMemory,
     /// The JetStream queue that it publishes to is above its high-water mark.
     JetStreamBacklog,
     /// The connection has changed interest faster than the other shards apply it.
@@ -84,6 +76,7 @@ impl Publisher {
             state: ReadState::Ready,
             last_publish: None,
             has_ended: false,
+            failure: None,
             last_read_at: now,
             active_at: now,
             bulk_until: Time::ZERO,

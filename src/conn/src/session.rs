@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use auth::permissions::Permissions;
 use auth::{ConnectionTypes, Credentials, Expiry, Identity, Login, SessionLimits};
-use base::ids::{AccountId, ShardSet};
+use base::ids::AccountId;
 use proto::connect::Connect;
 use ring::{Time, WallTime};
 use transport::tls::Tls;
@@ -198,8 +198,6 @@ pub struct Session {
     pub stalls: u64,
     /// The session's interest has changed since the last PING, so its PONG waits for the cluster.
     pub touched_cluster: bool,
-    /// Other shards where all its recipients are slow.
-    pub slow_shards: ShardSet,
 }
 
 impl Session {
@@ -232,7 +230,6 @@ impl Session {
             pings: Pings::default(),
             stalls: 0,
             touched_cluster: false,
-            slow_shards: ShardSet::NONE,
         }
     }
 

@@ -1,10 +1,9 @@
-//! The thresholds at which an outbound queue counts as behind, caught up or overflowed.
+//! The thresholds at which an outbound queue counts as behind, nearly full or overflowed.
 //!
 //! They follow from `max_pending` and `write_deadline`, which differ by the kind of connection.
 
 use std::time::Duration;
 
-use base::ids::AccountId;
 use ring::Time;
 use routing::outbound::{Closing, Link, OutboundLimits, PendingWatermarks};
 use routing::router::Router;
@@ -21,28 +20,29 @@ const LOW_BANDWIDTH_MIN: usize = 256 << 10;
 /// The cap on the hard mark, which is more than one turn can queue.
 const HARD_HIGH_WATER_MAX: usize = 24 << 20;
 
+/// The room above the pause mark for messages in flight, unless that is more than half the limit.
+/// One mailbox holds as much.
+const HEADROOM_MIN: usize = 8 << 20;
+
 /// The watermarks for these limits.
 pub fn marks(limits: &OutboundLimits) -> PendingWatermarks {
-    // As with nats-server.
-    let drop = limits.max_pending / 4 * 3;
+    let max = limits.max_pending;
+    let pause = max - (max / 4).max(HEADROOM_MIN.min(max / 2));
     PendingWatermarks {
-        high_water: (limits.max_pending / 4).min(HIGH_WATER_MAX),
-        hard_high_water: drop.min(HARD_HIGH_WATER_MAX),
-        drop,
-        max: limits.max_pending,
+        high_water: (max / 16).min(HIGH_WATER_MAX),
+        hard_high_water: pause.min(HARD_HIGH_WATER_MAX),
+        pause,
+        // As with nats-server.
+        drop: max / 4 * 3,
+        max,
         low_bandwidth_millis: LOW_BANDWIDTH_MILLIS,
         low_bandwidth_min: LOW_BANDWIDTH_MIN,
     }
 }
 
-/// Whether a link is a route or gateway, which pauses publishers instead of overflowing.
-const fn is_route_or_gateway(link: &Link) -> bool {
-    link.account_queues.is_some() || link.kind.is_outbound_gateway()
-}
-
 impl EngineOptions {
     fn limits_of(&self, link: &Link) -> &OutboundLimits {
-        if is_route_or_gateway(link) { &self.routes.outbound } else { &self.outbound }
+        if link.is_multiplexed() { &self.routes.outbound } else { &self.outbound }
     }
 
     /// The `write_deadline` of a link.
@@ -51,21 +51,21 @@ impl EngineOptions {
         own.map_or_else(|| self.limits_of(link).write_deadline, |own| own.deadline)
     }
 
-    /// Whether a recipient is below its low-water mark.
-    pub fn has_caught_up(&self, link: &Link, account: AccountId) -> bool {
-        link.pending_of(account) < marks(self.limits_of(link)).high_water_of(link) / 2
+    /// The watermarks of a link.
+    pub fn marks_of(&self, link: &Link) -> PendingWatermarks {
+        marks(self.limits_of(link))
     }
 
     /// Whether an open link is blocked and above its high-water mark.
     pub fn is_behind(&self, link: &Link) -> bool {
         (link.refused || link.is_sending())
             && link.closing == Closing::No
-            && link.pending_bytes() > marks(self.limits_of(link)).high_water_of(link)
+            && link.pending_bytes() > self.marks_of(link).high_water_of(link)
     }
 
     /// Whether a link exceeds `max_pending`, including protocol responses.
     pub fn is_overflowed(&self, link: &Link) -> bool {
-        let is_bounded = !is_route_or_gateway(link) && link.closing == Closing::No;
+        let is_bounded = !link.is_multiplexed() && link.closing == Closing::No;
         is_bounded && link.queue.pending_bytes() > self.outbound.max_pending
     }
 
@@ -74,7 +74,7 @@ impl EngineOptions {
     pub fn late_since(&self, link: &Link) -> Time {
         let closes_on_deadline = match self.leaf_write_limit {
             Some(own) if link.kind.leaf().is_some() => own.closes_on_deadline,
-            _ if is_route_or_gateway(link) => self.routes.closes_on_deadline,
+            _ if link.is_multiplexed() => self.routes.closes_on_deadline,
             _ => self.closes_on_deadline,
         };
         if closes_on_deadline { link.batch_at } else { link.progress_at }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-use base::report::{INCIDENTS_MAX, Incident, PendingSubject, ReportRequest};
+use base::report::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject, ReportRequest};
 use ring::{Bottleneck, Clocks, TcpStats};
 use serde::Serialize;
 
@@ -43,6 +43,8 @@ struct Entry {
     r#type: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shed_msgs: Option<u64>,
     cid: u64,
     kind: &'static str,
     ip: IpAddr,
@@ -62,10 +64,16 @@ struct Entry {
 
 impl Entry {
     fn new(incident: &Incident, clocks: Clocks) -> Self {
+        let (r#type, reason, shed_msgs) = match incident.what {
+            IncidentKind::Stall => ("stall", None, None),
+            IncidentKind::SlowConsumer(reason) => ("slow_consumer", Some(reason.as_str()), None),
+            IncidentKind::Shed(messages) => ("shed", None, Some(messages)),
+        };
         Self {
             time: time(clocks.wall_at(incident.at)),
-            r#type: if incident.close_reason.is_some() { "slow_consumer" } else { "stall" },
-            reason: incident.close_reason.map(|reason| reason.as_str()),
+            r#type,
+            reason,
+            shed_msgs,
             cid: incident.cid,
             kind: incident.kind,
             ip: incident.peer.ip().to_canonical(),

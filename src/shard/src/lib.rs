@@ -134,6 +134,7 @@ pub struct Engine {
     budget: scheduling::budget::Budget,
     teardowns: subscriptions::teardown::Teardowns,
     backpressure: scheduling::backpressure::Backpressure,
+    memory_limit: scheduling::memory_limit::MemoryLimit,
     sends: io::flush::Sends,
     interest: InterestTables,
     leafs: Leafs,
@@ -202,6 +203,7 @@ impl Engine {
             budget: scheduling::budget::Budget::new(),
             teardowns: subscriptions::teardown::Teardowns::default(),
             backpressure: scheduling::backpressure::Backpressure::new(now),
+            memory_limit: scheduling::memory_limit::MemoryLimit::default(),
             sends: io::flush::Sends::default(),
             interest: InterestTables::new(seed),
             leafs: Leafs::default(),
@@ -242,6 +244,7 @@ impl Engine {
         self.wall = wall;
         self.mail.now = now;
         self.router.now = now;
+        self.router.load.now = now;
         self.telemetry.latency.begin_turn(arrived_at);
         self.counters.turns += 1;
         self.input_sources = io::read::InputSources::default();
@@ -288,6 +291,7 @@ impl Engine {
         protocols::mqtt::process_responses(self);
         protocols::mqtt::finish_disconnects(self);
         self.settle_overflowed();
+        self.enforce_memory_limit();
         self.resume_paused();
         self.rearm_starved();
         self.emit_events();
@@ -318,7 +322,8 @@ impl Engine {
         let deadlines =
             [self.timers.next_deadline(self.clocks()), self.jetstream_host.next_deadline()];
         let timer = deadlines.into_iter().flatten().min().map_or(LONGEST, |at| at - self.now);
-        timer.min(self.backpressure.tick().unwrap_or(LONGEST))
+        let is_polling = self.backpressure.is_awaited() || self.holds_much_memory();
+        if is_polling { timer.min(scheduling::TICK) } else { timer }
     }
 
     /// Whether no work is pending. A late stage of `end_turn` can create work for an earlier one.

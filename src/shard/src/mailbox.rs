@@ -138,11 +138,8 @@ impl Engine {
             }
             ShardMessage::BarrierDone(token) => self.on_barrier_done(from, token),
             ShardMessage::UnansweredRequest(request) => self.on_no_responders(&request),
-            ShardMessage::Slow(token) => {
-                self.backpressure.on_slow(from, token, true, &self.links, &mut self.sessions)
-            }
-            ShardMessage::CaughtUp(token) => {
-                self.backpressure.on_slow(from, token, false, &self.links, &mut self.sessions)
+            ShardMessage::Backlog { publisher, fill } => {
+                self.on_shard_backlog(from, publisher, fill)
             }
             ShardMessage::Throttle { publisher, is_throttled } => {
                 self.backpressure.set_throttled(publisher, is_throttled);
@@ -225,7 +222,7 @@ impl Engine {
         while let Some((mut batched, run)) = batch.message(at, self.mail.shard) {
             let source = (batched.source, batched.message.account);
             if last != Some(source) {
-                self.report_load(from, last.replace(source));
+                self.report_load(last.replace(source));
             }
             let rest = Run { bodies: &run.bodies[bodies_at..], ..run };
             batched.message.body = &rest.bodies[..batched.message.body.len()];
@@ -248,7 +245,7 @@ impl Engine {
         if self.now < self.incoming.bulk_until {
             self.budget.note_bulk_sockets(self.links.dirty_count() - dirty_before);
         }
-        self.report_load(from, last);
+        self.report_load(last);
         self.settle_overflowed();
     }
 

@@ -206,7 +206,8 @@ fn stalled_route_is_closed_and_reconnects() {
     });
 }
 
-/// Whichever shard has the route, and whether a client or JetStream produces the messages.
+/// Whichever shard has the route, and whether JetStream produces the messages or a client that has
+/// no other recipient.
 #[test]
 fn producers_wait_for_a_stalled_route() {
     const BODY: usize = 1_000_000;

@@ -7,7 +7,7 @@ use support::client::await_interest;
 use support::netns::{Namespace, Veth, available};
 use support::{Broker, Client, Kind, Listener, TIMEOUT, poll};
 
-/// Stalls begin at 2 MiB. No timer closes a connection.
+/// Stalls begin at 512 KiB. No timer closes a connection.
 const LIMITS: &str = "max_pending: 8MB\nwrite_deadline: 1h\nping_max: 1000\n";
 
 #[test]
@@ -33,7 +33,7 @@ fn a_client_that_stops_reading_stalls_and_becomes_a_slow_consumer() {
     for incident in incidents {
         let names = ["kind", "name", "authorized_user", "account"].map(|key| &incident[key]);
         assert_eq!(names, ["Client", "<sleepy>", "ann", "A"]);
-        assert!(incident["port"] == port && incident["pending_bytes"].as_u64() > Some(2 << 20));
+        assert!(incident["port"] == port && incident["pending_bytes"].as_u64() > Some(512 << 10));
     }
 }
 
@@ -55,6 +55,46 @@ fn a_route_to_a_stopped_server_stalls() {
     for pending in stall["subjects"].as_array().unwrap() {
         assert_eq!([&pending["account"], &pending["subject"]], ["$G", "heavy"], "{stall}");
     }
+}
+
+#[test]
+fn a_full_route_sheds_only_the_account_that_fills_it() {
+    let start = |name: &str, routes: &str| {
+        let cluster = format!(
+            "cluster {{ name: c, listen: {{route}}, pool_size: 1, max_pending: 4MB, \
+             write_deadline: 1h, routes: [{routes}] }}"
+        );
+        let accounts = "accounts { A { users: [{ user: ann, password: pw }] }, \
+                        B { users: [{ user: bob, password: pw }] } }";
+        Broker::new(&format!("{LIMITS}server_name: {name}\n{cluster}\n{accounts}"))
+    };
+    let near = start("near", "");
+    let far = start("far", &format!("nats://{}", near.address(Listener::Route)));
+    let [(mut ann, _far_ann), (mut bob, mut far_bob)] = ["ann", "bob"].map(|user| {
+        let (mut publisher, mut subscriber) = (near.login(user, "pw"), far.login(user, "pw"));
+        subscriber.subscribe("feed");
+        await_interest(&mut publisher, &mut subscriber);
+        (publisher, subscriber)
+    });
+    far.signal("STOP");
+    // The publisher cannot be paused, because its own subscription keeps up.
+    ann.subscribe("feed");
+    let shed = poll(|| {
+        for _ in 0..4 {
+            ann.publish("feed", vec![b'x'; 100_000]);
+            assert_eq!(ann.message().payload.len(), 100_000);
+        }
+        Some(near.monitor("/slowz")["incidents"][0].clone()).filter(|last| last["type"] == "shed")
+    });
+    let shed = shed.expect("the route sheds");
+    assert_eq!([&shed["kind"], &shed["name"], &shed["account"]], ["Router", "far", "A"]);
+    assert!(shed["shed_msgs"].as_u64() > Some(0), "{shed}");
+    near.await_log("sheds messages of account A");
+    bob.publish("feed", "kept");
+    bob.flush();
+    assert_eq!(near.monitor("/varz")["stalled_clients"], 0);
+    far.signal("CONT");
+    assert_eq!(far_bob.message().text(), "kept");
 }
 
 #[test]

@@ -35,6 +35,9 @@ pub struct Cluster {
     /// Counts server starts.
     incarnations: u64,
     pub dials: u64,
+    /// The limit of each connection, and that of a whole server, for the servers that start next.
+    pub max_pending: usize,
+    pub max_pending_total: usize,
 }
 
 /// A host, and its server while that is running.
@@ -59,7 +62,16 @@ impl Cluster {
         let rng = world.rng("cluster");
         let ip = |node: usize| IpAddr::V4(Ipv4Addr::new(10, 0, 0, u8::try_from(node + 1).unwrap()));
         let nodes = (0..shape.nodes).map(|node| Server { ip: ip(node), up: None }).collect();
-        Self { sim: Simulation::new(world), shape, nodes, rng, incarnations: 0, dials: 0 }
+        Self {
+            sim: Simulation::new(world),
+            shape,
+            nodes,
+            rng,
+            incarnations: 0,
+            dials: 0,
+            max_pending: 64 << 20,
+            max_pending_total: 1 << 30,
+        }
     }
 
     pub fn now(&self) -> Time {
@@ -339,8 +351,10 @@ impl Cluster {
             permissions: None,
             timeout: Duration::from_secs(2),
         };
-        let outbound =
-            OutboundLimits { max_pending: 64 << 20, write_deadline: Duration::from_secs(5) };
+        let outbound = OutboundLimits {
+            max_pending: self.max_pending,
+            write_deadline: Duration::from_secs(5),
+        };
         EngineOptions {
             accepts_proxy_protocol: false,
             tls: None,
@@ -359,7 +373,7 @@ impl Cluster {
                 max_sub_tokens: 0,
             },
             outbound,
-            max_pending_total: 1 << 30,
+            max_pending_total: self.max_pending_total,
             ping_interval: self.shape.ping_interval,
             ping_max: 2,
             auth: Arc::new(Authenticator::new(auth)),

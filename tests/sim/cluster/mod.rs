@@ -12,6 +12,7 @@ mod harness;
 mod history;
 pub mod node;
 mod plan;
+mod pressure;
 mod runs;
 mod scenarios;
 mod slow_routes;

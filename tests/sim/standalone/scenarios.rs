@@ -344,6 +344,82 @@ fn publisher_resumes_when_its_subscriber_catches_up() {
 }
 
 #[test]
+fn a_burst_within_the_allowance_does_not_pause_its_publisher() {
+    for shards in [1, 2] {
+        let mut scenario =
+            Scenario::new(&Config { shards, max_pending: 2 << 20, ..Config::default() }, 2);
+        scenario.subscribe(1, "s");
+        scenario.clients[1].peer.stop_reading();
+        (0..100).for_each(|_| scenario.publish(0, "s", 10_000));
+        scenario.flush(0);
+        assert_eq!(scenario.server.counters().stalled_clients, 0);
+        scenario.server.end();
+    }
+}
+
+#[test]
+fn the_largest_backlog_pays_for_the_memory_limit() {
+    for shards in [1, 2] {
+        let config = Config { shards, max_pending_total: 1 << 20, ..Config::default() };
+        let mut scenario = Scenario::new(&config, 4);
+        let small = scenario.subscribe(0, "small");
+        scenario.subscribe(1, "large");
+        let healthy = scenario.subscribe(2, "*");
+        (0..2).for_each(|at| scenario.clients[at].peer.stop_reading());
+        // The smaller backlog is the one that crosses the limit.
+        for (subject, count) in [("large", 200), ("small", 120)] {
+            for _ in 0..count {
+                scenario.publish(3, subject, 4_000);
+                scenario.run_for(Duration::from_millis(1));
+            }
+        }
+        assert_eq!(scenario.got(healthy), 320);
+        assert_eq!(scenario.reasons(), ["Slow Consumer (Pending Bytes)"]);
+        scenario.clients[0].peer.resume();
+        scenario.wait("the smaller backlog", |scenario| scenario.got(small) == 120);
+        assert_eq!(scenario.server.counters().stalled_clients, 0);
+        scenario.server.end();
+    }
+}
+
+/// The reset is noticed by the receive, or by the send of a message to the publisher.
+#[test]
+fn received_input_is_executed_after_a_reset() {
+    for (window, is_written_to) in [(4 << 10, false), (4 << 10, true), (256 << 10, true)] {
+        let world = SimOptions { window, ..SimOptions::default() };
+        let config = Config { world, max_pending: 256 << 10, ..Config::default() };
+        let mut scenario = Scenario::new(&config, 3);
+        let sub = scenario.subscribe(0, "s");
+        scenario.subscribe(1, "publisher");
+        scenario.clients[0].peer.stop_reading();
+        let mut count = 0;
+        let mut after_pause = 3;
+        while after_pause > 0 {
+            scenario.publish(1, "s", 1_000);
+            scenario.run_for(Duration::from_micros(100));
+            count += 1;
+            after_pause -= scenario.server.counters().stalled_clients;
+        }
+        if window > 64 << 10 {
+            // More than the shard buffers for a paused connection, so some stays in the socket.
+            (0..200).for_each(|_| scenario.publish(1, "s", 1_000));
+            scenario.run_for(Duration::from_micros(100));
+            count += 200;
+        }
+        scenario.clients[1].peer.reset();
+        if is_written_to {
+            scenario.publish(2, "publisher", 16);
+        }
+        scenario.run_for(Duration::from_millis(1));
+        scenario.clients[0].peer.resume();
+        scenario.run_for(Duration::from_millis(10));
+        assert_eq!(scenario.got(sub), count);
+        assert!(matches!(scenario.reasons()[..], ["Read Error" | "Write Error"]));
+        scenario.server.end();
+    }
+}
+
+#[test]
 fn publishers_stalled_on_one_subscriber_resume_together() {
     const PUBLISHERS: usize = 100;
     for shards in [1, 2] {
@@ -352,10 +428,8 @@ fn publishers_stalled_on_one_subscriber_resume_together() {
         let mut scenario = Scenario::new(&config, PUBLISHERS + 1);
         let sub = scenario.subscribe(0, "s");
         scenario.clients[0].peer.stop_reading();
-        for (count, size) in [(2, 10_000), (1, 100)] {
-            for at in 1..=PUBLISHERS {
-                (0..count).for_each(|_| scenario.publish(at, "s", size));
-            }
+        for _ in 0..6 {
+            (1..=PUBLISHERS).for_each(|at| scenario.publish(at, "s", 5_000));
             scenario.server.run_for(Duration::from_millis(10));
         }
         let held = scenario.server.counters().stalled_clients;
@@ -363,7 +437,7 @@ fn publishers_stalled_on_one_subscriber_resume_together() {
         scenario.clients[0].peer.resume();
         scenario.server.run_for(Duration::from_millis(2));
         scenario.clients[0].read(&mut scenario.history);
-        assert_eq!(scenario.got(sub), 3 * PUBLISHERS, "{shards} shards");
+        assert_eq!(scenario.got(sub), 6 * PUBLISHERS, "{shards} shards");
         scenario.server.end();
     }
 }

@@ -9,13 +9,24 @@ use crate::close::CloseReason;
 /// The incidents that a shard retains, and that `/slowz` lists.
 pub const INCIDENTS_MAX: usize = 256;
 
-/// A stall or a slow consumer. Texts that peers choose are truncated.
+/// What has happened to a recipient.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IncidentKind {
+    /// The recipient has fallen behind.
+    Stall,
+    /// The recipient was closed.
+    SlowConsumer(CloseReason),
+    /// A route or gateway has dropped this many messages since its previous incident of this kind.
+    Shed(u64),
+}
+
+/// A recipient that did not keep up. Texts that peers choose are truncated.
 #[derive(Clone, Debug)]
 pub struct Incident {
     /// When the incident happened.
     pub at: Time,
-    /// Why the connection was closed; `None` for a stall, which it survives.
-    pub close_reason: Option<CloseReason>,
+    /// What has happened.
+    pub what: IncidentKind,
     /// The connection id.
     pub cid: u64,
     /// `Client`, `Leafnode`, `Gateway` or `Router`.
@@ -26,7 +37,7 @@ pub struct Incident {
     pub name: String,
     /// The user that a client logged in as, if any.
     pub user: String,
-    /// The account; empty for a connection that carries several.
+    /// The account that was shed, or else the connection's; empty if it carries several.
     pub account: String,
     /// The bytes not yet sent.
     pub pending_bytes: usize,

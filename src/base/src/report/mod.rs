@@ -23,7 +23,7 @@ mod route;
 mod trace;
 
 pub use gateway::{AccountInterest, GatewayReport, GatewaySettings};
-pub use incident::{INCIDENTS_MAX, Incident, PendingSubject};
+pub use incident::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject};
 pub use jetstream::{
     JetStreamAccount, JetStreamProblem, JetStreamReport, JetStreamRequest, MissingAsset,
 };

@@ -132,7 +132,7 @@ async function updateIncidents() {
   const { incidents } = await get("slowz");
   const rows = incidents.map((incident) => [
     new Date(incident.time).toLocaleTimeString([], { hourCycle: "h23" }),
-    incident.type === "stall" ? "stall" : ["closed", "bad"],
+    incident.type === "stall" ? "stall" : [incident.type === "shed" ? "shed" : "closed", "bad"],
     describe(incident),
     incident.account ?? "",
     incident.cause,

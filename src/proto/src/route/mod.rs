@@ -20,11 +20,13 @@ use super::line::{
     plain_size, plain_sizes, space_after_word,
 };
 
+mod backlog;
 mod encode;
 mod leaf;
 mod naming;
 mod queues;
 
+pub use backlog::{Fill, encode_backlog};
 pub use encode::{RoutedHead, encode_interest, encode_leaf_interest, interest_len_max};
 pub use leaf::next_of_leaf;
 pub use naming::{node_hash, pool_index};
@@ -47,6 +49,8 @@ pub enum RouteOp<'a> {
     Pong,
     /// `+OK`, ignored.
     Ok,
+    /// `+OK BACKLOG`, a Ringmesh extension: see [`encode_backlog`].
+    Backlog(Option<Fill>),
     /// `-ERR text`, which closes the connection with [`CloseReason::ParseError`].
     Err(&'a [u8]),
     /// `SUB`, `A+` or `A-`, which mean something to clients and gateways only.
@@ -398,7 +402,7 @@ fn operation(verb: Verb, args: &[u8], accounts: bool) -> Result<RouteOp<'_>, Rou
         Verb::Pong => Ok(RouteOp::Pong),
         Verb::Info => Ok(RouteOp::Info(args.trim_ascii())),
         Verb::Connect => Ok(RouteOp::Connect(args.trim_ascii())),
-        Verb::Ok => Ok(RouteOp::Ok),
+        Verb::Ok => Ok(backlog::parse(args).unwrap_or(RouteOp::Ok)),
         Verb::Err => Ok(RouteOp::Err(args.trim_ascii())),
         Verb::Ignored => Ok(RouteOp::Ignored),
     }

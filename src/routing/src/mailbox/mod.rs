@@ -20,6 +20,7 @@ use auth::permissions::Principal;
 use base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
 use base::report::{MessageTrace, Step};
 use base::subject::{NameBuf, Subject, SubjectBuf};
+use proto::route::Fill;
 use ring::spsc::{self, Consumer, Producer};
 use ring::{Doorbell, OwnedSocket, Time, Token};
 
@@ -86,10 +87,13 @@ pub enum ShardMessage {
     BarrierDone(Token),
     /// A request from the receiver's client had no responder.
     UnansweredRequest(UnansweredRequest),
-    /// All of a publisher's recipients on the sending shard are slow.
-    Slow(Token),
-    /// Withdraws `Slow`.
-    CaughtUp(Token),
+    /// How a publisher's recipients on the sending shard are doing.
+    Backlog {
+        /// A connection of the receiving shard.
+        publisher: Token,
+        /// The largest backlog, if all of them lag; `None` withdraws that report.
+        fill: Option<Fill>,
+    },
     /// A publisher must wait for its account's JetStream queue, or may continue.
     Throttle {
         /// A connection of the receiving shard.
@@ -97,11 +101,11 @@ pub enum ShardMessage {
         /// Whether the publisher must wait.
         is_throttled: bool,
     },
-    /// An account has filled a route of the sending shard, or that route has drained.
+    /// An account's JetStream has filled a route of the sending shard, or that route has drained.
     FullRoutes {
-        /// The account with the largest backlog.
+        /// The account.
         account: AccountId,
-        /// Whether the account's publishers must wait.
+        /// Whether the account's JetStream must wait.
         is_full: bool,
     },
     /// The sender has applied this many option updates. Its later messages may name accounts that

@@ -80,13 +80,6 @@ impl AccountQueues {
         entry.map_or(0, |entry| entry.queue.pending_bytes())
     }
 
-    /// Whether no other account has more pending bytes.
-    #[must_use]
-    pub(crate) fn is_heaviest(&self, account: AccountId) -> bool {
-        let own = self.pending_of(account);
-        self.accounts.iter().all(|entry| entry.queue.pending_bytes() <= own)
-    }
-
     /// Whether any queue has data to send.
     #[must_use]
     pub fn has_work(&self) -> bool {
@@ -164,7 +157,6 @@ mod tests {
             queues.queue(AccountId(0)).copy(&mut pool, &[b'a'; 40_000]);
         }
         queues.queue(AccountId(3)).copy(&mut pool, b"b");
-        assert!(queues.is_heaviest(AccountId(0)) && !queues.is_heaviest(AccountId(3)));
         queues.take(&mut pool, 256 << 10, &mut out);
         let first = text(&out);
         let at = first.find('b').expect("the small account is served");

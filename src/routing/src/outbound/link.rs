@@ -19,9 +19,11 @@ use transport::Transport;
 use super::account_queues::AccountQueues;
 use super::bandwidth::{BandwidthEstimator, LowBandwidth};
 use super::kind::LinkKind;
+use super::lag::Lag;
 use super::pool::Pool;
 use super::queue::Queue;
 use super::registered::Eviction;
+use super::shedding::Shedding;
 
 /// The batch size of a route whose socket is full. Kept small, so that control traffic and other
 /// accounts can get ahead of the backlog.
@@ -53,9 +55,11 @@ pub struct PendingWatermarks {
     pub high_water: usize,
     /// Above this, a recipient is slow regardless of its socket.
     pub hard_high_water: usize,
-    /// Above this, messages are dropped unless a publisher is paused for the recipient.
+    /// From this size, publishers that feed only lagging recipients wait.
+    pub pause: usize,
+    /// Above this, `no_fast_producer_stall` drops a client's messages.
     pub drop: usize,
-    /// Above this, a client is disconnected; on a route, the heaviest publisher is paused.
+    /// Above this, a client or leaf node is disconnected, and a route or gateway sheds.
     pub max: usize,
     /// On a low-bandwidth route, the high-water mark is this many milliseconds of traffic.
     pub low_bandwidth_millis: u64,
@@ -237,6 +241,10 @@ pub struct Link {
     pub account_queues: Option<Box<AccountQueues>>,
     /// The bandwidth estimator of a route over a real network.
     pub estimator: Option<Box<BandwidthEstimator>>,
+    /// Whether the peer keeps up.
+    pub lag: Lag,
+    /// What a route or gateway drops; `None` until it has been behind.
+    pub shedding: Option<Box<Shedding>>,
     /// The transport layers.
     pub wire: Wire,
     /// The permissions of a client's user, if it has any.
@@ -275,8 +283,6 @@ pub struct Link {
     pub send: SendState,
     /// Whether the last send was short, or a low-bandwidth route still has a backlog.
     pub refused: bool,
-    /// Whether a paused connection is waiting for this queue to drain.
-    pub is_awaited: bool,
     /// Whether the link is on the flush list.
     pub dirty: bool,
     /// Whether a write-deadline timer is running.
@@ -302,6 +308,8 @@ impl Link {
             queue: Queue::default(),
             account_queues: None,
             estimator: None,
+            lag: Lag::default(),
+            shedding: None,
             wire: Wire::Plain,
             guard: None,
             kind: LinkKind::Client,
@@ -321,7 +329,6 @@ impl Link {
             receive_mode: ReceiveMode::Light,
             send: SendState::Idle,
             refused: false,
-            is_awaited: false,
             dirty: false,
             timed: false,
             zero_copy,
@@ -386,10 +393,15 @@ impl Link {
         }
     }
 
+    /// The pending bytes that are not in blocks which other links may share.
+    #[must_use]
+    pub fn own_bytes(&self) -> usize {
+        self.queue.own_bytes() + self.account_queues.as_ref().map_or(0, |queues| queues.own_bytes())
+    }
+
     /// Returns the change in unshared pending bytes since the last call.
     pub fn count_bytes(&mut self) -> isize {
-        let account_queues = self.account_queues.as_ref().map_or(0, |queues| queues.own_bytes());
-        let now = self.queue.own_bytes() + account_queues;
+        let now = self.own_bytes();
         let before = std::mem::replace(&mut self.counted_bytes, now);
         now.cast_signed().wrapping_sub(before.cast_signed())
     }
@@ -417,10 +429,10 @@ impl Link {
         self.estimator.as_ref().and_then(|estimator| estimator.low_bandwidth())
     }
 
-    /// Whether no other account has more pending bytes on this route.
+    /// Whether this is a route or an outbound gateway, which sheds instead of overflowing.
     #[must_use]
-    pub(crate) fn is_heaviest(&self, account: AccountId) -> bool {
-        self.account_queues.as_ref().is_none_or(|queues| queues.is_heaviest(account))
+    pub const fn is_multiplexed(&self) -> bool {
+        self.account_queues.is_some() || self.kind.is_outbound_gateway()
     }
 
     /// Whether to wait for writability before building the next batch. A batch takes long on a

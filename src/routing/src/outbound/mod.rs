@@ -4,16 +4,19 @@ mod account_queues;
 mod backlog;
 mod bandwidth;
 mod kind;
+mod lag;
 mod link;
 mod mqtt;
 mod pool;
 mod queue;
 mod registered;
+mod shedding;
 
 pub use account_queues::AccountQueues;
 pub use backlog::{Destination, heaviest_subjects};
 pub use bandwidth::{BandwidthEstimator, LowBandwidth};
 pub use kind::{LeafLink, LinkKind, RouteLink};
+pub use lag::Lag;
 pub use link::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode, ReceiveState,
     SendState, Wire,
@@ -22,3 +25,5 @@ pub use mqtt::MqttLink;
 pub use pool::Pool;
 pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};
+pub use shedding::Shedding;
+pub(crate) use shedding::{Admission, Cargo, Traffic};

@@ -61,7 +61,8 @@ impl Pool {
     /// recipient could benefit and there is space.
     #[must_use]
     pub fn payload(&mut self, len: usize) -> Arc<Block> {
-        let Some(block) = self.registered.allocate(len) else { return self.shared(len) };
+        // A backlog holds thousands of payloads, and their capacity counts as memory in use.
+        let Some(block) = self.registered.allocate(len) else { return self.heap_block(len, 0) };
         self.count(&block);
         block
     }
@@ -77,16 +78,18 @@ impl Pool {
     /// An empty, uniquely owned heap block for sharing, with a capacity of at least `len` bytes.
     #[must_use]
     pub fn shared(&mut self, len: usize) -> Arc<Block> {
+        self.heap_block(len, LARGE_BYTES)
+    }
+
+    fn heap_block(&mut self, len: usize, min: usize) -> Arc<Block> {
         let fits = |block: &Arc<Block>| {
             // Limit the waste to a factor of two.
-            block.capacity() >= len && block.capacity() <= (len * 2).max(LARGE_BYTES)
+            block.capacity() >= len && block.capacity() <= (len * 2).max(min)
         };
         let block = match self.shared.iter().rposition(fits) {
             Some(at) => self.shared.swap_remove(at),
             // Round up, so that the block can be reused for similar sizes.
-            None => {
-                Arc::new(Block::Heap(Vec::with_capacity(len.next_power_of_two().max(LARGE_BYTES))))
-            }
+            None => Arc::new(Block::Heap(Vec::with_capacity(len.next_power_of_two().max(min)))),
         };
         self.shared_bytes_in_use += block.capacity();
         block

@@ -6,6 +6,7 @@
 //!
 //! Invariant: `pending_bytes` counts all unsent bytes, including the batch in flight.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use ring::{Batch, Block, Segment};
@@ -24,7 +25,7 @@ pub const SHARE_BYTES_MIN: usize = 2 << 10;
 /// A FIFO of owned, shared and static segments.
 #[derive(Default)]
 pub struct Queue {
-    segments: Vec<Segment>,
+    segments: VecDeque<Segment>,
     /// The block being appended to; has zero capacity if there is none.
     tail: Vec<u8>,
     /// The remainder of a partially sent batch.
@@ -75,7 +76,7 @@ impl Queue {
 
     /// Whether there is data to send.
     #[must_use]
-    pub const fn has_work(&self) -> bool {
+    pub fn has_work(&self) -> bool {
         !self.segments.is_empty() || !self.tail.is_empty() || self.rest.is_some()
     }
 
@@ -131,9 +132,9 @@ impl Queue {
 
     fn append(&mut self, pool: &mut Pool, segment: Segment) {
         if self.segments.capacity() == 0 {
-            self.segments = pool.list();
+            self.segments = pool.list().into();
         }
-        self.segments.push(segment);
+        self.segments.push_back(segment);
         self.appended = self.appended.saturating_add(1);
     }
 
@@ -175,7 +176,7 @@ impl Queue {
             count += 1;
         }
         if count == self.segments.len() {
-            return Some(Batch::new(std::mem::take(&mut self.segments)));
+            return Some(Batch::new(std::mem::take(&mut self.segments).into()));
         }
         let mut list = pool.list();
         list.extend(self.segments.drain(..count));
@@ -185,8 +186,9 @@ impl Queue {
     /// The minimum number of bytes that [`drain_to`](Self::drain_to) moves.
     #[must_use]
     pub(crate) fn first_bytes(&self) -> usize {
-        let Some((first, others)) = self.segments.split_first() else { return self.tail.len() };
-        let payload = others.iter().take_while(|segment| matches!(segment, Segment::Shared { .. }));
+        let mut segments = self.segments.iter();
+        let Some(first) = segments.next() else { return self.tail.len() };
+        let payload = segments.take_while(|segment| matches!(segment, Segment::Shared { .. }));
         first.len() + payload.map(Segment::len).sum::<usize>()
     }
 
@@ -265,7 +267,7 @@ impl Queue {
         self.pending_bytes = 0;
         self.shared_bytes = 0;
         let segments = std::mem::take(&mut self.segments);
-        pool.recycle(Batch::new(segments));
+        pool.recycle(Batch::new(segments.into()));
         pool.recycle_block(std::mem::take(&mut self.tail));
         if let Some(rest) = self.rest.take() {
             pool.recycle(*rest);

@@ -12,6 +12,7 @@ mod cached_publish;
 mod directory;
 pub mod fence;
 mod interest;
+mod load;
 mod local;
 mod local_subjects;
 pub mod mqtt;
@@ -38,12 +39,13 @@ use proto::headers;
 use ring::Block;
 use slab::Slab;
 
-use crate::outbound::{Link, PendingWatermarks};
+use crate::outbound::PendingWatermarks;
 use crate::sublist::{Chosen, Sublist, SublistStats, Subscription};
 
 pub use cached_publish::{CachedPublish, Recipient};
 pub use directory::{Directory, Peer};
 pub use interest::{InterestKey, WeightedInterest};
+pub use load::RecipientLoad;
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use local_subjects::{
     SESSIONS, crosses_gateway, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
@@ -271,75 +273,6 @@ impl<'a> Origin<'a> {
             | Self::Gateway { .. }
             | Self::Internal => None,
         }
-    }
-}
-
-/// The state of the recipients that the current publisher has reached in this turn.
-#[derive(Debug, Default)]
-pub struct RecipientLoad {
-    /// Whether at least one recipient keeps up.
-    pub has_fast: bool,
-    /// The recipients that are falling behind. At most 64 are recorded.
-    pub slow: Vec<ConnSlot>,
-    /// Whether at least one recipient has a full socket, so its messages stay in memory.
-    pub refused: bool,
-    /// Routes above `max_pending` on which the publisher's account has the largest backlog.
-    pub over: Vec<ConnSlot>,
-    /// An account whose JetStream queue the publisher's messages have filled beyond its high-water
-    /// mark.
-    pub congested: Option<AccountId>,
-    /// The [`work`](base::work) by which matching the last message exceeded its deliveries.
-    pub excess_work: u64,
-}
-
-/// The maximum number of slow recipients tracked per publisher.
-const LOAD_SLOW_MAX: usize = 64;
-
-impl RecipientLoad {
-    /// Resets the state.
-    pub fn clear(&mut self) {
-        self.has_fast = false;
-        self.refused = false;
-        self.slow.clear();
-        self.over.clear();
-        self.congested = None;
-        self.excess_work = 0;
-    }
-
-    fn note(&mut self, slot: ConnSlot, link: &Link, slow: bool) {
-        self.refused |= link.refused;
-        if !slow {
-            self.has_fast = true;
-        } else if self.slow.last() != Some(&slot) && self.slow.len() < LOAD_SLOW_MAX {
-            self.slow.push(slot);
-        }
-    }
-
-    /// Records a route's backlog for an account.
-    fn note_route(
-        &mut self,
-        slot: ConnSlot,
-        link: &Link,
-        account: AccountId,
-        marks: &PendingWatermarks,
-    ) {
-        self.note(slot, link, link.is_slow(account, marks));
-        let is_over = link.pending_bytes() > marks.max && link.is_heaviest(account);
-        if is_over && !self.over.contains(&slot) {
-            self.over.push(slot);
-        }
-    }
-
-    /// Whether at least one recipient keeps up, and no limit is near: the publisher need not wait.
-    #[must_use]
-    pub const fn is_light(&self) -> bool {
-        self.has_fast && !self.refused && self.over.is_empty() && self.congested.is_none()
-    }
-
-    /// Whether there were recipients, and all of them are slow.
-    #[must_use]
-    pub fn all_slow(&self) -> bool {
-        !self.has_fast && !self.slow.is_empty()
     }
 }
 

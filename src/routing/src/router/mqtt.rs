@@ -157,7 +157,7 @@ impl FanOut<'_> {
             self.overflowed.push(slot);
             return ack.is_some();
         }
-        self.load.note(slot, link, slow && !self.drop_for_slow);
+        self.load.note(slot, link, message.account, slow && !self.drop_for_slow);
         let Some(mqtt) = link.kind.mqtt_mut() else { return false };
         if !topic::write(subject, &mut mqtt.topic) {
             return false;

@@ -1,6 +1,7 @@
 //! Fan-out of a single message.
 
 use auth::account::Accounts;
+use auth::permissions::Principal;
 use auth::permissions::namespace::{self, Namespace};
 use base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
 use base::subject::{self, Name, Subject};
@@ -16,7 +17,9 @@ use super::{
     Delivered, Directory, Message, Offer, RecipientLoad, Refusal, RemoteTarget, RemoteTargets,
     Router, WITH_CRLF, fence,
 };
-use crate::outbound::{Closing, Link, LinkTable, PendingWatermarks, Pool, Queue, SHARE_BYTES_MIN};
+use crate::outbound::{
+    Cargo, Closing, Link, LinkTable, PendingWatermarks, Pool, Queue, SHARE_BYTES_MIN, Traffic,
+};
 use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch, Subscription};
 
 /// The outcome of a message's delivery.
@@ -510,7 +513,7 @@ impl FanOut<'_> {
         if subscription.delivered == subscription.max {
             self.exhausted.push(id);
         }
-        self.load.note(slot, link, slow && !self.drop_for_slow);
+        self.load.note(slot, link, message.account, slow && !self.drop_for_slow);
         if let Some(offers) = &mut self.offers {
             offers.push(Offer { subscription: id, refusal: None, imported_as: None });
         }
@@ -646,7 +649,20 @@ struct Names<'a, I> {
     has_plain: bool,
 }
 
-/// Queues a message on a route or gateway. Returns false if the link is closed.
+/// A message as a route or gateway with a backlog sees it.
+fn cargo(message: &Message<'_>) -> Cargo {
+    let traffic = match message.principal {
+        _ if is_replication(message) => Traffic::Replication,
+        Principal::User | Principal::Leaf | Principal::Server => Traffic::Ordinary,
+        Principal::Mqtt | Principal::Source | Principal::Response | Principal::Delivery => {
+            Traffic::Served
+        }
+    };
+    let bytes = message.subject.len() + message.body.len();
+    Cargo { account: message.account, traffic, messages: 1, bytes }
+}
+
+/// Queues a message on a route or gateway. Returns false if the link is closed or sheds it.
 fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     links: &mut LinkTable,
     slot: ConnSlot,
@@ -656,7 +672,9 @@ fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     load: &mut RecipientLoad,
 ) -> bool {
     let Some((link, pool)) = links.writer(slot) else { return false };
-    load.note_route(slot, link, message.account, marks);
+    if !load.admit_to_route(slot, link, message.account, marks, || cargo(message)) {
+        return false;
+    }
     let (header_len, from) = headers_for(link, message);
     let size = size_of_body(&message.body[from as usize..]);
     let account = names.accounts.wire_name(message.account);
@@ -746,7 +764,7 @@ fn write_to_leaf<'a>(
         overflowed.push(slot);
         return false;
     }
-    load.note(slot, link, link.is_slow(message.account, marks));
+    load.note(slot, link, message.account, link.is_slow(message.account, marks));
     // The leaf node's clients respond to the reply subject that they see.
     let (_, reply) = message.subject.delivered_as(message.reply);
     if let (Some(guard), Some(reply)) = (&mut link.guard, reply) {

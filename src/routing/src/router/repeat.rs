@@ -15,7 +15,7 @@ use ring::Block;
 
 use super::cached_publish::{CachedPublish, Recipient, RecipientGroup};
 use super::{Origin, Router, crosses_gateway, fence};
-use crate::outbound::{Closing, LinkTable, SHARE_BYTES_MIN};
+use crate::outbound::{Cargo, Closing, LinkTable, SHARE_BYTES_MIN, Traffic};
 use crate::sublist::Owner;
 
 /// The maximum number of distinct heads. Beyond it the fast path is disabled.
@@ -361,14 +361,20 @@ impl Router {
             return false;
         };
         if to.is_route {
-            self.load.note_route(to.slot, link, account, &self.route_marks);
+            // Only the messages of connections take the fast path, and never replication.
+            let cargo = || Cargo { account, traffic: Traffic::Ordinary, messages: count, bytes };
+            if !self.load.admit_to_route(to.slot, link, account, &self.route_marks, cargo) {
+                // The flush reports the loss.
+                links.touch(to.slot);
+                return false;
+            }
         } else {
             let slow = link.is_slow(account, &self.marks);
             if link.queue.pending_bytes() + bytes > self.marks.max {
                 self.overflowed.push(to.slot);
                 return false;
             }
-            self.load.note(to.slot, link, slow);
+            self.load.note(to.slot, link, account, slow);
         }
         link.count_out(count, count * u64::from(size));
         self.subscriptions[to.subscription.index()].delivered += count;

@@ -31,6 +31,8 @@ pub struct Shared {
     pub leaf_nodes: AtomicUsize,
     /// Pending outbound bytes.
     pub pending_bytes: AtomicUsize,
+    /// By shard, the largest backlog of a connection, while those bytes are near their limit.
+    pub(crate) largest_backlogs: Mutex<Vec<usize>>,
     /// The TLS handshake rate limiter.
     pub handshakes: HandshakeRate,
     /// Bytes of the system account that are queued for the control plane.

@@ -34,7 +34,7 @@ impl Engine {
         if link.closing != Closing::No {
             return;
         }
-        if link.is_awaited {
+        if link.lag.is_behind() || link.lag.reported.is_some() {
             self.backpressure.note_progress();
         }
         let has_close_frame =

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use base::close::CloseReason;
 use base::ids::ConnSlot;
+use conn::EngineOptions;
 use ring::{Batch, Errno, Op, SendMode, Time, Token};
 use routing::outbound::{Closing, Link, SendState};
 
@@ -32,6 +33,8 @@ pub(crate) struct Sends {
     pending_change: isize,
     /// The shared block memory last added to the server's total.
     shared_bytes_in_use: usize,
+    /// This shard's part of the server's total.
+    held_bytes: usize,
 }
 
 impl Sends {
@@ -39,6 +42,11 @@ impl Sends {
     pub(crate) const fn is_awaited(&self) -> bool {
         let is_much = self.count > UNREAPED_SENDS_MAX || self.bytes > UNREAPED_BYTES_MAX;
         self.has_follow_up || is_much
+    }
+
+    /// This shard's part of the server's pending bytes, as of the last flush.
+    pub(crate) const fn held_bytes(&self) -> usize {
+        self.held_bytes
     }
 
     /// Updates the pending bytes of a link.
@@ -99,6 +107,7 @@ impl Engine {
         let change = std::mem::take(&mut self.sends.pending_change)
             + in_use.cast_signed().wrapping_sub(in_use_before.cast_signed());
         if change != 0 {
+            self.sends.held_bytes = self.sends.held_bytes.wrapping_add_signed(change);
             // Relaxed: the counter synchronizes nothing. A negative change subtracts by wrapping.
             self.shared.pending_bytes.fetch_add(change.cast_unsigned(), Ordering::Relaxed);
         }
@@ -112,14 +121,20 @@ impl Engine {
             link.active_at = self.now;
         }
         self.sends.count_pending(link);
+        update_lag(link, &self.options, self.now);
+        let incidents = &mut self.telemetry.incidents;
+        let sessions = &self.sessions;
+        let accounts = &*self.options.accounts;
         if self.options.is_overflowed(link) {
             self.router.overflowed.push(slot);
         } else if self.options.is_behind(link) {
-            let sessions = &self.sessions;
-            let accounts = &*self.options.accounts;
-            self.telemetry
-                .incidents
-                .on_stall(Recipient { slot, link, sessions, accounts }, self.now);
+            incidents.on_stall(Recipient { slot, link, sessions, accounts }, self.now);
+        }
+        if let Some(shedding) = &mut link.shedding
+            && let Some((account, messages)) = shedding.take_report(self.now)
+        {
+            let recipient = Recipient { slot, link, sessions, accounts };
+            incidents.on_shed(&recipient, self.now, account, messages);
         }
         if link.is_sending() {
             return;
@@ -201,16 +216,16 @@ impl Engine {
             link.disable_zero_copy(pool);
         }
         let whole = bytes == batch.remaining();
-        // Publishers may still be waiting although the short write was completed in an earlier
-        // turn.
-        if bytes > 0 && (link.refused || link.is_awaited) {
+        if bytes > 0 && (link.refused || link.lag.is_behind()) {
             self.backpressure.note_progress();
         }
         if bytes > 0 {
             link.progress_at = now;
         }
         link.queue.settle(pool, batch, bytes);
-        link.is_awaited &= link.pending_bytes() > 0;
+        if link.lag.is_behind() {
+            update_lag(link, &self.options, now);
+        }
         link.refused = !whole || (link.low_bandwidth().is_some() && link.has_work());
         if link.record_send(now, bytes, whole) {
             let rate = link.low_bandwidth().map(|low_bandwidth| low_bandwidth.rate);
@@ -225,9 +240,10 @@ impl Engine {
         self.counters.sends += 1;
         self.counters.short_sends += u64::from(!whole && error.is_none());
         self.counters.zero_copy_copied += u64::from(copied);
-        if error.is_some() {
+        if let Some(error) = error {
             link.discard(pool);
-            return self.send_failed(slot);
+            self.sends.count_pending(link);
+            return self.send_failed(slot, error);
         }
         let has_more = link.has_work() || link.closing != Closing::No;
         if !whole {
@@ -238,12 +254,28 @@ impl Engine {
         }
     }
 
-    fn send_failed(&mut self, slot: ConnSlot) {
-        if self.links.is_open(slot) {
-            self.close(slot, CloseReason::WriteError.into());
-        } else {
-            self.abort(slot);
+    fn send_failed(&mut self, slot: ConnSlot, error: Errno) {
+        if !self.links.is_open(slot) {
+            return self.abort(slot);
         }
+        match self.sessions.publisher_mut(slot) {
+            // The peer is gone, but what it has sent before may still be buffered, here or in the
+            // kernel. The receive ends after that input, and closes the connection.
+            Some(publisher) if error == Errno::RESET || error == Errno::BROKEN_PIPE => {
+                publisher.failure.get_or_insert(CloseReason::WriteError);
+            }
+            Some(_) | None => self.close(slot, CloseReason::WriteError.into()),
+        }
+    }
+}
+
+/// Records whether a link is behind.
+fn update_lag(link: &mut Link, options: &EngineOptions, now: Time) {
+    // The lower mark of a low-bandwidth route is exceeded by a single large message.
+    let is_behind = link.pending_bytes() > options.marks_of(link).high_water;
+    link.lag.update(now, is_behind);
+    if let Some(shedding) = link.shedding.as_mut().filter(|_| !is_behind) {
+        shedding.on_caught_up();
     }
 }
 

@@ -134,6 +134,7 @@ impl Engine {
                 _ => self.read_continuation(slot, bytes),
             };
         let outcome = used.map(|used| self.buffer_rest(slot, &bytes[used..]));
+        self.end_publisher(slot);
         self.finish_read(slot, outcome);
     }
 
@@ -257,6 +258,7 @@ impl Engine {
         self.begin_publisher();
         let used = self.read_ops(slot, waiting.as_slice());
         self.put_back(slot, waiting, used.unwrap_or(0));
+        self.end_publisher(slot);
         self.finish_read(slot, used.map(drop));
         self.receive_next(slot);
     }

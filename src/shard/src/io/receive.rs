@@ -87,7 +87,12 @@ impl Engine {
         }
         match reason {
             EndReason::Eof => self.on_eof(slot),
-            EndReason::Error(_) => self.close(slot, CloseReason::ReadError.into()),
+            EndReason::Error(_) => {
+                if let Some(publisher) = self.sessions.publisher_mut(slot) {
+                    publisher.failure.get_or_insert(CloseReason::ReadError);
+                }
+                self.on_eof(slot);
+            }
             EndReason::NoBuffers => {
                 self.counters.receive_no_buffers += 1;
                 self.starved.0.push_back(token);
@@ -98,7 +103,8 @@ impl Engine {
         }
     }
 
-    /// Handles EOF. Buffered operations are executed before the connection closes.
+    /// Handles the end of the input, by EOF or an error. Buffered operations are executed before
+    /// the connection closes.
     pub(crate) fn on_eof(&mut self, slot: ConnSlot) {
         if self.sessions.is_behind(slot)
             && let Some(publisher) = self.sessions.publisher_mut(slot)
@@ -106,7 +112,12 @@ impl Engine {
             publisher.has_ended = true;
             return self.rechecks.note_end(slot);
         }
-        self.close(slot, CloseReason::ClientClosed.into());
+        self.close_ended(slot);
+    }
+
+    fn close_ended(&mut self, slot: ConnSlot) {
+        let failure = self.sessions.publisher(slot).and_then(|publisher| publisher.failure);
+        self.close(slot, failure.unwrap_or(CloseReason::ClientClosed).into());
     }
 
     /// Continues receiving after a pause, or closes the connection if it had sent EOF.
@@ -120,7 +131,7 @@ impl Engine {
             self.routes.defer_decoding(self.links.token(slot));
         }
         if has_ended && !self.sessions.is_behind(slot) {
-            self.close(slot, CloseReason::ClientClosed.into());
+            self.close_ended(slot);
         } else if self.links.is_open(slot) {
             self.arm_unless_paused(slot);
         }

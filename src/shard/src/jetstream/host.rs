@@ -96,7 +96,7 @@ fn is_audited(subject: &[u8]) -> bool {
 }
 
 /// Whether an account's messages stay queued. A small request can have a large response, so they
-/// also wait while the account's backlog fills a route.
+/// also wait while the responses and deliveries of the account fill a route.
 fn is_blocked(jetstream: &JetStream, full_routes: &FullRoutes, account: AccountId) -> bool {
     jetstream.is_blocked(account) || full_routes.contains(account)
 }
@@ -228,8 +228,11 @@ impl Engine {
         for mut message in self.router.inbox.extract_if(.., |copy| copy.subscription >= WITH_CRLF) {
             let account = message.account;
             message.requester.clone_from(&requester);
+            let is_for_stream = jetstream::is_stream_id(message.subscription);
             if self.jetstream_host.inbox.push(message, ingress) {
                 self.router.load.congested = Some(account);
+            } else {
+                self.router.load.has_stored |= is_for_stream;
             }
         }
     }

@@ -1,96 +1,93 @@
-//! Backpressure and slow consumers.
+//! Backpressure without head-of-line blocking.
 //!
-//! A recipient is:
-//! - *slow* if its socket is full and its pending bytes exceed the high-water mark (a quarter of
-//!   `max_pending`, at most 2 MiB), or if they exceed the hard mark (three quarters, at most 24
-//!   MiB);
-//! - *stalled* if it is slow and has made no progress for 50 ms;
-//! - *caught up* below half of the high-water mark.
+//! A paused connection is not read at all, so a pause delays everything that it sends, to anyone.
+//! A connection is therefore paused for slow recipients only if *all* its recent recipients lag:
 //!
-//! A paused publisher is not read from, so TCP flow control slows it down.
+//! | module | question |
+//! |---|---|
+//! | [`Lag`](routing::outbound::Lag) | does a recipient keep up? |
+//! | [`queues`](super::queues) | what is the [`Fill`] of one that lags? |
+//! | [`feed`](super::feed) | whom has a publisher fed lately, and does one of them keep up? |
+//! | [`pacing`](super::pacing) | at which fill does the publisher wait? |
 //!
-//! [`pause_policy`] decides whether a publisher pauses. Each cause is a [`PauseReason`]:
-//! - *All* of the publisher's recipients in this turn are slow, and at least one is not stalled.
-//!   The publisher resumes when one catches up or closes, or all stall. Other shards report with
-//!   the messages `Slow` and `CaughtUp`.
+//! The fill travels towards the publisher: to its shard in a `Backlog` message, and to its server
+//! in a [control line](proto::route::encode_backlog). A route or gateway is thus never paused for a
+//! recipient; the server at its other end pauses the publishers that can afford it. The same goes
+//! for a leaf node connection, unless the peer ignores the line.
+//!
+//! If the publishers cannot wait, the recipient pays: a client or leaf node is closed at
+//! `max_pending`, and a route or gateway [sheds](routing::outbound::Shedding). So does the largest
+//! backlog at the server's [memory limit](super::memory_limit). `no_fast_producer_stall` makes
+//! every fill empty, and drops messages for clients above three quarters of `max_pending`.
+//!
+//! The other [reasons](PauseReason) here wait for this server, not for a peer:
 //! - The publisher has filled another shard's mailbox. It resumes when that is half empty.
-//! - The publisher has changed interest while a mailbox has a backlog. Only this cause and the
-//!   previous one apply to routes.
-//! - The server's pending bytes exceed `max_pending_total`.
-//! - A route or gateway exceeds `cluster.max_pending`, and the publisher's account has the largest
-//!   share; see [`full_routes`](super::full_routes).
+//! - The publisher has changed interest while a mailbox has a backlog.
 //! - The publisher adds to an account's JetStream backlog; see [`inbox`](crate::jetstream::inbox).
+//!   This does not apply to routes and gateways.
 //!
-//! `no_fast_producer_stall` disables the first cause, and instead drops messages for recipients
-//! above three quarters of `max_pending`. A slow consumer is closed when it exceeds `max_pending`
-//! or makes no progress for `write_deadline`.
-//!
-//! The router gets the thresholds as `PendingWatermarks`, so that it needs no callback per
-//! message. They are lower for low-bandwidth routes.
-//!
-//! Invariant: a recipient that does not keep up costs its own bounded queue, then its own
-//! connection, and no one else's messages.
+//! Invariant: a publisher that has recently fed a recipient that keeps up does not wait for one
+//! that lags.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::time::Duration;
 
 use base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use conn::{PauseReason, Publisher, Session, SessionTable};
+use conn::{PauseReason, Publisher, SessionTable};
+use proto::route::Fill;
 use ring::{Time, Token};
-use routing::outbound::{Link, LinkTable, ReceiveMode};
-use routing::router::RecipientLoad;
 
+use super::TICK;
+use super::feed::Feeds;
 use super::full_routes::FullRoutes;
-use super::pause_policy::{self, Cause, Pressure, Recipients};
+use super::pacing::Pacing;
 use super::queues::Queues;
+use crate::jetstream::inbox::PublisherId;
 
 /// Publishers resumed per turn. Each may publish all its buffered input at once.
 pub(super) const RESUMES_PER_TURN: usize = 16;
-/// The polling interval for paused publishers while no recipient makes progress.
-const TICK: Duration = Duration::from_millis(10);
+/// What a message takes in a queue besides its payload, roughly.
+const MESSAGE_OVERHEAD: u64 = 32;
+/// The input of a publisher between two assessments of its recipients, within one read.
+const ASSESS_BYTES: u64 = 4 << 10;
 
-/// Paused publishers.
+/// Paused publishers, and what decides about pausing.
 pub(crate) struct Backpressure {
     /// The paused publishers of this shard, oldest first.
     paused: VecDeque<Token>,
-    /// The publishers of other shards whose recipients here were reported as slow.
-    reported: Vec<ReportedSlow>,
+    pub(super) feeds: Feeds,
+    /// The publishers whose shard or server was told that their recipients lag.
+    told: BTreeSet<PublisherId>,
     /// The publishers of this shard that the JetStream inbox has throttled and not yet released.
     throttled: BTreeSet<Token>,
     full_routes: FullRoutes,
     checked_at: Time,
-    /// A blocked recipient has made progress in this turn.
+    /// A lagging recipient has made progress in this turn.
     has_progress: bool,
     /// The shards that the current publisher has posted to in this turn.
     reached_shards: ShardSet,
+    /// What the current publisher will have [`sent`] at its next assessment.
+    next_assessment: u64,
     /// The current operation has changed interest.
     has_changed_interest: bool,
 }
 
-/// A publisher on another shard whose recipients here were reported as slow.
-struct ReportedSlow {
-    shard: ShardId,
-    publisher: Token,
-    account: AccountId,
-    slow: Vec<Token>,
-}
-
-impl ReportedSlow {
-    fn is_of(&self, shard: ShardId, publisher: Token) -> bool {
-        self.shard == shard && self.publisher == publisher
-    }
+/// About how many bytes a publisher's messages have taken in the queue of a recipient.
+pub(super) const fn sent(publisher: &Publisher) -> u64 {
+    publisher.in_bytes + publisher.in_msgs * MESSAGE_OVERHEAD
 }
 
 impl Backpressure {
     pub(crate) fn new(now: Time) -> Self {
         Self {
             paused: VecDeque::new(),
-            reported: Vec::new(),
+            feeds: Feeds::default(),
+            told: BTreeSet::new(),
             throttled: BTreeSet::new(),
             full_routes: FullRoutes::default(),
             checked_at: now,
             has_progress: false,
             reached_shards: ShardSet::NONE,
+            next_assessment: 0,
             has_changed_interest: false,
         }
     }
@@ -98,7 +95,18 @@ impl Backpressure {
     /// Starts tracking another publisher.
     pub(crate) const fn begin_publisher(&mut self) {
         self.reached_shards = ShardSet::NONE;
+        self.next_assessment = 0;
         self.has_changed_interest = false;
+    }
+
+    /// Whether to assess the recipients of the current publisher now. Doing so for every small
+    /// message would cost as much as delivering it.
+    pub(super) const fn is_assessment_due(&mut self, publisher: &Publisher) -> bool {
+        let is_due = sent(publisher) >= self.next_assessment;
+        if is_due {
+            self.next_assessment = sent(publisher) + ASSESS_BYTES;
+        }
+        is_due
     }
 
     /// Records that an interest change was posted to the other shards.
@@ -126,14 +134,19 @@ impl Backpressure {
         }
     }
 
-    /// Whether a publisher waits, here or on another shard.
-    pub(crate) fn is_awaited(&self) -> bool {
-        !self.paused.is_empty() || !self.reported.is_empty() || self.full_routes.is_watching()
+    /// Whether the JetStream inbox has throttled a publisher.
+    pub(super) fn is_throttled(&self, publisher: Token) -> bool {
+        self.throttled.contains(&publisher)
     }
 
-    /// The polling interval, if any publisher is waiting.
-    pub(crate) fn tick(&self) -> Option<Duration> {
-        self.is_awaited().then_some(TICK)
+    /// Whether a connection of this shard has lately been paused for its recipients.
+    pub(super) fn is_paced(&self, shard: ShardId, token: Token, now: Time) -> bool {
+        self.feeds.get(PublisherId { shard, token }).is_some_and(|feed| feed.pacing.is_paced(now))
+    }
+
+    /// Whether a publisher may be waiting: here, on another shard or on another server.
+    pub(crate) fn is_awaited(&self) -> bool {
+        !self.paused.is_empty() || !self.told.is_empty() || self.full_routes.is_watching()
     }
 
     /// Whether no paused publisher needs to be checked immediately.
@@ -171,112 +184,38 @@ impl Backpressure {
         std::mem::take(&mut self.has_changed_interest)
     }
 
-    /// Why the current publisher must pause, if at all.
-    #[inline]
-    pub(super) fn reason_to_pause(
-        &self,
-        (slot, client): (ConnSlot, &Session),
-        load: &RecipientLoad,
-        drops_for_slow: bool,
-        queues: &Queues<'_>,
-    ) -> Option<PauseReason> {
-        let shards = self.reached_shards;
-        let pressure = Pressure {
-            is_multiplexed: client.kind.profile().is_multiplexed,
-            drops_for_slow,
-            is_throttled: !self.throttled.is_empty()
-                && self.throttled.contains(&queues.links.token(slot)),
-            has_blocked_recipient: load.refused,
-            // All shards write the counter, so it is read only if the decision can depend on it.
-            is_over_memory: load.refused && queues.is_over_memory(),
-            full_mailboxes: queues.full_mailboxes(shards),
-            has_full_route: !load.over.is_empty(),
-            has_full_remote_route: self.has_full_route_on(client.account, shards),
-            recipients: Recipients::of(load, shards, client.slow_shards, |slot| {
-                queues.is_stalled(*slot)
-            }),
-        };
-        Some(match pause_policy::decide(pressure)? {
-            Cause::JetStreamBacklog => PauseReason::JetStreamBacklog,
-            Cause::FullMemory => PauseReason::FullMemory,
-            Cause::FullMailboxes => PauseReason::FullMailboxes(pressure.full_mailboxes),
-            Cause::FullRoutes => PauseReason::FullRoutes(queues.tokens(&load.over)),
-            Cause::FullRemoteRoutes => PauseReason::FullRemoteRoutes(client.account, shards),
-            Cause::SlowRecipients => {
-                PauseReason::SlowRecipients { slow: queues.tokens(&load.slow), shards }
-            }
-        })
-    }
-
-    fn has_full_route_on(&self, account: AccountId, shards: ShardSet) -> bool {
-        shards.without(self.full_routes.shards_of(account)) != shards
-    }
-
-    /// Pauses a publisher, and marks the links whose progress wakes it.
-    pub(super) fn pause(
-        &mut self,
-        slot: ConnSlot,
-        reason: PauseReason,
-        links: &mut LinkTable,
-        sessions: &mut SessionTable,
-    ) {
-        let (awaited, checks_bandwidth): (&[Token], bool) = match &reason {
-            PauseReason::SlowRecipients { slow, .. } => (slow, true),
-            PauseReason::FullRoutes(over) => (over, false),
-            PauseReason::FullMailboxes(_)
-            | PauseReason::FullRemoteRoutes(..)
-            | PauseReason::FullMemory
-            | PauseReason::JetStreamBacklog
-            | PauseReason::InterestBacklog
-            | PauseReason::Cooldown(_)
-            | PauseReason::Login
-            | PauseReason::Barrier(_)
-            | PauseReason::JetStream
-            | PauseReason::ControlPlane => (&[], false),
-        };
-        let low_bandwidth = |link: &Link| link.low_bandwidth().is_some();
-        let is_low_bandwidth =
-            |token: &Token| links.at(ConnSlot::of(*token)).is_some_and(low_bandwidth);
-        let awaits_low_bandwidth = checks_bandwidth && awaited.iter().any(is_low_bandwidth);
-        await_progress(links, awaited);
-        if let Some(link) = links.at_mut(slot).filter(|_| awaits_low_bandwidth) {
-            link.receive_mode = ReceiveMode::LowBandwidth;
-        }
+    /// Pauses a publisher.
+    pub(super) fn pause(&mut self, token: Token, reason: PauseReason, sessions: &mut SessionTable) {
+        let slot = ConnSlot::of(token);
         if let Some(publisher) = sessions.publisher_mut(slot) {
             publisher.pause(reason);
         }
         if let Some(client) = sessions.get_mut(slot) {
             client.stalls += 1;
         }
-        self.paused.push_back(links.token(slot));
+        self.paused.push_back(token);
     }
 
     /// Whether the cause for which a publisher was paused has cleared.
     pub(super) fn may_resume(
-        &self,
-        publisher: Token,
+        &mut self,
+        token: Token,
         sessions: &SessionTable,
         queues: &Queues<'_>,
     ) -> bool {
-        let slot = ConnSlot::of(publisher);
-        match sessions.publisher(slot).and_then(Publisher::pause_reason) {
-            Some(PauseReason::FullMemory) => !queues.is_over_memory(),
+        let Some(publisher) = sessions.publisher(ConnSlot::of(token)) else { return true };
+        match publisher.pause_reason() {
             Some(PauseReason::InterestBacklog) => !queues.mail.has_backlog(),
-            Some(PauseReason::JetStreamBacklog) => !self.throttled.contains(&publisher),
-            Some(PauseReason::FullRoutes(over)) => {
-                over.iter().all(|route| queues.has_route_capacity(*route))
-            }
-            Some(PauseReason::FullRemoteRoutes(account, shards)) => {
-                !self.has_full_route_on(*account, *shards)
-            }
-            Some(PauseReason::FullMailboxes(full)) => {
-                full.iter().all(|shard| !queues.mail.is_full(shard))
-            }
-            Some(PauseReason::SlowRecipients { slow, shards }) => {
-                sessions.get(slot).is_none_or(|client| {
-                    queues.is_wait_over(slow, client.account)
-                        || !shards.without(client.slow_shards).is_empty()
-                })
+            Some(PauseReason::JetStreamBacklog) => !self.is_throttled(token),
+            Some(PauseReason::FullMailboxes(full)) => queues.full_mailboxes(*full).is_empty(),
+            Some(PauseReason::SlowRecipients) => {
+                let feed = self.feeds.entry(PublisherId { shard: queues.mail.shard, token });
+                let Some(fill) = feed.assess(queues) else {
+                    feed.pacing = Pacing::default();
+                    return true;
+                };
+                let marks = conn::watermarks::marks(&queues.options.outbound);
+                feed.pacing.resumes(fill, sent(publisher), &marks, queues.now)
             }
             Some(
                 PauseReason::Cooldown(_)
@@ -314,114 +253,39 @@ impl Backpressure {
         self.has_progress |= resumed == RESUMES_PER_TURN;
     }
 
-    /// Records that all recipients of another shard's publisher are slow. Returns whether that
-    /// shard has yet to be told.
-    pub(super) fn report_slow(
-        &mut self,
-        shard: ShardId,
-        publisher: Token,
-        account: AccountId,
-        slow: Vec<Token>,
-    ) -> bool {
-        if let Some(earlier) =
-            self.reported.iter_mut().find(|report| report.is_of(shard, publisher))
-        {
-            earlier.account = account;
-            earlier.slow = slow;
-            return false;
+    /// Records what a publisher's shard or server should know. Returns whether that is news.
+    pub(super) fn tell(&mut self, publisher: PublisherId, fill: Option<Fill>) -> bool {
+        let earlier = std::mem::replace(&mut self.feeds.entry(publisher).told, fill);
+        if earlier.is_none() && fill.is_some() {
+            self.told.insert(publisher);
         }
-        self.reported.push(ReportedSlow { shard, publisher, account, slow });
-        true
+        earlier != fill
     }
 
-    /// Withdraws a report of slow recipients. Returns whether there was one.
-    pub(super) fn retract_slow(&mut self, shard: ShardId, publisher: Token) -> bool {
-        let at = self.reported.iter().position(|report| report.is_of(shard, publisher));
-        at.map(|at| self.reported.swap_remove(at)).is_some()
-    }
-
-    /// Withdraws the reports whose wait is over. Returns their publishers, whose shards must be
-    /// told.
-    pub(super) fn take_caught_up(
+    /// Lowers or withdraws the reports whose recipients have caught up, and returns the new ones. A
+    /// report rises only with a message of its publisher, so that the reports cannot outnumber
+    /// those.
+    pub(super) fn revise_reports(
         &mut self,
-        is_wait_over: impl Fn(&[Token], AccountId) -> bool,
-    ) -> Vec<(ShardId, Token)> {
-        let over =
-            self.reported.extract_if(.., |report| is_wait_over(&report.slow, report.account));
-        over.map(|report| (report.shard, report.publisher)).collect()
-    }
-
-    /// Handles a `Slow` or `CaughtUp` report from another shard.
-    pub(crate) fn on_slow(
-        &mut self,
-        from: ShardId,
-        publisher: Token,
-        slow: bool,
-        links: &LinkTable,
-        sessions: &mut SessionTable,
-    ) {
-        if !links.is_live(publisher) {
-            return;
-        }
-        if let Some(client) = sessions.get_mut(ConnSlot::of(publisher)) {
-            if slow {
-                client.slow_shards.insert(from);
-            } else {
-                client.slow_shards.remove(from);
-                self.note_progress();
+        queues: &Queues<'_>,
+    ) -> Vec<(PublisherId, Option<Fill>)> {
+        let mut revised = Vec::new();
+        self.told.retain(|publisher| {
+            let Some(feed) = self.feeds.get_mut(*publisher) else { return false };
+            let fill = feed.assess(queues);
+            if fill < feed.told {
+                feed.told = fill;
+                revised.push((*publisher, fill));
             }
-        }
-    }
-}
-
-/// Renews the wake-up of a publisher that stays paused. Its recipients may have drained and
-/// been refilled by others.
-pub(super) fn await_progress_again(
-    links: &mut LinkTable,
-    sessions: &SessionTable,
-    publisher: Token,
-) {
-    let client = sessions.get(ConnSlot::of(publisher));
-    if let Some(PauseReason::SlowRecipients { slow, .. } | PauseReason::FullRoutes(slow)) =
-        client.and_then(|client| client.publisher.pause_reason())
-    {
-        await_progress(links, slow);
-    }
-}
-
-/// Marks links whose progress wakes paused publishers.
-pub(super) fn await_progress(links: &mut LinkTable, slow: &[Token]) {
-    for token in slow {
-        if let Some(link) = links.at_mut(ConnSlot::of(*token)) {
-            link.is_awaited = true;
-        }
+            feed.told.is_some()
+        });
+        revised
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use ring::OwnedSocket;
-    use routing::outbound::{BandwidthEstimator, OutboundLimits};
-
     use super::*;
-
-    #[test]
-    fn high_water_mark_depends_on_max_pending_and_bandwidth() {
-        let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
-        let high_water = |link: &Link, max_pending| {
-            conn::watermarks::marks(&OutboundLimits { max_pending, write_deadline: Duration::ZERO })
-                .high_water_of(link)
-        };
-        assert_eq!((high_water(&link, 4000), high_water(&link, 64 << 20)), (1000, 2 << 20));
-        for (bytes_a_milli, expected) in [(50_000, 1_000_000), (1000, 256 << 10)] {
-            let mut estimator = BandwidthEstimator::default();
-            for milli in 1000..1050 {
-                estimator.record(Time::from_nanos(milli * 1_000_000), bytes_a_milli, false, true);
-            }
-            link.estimator = Some(Box::new(estimator));
-            assert_eq!(high_water(&link, 64 << 20), expected);
-        }
-    }
 
     const FIRST: Token = Token::new(1, 1);
     const SECOND: Token = Token::new(2, 1);
@@ -445,17 +309,5 @@ mod tests {
         backpressure.restore_paused(paused, RESUMES_PER_TURN);
         assert_eq!(backpressure.paused, [SECOND, FIRST]);
         assert!(!backpressure.is_idle(), "the check was cut short");
-    }
-
-    #[test]
-    fn another_shard_hears_of_each_change_once() {
-        let mut backpressure = Backpressure::new(Time::ZERO);
-        let shard = ShardId(1);
-        assert!(backpressure.report_slow(shard, FIRST, AccountId::GLOBAL, Vec::new()));
-        assert!(!backpressure.report_slow(shard, FIRST, AccountId::GLOBAL, vec![SECOND]));
-        assert!(backpressure.take_caught_up(|_, _| false).is_empty());
-        assert_eq!(backpressure.take_caught_up(|slow, _| slow == [SECOND]), [(shard, FIRST)]);
-        assert!(!backpressure.retract_slow(shard, FIRST));
-        assert!(!backpressure.is_awaited());
     }
 }

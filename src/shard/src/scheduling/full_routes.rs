@@ -1,16 +1,15 @@
-//! Accounts whose backlog has filled a route or gateway.
+//! Accounts whose JetStream has filled a route or gateway.
 //!
-//! A route is never closed for exceeding `cluster.max_pending`, because other accounts share it.
-//! Its producers wait instead. Connections of the route's own shard see its queue directly.
-//! Connections of other shards, and JetStream, rely on this table, which every shard keeps a copy
-//! of.
+//! A full route sheds the messages of connections, but not JetStream's responses and deliveries.
+//! JetStream waits instead. It may run on another shard than the route, so every shard keeps a copy
+//! of this table.
 
 use std::collections::BTreeMap;
 
 use base::ids::{AccountId, ShardId, ShardSet};
 use ring::Token;
 
-/// The full routes of the whole server, by the account with the largest backlog on them.
+/// The full routes of the whole server, by the account that has filled them.
 #[derive(Default)]
 pub(crate) struct FullRoutes {
     /// The routes of this shard.
@@ -20,11 +19,6 @@ pub(crate) struct FullRoutes {
 }
 
 impl FullRoutes {
-    /// The shards on which an account has filled a route.
-    pub(crate) fn shards_of(&self, account: AccountId) -> ShardSet {
-        self.shards.get(&account).copied().unwrap_or(ShardSet::NONE)
-    }
-
     /// Whether an account has filled a route on any shard.
     pub(crate) fn contains(&self, account: AccountId) -> bool {
         self.shards.contains_key(&account)
@@ -104,7 +98,7 @@ mod tests {
         routes.set(other, account, true);
         assert!(routes.release(own, |route| route == first).is_empty());
         assert_eq!(routes.release(own, |_| true), [account]);
-        assert_eq!(routes.shards_of(account), ShardSet::of(other));
+        assert!(routes.contains(account));
         routes.set(other, account, false);
         assert!(!routes.contains(account) && !routes.is_watching());
     }

@@ -1,18 +1,29 @@
-//! A read-only view of the queues that publishers wait for: sockets, mailboxes and memory.
+//! A read-only view of the queues that publishers wait for: sockets and mailboxes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base::ids::{AccountId, ConnSlot, ShardSet};
 use conn::EngineOptions;
+use proto::route::Fill;
 use ring::{Time, Token};
 use routing::mailbox::Mailboxes;
-use routing::outbound::{Link, LinkTable};
+use routing::outbound::{Closing, Link, LinkTable};
 
+use super::memory_limit;
 use crate::ShardCommand;
 
-/// The time without progress after which publishers stop waiting for a slow recipient.
-const STALLED_AFTER: Duration = Duration::from_millis(50);
+/// The time without progress after which publishers stop waiting for a recipient. It covers a
+/// garbage collection, and the large steps in which a socket's send buffer becomes free.
+const STALLED_AFTER: Duration = Duration::from_millis(500);
+
+/// How a recipient is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Health {
+    KeepsUp,
+    Lags(Fill),
+    Closed,
+}
 
 /// The outbound queues of a shard at one moment.
 pub(super) struct Queues<'a> {
@@ -31,47 +42,61 @@ impl Queues<'_> {
         shards.iter().filter(|shard| self.mail.is_full(*shard)).collect()
     }
 
-    /// Whether a recipient has stalled or is gone.
-    pub(super) fn is_stalled(&self, slot: ConnSlot) -> bool {
-        self.links.at(slot).is_none_or(|link| is_stalled(link, self.now))
+    /// The link of a connection, unless it is closed or closing.
+    pub(super) fn open_link(&self, token: Token) -> Option<&Link> {
+        let link = self.links.at(ConnSlot::of(token));
+        link.filter(|link| link.closing == Closing::No && self.links.is_live(token))
     }
 
-    pub(super) fn tokens(&self, slots: &[ConnSlot]) -> Vec<Token> {
-        slots.iter().map(|slot| self.links.token(*slot)).collect()
-    }
-
-    /// Whether a route is within `cluster.max_pending`, or closed.
+    /// Whether JetStream may send more over a route.
     pub(super) fn has_route_capacity(&self, route: Token) -> bool {
-        let limit = self.options.routes.outbound.max_pending;
-        self.is_closed_or(route, |link| link.pending_bytes() <= limit)
+        let configured = self.options.routes.outbound.max_pending;
+        self.open_link(route).is_none_or(|link| {
+            let shedding = link.shedding.as_ref();
+            shedding.is_none_or(|shedding| link.pending_bytes() <= shedding.wait_mark(configured))
+        })
     }
 
-    pub(super) fn is_over_memory(&self) -> bool {
+    /// How a recipient of an account's messages is doing.
+    pub(super) fn health(&self, token: Token, account: AccountId) -> Health {
+        let Some(link) = self.open_link(token) else { return Health::Closed };
+        if link.lag.keeps_up(self.now) && !link.is_slow(account, &self.options.marks_of(link)) {
+            Health::KeepsUp
+        } else if self.options.drop_for_slow {
+            Health::Lags(Fill::EMPTY)
+        } else {
+            Health::Lags(self.fill(link, account))
+        }
+    }
+
+    fn fill(&self, link: &Link, account: AccountId) -> Fill {
+        let marks = self.options.marks_of(link);
+        let pending = link.pending_of(account);
+        // The peer's report omits what is in the sockets, so it counts a quarter more.
+        let reported = link.lag.reported.map_or(0, |fill| fill.get() + fill.get() / 4);
+        if pending <= marks.high_water_of(link) {
+            return Fill::new(reported);
+        }
+        let limit = link.shedding.as_ref().map_or(marks.max, |shedding| shedding.limit(marks.max));
+        let mut mark = marks.pause.min(limit - limit / 4);
         // Relaxed: the counter synchronizes nothing.
-        self.pending_bytes.load(Ordering::Relaxed) > self.options.max_pending_total
+        let used = self.pending_bytes.load(Ordering::Relaxed);
+        let is_near_limit =
+            pending >= mark || memory_limit::is_near(used, self.options.max_pending_total);
+        if link.stuck_for(self.now) >= STALLED_AFTER {
+            // A client that has stopped only loses its own connection. A route would shed the
+            // messages of other publishers too, so it is worth waiting for.
+            return if is_near_limit && link.is_multiplexed() { Fill::FULL } else { Fill::EMPTY };
+        }
+        if is_near_limit {
+            return Fill::FULL;
+        }
+        if link.is_multiplexed() {
+            // The backlog may all be for one client of the peer, and arrive faster than that reads.
+            let of_client = conn::watermarks::marks(&self.options.outbound).pause;
+            mark = mark.min(of_client - of_client / 8);
+        }
+        let own = pending.saturating_mul(Fill::FULL.get()) / mark.max(1);
+        Fill::new(own.max(1) + reported)
     }
-
-    /// Whether any of these recipients has caught up or closed, or all have stalled.
-    pub(super) fn is_wait_over(&self, slow: &[Token], account: AccountId) -> bool {
-        let caught_up = |token: &Token| {
-            self.is_closed_or(*token, |link| self.options.has_caught_up(link, account))
-        };
-        let stalled = |token: &Token| {
-            self.links.at(ConnSlot::of(*token)).is_some_and(|link| is_stalled(link, self.now))
-        };
-        !slow.is_empty() && (slow.iter().any(caught_up) || slow.iter().all(stalled))
-    }
-
-    /// Whether a connection is closed or closing, or satisfies the predicate.
-    fn is_closed_or(&self, token: Token, is: impl Fn(&Link) -> bool) -> bool {
-        let slot = ConnSlot::of(token);
-        !self.links.is_live(token)
-            || !self.links.is_open(slot)
-            || self.links.at(slot).is_some_and(is)
-    }
-}
-
-/// Whether a recipient has made no progress for [`STALLED_AFTER`].
-fn is_stalled(link: &Link, now: Time) -> bool {
-    link.stuck_for(now) >= STALLED_AFTER
 }

@@ -171,6 +171,7 @@ impl Engine {
         ShardReport {
             shard: self.mail.shard,
             counters: Counters {
+                shed_msgs: self.router.load.shed_msgs,
                 registered_pool_misses: registered.misses,
                 registered_pool_evictions: registered.evictions,
                 in_client_msgs: clients.in_msgs,

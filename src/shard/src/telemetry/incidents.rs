@@ -1,4 +1,4 @@
-//! The latest stalls and slow consumers, for `/slowz`.
+//! The latest stalls, slow consumers and shed messages, for `/slowz`.
 //!
 //! An incident is recorded while the queue still exists. The event loop adds the state of the
 //! socket at the end of the turn, before it submits the turn's shutdowns.
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use auth::account::Accounts;
 use base::close::CloseReason;
-use base::ids::ConnSlot;
-use base::report::{INCIDENTS_MAX, Incident, PendingSubject};
+use base::ids::{AccountId, ConnSlot};
+use base::report::{INCIDENTS_MAX, Incident, IncidentKind, PendingSubject};
 use conn::SessionTable;
 use ring::{Socket, TcpStats, Time};
 use routing::outbound::{Link, heaviest_subjects};
@@ -50,14 +50,36 @@ impl Incidents {
     pub(crate) fn on_stall(&mut self, recipient: Recipient<'_>, now: Time) {
         if now >= recipient.link.next_stall_at && self.take_scan(now) {
             recipient.link.next_stall_at = now + STALL_INTERVAL;
-            self.record(&recipient, now, None, subjects(recipient.link));
+            self.record(&recipient, now, IncidentKind::Stall, subjects(recipient.link));
         }
     }
 
     /// Records that a recipient is being closed as a slow consumer.
     pub(crate) fn on_close(&mut self, recipient: &Recipient<'_>, now: Time, reason: CloseReason) {
         let subjects = if self.take_scan(now) { subjects(recipient.link) } else { Vec::new() };
-        self.record(recipient, now, Some(reason), subjects);
+        self.record(recipient, now, IncidentKind::SlowConsumer(reason), subjects);
+    }
+
+    /// Records and logs that a route or gateway has shed messages, the last of them in `account`.
+    pub(crate) fn on_shed(
+        &mut self,
+        recipient: &Recipient<'_>,
+        now: Time,
+        account: AccountId,
+        messages: u64,
+    ) {
+        let subjects = if self.take_scan(now) { subjects(recipient.link) } else { Vec::new() };
+        let Some(incident) = self.record(recipient, now, IncidentKind::Shed(messages), subjects)
+        else {
+            return;
+        };
+        recipient.accounts.name(account).clone_into(&mut incident.account);
+        let Incident { peer, kind, name, pending_bytes, .. } = incident;
+        tracing::warn!(
+            "{peer} - {kind} {name:?} is full with {pending_bytes} bytes, and sheds messages of \
+             account {} ({messages} since the last warning)",
+            recipient.accounts.label(account)
+        );
     }
 
     /// Completes the incidents of this turn.
@@ -87,9 +109,9 @@ impl Incidents {
         &mut self,
         Recipient { slot, link, sessions, accounts }: &Recipient<'_>,
         at: Time,
-        close_reason: Option<CloseReason>,
+        what: IncidentKind,
         subjects: Vec<PendingSubject>,
-    ) {
+    ) -> Option<&mut Incident> {
         let (cid, kind, peer, account, name, user) = if let Some(session) = sessions.get(*slot) {
             let kind = dispatch::reported_kind(session, link).name();
             let account = (!link.kind.is_outbound_gateway()).then_some(session.account);
@@ -97,16 +119,15 @@ impl Incidents {
                 session.metadata.as_deref().map(|metadata| (&*metadata.name, &*metadata.user));
             let (name, user) = names.unwrap_or_default();
             (session.cid, kind, session.peer, account, name, user)
-        } else if let Some(route) = sessions.route(*slot) {
+        } else {
+            let route = sessions.route(*slot)?;
             let name =
                 route.registration.as_deref().map_or("", |registration| &registration.remote_name);
             (route.rid, "Router", route.peer, route.account, name, "")
-        } else {
-            return;
         };
         let incident = Incident {
             at,
-            close_reason,
+            what,
             cid,
             kind,
             peer,
@@ -118,6 +139,7 @@ impl Incidents {
             tcp: None,
         };
         push_bounded(&mut self.unsampled, (link.socket, incident));
+        self.unsampled.back_mut().map(|(_, incident)| incident)
     }
 }
 

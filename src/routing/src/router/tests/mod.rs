@@ -15,6 +15,7 @@ use crate::sublist::{Owner, Subscription};
 pub(super) const UNLIMITED: PendingWatermarks = PendingWatermarks {
     high_water: usize::MAX,
     hard_high_water: usize::MAX,
+    pause: usize::MAX,
     drop: usize::MAX,
     max: usize::MAX,
     low_bandwidth_millis: u64::MAX,

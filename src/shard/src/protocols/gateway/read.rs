@@ -79,6 +79,7 @@ fn on_operation(engine: &mut Engine, slot: ConnSlot, op: &RouteOp<'_>) -> Result
         RouteOp::Connect(_) | RouteOp::Message(_) => {
             return Err(CloseReason::ProtocolViolation.into());
         }
+        RouteOp::Backlog(fill) => engine.on_peer_backlog(slot, fill),
         RouteOp::Ok | RouteOp::Ignored => {}
     }
     Ok(())

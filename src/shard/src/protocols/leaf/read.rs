@@ -82,6 +82,7 @@ fn on_operation(engine: &mut Engine, slot: ConnSlot, op: &RouteOp<'_>) -> Result
         RouteOp::Info(_) | RouteOp::Connect(_) | RouteOp::Err(_) => {
             return feed_handshake(engine, slot, Some(op));
         }
+        RouteOp::Backlog(fill) => engine.on_peer_backlog(slot, *fill),
         RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) => {}
     }
     Ok(())

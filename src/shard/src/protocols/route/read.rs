@@ -147,6 +147,7 @@ fn on_operation(engine: &mut Engine, slot: ConnSlot, op: &RouteOp<'_>) -> Result
             on_interest(engine, slot, &interest);
             engine.budget.spend_change();
         }
+        RouteOp::Backlog(fill) => engine.on_peer_backlog(slot, fill),
         RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) => {}
     }
     Ok(())

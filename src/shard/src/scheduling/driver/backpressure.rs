@@ -1,13 +1,19 @@
-//! Pauses and resumes publishers, tells other shards about the load, and closes slow consumers.
+//! Pauses and resumes publishers, reports backlogs to their shards and servers, and closes slow
+//! consumers.
 
 use base::close::CloseReason;
-use base::ids::{AccountId, ConnSlot, ShardId};
-use conn::{Disconnect, PauseReason};
+use base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
+use conn::{Disconnect, PauseReason, Protocol};
+use proto::route::{Fill, encode_backlog};
+use ring::Token;
 use routing::mailbox::{MessageSource, ShardMessage};
+use routing::outbound::ReceiveMode;
 
 use crate::Engine;
 use crate::jetstream::inbox::PublisherId;
-use crate::scheduling::backpressure::{RESUMES_PER_TURN, await_progress, await_progress_again};
+use crate::pipeline::NO_PUBLISHER;
+use crate::scheduling::backpressure::{RESUMES_PER_TURN, sent};
+use crate::scheduling::pacing::Pacing;
 use crate::scheduling::queues::Queues;
 
 /// Borrows the [`Queues`] of an engine, leaving its other fields available.
@@ -24,28 +30,129 @@ macro_rules! queues {
 }
 
 impl Engine {
-    /// Pauses a client if it must wait for the recipients of its messages.
+    /// Pauses a connection if it must wait for the recipients of its last message.
     pub(crate) fn pause_if_slow(&mut self, slot: ConnSlot) {
-        if self.router.load.is_light() && self.backpressure.reached_shards().is_empty() {
+        let shards = self.backpressure.reached_shards();
+        if self.router.load.is_light() && shards.is_empty() {
             return;
         }
+        let publisher = self.publisher_id(slot);
         if let Some(account) = self.router.load.congested.take() {
-            let publisher = PublisherId { shard: self.mail.shard, token: self.links.token(slot) };
             self.throttle(publisher, account);
         }
         let Some(client) = self.sessions.get(slot) else { return self.pause_if_mailbox_full(slot) };
-        let reason = self.backpressure.reason_to_pause(
-            (slot, client),
-            &self.router.load,
-            self.router.drop_for_slow,
-            &queues!(self),
-        );
-        if let Some(reason) = reason {
-            self.pause(slot, reason);
+        // Pausing a gateway for one account's streams would stall the other accounts.
+        if self.backpressure.is_throttled(publisher.token) && !client.kind.profile().is_multiplexed
+        {
+            return self.pause(slot, PauseReason::JetStreamBacklog);
+        }
+        if self.backpressure.is_assessment_due(&client.publisher) {
+            self.assess_recipients(slot);
+        }
+        if !self.sessions.is_paused(slot) {
+            self.pause_if_mailbox_full(slot);
         }
     }
 
-    /// Pauses a route that has filled a mailbox. Shards always drain their mailboxes, so the route
+    /// Records the recipients of a read.
+    #[inline]
+    pub(crate) fn end_publisher(&mut self, slot: ConnSlot) {
+        if self.router.load.has_recipients() || !self.backpressure.reached_shards().is_empty() {
+            self.assess_recipients(slot);
+        }
+    }
+
+    fn publisher_id(&self, slot: ConnSlot) -> PublisherId {
+        PublisherId { shard: self.mail.shard, token: self.links.token(slot) }
+    }
+
+    /// Records the current publisher's latest recipients. If all its recipients lag, it may have to
+    /// wait, or is told so if it is a server.
+    fn assess_recipients(&mut self, slot: ConnSlot) {
+        let id = self.publisher_id(slot);
+        let shards = self.backpressure.reached_shards();
+        let feed = self.backpressure.feeds.entry(id);
+        feed.record(&mut self.router.load, shards, &self.links);
+        if feed.is_calm() {
+            return;
+        }
+        let queues = queues!(self);
+        let fill = feed.assess(&queues);
+        let Some(publisher) = self.sessions.publisher(slot) else { return };
+        let protocol = self.sessions.get(slot).map(|session| session.kind.protocol());
+        let may_pause = match protocol {
+            Some(Protocol::Client | Protocol::Mqtt) => true,
+            Some(Protocol::Leaf) => self.links.at(slot).is_some_and(|link| !link.lag.peer_reports),
+            Some(Protocol::Gateway) | None => false,
+        };
+        match fill {
+            None => feed.pacing = Pacing::default(),
+            Some(fill) if may_pause && !publisher.is_paused() => {
+                if feed.pacing.pauses(fill, sent(publisher), &self.router.marks, self.now) {
+                    if feed.has_low_bandwidth(&queues)
+                        && let Some(link) = self.links.at_mut(slot)
+                    {
+                        link.receive_mode = ReceiveMode::LowBandwidth;
+                    }
+                    self.pause(slot, PauseReason::SlowRecipients);
+                }
+            }
+            Some(_) => {}
+        }
+        if self.is_server(slot) {
+            self.report_backlog(id, fill);
+        }
+    }
+
+    fn is_server(&self, slot: ConnSlot) -> bool {
+        let is_peer = |session: &conn::Session| session.kind.is_leaf() || session.kind.is_gateway();
+        self.sessions.is_route(slot) || self.sessions.get(slot).is_some_and(is_peer)
+    }
+
+    /// Tells a publisher's shard, or the server that it is, how its recipients are doing.
+    fn report_backlog(&mut self, publisher: PublisherId, fill: Option<Fill>) {
+        if self.backpressure.tell(publisher, fill) {
+            self.send_backlog(publisher, fill);
+        }
+    }
+
+    fn send_backlog(&mut self, PublisherId { shard, token }: PublisherId, fill: Option<Fill>) {
+        if shard != self.mail.shard {
+            self.mail.post(shard, ShardMessage::Backlog { publisher: token, fill });
+        } else if self.links.is_live(token) {
+            self.send(ConnSlot::of(token), |out| encode_backlog(out, fill));
+        }
+    }
+
+    /// Handles another shard's report about the recipients of a connection of this shard.
+    pub(crate) fn on_shard_backlog(&mut self, from: ShardId, token: Token, fill: Option<Fill>) {
+        if !self.links.is_live(token) {
+            return;
+        }
+        let publisher = PublisherId { shard: self.mail.shard, token };
+        let feed = self.backpressure.feeds.entry(publisher);
+        feed.set_report(from, fill);
+        let fill = feed.assess(&queues!(self));
+        self.backpressure.note_progress();
+        if self.is_server(ConnSlot::of(token)) {
+            self.report_backlog(publisher, fill);
+        }
+    }
+
+    /// Handles another server's report about the recipients of what this server sends it.
+    pub(crate) fn on_peer_backlog(&mut self, slot: ConnSlot, fill: Option<Fill>) {
+        let Some(link) = self.links.at_mut(slot) else { return };
+        link.lag.reported = fill;
+        self.backpressure.note_progress();
+        // The peer pauses a leaf node connection unless it learns that its reports are heeded.
+        if !std::mem::replace(&mut link.lag.peer_reports, true) && link.kind.leaf().is_some() {
+            let publisher = self.publisher_id(slot);
+            let told = self.backpressure.feeds.entry(publisher).told;
+            self.send_backlog(publisher, told);
+        }
+    }
+
+    /// Pauses a connection that has filled a mailbox. Shards always drain their mailboxes, so it
     /// waits only for CPU time, as it would for deliveries on its own shard.
     pub(crate) fn pause_if_mailbox_full(&mut self, slot: ConnSlot) {
         let full = queues!(self).full_mailboxes(self.backpressure.reached_shards());
@@ -66,7 +173,7 @@ impl Engine {
     }
 
     fn pause(&mut self, slot: ConnSlot, reason: PauseReason) {
-        self.backpressure.pause(slot, reason, &mut self.links, &mut self.sessions);
+        self.backpressure.pause(self.links.token(slot), reason, &mut self.sessions);
         self.counters.stalled_clients += 1;
     }
 
@@ -76,13 +183,12 @@ impl Engine {
             return;
         }
         let queues = queues!(self);
-        let caught_up =
-            self.backpressure.take_caught_up(|slow, account| queues.is_wait_over(slow, account));
+        let revised = self.backpressure.revise_reports(&queues);
         let full_routes = self.backpressure.full_routes_mut();
         let released =
             full_routes.release(self.mail.shard, |route| queues.has_route_capacity(route));
-        for (shard, publisher) in caught_up {
-            self.mail.post(shard, ShardMessage::CaughtUp(publisher));
+        for (publisher, fill) in revised {
+            self.send_backlog(publisher, fill);
         }
         for account in released {
             let message = || ShardMessage::FullRoutes { account, is_full: false };
@@ -101,43 +207,33 @@ impl Engine {
                 self.resume(ConnSlot::of(token));
                 return false;
             }
-            await_progress_again(&mut self.links, &self.sessions, token);
             true
         });
         self.backpressure.restore_paused(paused, resumed);
     }
 
-    /// Reports a change in recipient load to a publisher's shard.
-    pub(crate) fn report_load(
-        &mut self,
-        shard: ShardId,
-        source: Option<(MessageSource, AccountId)>,
-    ) {
-        if let (Some((source, _)), Some(account)) = (source, self.router.load.congested) {
-            self.throttle(PublisherId { shard: source.home, token: source.publisher }, account);
-        }
-        if let Some((_, account)) = source {
-            self.note_full_routes(account);
-        }
-        if let Some((MessageSource { publisher, hops: 0, .. }, account)) = source {
-            if self.router.load.all_slow() {
-                let queues = queues!(self);
-                let slow = queues.tokens(&self.router.load.slow);
-                if !queues.is_wait_over(&slow, account) {
-                    await_progress(&mut self.links, &slow);
-                    if self.backpressure.report_slow(shard, publisher, account, slow) {
-                        self.mail.post(shard, ShardMessage::Slow(publisher));
-                    }
+    /// Records the recipients of messages from another shard, and reports a change to it.
+    pub(crate) fn report_load(&mut self, source: Option<(MessageSource, AccountId)>) {
+        if let Some((source, account)) = source {
+            let publisher = PublisherId { shard: source.home, token: source.publisher };
+            if let Some(account) = self.router.load.congested {
+                self.throttle(publisher, account);
+            }
+            if publisher.token == NO_PUBLISHER {
+                self.note_full_routes(account);
+            } else if source.hops == 0 && self.router.load.has_recipients() {
+                let feed = self.backpressure.feeds.entry(publisher);
+                feed.record(&mut self.router.load, ShardSet::NONE, &self.links);
+                if !feed.is_calm() {
+                    let fill = feed.assess(&queues!(self));
+                    self.report_backlog(publisher, fill);
                 }
-            } else if self.router.load.has_fast && self.backpressure.retract_slow(shard, publisher)
-            {
-                self.mail.post(shard, ShardMessage::CaughtUp(publisher));
             }
         }
         self.router.load.clear();
     }
 
-    /// Records the routes that the latest deliveries in `account` found full.
+    /// Records the routes that JetStream's latest messages in `account` found full.
     pub(crate) fn note_full_routes(&mut self, account: AccountId) {
         if self.router.load.over.is_empty() {
             return;

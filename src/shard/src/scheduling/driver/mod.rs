@@ -5,4 +5,5 @@
 
 mod backpressure;
 mod budget;
+mod memory_limit;
 mod timers;

@@ -36,6 +36,11 @@ impl Engine {
         let slot = ConnSlot::of(token);
         let Some(client) = self.sessions.get_mut(slot) else { return };
         let interval = self.options.ping_interval_of(client);
+        // The first PING only measures the RTT, and can wait. If a paced client has closed its
+        // socket, the PING would make its kernel discard the messages that it has yet to send.
+        if after_connect && self.backpressure.is_paced(self.mail.shard, token, self.now) {
+            return self.schedule_first_ping(token, interval);
+        }
         let peer = Liveness {
             is_active: self.now - client.publisher.last_read_at < interval,
             is_draining: self.links.at(slot).is_some_and(|link| link.drains(self.now, interval)),

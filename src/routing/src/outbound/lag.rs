@@ -1,0 +1,73 @@
+//! Whether a recipient keeps up with what it is offered.
+//!
+//! An empty queue does not prove that. While a publisher waits for its slowest recipient, the
+//! others catch up, although they could not follow the publisher either. A recipient that was
+//! behind therefore goes on *lagging*, for a multiple of the time that it was behind. One that is
+//! somewhat faster than the slowest lags throughout, and the publisher stays at the slowest one's
+//! pace. One that is many times faster soon counts as keeping up, and releases the publisher.
+
+use std::time::Duration;
+
+use proto::route::Fill;
+use ring::Time;
+
+/// The time for which a recipient lags after catching up, as a multiple of the time that it was
+/// behind. In effect, recipients whose speeds differ by less than about four times share a pace.
+const MEMORY_FACTOR: u32 = 8;
+/// The longest that a recipient lags after catching up.
+const MEMORY_MAX: Duration = Duration::from_secs(10);
+
+/// The recent backlog of a link.
+#[derive(Debug, Default)]
+pub struct Lag {
+    /// Since when the queue has been above its high-water mark.
+    behind_since: Option<Time>,
+    /// The end of the lag that follows from earlier backlogs.
+    until: Time,
+    /// The latest report of a peer server about the recipients behind it; `None` if one keeps up.
+    pub reported: Option<Fill>,
+    /// The peer server has sent a report, so it also acts on those of this server.
+    pub peer_reports: bool,
+}
+
+impl Lag {
+    /// Records whether the queue is above its high-water mark.
+    pub fn update(&mut self, now: Time, is_behind: bool) {
+        if is_behind {
+            self.behind_since.get_or_insert(now);
+        } else if let Some(since) = self.behind_since.take() {
+            let left = self.until.since(since) + (now - since).min(MEMORY_MAX) * MEMORY_FACTOR;
+            self.until = now + left.min(MEMORY_MAX);
+        }
+    }
+
+    /// Whether the queue was above its high-water mark at the last update.
+    #[must_use]
+    pub const fn is_behind(&self) -> bool {
+        self.behind_since.is_some()
+    }
+
+    /// Whether the recipient does not lag.
+    #[must_use]
+    #[inline]
+    pub fn keeps_up(&self, now: Time) -> bool {
+        self.behind_since.is_none() && self.until <= now && self.reported.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recipient_lags_in_proportion_to_the_time_that_it_was_behind() {
+        let at = |millis| Time::ZERO + Duration::from_millis(millis);
+        let mut lag = Lag::default();
+        for (from, to, until) in [(100, 110, 190), (150, 160, 280), (1_000, 60_000, 70_000)] {
+            lag.update(at(from), true);
+            assert!(!lag.keeps_up(at(to)));
+            lag.update(at(to), false);
+            assert!(!lag.keeps_up(at(until - 1)) && lag.keeps_up(at(until)), "{from}");
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! `max_pending_total`: at the server's limit, the connections with the largest backlogs pay.
+//!
+//! A client or leaf node is closed. A route or gateway sheds until its backlog has shrunk, and is
+//! closed only if the total still reaches one and a half times the limit.
+//!
+//! Each shard that holds much of the memory publishes its largest backlog, and acts only if no other
+//! shard has a larger one.
+
+use std::cmp::Reverse;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use base::ids::{ConnSlot, ShardId};
+use ring::Time;
+use routing::outbound::{Closing, LinkTable};
+
+use super::TICK;
+
+/// The interval between two scans above the limit: a minimum, and a part for each connection.
+const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(1);
+const SCAN_INTERVAL_PER_LINK: Duration = Duration::from_nanos(200);
+
+/// Whether so much of the limit is used that no backlog should grow if a publisher can wait.
+pub(super) const fn is_near(used: usize, limit: usize) -> bool {
+    used > limit / 2
+}
+
+/// How a connection pays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Payment {
+    Close,
+    Shed,
+}
+
+/// The pending output of a connection.
+#[derive(Clone, Copy, Debug)]
+struct Backlog {
+    slot: ConnSlot,
+    bytes: usize,
+    /// The part of `bytes` that other connections may keep in memory too.
+    shared_bytes: usize,
+    /// `None` if the memory is about to be freed anyway.
+    payment: Option<Payment>,
+}
+
+/// A shard's part in enforcing the limit.
+#[derive(Default)]
+pub(crate) struct MemoryLimit {
+    scanned_at: Time,
+    /// The largest backlog that the other shards know of.
+    published: usize,
+}
+
+impl MemoryLimit {
+    /// Returns the connections that must pay now, given that `used` bytes are pending.
+    pub(super) fn check(
+        &mut self,
+        (shard, largest_backlogs): (ShardId, &Mutex<Vec<usize>>),
+        links: &LinkTable,
+        used: usize,
+        limit: usize,
+        now: Time,
+    ) -> Vec<(ConnSlot, Payment)> {
+        let count = u32::try_from(links.len()).unwrap_or(u32::MAX);
+        let base = if used > limit { SCAN_INTERVAL_MIN } else { TICK };
+        let is_due = now - self.scanned_at >= base + SCAN_INTERVAL_PER_LINK * count;
+        let is_near = is_near(used, limit);
+        if (is_near && !is_due) || (!is_near && self.published == 0) {
+            return Vec::new();
+        }
+        self.scanned_at = now;
+        let may_shed = used <= limit.saturating_add(limit / 2);
+        let backlogs = if is_near { backlogs(links, may_shed) } else { Vec::new() };
+        self.published = backlogs.iter().map(|backlog| backlog.bytes).max().unwrap_or(0);
+        let mut all = largest_backlogs.lock().unwrap_or_else(PoisonError::into_inner);
+        if all.len() <= shard.index() {
+            all.resize(shard.index() + 1, 0);
+        }
+        all[shard.index()] = self.published;
+        let has_largest = all.iter().all(|bytes| *bytes <= self.published);
+        drop(all);
+        if has_largest && used > limit { payers(backlogs, used - limit) } else { Vec::new() }
+    }
+}
+
+fn backlogs(links: &LinkTable, may_shed: bool) -> Vec<Backlog> {
+    let pending = links.iter().filter(|(_, link)| link.pending_bytes() > 0);
+    let backlogs = pending.map(|(slot, link)| {
+        let bytes = link.pending_bytes();
+        let is_blocked = link.refused || link.is_sending();
+        let payment = match link.closing {
+            Closing::No if is_blocked && may_shed && link.is_multiplexed() => Some(Payment::Shed),
+            Closing::No | Closing::Draining if is_blocked => Some(Payment::Close),
+            Closing::No
+            | Closing::Draining
+            | Closing::Lingering
+            | Closing::Ending
+            | Closing::Gone => None,
+        };
+        Backlog { slot, bytes, shared_bytes: bytes - link.own_bytes(), payment }
+    });
+    backlogs.collect()
+}
+
+/// The largest backlogs that together are expected to free `excess` bytes. One below half of the
+/// largest waits for a later scan, which shows what the first payments have really freed.
+fn payers(mut backlogs: Vec<Backlog>, mut excess: usize) -> Vec<(ConnSlot, Payment)> {
+    let largest = backlogs.iter().map(|backlog| backlog.bytes).max().unwrap_or(0);
+    backlogs.retain(|backlog| backlog.bytes >= largest / 2);
+    backlogs.sort_by_key(|backlog| Reverse(backlog.bytes));
+    let mut payers = Vec::new();
+    for backlog in &backlogs {
+        if excess == 0 {
+            break;
+        }
+        payers.extend(backlog.payment.map(|payment| (backlog.slot, payment)));
+        // Subscribers that have stalled together hold the same payloads.
+        let freed = backlog.bytes - backlog.shared_bytes + backlog.shared_bytes / backlogs.len();
+        excess = excess.saturating_sub(freed);
+    }
+    payers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_backlogs_pay_until_the_excess_is_covered() {
+        let close = Some(Payment::Close);
+        for (sizes, excess, expected) in [
+            (vec![(60, 0, close), (100, 0, close), (70, 0, close)], 100, vec![1]),
+            (vec![(60, 0, close), (100, 0, close), (70, 0, close)], 101, vec![1, 2]),
+            (vec![(10, 0, close), (100, 0, close)], 1000, vec![1]),
+            (vec![(90, 0, close), (100, 0, None)], 50, vec![]),
+            (vec![(90, 90, close); 3], 50, vec![0, 1]),
+        ] {
+            let backlogs = sizes.iter().enumerate().map(|(at, &(bytes, shared_bytes, payment))| {
+                Backlog { slot: ConnSlot::at(at), bytes, shared_bytes, payment }
+            });
+            let payers = payers(backlogs.collect(), excess);
+            let payers: Vec<_> = payers.iter().map(|(slot, _)| slot.index()).collect();
+            assert_eq!(payers, expected, "{sizes:?}");
+        }
+    }
+}

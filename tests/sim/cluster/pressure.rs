@@ -1,0 +1,251 @@
+//! Backpressure with random rates and topologies. A recipient that keeps up never waits for one that
+//! does not, and a producer whose recipients are all slower loses nothing.
+
+use std::time::Duration;
+
+use base::stats::Counters;
+use ring::Time;
+use ring::sim::{Peer, Rng, SimOptions};
+use support::scaled;
+use transport::Mode;
+
+use super::harness::Cluster;
+use super::plan::Shape;
+use super::{range, replay_hint};
+use crate::wire::{self, ServerOp};
+
+const MAX_PENDING: usize = 512 << 10;
+/// Publishers write and subscribers read once per step. Rates are in bytes per step.
+const STEP: Duration = Duration::from_millis(1);
+const DELAY_MAX: Duration = Duration::from_millis(3);
+
+/// A subscriber of one subject.
+struct Reader {
+    peer: Peer,
+    /// `None` if it reads at once.
+    rate: Option<usize>,
+    unread: Vec<u8>,
+    received: usize,
+    longest_delay: Duration,
+}
+
+struct World {
+    cluster: Cluster,
+    rng: Rng,
+    readers: Vec<Reader>,
+}
+
+impl World {
+    fn new(seed: u64, memory_limits: &[usize]) -> Self {
+        let options = SimOptions { seed, window: 16 << 10, ..SimOptions::default() };
+        let mut rng = ring::sim::SimWorld::new(seed).rng("pressure");
+        let shape = Shape {
+            nodes: 2 + rng.below(2),
+            shards: [1, 2, 3][rng.below(3)],
+            pool_size: Some(1),
+            dedicated: false,
+            named: true,
+            seeds: 1,
+            barrier: false,
+            ping_interval: Duration::from_secs(60),
+            closes_on_deadline: false,
+            compressions: vec![Mode::Off],
+            work_per_turn: 1_000_000,
+        };
+        let mut cluster = Cluster::new(shape, options);
+        cluster.max_pending = MAX_PENDING;
+        cluster.max_pending_total = memory_limits[rng.below(memory_limits.len())];
+        (0..cluster.shape.nodes).for_each(|node| cluster.start(node));
+        while cluster.defect().is_some() {
+            cluster.run_for(Duration::from_millis(500));
+        }
+        Self { cluster, rng, readers: Vec::new() }
+    }
+
+    /// Connects to a random shard of one of the first `nodes` servers.
+    fn connect(&mut self, nodes: usize) -> Peer {
+        let address = self.cluster.client_address(self.rng.below(nodes));
+        for _ in 0..self.rng.below(3) {
+            self.cluster.sim.world().dial(address).finish();
+        }
+        let peer = self.cluster.sim.world().dial(address);
+        peer.send(b"CONNECT {\"verbose\":false}\r\n");
+        peer
+    }
+
+    /// Adds a subscriber, and returns its index. `interest` may include a queue group.
+    fn subscribe(&mut self, nodes: usize, interest: &str, rate: Option<usize>) -> usize {
+        let peer = self.connect(nodes);
+        peer.send(format!("SUB {interest} 1\r\n").as_bytes());
+        self.cluster.run_for(STEP);
+        let unread = Vec::new();
+        self.readers.push(Reader {
+            peer,
+            rate,
+            unread,
+            received: 0,
+            longest_delay: Duration::ZERO,
+        });
+        self.readers.len() - 1
+    }
+
+    /// Publishes a message that says when it was written.
+    fn publish(&self, publisher: &Peer, subject: &str, len: usize) {
+        let mut payload = self.cluster.now().nanos().to_le_bytes().to_vec();
+        payload.resize(len, 0);
+        publisher
+            .send(&[format!("PUB {subject} {len}\r\n").as_bytes(), &payload, b"\r\n"].concat());
+    }
+
+    fn step(&mut self) {
+        for Reader { peer, rate, .. } in &self.readers {
+            rate.iter().for_each(|rate| peer.read(*rate));
+        }
+        self.cluster.run_for(STEP);
+        let now = self.cluster.now();
+        for reader in &mut self.readers {
+            reader.unread.append(&mut reader.peer.take());
+            reader.unread = wire::for_each_op(std::mem::take(&mut reader.unread), |op| {
+                if let ServerOp::Message(message) = op {
+                    let sent = u64::from_le_bytes(*message.payload.first_chunk().unwrap());
+                    reader.longest_delay = reader.longest_delay.max(now - Time::from_nanos(sent));
+                    reader.received += 1;
+                }
+            });
+        }
+    }
+
+    fn counters(&mut self) -> Counters {
+        let mut sum = Counters::default();
+        for node in 0..self.cluster.shape.nodes {
+            self.cluster.reports(node).iter().for_each(|report| sum.merge(&report.counters));
+        }
+        sum
+    }
+}
+
+/// A publisher of bulk data for slow subscribers.
+struct Source {
+    peer: Peer,
+    len: usize,
+    per_step: usize,
+    /// A subscriber that keeps up, and the steps between its ticks; `None` if it gets the bulk data.
+    /// The publisher may have no such subscriber at all.
+    healthy: Option<(usize, Option<usize>)>,
+    /// The messages for that subscriber.
+    sent: usize,
+}
+
+fn run_beside_slow_recipients(seed: u64) -> Counters {
+    let mut world = World::new(seed, &[1 << 30, MAX_PENDING]);
+    let nodes = world.cluster.shape.nodes;
+    // The routes to the last server may be the slow recipients, and then its clients are too.
+    let has_slow_routes = world.rng.below(3) == 0;
+    let near = nodes - usize::from(has_slow_routes);
+    let mut sources = Vec::new();
+    for number in 0..=world.rng.below(2) {
+        let len = [200, 1_500, 9_000][world.rng.below(3)];
+        let per_step = (4_000 + world.rng.below(8_000)) / len + 1;
+        for _ in 0..=world.rng.below(2) {
+            let rate = len * per_step * world.rng.below(7) / 10;
+            let group = ["", " workers"][world.rng.below(2)];
+            world.subscribe(nodes, &format!("bulk.{number}{group}"), Some(rate));
+        }
+        let healthy = match world.rng.below(4) {
+            0 => None,
+            1 => Some((world.subscribe(near, &format!("bulk.{number}"), None), None)),
+            _ => {
+                let interval = 1 + world.rng.below(150);
+                Some((world.subscribe(near, &format!("tick.{number}"), None), Some(interval)))
+            }
+        };
+        sources.push(Source { peer: world.connect(near), len, per_step, healthy, sent: 0 });
+    }
+    // A quiet client starts late. It also writes to the slow subscribers, before its first tick.
+    let quiet = world.connect(near);
+    let listener = world.subscribe(near, "quiet", None);
+    let quiet_from = 50 + world.rng.below(100);
+    let steps = 200;
+    for step in 0..steps {
+        for node in (0..near).filter(|_| has_slow_routes) {
+            if step % 10 == 0 {
+                world.cluster.heal(node, near);
+            } else {
+                world.cluster.partition(node, near);
+            }
+        }
+        for (number, source) in sources.iter_mut().enumerate() {
+            match source.healthy {
+                Some((_, None)) => source.sent += source.per_step,
+                Some((_, Some(interval))) if step % interval == 0 => {
+                    world.publish(&source.peer, &format!("tick.{number}"), 8);
+                    source.sent += 1;
+                }
+                Some(_) | None => {}
+            }
+            for _ in 0..source.per_step {
+                world.publish(&source.peer, &format!("bulk.{number}"), source.len);
+            }
+        }
+        if step >= quiet_from {
+            world.publish(&quiet, if step < quiet_from + 3 { "bulk.0" } else { "quiet" }, 8);
+        }
+        world.step();
+    }
+    (0..3).for_each(|_| world.step());
+    let healthy = sources.iter().filter_map(|source| Some((source.healthy?.0, source.sent)));
+    for (reader, sent) in healthy.chain([(listener, steps - quiet_from - 3)]) {
+        let Reader { received, longest_delay, .. } = world.readers[reader];
+        assert!(longest_delay <= DELAY_MAX, "reader {reader} has waited for {longest_delay:?}");
+        assert!(received >= sent, "reader {reader} has {received} of {sent} messages");
+    }
+    let counters = world.counters();
+    world.cluster.sim.world().heal_all();
+    world.cluster.end();
+    counters
+}
+
+#[test]
+fn a_recipient_that_keeps_up_does_not_wait_for_one_that_lags() {
+    let seeds = range("SEED");
+    let mut sum = Counters::default();
+    for seed in seeds.clone().unwrap_or_else(|| 0..scaled(30, 400)) {
+        let _hint = replay_hint("a_recipient_that_keeps_up_does_not_wait_for_one_that_lags", seed);
+        sum.merge(&run_beside_slow_recipients(seed));
+    }
+    let outcomes = [sum.stalled_clients, sum.slow_consumers_clients, sum.shed_msgs];
+    assert!(seeds.is_some() || !outcomes.contains(&0), "paused, closed, shed: {outcomes:?}");
+}
+
+#[test]
+fn a_producer_whose_recipients_are_all_slower_loses_nothing() {
+    for seed in range("SEED").unwrap_or_else(|| 0..scaled(10, 200)) {
+        let _hint = replay_hint("a_producer_whose_recipients_are_all_slower_loses_nothing", seed);
+        let mut world = World::new(seed, &[1 << 30]);
+        let nodes = world.cluster.shape.nodes;
+        for _ in 0..=world.rng.below(4) {
+            let rate = 6_000 + world.rng.below(12_000);
+            world.subscribe(nodes, "bulk", Some(rate));
+        }
+        let producer = world.connect(nodes);
+        let len = [500, 3_000, 9_000][world.rng.below(3)];
+        let count = 6 * MAX_PENDING / len;
+        let mut sent = 0;
+        for _ in 0..1_000 {
+            // The producer is ten times as fast as its subscribers, unless its socket is full.
+            while sent < count && producer.unsent() < 150_000 {
+                world.publish(&producer, "bulk", len);
+                sent += 1;
+            }
+            world.step();
+            if world.readers.iter().all(|reader| reader.received == count) {
+                break;
+            }
+        }
+        for Reader { received, rate, .. } in &world.readers {
+            assert_eq!(*received, count, "the subscriber with the rate {rate:?}");
+        }
+        assert!(world.counters().stalled_clients > 0);
+        world.cluster.end();
+    }
+}
