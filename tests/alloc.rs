@@ -15,6 +15,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use auth::{AuthConfig, AuthMethod, Authenticator};
+use base::secrets::Secrets;
 use conn::{ClientLimits, EngineOptions};
 use proto::info::{InfoTemplate, ServerInfo};
 use ring::uring::{Uring, UringOptions};
@@ -126,10 +127,17 @@ impl Rig {
         let (listener, address) = ring::socket::listen(([127, 0, 0, 1], 0).into()).unwrap();
         let mut uring = Uring::new(UringOptions { busy_poll: ring::BusyPoll::Off }).unwrap();
         let (mut boxes, _controls) = mailbox::connect(1);
-        let (hash_requests, _) = mpsc::sync_channel(1);
+        let (hash_requests, _) = mpsc::channel();
         let (seed, clocks) = (uring.random_seed(), uring.clocks());
         let (options, shared) = (Arc::new(options()), Arc::new(Shared::default()));
-        let engine = Engine::new(options, shared, boxes.remove(0), hash_requests, seed, clocks);
+        let engine = Engine::new(
+            options,
+            shared,
+            boxes.remove(0),
+            hash_requests,
+            Secrets::simulated(seed),
+            clocks,
+        );
         let mut shard = Shard::new(SteppedClock { uring, now: clocks.now }, engine);
         shard.listen(listener, mailbox::ListenerKind::Clients, 1);
         Some(Self { shard, address })

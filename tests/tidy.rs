@@ -34,6 +34,15 @@ fn only_the_ring_crate_may_be_unsafe() {
 }
 
 #[test]
+fn only_tests_simulate_secrets() {
+    for (path, text) in rust_files() {
+        let is_test = path.iter().any(|part| part.to_string_lossy().starts_with("tests"));
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        assert!(is_test || !code.contains("Secrets::simulated"), "{}", path.display());
+    }
+}
+
+#[test]
 fn the_data_plane_reads_no_clock_and_hashes_with_a_seed() {
     // Simulations replay only when time and the order of maps come from the ring's seed.
     let banned =

@@ -1,4 +1,4 @@
-//! Time and randomness for the kernel-backed rings.
+//! Time for the kernel-backed rings.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -50,14 +50,6 @@ fn measure_offset() -> (u64, i64) {
 fn offset_from(time: Time) -> i64 {
     let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(wall.as_nanos()).unwrap_or(i64::MAX).saturating_sub_unsigned(time.nanos())
-}
-
-/// An unpredictable seed from the operating system.
-pub(crate) fn random_seed() -> u64 {
-    let mut seed = [0_u8; 8];
-    // SAFETY: writes at most the length passed into the array, which outlives the call.
-    let got = unsafe { libc::getrandom(seed.as_mut_ptr().cast(), seed.len(), 0) };
-    if got == 8 { u64::from_ne_bytes(seed) } else { Clocks::read().wall.unix_nanos() }
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ pub mod file;
 mod generation;
 mod heap;
 mod quota;
+mod random;
 mod registered;
 mod send_buffer;
 #[cfg(feature = "sim")]
@@ -52,6 +53,7 @@ pub use doorbell::Doorbell;
 pub use file::{File, FileOp, FileOutcome, OwnedFile};
 pub use heap::{Heap, trim_heap};
 pub use quota::cpu_quota;
+pub use random::random_bytes;
 pub use registered::{AllocateError, Extent, PoolState, PoolUsage, RegisteredPool};
 pub use tcp_stats::{Bottleneck, TcpStats};
 pub use time::{Clocks, Time, WallTime};
@@ -175,6 +177,12 @@ impl Socket {
     /// The handle of the socket that now has the descriptor `fd`.
     fn current(fd: i32) -> Self {
         Self { fd, generation: Generation::of(fd) }
+    }
+
+    /// The number of the descriptor. A new socket gets the lowest one that is free.
+    #[must_use]
+    pub const fn descriptor(self) -> usize {
+        self.fd.unsigned_abs() as usize
     }
 
     /// Whether the handle refers to a kernel socket that has not been closed.

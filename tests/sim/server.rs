@@ -10,6 +10,7 @@ use std::time::Duration;
 use auth::{AuthConfig, AuthMethod, Authenticator};
 use base::ids::ShardId;
 use base::report::{AccountReport, ConnectionReport, ReportRequest, ShardReport, Slots};
+use base::secrets::Secrets;
 use base::stats::Counters;
 use conn::route::RouteOptions;
 use conn::{ClientLimits, EngineOptions};
@@ -148,7 +149,7 @@ impl Server {
         let options = Arc::new(config.engine_options());
         let shared = Arc::new(Shared::default());
         let (boxes, controls) = mailbox::connect(config.shards);
-        let (command_sender, hash_requests) = mpsc::sync_channel(1024);
+        let (command_sender, hash_requests) = mpsc::channel();
         let first = world.ring();
         let siblings: Vec<_> = (1..config.shards).map(|_| first.sibling()).collect();
         let all: Vec<SimRing> = std::iter::once(first).chain(siblings).collect();
@@ -165,7 +166,14 @@ impl Server {
             let (seed, clocks) = (ring.random_seed(), ring.clocks());
             let id = ring.id();
             let (options, shared) = (Arc::clone(&options), Arc::clone(&shared));
-            let engine = Engine::new(options, shared, mail, command_sender.clone(), seed, clocks);
+            let engine = Engine::new(
+                options,
+                shared,
+                mail,
+                command_sender.clone(),
+                Secrets::simulated(seed),
+                clocks,
+            );
             let mut turning = SimNode(Shard::new(ring, engine));
             if let Some(listener) = listener.take() {
                 turning.0.listen(listener, ListenerKind::Clients, config.shards);

@@ -518,7 +518,7 @@ impl Ring for Epoll {
     }
 
     fn random_seed(&mut self) -> u64 {
-        crate::clock::random_seed()
+        crate::random::seed()
     }
 }
 

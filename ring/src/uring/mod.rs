@@ -538,7 +538,7 @@ impl Ring for Uring {
     }
 
     fn random_seed(&mut self) -> u64 {
-        crate::clock::random_seed()
+        crate::random::seed()
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
+use base::secrets::Secrets;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use nkeys::KeyPair;
-use sha2::{Digest, Sha256};
 
 use crate::jwt::is_public_key;
 
@@ -54,15 +54,11 @@ pub(super) fn verify(
     key.verify(nonce.as_bytes(), &decoded).map_err(|_| SignatureError::NotVerified)
 }
 
-/// A per-connection nonce that is unpredictable without the seed.
+/// A new nonce for a connection to sign.
 #[must_use]
-pub fn nonce(seed: u64, connection: u64) -> Box<str> {
+pub fn nonce(secrets: &mut Secrets) -> Box<str> {
     const BYTES: usize = 11;
-    let mut hash = Sha256::new();
-    hash.update(b"ringmesh nonce");
-    hash.update(seed.to_le_bytes());
-    hash.update(connection.to_le_bytes());
-    BASE64URL_NOPAD.encode(&hash.finalize()[..BYTES]).into()
+    BASE64URL_NOPAD.encode(&secrets.bytes::<BYTES>()).into()
 }
 
 #[cfg(test)]
@@ -76,7 +72,7 @@ mod tests {
         let pair = KeyPair::new_user();
         let other = KeyPair::new_user();
         let key = KeyPair::from_public_key(&pair.public_key()).unwrap();
-        let nonce = nonce(1, 2);
+        let nonce = nonce(&mut Secrets::simulated(1));
         let signed = |pair: &KeyPair, bytes: &[u8]| pair.sign(bytes).unwrap();
         let right = signed(&pair, nonce.as_bytes());
         let check = |text: &str| verify(&key, Some(&nonce), Some(text));
@@ -96,12 +92,12 @@ mod tests {
 
     #[test]
     fn nonces_are_unique_and_15_characters_long() {
-        let mut nonces: Vec<_> = (0..1000).map(|cid| nonce(7, cid)).collect();
+        let mut secrets = Secrets::simulated(7);
+        let mut nonces: Vec<_> = (0..1000).map(|_| nonce(&mut secrets)).collect();
         assert!(nonces.iter().all(|nonce| nonce.len() == 15));
         nonces.sort();
         nonces.dedup();
         assert_eq!(nonces.len(), 1000);
-        assert_ne!(nonce(7, 1), nonce(8, 1));
     }
 
     #[test]

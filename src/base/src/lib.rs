@@ -17,6 +17,7 @@
 //! | [`slot_index`] | a hash index that never rehashes much at once |
 //! | [`stats`], [`hist`], [`report`] | counters, histograms and the reports that shards send |
 //! | [`jetstream`], [`system`] | what other layers know of JetStream and the system account |
+//! | [`secrets`] | names and keys that peers cannot guess |
 //! | [`fields`] | the binary encoding of persisted stream and consumer state |
 //! | [`duration`], [`percent`], [`files`] | Go's durations; URL escapes; the pid and ports files |
 //!
@@ -43,6 +44,7 @@ pub mod jetstream;
 pub mod limits;
 pub mod percent;
 pub mod report;
+pub mod secrets;
 pub mod slot_index;
 pub mod stats;
 pub mod subject;

@@ -45,6 +45,4 @@ pub enum Timer {
     MqttRetained,
     /// Credential expiry check.
     Expiry,
-    /// Retry of a password check after a reload.
-    Recheck,
 }

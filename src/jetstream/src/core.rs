@@ -12,6 +12,7 @@ use base::hist::Hist;
 use base::ids::AccountId;
 use base::jetstream::JetStreamOptions;
 use base::report::Step;
+use base::secrets::Secrets;
 use base::timer::Wheel;
 use proto::encode::single_line;
 use ring::{Clocks, Time, WallTime};
@@ -68,7 +69,9 @@ pub(crate) struct Core {
     pub(crate) now: u64,
     /// The date of `now`.
     pub(crate) wall: WallTime,
+    /// For choices that tenants may predict.
     pub(crate) random: fastrand::Rng,
+    pub(crate) secrets: Secrets,
     pub(crate) timers: Wheel<Timer>,
     /// The timers that wait for a date, by stream slot and consumer slot.
     pub(crate) calendar: Calendar<(u32, Option<u32>), Timer>,
@@ -138,9 +141,6 @@ pub(crate) enum Event {
     RestoreFailed(u64),
 }
 
-/// The base-62 alphabet of nats-server's name hashes.
-const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-
 impl Core {
     /// Whether the turn's work budget is exhausted.
     pub(crate) fn is_budget_spent(&self) -> bool {
@@ -153,13 +153,18 @@ impl Core {
         self.visited.set(self.visited.get() + visits as u64);
     }
 
-    pub(crate) fn new(options: Arc<JetStreamOptions>, seed: u64, clocks: Clocks) -> Self {
+    pub(crate) fn new(
+        options: Arc<JetStreamOptions>,
+        mut secrets: Secrets,
+        clocks: Clocks,
+    ) -> Self {
         let ledger = Ledger::new(options.consumer_limits);
         Self {
             options,
             now: clocks.now.nanos(),
             wall: clocks.wall,
-            random: fastrand::Rng::with_seed(seed),
+            random: fastrand::Rng::with_seed(secrets.number()),
+            secrets,
             timers: Wheel::new(clocks.now),
             calendar: Calendar::default(),
             expired: VecDeque::new(),
@@ -235,10 +240,9 @@ impl Core {
         self.staged.send_all(bus);
     }
 
-    /// A random base-62 identifier.
+    /// An unguessable base-62 identifier.
     pub(crate) fn random_name(&mut self, len: usize) -> String {
-        let random = &mut self.random;
-        (0..len).map(|_| char::from(BASE62[random.usize(..BASE62.len())])).collect()
+        self.secrets.name(len)
     }
 
     /// Schedules a timer for the monotonic time `at`, unless `armed` shows an earlier one.

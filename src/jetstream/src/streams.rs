@@ -10,6 +10,7 @@ use std::sync::Arc;
 use auth::account::Accounts;
 use base::ids::AccountId;
 use base::jetstream::JetStreamOptions;
+use base::secrets::Secrets;
 use base::work;
 use ring::{Clocks, Time};
 use routing::router::Delivered;
@@ -65,9 +66,9 @@ pub(crate) struct Streams {
 }
 
 impl Streams {
-    pub(crate) fn new(options: Arc<JetStreamOptions>, seed: u64, clocks: Clocks) -> Self {
+    pub(crate) fn new(options: Arc<JetStreamOptions>, secrets: Secrets, clocks: Clocks) -> Self {
         Self {
-            core: Core::new(options, seed, clocks),
+            core: Core::new(options, secrets, clocks),
             streams: Slab::new(),
             groups: BTreeMap::new(),
             dormant: BTreeMap::new(),

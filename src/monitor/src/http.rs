@@ -53,6 +53,14 @@ pub struct MonitorLimits {
     pub(crate) read_timeout: Duration,
 }
 
+impl MonitorLimits {
+    /// The default limits, with at most this many concurrent connections.
+    #[must_use]
+    pub fn with_connections(connections_max: usize) -> Self {
+        Self { connections_max, ..Self::default() }
+    }
+}
+
 impl Default for MonitorLimits {
     fn default() -> Self {
         Self {

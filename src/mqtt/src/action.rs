@@ -1,6 +1,7 @@
 //! What a session sees of its shard, and what it asks the shard to do.
 
 use base::ids::{AccountId, ConnId, ShardSet};
+use base::secrets::Secrets;
 use proto::mqtt::Qos;
 use ring::{Time, WallTime};
 
@@ -22,8 +23,8 @@ pub struct Env<'a> {
     pub options: &'a Options,
     /// The state that the sessions of this shard share.
     pub node: &'a mut Node,
-    /// A seeded generator, for the names of consumers.
-    pub random: &'a mut fastrand::Rng,
+    /// The source of the names of consumers.
+    pub secrets: &'a mut Secrets,
     /// The other shards that the connection has affected since its last barrier.
     pub touched_shards: &'a mut ShardSet,
     /// The output of the call.

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use base::ids::{AccountId, ShardSet};
+use base::secrets::Secrets;
 use proto::mqtt::record::Record;
 use proto::mqtt::{Connack, Connect, Packet, Qos, connack};
 use proto::route::node_hash;
@@ -121,14 +122,14 @@ impl Session {
         packet: &Connect<'_>,
         options: &Options,
         node: &Node,
-        random: &mut fastrand::Rng,
+        secrets: &mut Secrets,
     ) -> Result<Self, Rejection> {
         if options.rejects_qos2 && packet.will.is_some_and(|will| will.qos == Qos::ExactlyOnce) {
             let why = "server does not accept QoS2 for Will messages";
             return Err(Rejection { connack: Some(Connack::Will), why });
         }
         let id = match packet.client_id {
-            "" => random_id(random),
+            "" => random_id(secrets),
             id => id.into(),
         };
         let origin = node.origin().to_string();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use base::ids::AccountId;
+use base::secrets::Secrets;
 use proto::mqtt::record::Record;
 use ring::Time;
 
@@ -299,6 +300,6 @@ impl Session {
 }
 
 /// A random identifier of the length of a NUID.
-pub(crate) fn random_id(random: &mut fastrand::Rng) -> String {
-    std::iter::repeat_with(|| random.alphanumeric()).take(22).collect()
+pub(crate) fn random_id(secrets: &mut Secrets) -> String {
+    secrets.name(22)
 }

@@ -131,9 +131,9 @@ impl Session {
         for (key, subject) in keys(filter).zip(subjects(filter)) {
             let Entry::Vacant(entry) = self.record.consumers.entry(key) else { continue };
             let consumer = entry.insert(Consumer {
-                durable_name: format!("{hash}_{}", random_id(env.random)),
+                durable_name: format!("{hash}_{}", random_id(env.secrets)),
                 filter_subject: format!("{STORED}{subject}"),
-                deliver_subject: format!("$MQTT.sub.{}", random_id(env.random)),
+                deliver_subject: format!("$MQTT.sub.{}", random_id(env.secrets)),
                 ..consumer_defaults(env.options)
             });
             self.requests.send(env, Purpose::Step, 0, Request::create_consumer(MESSAGES, consumer));

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use base::ids::{AccountId, ConnId, ShardId, ShardSet};
+use base::secrets::Secrets;
 use data_encoding::BASE64;
 use proto::mqtt::{AckKind, Connack, Packet, Publish, Qos, Step, next};
 use ring::{Time, Token, WallTime};
@@ -64,7 +65,7 @@ struct Rig {
     account: AccountId,
     options: Options,
     node: Node,
-    random: fastrand::Rng,
+    secrets: Secrets,
     touched_shards: ShardSet,
     /// The bytes sent to the client.
     sent: Vec<u8>,
@@ -78,14 +79,14 @@ impl Rig {
     fn new(connect: &[u8]) -> Self {
         let Packet::Connect(connect) = packet(connect) else { panic!("not a CONNECT") };
         let node = Node::new(3, "server");
-        let mut random = fastrand::Rng::with_seed(1);
+        let mut secrets = Secrets::simulated(1);
         Self {
-            session: Session::connect(&connect, &options(), &node, &mut random).unwrap(),
+            session: Session::connect(&connect, &options(), &node, &mut secrets).unwrap(),
             now: Time::from_nanos(1_000_000_000),
             account: AccountId::GLOBAL,
             options: options(),
             node,
-            random,
+            secrets,
             touched_shards: ShardSet::NONE,
             sent: Vec::new(),
             requests: VecDeque::new(),
@@ -122,7 +123,7 @@ impl Rig {
             domain: "",
             options: &self.options,
             node: &mut self.node,
-            random: &mut self.random,
+            secrets: &mut self.secrets,
             touched_shards: &mut self.touched_shards,
             actions: &mut actions,
         };
@@ -244,7 +245,7 @@ fn unacceptable_clients_are_closed_before_any_request() {
     let Packet::Connect(connect) = packet(CONNECT_WITH_WILL) else { panic!("not a CONNECT") };
     let mut rig = Rig::new(CONNECT);
     rig.options.rejects_qos2 = true;
-    let rejection = Session::connect(&connect, &rig.options, &rig.node, &mut rig.random);
+    let rejection = Session::connect(&connect, &rig.options, &rig.node, &mut rig.secrets);
     assert_eq!(rejection.unwrap_err().connack, Some(Connack::Will));
 
     let no_jetstream = failed("unable to connect: JetStream not enabled for account (10039)");

@@ -2,12 +2,14 @@
 //!
 //! An account takes effect together with the exporters of its imports, so that its first client
 //! already has them. Unauthenticated peers can cause lookups, so concurrent ones for an account are
-//! shared and their number is bounded.
+//! shared, and end when no login waits for them any more. Only a bounded number of requests is in
+//! flight. The others are queued fairly, and a request that gets no response makes way for them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::rc::Rc;
+use std::time::Duration;
 
 use auth::account::Discovery;
 use auth::jwt::{self, Jwt};
@@ -18,18 +20,24 @@ use config::{OperatorOptions, Options, Resolver, RouteUrl};
 use proto::headers;
 use routing::router::Delivered;
 use shard::{AccountRequest, InternalCommand, LOOKUP_RESPONSES, ShardCommand};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::timeout;
 use transport::tls::TlsConnector;
 
 use super::account_server;
 use super::control::Control;
+use super::descriptors::Shares;
+use super::fair_queue::{FairSlots, Source};
+use super::logins::{LoginTasks, Registration};
 
-/// Maximum accounts that are loaded at once. Logins to further ones fail.
-const LOADS_MAX: usize = 256;
-/// Maximum logins that wait for one account.
-const WAITERS_MAX: usize = 16_384;
+/// Maximum requests to full resolvers that await their first response. More could overflow the
+/// queue of a resolver's control plane.
+const REQUESTS_MAX: usize = 256;
+/// How long such a request keeps its slot while others wait. Its response still counts afterwards.
+const REQUEST_PATIENCE: Duration = Duration::from_millis(50);
+/// How long a request to the account server keeps its connection while others wait.
+const CONNECTION_PATIENCE: Duration = Duration::from_millis(500);
 /// Maximum exporters that are looked up at once for one account.
 const PARALLEL_MAX: usize = 16;
 
@@ -38,12 +46,23 @@ type Fetched = (Jwt<jwt::Account>, String);
 
 /// The lookups in progress.
 pub(super) struct Lookups {
-    /// The loads in progress, by account. Dropping the sender wakes the waiters.
-    loads: RefCell<BTreeMap<Box<str>, watch::Sender<()>>>,
+    /// The loads in progress, by account.
+    loads: RefCell<BTreeMap<Box<str>, Load>>,
     /// The prefix of reply subjects, which end in the number of the request.
     inbox: String,
-    requests: RefCell<BTreeMap<u64, mpsc::Sender<String>>>,
+    /// The best response to each request so far. It is empty if no resolver had the account.
+    requests: RefCell<BTreeMap<u64, watch::Sender<String>>>,
     last_request: Cell<u64>,
+    request_slots: Rc<FairSlots>,
+    connection_slots: Rc<FairSlots>,
+}
+
+/// The load of an account, which runs while it has a receiver.
+struct Load {
+    /// Dropping all senders wakes the waiters.
+    done: watch::Sender<()>,
+    /// Keeps a load running that the server itself wants.
+    own: Option<watch::Receiver<()>>,
 }
 
 impl Lookups {
@@ -53,11 +72,13 @@ impl Lookups {
             inbox: format!("$SYS._INBOX.{server_id}.lookup."),
             requests: RefCell::default(),
             last_request: Cell::new(0),
+            request_slots: FairSlots::new(REQUESTS_MAX),
+            connection_slots: FairSlots::new(Shares::current().account_server()),
         }
     }
 
-    /// Removes the responses of full resolvers from `messages`. Empty responses are ignored: they
-    /// come from a resolver that lacks the account, and another may have it.
+    /// Removes the responses of full resolvers from `messages`. An empty response does not end a
+    /// lookup: it comes from a resolver that lacks the account, and another may have it.
     pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
         for response in messages.extract_if(.., |message| message.subscription == LOOKUP_RESPONSES)
         {
@@ -66,10 +87,9 @@ impl Lookups {
             let number = number.strip_prefix(&*self.inbox).and_then(|digits| digits.parse().ok());
             let requests = self.requests.borrow();
             if let Some(sender) = number.and_then(|number| requests.get(&number))
-                && !payload.is_empty()
+                && sender.borrow().is_empty()
             {
-                // The first response wins.
-                let _ = sender.try_send(String::from_utf8_lossy(payload).into_owned());
+                sender.send_replace(String::from_utf8_lossy(payload).into_owned());
             }
         }
     }
@@ -90,24 +110,34 @@ impl Lookups {
     /// Starts to load an account with an on-demand resolver, or joins the load in progress.
     pub(super) fn start(control: &Rc<Control>, account: &str) -> Option<watch::Receiver<()>> {
         control.options().operator.as_ref().filter(|operator| operator.resolver.is_on_demand())?;
-        Self::start_or_join(control, account)
+        let done = Self::start_or_join(control, account, Source::default())?;
+        control.lookups.loads.borrow_mut().get_mut(account)?.own = Some(done.clone());
+        Some(done)
     }
 
-    fn start_or_join(control: &Rc<Control>, account: &str) -> Option<watch::Receiver<()>> {
+    fn start_or_join(
+        control: &Rc<Control>,
+        account: &str,
+        source: Source,
+    ) -> Option<watch::Receiver<()>> {
         let mut loads = control.lookups.loads.borrow_mut();
         if let Some(load) = loads.get(account) {
-            return (load.receiver_count() < WAITERS_MAX).then(|| load.subscribe());
+            return Some(load.done.subscribe());
         }
-        if loads.len() >= LOADS_MAX || !jwt::is_public_key(account, &['A']) {
+        if !jwt::is_public_key(account, &['A']) {
             return None;
         }
         let (sender, receiver) = watch::channel(());
-        loads.insert(account.into(), sender);
+        loads.insert(account.into(), Load { done: sender.clone(), own: None });
         let control = Rc::clone(control);
         let account = Box::<str>::from(account);
         spawn_local(async move {
-            let fetched = fetch_with_exporters(&control, &account).await;
-            control.add_fetched_accounts(fetched);
+            tokio::select! {
+                fetched = fetch_with_exporters(&control, &account, source) => {
+                    control.add_fetched_accounts(fetched);
+                }
+                () = sender.closed() => {}
+            }
             control.lookups.loads.borrow_mut().remove(&account);
         });
         Some(receiver)
@@ -115,15 +145,16 @@ impl Lookups {
 
     /// Serves a shard's request, and then lets its connection continue.
     pub(super) fn on_request(control: &Rc<Control>, request: AccountRequest) {
-        let AccountRequest { shard, token, account, needs_jwt } = request;
+        let AccountRequest { shard, token, address, account, needs_jwt } = request;
         if !needs_jwt {
             control.reserve_account(&account);
             return control.send_to(shard, ShardCommand::AccountResolved(token));
         }
-        let control = Rc::clone(control);
-        spawn_local(async move {
-            completion(Self::start_or_join(&control, &account)).await;
-            control.send_to(shard, ShardCommand::AccountResolved(token));
+        let source = address.map(Source::from).unwrap_or_default();
+        let load = Self::start_or_join(control, &account, source);
+        LoginTasks::spawn(control, shard, token, async move {
+            completion(load).await;
+            ShardCommand::AccountResolved(token)
         });
     }
 
@@ -143,15 +174,23 @@ impl Lookups {
     }
 
     /// Requests an account's JWT from the full resolvers.
-    async fn request(&self, control: &Control, account: &str) -> Result<String, String> {
+    async fn request(
+        &self,
+        control: &Control,
+        account: &str,
+        source: Source,
+    ) -> Result<String, String> {
         let Some(limit) =
             control.options().operator.as_ref().map(|operator| operator.resolver.timeout())
         else {
             return Err("there is no operator".into());
         };
+        let timed_out = || format!("fetching jwt of {account} timed out");
+        let slot =
+            timeout(limit, self.request_slots.acquire(source)).await.map_err(|_| timed_out())?;
         let number = self.last_request.replace(self.last_request.get() + 1);
-        let (sender, mut receiver) = mpsc::channel(1);
-        self.requests.borrow_mut().insert(number, sender);
+        let (sender, mut receiver) = watch::channel(String::new());
+        let _registration = Registration::new(&self.requests, number, sender);
         control.send_to_first(ShardCommand::Internal(InternalCommand::Publish {
             principal: Principal::Server,
             account: AccountId::SYSTEM,
@@ -160,9 +199,31 @@ impl Lookups {
             header_len: 0,
             body: b"\r\n".to_vec(),
         }));
-        let response = timeout(limit, receiver.recv()).await;
-        self.requests.borrow_mut().remove(&number);
-        response.ok().flatten().ok_or_else(|| format!("fetching jwt of {account} timed out"))
+        let response = async {
+            tokio::select! {
+                _ = receiver.changed() => {}
+                () = slot.contended(REQUEST_PATIENCE) => {}
+            }
+            drop(slot);
+            receiver.wait_for(|text| !text.is_empty()).await.ok().map(|text| text.clone())
+        };
+        timeout(limit, response).await.ok().flatten().ok_or_else(timed_out)
+    }
+
+    /// Runs a request to the account server once it may have a connection.
+    async fn with_connection(
+        &self,
+        source: Source,
+        limit: Duration,
+        request: impl Future<Output = Result<String, String>>,
+    ) -> Result<String, String> {
+        let overloaded = || "the account server is too slow for the number of lookups".to_owned();
+        let slot = timeout(limit, self.connection_slots.acquire(source)).await;
+        let slot = slot.map_err(|_| overloaded())?;
+        tokio::select! {
+            response = request => response,
+            () = slot.contended(CONNECTION_PATIENCE) => Err(overloaded()),
+        }
     }
 }
 
@@ -175,7 +236,11 @@ async fn completion(load: Option<watch::Receiver<()>>) {
 }
 
 /// Fetches an account and, transitively, its exporters that are not loaded.
-async fn fetch_with_exporters(control: &Rc<Control>, account: &str) -> Vec<Fetched> {
+async fn fetch_with_exporters(
+    control: &Rc<Control>,
+    account: &str,
+    source: Source,
+) -> Vec<Fetched> {
     let mut wanted = vec![account.to_owned()];
     let mut seen = BTreeSet::from([account.to_owned()]);
     let mut running = JoinSet::new();
@@ -184,7 +249,7 @@ async fn fetch_with_exporters(control: &Rc<Control>, account: &str) -> Vec<Fetch
         while running.len() < PARALLEL_MAX
             && let Some(account) = wanted.pop()
         {
-            running.spawn_local(fetch(Rc::clone(control), account));
+            running.spawn_local(fetch(Rc::clone(control), account, source));
         }
         match running.join_next().await {
             None => return fetched,
@@ -201,15 +266,16 @@ async fn fetch_with_exporters(control: &Rc<Control>, account: &str) -> Vec<Fetch
     }
 }
 
-async fn fetch(control: Rc<Control>, account: String) -> Result<Fetched, String> {
+async fn fetch(control: Rc<Control>, account: String, source: Source) -> Result<Fetched, String> {
     let resolver = control.options().operator.as_ref().map(|operator| operator.resolver.clone());
     let text = match &resolver {
         Some(resolver @ Resolver::Url(url)) => {
             let tls = control.derived().tls.resolver.clone();
-            get(resolver, url, &account, tls.as_ref()).await?
+            let request = get(resolver, url, &account, tls.as_ref());
+            control.lookups.with_connection(source, resolver.timeout(), request).await?
         }
         Some(Resolver::Memory | Resolver::Full(_) | Resolver::Cache(_)) | None => {
-            control.lookups.request(&control, &account).await?
+            control.lookups.request(&control, &account, source).await?
         }
     };
     let failed = |reason: String| format!("JWT of {account}: {reason}");

@@ -6,26 +6,31 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::Arc;
 
 use auth::callout::{Admission, Callout, SUBJECT, ServerDetails};
 use auth::permissions::Principal;
 use base::ids::AccountId;
+use base::secrets::Secrets;
 use base::system::{CalloutRefusal, Scope};
 use config::{GLOBAL_ACCOUNT, Options};
-use monitor::Source;
+use monitor::Source as _;
 use proto::headers;
 use routing::router::Delivered;
 use shard::{CALLOUT_RESPONSES, CalloutOutcome, CalloutRequest, InternalCommand, ShardCommand};
-use tokio::sync::{Semaphore, oneshot};
-use tokio::task::spawn_blocking;
+use tokio::sync::oneshot;
+use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::timeout;
 
 use super::account_lookup::Lookups;
 use super::control::Control;
+use super::fair_queue::{FairSlots, Source};
+use super::logins::{LoginTasks, Registration};
 
 /// Maximum concurrent signing and verification tasks.
 const CRYPTO_TASKS_MAX: usize = 2;
+
+/// The length of the secret tokens of a reply subject.
+const NAME_LEN: usize = 8;
 
 /// The reason for a rejection that is not the service's.
 const FAILED: &str = "Authorization callout failed";
@@ -37,20 +42,37 @@ type Verdict = Result<(AccountId, Admission), String>;
 pub(super) struct Callouts {
     /// The inbox prefix, to which the request id is appended.
     inbox: String,
+    secrets: RefCell<Secrets>,
     waiting: RefCell<BTreeMap<String, oneshot::Sender<Box<[u8]>>>>,
     /// Accounts in which the inbox is subscribed.
     subscribed: RefCell<BTreeSet<AccountId>>,
-    work: Arc<Semaphore>,
+    work: Rc<FairSlots>,
 }
 
 impl Callouts {
-    pub(super) fn new(random: &mut fastrand::Rng) -> Self {
+    pub(super) fn new(mut secrets: Secrets) -> Self {
         Self {
-            inbox: format!("$SYS._INBOX.{}.", name(random)),
+            inbox: format!("$SYS._INBOX.{}.", secrets.name(NAME_LEN)),
+            secrets: RefCell::new(secrets),
             waiting: RefCell::default(),
             subscribed: RefCell::default(),
-            work: Arc::new(Semaphore::new(CRYPTO_TASKS_MAX)),
+            work: FairSlots::new(CRYPTO_TASKS_MAX),
         }
+    }
+
+    /// Signs or verifies on a blocking thread, when it is the turn of `source`.
+    async fn compute<T: Send + 'static>(
+        &self,
+        source: Source,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let slot = self.work.acquire(source).await;
+        // Another task owns the slot, because the thread keeps running if the callout is cancelled.
+        let task = spawn_local(async move {
+            let _slot = slot;
+            spawn_blocking(work).await.ok()
+        });
+        task.await.ok()?
     }
 
     /// Removes callout responses from `messages` and completes their requests.
@@ -67,12 +89,6 @@ impl Callouts {
             }
         }
     }
-}
-
-/// A random subject token.
-fn name(random: &mut fastrand::Rng) -> String {
-    const LEN: usize = 8;
-    (0..LEN).map(|_| random.alphanumeric()).collect()
 }
 
 /// Logs callout accounts and users that do not exist.
@@ -113,14 +129,12 @@ impl Control {
     /// Spawns the callout for a client.
     pub(super) fn call_out(self: &Rc<Self>, request: CalloutRequest) {
         let control = Rc::clone(self);
-        tokio::task::spawn_local(async move {
-            let shard = request.shard;
-            let token = request.token;
+        let token = request.token;
+        LoginTasks::spawn(self, request.shard, token, async move {
             let service = request.account;
             let admission = control.authorize(request).await;
             let admission = admission.map_err(|reason| CalloutRefusal { account: service, reason });
-            let outcome = Box::new(CalloutOutcome { service, token, admission });
-            control.send_to(shard, ShardCommand::Callout(outcome));
+            ShardCommand::Callout(Box::new(CalloutOutcome { token, admission }))
         });
     }
 
@@ -129,10 +143,9 @@ impl Control {
         let callout = self.service(request.account).ok_or(FAILED)?;
         let account = callout.account.clone();
         self.subscribe_inbox(request.account);
-        let name = name(&mut self.random());
+        let name = self.callouts.secrets.borrow_mut().name(NAME_LEN);
         let auth_timeout = self.options().authorization.timeout;
         let result = timeout(auth_timeout, self.call_service(callout, &name, request)).await;
-        self.callouts.waiting.borrow_mut().remove(&name);
         result.unwrap_or_else(|_| {
             let reason = format!(
                 "Authorization callout response not received in time on account {account:?}"
@@ -190,20 +203,18 @@ impl Control {
         let CalloutRequest { account, callout_client, .. } = request;
         let service = callout.account.clone();
         let auth_timeout = self.options().authorization.timeout;
-        // The blocking task owns the permit, because it keeps running if the callout times out.
-        let work = Arc::clone(&self.callouts.work).acquire_owned().await.map_err(|_| FAILED)?;
-        let signed = spawn_blocking(move || {
+        let source = callout_client.address.into();
+        let signed = self.callouts.compute(source, move || {
             let pending =
                 callout.build_request(&callout_client, ring::Clocks::read().wall, auth_timeout);
-            drop(work);
             (callout, callout_client, pending)
         });
-        let (callout, callout_client, pending) = signed.await.map_err(|_| FAILED)?;
+        let (callout, callout_client, pending) = signed.await.ok_or(FAILED)?;
         let mut pending = pending
             .inspect_err(|error| tracing::error!("Cannot create auth callout request: {error}"))
             .map_err(|_| FAILED)?;
         let (sender, receiver) = oneshot::channel();
-        self.callouts.waiting.borrow_mut().insert(name.to_owned(), sender);
+        let _registration = Registration::new(&self.callouts.waiting, name.to_owned(), sender);
         let mut body = std::mem::take(&mut pending.body);
         body.extend_from_slice(b"\r\n");
         self.send_to_first(ShardCommand::Internal(InternalCommand::Publish {
@@ -215,18 +226,16 @@ impl Control {
             body,
         }));
         let response = receiver.await.map_err(|_| FAILED)?;
-        let work = Arc::clone(&self.callouts.work).acquire_owned().await.map_err(|_| FAILED)?;
-        let verified = spawn_blocking(move || {
+        let verified = self.callouts.compute(source, move || {
             let verified = callout.verify_response(
                 &pending,
                 &callout_client,
                 &response,
                 ring::Clocks::read().wall,
             );
-            drop(work);
             verified.map_err(|denial| callout.explain(&denial))
         });
-        let verified = verified.await.map_err(|_| FAILED)?;
+        let verified = verified.await.ok_or(FAILED)?;
         if let Ok(admission) = &verified {
             Lookups::load_missing(self, &admission.account).await;
         }

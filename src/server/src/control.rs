@@ -14,6 +14,7 @@ use base::close::CloseReason;
 use base::files::{self, Ports, PortsFile};
 use base::ids::ShardId;
 use base::report::{ReportRequest, ServerDetails};
+use base::secrets::Secrets;
 use config::{AccountOptions, ChangedOption, LeafRemote, Loaded, Options, Reloaded};
 use mesh::Event;
 use monitor::{MeshView, Monitor, Reports, Source};
@@ -38,6 +39,7 @@ use super::streams::StoreDir;
 use super::system::{self, QueryMessage, SystemEvents};
 use super::tls::Certificates;
 use crate::logging::Logging;
+use crate::logins::LoginTasks;
 use crate::signals::Signal;
 
 /// The state of the control plane.
@@ -53,6 +55,7 @@ pub(super) struct Control {
     pub(super) gateways: Gateways,
     pub(super) callouts: Callouts,
     pub(super) lookups: Lookups,
+    pub(super) logins: LoginTasks,
     monitor: OnceCell<Weak<Monitor>>,
     shards: RefCell<Shards>,
     files: Files,
@@ -109,6 +112,7 @@ pub(super) enum Next {
 }
 
 impl Control {
+    #[expect(clippy::too_many_arguments, reason = "startup creates each part separately")]
     pub(super) fn new(
         loaded: Loaded,
         identity: Identity,
@@ -117,6 +121,7 @@ impl Control {
         accounts: Option<AccountStore>,
         shards: Shards,
         files: Files,
+        mut secrets: Secrets,
     ) -> (Self, mpsc::UnboundedReceiver<QueryMessage>) {
         let start = Clocks::read();
         let details = ServerDetails {
@@ -126,9 +131,10 @@ impl Control {
         };
         let (system, queries) =
             SystemEvents::new(&loaded.options, &details, &derived.cluster.name, &derived.accounts);
-        let mut random = fastrand::Rng::with_seed(start.wall.unix_nanos());
+        let random = fastrand::Rng::with_seed(secrets.number());
         let control = Self {
             lookups: Lookups::new(&identity.info.server_id),
+            logins: LoginTasks::default(),
             loaded: RefCell::new(loaded),
             identity,
             derived: RefCell::new(derived),
@@ -137,7 +143,7 @@ impl Control {
             system,
             hubs: LeafRemotes::default(),
             gateways: Gateways::default(),
-            callouts: Callouts::new(&mut random),
+            callouts: Callouts::new(secrets),
             monitor: OnceCell::new(),
             shards: RefCell::new(shards),
             files,
@@ -313,6 +319,10 @@ impl Control {
             }
             ShardEvent::Account(request) => {
                 Lookups::on_request(self, *request);
+                return Next::Wait;
+            }
+            ShardEvent::LoginAbandoned(shard, token) => {
+                self.logins.cancel(shard, token);
                 return Next::Wait;
             }
             ShardEvent::MissingAccount(account) => {

@@ -1,7 +1,8 @@
 //! Worker threads for TLS handshake cryptography.
 //!
 //! Workers run at low priority, so that a connection storm uses only the CPU time that shards leave
-//! idle. A starved worker passes steps to a fallback thread of higher priority.
+//! idle. A starved worker passes steps to a fallback thread of higher priority. Both take
+//! their steps from a [`FairQueue`].
 
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
@@ -11,6 +12,7 @@ use std::time::{Duration, Instant};
 use base::ids::ShardId;
 use shard::{HandshakeStep, HandshakeStepDone};
 
+use super::fair_queue::FairQueue;
 use super::shards::lock;
 
 /// Maximum workers. A step takes 0.1 to 1 ms.
@@ -38,7 +40,7 @@ impl Handshakers {
     /// Creates the queue and its receiver, for [`start`].
     pub(super) fn new() -> (Self, Steps) {
         let (sender, steps) = mpsc::channel();
-        (Self(sender), Steps(steps))
+        (Self(sender), Steps::new(steps))
     }
 
     /// Queues a step for a shard.
@@ -49,7 +51,31 @@ impl Handshakers {
 }
 
 /// The receiver of the work queue.
-pub(super) struct Steps(Receiver<Job>);
+pub(super) struct Steps {
+    arrivals: Receiver<Job>,
+    waiting: FairQueue<Job>,
+}
+
+impl Steps {
+    fn new(arrivals: Receiver<Job>) -> Self {
+        Self { arrivals, waiting: FairQueue::new() }
+    }
+
+    /// Blocks for the next step; `None` at shutdown. Also returns when the oldest step was queued.
+    fn next(&mut self) -> Option<(Job, Instant)> {
+        let is_empty = self.waiting.oldest().is_none();
+        let first = if is_empty { Some(self.arrivals.recv().ok()?) } else { None };
+        for job in first.into_iter().chain(self.arrivals.try_iter()) {
+            self.waiting.push(job.step.address().into(), job);
+        }
+        let (number, oldest) = self.waiting.oldest()?;
+        let since = oldest.since;
+        // A late step costs nothing, and would otherwise stay queued for as long as a flood lasts.
+        let is_late = oldest.step.is_late(since.elapsed());
+        let job = if is_late { self.waiting.remove(number) } else { self.waiting.pop() };
+        Some((job?, since))
+    }
+}
 
 /// Starts the workers, which exit after the shards.
 ///
@@ -59,7 +85,7 @@ pub(super) fn start(
     steps: Steps,
     on_done: impl Fn(ShardId, HandshakeStepDone) + Clone + Send + 'static,
 ) -> Result<(), String> {
-    let steps = Arc::new(Mutex::new(steps.0));
+    let steps = Arc::new(Mutex::new(steps));
     let (fallback, late_steps) = mpsc::channel();
     let count = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     for number in 0..count {
@@ -69,7 +95,10 @@ pub(super) fn start(
         spawn(format!("handshaker-{number}"), NICE, move || work(&steps, &fallback, &on_done))?;
     }
     spawn("handshaker-late".to_owned(), NICE_FALLBACK, move || {
-        late_steps.into_iter().for_each(|job| execute(job, &on_done));
+        let mut steps = Steps::new(late_steps);
+        while let Some((job, _)) = steps.next() {
+            execute(job, &on_done);
+        }
     })
 }
 
@@ -85,15 +114,15 @@ fn spawn(name: String, nice: i32, work: impl FnOnce() + Send + 'static) -> Resul
 
 /// Runs steps until the queue closes.
 fn work(
-    steps: &Mutex<Receiver<Job>>,
+    steps: &Mutex<Steps>,
     fallback: &Sender<Job>,
     on_done: &impl Fn(ShardId, HandshakeStepDone),
 ) {
     let mut began = now();
     loop {
-        let next = lock(steps).recv();
-        let Ok(job) = next else { return };
-        if is_starved(now(), began, job.since) {
+        let next = lock(steps).next();
+        let Some((job, since)) = next else { return };
+        if is_starved(now(), began, since) {
             // The fallback thread outlives this one.
             let _ = fallback.send(job);
         } else {

@@ -1,21 +1,19 @@
 //! bcrypt worker threads with fair scheduling.
 //!
 //! A hash takes 100 ms or more, so one client must not monopolize the workers. Disconnected clients
-//! are skipped, and recently served addresses and users get lower priority.
+//! are skipped, and recently served addresses and users get lower priority. No request is refused:
+//! a connection has at most one, which ends with its authentication timeout.
 
-use std::collections::VecDeque;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
-use shard::HashRequest;
+use shard::{HashRequest, HashWaiter};
+
+use super::fair_queue::Source;
 
 /// The minimum number of workers, so that one costly hash does not block all logins.
 const HASHERS_MIN: usize = 2;
-/// The capacity of the request channel.
-pub(super) const CHANNEL_CAPACITY: usize = 1024;
-/// Maximum queued requests per address. Further clients hit their authentication timeout.
-const PENDING_PER_ADDRESS_MAX: usize = 512;
 /// The length of the history used for fairness.
 const HISTORY_LEN: usize = 64;
 
@@ -54,7 +52,7 @@ struct Queue {
 }
 
 /// A client address and user name.
-type Requester = (Option<IpAddr>, Option<Box<str>>);
+type Requester = (Source, Option<Box<str>>);
 
 impl Queue {
     fn new(requests: mpsc::Receiver<HashRequest>) -> Self {
@@ -69,16 +67,13 @@ impl Queue {
                 let first = self.requests.recv().ok()?;
                 self.waiting.push_back(first);
             }
-            while let Ok(request) = self.requests.try_recv() {
-                self.add(request);
-            }
-            let best = (0..self.waiting.len()).min_by_key(|at| self.rank(&self.waiting[*at]));
-            let Some(next) = best.and_then(|at| self.waiting.remove(at)) else { continue };
+            self.waiting.extend(self.requests.try_iter());
+            let Some(next) = self.best().and_then(|at| self.waiting.remove(at)) else { continue };
             let HashRequest { waiter, job, .. } = &next;
             if waiter.is_cancelled() {
                 continue;
             }
-            self.served.push_back((waiter.address(), job.user().map(Into::into)));
+            self.served.push_back((source_of(waiter), job.user().map(Into::into)));
             if self.served.len() > HISTORY_LEN {
                 self.served.pop_front();
             }
@@ -86,32 +81,33 @@ impl Queue {
         }
     }
 
-    fn add(&mut self, request: HashRequest) {
-        let HashRequest { waiter, .. } = &request;
-        let address = waiter.address();
-        let is_same = |HashRequest { waiter, .. }: &&HashRequest| waiter.address() == address;
-        let is_full = || self.waiting.iter().filter(is_same).count() >= PENDING_PER_ADDRESS_MAX;
-        if address.is_none() || !is_full() {
-            self.waiting.push_back(request);
+    /// The position of the request to serve next. Half-closed and recently served clients go last.
+    /// Among equals the newest goes first, for the reason given in [`fair_queue`](super::fair_queue).
+    fn best(&self) -> Option<usize> {
+        let mut by_source = BTreeMap::<_, usize>::new();
+        let mut by_user = BTreeMap::<_, usize>::new();
+        for (source, user) in &self.served {
+            *by_source.entry(*source).or_default() += 1;
+            *by_user.entry(user.as_deref()).or_default() += 1;
         }
+        (0..self.waiting.len()).rev().min_by_key(|at| {
+            let HashRequest { waiter, job, .. } = &self.waiting[*at];
+            let served = [by_source.get(&source_of(waiter)), by_user.get(&job.user())];
+            (waiter.has_ended(), served.into_iter().flatten().sum::<usize>())
+        })
     }
+}
 
-    /// Lower ranks run first. Half-closed and recently served clients rank higher.
-    fn rank(&self, HashRequest { waiter, job, .. }: &HashRequest) -> (bool, usize) {
-        let address = waiter.address();
-        let user = job.user();
-        let done = self.served.iter().map(|(served, name)| {
-            usize::from(*served == address) + usize::from(name.as_deref() == user)
-        });
-        (waiter.has_ended(), done.sum())
-    }
+fn source_of(waiter: &HashWaiter) -> Source {
+    waiter.address().map(Source::from).unwrap_or_default()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use auth::{AuthConfig, AuthMethod, Authenticator, Credentials, User, Verdict};
     use base::ids::ShardId;
-    use shard::HashWaiter;
 
     use super::*;
 
@@ -130,7 +126,7 @@ mod tests {
             permissions: None,
             timeout: <_>::default(),
         });
-        let (sender, requests) = mpsc::sync_channel(clients.len());
+        let (sender, requests) = mpsc::channel();
         let mut waiters = Vec::new();
         for (address, user) in clients {
             let waiter = Arc::new(HashWaiter::new(IpAddr::from([127, 0, 0, *address])));
@@ -179,12 +175,12 @@ mod tests {
         waiters[0].note_end();
         waiters[2].cancel();
         let order: Vec<u8> = order(queue).into_iter().map(|(address, _)| address).collect();
-        assert_eq!(order, [2, 4, 1]);
+        assert_eq!(order, [4, 2, 1]);
     }
 
     #[test]
     fn scheduling_is_fair_across_addresses_and_users() {
-        let mut clients = vec![(1, "ann"); 500];
+        let mut clients = vec![(1, "ann"); 600];
         clients.extend([(2, "ann"), (1, "bob"), (3, "bob")]);
         clients.extend([(1, "ann"); 100]);
         let order = order(queue_of(&clients).0);
@@ -194,6 +190,6 @@ mod tests {
         for other in [(2, "ann"), (1, "bob"), (3, "bob")] {
             assert!(position(other) < 6, "{other:?} has turn {}", position(other));
         }
-        assert_eq!(order.len(), PENDING_PER_ADDRESS_MAX + 2, "those beyond are not hashed");
+        assert_eq!(order.len(), clients.len(), "no request is dropped");
     }
 }

@@ -8,7 +8,7 @@
 //! # Modules
 //!
 //! - Startup: `listener` binds the sockets, `io` chooses the backend, `streams` locks and opens the
-//!   store, and `shards` starts the threads.
+//!   store, and `shards` starts the threads. `descriptors` divides the limit on open files.
 //! - `control` has the control loop and its state, `Control`: signals, reloads and lame duck mode.
 //!   `cluster` and `system` connect it to the state machines of the mesh and the system account.
 //! - `derived` turns the configuration into the options of shards and monitoring, with the help of
@@ -17,8 +17,9 @@
 //! - `gateways` and `leaf_remotes` dial other clusters and hubs, with `tls_names` and
 //!   `leaf_bindings`.
 //! - `account_store`, `account_lookup` and `account_server` are the account resolvers, and
-//!   `callout` queries the auth service.
+//!   `callout` queries the auth service. `logins` ties their tasks to connections.
 //! - `hashing` and `handshakers` are the worker threads for bcrypt and TLS handshakes.
+//!   `fair_queue` orders the work that unauthenticated peers cause.
 //! - `logging` writes the log. [`signals`], [`doctor`] and [`store_commands`] implement the
 //!   commands of the executable that start no server.
 //!
@@ -41,8 +42,10 @@ mod certificate_watch;
 mod cluster;
 mod control;
 mod derived;
+mod descriptors;
 pub mod doctor;
 mod embedded;
+mod fair_queue;
 mod gateways;
 mod handshakers;
 mod hashing;
@@ -52,6 +55,7 @@ mod leaf_remotes;
 mod leafnodes;
 mod listener;
 mod logging;
+mod logins;
 mod mqtt;
 mod shards;
 pub mod signals;
@@ -67,6 +71,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::files;
+use base::secrets::Secrets;
 use config::{Loaded, Options, TlsOptions};
 use conn::EngineOptions;
 use monitor::{Monitor, MonitorLimits};
@@ -118,6 +123,7 @@ enum Host<'a> {
 
 /// Starts the server, and runs its control plane on this thread until it has shut down.
 fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
+    let secrets = Secrets::from_os().map_err(|error| error.to_string())?;
     let mut identity = Identity::new(loaded.options.server_name.clone());
     announce(&loaded, &identity);
     identity.io = IoChoice::make(loaded.options.io)?;
@@ -173,7 +179,7 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
     let url = embedded::client_url(&loaded.options, bound);
     LocalSet::new().block_on(&runtime, async {
         let (control, queries) =
-            Control::new(loaded, identity, derived, mesh, accounts, shards, files);
+            Control::new(loaded, identity, derived, mesh, accounts, shards, files, secrets);
         let channels = Channels {
             signals: signals.events,
             stop,
@@ -182,7 +188,8 @@ fn serve(mut loaded: Loaded, host: Host<'_>) -> Result<(), String> {
             queries,
         };
         let control = Rc::new(control);
-        let service = Monitor::new(Rc::<Control>::clone(&control), MonitorLimits::default());
+        let limits = MonitorLimits::with_connections(descriptors::Shares::current().monitoring());
+        let service = Monitor::new(Rc::<Control>::clone(&control), limits);
         control.set_monitor(&service);
         if let Some(socket) = monitor {
             control.set_monitor_port(socket.local_addr().map_or(0, |at| at.port()));

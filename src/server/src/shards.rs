@@ -8,6 +8,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use base::ids::ShardId;
+use base::secrets::Secrets;
 use config::Options;
 use conn::EngineOptions;
 use ring::epoll::Epoll;
@@ -20,6 +21,7 @@ use shard::{Engine, HashRequest, ShardCommand, ShardEvent, Shared};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::derived::{self, DerivedOptions, Identity};
+use super::descriptors::Shares;
 use super::handshakers::{self, Handshakers};
 use super::hashing;
 use super::io::IoChoice;
@@ -83,8 +85,9 @@ impl ShardHandles {
 struct Start {
     options: Arc<EngineOptions>,
     shared: Arc<Shared>,
-    hash_requests: mpsc::SyncSender<HashRequest>,
+    hash_requests: mpsc::Sender<HashRequest>,
     handshakes: Handshakers,
+    secrets: Mutex<Secrets>,
     busy_poll: BusyPoll,
     io: IoChoice,
     store_dir: Option<StoreDir>,
@@ -118,7 +121,7 @@ impl Shards {
     ) -> Result<Self, String> {
         let count = shard_count(options.shards);
         let (boxes, controls) = mailbox::connect(count);
-        let (hash_requests, hash_receiver) = mpsc::sync_channel(hashing::CHANNEL_CAPACITY);
+        let (hash_requests, hash_receiver) = mpsc::channel();
         let (handshakes, steps) = Handshakers::new();
         let engine_options = Arc::new(derived::engine(options, identity, derived, false));
         let start = Arc::new(Start {
@@ -132,6 +135,7 @@ impl Shards {
             shared: Arc::new(Shared::default()),
             hash_requests,
             handshakes,
+            secrets: Mutex::new(Secrets::from_os().map_err(|error| error.to_string())?),
             busy_poll: busy_poll(options.busy_poll),
             io: identity.io.clone(),
             bells: Mutex::default(),
@@ -272,7 +276,7 @@ fn open_ring(
 
 fn run_shard<R: KernelRing>(
     start: &Start,
-    mut ring: R,
+    ring: R,
     mut mail: Mailboxes<ShardCommand>,
     listeners: Option<Listeners>,
     shards: u16,
@@ -297,17 +301,21 @@ fn run_shard<R: KernelRing>(
     for (other, bell) in lock(&start.bells).iter().filter(|(other, _)| *other != shard) {
         mail.set_bell(*other, bell.clone());
     }
-    let seed = ring.random_seed();
+    let secrets = lock(&start.secrets).fork();
     let clocks = ring.clocks();
     let options = Arc::clone(&start.options);
     let shared = Arc::clone(&start.shared);
-    let mut engine = Engine::new(options, shared, mail, start.hash_requests.clone(), seed, clocks);
+    let mut engine =
+        Engine::new(options, shared, mail, start.hash_requests.clone(), secrets, clocks);
     engine.set_event_sink(Box::new(move |notice| {
         // The receiver is gone once the server ends.
         let _ = shard_events.send(notice);
     }));
     let handshakes = start.handshakes.clone();
     engine.set_handshake_offload(Box::new(move |step| handshakes.submit(shard, step)));
+    engine.set_reserve_policy(Box::new(move |options| {
+        Shares::current().reserve(options, shards.into())
+    }));
     if let Some(jetstream) = jetstream {
         engine.start_jetstream(jetstream);
     }
@@ -315,13 +323,15 @@ fn run_shard<R: KernelRing>(
     let recovered = await_recovery(start, &mut loop_, listeners.is_some());
     if let Some(listeners) = listeners {
         let Listeners { clients, routes, mqtt, websockets, leafnodes, gateways } = listeners;
+        // Servers are accepted first, because a backlog of clients takes all free descriptors until
+        // the next turn closes those in the reserve.
         for (socket, kind) in [
-            (Some(clients), ListenerKind::Clients),
             (routes, ListenerKind::Routes),
+            (gateways, ListenerKind::Gateways),
+            (Some(clients), ListenerKind::Clients),
             (websockets, ListenerKind::WebSockets),
             (mqtt, ListenerKind::Mqtt),
             (leafnodes, ListenerKind::Leafnodes),
-            (gateways, ListenerKind::Gateways),
         ] {
             if let Some(socket) = socket {
                 loop_.listen(socket.into_socket(), kind, shards);

@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 use base::ids::ShardId;
 use base::jetstream::JetStreamOptions;
+use base::secrets::Secrets;
 use jetstream::convert::{self, STORE};
 use jetstream::{JetStream, SharedState};
 use ring::Clocks;
 use ring::file::LocalDisk;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
-use rustix::process::{Resource, getrlimit};
 use storage::{Directory, Store};
+
+use super::descriptors::Shares;
 
 /// The prefix of stores that were set aside because they cannot be opened.
 const DAMAGED: &str = "damaged-";
@@ -158,10 +160,11 @@ impl StoreDir {
         if let Some(encryption) = encryption {
             tracing::info!("  Encryption:      {}", encryption.algorithm);
         }
-        let defaults = storage::Options::new(path.join(STORE), fastrand::u64(..));
+        let mut secrets = Secrets::from_os().map_err(cannot_start)?;
+        let defaults = storage::Options::new(path.join(STORE), secrets.number());
         let settings = storage::Options {
             encryption: encryption.cloned(),
-            open_files_max: defaults.open_files_max.min(descriptors_per_shard(shards.into())),
+            open_files_max: Shares::current().segments_per_shard(shards.into()),
             ..defaults
         };
         if options.is_replicated {
@@ -169,7 +172,7 @@ impl StoreDir {
         }
         let directory =
             Directory::open(Arc::new(LocalDisk), settings, shards.into()).map_err(cannot_start)?;
-        let shared = SharedState::new(shards, fastrand::u64(..));
+        let shared = SharedState::new(shards, secrets.number());
         if has_quarantined_store(&path) {
             shared.inhibit_founding();
         }
@@ -201,15 +204,10 @@ impl StoreDir {
         }
         let options = Arc::clone(&self.options);
         let shared = Arc::clone(&self.shared);
-        JetStream::open(options, (shared, shard), store, cluster, (fastrand::u64(..), clocks))
+        let secrets = Secrets::from_os().map_err(cannot_start)?;
+        JetStream::open(options, (shared, shard), store, cluster, (secrets, clocks))
             .map_err(|error| startup_error(&self.options.store_dir, &error))
     }
-}
-
-/// The descriptors that a shard may cache. All shards together take a quarter of the limit.
-fn descriptors_per_shard(shards: usize) -> usize {
-    let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
-    (limit.unwrap_or(usize::MAX) / 4 / shards).max(1)
 }
 
 fn cannot_start(error: impl std::fmt::Display) -> String {

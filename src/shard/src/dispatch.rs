@@ -65,7 +65,7 @@ impl Engine {
     /// Counts an accepted connection. Returns whether it exceeds the limit of its kind.
     pub(super) fn count_accepted(&mut self, kind: ConnectionKind) -> bool {
         match kind.protocol() {
-            Protocol::Gateway => protocols::gateway::slots(self).len() >= GATEWAYS_MAX,
+            Protocol::Gateway => !protocols::gateway::make_room(self, GATEWAYS_MAX),
             Protocol::Client | Protocol::Mqtt | Protocol::Leaf => {
                 debug_assert!(kind.profile().is_counted, "closing must release the count");
                 self.counters.total_connections += 1;
@@ -294,7 +294,6 @@ impl Engine {
             Timer::Deferred => self.try_deferred(),
             Timer::ImportedPulls => self.sweep_pulls(),
             Timer::ServiceLatency => self.sweep_measurements(),
-            Timer::Recheck => self.recheck_next(),
             Timer::Throttled => self.log_throttled(),
             Timer::Barrier => self.on_barrier_timeout(token),
             // The remaining timers belong to a connection, which may have closed.

@@ -49,11 +49,12 @@ mod telemetry;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
+use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use base::ids::AccountId;
+use base::ids::{AccountId, ShardId};
 use base::report::MessageTrace;
+use base::secrets::Secrets;
 use base::stats::Counters;
 use base::system::ClientEvent;
 use conn::gateway::GatewayEvent;
@@ -72,6 +73,7 @@ pub use auth::callout::{CalloutOutcome, CalloutRequest};
 pub use auth::lookup::AccountRequest;
 pub use control::internal_client::{CALLOUT_RESPONSES, InternalCommand, LOOKUP_RESPONSES};
 pub use control::messages::{HashRequest, HashWaiter, ShardCommand, Shared};
+pub use handshake::descriptors::{DescriptorReserve, ReservePolicy};
 pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, HandshakeStepDone};
 pub use jetstream::host::JetStreamOpener;
 
@@ -98,10 +100,12 @@ pub enum ShardEvent {
     Accounts(BTreeSet<AccountId>),
     /// Client connects and disconnects.
     Clients(Inbound<ClientEvent>),
-    /// An auth callout request, which must get exactly one result.
+    /// An auth callout request, which gets exactly one result unless its login is abandoned.
     Callout(Box<CalloutRequest>),
     /// A request for an account that is not known yet.
     Account(Box<AccountRequest>),
+    /// A connection has closed while it waited for a callout or an account.
+    LoginAbandoned(ShardId, Token),
     /// An account that JetStream needs, by its public key. There is no response.
     MissingAccount(Box<str>),
     /// Completed message traces.
@@ -119,8 +123,11 @@ pub struct Engine {
     now: Time,
     /// The date of `now`.
     wall: WallTime,
+    /// The secret key of hash tables whose keys peers choose.
     seed: u64,
+    /// For choices that peers may predict.
     random: fastrand::Rng,
+    secrets: Secrets,
     /// Operations to submit at the end of the turn.
     ops: Vec<(Token, Op)>,
     links: LinkTable,
@@ -152,12 +159,12 @@ pub struct Engine {
     internal_subscriptions: usize,
     events: control::events::PendingEvents,
     rechecks: auth::reload::Rechecks,
-    callouts: auth::callout::Callouts,
     handshakes: handshake::tls::Handshakes,
     proxied: handshake::proxy_protocol::Proxied,
     upgrades: handshake::websocket::Upgrades,
     timers: scheduling::timers::Timers,
     accepting: handshake::accept::Accepting,
+    descriptors: handshake::descriptors::DescriptorGuard,
     account_counters: telemetry::account_stats::AccountCounters,
     counters: Counters,
     telemetry: telemetry::Telemetry,
@@ -170,16 +177,18 @@ impl Engine {
         options: Arc<EngineOptions>,
         shared: Arc<Shared>,
         mail: Mailboxes<ShardCommand>,
-        hashing: SyncSender<HashRequest>,
-        seed: u64,
+        hashing: Sender<HashRequest>,
+        mut secrets: Secrets,
         clocks: Clocks,
     ) -> Self {
         let Clocks { now, wall } = clocks;
+        let seed = secrets.number();
         let mut router = Router::new(
             conn::watermarks::marks(&options.outbound),
             Arc::clone(&options.accounts),
             seed,
         );
+        router.seed_choices(secrets.number());
         options.apply_to(&mut router);
         router.set_cached(options.sublist_cache);
         let replicas = if options.routes.enabled { 3 } else { 1 };
@@ -190,7 +199,8 @@ impl Engine {
             now,
             wall,
             seed,
-            random: fastrand::Rng::with_seed(seed.rotate_left(17)),
+            random: fastrand::Rng::with_seed(secrets.number()),
+            secrets,
             ops: Vec::new(),
             links: LinkTable::default(),
             sessions: SessionTable::default(),
@@ -220,12 +230,12 @@ impl Engine {
             internal_subscriptions: 0,
             events: control::events::PendingEvents::default(),
             rechecks: auth::reload::Rechecks::new(seed, hashing),
-            callouts: auth::callout::Callouts::default(),
             handshakes: handshake::tls::Handshakes::new(seed),
             proxied: handshake::proxy_protocol::Proxied::default(),
             upgrades: handshake::websocket::Upgrades::new(seed),
             timers: scheduling::timers::Timers::new(now),
             accepting: handshake::accept::Accepting::default(),
+            descriptors: handshake::descriptors::DescriptorGuard::default(),
             account_counters: telemetry::account_stats::AccountCounters::default(),
             counters: Counters::default(),
             telemetry: telemetry::Telemetry::default(),

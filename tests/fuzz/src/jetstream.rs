@@ -9,6 +9,7 @@ use auth::permissions::Principal;
 use base::ids::{AccountId, ShardId, SubscriptionId};
 use base::jetstream::{JetStreamOptions, Peers};
 use base::report::Step;
+use base::secrets::Secrets;
 use base::subject;
 use jetstream::{JetStream, MessageBus, PublishOutcome, SharedState};
 use ring::sim::{SimOptions, SimRing, SimWorld};
@@ -171,9 +172,14 @@ impl Harness {
         let directory = Directory::open(Arc::new(ring.disk()), settings, 1).ok()?;
         let store = Store::open(&directory, 0, now).ok()?;
         let shard = (SharedState::new(1, seed), ShardId::FIRST);
-        let mut jetstream =
-            JetStream::open(Arc::clone(&options), shard, store, cluster, (seed, ring.clocks()))
-                .ok()?;
+        let mut jetstream = JetStream::open(
+            Arc::clone(&options),
+            shard,
+            store,
+            cluster,
+            (Secrets::simulated(seed), ring.clocks()),
+        )
+        .ok()?;
         let mut bus = Bus::default();
         jetstream.configure(&options, &accounts, cluster, &mut bus);
         let mut harness = Self { tenants, world, ring, jetstream, bus, in_flight: 0 };

@@ -480,20 +480,19 @@ fn client_credentials_are_not_logged() {
 }
 
 #[test]
-fn pending_callouts_are_bounded() {
-    const PENDING_MAX: usize = 1024;
+fn pending_callouts_do_not_lock_out_other_clients() {
+    const PENDING: usize = 1100;
     let server = Broker::with_config(Kind::Ringmesh { shards: 1 }, &Keys::PLAIN.config(60, ""));
     let service = Service::start(&server, &Keys::PLAIN);
     let connect = format!("CONNECT {{\"verbose\":false{}}}", login("silent", "x"));
     let mut waiting = Vec::new();
-    for _ in 0..PENDING_MAX {
+    for _ in 0..PENDING {
         let mut client = server.connect(Listener::Client);
         client.send_lines(&connect);
         waiting.push(client);
     }
-    poll(|| (service.requests.lock().unwrap().len() == PENDING_MAX).then_some(())).unwrap();
-    let mut client = server.connect(Listener::Client);
-    assert_eq!(client.first_response(&connect), "-ERR 'Authentication Timeout' <closed>");
+    poll(|| (service.requests.lock().unwrap().len() == PENDING).then_some(())).unwrap();
+    assert!(run_scenario(&server, &login("ok", "x")).contains(r#""user":"dyn""#));
     let mut exempt = server.bare_client(&login("auth", "auth")[1..]);
     assert_eq!(exempt.exchange("SUB x 1\nPUB x 1\nx"), "MSG x 1 1\r\nx\r\n");
 }

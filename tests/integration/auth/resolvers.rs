@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use nkeys::{KeyPair, KeyPairType};
 use rustls::pki_types::pem::PemObject as _;
@@ -182,6 +183,54 @@ fn the_cache_resolver_looks_accounts_up_in_its_cluster(kind: Kind) {
     assert!(login(&cache, &key(KeyPairType::Account, 8), &json!({})).is_err());
     revoke(&tree, &full);
     client.await_text("User Authentication Revoked");
+}
+
+/// Logins that name accounts which do not exist.
+fn logins_to_unknown_accounts(broker: &Broker, count: usize) -> Vec<Client> {
+    let user = key(KeyPairType::User, 6);
+    let claims = json!({"type": "user", "version": 2});
+    let connect = |_| {
+        let token = jwt(&KeyPair::new_account(), &user, "eve", &json!({}), &claims);
+        let mut client = broker.connect(Listener::Client);
+        let sig = client.sign_nonce(&user);
+        client.send_lines(&format!("CONNECT {}", json!({"jwt": token, "sig": sig})));
+        client
+    };
+    (0..count).map(connect).collect()
+}
+
+#[test]
+fn lookups_of_unknown_accounts_do_not_lock_out_a_valid_user() {
+    let (tree, other) = (Operator::new(), key(KeyPairType::Account, 7));
+    let [_full, cache] =
+        full_and_cache(Kind::DEFAULT, &tree, &[&tree.account, &other], "timeout: \"5s\"");
+    await_login(&cache, &other);
+    let _waiting = logins_to_unknown_accounts(&cache, 300);
+    login(&cache, &tree.account, &json!({})).unwrap();
+}
+
+#[test]
+fn a_lookup_ends_with_the_last_login_that_waits_for_it() {
+    let tree = Operator::new();
+    let resolver = "resolver { type: cache, dir: {dir}, timeout: \"10m\" }";
+    let jwts = [(&tree.account, tree.usual_account(&json!({})))];
+    let broker = Broker::new(&tree.config(&jwts).replace("resolver: MEMORY", resolver));
+    let mut system = await_login(&broker, &tree.system);
+    let account = key(KeyPairType::Account, 8);
+    let sid = system.subscribe(&format!("$SYS.REQ.ACCOUNT.{}.CLAIMS.LOOKUP", account.public_key()));
+    system.flush();
+    let user = key(KeyPairType::User, 6);
+    let token = jwt(&account, &user, "eve", &json!({}), &json!({"type": "user", "version": 2}));
+    // A login that joins a running lookup causes no request.
+    let mut requests = 0;
+    eventually("a second lookup", || {
+        let mut client = broker.connect(Listener::Client);
+        client.send_lines(&format!("CONNECT {}", json!({"jwt": token, "sig": "AAAA"})));
+        requests += usize::from(system.message_within(sid, Duration::from_millis(200)).is_some());
+        let kick = format!("$SYS.REQ.SERVER.{}.KICK", client.info["server_id"].as_str().unwrap());
+        system.request(&kick, &json!({"cid": client.info["client_id"]}).to_string());
+        requests == 2
+    });
 }
 
 #[test]

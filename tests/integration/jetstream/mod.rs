@@ -2,6 +2,7 @@
 
 mod api;
 mod backup;
+mod deletion;
 mod encryption;
 mod import;
 mod metrics;

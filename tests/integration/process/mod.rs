@@ -5,6 +5,7 @@
 
 mod addresses;
 mod dashboard;
+mod descriptors;
 mod diagnostics;
 mod examples;
 mod logging;

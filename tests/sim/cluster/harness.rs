@@ -8,6 +8,7 @@ use std::time::Duration;
 use auth::{AuthConfig, AuthMethod, Authenticator};
 use base::ids::ShardId;
 use base::report::{ReportRequest, ShardReport};
+use base::secrets::Secrets;
 use conn::route::RouteOptions;
 use conn::{ClientLimits, EngineOptions};
 use mesh::{ClientUrls, Mesh, MeshOptions, RouteUrl};
@@ -98,7 +99,7 @@ impl Cluster {
         let mut listeners = Some((clients, routes));
         let (boxes, controls) = mailbox::connect(self.shape.shards);
         let (notices, noticed) = mpsc::channel();
-        let (hash_requests, hash_receiver) = mpsc::sync_channel(1024);
+        let (hash_requests, hash_receiver) = mpsc::channel();
         let bells: Vec<_> = all.iter().map(SimRing::doorbell).collect();
         let handles = ShardHandles(controls.into_iter().zip(bells.iter().cloned()).collect());
         let options = Arc::new(self.engine_options(node, &id));
@@ -109,8 +110,14 @@ impl Cluster {
             let (seed, clocks) = (ring.random_seed(), ring.clocks());
             let ring_id = ring.id();
             let (options, shared) = (Arc::clone(&options), Arc::clone(&shared));
-            let mut engine =
-                Engine::new(options, shared, mail, hash_requests.clone(), seed, clocks);
+            let mut engine = Engine::new(
+                options,
+                shared,
+                mail,
+                hash_requests.clone(),
+                Secrets::simulated(seed),
+                clocks,
+            );
             let (notices, bell) = (notices.clone(), control.doorbell());
             engine.set_event_sink(Box::new(move |notice| {
                 // The receiver is gone once the server ends.

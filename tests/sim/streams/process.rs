@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use base::ids::ShardId;
 use base::report::{JetStreamReport, JetStreamRequest, ReportRequest};
+use base::secrets::Secrets;
 use conn::EngineOptions;
 use jetstream::{JetStream, SharedState};
 use mesh::{Mesh, MeshOptions};
@@ -119,12 +120,23 @@ impl Process {
             let others = ShardId::first(shards).zip(&bells).filter(|(other, _)| *other != shard);
             others.for_each(|(other, bell)| mail.set_bell(other, bell.clone()));
             let (own, place) = (options.jetstream.clone().unwrap(), (Arc::clone(&state), shard));
-            let jetstream =
-                JetStream::open(own, place, store, &options.cluster_name, (rng.any(), clocks));
+            let jetstream = JetStream::open(
+                own,
+                place,
+                store,
+                &options.cluster_name,
+                (Secrets::simulated(rng.any()), clocks),
+            );
             // No client has a hashed password.
-            let (hashing, shared) = (mpsc::sync_channel(1).0, Arc::clone(&shared));
-            let mut engine =
-                Engine::new(Arc::clone(&options), shared, mail, hashing, rng.any(), clocks);
+            let (hashing, shared) = (mpsc::channel().0, Arc::clone(&shared));
+            let mut engine = Engine::new(
+                Arc::clone(&options),
+                shared,
+                mail,
+                hashing,
+                Secrets::simulated(rng.any()),
+                clocks,
+            );
             let (events, bell) = (events.clone(), control.doorbell());
             engine.set_event_sink(Box::new(move |event| {
                 // A standalone server has no receiver.

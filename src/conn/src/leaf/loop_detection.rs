@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use base::close::CloseReason;
+use base::secrets::Secrets;
 use base::subject::FilterBuf;
 
 use super::action::{Action, log_and_reject};
@@ -26,11 +27,11 @@ const LOOP_DELAY: &str = "Delaying attempt to reconnect for 30s";
 pub fn loop_subject(
     session: &mut Session,
     registry: &Mutex<Registry>,
-    random: &mut fastrand::Rng,
+    secrets: &mut Secrets,
 ) -> FilterBuf {
     const ID_LEN: usize = 22;
     let generate = || {
-        let id: String = std::iter::repeat_with(|| random.alphanumeric()).take(ID_LEN).collect();
+        let id = secrets.name(ID_LEN);
         FilterBuf::new([LOOP_PREFIX, id.as_bytes()].concat()).expect("the id is alphanumeric")
     };
     let mut registry = lock(registry);

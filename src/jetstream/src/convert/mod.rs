@@ -155,6 +155,7 @@ pub fn at_startup(
 ) -> Result<()> {
     if home(directory) != directory {
         warn_if_changed(directory);
+        warn_of_originals(directory, encryption);
         return Ok(());
     }
     let layout = Layout::read(directory)?;
@@ -175,7 +176,21 @@ pub fn at_startup(
         Progress::Warning(text) => tracing::warn!("  {text}"),
     })?;
     tracing::info!("  Imported {count} streams. The files of nats-server are no longer used");
+    warn_of_originals(directory, encryption);
     Ok(())
+}
+
+/// Warns at every start while the files of nats-server remain, because neither encryption nor
+/// deletions reach them.
+fn warn_of_originals(directory: &Path, encryption: Option<&Encryption>) {
+    if Layout::read(directory).is_ok_and(|layout| !layout.is_empty()) {
+        tracing::warn!(
+            "The files of nats-server in \"{}\" still hold the imported messages{}, even those that \
+             are deleted later. Remove that directory when you no longer need to roll back",
+            directory.display(),
+            if encryption.is_some() { " unencrypted, in plaintext" } else { "" },
+        );
+    }
 }
 
 fn warn_if_changed(directory: &Path) {

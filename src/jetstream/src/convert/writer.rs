@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use auth::account::{Accounts, GLOBAL};
 use base::ids::AccountId;
 use base::jetstream::JetStreamOptions;
+use base::secrets::Secrets;
 use replication::{Create, Destination, GroupId, Limits, Node, Profile, Spec};
 use ring::file::{Disk, LocalDisk};
 use ring::{Clocks, Op};
@@ -48,14 +49,16 @@ impl Writer {
     /// Opens the store with one shard. The server spreads the streams over its own.
     pub(super) fn open(path: PathBuf, encryption: Option<Encryption>) -> Result<Self> {
         let now = Clocks::read().now;
-        let settings = storage::Options::new(path.clone(), fastrand::u64(..));
+        let mut secrets = Secrets::from_os().map_err(failed)?;
+        let settings = storage::Options::new(path.clone(), secrets.number());
         let settings = storage::Options { encryption, ..settings };
         let directory = Directory::open(Arc::new(LocalDisk), settings, 1).map_err(failed)?;
         let options = replication::Options {
             shard: 0,
             shards: 1,
-            boot_id: fastrand::u64(..),
-            seed: fastrand::u64(..),
+            boot_id: secrets.number(),
+            seed: secrets.number(),
+            secret: secrets.number(),
             clustered: false,
             may_observe: false,
             profile: Profile {
@@ -82,7 +85,7 @@ impl Writer {
         if self.resume(source)? {
             return Ok("done before an interruption".into());
         }
-        let mut core = new_core(Clocks::read());
+        let mut core = new_core(Secrets::from_os().map_err(failed)?, Clocks::read());
         let mut stream = self.create(source, &mut core)?;
         self.write_messages(source, &mut core, &mut stream, report)?;
         let count = source.consumers.len();
@@ -286,9 +289,9 @@ fn failed(error: impl std::fmt::Display) -> Error {
 }
 
 /// The surroundings of one stream. Its real account need not be known.
-fn new_core(clocks: Clocks) -> Core {
+fn new_core(secrets: Secrets, clocks: Clocks) -> Core {
     let options = JetStreamOptions { max_storage: UNLIMITED, ..JetStreamOptions::default() };
-    let mut core = Core::new(Arc::new(options), fastrand::u64(..), clocks);
+    let mut core = Core::new(Arc::new(options), secrets, clocks);
     let mut accounts = Accounts::default();
     accounts.add(GLOBAL, true);
     core.ledger.set_limits(&accounts);

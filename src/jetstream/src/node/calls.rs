@@ -295,6 +295,7 @@ mod tests {
             shards: 2,
             boot_id: 1,
             seed: 1,
+            secret: 0,
             clustered: true,
             may_observe: false,
             profile,

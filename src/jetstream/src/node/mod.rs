@@ -41,6 +41,7 @@ mod window;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 
+use base::secrets::Secrets;
 use bytes::Bytes;
 use replication::{Limits, Node, OpenError, Profile, Topology};
 use ring::{Clocks, FileOutcome, Op, Time, Token};
@@ -153,10 +154,9 @@ impl JetStream {
         (shared, shard): (Arc<SharedState>, ShardId),
         store: Store,
         cluster: &str,
-        (seed, clocks): (u64, Clocks),
+        (mut secrets, clocks): (Secrets, Clocks),
     ) -> Result<Self, OpenError> {
         let now = clocks.now;
-        let mut random = fastrand::Rng::with_seed(seed);
         let (shard, shards) = (u32::from(shard.0), u32::from(shared.shards));
         let catchup_bytes =
             (options.max_outstanding_catchup as u64 / u64::from(shards)).max(CATCHUP_BYTES_MIN);
@@ -164,7 +164,8 @@ impl JetStream {
             shard,
             shards,
             boot_id: shared.boot_id,
-            seed: random.u64(..),
+            seed: secrets.number(),
+            secret: secrets.number(),
             clustered: options.is_replicated,
             may_observe: options.extends_hub,
             profile: profile(&options, cluster),
@@ -174,7 +175,7 @@ impl JetStream {
         let is_reencrypting = options.is_encrypted;
         let mut node = Node::open(node_options, store, now)?;
         let extender = Extender::new(options.extends_hub, &mut node, now);
-        let mut streams = Streams::new(options, random.u64(..), clocks);
+        let mut streams = Streams::new(options, secrets.fork(), clocks);
         streams.core.ledger.share(Arc::clone(&shared.usage));
         let ctx = Context {
             now,
@@ -184,8 +185,8 @@ impl JetStream {
             index: index::Index::default(),
             streams,
             transport,
-            calls: Calls::new(random.u64(..)),
-            responses: Responses::new(random.u64(..)),
+            calls: Calls::new(secrets.number()),
+            responses: Responses::new(&mut secrets),
             alerts: alerts::Alerts::default(),
         };
         let (handlers, subscriptions, reporter) = Default::default();

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use base::ids::{AccountId, SubscriptionId};
 use base::report::Step;
+use base::secrets::Secrets;
 use bytes::Bytes;
 use replication::GroupId;
 use ring::Time;
@@ -62,9 +63,9 @@ pub(super) struct Responses {
 }
 
 impl Responses {
-    pub(super) fn new(secret: u64) -> Self {
+    pub(super) fn new(secrets: &mut Secrets) -> Self {
         Self {
-            prefix: format!("_RM_.{secret:x}.").into_bytes().into(),
+            prefix: format!("_RM_.{}.", secrets.name(16)).into_bytes().into(),
             inbound: BTreeMap::new(),
             last_id: 0,
             captured: Vec::new(),

@@ -177,7 +177,7 @@ impl Stream {
             definition;
         let is_persisted =
             !is_reader && (config.storage == Storage::File || core.options.is_replicated);
-        let digest_key = table::digest_key(is_persisted.then_some(&partition), &mut core.random);
+        let digest_key = table::digest_key(is_persisted.then_some(&partition), &mut core.secrets);
         let permit = core.quotas.charge(account, Resource::MetadataBytes, 0);
         let mut stream = Self {
             slot,
@@ -197,7 +197,7 @@ impl Stream {
             batches: Batches::default(),
             fast_batches: FastBatches::default(),
             schedules: Schedules::default(),
-            consumers: Consumers::new(core.random.u64(..)),
+            consumers: Consumers::new(core.secrets.number()),
             tasks: Tasks::default(),
             transform: None,
             republish: None,
@@ -208,7 +208,7 @@ impl Stream {
             reads: Vec::new(),
             expiring: BTreeSet::new(),
             subscriptions: Vec::new(),
-            fence: (role == Role::FencedLeader).then(|| fence::group(core.random.u64(..))),
+            fence: (role == Role::FencedLeader).then(|| fence::group(&mut core.secrets)),
             ack_subscriptions: Vec::new(),
             armed: None,
             armed_date: None,

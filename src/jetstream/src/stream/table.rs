@@ -5,6 +5,7 @@
 //! keys are listed in `docs/storage.md`.
 
 use base::fields::{Fields, Reader};
+use base::secrets::Secrets;
 use serde::{Deserialize, Serialize};
 use storage::Partition;
 
@@ -128,11 +129,11 @@ impl Messages {
 }
 
 /// The key of a stream's message id digests, which is created if there is none.
-pub(super) fn digest_key(table: Option<&Partition>, random: &mut fastrand::Rng) -> [u64; 2] {
+pub(super) fn digest_key(table: Option<&Partition>, secrets: &mut Secrets) -> [u64; 2] {
     let key = Key::DigestSecret.encode();
     let stored = table.and_then(|table| table.value(&key)?.try_into().ok());
     let bytes: [u8; 16] = stored.unwrap_or_else(|| {
-        let bytes = random.u128(..).to_le_bytes();
+        let bytes = secrets.bytes();
         table.inspect(|table| table.put(&key, &bytes));
         bytes
     });

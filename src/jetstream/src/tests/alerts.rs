@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use auth::permissions::Principal;
 use base::ids::{AccountId, ShardId};
+use base::secrets::Secrets;
 use ring::sim::SimRing;
 use ring::{Completion, Outcome, Ring};
 use routing::router::Delivered;
@@ -34,7 +35,9 @@ impl Shard {
         let store = Store::open(&directory, 0, now).unwrap();
         ring.disk().set_free_space(free_bytes);
         let (options, shard) = (Arc::new(server_options()), (SharedState::new(1, 1), ShardId(0)));
-        let jetstream = JetStream::open(options, shard, store, "C", (1, ring.clocks())).unwrap();
+        let jetstream =
+            JetStream::open(options, shard, store, "C", (Secrets::simulated(1), ring.clocks()))
+                .unwrap();
         let mut bus = TestBus::default();
         bus.add_interest(OUT_OF_STORAGE);
         bus.add_interest(LIMIT_REACHED);

@@ -8,6 +8,7 @@ use auth::account::{Accounts, GLOBAL};
 use auth::permissions::Principal;
 use base::ids::AccountId;
 use base::jetstream::{ConsumerLimits, InboxLimits, JetStreamOptions, StreamLimits};
+use base::secrets::Secrets;
 use ring::sim::{SimRing, SimWorld};
 use ring::{Completion, Outcome, Ring};
 use routing::router::Delivered;
@@ -68,7 +69,11 @@ impl Process {
         let (seed, now) = (ring.random_seed(), ring.now());
         let directory = Directory::open(Arc::new(ring.disk()), options(seed), 1).unwrap();
         let mut process = Self {
-            jetstream: Streams::new(Arc::new(server_options()), seed, ring.clocks()),
+            jetstream: Streams::new(
+                Arc::new(server_options()),
+                Secrets::simulated(seed),
+                ring.clocks(),
+            ),
             ring,
             bus: TestBus::default(),
             store: Store::open(&directory, 0, now).unwrap(),

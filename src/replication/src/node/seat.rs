@@ -106,7 +106,7 @@ impl Seat {
         self.identity.is_observer = self.is_observer(shard);
         match step {
             Step::Found => {
-                let cluster = self.rng.u64(1..);
+                let cluster = (self.rng.u64(1..) ^ shard.options.secret).max(1);
                 self.start_empty(shard, table, cluster, 0, true);
             }
             Step::Join { cluster, epoch, is_bound } => {

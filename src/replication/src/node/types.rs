@@ -9,7 +9,7 @@ use crate::catalog::{Profile, Server, Spec};
 use crate::group::{Address, GroupId, Limits, NodeId};
 use crate::placement::PlacementError;
 
-/// The settings of one shard's node. All but `shard` and `seed` are the same on every shard.
+/// The settings of one shard's node. Only `shard`, `seed` and `secret` differ between shards.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// This shard. Shard 0 has the catalog.
@@ -18,8 +18,11 @@ pub struct Options {
     pub shards: u32,
     /// Random for every start of the process.
     pub boot_id: u64,
-    /// Seeds the node id, the cluster id and the election timeouts.
+    /// Seeds the node id and the election timeouts.
     pub seed: u64,
+    /// Makes the id of a new cluster unguessable, since a leaf node proves its membership with it.
+    /// It must be unrelated to `seed`.
+    pub secret: u64,
     /// False for a standalone server, which has no peers and no timers.
     pub clustered: bool,
     /// Whether the server may be an observer: a member that takes replicas, but never founds a

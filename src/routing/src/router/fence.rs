@@ -13,6 +13,7 @@
 //! the cluster that a message reaches selects the groups for it.
 
 use auth::account::imports::StreamImport;
+use base::secrets::Secrets;
 use base::subject::{Name, NameBuf};
 
 /// The id of an internal subscription that expresses interest, but receives nothing.
@@ -20,10 +21,11 @@ pub const INTEREST_ONLY: u32 = u32::MAX;
 
 const PREFIX: &str = "_js_fence_";
 
-/// The fence group of a leader's term. `token` must be random: groups of equal name compete for
+/// The fence group of a leader's term. Its name is secret, because groups of equal name compete for
 /// messages.
 #[must_use]
-pub fn group(token: u64) -> NameBuf {
+pub fn group(secrets: &mut Secrets) -> NameBuf {
+    let token = secrets.number();
     NameBuf::new(format!("{PREFIX}{token:016x}")).expect("it is a valid name")
 }
 

@@ -469,7 +469,8 @@ pub struct Router {
 }
 
 impl Router {
-    /// A router without subscriptions; `seed` decides which queue members it picks.
+    /// A router without subscriptions; `seed` keys its hash tables, and until
+    /// [`seed_choices`](Self::seed_choices) also decides which queue members it picks.
     #[must_use]
     pub fn new(marks: PendingWatermarks, accounts: Arc<Accounts>, seed: u64) -> Self {
         let mut router = Self {
@@ -508,6 +509,12 @@ impl Router {
         };
         router.set_accounts(accounts);
         router
+    }
+
+    /// Seeds the choice of queue members. Tenants can observe that choice, so `seed` must be
+    /// unrelated to that of the hash tables.
+    pub fn seed_choices(&mut self, seed: u64) {
+        self.random.seed(seed);
     }
 
     /// Updates the accounts. Existing ids are stable.

@@ -1,9 +1,8 @@
 //! Auth callout: a client is paused while the control plane queries the auth service.
 //!
 //! The control plane completes every request within the authentication timeout, if necessary with a
-//! rejection. An unresponsive service therefore delays no other client.
-
-use std::collections::BTreeMap;
+//! rejection. An unresponsive service therefore delays no other client. Only the limits on
+//! connections bound the number of requests: a lower limit would let anybody lock others out.
 
 use auth::callout::{Admission, CalloutClient, CalloutClientTls};
 use auth::{Identity, Login, Recheck, Verdict};
@@ -14,13 +13,6 @@ use conn::{Claim, ConnectionKind, Disconnect, PauseReason, Phase, Session};
 use ring::Token;
 
 use crate::{Engine, ShardEvent};
-
-/// Callouts in flight per shard and auth service. Further clients of that service are rejected.
-const IN_FLIGHT_MAX: usize = 1024;
-
-/// The number of callouts in flight, by the account of the service.
-#[derive(Default)]
-pub(crate) struct Callouts(BTreeMap<AccountId, usize>);
 
 /// An authorization request for the auth service.
 #[derive(Debug)]
@@ -38,8 +30,6 @@ pub struct CalloutRequest {
 /// The result of a [`CalloutRequest`].
 #[derive(Debug)]
 pub struct CalloutOutcome {
-    /// The account of the service.
-    pub service: AccountId,
     /// The client's connection.
     pub token: Token,
     /// The client's account and grant, or why it is rejected.
@@ -54,25 +44,16 @@ impl Engine {
     }
 
     /// Starts a callout and pauses the client.
-    pub(crate) fn request_callout(
-        &mut self,
-        slot: ConnSlot,
-        account: AccountId,
-    ) -> Result<(), Disconnect> {
-        if self.callouts.0.get(&account) == Some(&IN_FLIGHT_MAX) {
-            return Err(CloseReason::AuthenticationTimeout.into());
-        }
-        let Some(callout_client) = self.callout_client(slot) else { return Ok(()) };
+    pub(crate) fn request_callout(&mut self, slot: ConnSlot, account: AccountId) {
+        let Some(callout_client) = self.callout_client(slot) else { return };
         let shard = self.mail.shard;
         let token = self.links.token(slot);
         if let Some(client) = self.sessions.get_mut(slot) {
             client.phase = Phase::Callout;
             client.publisher.pause(PauseReason::Login);
         }
-        *self.callouts.0.entry(account).or_default() += 1;
         let request = CalloutRequest { shard, token, account, callout_client };
         self.emit(ShardEvent::Callout(Box::new(request)));
-        Ok(())
     }
 
     /// The client information for the authorization request.
@@ -113,8 +94,7 @@ impl Engine {
 
     /// Handles the result or timeout of a callout.
     pub(crate) fn on_callout(&mut self, outcome: CalloutOutcome) {
-        let CalloutOutcome { service, token, admission } = outcome;
-        *self.callouts.0.get_mut(&service).expect("each outcome follows a request") -= 1;
+        let CalloutOutcome { token, admission } = outcome;
         let slot = ConnSlot::of(token);
         let is_waiting = |client: &Session| client.phase == Phase::Callout;
         if !self.links.is_live(token) || !self.sessions.get(slot).is_some_and(is_waiting) {

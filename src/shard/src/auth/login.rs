@@ -100,7 +100,8 @@ impl Engine {
                 if !kind.profile().requires_connect && !may_be_connect(bytes) =>
             {
                 if let Some(account) = self.implicit_callout_account(slot) {
-                    return self.request_callout(slot, account).map(|()| false);
+                    self.request_callout(slot, account);
+                    return Ok(false);
                 }
                 self.admit_anonymous(slot)?;
                 // Omitting CONNECT must not bypass the account's connection limit.
@@ -150,7 +151,8 @@ impl Engine {
             if self.is_of_full_account(slot, &verdict) {
                 return Err(CloseReason::MaxAccountConnectionsExceeded.into());
             }
-            return self.request_callout(slot, account);
+            self.request_callout(slot, account);
+            return Ok(());
         }
         let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
         match verdict {
@@ -185,10 +187,7 @@ impl Engine {
                 let address = client.peer.ip();
                 let due = self.now + self.options.auth_of(client).timeout();
                 self.timers.schedule(due, token, Timer::Login);
-                if !self.hash(token, address, job) {
-                    // The hashing queue is full.
-                    return Err(CloseReason::AuthenticationTimeout.into());
-                }
+                self.hash(token, address, job);
             }
         }
         Ok(())

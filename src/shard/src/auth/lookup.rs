@@ -2,6 +2,8 @@
 //!
 //! The control plane completes every request, if necessary without the account.
 
+use std::net::IpAddr;
+
 use auth::Verdict;
 use base::ids::{ConnSlot, ShardId};
 use conn::{Disconnect, PauseReason, Phase};
@@ -9,13 +11,15 @@ use ring::Token;
 
 use crate::{Engine, ShardEvent};
 
-/// A request for an account, which must get exactly one response.
+/// A request for an account, which gets exactly one response unless its login is abandoned.
 #[derive(Debug)]
 pub struct AccountRequest {
     /// The requesting shard.
     pub shard: ShardId,
     /// The connection that waits.
     pub token: Token,
+    /// The address of a client that logs in.
+    pub address: Option<IpAddr>,
     /// The account's public key.
     pub account: Box<str>,
     /// A login needs the JWT. The interest of another server needs only an id.
@@ -56,7 +60,8 @@ impl Engine {
     fn request_account(&self, slot: ConnSlot, account: Box<str>, needs_jwt: bool) {
         let shard = self.mail.shard;
         let token = self.links.token(slot);
-        let request = AccountRequest { shard, token, account, needs_jwt };
+        let address = self.sessions.get(slot).map(|session| session.peer.ip());
+        let request = AccountRequest { shard, token, address, account, needs_jwt };
         self.emit(ShardEvent::Account(Box::new(request)));
     }
 

@@ -8,22 +8,18 @@
 use std::cmp::Reverse;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
-use std::time::Duration;
+use std::sync::mpsc::Sender;
 
 use auth::{HashJob, Recheck};
 use base::close::CloseReason;
 use base::ids::{AccountId, ConnSlot};
-use conn::{EngineOptions, Timer};
+use conn::EngineOptions;
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use routing::outbound::Closing;
 
 use super::expiry::expired;
-use crate::{Engine, HashRequest, HashWaiter, NO_CONNECTION};
-
-/// The backoff when logins have filled the hashing queue.
-const BACKOFF: Duration = Duration::from_millis(100);
+use crate::{Engine, HashRequest, HashWaiter};
 
 /// Pending bcrypt checks.
 pub(crate) struct Rechecks {
@@ -31,18 +27,23 @@ pub(crate) struct Rechecks {
     waiting: HashMap<ConnSlot, HashJob, FixedState>,
     /// Checks for logins.
     logins: HashMap<ConnSlot, Arc<HashWaiter>, FixedState>,
-    /// A check is in flight, or its retry is scheduled.
+    /// A check is in flight.
     is_busy: bool,
     /// The queue of the hashing threads.
-    hashing: SyncSender<HashRequest>,
+    hashing: Sender<HashRequest>,
 }
 
 impl Rechecks {
-    pub(crate) fn new(seed: u64, hashing: SyncSender<HashRequest>) -> Self {
+    pub(crate) fn new(seed: u64, hashing: Sender<HashRequest>) -> Self {
         let hasher = FixedState::with_seed(seed);
         let waiting = HashMap::with_hasher(hasher.clone());
         let logins = HashMap::with_hasher(hasher);
         Self { waiting, logins, is_busy: false, hashing }
+    }
+
+    fn submit(&self, request: HashRequest) {
+        // The hashing threads exit only after the shards.
+        let _ = self.hashing.send(request);
     }
 
     /// Cancels the checks of a client that has closed or changed its credentials.
@@ -67,12 +68,12 @@ impl Rechecks {
 }
 
 impl Engine {
-    /// Submits the bcrypt check of a login. Returns false if the queue is full.
-    pub(crate) fn hash(&mut self, token: ring::Token, address: IpAddr, job: HashJob) -> bool {
+    /// Submits the bcrypt check of a login.
+    pub(crate) fn hash(&mut self, token: ring::Token, address: IpAddr, job: HashJob) {
         let waiter = Arc::new(HashWaiter::new(address));
         self.rechecks.logins.insert(ConnSlot::of(token), Arc::clone(&waiter));
         let request = HashRequest { shard: self.mail.shard, token: Some(token), waiter, job };
-        self.rechecks.hashing.try_send(request).is_ok()
+        self.rechecks.submit(request);
     }
 
     /// Reauthenticates all open sessions. `earlier` holds the options before the reload.
@@ -111,16 +112,14 @@ impl Engine {
     }
 
     /// Hashes the next password.
-    pub(crate) fn recheck_next(&mut self) {
+    fn recheck_next(&mut self) {
         self.rechecks.is_busy = false;
         let Some(job) = self.rechecks.waiting.values().next().cloned() else { return };
         self.rechecks.is_busy = true;
         let shard = self.mail.shard;
         let waiter = Arc::default();
         let request = HashRequest { shard, token: None, waiter, job };
-        if self.rechecks.hashing.try_send(request).is_err() {
-            self.timers.schedule(self.now + BACKOFF, NO_CONNECTION, Timer::Recheck);
-        }
+        self.rechecks.submit(request);
     }
 
     /// Applies a bcrypt result to all clients with these credentials.

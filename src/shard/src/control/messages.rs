@@ -17,6 +17,7 @@ use conn::{ConnectionKind, EngineOptions};
 use ring::Token;
 
 use crate::auth::domains::ClusterDomains;
+use crate::handshake::descriptors::LentDescriptors;
 use crate::jetstream::host::JetStreamOpener;
 use crate::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand};
 
@@ -37,6 +38,8 @@ pub struct Shared {
     pub handshakes: HandshakeRate,
     /// Bytes of the system account that are queued for the control plane.
     pub inbound_bytes: Arc<AtomicUsize>,
+    /// The reserved file descriptors that connections hold.
+    pub(crate) lent_descriptors: LentDescriptors,
     /// The leaf node connections.
     pub(crate) leafs: Mutex<conn::leaf::Registry>,
     /// The MQTT sessions.

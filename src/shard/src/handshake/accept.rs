@@ -59,7 +59,9 @@ impl Engine {
         peer: SocketAddr,
         kind: ListenerKind,
     ) {
-        if shard == self.mail.shard {
+        if !self.admit_descriptor(socket.id(), kind) {
+            self.close_socket(socket);
+        } else if shard == self.mail.shard {
             self.adopt(socket, peer, kind);
         } else {
             self.mail.post(shard, ShardMessage::Adopt { socket, peer, kind });
@@ -89,17 +91,17 @@ impl Engine {
             // The connection was accepted while the listener was closing.
             return self.close_socket(socket);
         }
+        let is_over_limit = self.count_accepted(kind);
         let token = self.links.insert(Link::new(socket, self.now, !peer.ip().is_loopback()));
         let slot = ConnSlot::of(token);
         let profile = kind.profile();
         // Relaxed: ids only need to be unique.
         let cid = self.shared.next_cid.fetch_add(1, Ordering::Relaxed);
-        let is_over_limit = self.count_accepted(kind);
         let mut client = Session::new(cid, peer, self.now);
         client.kind = kind;
         let auth = self.options.auth_of(&client);
-        client.nonce =
-            (auth.wants_nonce() || profile.always_has_nonce).then(|| auth::nonce(self.seed, cid));
+        client.nonce = (auth.wants_nonce() || profile.always_has_nonce)
+            .then(|| auth::nonce(&mut self.secrets));
         self.sessions.insert(slot, client);
         self.log_accepted(slot);
         if self.options.accepts_proxy_protocol && profile.allows_proxy_header {

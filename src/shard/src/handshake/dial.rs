@@ -151,6 +151,7 @@ fn dial_token(index: usize, id: u64) -> Token {
 impl Engine {
     /// Closes a socket that has no session.
     pub(crate) fn close_socket(&mut self, socket: OwnedSocket) {
+        self.shared.lent_descriptors.release(socket.id());
         self.ops.push((NO_CONNECTION, Op::Close { socket }));
     }
 }

@@ -14,6 +14,7 @@
 //! short reads are buffered: one on a worker and one waiting for it.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -76,6 +77,7 @@ impl HandshakeRate {
 pub struct HandshakeStep {
     /// The client.
     token: Token,
+    address: IpAddr,
     tls: Box<Tls>,
     /// The bytes that arrived.
     wire: Vec<u8>,
@@ -93,11 +95,23 @@ pub struct HandshakeStepDone {
 }
 
 impl HandshakeStep {
+    /// The client's address.
+    #[must_use]
+    pub const fn address(&self) -> IpAddr {
+        self.address
+    }
+
+    /// Whether the handshake has timed out, if the step has `waited` this long.
+    #[must_use]
+    pub fn is_late(&self, waited: Duration) -> bool {
+        waited > self.time_left
+    }
+
     /// Runs the step, unless it has `waited` past the deadline; a timer then closes the connection.
     #[must_use]
     pub fn run(mut self, waited: Duration) -> HandshakeStepDone {
         let mut plain = Vec::new();
-        let is_late = waited > self.time_left;
+        let is_late = self.is_late(waited);
         let opened =
             if is_late { Ok(()) } else { self.tls.open(&mut Vec::new(), &self.wire, &mut plain) };
         HandshakeStepDone { token: self.token, tls: self.tls, plain, error: opened.err() }
@@ -267,12 +281,7 @@ impl Engine {
             Stage::InProgress { tls, waiting } => {
                 if let Some(tls) = tls.take() {
                     let time_left = entry.due - self.now;
-                    return self.advance_handshake(HandshakeStep {
-                        token,
-                        tls,
-                        wire: bytes.to_vec(),
-                        time_left,
-                    });
+                    return self.advance_handshake(token, tls, bytes.to_vec(), time_left);
                 }
                 waiting.extend_from_slice(bytes);
                 if let Some(publisher) = self.sessions.publisher_mut(slot) {
@@ -316,13 +325,21 @@ impl Engine {
                 }
                 let tls = Box::new(tls);
                 let wire = bytes.to_vec();
-                self.advance_handshake(HandshakeStep { token, tls, wire, time_left });
+                self.advance_handshake(token, tls, wire, time_left);
             }
             Err(error) => self.fail_handshake(slot, &error),
         }
     }
 
-    fn advance_handshake(&mut self, step: HandshakeStep) {
+    fn advance_handshake(
+        &mut self,
+        token: Token,
+        tls: Box<Tls>,
+        wire: Vec<u8>,
+        time_left: Duration,
+    ) {
+        let Some(client) = self.sessions.get(ConnSlot::of(token)) else { return };
+        let step = HandshakeStep { token, address: client.peer.ip(), tls, wire, time_left };
         match &self.handshakes.offload {
             Some(offload) => {
                 self.handshakes.offloaded_steps += 1;
@@ -382,7 +399,7 @@ impl Engine {
             }
         } else {
             let time_left = entry.due - self.now;
-            self.advance_handshake(HandshakeStep { token, tls, wire: waiting, time_left });
+            self.advance_handshake(token, tls, waiting, time_left);
         }
     }
 

@@ -96,7 +96,7 @@ impl Engine {
                         self.shared.leaf_nodes.fetch_add(1, Ordering::Relaxed);
                         self.shared.clients.fetch_sub(1, Ordering::Relaxed);
                         client.kind = ConnectionKind::InboundLeaf;
-                        client.nonce = Some(auth::nonce(self.seed, client.cid));
+                        client.nonce = Some(auth::nonce(&mut self.secrets));
                         client.state.init_leaf().is_websocket = true;
                     }
                 }

@@ -15,8 +15,8 @@ use auth::account::imports::ResponsePolicy;
 use auth::permissions::Principal;
 use auth::permissions::namespace::Namespace;
 use base::ids::{AccountId, ConnSlot};
+use base::secrets::Secrets;
 use base::subject::{Subject, SubjectBuf};
-use fastrand::Rng;
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use ring::{Time, Token};
@@ -36,7 +36,6 @@ pub(crate) const RESPONSES: u32 = WITH_CRLF - 1;
 
 /// The reserved prefix of generated reply subjects.
 const PREFIX: &[u8] = b"_R_.";
-const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 /// A random token that identifies a request or a shard.
 pub(super) type Name = [u8; 6];
@@ -119,9 +118,9 @@ impl PendingResponses {
     pub(super) fn first_subscription(
         &mut self,
         from: AccountId,
-        random: &mut Rng,
+        secrets: &mut Secrets,
     ) -> Option<Vec<u8>> {
-        let shard = *self.shard.get_or_insert_with(|| random_name(random));
+        let shard = *self.shard.get_or_insert_with(|| random_name(secrets));
         if self.subscribed_in.contains(&from) {
             return None;
         }
@@ -137,9 +136,9 @@ impl PendingResponses {
         request: ImportedRequest,
         requester: Option<Token>,
         now: Time,
-        random: &mut Rng,
+        secrets: &mut Secrets,
     ) -> (Name, Vec<(Token, ImportedRequest)>) {
-        let name = random_name(random);
+        let name = random_name(secrets);
         let pending =
             Pending { from, request, responses, due: now + responses.threshold, requester };
         let evicted = self.insert(name, pending, now).into_iter();
@@ -301,8 +300,8 @@ pub(super) fn next_reply(response: &Delivered) -> Option<&Subject> {
     Subject::new(response.reply.as_deref().filter(|reply| !reply.starts_with(PREFIX))?).ok()
 }
 
-fn random_name(random: &mut Rng) -> Name {
-    std::array::from_fn(|_| DIGITS[random.usize(..DIGITS.len())])
+fn random_name(secrets: &mut Secrets) -> Name {
+    std::array::from_fn(|_| secrets.alphanumeric())
 }
 
 #[cfg(test)]
@@ -381,12 +380,12 @@ mod tests {
             ("wrong account", single, AccountId(6), false, early, true, (false, true)),
         ] {
             let mut responses = PendingResponses::default();
-            let random = &mut Rng::with_seed(1);
-            assert!(responses.first_subscription(EXPORTER, random).is_some());
-            assert!(responses.first_subscription(EXPORTER, random).is_none());
+            let secrets = &mut Secrets::simulated(1);
+            assert!(responses.first_subscription(EXPORTER, secrets).is_some());
+            assert!(responses.first_subscription(EXPORTER, secrets).is_none());
             let message = crate::imports::test_request("a");
             let request = ImportedRequest::of(&message, message.reply.unwrap());
-            let (name, _) = responses.register((EXPORTER, policy), request, None, early, random);
+            let (name, _) = responses.register((EXPORTER, policy), request, None, early, secrets);
             let subject = responses.reply_subject(name);
             let sent = responses.on_response((from, &subject), is_empty, at, |_| is_imported);
             assert_eq!(

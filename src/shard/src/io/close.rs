@@ -14,15 +14,15 @@ use std::time::Duration;
 use base::close::CloseReason;
 use base::ids::ConnSlot;
 use base::report::{ConnectionReport, End as ReportedEnd};
-use conn::{Disconnect, Input, Timer};
+use conn::{Disconnect, Input, Phase, Timer};
 use ring::{Direction, Op};
 use routing::outbound::Closing;
 
-use crate::Engine;
 use crate::handshake::websocket;
 use crate::scheduling::timers::LINGER;
 use crate::subscriptions::teardown::EndedSession;
 use crate::telemetry::incidents::Recipient;
+use crate::{Engine, ShardEvent};
 
 /// A stale peer has no input in flight and will not send EOF, so only the `-ERR` needs time.
 const STALE_LINGER: Duration = Duration::from_millis(10);
@@ -86,6 +86,9 @@ impl Engine {
         let Some(mut client) = self.sessions.remove(slot) else {
             return crate::protocols::route::unregister(self, slot);
         };
+        if client.phase == Phase::Callout {
+            self.emit(ShardEvent::LoginAbandoned(self.mail.shard, self.links.token(slot)));
+        }
         self.rechecks.remove(slot);
         self.handshakes.remove(slot);
         self.proxied.remove(slot);
@@ -146,7 +149,10 @@ impl Engine {
             link.closing = Closing::Gone;
             link.discard(pool);
             self.sends.count_pending(link);
-            self.ops.extend(link.take_socket().map(|socket| (token, Op::Close { socket })));
+            if let Some(socket) = link.take_socket() {
+                self.shared.lent_descriptors.release(socket.id());
+                self.ops.push((token, Op::Close { socket }));
+            }
         }
         if link.closing == Closing::Gone && !link.is_tearing_down {
             self.links.remove(slot);

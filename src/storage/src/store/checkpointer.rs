@@ -51,6 +51,8 @@ pub(super) struct Report {
     pub(super) is_published: bool,
     /// The logs whose erasures the checkpoint published, with the number of the last one.
     pub(super) erased: Vec<(Log, u64)>,
+    /// The checkpoint published the removal of a partition, whose entries the WAL still holds.
+    pub(super) has_removals: bool,
     /// The bytes of entries that the checkpoint does not cover.
     pub(super) needed_bytes: u64,
     /// Some partition's state at the start was left out.
@@ -295,12 +297,14 @@ impl Checkpointer {
             // The WAL still holds the body. A new partition with the same id takes precedence.
             publication.report.erased.insert(0, (log.clone(), log.erasures().0));
         }
+        publication.report.has_removals = !publication.removed.is_empty();
         publication.is_rewrite = std::mem::take(&mut self.needs_rewrite);
         let shard = &mut publication.shard;
         let needs_rewrite = publication.is_rewrite;
         shard.start = self.wal.cursor_of(first_needed);
         shard.last_file = self.wal.last_file();
-        shard.needs_scrub = needs_scrub || !publication.report.erased.is_empty();
+        shard.needs_scrub =
+            needs_scrub || publication.report.has_removals || !publication.report.erased.is_empty();
         if updates.is_empty()
             && *shard == self.shard
             && !needs_rewrite
@@ -335,6 +339,7 @@ impl Checkpointer {
                 self.removed.append(&mut publication.removed);
                 publication.report.is_published = false;
                 publication.report.erased.clear();
+                publication.report.has_removals = false;
             }
         }
     }
@@ -358,7 +363,13 @@ impl Checkpointer {
 
 impl Assembly {
     fn new(wal: &Wal, shard: &ShardState, is_partial: bool) -> Self {
-        let report = Report { is_published: true, erased: Vec::new(), needed_bytes: 0, is_partial };
+        let report = Report {
+            is_published: true,
+            erased: Vec::new(),
+            has_removals: false,
+            needed_bytes: 0,
+            is_partial,
+        };
         Self {
             remaining: wal.active(),
             first_needed: wal.durable_record() + 1,

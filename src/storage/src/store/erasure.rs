@@ -1,8 +1,10 @@
-//! Removes erased bodies from the WAL and the manifest, which all partitions of a shard share.
+//! Removes erased bodies and removed partitions from the files that a shard's partitions share.
 //!
 //! A *scrub* rewrites the manifest and replaces all WAL files. It completes the erasures that
 //! checkpoints had published when it began; later ones share the next. Scrubs are rate-limited,
 //! because each one costs the other partitions their large and recycled WAL files.
+//!
+//! The removal of a partition causes a scrub too, which also has the subject index copied.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,6 +19,8 @@ use crate::wal::Log;
 const QUIET_FRACTION: u64 = 4;
 /// The pauses of a quiet WAL are shorter by this factor, since it has little to lose.
 const QUIET_SPEEDUP: u32 = 40;
+/// A busy WAL pauses this much longer for removals alone, since no response waits for them.
+const REMOVAL_SLOWDOWN: u32 = 5;
 
 /// Logs, with the number of their last published erasure.
 type Published = BTreeMap<PartitionId, (Log, u64)>;
@@ -26,6 +30,8 @@ pub(super) struct Erasures {
     /// What the scrub in progress completes.
     scrubbing: Option<Published>,
     waiting: Published,
+    /// The removal of a partition was published after the last scrub began.
+    has_removals: bool,
     /// The last record that may be a relocated copy of an entry in `waiting`.
     last_record: u64,
     /// The WAL's sealed bytes when the last scrub began.
@@ -40,10 +46,19 @@ impl Erasures {
     }
 
     pub(super) fn is_pending(&self) -> bool {
-        self.is_scrubbing() || !self.waiting.is_empty()
+        self.is_scrubbing() || self.has_removals || !self.waiting.is_empty()
     }
 
-    pub(super) fn on_published(&mut self, erased: Vec<(Log, u64)>, last_record: u64) {
+    pub(super) fn on_published(
+        &mut self,
+        erased: Vec<(Log, u64)>,
+        has_removals: bool,
+        last_record: u64,
+    ) {
+        if has_removals {
+            self.has_removals = true;
+            self.last_record = last_record;
+        }
         for (log, number) in erased {
             self.waiting.insert(log.id(), (log, number));
             self.last_record = last_record;
@@ -56,7 +71,8 @@ impl Durable {
     pub(super) fn resume_scrub(&mut self) {
         let logs =
             self.members.values().map(|member| (member.log.clone(), member.log.on_scrub_resumed()));
-        self.erasures.on_published(logs.collect(), 0);
+        // The manifest does not say whether the scrub was for a removal.
+        self.erasures.on_published(logs.collect(), true, 0);
         self.begin_scrub();
     }
 
@@ -78,9 +94,17 @@ impl Durable {
     /// When the next scrub starts, unless it waits for another or for a write.
     pub(super) fn scrub_due_at(&self) -> Option<Time> {
         let Erasures { scrubbing, waiting, last_record, ended_at, .. } = &self.erasures;
-        let is_ready =
-            scrubbing.is_none() && !waiting.is_empty() && self.wal.durable_record() >= *last_record;
-        is_ready.then(|| ended_at.map_or(Time::ZERO, |at| at + self.erasure_pause()))
+        let is_ready = scrubbing.is_none()
+            && self.erasures.is_pending()
+            && self.wal.durable_record() >= *last_record;
+        let pause = || {
+            if !waiting.is_empty() || self.schedule.is_closing {
+                self.erasure_pause()
+            } else {
+                self.options.erasure_pause * if self.is_busy() { REMOVAL_SLOWDOWN } else { 1 }
+            }
+        };
+        is_ready.then(|| ended_at.map_or(Time::ZERO, |at| at + pause()))
     }
 
     /// The pause after a scrub, which depends on how much the WAL has grown since the scrub began.
@@ -98,6 +122,9 @@ impl Durable {
     fn begin_scrub(&mut self) {
         self.erasures.scrubbing = Some(std::mem::take(&mut self.erasures.waiting));
         self.erasures.sealed_bytes = self.wal.sealed_bytes();
+        if std::mem::take(&mut self.erasures.has_removals) {
+            self.subjects.request_copy();
+        }
         self.checkpointer.request_rewrite();
         self.wal.renew();
         self.wal.set_checkpoint_requested(true);

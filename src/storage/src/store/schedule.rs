@@ -148,6 +148,11 @@ impl Durable {
         self.shrink();
     }
 
+    /// Whether a partition has written to the WAL within the idle timeout.
+    pub(super) fn is_busy(&self) -> bool {
+        self.schedule.idleness == Idleness::Busy
+    }
+
     fn track_idleness(&mut self) {
         let now = self.io.now();
         let schedule = &mut self.schedule;
@@ -265,7 +270,7 @@ impl Durable {
             self.schedule.not_before = Some(now + BACKOFF);
         }
         self.plan_relocation(logs);
-        self.erasures.on_published(report.erased, self.wal.next_record() - 1);
+        self.erasures.on_published(report.erased, report.has_removals, self.wal.next_record() - 1);
         self.free_burst_memory();
     }
 

@@ -37,6 +37,8 @@ struct Shared {
     /// The partitions that have a record but no index that uses it.
     unclaimed: RefCell<BTreeSet<u64>>,
     in_flight: RefCell<Option<InFlight>>,
+    /// See [`SubjectStore::request_copy`].
+    is_copy_requested: Cell<bool>,
     was_unreadable: bool,
 }
 
@@ -45,6 +47,7 @@ struct InFlight {
     epoch: u64,
     frozen: Vec<Frozen>,
     unclaimed: BTreeSet<u64>,
+    is_copy_requested: bool,
 }
 
 impl SubjectStore {
@@ -80,6 +83,7 @@ impl SubjectStore {
             next_file: Cell::new(current.map_or(1, |number| number + 1)),
             unclaimed: RefCell::new(unclaimed),
             in_flight: RefCell::default(),
+            is_copy_requested: Cell::new(false),
         }))
     }
 
@@ -126,6 +130,12 @@ impl SubjectStore {
         })
     }
 
+    /// Has the live rows copied to a new file, since the rows and free pages of a removed partition
+    /// hold its subjects. The next checkpoint treats that like an erased subject.
+    pub(crate) fn request_copy(&self) {
+        self.0.is_copy_requested.set(true);
+    }
+
     /// Whether the database has another key than the current one.
     pub(crate) fn is_outdated(&self) -> bool {
         let snapshot = self.0.loader.snapshot.borrow();
@@ -153,6 +163,9 @@ impl SubjectStore {
     /// Prepares the job of a checkpoint. The previous one must have ended, finished or not.
     pub(crate) fn begin_checkpoint(&self, mut frozen: Vec<Frozen>) -> Writer {
         let unclaimed = self.0.unclaimed.borrow().clone();
+        // A checkpoint that is still in flight has failed, and passes its request on.
+        let is_copy_requested = self.0.is_copy_requested.take()
+            || self.0.in_flight.borrow().as_ref().is_some_and(|failed| failed.is_copy_requested);
         let mut writer = Writer {
             directory: self.0.directory.clone(),
             codec: self.0.codec.clone(),
@@ -160,7 +173,7 @@ impl SubjectStore {
             new_file: (self.0.next_file.get(), self.random()),
             dropped: unclaimed.clone(),
             updates: Vec::new(),
-            drops_erased: false,
+            drops_erased: is_copy_requested,
         };
         frozen.retain(|frozen| add_update(&mut writer, frozen));
         let records = writer.snapshot.as_ref().map(|snapshot| &snapshot.records);
@@ -168,13 +181,13 @@ impl SubjectStore {
             .dropped
             .retain(|partition| records.is_some_and(|records| records.contains_key(partition)));
         let epoch = self.0.loader.epoch.get();
-        self.0.in_flight.replace(Some(InFlight { epoch, frozen, unclaimed }));
+        self.0.in_flight.replace(Some(InFlight { epoch, frozen, unclaimed, is_copy_requested }));
         writer
     }
 
     /// Completes the checkpoint that was begun last. The manifest must durably have its root.
     pub(crate) fn finish_checkpoint(&self, written: Written) {
-        let InFlight { epoch, frozen, unclaimed } =
+        let InFlight { epoch, frozen, unclaimed, .. } =
             self.0.in_flight.take().expect("a checkpoint was begun");
         let loader = &self.0.loader;
         if self.is_congested() {

@@ -29,7 +29,7 @@ pub(crate) struct Writer {
     /// The partitions whose rows are to be dropped, before the updates.
     pub(super) dropped: BTreeSet<u64>,
     pub(super) updates: Vec<Update>,
-    /// A message was erased from a partition that is now empty.
+    /// A message was erased from a partition that is now empty, or a partition was removed.
     pub(super) drops_erased: bool,
 }
 
@@ -104,7 +104,7 @@ impl Writer {
     }
 
     fn is_empty(&self) -> bool {
-        self.updates.is_empty() && self.dropped.is_empty()
+        self.updates.is_empty() && self.dropped.is_empty() && !self.drops_erased
     }
 
     fn create(&self, fs: &Fs) -> Result<Transaction> {

@@ -11,6 +11,9 @@ mod options;
 pub(super) mod tests;
 pub mod user;
 mod verify;
+mod version1;
+#[cfg(test)]
+mod version1_tests;
 
 use std::fmt;
 
@@ -458,7 +461,10 @@ impl fmt::Display for TlsError {
         match self {
             Self::BadServerName { name } => write!(f, "tls: {name:?} is not a valid server name"),
             Self::NotTls => f.write_str("tls: first record does not look like a TLS handshake"),
-            Self::NoCertificate => f.write_str("tls: client didn't provide a certificate"),
+            Self::NoCertificate => f.write_str(
+                // A client withholds a certificate whose signature scheme was not offered.
+                "tls: client didn't provide a certificate, or has an unsupported key such as P-521",
+            ),
             Self::BadCertificate(error) => write!(f, "tls: bad certificate of the peer: {error}"),
             Self::NotPinned => f.write_str("tls: certificate not pinned"),
             // Go reports an unknown CA in these words too.
@@ -469,6 +475,7 @@ impl fmt::Display for TlsError {
             Self::HandshakeBufferFull => {
                 f.write_str("tls: too much data buffered during the handshake")
             }
+            Self::Broken(rustls::Error::General(reason)) => write!(f, "tls: {reason}"),
             Self::Broken(error) => write!(f, "tls: {error}"),
         }
     }

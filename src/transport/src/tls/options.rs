@@ -12,10 +12,8 @@ use std::time::Duration;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::server::danger::ClientCertVerifier as _;
-use rustls::server::{
-    ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier,
-};
-use rustls::sign::CertifiedKey;
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
     ClientConfig, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
 };
@@ -23,7 +21,11 @@ use rustls_pki_types::pem::{self, PemObject as _};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
 use super::names;
-use super::verify::{Anchors, ClientVerifier, Pins, ServerVerifier, is_for_name};
+use super::verify::{
+    Anchors, ClientPaths, ClientVerifier, P521_UNSUPPORTED, Pins, ServerVerifier, has_p521_key,
+    is_for_name,
+};
+use super::version1::parsable;
 
 /// A `tls {}` block.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,12 +155,17 @@ impl TlsOptions {
         Some(own.validity().not_after.timestamp())
     }
 
-    fn load_identity(
-        &self,
-    ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsFileError> {
+    /// Loads the certificate chain and its key, and checks that they match.
+    fn load_identity(&self, provider: &CryptoProvider) -> Result<CertifiedKey, TlsFileError> {
         let key = PrivateKeyDer::from_pem_file(&self.key_file)
             .map_err(|error| unreadable(&self.key_file, &error))?;
-        Ok((certificates(&self.cert_file)?, key))
+        let chain = certificates(&self.cert_file)?;
+        if has_p521_key(&chain[0]) {
+            return Err(self.bad_pair(&rustls::Error::General(P521_UNSUPPORTED.to_owned())));
+        }
+        let leaf = parsable(&chain[0]).into_owned();
+        let checked = CertifiedKey::from_der(vec![leaf], key, provider);
+        Ok(CertifiedKey::new(chain, checked.map_err(|error| self.bad_pair(&error))?.key))
     }
 
     fn roots(&self) -> Result<(Arc<RootCertStore>, Anchors), TlsFileError> {
@@ -184,11 +191,9 @@ impl TlsOptions {
     fn certified(&self, provider: &CryptoProvider) -> Result<CertResolver, TlsFileError> {
         let first = (self.cert_file.clone(), self.key_file.clone());
         let load = |(cert_file, key_file): &(PathBuf, PathBuf)| {
-            let one = Self::new(cert_file.clone(), key_file.clone(), None);
-            let (chain, key) = one.load_identity()?;
-            CertifiedKey::from_der(chain, key, provider)
+            Self::new(cert_file.clone(), key_file.clone(), None)
+                .load_identity(provider)
                 .map(Arc::new)
-                .map_err(|error| one.bad_pair(&error))
         };
         let all = std::iter::once(&first).chain(&self.others);
         Ok(CertResolver(all.map(load).collect::<Result<_, _>>()?))
@@ -206,6 +211,7 @@ impl TlsOptions {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
                 String::from("tls: private key does not match public key")
             }
+            rustls::Error::General(reason) => reason.clone(),
             other => other.to_string(),
         };
         let cert_file = self.cert_file.clone();
@@ -267,10 +273,9 @@ impl TlsAcceptor {
             .map_err(|error| options.bad_pair(&error))?;
         let verifier = if verify {
             let (roots, anchors) = options.roots()?;
-            let inner = WebPkiClientVerifier::builder_with_provider(roots, provider)
-                .build()
-                .map_err(|error| options.bad_ca(&error))?;
-            Some(Arc::new(ClientVerifier { inner, anchors, pins }))
+            let paths =
+                ClientPaths::new(roots, provider).map_err(|error| options.bad_ca(&error))?;
+            Some(Arc::new(ClientVerifier { paths, anchors, pins }))
         } else {
             None
         };
@@ -329,7 +334,7 @@ impl TlsConnector {
             ServerVerifier::new(roots, anchors, &provider, pins)
                 .map_err(|error| options.bad_ca(&error))?
         };
-        let builder = ClientConfig::builder_with_provider(provider)
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(options.versions())
             .map_err(|error| options.bad_pair(&error))?
             .dangerous()
@@ -337,9 +342,8 @@ impl TlsConnector {
         let mut config = if options.cert_file.as_os_str().is_empty() {
             builder.with_no_client_auth()
         } else {
-            let (chain, key) = options.load_identity()?;
-            let certified = builder.with_client_auth_cert(chain, key);
-            certified.map_err(|error| options.bad_pair(&error))?
+            let identity = SingleCertAndKey::from(options.load_identity(&provider)?);
+            builder.with_client_cert_resolver(Arc::new(identity))
         };
         config.resumption = Resumption::disabled();
         Ok(Self(config.into()))

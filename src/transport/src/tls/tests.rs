@@ -58,20 +58,20 @@ impl TestCa {
 }
 
 /// A connected client and server.
-struct Pair {
-    acceptor: Tls,
+pub(super) struct Pair {
+    pub(super) acceptor: Tls,
     connector: Tls,
 }
 
 impl Pair {
-    fn new(accepts: &TlsOptions, connects: &TlsOptions, name: &str) -> Self {
+    pub(super) fn new(accepts: &TlsOptions, connects: &TlsOptions, name: &str) -> Self {
         let acceptor = Tls::accept(&TlsAcceptor::new(accepts).unwrap()).unwrap();
         let connector = Tls::connect(&TlsConnector::new(connects).unwrap(), name).unwrap();
         Self { acceptor, connector }
     }
 
     /// Exchanges data in fragments until both sides are idle. Returns the plaintext each received.
-    fn settle(&mut self, fragment: usize) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
+    pub(super) fn settle(&mut self, fragment: usize) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
         let mut accepted = Vec::new();
         let mut connected = Vec::new();
         // An end that has failed may still have an alert for the other one.

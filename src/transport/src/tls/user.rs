@@ -1,11 +1,20 @@
 //! Maps a client certificate to a user (`verify_and_map`).
 //!
-//! Candidates are tried in order: e-mail addresses, DNS names and URIs of the certificate; its
-//! subject as a distinguished name, RDN by RDN; and the same attributes in any order.
-//! The user name must list every attribute of the subject, because two certificates may differ in
-//! only one.
+//! Candidates are tried in nats-server's order:
+//!
+//! 1. the e-mail addresses, DNS names and URIs of the certificate;
+//! 2. its subject as a distinguished name, RDN by RDN, and then with the RDNs in any order;
+//! 3. the exact text that Go writes for the subject, with and then without the domain components.
+//!    That text omits other attributes, such as `emailAddress`.
+//!
+//! In the second step nats-server knows only the attributes in [`KNOWN`]. Here a user name may list
+//! any, to tell apart certificates that differ only in those.
 
+use std::borrow::Cow;
+
+use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
+use x509_parser::x509::AttributeTypeAndValue;
 
 /// The supported DN attributes, by OID.
 const KNOWN: &[(&str, &str)] = &[
@@ -88,26 +97,34 @@ pub fn find<'a>(
             return Some(user);
         }
     }
-    let subject = rdns_of(certificate.subject())?;
-    let attributes = sorted(&subject);
-    let parsed = || users.clone().filter_map(|user| Some((user, parse(user)?)));
-    let exact = parsed().find(|(_, rdns)| *rdns == subject);
-    let found = exact.or_else(|| {
-        parsed().find(|(_, rdns)| sorted(rdns) == attributes && has_same_rdns(rdns, &subject))
-    });
-    found.map(|(user, _)| user)
+    let subject = certificate.subject();
+    find_by_rdns(subject, users.clone()).or_else(|| {
+        let text = subject_text(subject);
+        let domains: String = values(subject, DOMAIN).map(|part| format!(",DC={part}")).collect();
+        let texts = [format!("{text}{domains}"), text];
+        texts.iter().filter(|text| !text.is_empty()).find_map(|text| named(text))
+    })
 }
 
-/// Whether a user name groups the subject's attributes as the subject does, or in Go's canonical
-/// form, which has one RDN per attribute type.
-fn has_same_rdns(name: &[Rdn], subject: &[Rdn]) -> bool {
-    let is_canonical = |rdn: &Rdn| {
-        rdn.iter().all(|(id, _)| {
-            let of_type = name.iter().flatten().filter(|(other, _)| other == id).count();
-            *id == rdn[0].0 && (id == oid(DOMAIN) || of_type == rdn.len())
-        })
-    };
-    name.iter().all(|rdn| subject.contains(rdn)) || name.iter().all(is_canonical)
+/// The first user with the RDNs of `subject` in the same order, or else in any order.
+fn find_by_rdns<'a>(
+    subject: &X509Name<'_>,
+    users: impl Iterator<Item = &'a str>,
+) -> Option<&'a str> {
+    let subject = rdns_of(subject)?;
+    let mut sorted = subject.clone();
+    sorted.sort();
+    let mut reordered = None;
+    for (user, mut rdns) in users.filter_map(|user| Some((user, parse(user)?))) {
+        if rdns == subject {
+            return Some(user);
+        }
+        rdns.sort();
+        if rdns == sorted {
+            reordered.get_or_insert(user);
+        }
+    }
+    reordered
 }
 
 fn text_of(name: &GeneralName<'_>) -> String {
@@ -119,15 +136,19 @@ fn text_of(name: &GeneralName<'_>) -> String {
     }
 }
 
-/// The attributes in canonical order. Domain components form a path, so they keep their order;
-/// nats-server accepts that path in either direction.
-fn sorted(rdns: &[Rdn]) -> Vec<Attribute> {
-    let (domains, mut attributes): (Vec<_>, Vec<_>) =
-        rdns.concat().into_iter().partition(|(id, _)| id == oid(DOMAIN));
-    let reversed: Vec<_> = domains.iter().rev().cloned().collect();
-    attributes.sort();
-    attributes.extend(domains.min(reversed));
-    attributes
+/// The text of an attribute, in the string types that Go reads.
+fn value_of<'a>(attribute: &AttributeTypeAndValue<'a>) -> Option<Cow<'a, str>> {
+    let value = attribute.attr_value();
+    match value.tag() {
+        // In practice this type holds Latin-1.
+        Tag::T61String => Some(value.data.iter().copied().map(char::from).collect()),
+        Tag::BmpString => {
+            let (units, []) = value.data.as_chunks() else { return None };
+            let units = units.iter().copied().map(u16::from_be_bytes);
+            char::decode_utf16(units).collect::<Result<_, _>>().ok()
+        }
+        _ => attribute.as_str().ok().map(Cow::Borrowed),
+    }
 }
 
 /// The OID of an upper-case attribute name. An unknown name is taken to be an OID.
@@ -137,8 +158,8 @@ fn oid(name: &str) -> &str {
 
 /// A subject's RDNs, the most specific first; `None` if a value is not a string.
 fn rdns_of(subject: &X509Name<'_>) -> Option<Vec<Rdn>> {
-    let attribute = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| {
-        Some((attribute.attr_type().to_id_string(), attribute.as_str().ok()?.to_owned()))
+    let attribute = |attribute: &AttributeTypeAndValue<'_>| {
+        Some((attribute.attr_type().to_id_string(), value_of(attribute)?.into_owned()))
     };
     let mut rdns = Vec::new();
     for rdn in subject.iter_rdn() {
@@ -150,19 +171,24 @@ fn rdns_of(subject: &X509Name<'_>) -> Option<Vec<Rdn>> {
     (!rdns.is_empty()).then_some(rdns)
 }
 
-fn values<'a>(subject: &'a X509Name<'_>, name: &str) -> impl Iterator<Item = &'a str> {
+fn values<'a>(subject: &'a X509Name<'_>, name: &str) -> impl Iterator<Item = Cow<'a, str>> {
     let id = KNOWN.iter().find(|(_, known)| *known == name).map_or("", |(id, _)| id);
     subject
         .iter_attributes()
         .filter(move |attribute| attribute.attr_type().to_id_string() == id)
-        .filter_map(|attribute| attribute.as_str().ok())
+        .filter_map(value_of)
 }
 
 /// A subject as Go writes it: known attributes only, always in the same order.
 pub(super) fn subject_text(subject: &X509Name<'_>) -> String {
     let names = KNOWN.iter().map(|(_, name)| *name).filter(|name| *name != DOMAIN);
     let rdn = |name: &str| {
-        let values = values(subject, name).map(|value| format!("{name}={}", escaped(value)));
+        let mut values: Vec<_> = values(subject, name).collect();
+        if matches!(name, "CN" | "SERIALNUMBER") {
+            // Go has one field for each of these, which the last value overwrites.
+            values = values.pop().into_iter().filter(|value| !value.is_empty()).collect();
+        }
+        let values = values.iter().map(|value| format!("{name}={}", escaped(value)));
         values.collect::<Vec<_>>().join("+")
     };
     names.map(rdn).filter(|rdn| !rdn.is_empty()).collect::<Vec<_>>().join(",")
@@ -184,7 +210,10 @@ fn escaped(value: &str) -> String {
 /// Parses an RFC 4514 distinguished name.
 fn parse(text: &str) -> Option<Vec<Rdn>> {
     let mut rdns = Vec::new();
-    for rdn in split(text, ',') {
+    let mut parts = split(text, ',');
+    // nats-server ignores a trailing comma.
+    parts.pop_if(|last| last.trim_start_matches(' ').is_empty());
+    for rdn in parts {
         let mut attributes = Vec::new();
         for attribute in split(rdn, '+') {
             let (name, value) = attribute.split_once('=')?;
@@ -247,6 +276,7 @@ mod tests {
     use rcgen::{CertificateParams, DnType, DnValue, KeyPair, SanType};
 
     use super::*;
+    use crate::tls::version1::{sequence, split_sequence};
 
     /// Asserts which user a certificate maps to. `subject` is ordered least specific first.
     fn check(
@@ -302,13 +332,55 @@ mod tests {
     }
 
     #[test]
+    fn repeated_attributes_and_legacy_strings_match_as_in_nats_server() {
+        const CN: &[u8] = &[0x55, 4, 3];
+        const OU: &[u8] = &[0x55, 4, 11];
+        const DC: &[u8] = &[0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 1, 25];
+        let value =
+            |tag, bytes: &[u8]| [&[tag, u8::try_from(bytes.len()).unwrap()], bytes].concat();
+        let rdn =
+            |id, tag, text: &[u8]| value(0x31, &sequence(&[&value(6, id), &value(tag, text)]));
+        let utf8 = |id, text: &str| rdn(id, 0x0c, text.as_bytes());
+        let accepts = |rdns: &[Vec<u8>], user: &str| {
+            // A certificate with this subject. Its signature does not matter here.
+            let key = KeyPair::generate().unwrap();
+            let certificate = CertificateParams::default().self_signed(&key).unwrap();
+            let (content, _) = split_sequence(certificate.der()).unwrap();
+            let (fields, signature) = split_sequence(content).unwrap();
+            let (_, parsed) = X509Certificate::from_der(certificate.der()).unwrap();
+            let old = parsed.subject().as_raw();
+            let at = fields.windows(old.len()).rposition(|window| window == old).unwrap();
+            let subject = sequence(&[&rdns.concat()]);
+            let signed = sequence(&[&fields[..at], &subject, &fields[at + old.len()..]]);
+            find(&sequence(&[&signed, signature]), [user].into_iter()).is_some()
+        };
+        let units = [utf8(OU, "b"), utf8(OU, "a"), utf8(CN, "x")];
+        for user in ["CN=x,OU=a,OU=b", "OU=b, OU=a, CN=x,", "CN=x,OU=b+OU=a"] {
+            assert!(accepts(&units, user), "{user}");
+        }
+        for user in ["CN=x,OU=a+OU=b", "CN=x,OU=a", "CN=x,OU=a,OU=a"] {
+            assert!(!accepts(&units, user), "{user}");
+        }
+        let directory =
+            [utf8(DC, "a"), utf8(DC, "b"), utf8(DC, "c"), utf8(CN, "Users"), utf8(CN, "x")];
+        for user in ["CN=x", "CN=x,DC=a,DC=b,DC=c", "CN=x,CN=Users,DC=b,DC=a,DC=c"] {
+            assert!(accepts(&directory, user), "{user}");
+        }
+        for user in ["CN=Users", "CN=x,DC=c,DC=b,DC=a", "CN=Users+CN=x", ""] {
+            assert!(!accepts(&directory, user), "{user}");
+        }
+        assert!(accepts(&[rdn(CN, 0x14, b"J\xfc")], "CN=Jü"));
+        assert!(accepts(&[rdn(CN, 0x1e, b"\0J\0\xfc")], "cn=Jü"));
+    }
+
+    #[test]
     fn a_multi_valued_rdn_differs_from_separate_rdns() {
         let subject = [(DnType::OrganizationName, "shop"), (DnType::CommonName, "ann")];
         check(&subject, &[], &["CN=ann+O=shop"], None);
     }
 
     #[test]
-    fn the_user_name_must_list_every_attribute() {
+    fn a_user_name_that_lists_every_attribute_takes_precedence() {
         for (name, id) in [
             ("emailAddress", vec![1, 2, 840, 113_549, 1, 9, 1]),
             ("UID", vec![0, 9, 2342, 19_200_300, 100, 1, 1]),
@@ -317,7 +389,10 @@ mod tests {
             ("2.5.4.65", vec![2, 5, 4, 65]),
         ] {
             let subject = [(DnType::CommonName, "Max"), (DnType::CustomDnType(id), "x")];
-            check(&subject, &[], &["CN=Max", &format!("CN=Max,{name}=y")], None);
+            check(&subject, &[], &[&format!("CN=Max,{name}=y")], None);
+            check(&subject, &[], &["CN=Max"], Some("CN=Max"));
+            // The short form is compared as text.
+            check(&subject, &[], &["cn=Max"], None);
             let complete = format!("CN=Max,{name}=x");
             check(&subject, &[], &["CN=Max", &complete], Some(&complete));
         }

@@ -12,19 +12,26 @@ use rustls::crypto::{
     CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
 };
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{ParsedCertificate, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use sha2::{Digest as _, Sha256};
+use webpki::KeyUsage;
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
+use super::version1::{Version1, parsable};
 use super::{TlsFileError, user};
 
 /// The length of a hex SHA-256 digest.
 const PIN_LEN: usize = 64;
+/// Bounds the work that the certificates of one peer cause outside path validation.
+const INTERMEDIATES_MAX: usize = 8;
+/// The error for a key on a curve that the crypto provider lacks.
+pub(super) const P521_UNSUPPORTED: &str =
+    "P-521 keys are not supported: issue the certificate with a P-256, P-384, RSA or Ed25519 key";
 
 /// Pinned public key digests. An empty set allows any key.
 #[derive(Clone, Debug, Default)]
@@ -71,7 +78,7 @@ pub fn is_pinned(certificate: &CertificateDer<'_>, pins: &[String]) -> bool {
 
 /// The pin of a certificate's public key.
 pub(super) fn pin(certificate: &CertificateDer<'_>) -> Result<String, Error> {
-    Ok(digest(&ParsedCertificate::try_from(certificate)?.subject_public_key_info()))
+    Ok(digest(&ParsedCertificate::try_from(&parsable(certificate))?.subject_public_key_info()))
 }
 
 fn digest(bytes: &[u8]) -> String {
@@ -99,6 +106,24 @@ impl Anchors {
     fn named<'a>(&'a self, subject: &'a [u8]) -> impl Iterator<Item = CertificateDer<'a>> {
         let all = self.0.iter().map(|der| CertificateDer::from(&**der));
         all.filter(move |candidate| names(candidate).is_some_and(|(own, _)| own == subject))
+    }
+
+    /// Rewords the failure of a path validation where its cause is not obvious.
+    fn explain(
+        &self,
+        error: Error,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Error {
+        let is_unsupported = |certificate: &CertificateDer<'_>| {
+            let issuer = names(certificate).map(|(_, issuer)| issuer).unwrap_or_default();
+            has_p521_key(certificate) || self.named(&issuer).any(|ca| has_p521_key(&ca))
+        };
+        if is_unsupported(leaf) || intermediates.iter().take(INTERMEDIATES_MAX).any(is_unsupported)
+        {
+            return Error::General(P521_UNSUPPORTED.to_owned());
+        }
+        map_unknown_issuer(error)
     }
 
     /// Whether the certificate is itself a trust anchor. If so, checks its validity period and
@@ -133,7 +158,8 @@ impl Anchors {
 
 /// Whether the chain's leaf certificate is valid for `name`.
 pub(super) fn is_for_name(chain: &[CertificateDer<'_>], name: &str) -> bool {
-    let parsed = chain.first().map(ParsedCertificate::try_from);
+    let leaf = chain.first().map(parsable);
+    let parsed = leaf.as_ref().map(ParsedCertificate::try_from);
     let name = ServerName::try_from(name);
     matches!((parsed, name), (Some(Ok(parsed)), Ok(name)) if verify_server_name(&parsed, &name).is_ok())
 }
@@ -149,10 +175,51 @@ fn map_unknown_issuer(error: Error) -> Error {
     }
 }
 
+/// Whether a certificate has a key on the curve P-521.
+pub(super) fn has_p521_key(certificate: &[u8]) -> bool {
+    /// The OID 1.3.132.0.35.
+    const P521: &[u8] = &[0x2b, 0x81, 0x04, 0x00, 0x23];
+    X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| {
+        let curve = parsed.public_key().algorithm.parameters.as_ref();
+        curve.is_some_and(|curve| curve.data == P521)
+    })
+}
+
+/// Validates the certification paths of clients.
+#[derive(Debug)]
+pub(super) struct ClientPaths {
+    version3: Arc<dyn ClientCertVerifier>,
+    roots: Arc<RootCertStore>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ClientPaths {
+    pub(super) fn new(
+        roots: Arc<RootCertStore>,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<Self, VerifierBuilderError> {
+        let algorithms = provider.signature_verification_algorithms;
+        let builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
+        Ok(Self { version3: builder.build()?, roots, algorithms })
+    }
+
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let Some(leaf) = Version1::parse(leaf) else {
+            return self.version3.verify_client_cert(leaf, intermediates, now).map(drop);
+        };
+        leaf.verify(intermediates, &self.roots, &self.algorithms, KeyUsage::client_auth(), now)
+    }
+}
+
 /// Verifies client certificates against the CAs and any pins.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    pub(super) inner: Arc<dyn ClientCertVerifier>,
+    pub(super) paths: ClientPaths,
     pub(super) anchors: Anchors,
     pub(super) pins: Pins,
 }
@@ -168,16 +235,14 @@ impl ClientVerifier {
         presented: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Vec<Vec<u8>> {
-        /// Bounds the number of verifications.
-        const INTERMEDIATES_MAX: usize = 8;
         let mut path = vec![leaf.to_vec()];
         let mut needed: Vec<_> = presented.iter().take(INTERMEDIATES_MAX).cloned().collect();
-        if self.inner.verify_client_cert(leaf, &needed, now).is_err() {
+        if self.paths.verify(leaf, &needed, now).is_err() {
             return path;
         }
         for index in (0..needed.len()).rev() {
             let removed = needed.remove(index);
-            if self.inner.verify_client_cert(leaf, &needed, now).is_err() {
+            if self.paths.verify(leaf, &needed, now).is_err() {
                 needed.insert(index, removed);
             }
         }
@@ -197,10 +262,8 @@ impl ClientVerifier {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates([ca.clone()]);
             let provider = rustls::crypto::ring::default_provider().into();
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
-            verifier
-                .build()
-                .is_ok_and(|verifier| verifier.verify_client_cert(leaf, &needed, now).is_ok())
+            ClientPaths::new(roots.into(), provider)
+                .is_ok_and(|paths| paths.verify(leaf, &needed, now).is_ok())
         };
         let root = self.anchors.named(&issuer).find(|ca| **ca != **leaf && is_root(ca));
         path.extend(root.map(|ca| ca.to_vec()));
@@ -216,7 +279,7 @@ fn names(certificate: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.inner.root_hint_subjects()
+        self.paths.version3.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -226,8 +289,8 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         if !self.anchors.trusts(end_entity, now, true)? {
-            let verified = self.inner.verify_client_cert(end_entity, intermediates, now);
-            verified.map_err(map_unknown_issuer)?;
+            let verified = self.paths.verify(end_entity, intermediates, now);
+            verified.map_err(|error| self.anchors.explain(error, end_entity, intermediates))?;
         }
         self.pins.check(end_entity)?;
         Ok(ClientCertVerified::assertion())
@@ -239,7 +302,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
+        self.paths.version3.verify_tls12_signature(message, &parsable(certificate), signature)
     }
 
     fn verify_tls13_signature(
@@ -248,21 +311,27 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
+        self.paths.version3.verify_tls13_signature(message, &parsable(certificate), signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
+        self.paths.version3.supported_verify_schemes()
     }
 }
 
 /// Verifies server certificates on outbound connections.
 pub(super) struct ServerVerifier {
     /// The trusted CAs; `None` with `insecure`.
-    trust: Option<(Arc<WebPkiServerVerifier>, Anchors)>,
+    trust: Option<ServerTrust>,
     /// Handshake signatures are always verified; otherwise a pin would prove nothing.
     algorithms: WebPkiSupportedAlgorithms,
     pins: Pins,
+}
+
+struct ServerTrust {
+    version3: Arc<WebPkiServerVerifier>,
+    roots: Arc<RootCertStore>,
+    anchors: Anchors,
 }
 
 impl ServerVerifier {
@@ -271,10 +340,11 @@ impl ServerVerifier {
         anchors: Anchors,
         provider: &Arc<CryptoProvider>,
         pins: Pins,
-    ) -> Result<Self, rustls::client::VerifierBuilderError> {
-        let trust =
-            WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(provider)).build()?;
-        Ok(Self { trust: Some((trust, anchors)), ..Self::insecure(provider, pins) })
+    ) -> Result<Self, VerifierBuilderError> {
+        let builder =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider));
+        let trust = ServerTrust { version3: builder.build()?, roots, anchors };
+        Ok(Self { trust: Some(trust), ..Self::insecure(provider, pins) })
     }
 
     pub(super) fn insecure(provider: &CryptoProvider, pins: Pins) -> Self {
@@ -301,19 +371,22 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some((trust, anchors)) = &self.trust {
-            if anchors.trusts(end_entity, now, false)? {
-                verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
+        if let Some(ServerTrust { version3, roots, anchors }) = &self.trust {
+            let verify_name = || {
+                let leaf = parsable(end_entity);
+                verify_server_name(&ParsedCertificate::try_from(&leaf)?, server_name)
+            };
+            let verified = if anchors.trusts(end_entity, now, false)? {
+                verify_name()
+            } else if let Some(leaf) = Version1::parse(end_entity) {
+                leaf.verify(intermediates, roots, &self.algorithms, KeyUsage::server_auth(), now)
+                    .and_then(|()| verify_name())
             } else {
-                let verified = trust.verify_server_cert(
-                    end_entity,
-                    intermediates,
-                    server_name,
-                    ocsp_response,
-                    now,
-                );
-                verified.map_err(map_unknown_issuer)?;
-            }
+                version3
+                    .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
+                    .map(drop)
+            };
+            verified.map_err(|error| anchors.explain(error, end_entity, intermediates))?;
         }
         self.pins.check(end_entity)?;
         Ok(ServerCertVerified::assertion())
@@ -325,7 +398,7 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+        verify_tls12_signature(message, &parsable(certificate), signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -334,7 +407,7 @@ impl ServerCertVerifier for ServerVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        verify_tls13_signature(message, &parsable(certificate), signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -80,6 +80,7 @@ impl Server {
                 shards: self.shard_count,
                 boot_id: seed,
                 seed: seed.rotate_left(17) ^ u64::from(shard),
+                secret: 0,
                 clustered,
                 may_observe: self.is_leaf,
                 profile: Profile { cluster: cluster.clone(), ..self.profile.clone() },

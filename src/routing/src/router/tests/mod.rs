@@ -205,8 +205,9 @@ fn redirected_message_reaches_only_its_queue_group() {
 
 #[test]
 fn a_fence_group_must_be_named_only_by_ringmesh_routes() {
-    let current = fence::group(2);
-    let earlier = fence::group(1);
+    let mut secrets = base::secrets::Secrets::simulated(1);
+    let current = fence::group(&mut secrets);
+    let earlier = fence::group(&mut secrets);
     let mut shard = Shard::new(7);
     for (id, queue) in [(1, Some(current.clone())), (fence::INTEREST_ONLY, None)] {
         shard.router.subscribe(Subscription {

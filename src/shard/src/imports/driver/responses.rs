@@ -94,7 +94,7 @@ impl Engine {
         policy: ResponsePolicy,
         request: ImportedRequest,
     ) -> Name {
-        if let Some(subject) = self.imports.responses.first_subscription(from, &mut self.random) {
+        if let Some(subject) = self.imports.responses.first_subscription(from, &mut self.secrets) {
             let key = InterestKey::plain(from, &subject).expect("names are alphanumeric");
             self.announce(key, 1);
             self.subscribe_internal(RESPONSES, key);
@@ -103,7 +103,7 @@ impl Engine {
         let requester = requester.map(|slot| self.links.token(slot));
         let pending = &mut self.imports.responses;
         let (name, evicted) =
-            pending.register((from, policy), request, requester, self.now, &mut self.random);
+            pending.register((from, policy), request, requester, self.now, &mut self.secrets);
         for (client, ImportedRequest { account, subject, reply, .. }) in evicted {
             if self.links.is_live(client) {
                 self.send_no_responders(ConnSlot::of(client), account, &reply, &subject);

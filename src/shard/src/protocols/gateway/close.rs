@@ -2,9 +2,27 @@
 
 use base::close::CloseReason;
 use base::ids::{ConnSlot, SubscriptionId};
+use conn::ConnectionKind;
 use routing::sublist::Owner;
 
 use crate::{Engine, ShardEvent};
+
+/// Returns whether the shard has fewer than `max` gateway connections, if necessary after closing
+/// the oldest that has not authenticated. Refusing the new one would let anybody lock gateways out.
+pub(crate) fn make_room(engine: &mut Engine, max: usize) -> bool {
+    let slots = slots(engine);
+    if slots.len() < max {
+        return true;
+    }
+    let pending = slots.into_iter().filter_map(|slot| {
+        let session = engine.sessions.get(slot)?;
+        let is_pending = session.kind == ConnectionKind::InboundGateway && !session.is_open();
+        is_pending.then_some((session.cid, slot))
+    });
+    let Some((_, oldest)) = pending.min() else { return false };
+    engine.close(oldest, CloseReason::MaxConnectionsExceeded.into());
+    true
+}
 
 /// Notifies the control plane of a closing gateway.
 pub(crate) fn on_closing(engine: &Engine, slot: ConnSlot, reason: CloseReason) {

@@ -17,7 +17,7 @@ use base::ids::ConnSlot;
 use conn::SessionTable;
 use conn::gateway::Gateway;
 
-pub(crate) use close::{on_closing, slots, unregister};
+pub(crate) use close::{make_room, on_closing, slots, unregister};
 pub(crate) use handshake::{
     on_authenticated, on_connected, on_handshake_timeout, resend_info, send_info,
 };

@@ -36,7 +36,7 @@ pub(crate) fn on_connected(
     session.account = hub.account;
     engine.sessions.insert(slot, session);
     engine.arm(slot);
-    let key = std::array::from_fn(|_| engine.random.u8(..));
+    let key = engine.secrets.bytes();
     run_or_close(engine, slot, |leafs, session, view, out| {
         leafs.insert_outbound(slot, Outbound::start(hub, key, session, view, out));
         Ok(())

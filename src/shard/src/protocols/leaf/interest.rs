@@ -22,7 +22,7 @@ pub(super) fn register(engine: &mut Engine, slot: ConnSlot) {
     }
     let Some(session) = engine.sessions.get_mut(slot) else { return };
     let account = session.account;
-    let subject = leaf::loop_subject(session, &engine.shared.leafs, &mut engine.random);
+    let subject = leaf::loop_subject(session, &engine.shared.leafs, &mut engine.secrets);
     let key = InterestKey { account, subject: &subject, queue: None };
     write_interest(&mut engine.links, slot, key, 1);
     engine.leafs.advertiser.add(account, engine.links.token(slot));

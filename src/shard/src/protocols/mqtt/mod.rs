@@ -92,7 +92,7 @@ fn drive<T>(
         domain: engine.options.mqtt_domain(account),
         options: &engine.options.mqtt.as_ref()?.sessions,
         node: &mut engine.mqtt.node,
-        random: &mut engine.random,
+        secrets: &mut engine.secrets,
         touched_shards: &mut client.publisher.touched_shards,
         actions: &mut engine.mqtt.actions,
     };

@@ -90,7 +90,7 @@ fn on_connect(engine: &mut Engine, slot: ConnSlot, packet: &Connect<'_>) -> Resu
     let Some(rules) = &engine.options.mqtt else {
         return Err(protocol_violation(engine, slot, "MQTT is not enabled"));
     };
-    let session = Session::connect(packet, &rules.sessions, &engine.mqtt.node, &mut engine.random)
+    let session = Session::connect(packet, &rules.sessions, &engine.mqtt.node, &mut engine.secrets)
         .map_err(|rejection| reject(engine, slot, &rejection))?;
     let Some(client) = engine.sessions.get_mut(slot) else { return Ok(()) };
     let mut connect = mqtt::credentials(packet);

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::{A, B, Server, append, propose};
-use crate::{Health, Options, Partition, blocking};
+use crate::{Health, Message, Options, Partition, blocking};
 
 const STEP: Duration = Duration::from_millis(2);
 
@@ -91,6 +91,87 @@ fn an_erasure_completes_after_its_partition_is_removed() {
         assert!(server.stores[0].partition(A).is_none());
         assert_eq!(server.find(&marker(1)), None, "crashes: {crashes}");
     }
+}
+
+/// Writes `secret` to the subjects, the bodies and the table of a partition.
+fn write_secrets(server: &mut Server, partition: &Partition) {
+    for _ in 0..20 {
+        let seq = partition.totals().last_seq + 1;
+        let subject = &format!("{seq}.secret").into_bytes();
+        let body = &marker(seq).repeat(50);
+        partition.append(Message {
+            seq,
+            time: seq,
+            subject,
+            header_len: 0,
+            expires: 0,
+            flags: 0,
+            body,
+        });
+        partition.put(b"key", &marker(seq));
+        assert!(server.commit(partition));
+    }
+}
+
+#[test]
+fn a_removed_partition_leaves_every_file_despite_power_loss_at_any_point() {
+    for mutations in 0.. {
+        let mut server = Server::new();
+        let [removed, kept] = [A, B].map(|id| server.create(id));
+        // Enough subjects that the removal alone does not make a copy of the index worthwhile.
+        for seq in 1..=200 {
+            let subject = &format!("{seq}.kept").into_bytes();
+            kept.append(Message {
+                seq,
+                time: seq,
+                subject,
+                header_len: 0,
+                expires: 0,
+                flags: 0,
+                body: b"",
+            });
+        }
+        assert!(server.commit(&kept));
+        write_secrets(&mut server, &removed);
+        server.wait(Duration::from_secs(3));
+        write_secrets(&mut server, &removed);
+        server.disk.cut_power_after(mutations);
+        server.stores[0].remove(A);
+        server.wait(Duration::from_millis(500));
+        let has_survived = !server.disk.is_off();
+        if !has_survived {
+            server.restart();
+            // The caller repeats a removal that was not durable.
+            server.stores[0].remove(A);
+            server.wait(Duration::from_millis(500));
+        }
+        assert_eq!(server.find(b"secret"), None, "{mutations}");
+        assert_eq!(server.partition(B).totals().last_seq, 200);
+        if has_survived {
+            return;
+        }
+    }
+}
+
+#[test]
+fn removals_leave_a_busy_wal_within_the_documented_time_and_share_renewals() {
+    let mut server = Server::with(Options::new("/store".into(), 1), 1);
+    let busy = server.create(B);
+    let mut seconds_with_secrets = 0;
+    for second in 0..10 {
+        if second < 4 {
+            let removed = server.create(A);
+            write_secrets(&mut server, &removed);
+            server.stores[0].remove(A);
+        }
+        for _ in 0..20 {
+            server.publish(&busy, &[1; 8000]);
+            server.wait(Duration::from_millis(50));
+        }
+        seconds_with_secrets += u32::from(server.find(b"secret").is_some());
+    }
+    assert!((3..=5).contains(&seconds_with_secrets), "{seconds_with_secrets}");
+    assert_eq!(server.find(b"secret"), None);
 }
 
 /// A server with a segment of about 400 KB, and with less free space than that.

@@ -1,0 +1,66 @@
+//! Divides the file descriptors of the process between clients and the server's own needs.
+
+use auth::account::Discovery;
+use conn::EngineOptions;
+use rustix::process::{Resource, getrlimit};
+use shard::DescriptorReserve;
+
+/// What every server reserves: for reloads, name lookups and a few monitoring requests.
+const BASIC: usize = 16;
+/// A shard's WAL files, which are opened twice each, its manifest and its subject index.
+const STORE_PER_SHARD: usize = 64;
+/// The most segment files that a shard keeps open.
+const SEGMENTS_PER_SHARD_MAX: usize = 1024;
+
+/// The shares of one limit on open files.
+#[derive(Clone, Copy)]
+pub(super) struct Shares {
+    limit: usize,
+}
+
+impl Shares {
+    /// The shares of the present limit of the process.
+    pub(super) fn current() -> Self {
+        let limit = getrlimit(Resource::Nofile).current.and_then(|limit| limit.try_into().ok());
+        Self { limit: limit.unwrap_or(usize::MAX) }
+    }
+
+    /// The segment files that each of `shards` shards may keep open.
+    pub(super) fn segments_per_shard(self, shards: usize) -> usize {
+        (self.limit / 8 / shards).clamp(1, SEGMENTS_PER_SHARD_MAX)
+    }
+
+    /// The connections of the monitoring listener.
+    pub(super) fn monitoring(self) -> usize {
+        (self.limit / 16).clamp(4, 64)
+    }
+
+    /// The concurrent connections to the account server.
+    pub(super) fn account_server(self) -> usize {
+        (self.limit / 16).clamp(4, 1024)
+    }
+
+    /// The connections that the server dials, and as many routes and gateways that it accepts.
+    pub(super) fn servers(self) -> usize {
+        (self.limit / 8).min(256)
+    }
+
+    /// What clients must leave to a server with these options: at most half of the limit.
+    pub(super) fn reserve(self, options: &EngineOptions, shards: usize) -> DescriptorReserve {
+        let is_clustered = options.routes.enabled || options.has_gateways();
+        let servers_max = if is_clustered { self.servers() } else { 0 };
+        let mut own = BASIC + servers_max;
+        if options.jetstream.is_some() {
+            own += shards * (STORE_PER_SHARD + self.segments_per_shard(shards));
+        }
+        if options.jetstream.is_some() || is_clustered {
+            // Otherwise a flood of either kind could take the rest of the reserve.
+            own += self.monitoring();
+            if options.accounts.discovery == Discovery::OnDemand {
+                own += self.account_server();
+            }
+        }
+        let first = self.limit - own.min(self.limit / 8 * 3) - servers_max;
+        DescriptorReserve { first, servers_max }
+    }
+}

@@ -1,0 +1,91 @@
+//! Keeps accepted connections from taking the file descriptors that the server itself needs.
+//!
+//! The kernel gives a new socket the lowest free descriptor, so its number shows how many are in
+//! use, including those of a program that embeds the server. A connection whose descriptor is in
+//! the reserve is closed at once. It gets no `-ERR`, since it would keep the descriptor while it
+//! lingers.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use conn::EngineOptions;
+use ring::{Socket, Time};
+use routing::mailbox::ListenerKind;
+
+use crate::Engine;
+
+/// The minimum interval between two warnings.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The highest file descriptors of the process, which clients do not get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DescriptorReserve {
+    /// The lowest reserved descriptor.
+    pub first: usize,
+    /// How many of them inbound routes and gateways may hold.
+    pub servers_max: usize,
+}
+
+/// Computes the reserve. Both the options and the limit of the process can change.
+pub type ReservePolicy = Box<dyn Fn(&EngineOptions) -> DescriptorReserve + Send>;
+
+/// The reserved descriptors that inbound routes and gateways hold, on all shards.
+#[derive(Debug, Default)]
+pub(crate) struct LentDescriptors(Mutex<BTreeSet<Socket>>);
+
+impl LentDescriptors {
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<Socket>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the descriptor of a socket that is being closed to the reserve, if it was lent.
+    pub(crate) fn release(&self, socket: Socket) {
+        self.lock().remove(&socket);
+    }
+
+    /// Whether a connection may keep its descriptor.
+    fn admit(&self, socket: Socket, kind: ListenerKind, reserve: DescriptorReserve) -> bool {
+        if socket.descriptor() < reserve.first {
+            return true;
+        }
+        let mut lent = self.lock();
+        matches!(kind, ListenerKind::Routes | ListenerKind::Gateways)
+            && lent.len() < reserve.servers_max
+            && lent.insert(socket)
+    }
+}
+
+/// The state of the accepting shard.
+#[derive(Default)]
+pub(crate) struct DescriptorGuard {
+    /// Without a policy, as in simulations, nothing is reserved.
+    policy: Option<ReservePolicy>,
+    warned_at: Option<Time>,
+}
+
+impl Engine {
+    /// Reserves file descriptors against the connections that this shard accepts.
+    pub fn set_reserve_policy(&mut self, policy: ReservePolicy) {
+        self.descriptors.policy = Some(policy);
+    }
+
+    /// Whether an accepted connection may keep its descriptor. A refusal is counted and logged.
+    pub(super) fn admit_descriptor(&mut self, socket: Socket, kind: ListenerKind) -> bool {
+        let Some(policy) = &self.descriptors.policy else { return true };
+        let reserve = policy(&self.options);
+        if self.shared.lent_descriptors.admit(socket, kind, reserve) {
+            return true;
+        }
+        self.note_accept_error();
+        if self.descriptors.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= self.now) {
+            self.descriptors.warned_at = Some(self.now);
+            tracing::error!(
+                "Refusing connections: {} file descriptors are in use, and the others are reserved \
+                 for the server. Raise the limit of open files (LimitNOFILE=, `ulimit -n`)",
+                reserve.first
+            );
+        }
+        false
+    }
+}

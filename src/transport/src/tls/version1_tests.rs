@@ -1,0 +1,168 @@
+//! Handshakes with version 1 certificates, and the errors for P-521.
+
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    SigningKey as _, date_time_ymd,
+};
+use rustls::CertificateError;
+use rustls_pki_types::CertificateDer;
+use tempfile::TempDir;
+use x509_parser::asn1_rs::{Any, FromDer as _};
+
+use super::tests::Pair;
+use super::verify::pin;
+use super::version1::{Version1, parsable, sequence, split_sequence};
+use super::{TlsAcceptor, TlsConnector, TlsError, TlsOptions};
+
+/// A certificate and its key.
+struct Party {
+    params: CertificateParams,
+    key: KeyPair,
+    der: CertificateDer<'static>,
+}
+
+impl Party {
+    /// A version 3 certificate, which is self-signed if there is no issuer.
+    fn new(name: &str, issuer: Option<&Self>, adjust: impl Fn(&mut CertificateParams)) -> Self {
+        let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        adjust(&mut params);
+        let key = KeyPair::generate().unwrap();
+        let signer = issuer.map_or((&params, &key), |issuer| (&issuer.params, &issuer.key));
+        let certificate = params.signed_by(&key, &Issuer::from_params(signer.0, signer.1));
+        Self { der: certificate.unwrap().into(), params, key }
+    }
+
+    fn version1(name: &str, issuer: &Self) -> Self {
+        Self::new(name, Some(issuer), |_| ()).downgrade(issuer)
+    }
+
+    /// Drops the version and the extensions, and signs the rest again.
+    fn downgrade(self, issuer: &Self) -> Self {
+        let skip = |der, count| (0..count).fold(der, |der, _| Any::from_der(der).unwrap().0);
+        let (fields, signature) = split_sequence(split_sequence(&self.der).unwrap().0).unwrap();
+        let fields = skip(fields, 1);
+        let signed = sequence(&[&fields[..fields.len() - skip(fields, 6).len()]]);
+        let algorithm = &signature[..signature.len() - skip(signature, 1).len()];
+        let bits = issuer.key.sign(&signed).unwrap();
+        let header = [0x03, u8::try_from(bits.len() + 1).unwrap(), 0];
+        Self { der: sequence(&[&signed, algorithm, &header, &bits]).into(), ..self }
+    }
+
+    fn options(&self, dir: &TempDir, ca: &Self) -> TlsOptions {
+        let path = |party: &Self, suffix: &str| {
+            dir.path().join(format!("{}.{suffix}", pin(&party.der).unwrap()))
+        };
+        for party in [self, ca] {
+            let text = BASE64.encode(&party.der);
+            let pem = format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
+            std::fs::write(path(party, "pem"), pem).unwrap();
+        }
+        std::fs::write(path(self, "key"), self.key.serialize_pem()).unwrap();
+        TlsOptions::new(path(self, "pem"), path(self, "key"), Some(path(ca, "pem")))
+    }
+}
+
+fn as_ca(params: &mut CertificateParams) {
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+}
+
+#[test]
+fn a_version_1_certificate_needs_a_valid_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = Party::new("root", None, as_ca);
+    let acceptor =
+        TlsAcceptor::new(&Party::version1("server", &root).options(&dir, &root)).unwrap();
+    let now = Duration::from_secs(1_800_000_000);
+    let accepts = |chain: &[&Party]| {
+        let chain: Vec<_> = chain.iter().map(|party| party.der.clone()).collect();
+        acceptor.accepts(&chain, now)
+    };
+    let accepts_below = |issuer: &Party| accepts(&[&Party::version1("ann", issuer), issuer]);
+    let ann = Party::version1("ann", &root);
+    assert!(accepts(&[&ann]));
+    assert!(!accepts_below(&Party::new("root", None, as_ca)), "a namesake of the CA");
+    assert!(!accepts_below(&ann), "version 1 as an intermediate");
+    assert!(!accepts(&[&Party::new("bob", Some(&ann), |_| ()), &ann]));
+    assert!(!accepts_below(&Party::new("no ca", Some(&root), |_| ())));
+
+    let expire = |params: &mut CertificateParams| params.not_after = date_time_ymd(2020, 1, 1);
+    let delay = |params: &mut CertificateParams| params.not_before = date_time_ymd(2040, 1, 1);
+    assert!(!accepts(&[&Party::new("ann", Some(&root), expire).downgrade(&root)]));
+    assert!(!accepts(&[&Party::new("ann", Some(&root), delay).downgrade(&root)]));
+
+    let intermediate = |adjust: &dyn Fn(&mut CertificateParams)| {
+        Party::new("intermediate", Some(&root), |params| {
+            as_ca(params);
+            adjust(params);
+        })
+    };
+    let only =
+        |usage| intermediate(&|params| params.extended_key_usages = vec![Clone::clone(usage)]);
+    assert!(accepts_below(&only(&ExtendedKeyUsagePurpose::ClientAuth)));
+    assert!(!accepts_below(&only(&ExtendedKeyUsagePurpose::ServerAuth)));
+    assert!(!accepts_below(&intermediate(&expire)));
+    let last = intermediate(&|params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
+    let excess = Party::new("excess", Some(&last), as_ca);
+    assert!(!accepts(&[&Party::version1("ann", &excess), &excess, &last]));
+    let chain = [Party::version1("ann", &last).der, last.der];
+    assert_eq!(acceptor.verified_path(&chain, now), [&*chain[0], &chain[1], &root.der]);
+
+    assert!(!acceptor.accepts(&[parsable(&ann.der)], now), "a peer cannot present a stand-in");
+    for at in 0..ann.der.len() {
+        let mut changed = ann.der.to_vec();
+        changed[at] ^= 1;
+        assert!(!acceptor.accepts(&[changed.into()], now), "byte {at}");
+        assert!(Version1::parse(&ann.der[..at]).is_none());
+    }
+}
+
+#[test]
+fn both_ends_of_a_handshake_can_have_version_1_certificates() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = Party::new("root", None, as_ca);
+    let [server, client] = ["a.test", "ann"].map(|name| Party::version1(name, &root));
+    let pinning = |own: &Party, peer: &Party| TlsOptions {
+        pinned_certs: vec![pin(&peer.der).unwrap()],
+        ..own.options(&dir, &root)
+    };
+    let accepts = pinning(&server, &client);
+    let connects = pinning(&client, &server);
+    let refusal = Pair::new(&accepts, &connects, "a.test").settle(usize::MAX).unwrap_err();
+    assert!(
+        matches!(
+            refusal,
+            TlsError::BadCertificate(CertificateError::NotValidForNameContext { .. })
+        ),
+        "the common name is no host name: {refusal}"
+    );
+    let connects = TlsOptions { insecure: true, ..connects };
+    let mut pair = Pair::new(&accepts, &connects, "a.test");
+    pair.settle(usize::MAX).unwrap();
+    assert_eq!(pair.acceptor.client_certificate().unwrap().der(), &*client.der);
+
+    let mismatched = TlsOptions { key_file: accepts.key_file, ..connects };
+    assert!(TlsConnector::new(&mismatched).is_err());
+}
+
+#[test]
+fn a_p521_key_is_named_in_the_error() {
+    /// The last arc of P-384's OID 1.3.132.0.34 is one less than that of P-521's.
+    const P384: &[u8] = &[0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x22];
+    let dir = tempfile::tempdir().unwrap();
+    let params = CertificateParams::default();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    let mut der = params.self_signed(&key).unwrap().der().to_vec();
+    let at = der.windows(P384.len()).position(|window| window == P384).unwrap();
+    der[at + P384.len() - 1] += 1;
+    let large = Party { params, key, der: der.into() };
+    let error = TlsAcceptor::new(&large.options(&dir, &large)).err().unwrap();
+    assert!(error.to_string().contains("P-521 keys are not supported"), "{error}");
+
+    let options = Party::new("a.test", Some(&large), |_| ()).options(&dir, &large);
+    let error = Pair::new(&options, &options, "a.test").settle(usize::MAX).unwrap_err();
+    assert!(error.to_string().starts_with("tls: P-521 keys are not supported"), "{error}");
+}
