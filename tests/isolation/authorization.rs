@@ -363,7 +363,7 @@ fn a_republished_message_is_not_taken_for_a_response_to_an_mqtt_session() {
     let (broker, mut owner) = with_vault(&deny(&[PURGE]));
     let mut observer = subscriber(&broker, "limited", "$MQTT.JSA.*.AN.*");
     let mut victim = mqtt::Client::connect(&broker, &device("one", "a"));
-    let dest = observer.message().subject.replace(".AN.a", ".AN.r");
+    let dest = observer.message().subject;
     let mut attacker = broker.login("limited", "p");
     attacker
         .js_ok("STREAM.CREATE.R", json!({"name": "R", "republish": {"src": "R", "dest": dest}}));
@@ -371,6 +371,7 @@ fn a_republished_message_is_not_taken_for_a_response_to_an_mqtt_session() {
     let headers = data_encoding::BASE64.encode(headers.as_bytes());
     attacker.request("R", &json!({"message": {"hdrs": headers}}).to_string());
     victim.expect_nothing();
+    assert!(observer.take_all().iter().all(|response| !response.text().contains(&headers)));
     assert_vault_intact(&mut owner);
 }
 

@@ -4,6 +4,7 @@ use base::ids::{AccountId, ConnId, ShardSet};
 use base::secrets::Secrets;
 use proto::mqtt::Qos;
 use ring::{Time, WallTime};
+use routing::outbound::MqttLink;
 
 use crate::{Node, Options, Released, Request, Retained};
 
@@ -23,6 +24,8 @@ pub struct Env<'a> {
     pub options: &'a Options,
     /// The state that the sessions of this shard share.
     pub node: &'a mut Node,
+    /// The packet ids of the connection; `None` before CONNACK.
+    pub link: Option<&'a mut MqttLink>,
     /// The source of the names of consumers.
     pub secrets: &'a mut Secrets,
     /// The other shards that the connection has affected since its last barrier.
@@ -42,11 +45,6 @@ impl Env<'_> {
         encode(&mut packet);
         self.push(Action::Send(packet));
     }
-
-    /// Sends a request to JetStream without asking for a response.
-    pub(crate) fn notify(&mut self, request: Request<'static>) {
-        self.push(Action::Request { request, reply: None });
-    }
 }
 
 /// An effect that the shard carries out for a session.
@@ -58,8 +56,8 @@ pub enum Action {
     Request {
         /// The request.
         request: Request<'static>,
-        /// The subject of the response, if the session waits for one.
-        reply: Option<String>,
+        /// The subject of the response.
+        reply: String,
     },
     /// Add an internal subscription for responses in the session's account.
     Listen {
@@ -104,8 +102,10 @@ pub enum Action {
         /// The replica count of the stream.
         current: i64,
         /// The value of `stream_replicas`.
-        configured: u16,
+        configured: u8,
     },
+    /// Log this error. The connection stays open.
+    Log(String),
     /// Close the connection.
     Close(Close),
 }

@@ -4,8 +4,10 @@ use base::ids::{AccountId, ConnId};
 use proto::mqtt::{Publish, Qos, topic};
 use routing::outbound::MqttLink;
 
-use crate::request::consumers_of;
-use crate::{Registry, Request, Session};
+use crate::jobs::Target;
+use crate::request::{RELEASES_CONSUMER, consumers_of};
+use crate::session::Phase;
+use crate::{Job, Registry, Request, Session};
 
 /// A will message.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,8 +43,10 @@ pub struct Disconnected {
     pub account: AccountId,
     /// The will, to be authorized and then published before the requests are sent.
     pub will: Option<Will>,
-    /// Requests that return unacknowledged deliveries and delete a clean session.
-    pub requests: Vec<Request<'static>>,
+    /// Requests that return unacknowledged deliveries, which otherwise wait for `ack_wait`.
+    pub naks: Vec<Request<'static>>,
+    /// The jobs that delete a clean session.
+    pub jobs: Vec<Job>,
 }
 
 impl Session {
@@ -64,20 +68,28 @@ impl Session {
         link: Option<Box<MqttLink>>,
     ) -> Option<Disconnected> {
         let key = self.key(account);
-        let held_session = registry.release(&key, conn);
-        let link = link?;
-        let mut requests: Vec<_> =
-            link.acks().filter_map(|ack| Request::nak(account, ack.into())).collect();
+        let held_session = registry.release(&key, conn) && !matches!(self.phase, Phase::Replaced);
+        let mut link = link?;
+        let naks =
+            link.suspend().into_iter().filter_map(|ack| Request::nak(account, ack)).collect();
+        let mut jobs = Vec::new();
         if !self.record.is_clean {
             registry.keep_ids(&key, link);
         } else if held_session {
             // After a takeover, the successor discards the record and its consumers instead.
-            for (stream, consumer) in consumers_of(&self.record) {
-                requests.push(Request::delete_consumer(stream, consumer));
+            let names = consumers_of(&self.record).map(|consumer| &consumer.durable_name);
+            for name in names.chain(&self.record.retired) {
+                let job = Job::new(Request::delete_consumer(name));
+                let is_reused = name.starts_with(RELEASES_CONSUMER);
+                jobs.push(if is_reused {
+                    job.on(Target::Releases(self.hash.clone()))
+                } else {
+                    job
+                });
             }
             let body = format!("{{\"seq\":{},\"no_erase\":true}}", self.record_seq);
-            requests.push(Request::api("STREAM.MSG.DELETE.$MQTT_sess", body));
+            jobs.push(Job::new(Request::api("STREAM.MSG.DELETE.$MQTT_sess", body)));
         }
-        Some(Disconnected { account, will: self.will, requests })
+        Some(Disconnected { account, will: self.will, naks, jobs })
     }
 }

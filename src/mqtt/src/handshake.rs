@@ -1,7 +1,8 @@
 //! From CONNECT to CONNACK.
 //!
 //! The steps are: authenticate, claim the session, create the account's streams, load the session,
-//! persist it, send CONNACK, and restore subscriptions. The connection is paused meanwhile.
+//! persist it, create its consumers, send CONNACK, and restore subscriptions. The connection is
+//! paused meanwhile.
 
 use std::time::Duration;
 
@@ -12,9 +13,10 @@ use proto::mqtt::{Connack, Connect, Packet, Qos, connack};
 use proto::route::node_hash;
 use serde_json::json;
 
+use crate::pending::{Purpose, Step};
 use crate::registry::{Claim, TAKEOVER_COOLDOWN};
 use crate::request::consumers_of;
-use crate::response::{NO_MESSAGE, Purpose, Stored};
+use crate::response::{Failure, NO_MESSAGE, WRONG_LAST_SEQUENCE};
 use crate::session::{Phase, random_id};
 use crate::{
     Action, Close, Env, KeepAlive, Node, Options, Registry, Reply, Request, Session, Timer, Will,
@@ -22,9 +24,8 @@ use crate::{
 
 /// Maximum topic filters per packet.
 const FILTERS_MAX: usize = 1000;
-/// JetStream error codes that are expected during setup.
+/// The JetStream error for a stream that exists with another configuration.
 const NAME_IN_USE: u32 = 10058;
-const WRONG_LAST_SEQUENCE: u32 = 10071;
 /// How often a connecting client reloads a session record that has changed meanwhile.
 const CONFLICTS_MAX: u8 = 3;
 /// Error codes for a replica count that the cluster cannot satisfy.
@@ -58,12 +59,17 @@ pub(crate) enum Handshake {
     Flapping,
     /// The shard of the session's previous holder, which has to close that connection.
     Evicting,
-    /// `remaining` of the streams, which this attempt creates with `replicas` replicas.
-    Creating { replicas: u8, remaining: usize },
+    /// The streams, which this attempt creates with `replicas` replicas. `differs` is set once one
+    /// of them exists with another configuration.
+    Creating { replicas: u8, differs: bool },
     /// The stored record. `conflicts` counts how often it has changed before it could be saved.
     Loading { conflicts: u8 },
+    /// The removal of what earlier sessions have left, and the new record will not name.
+    Discarding { conflicts: u8, session_present: bool },
     /// The acknowledgement of the new record.
     Saving { conflicts: u8, session_present: bool },
+    /// The creation of the record's consumers, and the deletion of those that it has retired.
+    Reconciling { session_present: bool },
 }
 
 /// Why a packet closes its connection.
@@ -193,74 +199,46 @@ impl Session {
 
     /// Creates the account's streams unless they exist.
     fn create_streams(&mut self, env: &mut Env<'_>, replicas: u8) {
-        let streams = streams(replicas);
-        self.phase = Phase::Connecting(Handshake::Creating { replicas, remaining: streams.len() });
-        for stream in streams {
+        self.phase = Phase::Connecting(Handshake::Creating { replicas, differs: false });
+        for stream in streams(replicas) {
             let call = format!("STREAM.CREATE.{}", stream["name"].as_str().unwrap_or_default());
             let request = Request::api(call, stream.to_string());
-            self.requests.send(env, Purpose::Step, replicas.into(), request);
+            self.requests.send(env, Purpose::Step(Step::CreateStream), request);
+        }
+    }
+
+    pub(crate) fn on_stream_created(&mut self, env: &mut Env<'_>, reply: &Reply) {
+        let Phase::Connecting(Handshake::Creating { replicas, differs }) = &mut self.phase else {
+            return;
+        };
+        let Some(error) = &reply.error else { return };
+        let may_lower = *replicas > 1 && env.options.replicas.is_none();
+        if error.err_code == NAME_IN_USE {
+            *differs = true;
+        } else if may_lower && TOO_MANY_REPLICAS.contains(&error.err_code) {
+            // A tenant can forge this error, so the lower count applies to this attempt only.
+            let lower = *replicas - 1;
+            self.requests.cancel_all();
+            self.create_streams(env, lower);
+        } else {
+            self.fail_step(env, error);
         }
     }
 
     fn load(&mut self, env: &mut Env<'_>, conflicts: u8) {
         self.phase = Phase::Connecting(Handshake::Loading { conflicts });
         let body = json!({ "last_by_subj": self.record_subject(env.domain) }).to_string();
-        self.requests.send(env, Purpose::Step, 0, Request::api("STREAM.MSG.GET.$MQTT_sess", body));
+        let request = Request::api("STREAM.MSG.GET.$MQTT_sess", body);
+        self.requests.send(env, Purpose::Step(Step::LoadRecord), request);
     }
 
-    /// Handles a response during the handshake. `attempt` is the replica count of a request that
-    /// creates a stream, and otherwise 0.
-    pub(crate) fn on_handshake_reply(&mut self, env: &mut Env<'_>, attempt: u16, reply: &Reply) {
-        let Phase::Connecting(step) = self.phase else { return };
-        match step {
-            Handshake::Creating { replicas, remaining } if attempt == u16::from(replicas) => {
-                self.on_stream_created(env, replicas, remaining, reply);
-            }
-            Handshake::Loading { conflicts } if attempt == 0 => match &reply.error {
-                Some(error) if error.err_code != NO_MESSAGE => self.fail_step(env, error),
-                _ => self.on_loaded(env, conflicts, reply.message.as_ref()),
-            },
-            Handshake::Saving { conflicts, session_present } if attempt == 0 => {
-                self.on_saved(env, conflicts, session_present, reply);
-            }
-            // The response belongs to an earlier attempt with more replicas, or to no request.
-            _ => {}
-        }
-    }
-
-    fn on_stream_created(
-        &mut self,
-        env: &mut Env<'_>,
-        replicas: u8,
-        remaining: usize,
-        reply: &Reply,
-    ) {
-        if let Some(error) = reply.error.as_ref().filter(|error| error.err_code != NAME_IN_USE) {
-            let may_lower = replicas > 1 && env.options.replicas.is_none();
-            if may_lower && TOO_MANY_REPLICAS.contains(&error.err_code) {
-                // A tenant can forge this error, so the lower count applies to this attempt only.
-                return self.create_streams(env, replicas - 1);
-            }
+    /// Resumes or discards the stored session, if any.
+    pub(crate) fn on_loaded(&mut self, env: &mut Env<'_>, reply: &Reply) {
+        let Phase::Connecting(Handshake::Loading { conflicts }) = self.phase else { return };
+        if let Some(error) = reply.error.as_ref().filter(|error| error.err_code != NO_MESSAGE) {
             return self.fail_step(env, error);
         }
-        if remaining > 1 {
-            let remaining = remaining - 1;
-            self.phase = Phase::Connecting(Handshake::Creating { replicas, remaining });
-            return;
-        }
-        env.node.ready.push(env.account);
-        // The streams exist with another configuration, and `stream_replicas` does not change it.
-        if reply.error.is_some()
-            && let Some(configured) = env.options.replicas
-        {
-            let request = Request::api("STREAM.INFO.$MQTT_sess", "");
-            self.requests.send(env, Purpose::Inspected, configured.into(), request);
-        }
-        self.load(env, 0);
-    }
-
-    /// Resumes or discards the stored session, if any, and persists the result.
-    fn on_loaded(&mut self, env: &mut Env<'_>, conflicts: u8, found: Option<&Stored>) {
+        let found = reply.message.as_ref();
         self.record_seq = found.map_or(0, |message| message.seq);
         let earlier =
             found.and_then(|message| serde_json::from_slice::<Record>(&message.payload()).ok());
@@ -271,39 +249,76 @@ impl Session {
                 env.send(|out| connack(out, Connack::ClientId));
                 return self.fail(env, "another client ID has the same hash");
             }
+            for name in std::mem::take(&mut earlier.retired) {
+                self.delete_consumer(env, &name);
+            }
             session_present = !earlier.is_clean && !self.record.is_clean;
             if session_present {
                 let origin = std::mem::take(&mut self.record.origin);
                 self.record = Record { origin, ..earlier };
             } else {
-                for (stream, consumer) in consumers_of(&earlier) {
-                    env.notify(Request::delete_consumer(stream, consumer));
-                }
+                // Another server's connection needs these consumers until the new record is saved.
+                let names = consumers_of(&earlier).map(|consumer| consumer.durable_name.clone());
+                self.record.retired = names.collect();
             }
         }
         if !session_present {
             self.discard_staged(env);
         }
-        self.phase = Phase::Connecting(Handshake::Saving { conflicts, session_present });
-        self.save(env);
+        self.phase = Phase::Connecting(Handshake::Discarding { conflicts, session_present });
     }
 
-    /// Sends CONNACK and restores the session's subscriptions, if its record was stored.
-    fn on_saved(&mut self, env: &mut Env<'_>, conflicts: u8, session_present: bool, reply: &Reply) {
-        if let Some(error) = &reply.error {
-            if error.err_code != WRONG_LAST_SEQUENCE || conflicts == CONFLICTS_MAX {
-                return self.fail_step(env, error);
+    /// Loads the record again if `error` says that it has changed during the handshake. The last
+    /// writes of the previous connection can arrive late, if that was on another shard or server.
+    pub(crate) fn reload_after_conflict(&mut self, env: &mut Env<'_>, error: &Failure) -> bool {
+        let Phase::Connecting(Handshake::Saving { conflicts, .. }) = self.phase else {
+            return false;
+        };
+        if error.err_code != WRONG_LAST_SEQUENCE || conflicts == CONFLICTS_MAX {
+            return false;
+        }
+        let Record { origin, id, is_clean, .. } = std::mem::take(&mut self.record);
+        self.record = Record { origin, id, is_clean, ..Record::default() };
+        self.record_seq = 0;
+        self.load(env, conflicts + 1);
+        true
+    }
+
+    /// Starts the step after `finished`, all of whose requests have succeeded.
+    pub(crate) fn continue_handshake(&mut self, env: &mut Env<'_>, finished: Handshake) {
+        match finished {
+            Handshake::Creating { differs, .. } => {
+                if !env.node.ready.contains(&env.account) {
+                    env.node.ready.push(env.account);
+                }
+                // `stream_replicas` does not change the streams that exist.
+                if let Some(configured) = env.options.replicas.filter(|_| differs) {
+                    let request = Request::api("STREAM.INFO.$MQTT_sess", "");
+                    self.requests.send(env, Purpose::Inspect(configured), request);
+                }
+                self.load(env, 0);
             }
-            // The last writes of the previous connection can arrive after the record was loaded, if
-            // that connection was on another shard or server.
-            let Record { origin, id, is_clean, .. } = std::mem::take(&mut self.record);
-            self.record = Record { origin, id, is_clean, ..Record::default() };
-            self.record_seq = 0;
-            return self.load(env, conflicts + 1);
+            Handshake::Discarding { conflicts, session_present } => {
+                self.phase = Phase::Connecting(Handshake::Saving { conflicts, session_present });
+                self.save(env);
+            }
+            Handshake::Saving { session_present, .. } => {
+                self.phase = Phase::Connecting(Handshake::Reconciling { session_present });
+                env.node.on_session_started(&self.key(env.account));
+                // A consumer is missing if it has expired, or if the request for it was lost.
+                let creations = consumers_of(&self.record).map(Request::create_consumer).collect();
+                self.reconcile(env, creations);
+            }
+            Handshake::Reconciling { session_present } => self.accept(env, session_present),
+            Handshake::Flapping | Handshake::Evicting | Handshake::Loading { .. } => {
+                unreachable!("no response ends {finished:?} without starting another step")
+            }
         }
-        if reply.seq > 0 {
-            self.record_seq = reply.seq;
-        }
+    }
+
+    /// Sends CONNACK and restores the session's subscriptions.
+    fn accept(&mut self, env: &mut Env<'_>, session_present: bool) {
+        self.record.retired.clear();
         self.phase = Phase::Open;
         env.push(Action::Open { session_present });
         // The connection was not read during the handshake, so its idle time starts now.
@@ -316,9 +331,13 @@ impl Session {
 
     /// Detects a takeover from the acknowledgement of a record of this session that another shard
     /// or server has persisted.
-    pub fn on_foreign_record(&self, env: &mut Env<'_>, reply: &Reply) {
-        // A client that is still connecting meets the conflict when it persists its own record.
-        if self.is_accepted() && reply.error.is_none() && reply.seq > self.record_seq {
+    pub fn on_foreign_record(&mut self, env: &mut Env<'_>, reply: &Reply) {
+        // A client that has not saved its own record yet meets the conflict when it does.
+        let has_saved = self.is_accepted()
+            || matches!(self.phase, Phase::Connecting(Handshake::Reconciling { .. }));
+        if has_saved && reply.error.is_none() && reply.seq > self.record_seq {
+            self.phase = Phase::Replaced;
+            self.requests.cancel_all();
             env.push(Action::Close(Close::Replaced));
         }
     }

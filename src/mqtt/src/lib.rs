@@ -11,15 +11,21 @@
 //! on any shard or server. The handshake is:
 //!
 //! ```text
-//! CONNECT ▶ authenticating ▶ (evicting) ▶ (creating streams) ▶ loading ▶ saving ▶ CONNACK
-//!                 └▶ flapping ▶ closed                            ▲─ conflict ─┘
+//! CONNECT ▶ authenticating ▶ (evicting) ▶ (creating streams) ▶ loading ▶ (discarding) ▶ saving
+//!                 └▶ flapping ▶ closed                            ▲────── conflict ───────┤
+//!                                                              CONNACK ◀ (reconciling) ◀──┘
 //! ```
+//!
+//! Any request or response can be lost, so each request has a deadline and may be repeated. Only
+//! the acknowledgements after PUBACK and PUBCOMP, and the NAKs of a closing connection, ask for no
+//! response: their deadline is the consumer's `ack_wait`.
 //!
 //! | module | responsibility |
 //! |---|---|
 //! | `handshake` | CONNECT, takeover, loading and saving the session, CONNACK |
-//! | `session` | phases, requests in flight, barriers and timeouts |
-//! | `publish` | the QoS 1 and 2 acknowledgement flows |
+//! | `session` | phases, responses, barriers and timeouts |
+//! | `pending`, `jobs` | the unanswered requests of a session, and those that outlive one |
+//! | `publish`, `outbound` | the QoS 1 and 2 exchanges with publishers, and with subscribers |
 //! | `subscribe` | subscriptions and their consumers |
 //! | `retained`, `scans` | retained messages |
 //! | `disconnect` | wills and session cleanup |
@@ -31,14 +37,19 @@
 //!
 //! Invariant: after SUBACK, UNSUBACK or PINGRESP, the client's earlier subscriptions are active on
 //! every shard, and its earlier messages are queued for every local recipient.
+//!
+//! Invariant: a consumer is in the stored record before it is created, and until it is deleted.
 
 #![forbid(unsafe_code)]
 
 mod action;
 mod disconnect;
 mod handshake;
+mod jobs;
 mod node;
 mod options;
+mod outbound;
+mod pending;
 mod publish;
 mod registry;
 mod request;
@@ -54,12 +65,13 @@ mod tests;
 pub use action::{Action, Close, Env, Timer};
 pub use disconnect::{Disconnected, Will};
 pub use handshake::{Rejection, check_packet, credentials};
+pub use jobs::{Attempt, Job};
 pub use node::Node;
 pub use options::Options;
-pub use publish::{Released, Stage};
+pub use publish::{Released, Replies, Stage};
 pub use registry::{Registry, SessionKey};
 pub use request::{Header, Request, qos_header, write_message};
-pub use response::{Recipient, Reply, Tag, is_response};
+pub use response::{JobTag, Recipient, Reply, Tag, is_response};
 pub use retained::Retained;
 pub use session::{KeepAlive, Session};
 pub use subscribe::{Change, subject_filter, subjects};

@@ -1,12 +1,15 @@
 //! The state that the sessions of one shard share.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use base::ids::{AccountId, ShardId};
 use proto::route::node_hash;
+use ring::Time;
 
-use crate::Action;
+use crate::jobs::{Jobs, Target};
 use crate::response::{RESPONSES, TAKEOVERS};
+use crate::{Action, Attempt, Job, JobTag, Reply, SessionKey};
 
 /// A shard as JetStream's client: its name in reply subjects, and what it has set up per account.
 #[derive(Debug)]
@@ -22,6 +25,7 @@ pub struct Node {
     pub(crate) ready: Vec<AccountId>,
     /// The default replica count of new streams.
     pub(crate) replicas: u8,
+    pub(crate) jobs: Jobs,
 }
 
 impl Node {
@@ -36,6 +40,7 @@ impl Node {
             listening: Vec::new(),
             ready: Vec::new(),
             replicas,
+            jobs: Jobs::default(),
         }
     }
 
@@ -49,9 +54,44 @@ impl Node {
         &self.name
     }
 
+    /// Adds a job in an account to which the shard [listens](Self::listen). The job starts with the
+    /// next [`poll_jobs`](Self::poll_jobs).
+    pub fn submit(&mut self, now: Time, account: AccountId, job: Job) {
+        self.jobs.submit(now, account, job);
+    }
+
+    /// Takes the next attempt of a job that is due. Without a response, another follows after
+    /// `timeout`.
+    pub fn poll_jobs(&mut self, now: Time, timeout: Duration) -> Option<Attempt> {
+        self.jobs.poll(now, timeout, &self.name)
+    }
+
+    /// When the next attempt of a job is due.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Time> {
+        self.jobs.next_deadline()
+    }
+
+    /// Handles the response to a job's request.
+    pub fn on_job_reply(&mut self, now: Time, account: AccountId, tag: JobTag, reply: &Reply) {
+        self.jobs.on_reply(now, account, tag, reply);
+    }
+
+    /// Notes that a connection on any server has begun a session. The removal of the previous
+    /// session must not reach this one's consumer.
+    pub fn on_session_started(&mut self, (account, hash): &SessionKey) {
+        self.jobs.cancel(*account, || Target::Releases(hash.clone()));
+    }
+
+    /// Whether the shard has subscribed to responses in an account.
+    #[must_use]
+    pub fn is_listening(&self, account: AccountId) -> bool {
+        self.listening.contains(&account)
+    }
+
     /// Subscribes to responses, once per account.
-    pub(crate) fn listen(&mut self, shard: ShardId, account: AccountId, actions: &mut Vec<Action>) {
-        if self.listening.contains(&account) {
+    pub fn listen(&mut self, shard: ShardId, account: AccountId, actions: &mut Vec<Action>) {
+        if self.is_listening(account) {
             return;
         }
         self.listening.push(account);

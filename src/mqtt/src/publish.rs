@@ -6,19 +6,24 @@
 //!   message also that of `$MQTT_rmsgs`.
 //! - 2: staged in `$MQTT_qos2in`, then PUBREC. After PUBREL it is handled as QoS 1 and unstaged,
 //!   then PUBCOMP.
+//!
+//! If a write gets no response, the connection is closed and the client repeats its packet. The
+//! streams recognize a QoS 2 message that is staged or released twice.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
+use std::ops::Range;
 
 use proto::headers;
 use proto::mqtt::{AckKind, Publish, Qos, acknowledge};
-use routing::outbound::MqttLink;
-use routing::router::mqtt::{QOS_HEADER, RELEASE_HEADER};
+use routing::router::mqtt::QOS_HEADER;
 use serde_json::json;
 
-use crate::response::{NO_MESSAGE, Purpose};
-use crate::session::IN_FLIGHT_MAX;
-use crate::{Action, Env, Reply, Request, Session};
+use crate::jobs::Target;
+use crate::pending::{Purpose, Step};
+use crate::response::NO_MESSAGE;
+use crate::session::{IN_FLIGHT_MAX, Phase};
+use crate::{Action, Env, Job, Reply, Request, Session};
 
 /// The header with the subject of a staged message.
 const SUBJECT_HEADER: &str = "Nmqtt-Subject";
@@ -30,13 +35,11 @@ const DUPLICATE_QOS2: &str = "maximum messages per subject exceeded";
 pub(crate) struct Inbound {
     /// Unsent acknowledgements. MQTT requires them in the order of the publishes.
     acks: VecDeque<PendingAck>,
-    /// The packet ids of retained messages for which neither of their two streams has responded.
-    /// Each has two requests in flight.
-    retaining: Vec<u16>,
     /// The packet ids of the QoS 2 messages that this connection has staged and not released.
     staged: BTreeSet<u16>,
-    /// The subject whose retained message is being purged.
-    pub(crate) cleared: Option<Box<str>>,
+    /// The subjects whose retained messages are being purged, and the ids of those requests. Input
+    /// waits, because a publish takes a shorter path to its stream and could be purged.
+    clearing: Vec<(Box<str>, Range<u64>)>,
 }
 
 /// An unsent PUBACK or PUBREC.
@@ -44,21 +47,24 @@ pub(crate) struct Inbound {
 struct PendingAck {
     id: u16,
     kind: AckKind,
-    /// Whether the message is stored, or needs no storing.
-    is_done: bool,
+    /// The ids of the requests that store the message, if any.
+    writes: Range<u64>,
 }
 
 impl Inbound {
     #[inline]
-    pub(crate) fn is_full(&self) -> bool {
-        self.acks.len() >= IN_FLIGHT_MAX
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.acks.len() >= IN_FLIGHT_MAX || !self.clearing.is_empty()
     }
+}
 
-    /// Counts a stream's response. Returns false for the first of a retained message's two.
-    fn is_last_response(&mut self, packet: u16) -> bool {
-        let position = self.retaining.iter().position(|id| *id == packet);
-        position.map(|at| self.retaining.swap_remove(at)).is_none()
-    }
+/// The reply subjects for the writes of a message; `None` if the session does not wait for one.
+#[derive(Debug, Default)]
+pub struct Replies {
+    /// The reply subject for [`Request::retain`].
+    pub retain: Option<String>,
+    /// The reply subject for [`Request::store`].
+    pub store: Option<String>,
 }
 
 /// A QoS 2 message on its way to the staging stream.
@@ -78,6 +84,8 @@ pub struct Released {
     /// The id by which the stream recognizes a message that is released twice.
     pub message_id: String,
     id: u16,
+    /// The sequence in the staging stream.
+    seq: u64,
     is_retained: bool,
     payload: Vec<u8>,
 }
@@ -97,35 +105,49 @@ impl Released {
 }
 
 impl Session {
-    /// Registers the writes for a message that was published to `subject`. Returns the reply
-    /// subject for [`Request::retain`] and [`Request::store`]; `None` if nothing waits for them.
+    /// Registers the writes for a message that was published to `subject`. A QoS 2 message comes
+    /// with what was `released`.
     pub fn on_published(
         &mut self,
         env: &mut Env<'_>,
         subject: &str,
         packet: &Publish<'_>,
-    ) -> Option<String> {
+        released: Option<&Released>,
+    ) -> Replies {
         let clears = packet.is_retained && packet.payload.is_empty();
-        let purpose = match packet.qos {
-            Qos::AtMostOnce if clears => Purpose::Purged,
-            Qos::AtMostOnce => return None,
-            Qos::AtLeastOnce => Purpose::Stored,
-            Qos::ExactlyOnce => Purpose::Completed,
-        };
+        let is_stored = packet.qos > Qos::AtMostOnce;
+        let is_retained = clears || (packet.is_retained && is_stored);
+        // The two streams commit independently.
+        let writes = self.requests.next_ids(u64::from(is_retained) + u64::from(is_stored));
+        if is_retained {
+            env.node.jobs.cancel(env.account, || Target::Retained(subject.into()));
+        }
         if clears {
-            self.inbound.cleared = Some(subject.into());
-            self.requests.block_for_purge();
+            self.inbound.clearing.push((subject.into(), self.requests.next_ids(1)));
         }
-        if packet.is_retained && packet.qos > Qos::AtMostOnce {
-            // The two streams commit independently, and both respond to the same subject.
-            self.requests.begin(env, purpose, packet.id);
-            self.inbound.retaining.push(packet.id);
+        let purpose = match released {
+            Some(released) => {
+                Purpose::StoreReleased { packet: packet.id, staged_seq: released.seq, writes }
+            }
+            None if is_stored => {
+                let ack = PendingAck { id: packet.id, kind: AckKind::Acknowledged, writes };
+                self.inbound.acks.push_back(ack);
+                Purpose::Store
+            }
+            None => Purpose::ClearRetained,
+        };
+        Replies {
+            retain: is_retained.then(|| self.requests.begin(env, purpose.clone(), 0)),
+            store: is_stored.then(|| self.requests.begin(env, purpose, 0)),
         }
-        if packet.qos == Qos::AtLeastOnce {
-            let ack = PendingAck { id: packet.id, kind: AckKind::Acknowledged, is_done: false };
-            self.inbound.acks.push_back(ack);
+    }
+
+    /// Stores the tombstones of the retained messages that have been purged.
+    pub(crate) fn finish_clearing(&mut self, env: &mut Env<'_>) {
+        let is_purged = |(_, purge): &mut (_, Range<u64>)| !self.requests.waits_for(purge);
+        for (subject, _) in self.inbound.clearing.extract_if(.., is_purged) {
+            env.node.submit(env.now, env.account, Job::new(Request::tombstone(&subject)));
         }
-        Some(self.requests.begin(env, purpose, packet.id))
     }
 
     /// Acknowledges a PUBLISH that was not authorized, because MQTT 3.1.1 cannot reject one.
@@ -135,7 +157,7 @@ impl Session {
             Qos::AtLeastOnce => AckKind::Acknowledged,
             Qos::ExactlyOnce => AckKind::Received,
         };
-        self.inbound.acks.push_back(PendingAck { id: packet.id, kind, is_done: true });
+        self.inbound.acks.push_back(PendingAck { id: packet.id, kind, writes: 0..0 });
     }
 
     /// Stages an authorized QoS 2 message until its PUBREL. Returns `None` for a retransmission.
@@ -146,9 +168,10 @@ impl Session {
         packet: &Publish<'a>,
     ) -> Option<Stage<'a>> {
         // Acknowledgements are ordered, so that of a retransmission waits for the original.
-        let is_done = !self.inbound.staged.insert(packet.id);
-        self.inbound.acks.push_back(PendingAck { id: packet.id, kind: AckKind::Received, is_done });
-        if is_done {
+        let is_new = self.inbound.staged.insert(packet.id);
+        let writes = self.requests.next_ids(is_new.into());
+        self.inbound.acks.push_back(PendingAck { id: packet.id, kind: AckKind::Received, writes });
+        if !is_new {
             return None;
         }
         let flags = if packet.is_retained { "25" } else { "24" };
@@ -157,28 +180,26 @@ impl Session {
             headers: vec![(QOS_HEADER, flags.into()), (SUBJECT_HEADER, subject.into())],
             payload: packet.payload.into(),
         };
-        Some(Stage { request, reply: self.requests.begin(env, Purpose::Stored, packet.id) })
+        Some(Stage { request, reply: self.requests.begin(env, Purpose::Store, 0) })
     }
 
     /// Takes the next PUBACK or PUBREC and its packet id, unless its message is not stored yet.
     #[inline]
     pub fn next_ack(&mut self) -> Option<(AckKind, u16)> {
-        self.inbound.acks.front().filter(|ack| ack.is_done)?;
+        let ack = self.inbound.acks.front()?;
+        let is_closing = matches!(self.phase, Phase::Failed | Phase::Replaced);
+        if is_closing || self.requests.waits_for(&ack.writes) {
+            return None;
+        }
         self.inbound.acks.pop_front().map(|ack| (ack.kind, ack.id))
     }
 
     /// Handles a stream's response to an inbound message.
-    pub(crate) fn on_stored(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
+    pub(crate) fn on_stored(&mut self, env: &mut Env<'_>, reply: &Reply) {
         if let Some(error) =
             reply.error.as_ref().filter(|error| error.description != DUPLICATE_QOS2)
         {
-            return self.fail(env, &error.description);
-        }
-        if self.inbound.is_last_response(packet)
-            && let Some(ack) =
-                self.inbound.acks.iter_mut().find(|ack| !ack.is_done && ack.id == packet)
-        {
-            ack.is_done = true;
+            self.fail(env, &error.description);
         }
     }
 
@@ -186,7 +207,7 @@ impl Session {
     pub fn on_pubrel(&mut self, env: &mut Env<'_>, packet: u16) {
         let body = json!({ "last_by_subj": self.staging_subject(packet) }).to_string();
         let request = Request::api("STREAM.MSG.GET.$MQTT_qos2in", body);
-        self.requests.send(env, Purpose::Released, packet, request);
+        self.requests.send(env, Purpose::LoadStaged(packet), request);
     }
 
     pub(crate) fn on_staged_loaded(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
@@ -202,80 +223,50 @@ impl Session {
             |name: &str| headers::value(&block, name.as_bytes()).map(String::from_utf8_lossy);
         env.push(Action::Publish(Released {
             subject: text(SUBJECT_HEADER).unwrap_or_default().into_owned(),
-            message_id: format!("q2-{}", stored.seq),
+            // The time tells apart the sequences of a staging stream that has restarted empty.
+            message_id: format!("q2-{}-{}", stored.seq, stored.stored_at().unix_nanos()),
             id: packet,
+            seq: stored.seq,
             is_retained: text(QOS_HEADER).is_some_and(|flags| flags.ends_with('5')),
             payload: stored.payload(),
         }));
     }
 
-    pub(crate) fn on_released_stored(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
-        if let Some(error) = &reply.error {
-            self.fail(env, &error.description);
-        } else if self.inbound.is_last_response(packet) {
-            self.unstage(env, packet);
-        }
+    /// Removes a released message that the shard could not publish from the staging stream.
+    pub fn unstage(&mut self, env: &mut Env<'_>, released: &Released) {
+        self.unstage_up_to(env, released.id, released.seq);
     }
 
-    /// Removes a released message from the staging stream. The shard calls this only for a message
-    /// that it could not publish.
-    pub fn unstage(&mut self, env: &mut Env<'_>, packet: u16) {
-        let request = self.purge_staged(packet);
-        self.requests.send(env, Purpose::Unstaged, packet, request);
+    pub(crate) fn unstage_up_to(&mut self, env: &mut Env<'_>, packet: u16, seq: u64) {
+        let request = Request::purge("$MQTT_qos2in", &self.staging_subject(packet), seq);
+        self.requests.send(env, Purpose::Unstage(packet), request);
     }
 
     /// Sends PUBCOMP. That frees the packet id, so the removal of the staged message must have
     /// committed.
-    pub(crate) fn on_unstaged(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
-        match &reply.error {
-            Some(error) => self.fail(env, &error.description),
-            None => self.complete(env, packet),
-        }
-    }
-
-    fn complete(&mut self, env: &mut Env<'_>, packet: u16) {
+    pub(crate) fn complete(&mut self, env: &mut Env<'_>, packet: u16) {
         self.inbound.staged.remove(&packet);
         env.send(|out| acknowledge(out, AckKind::Completed, packet));
     }
 
-    /// Removes what an earlier session has staged, which would make a new message with the same
-    /// packet id look like a retransmission.
+    /// Starts to remove what an earlier session has staged, which would make a new message with the
+    /// same packet id look like a retransmission.
     pub(crate) fn discard_staged(&mut self, env: &mut Env<'_>) {
-        let request = self.purge_staged('*');
-        self.requests.block_for_purge();
-        self.requests.send(env, Purpose::Purged, 0, request);
+        let body = json!({ "last_by_subj": self.staging_subject('*') }).to_string();
+        let request = Request::api("STREAM.MSG.GET.$MQTT_qos2in", body);
+        self.requests.send(env, Purpose::Step(Step::FindStaged), request);
     }
 
-    fn purge_staged(&self, packet: impl Display) -> Request<'static> {
-        let body = json!({ "filter": self.staging_subject(packet) }).to_string();
-        Request::api("STREAM.PURGE.$MQTT_qos2in", body)
+    pub(crate) fn on_staged_found(&mut self, env: &mut Env<'_>, reply: &Reply) {
+        if let Some(error) = reply.error.as_ref().filter(|error| error.err_code != NO_MESSAGE) {
+            self.fail_step(env, error);
+        } else if let Some(last) = &reply.message {
+            let request = Request::purge("$MQTT_qos2in", &self.staging_subject('*'), last.seq);
+            self.requests.send(env, Purpose::Step(Step::PurgeStaged), request);
+        }
     }
 
     fn staging_subject(&self, packet: impl Display) -> String {
         format!("$MQTT.qos2.in.{}.{packet}", self.record.id)
-    }
-
-    /// Handles PUBREC, given the reply subject of the delivery from [`Self::take_received`]. The
-    /// PUBREL goes through a stream so that it is redelivered after a reconnect.
-    pub fn on_pubrec(&self, env: &mut Env<'_>, packet: u16, ack: Option<Box<[u8]>>) {
-        let (Some(ack), Some(_)) = (ack, &self.record.releases) else {
-            return env.send(|out| acknowledge(out, AckKind::Released, packet));
-        };
-        env.notify(Request::Store {
-            subject: format!("$MQTT.out.pubrel.{}", self.hash),
-            headers: vec![(RELEASE_HEADER, packet.to_string().into())],
-            payload: Vec::new().into(),
-        });
-        if let Some(request) = Request::ack(env.account, ack) {
-            env.notify(request);
-        }
-    }
-
-    /// Takes the reply subject of the delivery that a PUBREC answers. The packet id stays reserved
-    /// until PUBCOMP.
-    pub fn take_received(link: &mut MqttLink, packet: u16) -> Option<Box<[u8]>> {
-        let ack = link.answered(packet)?;
-        link.take(packet, b"");
-        Some(ack)
     }
 }

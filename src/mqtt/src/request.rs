@@ -10,9 +10,11 @@ use proto::mqtt::{Publish, Qos};
 use routing::router::mqtt::{QOS_HEADER, STORED};
 
 /// The stream of QoS 1 and 2 messages.
-pub(crate) const MESSAGES: &str = "$MQTT_msgs";
+const MESSAGES: &str = "$MQTT_msgs";
 /// The stream of PUBREL packets.
-pub(crate) const RELEASES: &str = "$MQTT_out";
+const RELEASES: &str = "$MQTT_out";
+/// The prefix of the name of a session's consumer on that stream.
+pub(crate) const RELEASES_CONSUMER: &str = "$MQTT_PUBREL_";
 /// The header that makes a write conditional on the previous message of its subject.
 pub(crate) const EXPECTED_SEQUENCE: &str = "Nats-Expected-Last-Subject-Sequence";
 /// Tokens of an acknowledgement subject that has no domain and account.
@@ -22,7 +24,7 @@ const ACK_TOKENS: usize = 9;
 pub type Header<'a> = (&'static str, Cow<'a, str>);
 
 /// A message to JetStream, in the account of a session.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request<'a> {
     /// A call of the JetStream API, in the domain that has the account's streams.
     Api {
@@ -54,6 +56,46 @@ impl<'a> Request<'a> {
         Self::Api { call: call.into(), body: body.into() }
     }
 
+    /// The call or subject, for the log.
+    #[must_use]
+    pub fn name(&self) -> Cow<'_, str> {
+        match self {
+            Self::Api { call: name, .. } | Self::Store { subject: name, .. } => name.into(),
+            Self::Ack { subject, .. } => String::from_utf8_lossy(subject),
+        }
+    }
+
+    /// The approximate size, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        let contents = match self {
+            Self::Api { body, .. } => body.len(),
+            Self::Store { headers, payload, .. } => {
+                headers.iter().map(|(_, value)| value.len()).sum::<usize>() + payload.len()
+            }
+            Self::Ack { .. } => 0,
+        };
+        self.name().len() + contents
+    }
+
+    pub(crate) fn into_owned(self) -> Request<'static> {
+        match self {
+            Self::Api { call, body } => Request::Api { call, body },
+            Self::Store { subject, headers, payload } => {
+                let owned = |(name, value): Header<'_>| (name, value.into_owned().into());
+                let headers = headers.into_iter().map(owned).collect();
+                Request::Store { subject, headers, payload: payload.into_owned().into() }
+            }
+            Self::Ack { subject, body } => Request::Ack { subject, body },
+        }
+    }
+
+    /// Removes the messages that match `filter`, up to and including `last_seq`. With that bound, a
+    /// request that arrives late cannot remove what was stored since.
+    pub(crate) fn purge(stream: &str, filter: &str, last_seq: u64) -> Self {
+        let body = serde_json::json!({ "filter": filter, "seq": last_seq.saturating_add(1) });
+        Self::api(format!("STREAM.PURGE.{stream}"), body.to_string())
+    }
+
     /// Stores a message for subscriptions with QoS 1 or 2; `None` for a QoS 0 message. The stream
     /// drops a second message with the same `id`.
     #[must_use]
@@ -79,21 +121,28 @@ impl<'a> Request<'a> {
         is_own_ack(account, &subject).then_some(Self::Ack { subject, body: b"-NAK\r\n" })
     }
 
-    pub(crate) fn create_consumer(stream: &str, consumer: &Consumer) -> Self {
-        let call = format!("CONSUMER.DURABLE.CREATE.{stream}.{}", consumer.durable_name);
-        let body = serde_json::json!({ "stream_name": stream, "config": consumer });
-        Self::api(call, body.to_string())
+    /// Creates a consumer. One that exists keeps its configuration and its position.
+    pub(crate) fn create_consumer(consumer: &Consumer) -> Self {
+        let name = &consumer.durable_name;
+        let stream = stream_of(name);
+        let body =
+            serde_json::json!({ "stream_name": stream, "config": consumer, "action": "create" });
+        Self::api(format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), body.to_string())
     }
 
-    pub(crate) fn delete_consumer(stream: &str, consumer: &Consumer) -> Self {
-        Self::api(format!("CONSUMER.DELETE.{stream}.{}", consumer.durable_name), "")
+    pub(crate) fn delete_consumer(name: &str) -> Self {
+        Self::api(format!("CONSUMER.DELETE.{}.{name}", stream_of(name)), "")
     }
 }
 
-/// The consumers of a session, each with its stream.
-pub(crate) fn consumers_of(record: &Record) -> impl Iterator<Item = (&'static str, &Consumer)> {
-    let messages = record.consumers.values().map(|consumer| (MESSAGES, consumer));
-    messages.chain(record.releases.iter().map(|consumer| (RELEASES, consumer)))
+/// The stream of a session's consumer.
+fn stream_of(consumer: &str) -> &'static str {
+    if consumer.starts_with(RELEASES_CONSUMER) { RELEASES } else { MESSAGES }
+}
+
+/// The consumers that a session needs.
+pub(crate) fn consumers_of(record: &Record) -> impl Iterator<Item = &Consumer> {
+    record.consumers.values().chain(&record.releases)
 }
 
 /// Checks the reply subject of a delivery, which a leaf node can choose freely.

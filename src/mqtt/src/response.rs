@@ -1,7 +1,7 @@
 //! JetStream's responses.
 //!
-//! Reply subjects start with `$MQTT.JSA.<node>` and encode the connection and the purpose in their
-//! last token, so no request table is needed.
+//! Reply subjects start with `$MQTT.JSA.<node>` and name the connection and its request, or the
+//! job, in their last token.
 
 use data_encoding::BASE64;
 use proto::headers;
@@ -19,68 +19,58 @@ pub(crate) const RESPONSES: u32 = WITH_CRLF - 3;
 pub(crate) const TAKEOVERS: u32 = WITH_CRLF - 4;
 /// The JetStream error for a get that found nothing.
 pub(crate) const NO_MESSAGE: u32 = 10037;
-
-/// Selects the handler of a response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    /// Part of what the session's phase waits for.
-    Step,
-    /// Storing an inbound message.
-    Stored,
-    /// Loading a QoS 2 message after PUBREL.
-    Released,
-    /// Storing a released QoS 2 message for delivery.
-    Completed,
-    /// Removing a QoS 2 message from staging.
-    Unstaged,
-    /// Loading a retained message.
-    Retained,
-    /// A purge that the client gets no acknowledgement for.
-    Purged,
-    /// Reading the configuration of an existing stream.
-    Inspected,
-}
-
-impl Purpose {
-    const ALL: [(char, Self); 8] = [
-        ('a', Self::Step),
-        ('s', Self::Stored),
-        ('r', Self::Released),
-        ('c', Self::Completed),
-        ('u', Self::Unstaged),
-        ('t', Self::Retained),
-        ('p', Self::Purged),
-        ('i', Self::Inspected),
-    ];
-}
+/// The JetStream error for a conditional write whose subject has changed.
+pub(crate) const WRONG_LAST_SEQUENCE: u32 = 10071;
+/// The JetStream errors for a stream or a consumer whose servers are offline.
+const OFFLINE: [u32; 2] = [10118, 10119];
 
 /// Identifies a request among those of its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tag {
-    pub(crate) purpose: Purpose,
-    /// The packet id, or the replica count of a request about the streams.
-    pub(crate) number: u16,
-}
+pub struct Tag(pub(crate) u64);
 
 impl Tag {
     /// Encodes the last token of a reply subject.
     pub(crate) fn encode(self, client: Token) -> String {
-        let entry = Purpose::ALL.iter().find(|(_, purpose)| *purpose == self.purpose);
-        let letter = entry.map_or('a', |(letter, _)| *letter);
-        format!("{letter}{}_{}_{}", self.number, client.index, client.generation)
+        format!("{}_{}_{}", self.0, client.index, client.generation)
     }
 
     fn parse(token: &str) -> Option<(Self, Token)> {
-        let (_, purpose) = Purpose::ALL.iter().find(|(letter, _)| token.starts_with(*letter))?;
-        let mut numbers = token[1..].split('_');
-        let number = numbers.next()?.parse().ok()?;
+        let mut numbers = token.split('_');
+        let id = numbers.next()?.parse().ok()?;
         let index = numbers.next()?.parse().ok()?;
         let generation = numbers.next()?.parse().ok()?;
-        Some((Self { purpose: *purpose, number }, Token::new(index, generation)))
+        Some((Self(id), Token::new(index, generation)))
     }
 }
 
-/// The session that a response concerns.
+/// Identifies a job, and which of its requests a response is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobTag {
+    /// The job's own request.
+    Write(u64),
+    /// The read that precedes the repetition of a retained message.
+    Read(u64),
+}
+
+impl JobTag {
+    /// Encodes the last token of a reply subject.
+    pub(crate) fn encode(self) -> String {
+        match self {
+            Self::Write(id) => format!("w{id}"),
+            Self::Read(id) => format!("r{id}"),
+        }
+    }
+
+    fn parse(token: &str) -> Option<Self> {
+        match token.split_at_checked(1)? {
+            ("w", id) => id.parse().ok().map(Self::Write),
+            ("r", id) => id.parse().ok().map(Self::Read),
+            _ => None,
+        }
+    }
+}
+
+/// The session or job that a response concerns.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Recipient {
     /// The connection of this shard that sent the request. Another account can publish to the same
@@ -88,6 +78,8 @@ pub enum Recipient {
     Requester(Token, Tag),
     /// Whichever connection holds this session, whose record another shard or server has persisted.
     Holder(SessionKey),
+    /// A job of this shard.
+    Job(JobTag),
 }
 
 impl Recipient {
@@ -101,8 +93,9 @@ impl Recipient {
             let hash = tokens.nth(1).unwrap_or_default();
             return Some(Self::Holder((response.account, hash.into())));
         }
-        let (tag, token) = tokens.last().and_then(Tag::parse)?;
-        Some(Self::Requester(token, tag))
+        let last = tokens.last()?;
+        let requester = Tag::parse(last).map(|(tag, token)| Self::Requester(token, tag));
+        requester.or_else(|| JobTag::parse(last).map(Self::Job))
     }
 }
 
@@ -131,13 +124,13 @@ pub(crate) struct StreamConfig {
 }
 
 impl Reply {
-    /// Parses a response. Invalid JSON becomes an error response.
+    /// Parses a response. Invalid JSON becomes an error response without a code.
     #[must_use]
     pub fn of(response: &Delivered) -> Self {
         let json = headers::strip(&response.body, response.header_len);
         let failed = |error: serde_json::Error| {
             let description = format!("no response from JetStream: {error}");
-            Self { error: Some(Failure { err_code: 0, description }), ..Self::default() }
+            Self { error: Some(Failure { code: 0, err_code: 0, description }), ..Self::default() }
         };
         serde_json::from_slice(json).unwrap_or_else(failed)
     }
@@ -147,8 +140,24 @@ impl Reply {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Failure {
+    /// The HTTP status.
+    pub(crate) code: u16,
     pub(crate) err_code: u32,
     pub(crate) description: String,
+}
+
+impl Failure {
+    /// Whether the same request may succeed later, as after an election. It may even have taken
+    /// effect.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self.code, 0 | 408 | 429 | 503) || OFFLINE.contains(&self.err_code)
+    }
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({})", self.description, self.err_code)
+    }
 }
 
 /// A stored message.
@@ -185,10 +194,10 @@ mod tests {
 
     #[test]
     fn reply_token_round_trips() {
-        for (_, purpose) in Purpose::ALL {
-            let client = Token::new(7, 3);
-            let tag = Tag { purpose, number: 9 };
-            assert_eq!(Tag::parse(&tag.encode(client)), Some((tag, client)));
+        let client = Token::new(7, 3);
+        assert_eq!(Tag::parse(&Tag(9).encode(client)), Some((Tag(9), client)));
+        for tag in [JobTag::Write(9), JobTag::Read(9)] {
+            assert_eq!(JobTag::parse(&tag.encode()), Some(tag));
         }
         assert_eq!(Tag::parse("x1_2_3"), None);
         assert_eq!(Tag::parse(""), None);

@@ -9,8 +9,9 @@ use proto::mqtt::{Publish, Qos, sparkplug, topic};
 use routing::router::mqtt::{FLAGS_HEADER, RETAINED, is_wide};
 use serde_json::json;
 
+use crate::pending::Purpose;
 use crate::request::EXPECTED_SEQUENCE;
-use crate::response::{Purpose, Stored};
+use crate::response::Stored;
 use crate::scans::RetainedScan;
 use crate::session::Phase;
 use crate::{Action, Env, Reply, Request, Session, Timer, subjects};
@@ -144,14 +145,18 @@ impl Session {
         if self.reads_retained || !matches!(self.phase, Phase::Open) {
             return;
         }
-        let Some(RetainedScan { subject, next, .. }) = self.scans.current() else { return };
-        if is_slow {
+        if is_slow && !self.scans.is_empty() {
             return env.push(Action::SetTimer(env.now + BACKOFF, Timer::Retained));
         }
+        self.request_retained(env, 0);
+    }
+
+    pub(crate) fn request_retained(&mut self, env: &mut Env<'_>, repeats: u8) {
+        let Some(RetainedScan { subject, next, .. }) = self.scans.current() else { return };
         let body = json!({ "seq": next, "next_by_subj": format!("{RETAINED}{subject}") });
         let request = Request::api("STREAM.MSG.GET.$MQTT_rmsgs", body.to_string());
         self.reads_retained = true;
-        self.requests.send(env, Purpose::Retained, 0, request);
+        self.requests.repeat(env, Purpose::ReadRetained, request, repeats);
     }
 
     /// Delivers a retained message or ends the scan, then continues.

@@ -8,14 +8,18 @@ use proto::mqtt::record::Record;
 use ring::Time;
 
 use crate::handshake::Handshake;
+use crate::outbound::release;
+use crate::pending::{Pending, Purpose, Requests, Step};
 use crate::publish::Inbound;
 use crate::request::EXPECTED_SEQUENCE;
-use crate::response::{Failure, Purpose};
+use crate::response::Failure;
 use crate::scans::RetainedScans;
-use crate::{Action, Close, Env, Reply, Request, SessionKey, Tag, Timer, Will};
+use crate::{Action, Change, Close, Env, Reply, Request, SessionKey, Tag, Will};
 
 /// The limit on unsent acknowledgements, and on requests in flight, per connection.
 pub(crate) const IN_FLIGHT_MAX: usize = 1024;
+/// How often a session repeats a request: for a minute, with the default timeout.
+pub(crate) const REPEATS_MAX: u8 = 11;
 
 /// The state of an MQTT connection from CONNECT on.
 #[derive(Debug, Default)]
@@ -50,62 +54,16 @@ pub(crate) enum Phase {
     Connecting(Handshake),
     /// The session handles packets.
     Open,
-    /// `packet`, a SUBACK or UNSUBACK, waits for `remaining` responses from JetStream.
-    Persisting { remaining: u32, packet: Vec<u8> },
+    /// A SUBSCRIBE or UNSUBSCRIBE waits for the record to be saved.
+    Saving(Box<Change>),
+    /// A SUBSCRIBE or UNSUBSCRIBE waits for its consumers to be created or deleted.
+    Reconciling(Box<Change>),
     /// `packet`, a SUBACK, UNSUBACK or PINGRESP, waits for `remaining` shards to pass a barrier.
     Synchronizing { remaining: u32, packet: Vec<u8> },
-}
-
-/// A session's JetStream requests in flight.
-#[derive(Debug, Default)]
-pub(crate) struct Requests {
-    in_flight: usize,
-    /// The start of the timeout: the last response, or the first request after being idle.
-    waiting_since: Time,
-    /// Whether the request timer is running.
-    has_timer: bool,
-    /// A purge is in flight. Input waits, because a publish takes a shorter path to its stream and
-    /// could be purged.
-    is_purging: bool,
-}
-
-impl Requests {
-    /// Registers a request and returns its reply subject.
-    pub(crate) fn begin(&mut self, env: &mut Env<'_>, purpose: Purpose, number: u16) -> String {
-        if self.in_flight == 0 {
-            self.waiting_since = env.now;
-        }
-        self.in_flight += 1;
-        if !std::mem::replace(&mut self.has_timer, true) {
-            let due = self.waiting_since + env.options.api_timeout;
-            env.push(Action::SetTimer(due, Timer::Request));
-        }
-        let tag = Tag { purpose, number }.encode(env.conn.token);
-        format!("$MQTT.JSA.{}.AN.{tag}", env.node.name())
-    }
-
-    /// Registers and sends a request.
-    pub(crate) fn send(
-        &mut self,
-        env: &mut Env<'_>,
-        purpose: Purpose,
-        number: u16,
-        request: Request<'static>,
-    ) {
-        let reply = Some(self.begin(env, purpose, number));
-        env.push(Action::Request { request, reply });
-    }
-
-    /// Blocks the session until all its requests have finished. The next request is a purge.
-    pub(crate) const fn block_for_purge(&mut self) {
-        self.is_purging = true;
-    }
-
-    fn finish(&mut self, now: Time) {
-        self.in_flight = self.in_flight.saturating_sub(1);
-        self.waiting_since = now;
-        self.is_purging &= self.in_flight > 0;
-    }
+    /// The connection is closing after a JetStream failure, and acknowledges nothing more.
+    Failed,
+    /// The connection is closing because another one has taken over the session.
+    Replaced,
 }
 
 /// The outcome of a keep-alive check.
@@ -137,9 +95,8 @@ impl Session {
     #[must_use]
     pub fn is_blocked(&self) -> bool {
         !matches!(self.phase, Phase::Authenticating | Phase::Open)
-            || self.requests.is_purging
-            || self.requests.in_flight >= IN_FLIGHT_MAX
-            || self.inbound.is_full()
+            || self.requests.len() >= IN_FLIGHT_MAX
+            || self.inbound.is_blocked()
     }
 
     /// Whether CONNACK has been sent.
@@ -150,52 +107,66 @@ impl Session {
     /// Handles the response to one of the session's requests. Acknowledgements that it completes
     /// are left for [`next_ack`](Self::next_ack).
     pub fn on_reply(&mut self, env: &mut Env<'_>, tag: Tag, reply: &Reply) {
-        self.requests.finish(env.now);
-        if !self.requests.is_purging
-            && let Some(subject) = self.inbound.cleared.take()
-        {
-            env.notify(Request::tombstone(&subject));
+        let Some(purpose) = self.requests.purpose(tag) else { return };
+        // The confirmation of an ack is empty, and a status means that its consumer is gone.
+        let is_ack = matches!(purpose, Purpose::Settle(_));
+        let error = reply.error.as_ref().filter(|error| !is_ack || error.code != 0);
+        if purpose.is_repeated() && error.is_some_and(Failure::is_transient) {
+            // The request stays pending, and is repeated at its deadline.
+            return;
         }
-        let Tag { purpose, number } = tag;
+        let Some(Pending { purpose, .. }) = self.requests.finish(tag) else { return };
         match purpose {
-            Purpose::Step if self.is_accepted() => self.on_change_persisted(env, number, reply),
-            Purpose::Step => self.on_handshake_reply(env, number, reply),
-            Purpose::Stored => self.on_stored(env, number, reply),
-            Purpose::Released => self.on_staged_loaded(env, number, reply),
-            Purpose::Completed => self.on_released_stored(env, number, reply),
-            Purpose::Unstaged => self.on_unstaged(env, number, reply),
-            Purpose::Retained => self.on_retained(env, reply),
-            Purpose::Purged => {
-                if let Some(error) = &reply.error {
-                    self.fail(env, &error.description);
-                }
-            }
-            Purpose::Inspected => {
+            Purpose::Step(step) => self.on_step(env, step, reply),
+            Purpose::Store => self.on_stored(env, reply),
+            Purpose::LoadStaged(packet) => self.on_staged_loaded(env, packet, reply),
+            Purpose::ReadRetained => self.on_retained(env, reply),
+            Purpose::Settle(packet) => release(env, packet),
+            Purpose::Inspect(configured) => {
                 let current = reply.config.as_ref().map(|config| config.num_replicas);
-                if let Some(current) = current.filter(|current| *current != i64::from(number)) {
-                    env.push(Action::ReplicaMismatch { current, configured: number });
+                if let Some(current) = current.filter(|current| *current != i64::from(configured)) {
+                    env.push(Action::ReplicaMismatch { current, configured });
                 }
             }
+            // The remaining requests tolerate no error.
+            _ if error.is_some() => self.fail(env, error.map_or("", |error| &error.description)),
+            Purpose::StoreReleased { packet, staged_seq, writes } => {
+                if !self.requests.waits_for(&writes) {
+                    self.unstage_up_to(env, packet, staged_seq);
+                }
+            }
+            Purpose::Unstage(packet) => self.complete(env, packet),
+            Purpose::StorePubrel { packet, ack } => self.on_pubrel_stored(env, packet, &ack),
+            Purpose::ClearRetained => {}
         }
+        self.finish_clearing(env);
     }
 
-    /// Counts a response that a SUBACK or UNSUBACK waits for.
-    fn on_change_persisted(&mut self, env: &mut Env<'_>, attempt: u16, reply: &Reply) {
-        // A response with a number is left over from an attempt to create the streams.
-        let (Phase::Persisting { remaining, packet }, 0) = (&mut self.phase, attempt) else {
-            return;
-        };
-        if let Some(error) = &reply.error {
-            return self.fail_step(env, error);
+    /// Handles a response that the phase waits for, and ends the phase after the last one.
+    fn on_step(&mut self, env: &mut Env<'_>, step: Step, reply: &Reply) {
+        match step {
+            Step::CreateStream => self.on_stream_created(env, reply),
+            Step::LoadRecord => self.on_loaded(env, reply),
+            Step::FindStaged => self.on_staged_found(env, reply),
+            Step::CreateConsumer | Step::DeleteConsumer => self.on_consumer_reply(env, step, reply),
+            Step::SaveRecord | Step::PurgeStaged => match &reply.error {
+                Some(error) if self.reload_after_conflict(env, error) => {}
+                Some(error) => self.fail_step(env, error),
+                None if step == Step::SaveRecord => self.record_seq = reply.seq,
+                None => {}
+            },
         }
-        // Only the acknowledgement of the record has a sequence.
-        if reply.seq > 0 {
-            self.record_seq = reply.seq;
-        }
-        *remaining -= 1;
-        if *remaining == 0 {
-            let packet = std::mem::take(packet);
-            self.send_after_barrier(env, packet);
+        // A phase that has nothing to request ends at once.
+        while !self.requests.has_steps() {
+            match std::mem::take(&mut self.phase) {
+                Phase::Connecting(handshake) => self.continue_handshake(env, handshake),
+                Phase::Saving(change) => self.reconcile_change(env, change),
+                Phase::Reconciling(change) => self.finish_change(env, &change),
+                other => {
+                    self.phase = other;
+                    break;
+                }
+            }
         }
     }
 
@@ -233,7 +204,10 @@ impl Session {
             Phase::Authenticating
             | Phase::Connecting(_)
             | Phase::Open
-            | Phase::Persisting { .. } => {}
+            | Phase::Saving(_)
+            | Phase::Reconciling(_)
+            | Phase::Failed
+            | Phase::Replaced => {}
         }
     }
 
@@ -245,12 +219,11 @@ impl Session {
         }
     }
 
-    /// Persists the record, unless another connection has changed it. The current phase must count
-    /// the response.
+    /// Persists the record, unless another connection has changed it.
     pub(crate) fn save(&mut self, env: &mut Env<'_>) {
-        let reply = self.requests.begin(env, Purpose::Step, 0);
+        let reply = self.requests.begin(env, Purpose::Step(Step::SaveRecord), 0);
         // Other servers subscribe to this subject to detect takeovers.
-        let reply = Some(reply.replace(".AN.", &format!(".SP.{}.", self.hash)));
+        let reply = reply.replace(".AN.", &format!(".SP.{}.", self.hash));
         let request = Request::Store {
             subject: self.record_subject(env.domain),
             headers: vec![(EXPECTED_SEQUENCE, self.record_seq.to_string().into())],
@@ -259,15 +232,22 @@ impl Session {
         env.push(Action::Request { request, reply });
     }
 
-    /// Closes the connection if its requests have timed out; otherwise rearms the timer as needed.
+    /// Handles the requests that have missed their deadlines, and rearms the timer as needed.
     pub fn on_request_timer(&mut self, env: &mut Env<'_>) {
-        let due = self.requests.waiting_since + env.options.api_timeout;
-        if self.requests.in_flight == 0 {
-            self.requests.has_timer = false;
-        } else if env.now < due {
-            env.push(Action::SetTimer(due, Timer::Request));
-        } else {
-            self.fail(env, "timeout: JetStream does not answer");
+        for Pending { purpose, repeats, .. } in self.requests.expire(env) {
+            let may_repeat = repeats < REPEATS_MAX;
+            match purpose {
+                Purpose::ReadRetained if may_repeat => self.request_retained(env, repeats + 1),
+                Purpose::StorePubrel { packet, ack } if may_repeat => {
+                    self.store_pubrel(env, packet, ack, repeats + 1);
+                }
+                Purpose::Settle(packet) if may_repeat => self.settle(env, packet, repeats + 1),
+                // A stream that has lost the message never confirms. Closing would not help, because
+                // the next connection gets the same PUBREL.
+                Purpose::Settle(packet) => release(env, packet),
+                Purpose::Inspect(_) => {}
+                _ => return self.fail(env, "timeout: JetStream does not answer"),
+            }
         }
     }
 
@@ -286,15 +266,17 @@ impl Session {
 
     /// Closes the connection after the failure of a request that its phase waits for. The streams
     /// may have been deleted, so the account's next client creates them again.
-    pub(crate) fn fail_step(&self, env: &mut Env<'_>, error: &Failure) {
+    pub(crate) fn fail_step(&mut self, env: &mut Env<'_>, error: &Failure) {
         let account = env.account;
         env.node.ready.retain(|ready| *ready != account);
-        self.fail(env, &format!("{} ({})", error.description, error.err_code));
+        self.fail(env, &error.to_string());
     }
 
     /// Closes the connection after a JetStream failure.
-    pub(crate) fn fail(&self, env: &mut Env<'_>, why: &str) {
+    pub(crate) fn fail(&mut self, env: &mut Env<'_>, why: &str) {
         let prefix = if self.is_accepted() { "" } else { "unable to connect: " };
+        self.phase = Phase::Failed;
+        self.requests.cancel_all();
         env.push(Action::Close(Close::Failed(format!("{prefix}{why}"))));
     }
 }

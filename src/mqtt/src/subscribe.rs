@@ -5,7 +5,11 @@
 //!
 //! The shard feeds a packet's filters one by one and applies the actions in between, because the
 //! subscriptions of each filter count towards the limit that the next one is checked against.
+//!
+//! The record is saved before its consumers are created or deleted. A consumer that no record names
+//! would retain messages for ever, whereas the next CONNECT completes what the record describes.
 
+use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
@@ -13,10 +17,15 @@ use proto::mqtt::record::Consumer;
 use proto::mqtt::{Qos, suback, topic};
 use routing::router::mqtt::{STORED, Source, is_wide};
 
-use crate::request::{MESSAGES, RELEASES, consumers_of};
-use crate::response::Purpose;
+use crate::pending::{Purpose, Step};
+use crate::request::RELEASES_CONSUMER;
 use crate::session::{Phase, random_id};
-use crate::{Action, Env, Options, Request, Session};
+use crate::{Action, Env, Options, Reply, Request, Session};
+
+/// JetStream error codes.
+const CONSUMER_EXISTS: u32 = 10148;
+const CONSUMER_NOT_FOUND: u32 = 10014;
+const STREAM_NOT_FOUND: u32 = 10059;
 
 /// The progress through the filters of a SUBSCRIBE or UNSUBSCRIBE.
 #[derive(Debug)]
@@ -24,21 +33,23 @@ pub struct Change {
     id: u16,
     /// The QoS granted to each filter, or `None` if it is rejected. UNSUBACK has no such list.
     granted: Option<Vec<Option<Qos>>>,
-    /// The JetStream requests whose responses the acknowledgement waits for.
-    requests: u32,
+    /// The granted filters, in the order of the packet.
+    filters: Vec<(Box<str>, Qos)>,
+    /// Whether the record names a consumer that it did not name before.
+    has_new_consumers: bool,
 }
 
 impl Change {
     /// Starts the SUBSCRIBE with this packet id.
     #[must_use]
     pub const fn subscribe(id: u16) -> Self {
-        Self { id, granted: Some(Vec::new()), requests: 0 }
+        Self { id, granted: Some(Vec::new()), filters: Vec::new(), has_new_consumers: false }
     }
 
     /// Starts the UNSUBSCRIBE with this packet id.
     #[must_use]
     pub const fn unsubscribe(id: u16) -> Self {
-        Self { id, granted: None, requests: 0 }
+        Self { id, granted: None, filters: Vec::new(), has_new_consumers: false }
     }
 
     /// Rejects the next filter of a SUBSCRIBE.
@@ -64,18 +75,20 @@ impl Session {
     pub fn subscribe(&mut self, env: &mut Env<'_>, change: &mut Change, filter: &str, qos: Qos) {
         let qos = if env.options.downgrades_qos2 { qos.min(Qos::AtLeastOnce) } else { qos };
         let before = self.record.filters.insert(filter.into(), qos.bits());
-        if before != Some(qos.bits()) {
+        let lacks_consumer = qos > Qos::AtMostOnce
+            && keys(filter).any(|key| !self.record.consumers.contains_key(&key));
+        if before != Some(qos.bits()) || lacks_consumer {
             if let Some(before) = before.and_then(Qos::from_bits) {
                 self.remove_subscriptions(env, filter, before);
             }
             if qos > Qos::AtMostOnce {
-                change.requests += self.create_consumers(env, filter, qos);
+                change.has_new_consumers |= self.add_consumers(env, filter, qos);
             } else {
-                self.delete_consumers(env, filter);
+                self.retire_consumers(filter);
             }
             self.restore(env, filter, qos);
         }
-        self.scan_retained(env, filter, qos);
+        change.filters.push((filter.into(), qos));
         change.answer(Some(qos));
     }
 
@@ -87,19 +100,85 @@ impl Session {
             self.scans.cancel(&filter, subject);
         }
         self.remove_subscriptions(env, &filter, Qos::from_bits(qos).unwrap_or_default());
-        self.delete_consumers(env, &filter);
+        self.retire_consumers(&filter);
     }
 
-    /// Sends SUBACK or UNSUBACK, after persisting the session if necessary.
-    pub fn commit(&mut self, env: &mut Env<'_>, change: &Change) {
+    /// Sends SUBACK or UNSUBACK, once the record is saved and the consumers agree with it.
+    pub fn commit(&mut self, env: &mut Env<'_>, change: Change) {
+        // A clean session is never resumed. Its record only has to list the consumers to delete.
+        if !self.record.is_clean || change.has_new_consumers {
+            self.phase = Phase::Saving(Box::new(change));
+            return self.save(env);
+        }
+        self.reconcile_change(env, Box::new(change));
+    }
+
+    /// Creates the consumers of a packet's filters. That includes those of a repeated SUBSCRIBE,
+    /// because its SUBACK promises that they exist.
+    pub(crate) fn reconcile_change(&mut self, env: &mut Env<'_>, change: Box<Change>) {
+        let keys: BTreeSet<_> =
+            change.filters.iter().flat_map(|(filter, _)| keys(filter)).collect();
+        let has_qos2 = change.filters.iter().any(|(_, qos)| *qos == Qos::ExactlyOnce);
+        let releases = self.record.releases.as_ref().filter(|_| has_qos2);
+        let consumers = keys.iter().filter_map(|key| self.record.consumers.get(key));
+        let creations = consumers.chain(releases).map(Request::create_consumer).collect();
+        self.reconcile(env, creations);
+        if self.requests.has_steps() {
+            self.phase = Phase::Reconciling(change);
+        } else {
+            self.finish_change(env, &change);
+        }
+    }
+
+    pub(crate) fn finish_change(&mut self, env: &mut Env<'_>, change: &Change) {
+        self.record.retired.clear();
+        // A retained message that was published until now may have missed the new consumers.
+        for (filter, qos) in &change.filters {
+            self.scan_retained(env, filter, *qos);
+        }
         let mut packet = Vec::new();
         suback(&mut packet, change.id, change.granted.as_deref());
-        // A clean session is never resumed. Its record only has to list the consumers to delete.
-        if self.record.is_clean && change.requests == 0 {
-            return self.send_after_barrier(env, packet);
+        self.send_after_barrier(env, packet);
+    }
+
+    /// Deletes the retired consumers, and sends the requests that create others.
+    pub(crate) fn reconcile(&mut self, env: &mut Env<'_>, creations: Vec<Request<'static>>) {
+        for name in self.record.retired.clone() {
+            self.delete_consumer(env, &name);
         }
-        self.phase = Phase::Persisting { remaining: change.requests + 1, packet };
-        self.save(env);
+        for request in creations {
+            self.requests.send(env, Purpose::Step(Step::CreateConsumer), request);
+        }
+    }
+
+    pub(crate) fn delete_consumer(&mut self, env: &mut Env<'_>, name: &str) {
+        self.requests.send(
+            env,
+            Purpose::Step(Step::DeleteConsumer),
+            Request::delete_consumer(name),
+        );
+    }
+
+    /// Handles the response to the creation or deletion of a consumer.
+    pub(crate) fn on_consumer_reply(&mut self, env: &mut Env<'_>, step: Step, reply: &Reply) {
+        let Some(error) = &reply.error else { return };
+        let is_creation = step == Step::CreateConsumer;
+        match error.err_code {
+            CONSUMER_EXISTS if is_creation => {}
+            CONSUMER_NOT_FOUND | STREAM_NOT_FOUND if !is_creation => {}
+            STREAM_NOT_FOUND => self.fail_step(env, error),
+            _ if error.is_transient() || (is_creation && self.is_accepted()) => {
+                self.fail_step(env, error);
+            }
+            // JetStream would refuse every CONNECT in the same way, as at a limit on consumers, and
+            // the client could not even unsubscribe.
+            _ => {
+                let verb = if is_creation { "restore" } else { "delete" };
+                env.push(Action::Log(format!(
+                    "unable to {verb} a consumer of the session: {error}"
+                )));
+            }
+        }
     }
 
     /// Subscribes to the subjects of an authorized filter of the record, and to the deliver
@@ -124,38 +203,36 @@ impl Session {
         own.chain(consumers.map(move |consumer| (stream, &*consumer.deliver_subject)))
     }
 
-    /// Creates the missing consumers of a filter. Returns the number of requests sent.
-    fn create_consumers(&mut self, env: &mut Env<'_>, filter: &str, qos: Qos) -> u32 {
-        let mut requests = 0;
+    /// Adds the missing consumers of a filter to the record. Returns whether there were any.
+    fn add_consumers(&mut self, env: &mut Env<'_>, filter: &str, qos: Qos) -> bool {
+        let mut has_added = false;
         let hash = &self.hash;
         for (key, subject) in keys(filter).zip(subjects(filter)) {
             let Entry::Vacant(entry) = self.record.consumers.entry(key) else { continue };
-            let consumer = entry.insert(Consumer {
+            entry.insert(Consumer {
                 durable_name: format!("{hash}_{}", random_id(env.secrets)),
                 filter_subject: format!("{STORED}{subject}"),
                 deliver_subject: format!("$MQTT.sub.{}", random_id(env.secrets)),
                 ..consumer_defaults(env.options)
             });
-            self.requests.send(env, Purpose::Step, 0, Request::create_consumer(MESSAGES, consumer));
-            requests += 1;
+            has_added = true;
         }
         if qos == Qos::ExactlyOnce && self.record.releases.is_none() {
-            let consumer = self.record.releases.insert(Consumer {
-                durable_name: format!("$MQTT_PUBREL_{hash}"),
+            self.record.releases = Some(Consumer {
+                durable_name: format!("{RELEASES_CONSUMER}{hash}"),
                 filter_subject: format!("$MQTT.out.pubrel.{hash}"),
                 deliver_subject: format!("$MQTT.deliver.pubrel.{hash}"),
                 ..consumer_defaults(env.options)
             });
-            self.requests.send(env, Purpose::Step, 0, Request::create_consumer(RELEASES, consumer));
-            requests += 1;
+            has_added = true;
             self.subscribe_releases(env);
         }
-        requests
+        has_added
     }
 
-    fn delete_consumers(&mut self, env: &mut Env<'_>, filter: &str) {
+    fn retire_consumers(&mut self, filter: &str) {
         for consumer in keys(filter).filter_map(|key| self.record.consumers.remove(&key)) {
-            env.notify(Request::delete_consumer(MESSAGES, &consumer));
+            self.record.retired.insert(consumer.durable_name);
         }
     }
 
@@ -177,12 +254,6 @@ impl Session {
             }
         }
         self.subscribe_releases(env);
-        for (stream, consumer) in consumers_of(&self.record) {
-            // Such a consumer may have expired while the client was offline.
-            if consumer.inactive_threshold > 0 {
-                env.notify(Request::create_consumer(stream, consumer));
-            }
-        }
     }
 }
 

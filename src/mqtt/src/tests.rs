@@ -1,5 +1,7 @@
 //! Sessions against scripted JetStream responses, without a shard.
 
+mod losses;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -22,6 +24,7 @@ const CONNECT_WITH_WILL: &[u8] = b"\x10\x17\0\x04MQTT\x04\x16\0\0\0\x03dev\0\x01
 const PINGREQ: &[u8] = b"\xc0\0";
 const LOAD: &str = "STREAM.MSG.GET.$MQTT_sess";
 const SAVE: &str = "$MQTT.sess.";
+const FIND_STAGED: &str = "STREAM.MSG.GET.$MQTT_qos2in";
 const PURGE_STAGED: &str = "STREAM.PURGE.$MQTT_qos2in";
 
 fn packet(bytes: &[u8]) -> Packet<'_> {
@@ -43,7 +46,7 @@ fn options() -> Options {
 }
 
 fn error(code: u32) -> Value {
-    json!({ "error": { "err_code": code, "description": "no" } })
+    json!({ "error": { "code": 400, "err_code": code, "description": "no" } })
 }
 
 fn stored_record(record: &Value) -> Value {
@@ -65,12 +68,13 @@ struct Rig {
     account: AccountId,
     options: Options,
     node: Node,
+    link: Box<MqttLink>,
     secrets: Secrets,
     touched_shards: ShardSet,
     /// The bytes sent to the client.
     sent: Vec<u8>,
-    /// The call or subject, and the reply subject, of each unanswered request.
-    requests: VecDeque<(String, String)>,
+    /// The unanswered requests, with their reply subjects.
+    requests: VecDeque<(Request<'static>, String)>,
     /// All other actions.
     actions: Vec<Action>,
 }
@@ -86,6 +90,7 @@ impl Rig {
             account: AccountId::GLOBAL,
             options: options(),
             node,
+            link: Box::default(),
             secrets,
             touched_shards: ShardSet::NONE,
             sent: Vec::new(),
@@ -106,7 +111,7 @@ impl Rig {
     fn open(connect: &[u8], registry: &mut Registry) -> Self {
         let mut rig = Self::loading(connect, registry);
         rig.respond(LOAD, &error(10037));
-        rig.respond(PURGE_STAGED, &json!({}));
+        rig.respond(FIND_STAGED, &error(10037));
         rig.respond(SAVE, &json!({ "seq": 1 }));
         rig.sent.clear();
         rig.actions.clear();
@@ -123,6 +128,7 @@ impl Rig {
             domain: "",
             options: &self.options,
             node: &mut self.node,
+            link: Some(&mut self.link),
             secrets: &mut self.secrets,
             touched_shards: &mut self.touched_shards,
             actions: &mut actions,
@@ -131,10 +137,7 @@ impl Rig {
         for action in actions {
             match action {
                 Action::Send(packet) => self.sent.extend(packet),
-                Action::Request {
-                    request: Request::Api { call: name, .. } | Request::Store { subject: name, .. },
-                    reply: Some(reply),
-                } => self.requests.push_back((name, reply)),
+                Action::Request { request, reply } => self.requests.push_back((request, reply)),
                 other => self.actions.push(other),
             }
         }
@@ -148,7 +151,8 @@ impl Rig {
     /// Answers the oldest request, whose call or subject must start with `expected`.
     #[track_caller]
     fn respond(&mut self, expected: &str, body: &Value) {
-        let (name, reply) = self.requests.pop_front().expect("a request is in flight");
+        let (request, reply) = self.requests.pop_front().expect("a request is in flight");
+        let name = request.name();
         assert!(name.starts_with(expected), "{name} instead of {expected}");
         self.respond_to(&reply, body);
     }
@@ -180,7 +184,7 @@ impl Rig {
         self.call(|session, env| {
             let mut change = Change::subscribe(9);
             session.subscribe(env, &mut change, &subject_filter(filter).unwrap(), qos);
-            session.commit(env, &change);
+            session.commit(env, change);
         });
     }
 
@@ -197,6 +201,7 @@ fn connect_creates_the_streams_and_saves_the_session_before_connack() {
         rig.respond(&format!("STREAM.CREATE.$MQTT_{stream}"), &json!({}));
     }
     rig.respond(LOAD, &error(10037));
+    rig.respond(FIND_STAGED, &json!({ "message": { "seq": 3 } }));
     rig.respond(PURGE_STAGED, &json!({}));
     assert!(rig.session.is_blocked() && rig.sent.is_empty());
     rig.respond(SAVE, &json!({ "seq": 1 }));
@@ -270,7 +275,7 @@ fn takeover_waits_for_the_previous_shard_and_a_second_one_is_refused() {
     registry.claim(rig.session.key(rig.account), conn(1, 2), rig.now);
     rig.authenticate(&mut registry);
     assert_eq!(rig.actions, [Action::Evict(conn(1, 2)), Action::Barrier(ShardSet::of(ShardId(1)))]);
-    rig.respond_to("$MQTT.JSA.n.AN.a0_7_1", &json!({}));
+    rig.respond_to("$MQTT.JSA.n.AN.0_7_1", &json!({}));
     assert!(rig.requests.is_empty(), "a response does not stand in for the barrier");
     rig.call(Session::on_barrier);
     assert_eq!(rig.requests.len(), 5);
@@ -331,15 +336,51 @@ fn unanswered_request_times_out() {
 }
 
 #[test]
+fn later_responses_do_not_extend_the_deadline_of_a_request() {
+    let mut rig = Rig::open(CONNECT, &mut Registry::default());
+    let publish = Publish { qos: Qos::AtLeastOnce, id: 1, payload: b"x", ..Publish::default() };
+    rig.call(|session, env| session.on_published(env, "a", &publish, None));
+    for id in 2..7 {
+        rig.now = rig.now + Duration::from_secs(1);
+        let packet = Publish { id, ..publish };
+        let replies = rig.call(|session, env| session.on_published(env, "a", &packet, None));
+        rig.respond_to(&replies.store.unwrap(), &json!({ "seq": id }));
+    }
+    rig.call(Session::on_request_timer);
+    assert_eq!(rig.actions.pop(), Some(failed("timeout: JetStream does not answer")));
+    assert_eq!(rig.acks(), []);
+}
+
+#[test]
+fn a_refused_consumer_fails_a_subscribe_but_no_later_connect() {
+    let mut rig = Rig::open(CONNECT, &mut Registry::default());
+    rig.subscribe("a", Qos::AtLeastOnce);
+    let record = serde_json::to_value(&rig.session.record).unwrap();
+    rig.respond(SAVE, &json!({ "seq": 2 }));
+    rig.respond("CONSUMER.DURABLE.CREATE", &error(10026));
+    assert_eq!(rig.actions.pop(), Some(failed("no (10026)")));
+
+    let unavailable = json!({ "error": { "code": 503, "err_code": 10008 } });
+    for (response, is_accepted) in [(error(10026), true), (unavailable, false)] {
+        let mut rig = Rig::loading(CONNECT, &mut Registry::default());
+        rig.respond(LOAD, &stored_record(&record));
+        rig.respond(SAVE, &json!({ "seq": 5 }));
+        rig.respond("CONSUMER.DURABLE.CREATE", &response);
+        assert_eq!(rig.sent == b"\x20\x02\x01\0", is_accepted);
+    }
+}
+
+#[test]
 fn suback_waits_for_consumers_the_record_and_other_shards() {
     let mut rig = Rig::open(CONNECT, &mut Registry::default());
     rig.subscribe("a/#", Qos::ExactlyOnce);
     rig.touched_shards = ShardSet::of(ShardId(1));
+    assert_eq!(rig.requests.len(), 1, "the record names a consumer before it exists");
+    rig.respond(SAVE, &json!({ "seq": 2 }));
+    rig.call(Session::on_barrier);
     for stream in ["msgs", "msgs", "out"] {
         rig.respond(&format!("CONSUMER.DURABLE.CREATE.$MQTT_{stream}"), &json!({}));
     }
-    rig.call(Session::on_barrier);
-    rig.respond(SAVE, &json!({ "seq": 2 }));
     assert!(rig.session.is_blocked() && rig.sent.is_empty());
     rig.call(Session::on_barrier);
     assert_eq!(rig.sent, b"\x90\x03\0\x09\x02");
@@ -347,13 +388,12 @@ fn suback_waits_for_consumers_the_record_and_other_shards() {
     rig.actions.clear();
     rig.call(|session, env| {
         session.unsubscribe(env, "a/#");
-        session.commit(env, &Change::unsubscribe(10));
+        session.commit(env, Change::unsubscribe(10));
     });
-    assert!(matches!(
-        rig.actions[..],
-        [Action::Unsubscribe(_), _, _, Action::Unsubscribe(_), Action::Request { .. }, _]
-    ));
+    assert!(matches!(rig.actions[..], [Action::Unsubscribe(_), _, _, Action::Unsubscribe(_)]));
     rig.respond(SAVE, &json!({ "seq": 3 }));
+    rig.respond("CONSUMER.DELETE", &json!({}));
+    rig.respond("CONSUMER.DELETE", &error(10014));
     assert!(rig.sent.ends_with(b"\xb0\x02\0\x0a"));
 }
 
@@ -362,14 +402,14 @@ fn pubacks_keep_the_order_of_the_publishes() {
     let mut rig = Rig::open(CONNECT, &mut Registry::default());
     let plain = Publish { qos: Qos::AtLeastOnce, id: 2, payload: b"x", ..Publish::default() };
     let retained = Publish { id: 1, is_retained: true, ..plain };
-    let first = rig.call(|session, env| session.on_published(env, "a", &retained)).unwrap();
-    let second = rig.call(|session, env| session.on_published(env, "a", &plain)).unwrap();
+    let first = rig.call(|session, env| session.on_published(env, "a", &retained, None));
+    let second = rig.call(|session, env| session.on_published(env, "a", &plain, None));
     rig.session.on_denied(&Publish { id: 3, ..plain });
-    for reply in [&second, &first] {
-        rig.respond_to(reply, &json!({ "seq": 1 }));
+    for reply in [&second.store, &first.store, &first.store] {
+        rig.respond_to(reply.as_ref().unwrap(), &json!({ "seq": 1 }));
         assert_eq!(rig.acks(), []);
     }
-    rig.respond_to(&first, &json!({ "seq": 1 }));
+    rig.respond_to(&first.retain.unwrap(), &json!({ "seq": 1 }));
     assert_eq!(rig.acks(), [1, 2, 3].map(|id| (AckKind::Acknowledged, id)));
 }
 
@@ -391,8 +431,9 @@ fn qos_2_message_is_staged_once_and_completed_after_it_is_unstaged() {
     rig.respond("STREAM.MSG.GET.$MQTT_qos2in", &json!({ "message": message }));
     let Some(Action::Publish(released)) = rig.actions.pop() else { panic!("not released") };
     assert_eq!((&*released.subject, released.packet()), ("a", publish));
-    let reply = rig.call(|session, env| session.on_published(env, "a", &publish)).unwrap();
-    rig.respond_to(&reply, &json!({ "seq": 1 }));
+    let replies =
+        rig.call(|session, env| session.on_published(env, "a", &publish, Some(&released)));
+    rig.respond_to(&replies.store.unwrap(), &json!({ "seq": 1 }));
     assert!(rig.sent.is_empty());
     rig.respond(PURGE_STAGED, &json!({}));
     assert_eq!(rig.sent, b"\x70\x02\0\x01");
@@ -416,20 +457,27 @@ fn retained_scan_skips_reserved_topics_and_waits_for_a_slow_client() {
 
 #[test]
 fn close_returns_deliveries_and_deletes_only_a_clean_session_that_is_still_held() {
-    for (connect, closing, requests, keeps_ids) in [
-        (CONNECT, conn(0, 7), 1, true),
-        (CONNECT_WITH_WILL, conn(0, 7), 2, false),
-        (CONNECT_WITH_WILL, conn(0, 6), 1, false),
+    let mut registry = Registry::default();
+    let mut rig = Rig::open(CONNECT_WITH_WILL, &mut registry);
+    let takeover = Reply::of(&rig.response("a", &json!({ "seq": 2 })));
+    rig.call(|session, env| session.on_foreign_record(env, &takeover));
+    let closed = rig.session.close(&mut registry, rig.account, conn(0, 7), Some(rig.link));
+    assert_eq!(closed.unwrap().jobs, [], "the successor on another server cleans up");
+
+    for (connect, closing, jobs, keeps_ids) in [
+        (CONNECT, conn(0, 7), 0, true),
+        (CONNECT_WITH_WILL, conn(0, 7), 1, false),
+        (CONNECT_WITH_WILL, conn(0, 6), 0, false),
     ] {
         let mut registry = Registry::default();
         let rig = Rig::open(connect, &mut registry);
         let key = rig.session.key(rig.account);
         let mut link = Box::<MqttLink>::default();
-        link.number(b"$JS.ACK.$MQTT_msgs.c.1.1.1.1.0");
-        link.number(b"$JS.ACK.ORDERS.c.1.1.1.1.0");
+        link.number(b"$JS.ACK.$MQTT_msgs.c.1.1.1.1.0", Qos::AtLeastOnce);
+        link.number(b"$JS.ACK.ORDERS.c.1.1.1.1.0", Qos::AtLeastOnce);
         let closed = rig.session.close(&mut registry, rig.account, closing, Some(link)).unwrap();
-        assert!(matches!(closed.requests[0], Request::Ack { body: b"-NAK\r\n", .. }));
-        assert_eq!(closed.requests.len(), requests);
+        assert!(matches!(closed.naks[..], [Request::Ack { body: b"-NAK\r\n", .. }]));
+        assert_eq!(closed.jobs.len(), jobs);
         assert_eq!(closed.will.is_some(), connect == CONNECT_WITH_WILL);
         assert_eq!(registry.take_ids(&key).is_some(), keeps_ids);
     }

@@ -331,7 +331,8 @@ impl Engine {
         }
         let deadlines =
             [self.timers.next_deadline(self.clocks()), self.jetstream_host.next_deadline()];
-        let timer = deadlines.into_iter().flatten().min().map_or(LONGEST, |at| at - self.now);
+        let deadlines = deadlines.into_iter().chain([self.mqtt.next_deadline()]);
+        let timer = deadlines.flatten().min().map_or(LONGEST, |at| at - self.now);
         let is_polling = self.backpressure.is_awaited() || self.holds_much_memory();
         if is_polling { timer.min(scheduling::TICK) } else { timer }
     }

@@ -21,5 +21,6 @@ mod network;
 mod placement;
 mod queues;
 mod reconnect;
+mod sources;
 mod streams;
 mod system_account;

@@ -442,8 +442,15 @@ impl Streams {
         stream.check_work_queue(&config, Some(slot))?;
         let changes_subject = config.deliver_subject != before.config.deliver_subject;
         if changes_subject && before.has_push_interest(bus, stream.account) {
-            return Err(CONSUMER_NAME_IN_USE);
+            // The new leader of a mirror or source replaces one that no longer responds.
+            let parent = StreamRef { account: stream.account, name: &stream.config.name };
+            let consumer = &mut stream.consumers[slot];
+            let is_sourcing = config.sourcing && config.flow_control;
+            if !(is_sourcing && consumer.is_subscriber_silent(core, bus, parent)) {
+                return Err(CONSUMER_NAME_IN_USE);
+            }
         }
+        let before = &stream.consumers[slot];
         stream.resize_consumer(core, Some(&before.config), Some(&config))?;
         let (account, is_persisted) = (stream.account, stream.persists(core, &config));
         let consumer = &mut stream.consumers[slot];

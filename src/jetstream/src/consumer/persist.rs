@@ -188,6 +188,9 @@ impl Stream {
                         // Its start was a sequence of the lost messages.
                         (config.deliver_policy, config.opt_start_seq) = (DeliverPolicy::All, 0);
                         config.opt_start_time = None;
+                        // Its subscriber would take the new messages for those that it has copied,
+                        // and acknowledge them. It must ask again, and learn the new identity.
+                        config.deliver_subject = format!("$JS.S.{}", core.random_name(8));
                     }
                     let slot = self.insert_consumer(core, &config.durable_name.clone(), config);
                     self.consumers[slot].created = created;

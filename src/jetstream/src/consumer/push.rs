@@ -24,6 +24,8 @@ pub(crate) struct Push {
     unconfirmed: u64,
     /// The reply subject of the outstanding flow control request, and the bytes it covers.
     flow_request: Option<(Box<[u8]>, u64)>,
+    /// When that request was sent.
+    flow_requested_at: u64,
 }
 
 /// The push consumers that wait for a subscriber, by account and deliver subject.
@@ -78,6 +80,7 @@ impl Default for Push {
             window: WINDOW_INITIAL,
             unconfirmed: 0,
             flow_request: None,
+            flow_requested_at: 0,
         }
     }
 }
@@ -178,8 +181,22 @@ impl Consumer {
         let id = core.random_name(8);
         let reply: Box<[u8]> = format!("$JS.FC.{stream}.{}.{id}", self.name).into_bytes().into();
         push.flow_request = Some((reply.clone(), push.unconfirmed));
+        push.flow_requested_at = core.now;
         let to = Destination::response(account, self.config.deliver_subject.as_bytes());
         core.send_status_with_reply(bus, to, Some(&reply), "100 FlowControl Request", "");
+    }
+
+    /// Probes the subscriber with a flow control request. Returns whether it has left one unanswered
+    /// for two seconds: the interest of a server that has vanished lasts until its routes time out.
+    pub(crate) fn is_subscriber_silent(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
+    ) -> bool {
+        const SILENCE_MAX: u64 = 2_000_000_000;
+        self.request_flow_control(core, bus, stream);
+        self.push.as_ref().is_some_and(|push| push.flow_requested_at + SILENCE_MAX <= core.now)
     }
 
     /// Forgets what was sent to a previous subscriber, which will never confirm it.

@@ -4,6 +4,10 @@
 //! after its last message. A mirror preserves the origin's sequences and timestamps. A source
 //! records them in a header, from which it resumes after a restart.
 //!
+//! Sequences are valid only for one identity of the origin, which changes when the origin is
+//! recreated or restarts empty. A source then starts over. A mirror cannot store a sequence twice,
+//! so it stops rather than acknowledge such a message.
+//!
 //! Flow control bounds the data in flight, and failed requests are retried with exponential
 //! backoff.
 
@@ -18,7 +22,7 @@ use base::subject::{self, Subject};
 use proto::headers;
 use routing::router::Delivered;
 
-use self::config::{Source, SourceProgress, hash, write_header};
+use self::config::{Source, SourceProgress, SourceTracker, hash, write_header};
 use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
 use super::bus::{Destination, MessageBus, PublishOutcome, publish};
 use super::consumer::SequencePair;
@@ -41,6 +45,9 @@ const DIRECT_GET_LAG_MAX: u64 = 10;
 const UNSUPPORTED_LEVEL: [u16; 2] = [10185, 10025];
 /// The error code for an origin that was recreated.
 const IDENTITY_MISMATCH: u16 = 10225;
+/// Why a mirror cannot follow an origin that has another identity.
+const SEQUENCES_REUSED: &str = "the origin was recreated or has restarted empty, and messages with \
+    sequences that the mirror already has cannot be copied; recreate the mirror, or use a source";
 /// Bytes that are retained from an origin's response, which any subscriber can forge.
 const RETAINED_BYTES_MAX: usize = 1024;
 
@@ -72,7 +79,12 @@ impl Stream {
             let requested_name = self.name_consumer(core, is_mirror, &source);
             let number =
                 u32::try_from(core.upstream_owners.insert(self.slot)).expect("slots fit in u32");
-            self.upstreams.insert(number, Upstream::new(number, source, is_mirror, requested_name));
+            let mut upstream = Upstream::new(number, source, is_mirror, requested_name);
+            if let Some(progress) = self.source_tracker.get(&upstream.key).filter(|_| !is_mirror) {
+                upstream.seq = progress.seq;
+                upstream.identity.clone_from(&progress.identity);
+            }
+            self.upstreams.insert(number, upstream);
             self.request_consumer(core, bus, number);
         }
     }
@@ -153,10 +165,6 @@ impl Stream {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         if upstream.is_mirror {
             upstream.seq = last_seq;
-        } else if let Some(progress) =
-            self.source_tracker.get(&upstream.key).filter(|_| upstream.consumer.is_empty())
-        {
-            (upstream.seq, upstream.identity) = (progress.seq, progress.identity.clone());
         }
         upstream.inbox = format!("$JSC.R.{}", core.random_name(8));
         (upstream.phase, upstream.due) = (Phase::Requested, core.now + REQUEST_TIMEOUT);
@@ -233,6 +241,16 @@ impl Stream {
         let (subject, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
         match upstream.read(&message, reply) {
             Event::Ignored => {}
+            // The message is newer than the mirror's last, so it is not the one that was copied.
+            Event::Repeated(delivery)
+                if upstream.is_mirror
+                    && has_other_history(&self.source_tracker, upstream)
+                    && delivery.time > self.messages.last_time() =>
+            {
+                upstream.halt(core, bus, ApiError::new(500, 10029, SEQUENCES_REUSED));
+                upstream.arm(core, self.slot);
+            }
+            Event::Repeated(delivery) => upstream.advance(delivery),
             Event::Gap => self.request_consumer(core, bus, number),
             Event::FlowControl(to) => self.respond_to_flow_control(core, number, to),
             Event::Message(delivery) => {
@@ -291,12 +309,30 @@ impl Stream {
             return upstream.arm(core, self.slot);
         }
         let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
-        upstream.identity = String::from_utf8_lossy(identity).into();
+        let before =
+            std::mem::replace(&mut upstream.identity, String::from_utf8_lossy(identity).into());
+        if before != upstream.identity && !upstream.identity.is_empty() {
+            let stored = self.source_tracker.get(&upstream.key);
+            if upstream.is_mirror {
+                if has_other_history(&self.source_tracker, upstream) {
+                    let (account, name) = (&self.account_name, &self.config.name);
+                    tracing::warn!("JetStream mirror '{account} > {name}': {SEQUENCES_REUSED}");
+                }
+            } else if let Some(stored) =
+                stored.filter(|stored| stored.identity == upstream.identity)
+            {
+                // The origin has its messages again, as when a missing volume returns.
+                upstream.seq = stored.seq;
+            } else if !before.is_empty() {
+                upstream.seq = 0;
+            }
+        }
         upstream.succeed(core.now, response.name);
         // A consumer that has delivered already does not reveal where it started.
         let SequencePair { consumer_seq, stream_seq, .. } = response.delivered;
         let start = if consumer_seq == 0 { stream_seq } else { 0 };
         upstream.seq = upstream.seq.max(start);
+        upstream.delivered_seq = start;
         upstream.due = core.now + HEARTBEAT_TIMEOUT;
         upstream.arm(core, self.slot);
         let early = upstream.take_early();
@@ -319,7 +355,7 @@ impl Stream {
         let Some(upstream) = self.upstreams.get(&number) else { return };
         let block = format!(
             "NATS/1.0\r\nNats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n\r\n",
-            upstream.consumer_seq, upstream.seq
+            upstream.consumer_seq, upstream.delivered_seq
         );
         let header_len = u32::try_from(block.len()).unwrap_or(0);
         // The sender chose the reply subject, so it gets no access to the consumer API.
@@ -369,8 +405,12 @@ impl Stream {
         let accepted = self.accept(core, arrival)?;
         let is_near = delivery.pending < DIRECT_GET_LAG_MAX;
         if let Some(upstream) = self.upstreams.get_mut(&number) {
-            (upstream.consumer_seq, upstream.seq) = (delivery.consumer_seq, seq);
-            if !is_mirror && !accepted.is_stored {
+            upstream.advance(delivery);
+            // A mirror stores no header with its progress, and needs only the origin's identity.
+            let stored = || self.source_tracker.get(&upstream.key).map(|stored| &stored.identity);
+            let is_unrecorded =
+                if is_mirror { stored() != Some(&upstream.identity) } else { !accepted.is_stored };
+            if is_unrecorded {
                 let identity = upstream.identity.clone();
                 let progress = SourceProgress { seq, identity };
                 let key = upstream.key.clone();
@@ -383,6 +423,12 @@ impl Stream {
         self.arm(core);
         Ok(())
     }
+}
+
+/// Whether the last message was copied from an origin with another identity than the current one.
+fn has_other_history(tracker: &SourceTracker, upstream: &Upstream) -> bool {
+    let stored = tracker.get(&upstream.key).map_or("", |stored| &stored.identity);
+    !stored.is_empty() && !upstream.identity.is_empty() && *stored != *upstream.identity
 }
 
 /// Copies headers, except expectations and batch headers, and sets `Nats-Stream-Source`.

@@ -40,7 +40,10 @@ pub(crate) struct Upstream {
     pub(crate) seq: u64,
     /// The last consumer sequence received.
     pub(crate) consumer_seq: u64,
-    /// Detects that the origin was recreated.
+    /// The origin sequence of that delivery, or the consumer's start. It is below `seq` while the
+    /// consumer repeats messages that were copied before.
+    pub(crate) delivered_seq: u64,
+    /// Detects that the origin was recreated, or has restarted empty.
     pub(crate) identity: Box<str>,
     /// Messages pending at the origin.
     pub(crate) lag: u64,
@@ -131,11 +134,13 @@ pub(crate) struct Delivery<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event<'a> {
     Message(Delivery<'a>),
+    /// The next delivery, with a sequence that was copied before.
+    Repeated(Delivery<'a>),
     /// A flow control request, or a heartbeat that repeats it, with the subject to respond to.
     FlowControl(&'a [u8]),
     /// A heartbeat, a duplicate or a stale delivery.
     Ignored,
-    /// A delivery was lost.
+    /// A delivery was lost, or the consumer has ended or started over.
     Gap,
 }
 
@@ -189,6 +194,7 @@ impl Upstream {
             phase: Phase::Backoff,
             seq: 0,
             consumer_seq: 0,
+            delivered_seq: 0,
             identity: Box::default(),
             lag: 0,
             last_seen: None,
@@ -272,6 +278,10 @@ impl Upstream {
         self.stop(bus);
         self.error = error;
         self.phase = Phase::Backoff;
+        if self.error.is_some() && self.is_origin_offline() {
+            // Copying must resume soon after an election, however long that has taken.
+            self.failures = self.failures.min(UNREACHABLE_DOUBLINGS_MAX);
+        }
         self.due = core.now + (BACKOFF_INITIAL << self.failures.min(16)).min(BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
     }
@@ -281,6 +291,12 @@ impl Upstream {
     pub(crate) fn fail_unreachable(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
         self.failures = self.failures.min(UNREACHABLE_DOUBLINGS_MAX);
         self.fail(core, bus, None);
+    }
+
+    /// Records an error that only an operator can resolve, so attempts follow at the slowest rate.
+    pub(crate) fn halt(&mut self, core: &mut Core, bus: &mut dyn MessageBus, error: ApiError) {
+        self.failures = u32::MAX;
+        self.fail(core, bus, Some(error));
     }
 
     /// Whether the last attempt has failed because the origin was unreachable or had no leader.
@@ -446,16 +462,31 @@ impl Upstream {
             let stalled = stalled.filter(|it| subject::is_valid_literal(it));
             return stalled.map_or(Event::Ignored, Event::FlowControl);
         }
+        if reply.is_none() && block.starts_with(b"NATS/1.0 409") {
+            return Event::Gap;
+        }
         let Some(delivery) = reply.and_then(Delivery::parse) else { return Event::Ignored };
         if delivery.consumer != self.consumer || delivery.deliveries > 1 {
             return Event::Ignored;
         }
         let is_next = delivery.consumer_seq == self.consumer_seq + 1;
-        if delivery.stream_seq <= self.seq {
-            self.consumer_seq += u64::from(is_next);
-            return Event::Ignored;
+        let is_copied = delivery.stream_seq <= self.seq;
+        match (is_next, is_copied) {
+            // First deliveries ascend, unless the origin has lost its state. Only a new request
+            // shows whether its sequences still mean the same messages.
+            _ if delivery.stream_seq <= self.delivered_seq => Event::Gap,
+            (true, true) => Event::Repeated(delivery),
+            (true, false) => Event::Message(delivery),
+            (false, true) => Event::Ignored,
+            (false, false) => Event::Gap,
         }
-        if is_next { Event::Message(delivery) } else { Event::Gap }
+    }
+
+    /// Notes that a delivery has been copied, now or before.
+    pub(crate) fn advance(&mut self, delivery: Delivery<'_>) {
+        self.consumer_seq = delivery.consumer_seq;
+        self.delivered_seq = delivery.stream_seq;
+        self.seq = self.seq.max(delivery.stream_seq);
     }
 }
 
@@ -497,18 +528,19 @@ mod tests {
             let reply = Some(reply.as_bytes()).filter(|reply| !reply.is_empty());
             let event = upstream.read(&message, reply);
             if let Event::Message(delivery) = event {
-                (upstream.consumer_seq, upstream.seq) =
-                    (delivery.consumer_seq, delivery.stream_seq);
+                upstream.advance(delivery);
                 return "message";
             }
             match event {
                 Event::FlowControl(_) => "flow control",
                 Event::Gap => "gap",
-                Event::Ignored | Event::Message(_) => "nothing",
+                Event::Ignored | Event::Message(_) | Event::Repeated(_) => "nothing",
             }
         };
         assert_eq!(read("$JS.ACK.S.C.1.3.1.17.0", ""), "message");
-        assert_eq!(read("$JS.ACK.S.C.1.3.1.17.0", ""), "nothing");
+        assert_eq!(read("$JS.ACK.S.C.2.3.2.17.0", ""), "nothing");
+        assert_eq!(read("$JS.ACK.S.C.1.1.1.99.0", ""), "gap", "the origin has started over");
+        assert_eq!(read("", "NATS/1.0 409 Leadership Change\r\n\r\n"), "gap");
         assert_eq!(read("$JS.ACK.S.OLD.1.9.2.17.0", ""), "nothing");
         assert_eq!(
             read("", "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 1\r\n\r\n"),

@@ -368,8 +368,13 @@ fn start(
     else {
         return Err("it has no replica here".into());
     };
-    let definition =
+    let mut definition =
         index::decode(assignment).ok_or("a later version has written its configuration")?;
+    if assignment.epoch > 0 {
+        // A partition with a definition keeps its own creation time. One without has restarted
+        // empty and reuses sequences, which sources must learn from a new identity.
+        definition.created = ctx.streams.core.date();
+    }
     ctx.with_streams(bus, |streams, bus| streams.start(group.0, partition, definition, role, bus))
 }
 

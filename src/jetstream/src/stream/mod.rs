@@ -343,6 +343,16 @@ impl Stream {
             while !consumer.waiting.is_empty() {
                 consumer.end_pull(core, bus, self.account, 0, status);
             }
+            if consumer.config.direct && consumer.config.sourcing {
+                // The consumer ends with this leader, so its mirror or source must request another.
+                let to = consumer.config.deliver_subject.as_bytes();
+                core.send_status(
+                    bus,
+                    crate::bus::Destination::response(self.account, to),
+                    status,
+                    "",
+                );
+            }
         }
     }
 

@@ -34,6 +34,30 @@ fn a_reset_consumer_requests_flow_control_again() {
 }
 
 #[test]
+fn a_sourcing_consumer_is_taken_over_only_from_a_silent_subscriber() {
+    let mut server = Server::new(&json!({"retention": "workqueue"}));
+    let request = |server: &mut Server, to: &str| {
+        server.process.bus.add_interest(to);
+        let config = json!({
+            "name": "JS_SRC_x", "deliver_subject": to, "direct": true, "sourcing": true,
+            "flow_control": true, "idle_heartbeat": SECOND,
+        });
+        let body = json!({"stream_name": "S", "config": config});
+        server.process.send("$JS.API.CONSUMER.CREATE.S", &body.to_string());
+        server.settle();
+        let response = server.take_sent("in.answer.").pop().unwrap().body;
+        !response.contains("error")
+    };
+    assert!(request(&mut server, "to.old") && !request(&mut server, "to.new"));
+    let probe = server.take_sent("to.old").pop().unwrap().reply;
+    server.process.send(&probe, "");
+    server.advance(3 * SECOND);
+    assert!(!request(&mut server, "to.new"), "the subscriber has responded");
+    server.advance(3 * SECOND);
+    assert!(request(&mut server, "to.new"));
+}
+
+#[test]
 fn abandoned_pull_requests_do_not_count_towards_max_waiting() {
     let mut server = Server::new(&json!({}));
     server.consumer("C", &json!({"max_waiting": 1}));

@@ -25,6 +25,10 @@ pub struct Record {
     /// The consumer of PUBREL packets.
     #[serde(rename = "pubrel", skip_serializing_if = "Option::is_none")]
     pub releases: Option<Consumer>,
+    /// The names of consumers that the session has given up, and that may still exist. nats-server
+    /// ignores them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub retired: BTreeSet<String>,
 }
 
 impl Record {
@@ -56,6 +60,10 @@ impl Record {
             consumer.durable_name.strip_prefix("$MQTT_PUBREL_") == Some(hash)
                 && consumer.filter_subject.strip_prefix("$MQTT.out.pubrel.") == Some(hash)
                 && consumer.deliver_subject.strip_prefix("$MQTT.deliver.pubrel.") == Some(hash)
+        });
+        self.retired.retain(|name| {
+            name.strip_prefix(&name_prefix).is_some_and(is_id)
+                || name.strip_prefix("$MQTT_PUBREL_") == Some(hash)
         });
     }
 }

@@ -21,7 +21,7 @@ pub use link::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode, ReceiveState,
     SendState, Wire,
 };
-pub use mqtt::MqttLink;
+pub use mqtt::{MqttLink, OnPubrec, OnRelease, consumer_of_ack};
 pub use pool::Pool;
 pub use queue::{Queue, SHARE_BYTES_MIN};
 pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};

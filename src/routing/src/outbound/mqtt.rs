@@ -1,64 +1,210 @@
 //! MQTT link state: outbound packets that await acknowledgement.
 //!
 //! Bounded by the packet id space. Consumers also limit each subscription to `max_ack_pending`.
+//!
+//! A client recognizes a repeated QoS 2 message by its packet id, until it gets the PUBREL. Two
+//! rules therefore prevent duplicates, also if the client moves to another server. The id follows
+//! from the message's stream sequence, and PUBREL waits until the consumer has confirmed the
+//! acknowledgement of the message:
+//!
+//! ```text
+//! Published ─ PUBREC ─▶ Received ─ PUBREL is stored ─▶ Settling ─ confirmed ─▶ Released ─ PUBCOMP
+//! ```
 
 use std::collections::BTreeMap;
 
-use proto::mqtt::IDS;
+use proto::mqtt::{IDS, Qos};
+
+/// The packet ids that a QoS 2 message may get. Overlapping subscriptions need one each.
+const CANDIDATES: u16 = 4;
 
 /// Allocates packet ids and maps them to JetStream ack subjects.
 #[derive(Debug, Default)]
 pub struct MqttLink {
-    /// The ack subject by packet id; empty if no JetStream ack is needed.
-    in_flight: BTreeMap<u16, Box<[u8]>>,
-    /// The last allocated packet id.
+    in_flight: BTreeMap<u16, InFlight>,
+    /// The ack subjects of QoS 2 messages whose PUBCOMP has overtaken their stored PUBREL.
+    completed: BTreeMap<u16, Box<[u8]>>,
+    /// The last packet id that was allocated in sequence.
     last: u16,
     /// Scratch buffer for outbound topics.
     pub topic: Vec<u8>,
 }
 
+/// A message that holds a packet id.
+#[derive(Debug)]
+struct InFlight {
+    step: Step,
+    /// The ack subject of the message; empty for a retained message.
+    ack: Box<[u8]>,
+    /// The ack subject of the stored PUBREL, once its consumer has delivered it.
+    release: Option<Box<[u8]>>,
+}
+
+/// The progress of a message. With QoS 1 it ends after the first step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// PUBLISH has been sent.
+    Published,
+    /// PUBREC has arrived, and the PUBREL is being stored.
+    Received,
+    /// The PUBREL is stored, and the message is being acknowledged.
+    Settling,
+    /// PUBREL has been sent.
+    Released,
+}
+
+/// What a PUBREC calls for.
+#[derive(Debug, PartialEq, Eq)]
+pub enum OnPubrec {
+    /// Store the PUBREL of the message with this ack subject.
+    Store(Box<[u8]>),
+    /// Send PUBREL at once, because no message waits for it.
+    Release,
+    /// Nothing, because PUBREL is being prepared.
+    Wait,
+}
+
+/// What the delivery of a stored PUBREL calls for.
+#[derive(Debug, PartialEq, Eq)]
+pub enum OnRelease {
+    /// Acknowledge the message, and then call [`MqttLink::release`].
+    Settle,
+    /// Send PUBREL again.
+    Resend,
+    /// Acknowledge the delivery, because the client has already sent PUBCOMP.
+    Discard,
+    /// Nothing.
+    Wait,
+}
+
 impl MqttLink {
     /// Assigns a packet id to the delivery with ack subject `ack`. Returns the id and the DUP flag,
-    /// or `None` if all ids are in use.
-    pub fn number(&mut self, ack: &[u8]) -> Option<(u16, bool)> {
+    /// or `None` if all ids are in use or the client has confirmed the message with PUBREC.
+    pub fn number(&mut self, ack: &[u8], qos: Qos) -> Option<(u16, bool)> {
         let (message, is_redelivery) = split(ack);
-        // A redelivery of an unacknowledged message keeps its packet id, as MQTT requires. Only the
-        // ack subject changes.
-        if is_redelivery
-            && let Some((id, before)) =
-                self.in_flight.iter_mut().find(|(_, pending)| split(pending).0 == message)
-        {
-            *before = ack.into();
-            return Some((*id, true));
+        let derived = (qos == Qos::ExactlyOnce).then(|| derived_ids(message.1)).flatten();
+        let mut derived = derived.into_iter().flatten();
+        // An unacknowledged message keeps its packet id, as MQTT requires. A new leader may not know
+        // of the first delivery, so the derived ids are checked in any case.
+        let is_same = |pending: &InFlight| split(&pending.ack).0 == message;
+        let mut known = derived.clone().find(|id| self.in_flight.get(id).is_some_and(is_same));
+        if known.is_none() && is_redelivery {
+            known = self.in_flight.iter().find(|(_, pending)| is_same(pending)).map(|(id, _)| *id);
+        }
+        if let Some(id) = known {
+            let pending = self.in_flight.get_mut(&id)?;
+            pending.ack = ack.into();
+            return (pending.step == Step::Published).then_some((id, true));
         }
         if self.in_flight.len() >= IDS.into() {
             return None;
         }
-        loop {
-            // Packet ids run from 1 to `IDS`; 0 is not a valid id.
+        // Packet ids run from 1 to `IDS`; 0 is not a valid id.
+        self.last = self.last % IDS + 1;
+        while self.in_flight.contains_key(&self.last) {
             self.last = self.last % IDS + 1;
-            if !self.in_flight.contains_key(&self.last) {
-                self.in_flight.insert(self.last, ack.into());
-                return Some((self.last, is_redelivery));
+        }
+        let id = derived.find(|id| !self.in_flight.contains_key(id)).unwrap_or(self.last);
+        self.in_flight
+            .insert(id, InFlight { step: Step::Published, ack: ack.into(), release: None });
+        Some((id, is_redelivery))
+    }
+
+    /// Handles PUBACK. Returns the ack subject of the message.
+    pub fn on_puback(&mut self, id: u16) -> Option<Box<[u8]>> {
+        self.remove(id, Step::Published).map(|pending| pending.ack)
+    }
+
+    /// Handles PUBREC.
+    pub fn on_pubrec(&mut self, id: u16) -> OnPubrec {
+        let Some(pending) = self.in_flight.get_mut(&id) else { return OnPubrec::Release };
+        match pending.step {
+            Step::Published => {
+                pending.step = Step::Received;
+                OnPubrec::Store(pending.ack.clone())
+            }
+            Step::Received | Step::Settling => OnPubrec::Wait,
+            Step::Released => OnPubrec::Release,
+        }
+    }
+
+    /// Whether the message with ack subject `ack` waits for its PUBREL to be stored.
+    #[must_use]
+    pub fn is_received(&self, id: u16, ack: &[u8]) -> bool {
+        let pending = self.in_flight.get(&id);
+        pending.is_some_and(|pending| pending.step == Step::Received && pending.is_for(ack))
+    }
+
+    /// Notes that the PUBREL of a message is stored. Returns false if that was known.
+    pub fn settle(&mut self, id: u16, ack: &[u8]) -> bool {
+        self.is_received(id, ack) && self.advance(id, Step::Received, Step::Settling)
+    }
+
+    /// The ack subject of a message whose PUBREL waits for its acknowledgement.
+    #[must_use]
+    pub fn settling(&self, id: u16) -> Option<&[u8]> {
+        let pending = self.in_flight.get(&id)?;
+        (pending.step == Step::Settling).then_some(&pending.ack)
+    }
+
+    /// Notes that a message is acknowledged. Returns whether PUBREL is due.
+    pub fn release(&mut self, id: u16) -> bool {
+        self.advance(id, Step::Settling, Step::Released)
+    }
+
+    /// Handles the delivery of a stored PUBREL. `release` is the ack subject of that delivery, and
+    /// `ack` that of the message, which is empty if nats-server has stored the PUBREL.
+    pub fn on_release(&mut self, id: u16, release: &[u8], ack: &[u8]) -> OnRelease {
+        if self.completed.remove(&id).is_some_and(|completed| split(&completed).0 == split(ack).0) {
+            return OnRelease::Discard;
+        }
+        match self.in_flight.get_mut(&id).filter(|pending| pending.step != Step::Published) {
+            // The id is busy. The consumer repeats this PUBREL later.
+            Some(pending) if !pending.is_for(ack) => OnRelease::Wait,
+            Some(pending) => {
+                let is_repeated = pending.release.replace(release.into()).is_some();
+                match pending.step {
+                    Step::Published | Step::Received => {
+                        pending.step = Step::Settling;
+                        OnRelease::Settle
+                    }
+                    Step::Released if is_repeated => OnRelease::Resend,
+                    Step::Settling | Step::Released => OnRelease::Wait,
+                }
+            }
+            // The PUBREL is from an earlier connection. If another message has taken its id, the
+            // client has discarded that as a duplicate, so it is left to be redelivered.
+            None => {
+                let release = Some(release.into());
+                self.in_flight
+                    .insert(id, InFlight { step: Step::Settling, ack: ack.into(), release });
+                OnRelease::Settle
             }
         }
     }
 
-    /// Reserves an id for a packet from a resumed session, or for the next step of a QoS 2
-    /// exchange.
-    pub fn take(&mut self, id: u16, ack: &[u8]) {
-        self.in_flight.insert(id, ack.into());
+    /// Handles PUBCOMP. Returns the ack subject of the stored PUBREL, if that has been delivered.
+    pub fn on_pubcomp(&mut self, id: u16) -> Option<Box<[u8]>> {
+        let pending = self.remove(id, Step::Released)?;
+        if pending.release.is_none() {
+            self.completed.insert(id, pending.ack);
+        }
+        pending.release
     }
 
-    /// Releases an acknowledged packet id and returns its ack subject.
-    pub fn answered(&mut self, id: u16) -> Option<Box<[u8]>> {
-        self.in_flight.remove(&id)
-    }
-
-    /// Whether packet `id` is unacknowledged.
-    #[must_use]
-    pub fn waits(&self, id: u16) -> bool {
-        self.in_flight.contains_key(&id)
+    /// Ends the connection. Returns the ack subjects of the deliveries that the next connection must
+    /// get again. Their ids stay reserved, and their exchanges start over with those deliveries.
+    pub fn suspend(&mut self) -> Vec<Box<[u8]>> {
+        self.completed.clear();
+        let mut acks = Vec::new();
+        for pending in self.in_flight.values_mut() {
+            if pending.step != Step::Released && !pending.ack.is_empty() {
+                acks.push(pending.ack.clone());
+            }
+            acks.extend(pending.release.take());
+            pending.step = Step::Published;
+        }
+        acks
     }
 
     /// Whether all packets are acknowledged.
@@ -67,10 +213,38 @@ impl MqttLink {
         self.in_flight.is_empty()
     }
 
-    /// The ack subjects of the unacknowledged packets.
-    pub fn acks(&self) -> impl Iterator<Item = &[u8]> {
-        self.in_flight.values().map(|ack| &**ack).filter(|ack| !ack.is_empty())
+    fn advance(&mut self, id: u16, from: Step, to: Step) -> bool {
+        let pending = self.in_flight.get_mut(&id).filter(|pending| pending.step == from);
+        pending.map(|pending| pending.step = to).is_some()
     }
+
+    fn remove(&mut self, id: u16, step: Step) -> Option<InFlight> {
+        self.in_flight.get(&id).filter(|pending| pending.step == step)?;
+        self.in_flight.remove(&id)
+    }
+}
+
+impl InFlight {
+    /// Whether `ack` belongs to any delivery of this message.
+    fn is_for(&self, ack: &[u8]) -> bool {
+        split(&self.ack).0 == split(ack).0
+    }
+}
+
+/// The name of the consumer in an ack subject.
+#[must_use]
+pub fn consumer_of_ack(ack: &[u8]) -> &[u8] {
+    split(ack).0.0
+}
+
+/// The packet ids for a stream sequence, in order of preference.
+fn derived_ids(sequence: &[u8]) -> Option<impl Iterator<Item = u16> + Clone + use<>> {
+    let sequence: u64 = std::str::from_utf8(sequence).ok()?.parse().ok()?;
+    let first = sequence.checked_sub(1)? % u64::from(IDS);
+    Some((0..CANDIDATES).filter_map(move |candidate| {
+        let offset = u64::from(IDS / CANDIDATES * candidate);
+        u16::try_from((first + offset) % u64::from(IDS) + 1).ok()
+    }))
 }
 
 /// Extracts the consumer, the stream sequence and whether this is a redelivery from
@@ -92,27 +266,61 @@ fn split(ack: &[u8]) -> ((&[u8], &[u8]), bool) {
 mod tests {
     use super::*;
 
+    fn ack(deliveries: u32, seq: u32) -> Vec<u8> {
+        format!("$JS.ACK.S.C.{deliveries}.{seq}.1.1.0").into_bytes()
+    }
+
     #[test]
     fn redelivery_reuses_the_packet_id() {
         let mut link = MqttLink::default();
-        let ack = |deliveries: u32, seq: u32| format!("$JS.ACK.S.C.{deliveries}.{seq}.1.1.0");
-        assert_eq!(link.number(ack(1, 7).as_bytes()), Some((1, false)));
-        assert_eq!(link.number(ack(1, 8).as_bytes()), Some((2, false)));
-        assert_eq!(link.number(ack(2, 7).as_bytes()), Some((1, true)));
-        assert_eq!(link.answered(1).as_deref(), Some(ack(2, 7).as_bytes()));
-        assert_eq!(link.number(ack(3, 7).as_bytes()), Some((3, true)), "the connection is new");
-        let domain = b"$JS.ACK.D.A.S.C.2.8.1.1.0.x";
-        assert_eq!(link.number(domain), Some((2, true)));
+        let qos = Qos::AtLeastOnce;
+        assert_eq!(link.number(&ack(1, 7), qos), Some((1, false)));
+        assert_eq!(link.number(&ack(1, 8), qos), Some((2, false)));
+        assert_eq!(link.number(&ack(2, 7), qos), Some((1, true)));
+        assert_eq!(link.on_puback(1).as_deref(), Some(&ack(2, 7)[..]));
+        assert_eq!(link.number(&ack(3, 7), qos), Some((3, true)), "the connection is new");
+        assert_eq!(link.number(b"$JS.ACK.D.A.S.C.2.8.1.1.0.x", qos), Some((2, true)));
     }
 
     #[test]
     fn in_flight_packet_ids_are_unique() {
         let mut link = MqttLink::default();
         for id in 1..=IDS {
-            assert_eq!(link.number(b""), Some((id, false)));
+            assert_eq!(link.number(b"", Qos::AtLeastOnce), Some((id, false)));
         }
-        assert_eq!(link.number(b""), None);
-        link.answered(77);
-        assert_eq!(link.number(b""), Some((77, false)));
+        assert_eq!(link.number(b"", Qos::AtLeastOnce), None);
+        link.on_puback(77);
+        assert_eq!(link.number(&ack(1, 5), Qos::ExactlyOnce), Some((77, false)));
+    }
+
+    #[test]
+    fn qos_2_ids_follow_from_the_stream_sequence() {
+        let mut link = MqttLink::default();
+        let mut number = |ack: &[u8]| link.number(ack, Qos::ExactlyOnce);
+        assert_eq!(number(&ack(2, 65_535)), Some((65_535, true)));
+        assert_eq!(number(&ack(1, 65_542)), Some((7, false)));
+        assert_eq!(number(&ack(1, 65_542)), Some((7, true)), "a new leader counts from 1");
+        assert_eq!(number(b"$JS.ACK.S.OTHER.1.65542.1.1.0"), Some((16_390, false)));
+    }
+
+    #[test]
+    fn a_stored_pubrel_that_arrives_after_pubcomp_is_discarded() {
+        let mut link = MqttLink::default();
+        link.number(&ack(1, 7), Qos::ExactlyOnce);
+        assert_eq!(link.on_pubrec(7), OnPubrec::Store(ack(1, 7).into()));
+        assert_eq!(link.number(&ack(2, 7), Qos::ExactlyOnce), None);
+        assert!(link.settle(7, &ack(1, 7)) && link.release(7));
+        assert_eq!(link.on_pubcomp(7), None);
+        assert_eq!(link.on_release(7, b"release", &ack(1, 7)), OnRelease::Discard);
+        assert!(link.is_idle());
+    }
+
+    #[test]
+    fn a_message_that_has_taken_an_unreleased_id_is_not_acknowledged() {
+        let mut link = MqttLink::default();
+        link.number(&ack(1, 65_542), Qos::ExactlyOnce);
+        assert_eq!(link.on_release(7, b"release", &ack(1, 7)), OnRelease::Settle);
+        assert_eq!(link.on_pubrec(7), OnPubrec::Wait);
+        assert_eq!(link.settling(7), Some(&ack(1, 7)[..]));
     }
 }

@@ -428,8 +428,8 @@ pub struct Router {
     pub overflowed: Vec<ConnSlot>,
     /// Subscriptions at their auto-unsubscribe limit, for the caller to remove.
     pub exhausted: Vec<SubscriptionId>,
-    /// Ack subjects of stored messages withheld from MQTT clients, for the caller to acknowledge.
-    pub settled: Vec<(AccountId, Box<[u8]>)>,
+    /// The acknowledgements that deliveries to MQTT clients call for, for the caller to send.
+    pub settled: Vec<mqtt::Settlement>,
     /// The remote destinations of the last message.
     pub targets: RemoteTargets,
     /// Messages for internal subscriptions.

@@ -4,15 +4,16 @@
 //! 1 and 2 messages from a stream, and for PUBREL packets from another stream. The server generates
 //! the sid, which encodes the kind.
 
-use base::ids::{ConnSlot, SubscriptionId};
+use base::ids::{AccountId, ConnSlot, SubscriptionId};
 use base::subject::Subject;
 use proto::encode::CRLF;
 use proto::headers;
 use proto::mqtt::{self, AckKind, PublishHead, Qos, sparkplug, topic};
+use ring::Token;
 
 use super::Message;
 use super::publish::FanOut;
-use crate::outbound::{Link, SHARE_BYTES_MIN};
+use crate::outbound::{Link, OnRelease, SHARE_BYTES_MIN};
 
 /// The header with the QoS of a message.
 pub const QOS_HEADER: &str = "Nmqtt-Pub";
@@ -20,10 +21,22 @@ pub const QOS_HEADER: &str = "Nmqtt-Pub";
 pub const FLAGS_HEADER: &str = "Nmqtt-RFlags";
 /// The header with the packet id of a PUBREL.
 pub const RELEASE_HEADER: &str = "Nmqtt-PubRel";
+/// The header of a stored PUBREL with the ack subject of its message. nats-server ignores it.
+pub const ACK_HEADER: &str = "Nmqtt-Ack";
 /// The subject prefix of stored QoS 1 and 2 messages.
 pub const STORED: &str = "$MQTT.msgs.";
 /// The subject prefix of retained messages.
 pub const RETAINED: &str = "$MQTT.rmsgs.";
+
+/// An acknowledgement that the server owes after a delivery to an MQTT client.
+#[derive(Debug)]
+pub enum Settlement {
+    /// The delivery with this ack subject was withheld, so the client will not acknowledge it.
+    Withheld(AccountId, Box<[u8]>),
+    /// This connection has got the stored PUBREL for a packet id. Its session acknowledges the
+    /// message before it sends the PUBREL.
+    Release(Token, u16),
+}
 
 /// Where the messages of a subscription come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,10 +113,9 @@ impl FanOut<'_> {
         let is_wide = source == Source::WideStream || is_wide(&subscription.subject);
         // A message from a stream import is stored in the exporting account only.
         let is_imported = subscription.account != message.account;
-        let block = &message.body[..message.header_len.unwrap_or(0) as usize];
         let published = || published_qos(message);
         let (prefix, qos) = match source {
-            Source::Releases => return self.release(slot, number(block, RELEASE_HEADER), ack),
+            Source::Releases => return self.release(slot, message, ack),
             Source::Publishers if is_wide && subject.first() == Some(&b'$') => return false,
             // The message is also stored, and the session's consumer will deliver it with its QoS.
             // Delivering it here too would duplicate it.
@@ -128,7 +140,7 @@ impl FanOut<'_> {
         // The client will never acknowledge a withheld message, so the server does. Otherwise the
         // consumer would redeliver it.
         if let (Some(ack), false) = (ack, is_taken) {
-            self.settled.push((message.account, ack.into()));
+            self.settled.push(Settlement::Withheld(message.account, ack.into()));
         }
         is_taken || ack.is_some()
     }
@@ -164,8 +176,8 @@ impl FanOut<'_> {
         }
         let (packet, is_duplicate) = match qos {
             Qos::AtMostOnce => (0, false),
-            // If no packet id is free, the consumer redelivers later.
-            _ => match mqtt.number(ack.unwrap_or_default()) {
+            // If the message gets no packet id, the consumer redelivers it unless it is acknowledged.
+            _ => match mqtt.number(ack.unwrap_or_default(), qos) {
                 Some(number) => number,
                 None => return ack.is_some(),
             },
@@ -196,14 +208,24 @@ impl FanOut<'_> {
         self.note_offer(id)
     }
 
-    /// Sends PUBREL.
-    fn release(&mut self, slot: ConnSlot, packet: Option<u16>, ack: Option<&[u8]>) -> bool {
-        let (Some(packet), Some(ack)) = (packet, ack) else { return false };
+    /// Handles the delivery of a stored PUBREL.
+    fn release(&mut self, slot: ConnSlot, message: &Message<'_>, ack: Option<&[u8]>) -> bool {
+        let block = message.headers();
+        let (Some(packet), Some(ack)) = (number(block, RELEASE_HEADER), ack) else { return false };
+        // The link keeps the subject, so a forged header must not be longer than one.
+        let message_ack = headers::value(block, ACK_HEADER.as_bytes());
+        let message_ack = message_ack.filter(|ack| Subject::parse(ack).is_ok()).unwrap_or_default();
+        let token = self.links.token(slot);
         let Some((link, pool)) = self.links.writer(slot) else { return false };
-        if let Some(mqtt) = link.kind.mqtt_mut() {
-            mqtt.take(packet, ack);
+        let Some(mqtt) = link.kind.mqtt_mut() else { return false };
+        match mqtt.on_release(packet, ack, message_ack) {
+            OnRelease::Settle => self.settled.push(Settlement::Release(token, packet)),
+            OnRelease::Resend => write_ack(link, pool, AckKind::Released, packet),
+            OnRelease::Discard => {
+                self.settled.push(Settlement::Withheld(message.account, ack.into()))
+            }
+            OnRelease::Wait => {}
         }
-        write_ack(link, pool, AckKind::Released, packet);
         true
     }
 }

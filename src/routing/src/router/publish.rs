@@ -70,7 +70,7 @@ pub(super) struct FanOut<'a> {
     pub(super) load: &'a mut RecipientLoad,
     pub(super) overflowed: &'a mut Vec<ConnSlot>,
     exhausted: &'a mut Vec<SubscriptionId>,
-    pub(super) settled: &'a mut Vec<(AccountId, Box<[u8]>)>,
+    pub(super) settled: &'a mut Vec<super::mqtt::Settlement>,
     pub(super) targets: &'a mut RemoteTargets,
     inbox: &'a mut Vec<Delivered>,
     now: ring::Time,

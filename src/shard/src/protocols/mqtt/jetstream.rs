@@ -4,8 +4,9 @@ use auth::account::imports::ResponsePolicy;
 use auth::permissions::Principal;
 use base::ids::{AccountId, ConnSlot};
 use base::subject::Subject;
-use mqtt::{Recipient, Reply, Request, write_message};
-use routing::router::{Delivered, Message, Origin};
+use mqtt::{Action, Attempt, Job, Recipient, Reply, Request, write_message};
+use routing::router::mqtt::Settlement;
+use routing::router::{Delivered, InterestKey, Message, Origin};
 use serde_json::json;
 
 use super::publish::flush_acks;
@@ -35,6 +36,47 @@ pub(super) fn send(
             if let Some(message) = internal_message(account, subject, reply, body) {
                 publish(engine, &message);
             }
+        }
+    }
+}
+
+/// Subscribes to responses in an account.
+pub(super) fn listen(engine: &mut Engine, account: AccountId, id: u32, subject: &str) {
+    let key = InterestKey::plain(account, subject.as_bytes()).expect("a hash is alphanumeric");
+    engine.announce(key, 1);
+    engine.subscribe_internal(id, key);
+}
+
+/// Sends a job's request at once, which keeps it in order with the client's other messages.
+pub(super) fn submit(engine: &mut Engine, account: AccountId, job: Job) {
+    // An account that imports a message may have no session on this shard.
+    let mut actions = Vec::new();
+    engine.mqtt.node.listen(engine.mail.shard, account, &mut actions);
+    for action in actions {
+        if let Action::Listen { id, subject } = action {
+            listen(engine, account, id, &subject);
+        }
+    }
+    engine.mqtt.node.submit(engine.now, account, job);
+    run_jobs(engine);
+}
+
+/// Makes the attempts of jobs that are due.
+fn run_jobs(engine: &mut Engine) {
+    // Only a server with an `mqtt` block has jobs, and a reload cannot remove that block.
+    let Some(timeout) = engine.options.mqtt.as_ref().map(|rules| rules.sessions.api_timeout) else {
+        return;
+    };
+    while let Some(attempt) = engine.mqtt.node.poll_jobs(engine.now, timeout) {
+        match attempt {
+            Attempt::Send { account, request, reply } => {
+                send(engine, account, &request, reply.as_deref());
+            }
+            Attempt::GiveUp(account, request) => tracing::warn!(
+                "MQTT request {:?} in account '{}' is abandoned: JetStream does not answer",
+                request.name(),
+                engine.options.accounts.name(account)
+            ),
         }
     }
 }
@@ -111,14 +153,22 @@ pub(crate) fn on_undelivered(engine: &mut Engine, message: &Message<'_>) {
     }
 }
 
-/// Sends the acknowledgements and handles the responses queued in this turn.
+/// Sends the acknowledgements and handles the responses queued in this turn, and repeats jobs.
 pub(crate) fn process_responses(engine: &mut Engine) {
-    for (account, ack) in std::mem::take(&mut engine.router.settled) {
-        ack_delivery(engine, account, ack);
+    for settlement in std::mem::take(&mut engine.router.settled) {
+        match settlement {
+            Settlement::Withheld(account, ack) => ack_delivery(engine, account, ack),
+            Settlement::Release(token, packet) if engine.links.is_live(token) => {
+                let slot = ConnSlot::of(token);
+                drive(engine, slot, |session, env| session.on_pubrel_delivered(env, packet));
+            }
+            Settlement::Release(..) => {}
+        }
     }
     for response in std::mem::take(&mut engine.mqtt.responses) {
         on_response(engine, &response);
     }
+    run_jobs(engine);
 }
 
 fn on_response(engine: &mut Engine, response: &Delivered) {
@@ -134,7 +184,12 @@ fn on_response(engine: &mut Engine, response: &Delivered) {
                 resume_if_unblocked(engine, slot);
             }
         }
+        Some(Recipient::Job(tag)) => {
+            let reply = Reply::of(response);
+            engine.mqtt.node.on_job_reply(engine.now, response.account, tag, &reply);
+        }
         Some(Recipient::Holder(key)) => {
+            engine.mqtt.node.on_session_started(&key);
             let holder = registry(&engine.shared).holder(&key);
             if let Some(holder) = holder.filter(|holder| holder.shard == engine.mail.shard) {
                 drive(engine, ConnSlot::of(holder.token), |session, env| {

@@ -41,7 +41,9 @@ pub(crate) fn on_barrier_done(engine: &mut Engine, slot: ConnSlot) {
 
 /// Handles the timer of a connection's JetStream requests.
 pub(crate) fn on_request_timeout(engine: &mut Engine, token: Token) {
-    drive(engine, ConnSlot::of(token), Session::on_request_timer);
+    let slot = ConnSlot::of(token);
+    drive(engine, slot, Session::on_request_timer);
+    resume_if_unblocked(engine, slot);
 }
 
 /// Closes a connection that has been idle for too long, or rearms the timer.
@@ -92,12 +94,16 @@ pub(crate) fn detach_session(engine: &mut Engine, slot: ConnSlot) {
 
 /// Publishes the wills and cleans up the sessions of the clients that disconnected in this turn.
 pub(crate) fn finish_disconnects(engine: &mut Engine) {
-    for Disconnected { account, will, requests } in std::mem::take(&mut engine.mqtt.disconnected) {
+    for Disconnected { account, will, naks, jobs } in std::mem::take(&mut engine.mqtt.disconnected)
+    {
         if let Some(will) = will {
             publish_will(engine, account, &will);
         }
-        for request in requests {
-            jetstream::send(engine, account, &request, None);
+        for nak in naks {
+            jetstream::send(engine, account, &nak, None);
+        }
+        for job in jobs {
+            jetstream::submit(engine, account, job);
         }
     }
 }

@@ -23,6 +23,7 @@ use base::close::CloseReason;
 use base::ids::{AccountId, ConnId, ConnSlot};
 use conn::{PauseReason, Timer};
 use mqtt::{Action, Close, Disconnected, Env, Node, Registry, Session};
+use ring::Time;
 use routing::outbound::LinkKind;
 use routing::router::{Delivered, InterestKey};
 
@@ -69,6 +70,11 @@ impl MqttState {
         self.responses.push(response);
     }
 
+    /// When the next attempt of a job is due.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.node.next_deadline()
+    }
+
     /// Whether no work is queued.
     pub(crate) const fn is_idle(&self) -> bool {
         self.responses.is_empty() && self.disconnected.is_empty()
@@ -92,6 +98,7 @@ fn drive<T>(
         domain: engine.options.mqtt_domain(account),
         options: &engine.options.mqtt.as_ref()?.sessions,
         node: &mut engine.mqtt.node,
+        link: engine.links.at_mut(slot).and_then(|link| link.kind.mqtt_mut()),
         secrets: &mut engine.secrets,
         touched_shards: &mut client.publisher.touched_shards,
         actions: &mut engine.mqtt.actions,
@@ -117,14 +124,9 @@ fn apply(engine: &mut Engine, slot: ConnSlot, account: AccountId, action: Action
     match action {
         Action::Send(packet) => engine.send(slot, |out| out.extend_from_slice(&packet)),
         Action::Request { request, reply } => {
-            jetstream::send(engine, account, &request, reply.as_deref());
+            jetstream::send(engine, account, &request, Some(&reply))
         }
-        Action::Listen { id, subject } => {
-            let key =
-                InterestKey::plain(account, subject.as_bytes()).expect("a hash is alphanumeric");
-            engine.announce(key, 1);
-            engine.subscribe_internal(id, key);
-        }
+        Action::Listen { id, subject } => jetstream::listen(engine, account, id, &subject),
         Action::Subscribe { subject, sid } => {
             if let Ok(key) = InterestKey::plain(account, subject.as_bytes()) {
                 engine.subscribe_client(slot, key, &sid);
@@ -170,6 +172,7 @@ fn apply(engine: &mut Engine, slot: ConnSlot, account: AccountId, action: Action
                  {configured} for '{account} > $MQTT_sess'"
             );
         }
+        Action::Log(text) => engine.log_error(slot, text),
         Action::Close(Close::Failed(why)) => {
             let end = read::protocol_violation(engine, slot, why);
             engine.close(slot, end);

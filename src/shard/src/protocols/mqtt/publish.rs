@@ -6,7 +6,7 @@ use base::close::CloseReason;
 use base::ids::{AccountId, ConnSlot};
 use base::subject::Subject;
 use conn::{Disconnect, Ingested, Policy};
-use mqtt::{Released, Request, Retained, Session, Will, qos_header, write_message};
+use mqtt::{Job, Released, Request, Retained, Session, Will, qos_header, write_message};
 use proto::encode::CRLF;
 use proto::mqtt::{PacketError, Publish, PublishHead, Qos, acknowledge, sparkplug, topic};
 use routing::router::mqtt::published_qos;
@@ -90,19 +90,19 @@ fn stage(
 /// Publishes a staged message after its PUBREL.
 pub(super) fn publish_released(engine: &mut Engine, slot: ConnSlot, released: &Released) {
     let packet = released.packet();
-    if !publish_packet(engine, slot, &released.subject, &packet, Some(&released.message_id)) {
-        drive(engine, slot, |session, env| session.unstage(env, packet.id));
+    if !publish_packet(engine, slot, &released.subject, &packet, Some(released)) {
+        drive(engine, slot, |session, env| session.unstage(env, released));
     }
 }
 
 /// Submits a message to the publish pipeline, which maps, authorizes and delivers it. Only then is
-/// it stored or retained. Returns whether it was published. `id` deduplicates it in the stream.
+/// it stored or retained. Returns whether it was published. A QoS 2 message has been `released`.
 fn publish_packet(
     engine: &mut Engine,
     slot: ConnSlot,
     named: &str,
     packet: &Publish<'_>,
-    id: Option<&str>,
+    released: Option<&Released>,
 ) -> bool {
     let stamped = stamp_death(engine, named, packet.payload);
     let packet = &Publish { payload: stamped.as_deref().unwrap_or(packet.payload), ..*packet };
@@ -136,11 +136,20 @@ fn publish_packet(
         publish_certificate(engine, Outgoing { account, subject, packet, user: user.as_deref() });
     }
     if packet.qos > Qos::AtMostOnce || packet.is_retained {
-        let reply = drive(engine, slot, |session, env| session.on_published(env, subject, packet));
+        let replies = drive(engine, slot, |session, env| {
+            session.on_published(env, subject, packet, released)
+        });
+        let replies = replies.unwrap_or_default();
         pause_if_blocked(engine, slot);
         let user = packet.is_retained.then(|| retaining_user(engine, slot, subject)).flatten();
         let message = Outgoing { account, subject, packet, user: user.as_deref() };
-        store(engine, message, id, reply.flatten().as_deref());
+        if packet.is_retained {
+            retain(engine, message, replies.retain.as_deref());
+        }
+        let id = released.map(|released| &*released.message_id);
+        if let Some(request) = Request::store(subject, packet, id) {
+            jetstream::send(engine, account, &request, replies.store.as_deref());
+        }
     }
     true
 }
@@ -160,7 +169,13 @@ pub(super) fn publish_will(engine: &mut Engine, account: AccountId, will: &Will)
     if is_birth(subject, payload) {
         publish_certificate(engine, message);
     }
-    store(engine, message, None, None);
+    if will.is_retained {
+        retain(engine, message, None);
+    }
+    let id = random_message_id(engine);
+    if let Some(request) = Request::store(subject, packet, Some(&id)) {
+        jetstream::submit(engine, account, Job::new(request));
+    }
 }
 
 /// Stores a QoS 1 or 2 message that a service import has republished, because subscriptions of
@@ -173,24 +188,35 @@ pub(crate) fn store_imported(engine: &mut Engine, message: &Message<'_>) {
     let Ok(subject) = std::str::from_utf8(message.subject) else { return };
     let payload = &message.body[message.headers().len()..message.body.len() - CRLF.len()];
     let packet = &Publish { qos, payload, ..Publish::default() };
-    store(engine, Outgoing { account: message.account, subject, packet, user: None }, None, None);
+    // Message ids take memory in the stream, and QoS 1 allows duplicates.
+    let id = (qos == Qos::ExactlyOnce).then(|| random_message_id(engine));
+    let Some(request) = Request::store(subject, packet, id.as_deref()) else { return };
+    // Most exporters have no MQTT streams, and would never respond.
+    let account = message.account;
+    let has_streams = engine.mqtt.node.is_listening(account)
+        || engine.router.has_subscription_to(account, b"$MQTT.msgs.>", None);
+    if has_streams && engine.options.mqtt.is_some() {
+        jetstream::submit(engine, account, Job::new(request));
+    } else {
+        jetstream::send(engine, account, &request, None);
+    }
 }
 
-/// Updates the retained message and, for QoS 1 and 2, stores the message. Each stream responds to
-/// `reply`.
-fn store(engine: &mut Engine, message: Outgoing<'_>, id: Option<&str>, reply: Option<&str>) {
-    if message.packet.is_retained {
-        retain(engine, message, reply);
-    }
-    if let Some(request) = Request::store(message.subject, message.packet, id) {
-        jetstream::send(engine, message.account, &request, reply);
-    }
+/// An id by which the stream recognizes a repeated write.
+fn random_message_id(engine: &mut Engine) -> String {
+    format!("{:032x}", engine.random.u128(..))
 }
 
+/// Updates a retained message. Without a `reply` subject of a session, that is a job.
 fn retain(engine: &mut Engine, message: Outgoing<'_>, reply: Option<&str>) {
+    let Outgoing { account, subject, packet, user } = message;
     let origin = Rc::clone(engine.mqtt.node.origin());
-    let request = Request::retain(message.subject, message.packet, &origin, message.user);
-    jetstream::send(engine, message.account, &request, reply);
+    if reply.is_some() {
+        jetstream::send(engine, account, &Request::retain(subject, packet, &origin, user), reply);
+    } else {
+        let job = Job::retain(subject, packet, &origin, user, engine.wall);
+        jetstream::submit(engine, account, job);
+    }
 }
 
 /// Whether a message is a Sparkplug B birth. An empty one is not, or it would delete the
@@ -248,7 +274,7 @@ pub(super) fn deliver_retained(
         None => 0,
         Some(ids) => {
             // Retained messages have no JetStream acknowledgement subject.
-            let Some((id, _)) = ids.number(b"") else { return };
+            let Some((id, _)) = ids.number(b"", *qos) else { return };
             id
         }
     };

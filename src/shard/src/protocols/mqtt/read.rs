@@ -70,7 +70,7 @@ fn on_packet(engine: &mut Engine, slot: ConnSlot, packet: &Packet<'_>) -> Result
                 engine.budget.spend_change();
                 drive(engine, slot, |session, env| session.unsubscribe(env, filter));
             }
-            drive(engine, slot, |session, env| session.commit(env, &Change::unsubscribe(*id)));
+            drive(engine, slot, |session, env| session.commit(env, Change::unsubscribe(*id)));
         }
         Packet::Ping => {
             drive(engine, slot, Session::on_ping);
@@ -113,7 +113,7 @@ fn on_subscribe(engine: &mut Engine, slot: ConnSlot, id: u16, filters: Filters<'
             None => change.reject(),
         }
     }
-    drive(engine, slot, |session, env| session.commit(env, &change));
+    drive(engine, slot, |session, env| session.commit(env, change));
 }
 
 /// Handles PUBACK, PUBREC, PUBREL and PUBCOMP.
@@ -121,14 +121,18 @@ fn on_ack(engine: &mut Engine, slot: ConnSlot, kind: AckKind, id: u16) {
     let Some(account) = account_at(engine, slot) else { return };
     let link = engine.links.at_mut(slot).and_then(|link| link.kind.mqtt_mut());
     match kind {
-        AckKind::Acknowledged | AckKind::Completed => {
-            if let Some(ack) = link.and_then(|link| link.answered(id)) {
+        AckKind::Acknowledged => {
+            if let Some(ack) = link.and_then(|link| link.on_puback(id)) {
+                ack_delivery(engine, account, ack);
+            }
+        }
+        AckKind::Completed => {
+            if let Some(ack) = link.and_then(|link| link.on_pubcomp(id)) {
                 ack_delivery(engine, account, ack);
             }
         }
         AckKind::Received => {
-            let ack = link.and_then(|link| Session::take_received(link, id));
-            drive(engine, slot, |session, env| session.on_pubrec(env, id, ack));
+            drive(engine, slot, |session, env| session.on_pubrec(env, id));
         }
         AckKind::Released => {
             drive(engine, slot, |session, env| session.on_pubrel(env, id));

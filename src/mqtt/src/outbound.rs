@@ -1,0 +1,85 @@
+//! The QoS 2 exchange with a subscriber, from its PUBREC to PUBREL.
+//!
+//! Two writes precede the PUBREL packet, each of which must commit before the next step:
+//!
+//! 1. The PUBREL is stored in `$MQTT_out`, so that any later connection sends it. Without it, the
+//!    client would discard the next message with that packet id.
+//! 2. The message is acknowledged. A redelivery after PUBREL would be a new message to the client.
+//!
+//! The stored PUBREL names the message's ack subject, so that a later connection can repeat the
+//! second step. [`MqttLink`](routing::outbound::MqttLink) tracks the step of each packet id.
+
+use proto::mqtt::{AckKind, acknowledge};
+use routing::outbound::{OnPubrec, consumer_of_ack};
+use routing::router::mqtt::{ACK_HEADER, RELEASE_HEADER};
+
+use crate::pending::Purpose;
+use crate::{Env, Request, Session};
+
+impl Session {
+    /// Handles PUBREC.
+    pub fn on_pubrec(&mut self, env: &mut Env<'_>, packet: u16) {
+        let Some(link) = &mut env.link else { return };
+        match link.on_pubrec(packet) {
+            OnPubrec::Store(ack) if self.record.releases.is_some() => {
+                self.store_pubrel(env, packet, ack, 0);
+            }
+            // Without a consumer, the stream would drop the PUBREL.
+            OnPubrec::Store(ack) => self.on_pubrel_stored(env, packet, &ack),
+            OnPubrec::Release => env.send(|out| acknowledge(out, AckKind::Released, packet)),
+            OnPubrec::Wait => {}
+        }
+    }
+
+    /// Stores a PUBREL, unless its delivery has shown that an earlier attempt has succeeded. A
+    /// second copy does no harm, because clients answer any PUBREL.
+    pub(crate) fn store_pubrel(
+        &mut self,
+        env: &mut Env<'_>,
+        packet: u16,
+        ack: Box<[u8]>,
+        repeats: u8,
+    ) {
+        if !env.link.as_ref().is_some_and(|link| link.is_received(packet, &ack)) {
+            return;
+        }
+        let mut headers = vec![(RELEASE_HEADER, packet.to_string().into())];
+        if !ack.is_empty() {
+            headers.push((ACK_HEADER, String::from_utf8_lossy(&ack).into_owned().into()));
+        }
+        let subject = format!("$MQTT.out.pubrel.{}", self.hash);
+        let request = Request::Store { subject, headers, payload: Vec::new().into() };
+        self.requests.repeat(env, Purpose::StorePubrel { packet, ack }, request, repeats);
+    }
+
+    pub(crate) fn on_pubrel_stored(&mut self, env: &mut Env<'_>, packet: u16, ack: &[u8]) {
+        if env.link.as_mut().is_some_and(|link| link.settle(packet, ack)) {
+            self.settle(env, packet, 0);
+        }
+    }
+
+    /// Continues after the link has answered a stored PUBREL with
+    /// [`OnRelease::Settle`](routing::outbound::OnRelease::Settle).
+    pub fn on_pubrel_delivered(&mut self, env: &mut Env<'_>, packet: u16) {
+        self.settle(env, packet, 0);
+    }
+
+    /// Acknowledges a message whose PUBREL is stored.
+    pub(crate) fn settle(&mut self, env: &mut Env<'_>, packet: u16, repeats: u8) {
+        let Some(ack) = env.link.as_ref().and_then(|link| link.settling(packet)) else { return };
+        // A deleted consumer neither responds nor redelivers. The tenant can also forge a PUBREL.
+        let name = consumer_of_ack(ack);
+        let is_own = self.record.consumers.values().any(|own| own.durable_name.as_bytes() == name);
+        match Request::ack(env.account, ack.into()).filter(|_| is_own) {
+            Some(request) => self.requests.repeat(env, Purpose::Settle(packet), request, repeats),
+            None => release(env, packet),
+        }
+    }
+}
+
+/// Sends the PUBREL for a message that will not be delivered again.
+pub(crate) fn release(env: &mut Env<'_>, packet: u16) {
+    if env.link.as_mut().is_some_and(|link| link.release(packet)) {
+        env.send(|out| acknowledge(out, AckKind::Released, packet));
+    }
+}

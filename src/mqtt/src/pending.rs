@@ -1,0 +1,166 @@
+//! A session's unanswered requests to JetStream.
+//!
+//! A leader change loses requests and responses without notice, so each request has its own
+//! deadline. After it, most requests close the connection: the client has had no acknowledgement,
+//! and repeats its packet. The others are those that no packet would repeat; see
+//! [`Purpose::is_repeated`].
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use ring::Time;
+
+use crate::response::Tag;
+use crate::{Action, Env, Request, Timer};
+
+/// Selects the handler of a response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// Part of what the session's phase waits for.
+    Step(Step),
+    /// Storing an inbound message, for its PUBACK or PUBREC.
+    Store,
+    /// Loading the staged message with this packet id, after PUBREL.
+    LoadStaged(u16),
+    /// Storing a released message, whose `writes` must all succeed before it is unstaged.
+    StoreReleased { packet: u16, staged_seq: u64, writes: Range<u64> },
+    /// Removing the message with this packet id from staging.
+    Unstage(u16),
+    /// Deleting a retained message with QoS 0.
+    ClearRetained,
+    /// Loading a retained message.
+    ReadRetained,
+    /// Storing the PUBREL for the outbound message with this ack subject.
+    StorePubrel { packet: u16, ack: Box<[u8]> },
+    /// Acknowledging the outbound QoS 2 message with this packet id.
+    Settle(u16),
+    /// Reading the replica count of an existing stream, to compare it with this one.
+    Inspect(u8),
+}
+
+/// A request that the session's phase waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    CreateStream,
+    LoadRecord,
+    SaveRecord,
+    /// Looking for messages that a discarded session has staged.
+    FindStaged,
+    PurgeStaged,
+    CreateConsumer,
+    DeleteConsumer,
+}
+
+impl Purpose {
+    /// Whether the session repeats the request, instead of closing its connection. A client repeats
+    /// neither a PUBREC nor a SUBSCRIBE that has had its SUBACK.
+    pub(crate) const fn is_repeated(&self) -> bool {
+        matches!(self, Self::ReadRetained | Self::StorePubrel { .. } | Self::Settle(_))
+    }
+}
+
+/// An unanswered request.
+#[derive(Debug)]
+pub(crate) struct Pending {
+    pub(crate) purpose: Purpose,
+    /// The earlier attempts.
+    pub(crate) repeats: u8,
+    sent_at: Time,
+}
+
+/// The requests in flight. Their ids increase, so the first one has the earliest deadline.
+#[derive(Debug, Default)]
+pub(crate) struct Requests {
+    pending: BTreeMap<u64, Pending>,
+    next_id: u64,
+    /// The number of requests with [`Purpose::Step`].
+    steps: usize,
+    /// Whether the request timer is running.
+    has_timer: bool,
+}
+
+impl Requests {
+    /// Registers a request and returns its reply subject.
+    pub(crate) fn begin(&mut self, env: &mut Env<'_>, purpose: Purpose, repeats: u8) -> String {
+        let id = self.next_id;
+        self.next_id += 1;
+        self.steps += usize::from(matches!(purpose, Purpose::Step(_)));
+        self.pending.insert(id, Pending { purpose, repeats, sent_at: env.now });
+        self.arm(env);
+        format!("$MQTT.JSA.{}.AN.{}", env.node.name(), Tag(id).encode(env.conn.token))
+    }
+
+    /// Registers and sends a request.
+    pub(crate) fn send(&mut self, env: &mut Env<'_>, purpose: Purpose, request: Request<'static>) {
+        self.repeat(env, purpose, request, 0);
+    }
+
+    /// Like [`send`](Self::send), after `repeats` attempts without a response.
+    pub(crate) fn repeat(
+        &mut self,
+        env: &mut Env<'_>,
+        purpose: Purpose,
+        request: Request<'static>,
+        repeats: u8,
+    ) {
+        let reply = self.begin(env, purpose, repeats);
+        env.push(Action::Request { request, reply });
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(crate) const fn has_steps(&self) -> bool {
+        self.steps > 0
+    }
+
+    /// The ids of the next `count` requests.
+    pub(crate) const fn next_ids(&self, count: u64) -> Range<u64> {
+        self.next_id..self.next_id + count
+    }
+
+    /// Whether any of these requests is unanswered.
+    pub(crate) fn waits_for(&self, ids: &Range<u64>) -> bool {
+        ids.clone().any(|id| self.pending.contains_key(&id))
+    }
+
+    pub(crate) fn purpose(&self, tag: Tag) -> Option<&Purpose> {
+        self.pending.get(&tag.0).map(|pending| &pending.purpose)
+    }
+
+    /// Ends a request; `None` if it has ended before.
+    pub(crate) fn finish(&mut self, tag: Tag) -> Option<Pending> {
+        let pending = self.pending.remove(&tag.0)?;
+        self.steps -= usize::from(matches!(pending.purpose, Purpose::Step(_)));
+        Some(pending)
+    }
+
+    /// Ends all requests, so that their responses are ignored.
+    pub(crate) fn cancel_all(&mut self) {
+        self.pending.clear();
+        self.steps = 0;
+    }
+
+    /// Handles the request timer. Ends and returns the requests that have missed their deadlines.
+    pub(crate) fn expire(&mut self, env: &mut Env<'_>) -> Vec<Pending> {
+        let mut expired = Vec::new();
+        while let Some((&id, oldest)) = self.pending.first_key_value()
+            && oldest.sent_at + env.options.api_timeout <= env.now
+        {
+            expired.extend(self.finish(Tag(id)));
+        }
+        self.has_timer = false;
+        self.arm(env);
+        expired
+    }
+
+    fn arm(&mut self, env: &mut Env<'_>) {
+        if !self.has_timer
+            && let Some((_, oldest)) = self.pending.first_key_value()
+        {
+            self.has_timer = true;
+            env.push(Action::SetTimer(oldest.sent_at + env.options.api_timeout, Timer::Request));
+        }
+    }
+}
