@@ -124,7 +124,63 @@ pub enum JsOp {
     AccountStreamCancelMove,
 }
 
+/// The kind of object that a JetStream request may change. The subject names the object, so a
+/// permission or an import that names subjects limits what its holder can change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Object {
+    /// One consumer. Its stream's retention policy may release messages as a consequence.
+    Consumer,
+    /// One stream of the caller's account, with its messages, consumers and replicas.
+    Stream,
+    /// The cluster's members, and the streams of any account.
+    Cluster,
+}
+
 impl JsOp {
+    /// What the operation may change; `None` if it only reads.
+    #[must_use]
+    pub const fn changes(self) -> Option<Object> {
+        match self {
+            Self::DirectGet
+            | Self::AccountInfo
+            | Self::StreamNames
+            | Self::StreamList
+            | Self::StreamInfo
+            | Self::MessageGet
+            | Self::StreamSnapshot
+            | Self::ConsumerNames
+            | Self::ConsumerList
+            | Self::ConsumerInfo => None,
+            Self::ConsumerNext
+            | Self::ConsumerCreate
+            | Self::DurableCreate
+            | Self::ConsumerDelete
+            | Self::ConsumerPause
+            | Self::ConsumerUnpin
+            | Self::ConsumerReset
+            | Self::ConsumerStepDown
+            | Self::ConsumerPeerRemove
+            | Self::ConsumerPeerEvacuate => Some(Object::Consumer),
+            Self::StreamCreate
+            | Self::StreamUpdate
+            | Self::StreamDelete
+            | Self::StreamPurge
+            | Self::MessageDelete
+            | Self::StreamRestore
+            | Self::StreamStepDown
+            | Self::StreamPeerRemove
+            | Self::StreamPeerEvacuate
+            | Self::StreamCancelMove => Some(Object::Stream),
+            Self::MetaStepDown
+            | Self::MetaRescue
+            | Self::ServerRemove
+            | Self::ServerEvacuate
+            | Self::AccountPurge
+            | Self::AccountStreamMove
+            | Self::AccountStreamCancelMove => Some(Object::Cluster),
+        }
+    }
+
     /// The subject patterns of the operation.
     pub fn patterns(self) -> impl Iterator<Item = &'static str> {
         let rows = ENDPOINTS
@@ -329,6 +385,16 @@ mod tests {
                     assert!(!matches(&format!("{subject}.x")), "{subject}");
                     assert!(!matches(&format!("{subject}.")), "{subject}");
                 }
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_system_account_changes_the_cluster() {
+        for endpoint in ENDPOINTS {
+            if let Operation::JetStream(op) = endpoint.operation {
+                let changes_cluster = op.changes() == Some(Object::Cluster);
+                assert_eq!(changes_cluster, endpoint.scope == Scope::System, "{op:?}");
             }
         }
     }

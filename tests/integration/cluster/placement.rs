@@ -218,14 +218,10 @@ fn every_evacuation_request_moves_a_replica() {
     let cluster = start(3, "");
     let (mut client, mut system) = (cluster.client(0), cluster.nodes[1].login("sys", "p"));
     assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 2 })), None);
-    let consumer = json!({ "stream_name": "S", "config": { "durable_name": "C" } });
-    call(&mut client, "CONSUMER.CREATE.S.C", &consumer);
     let mut observer = cluster.client(0);
-    for api in ["STREAM.PEER.EVACUATE.S", "CONSUMER.PEER.EVACUATE.S.C", "CONSUMER.PEER.REMOVE.S.C"]
-    {
-        let peer = servers(&mut client, "S").remove(0);
-        move_off(&mut observer, &peer, || call(&mut client, api, &json!({ "peer": peer })));
-    }
+    let peer = servers(&mut client, "S").remove(0);
+    let request = json!({ "peer": peer });
+    move_off(&mut observer, &peer, || call(&mut client, "STREAM.PEER.EVACUATE.S", &request));
 
     let (server, api) = (servers(&mut client, "S").remove(0), "ACCOUNT.STREAM.MOVE.A.S");
     for wrong in [json!({ "cluster": "x" }), json!({ "domain": "x" }), json!({ "tags": ["x"] })] {

@@ -4,6 +4,7 @@
 //! Each test takes one protocol or API, and sends every hostile value in every field, one field at
 //! a time so that the rest of the request is valid. The server may accept or reject each request.
 
+mod importer;
 mod jetstream;
 mod protocols;
 

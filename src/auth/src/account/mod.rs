@@ -5,6 +5,7 @@
 //! Invariant: ids are stable for the life of the process, even if a reload removes an account and a
 //! later one restores it.
 
+pub mod crossing;
 pub mod imports;
 pub mod mapping;
 

@@ -14,6 +14,7 @@ mod guard;
 pub mod namespace;
 mod principal;
 mod replies;
+pub mod stream_access;
 #[cfg(test)]
 mod tests;
 

@@ -9,6 +9,7 @@ use std::cell::{Cell, RefCell};
 
 use base::api::{self, Call, JsOp};
 use base::ids::AccountId;
+use proto::headers;
 use routing::router::{ClientDetails, Delivered};
 use serde::Serialize;
 
@@ -23,6 +24,8 @@ use super::streams::Streams;
 
 /// JSON that costs as much to parse and validate, or to build, as one subject visit.
 const JSON_BYTES_PER_VISIT: usize = 2;
+/// The longest `Nats-Request-Info` that advisories repeat. A snapshot or a restore retains it.
+const DISCLOSED_BYTES_MAX: usize = 16 << 10;
 /// A page ends with the entry that reaches this size.
 const PAGE_BYTES: usize = 4 << 20;
 
@@ -83,8 +86,15 @@ impl<'a> Request<'a> {
 
     /// The requesting client, for advisories.
     pub(crate) fn client(&self) -> Client {
+        let block = &self.message.body[..self.message.header_len as usize];
+        let disclosed = headers::value(block, headers::REQUEST_INFO.as_bytes());
+        if let Some(disclosed) = disclosed {
+            let disclosed = Some(disclosed).filter(|json| json.len() <= DISCLOSED_BYTES_MAX);
+            let fields = disclosed.and_then(|json| serde_json::from_slice(json).ok());
+            return Client::Disclosed(fields.unwrap_or_default());
+        }
         let requester = self.message.requester.clone().unwrap_or_default();
-        Client {
+        Client::Own {
             id: requester.cid,
             user: requester.user,
             details: requester.details,
@@ -484,14 +494,20 @@ struct Audit<'a> {
 
 /// The `client` field of advisories.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Client {
-    #[serde(skip_serializing_if = "is_default")]
-    id: u64,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    user: Box<str>,
-    #[serde(flatten)]
-    details: ClientDetails,
-    kind: &'static str,
+#[serde(untagged)]
+pub(crate) enum Client {
+    /// A client of the advisory's account.
+    Own {
+        #[serde(skip_serializing_if = "is_default")]
+        id: u64,
+        #[serde(skip_serializing_if = "str::is_empty")]
+        user: Box<str>,
+        #[serde(flatten)]
+        details: ClientDetails,
+        kind: &'static str,
+    },
+    /// What an import has disclosed about a client of another account.
+    Disclosed(serde_json::Map<String, serde_json::Value>),
 }
 
 #[cfg(test)]

@@ -119,6 +119,16 @@ impl Source {
         }
     }
 
+    /// Whether `accepts` holds for one of the filters. A source without any has the filter `>`.
+    pub(crate) fn any_filter(&self, accepts: impl Fn(&[u8]) -> bool) -> bool {
+        let accepts =
+            |filter: &str| accepts(if filter.is_empty() { b">" } else { filter.as_bytes() });
+        if self.subject_transforms.is_empty() || !self.filter_subject.is_empty() {
+            return accepts(&self.filter_subject);
+        }
+        self.subject_transforms.iter().any(|rule| accepts(&rule.src))
+    }
+
     /// The subject transforms. An entry without a destination only filters.
     pub(crate) fn rules(&self) -> Vec<Transform> {
         let rules = self.subject_transforms.iter().filter(|rule| !rule.dest.is_empty());

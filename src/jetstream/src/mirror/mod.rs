@@ -12,10 +12,12 @@
 //! backoff.
 
 pub(super) mod config;
+mod origin;
 pub(super) mod upstream;
 
 use std::collections::BTreeMap;
 
+use auth::account::crossing::Admission;
 use auth::permissions::Principal;
 use auth::permissions::namespace::Namespace;
 use base::subject::{self, Subject};
@@ -24,7 +26,7 @@ use routing::router::Delivered;
 
 use self::config::{Source, SourceProgress, SourceTracker, hash, write_header};
 use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
-use super::bus::{Destination, MessageBus, PublishOutcome, publish};
+use super::bus::{Destination, MessageBus, PublishOutcome};
 use super::consumer::SequencePair;
 use super::consumer::config::AckPolicy;
 use super::core::Core;
@@ -129,9 +131,9 @@ impl Stream {
         if upstream.is_durable() {
             let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
             let call = format!("CONSUMER.DELETE.{stream}.{consumer}");
-            let (account, to) = upstream.call(core, self.account, &call);
-            let dest = Destination::new(Principal::Source, account, &to);
-            publish(bus, dest, None, 0, b"\r\n");
+            if let Ok(api) = upstream.api(core, self.account, &call) {
+                api.request(&core.accounts, bus, None, 0, b"\r\n");
+            }
         }
     }
 
@@ -173,13 +175,17 @@ impl Stream {
         let header_len = u32::try_from(body.len()).unwrap_or(0);
         let call = upstream.write_request(core, &mut body);
         body.extend_from_slice(b"\r\n");
-        let (account, to) = upstream.call(core, own, &call);
-        upstream.account = account;
-        upstream.listen(bus);
-        let reply = upstream.inbox.as_bytes();
-        let dest = Destination::new(Principal::Source, account, &to);
-        if publish(bus, dest, Some(reply), header_len, &body) == PublishOutcome::NoInterest {
-            upstream.fail_unreachable(core, bus);
+        match upstream.api(core, own, &call) {
+            Ok(api) => {
+                upstream.account = api.account();
+                upstream.listen(bus);
+                let reply = Some(upstream.inbox.as_bytes());
+                let outcome = api.request(&core.accounts, bus, reply, header_len, &body);
+                if outcome == PublishOutcome::NoInterest {
+                    upstream.fail_unreachable(core, bus);
+                }
+            }
+            Err(error) => upstream.fail(core, bus, Some(error)),
         }
         upstream.arm(core, self.slot);
     }
@@ -377,7 +383,15 @@ impl Stream {
         message: &Delivered,
     ) -> Result<(), ApiError> {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return Ok(()) };
-        let (block, payload) = message.body.split_at(message.header_len as usize);
+        let admission = upstream.admit(self.account, subject, message);
+        let (block, payload) = match &admission {
+            Admission::Unchanged => message.body.split_at(message.header_len as usize),
+            Admission::Rewritten(header_len, body) => body.split_at(*header_len as usize),
+            Admission::Refused => {
+                let text = "a message of the origin reaches beyond the filter of the source";
+                return Err(ApiError::new(400, 10003, text));
+            }
+        };
         let transformed = upstream
             .rules
             .iter()

@@ -3,7 +3,7 @@
 //! It uses an ordinary push consumer, so the origin may be on any server and in any account. The
 //! parent module drives the state machine.
 
-use auth::account::{Account, Accounts};
+use auth::account::crossing::{self, Admission};
 use base::ids::{AccountId, SubscriptionId};
 use base::subject;
 use base::subject::transform::Transform;
@@ -12,6 +12,7 @@ use routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
 use super::config::{External, Source};
+use super::origin::OriginApi;
 use crate::bus::{MessageBus, UPSTREAMS, subscribe};
 use crate::consumer::SequencePair;
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
@@ -330,32 +331,37 @@ impl Upstream {
         core.arm(&mut self.armed, self.due, due);
     }
 
-    /// The account and subject for an API request to the origin. `own` is the local stream's
-    /// account.
-    pub(crate) fn call(&self, core: &Core, own: AccountId, call: &str) -> (AccountId, Vec<u8>) {
-        let subject = self.call_subject(core, call).into_bytes();
-        let is_external = self.source.external.is_some();
-        let exporter = is_external.then(|| self.exporter(&core.accounts, own, &subject)).flatten();
-        exporter.unwrap_or((own, subject))
+    /// The recipient of an API request to the origin. `own` is the local stream's account.
+    pub(crate) fn api(
+        &self,
+        core: &Core,
+        own: AccountId,
+        call: &str,
+    ) -> Result<OriginApi, ApiError> {
+        let subject = self.call_subject(core, call);
+        if self.source.external.is_none() {
+            return Ok(OriginApi::Own(own, subject));
+        }
+        OriginApi::external(&core.accounts, own, subject, &self.deliver)
     }
 
-    /// The account from which `own` imports both the API and the deliveries, and the mapped
-    /// subject.
-    fn exporter(
-        &self,
-        accounts: &Accounts,
-        own: AccountId,
-        subject: &[u8],
-    ) -> Option<(AccountId, Vec<u8>)> {
-        let Account { services, streams, .. } = accounts.get(own);
-        let deliver = self.deliver.as_bytes();
-        services.iter().find_map(|service| {
-            let wanted = service.request(subject)?;
-            let mut same = streams.iter().filter(|stream| stream.exporter == service.exporter);
-            same.any(|stream| stream.wanted_by(deliver).is_some_and(|it| *it == *deliver))
-                .then_some(())?;
-            Some((accounts.find(service.exporter.as_bytes())?, wanted.to_vec()))
-        })
+    /// What a stream of the account `own` may store of a delivery on `subject`.
+    ///
+    /// A mirror has only the origin's messages, and must apply all their headers to stay equal.
+    pub(crate) fn admit(&self, own: AccountId, subject: &[u8], message: &Delivered) -> Admission {
+        if self.is_mirror || self.account == own {
+            return Admission::Unchanged;
+        }
+        // Any client of the exporter can imitate the consumer, and so choose the subject.
+        if !self.source.any_filter(|own| subject::matches(own, subject)) {
+            return Admission::Refused;
+        }
+        // A stream with sources has no schedules, so a header that names one subject has no effect.
+        let is_imported = |filter: &[u8]| {
+            !subject::has_wildcard(filter)
+                || self.source.any_filter(|own| subject::covers(own, filter))
+        };
+        crossing::to_importer(subject, message.header_len, &message.body, is_imported)
     }
 
     fn call_subject(&self, core: &Core, call: &str) -> String {

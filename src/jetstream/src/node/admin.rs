@@ -1,7 +1,6 @@
 //! Requests that change where streams are and who leads them.
 
-use base::api::JsOp;
-use base::ids::AccountId;
+use base::api::{JsOp, Object};
 use replication::{Error, GroupId, NodeId, Server};
 use routing::router::Delivered;
 use serde::Deserialize;
@@ -45,12 +44,43 @@ struct StepDownRequest {
     placement: Placement,
 }
 
-/// Decides a request on the metadata leader.
+/// Decides a request on the metadata leader. Its handler gets only the object that the API table
+/// lets it change.
 pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision, ApiError> {
-    let Parsed { op, names: [first, second], body } = request.parsed;
+    let Parsed { op, names: [name, _], body } = request.parsed;
+    match op.changes() {
+        Some(Object::Cluster) => change_cluster(request.parsed, ctx),
+        Some(Object::Stream) => {
+            let (group, _) = definitions::find(ctx.account_name(request.account), name, ctx)?;
+            change_replicas(op, group, body, ctx)
+        }
+        // The catalog has no consumers, so the request could only be applied to the stream.
+        Some(Object::Consumer) => {
+            let text = "a consumer has the replicas of its stream: move the stream instead";
+            Err(ApiError::new(400, 10003, text))
+        }
+        None => Err(NOT_CLUSTERED),
+    }
+}
+
+fn change_replicas(
+    op: JsOp,
+    group: GroupId,
+    body: &[u8],
+    ctx: &mut Context,
+) -> Result<Decision, ApiError> {
+    match op {
+        JsOp::StreamPeerRemove => Ok(Decision::Respond(replace_peer(group, body, true, ctx))),
+        JsOp::StreamPeerEvacuate => Ok(Decision::Respond(replace_peer(group, body, false, ctx))),
+        JsOp::StreamCancelMove => cancel_move(group, ctx),
+        _ => Err(NOT_CLUSTERED),
+    }
+}
+
+fn change_cluster(request: Parsed<'_>, ctx: &mut Context) -> Result<Decision, ApiError> {
+    let Parsed { op, names: [first, second], body } = request;
     let find =
         |account: &str, name: &str| definitions::find(account, name, ctx).map(|(group, _)| group);
-    let own = find(ctx.account_name(request.account), first);
     let result = match op {
         JsOp::AccountPurge => purge(first, ctx),
         JsOp::MetaStepDown => step_down_metadata(body, ctx),
@@ -59,12 +89,6 @@ pub(super) fn decide(request: Request<'_>, ctx: &mut Context) -> Result<Decision
             let server = find_server(&json::read(body)?, ctx).ok_or(SERVER_NOT_MEMBER)?.id;
             ctx.node.evacuate_server(server).map_err(api_error).and_then(|_| success())
         }
-        // A consumer has the replicas of its stream.
-        JsOp::StreamPeerRemove | JsOp::ConsumerPeerRemove => replace_peer(own?, body, true, ctx),
-        JsOp::StreamPeerEvacuate | JsOp::ConsumerPeerEvacuate => {
-            replace_peer(own?, body, false, ctx)
-        }
-        JsOp::StreamCancelMove => return cancel_move(own?, ctx),
         JsOp::AccountStreamCancelMove => return cancel_move(find(first, second)?, ctx),
         JsOp::AccountStreamMove => return move_stream(find(first, second)?, body, ctx),
         _ => Err(NOT_CLUSTERED),
@@ -174,6 +198,7 @@ fn step_down_metadata(body: &[u8], ctx: &mut Context) -> ApiResult {
 /// Handles the step-down of a stream, or of a consumer, which shares its stream's leader.
 pub(super) fn step_down(
     group: GroupId,
+    message: &Delivered,
     request: Parsed<'_>,
     candidates: Value,
     ctx: &mut Context,
@@ -182,6 +207,11 @@ pub(super) fn step_down(
     let is_consumer = request.op == JsOp::ConsumerStepDown;
     if is_consumer && stream.consumers.slot_of(request.names[1]).is_none() {
         return Err(CONSUMER_NOT_FOUND);
+    }
+    // Rights over consumers do not entitle another account to interrupt the stream.
+    if is_consumer && !is_own_request(message, ctx) {
+        let text = "a consumer has the leader of its stream, which only the stream's account moves";
+        return Err(ApiError::new(400, 10003, text));
     }
     let moves_others = is_consumer && stream.consumers.len() > 1;
     let members = ctx.node.status(group).map(|it| it.members).unwrap_or_default();
@@ -248,7 +278,7 @@ fn choose_successor(
         .ok_or_else(|| rejected("no replacement peer connected".into()))
 }
 
-/// Whether a request was published in the system account rather than imported into it.
-pub(super) fn is_authorized(message: &Delivered, ctx: &Context) -> bool {
-    originates_in(&message.body[..message.header_len as usize], ctx.account_name(AccountId::SYSTEM))
+/// Whether a request was published in its account rather than imported into it.
+pub(super) fn is_own_request(message: &Delivered, ctx: &Context) -> bool {
+    originates_in(&message.body[..message.header_len as usize], ctx.account_name(message.account))
 }

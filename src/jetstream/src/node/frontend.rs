@@ -91,7 +91,7 @@ impl Frontend {
         let Some((op, request)) = Request::parse(&message) else { return };
         let is_admin = message.account == AccountId::SYSTEM;
         let stream: Box<str> = request.stream().into();
-        if is_admin && !admin::is_authorized(&message, ctx) {
+        if is_admin && !admin::is_own_request(&message, ctx) {
             return;
         }
         if !is_admin && let Err(error) = ctx.streams.admit(&request) {

@@ -274,7 +274,7 @@ impl Replicas {
             return ctx.finish(&message, Outcome::Unavailable);
         };
         if route_of(request.op) == Route::StepDown {
-            let result = admin::step_down(group, request, from_catalog, ctx);
+            let result = admin::step_down(group, &message, request, from_catalog, ctx);
             return ctx.respond(&message, result, bus);
         }
         if ctx.is_clustered() && request.op != JsOp::MessageGet {

@@ -39,7 +39,7 @@ pub(super) fn handle(message: &Delivered, ctx: &mut Context, bus: &mut dyn Messa
 pub(super) fn observe(message: &Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
     // The client's own server has taken the request itself.
     if message.principal == Principal::Server
-        && admin::is_authorized(message, ctx)
+        && admin::is_own_request(message, ctx)
         && let Err(error) = check(message, ctx)
     {
         refuse(message, &error, ctx, bus);

@@ -41,6 +41,14 @@ pub(super) struct Inbound {
     pub(super) barrier: Option<Duration>,
 }
 
+/// Names a forwarded request. It includes the account, so that a message in another account cannot
+/// pass for the response even if its sender knows the private reply subject.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RequestId {
+    number: u64,
+    account: AccountId,
+}
+
 struct HeldReply {
     caller: Caller,
     outcome: Outcome,
@@ -52,10 +60,10 @@ struct HeldReply {
 pub(super) struct Responses {
     /// The start of the private reply subjects. It is random, so that no client can name one.
     prefix: Box<[u8]>,
-    inbound: BTreeMap<u64, (Inbound, Time)>,
+    inbound: BTreeMap<RequestId, (Inbound, Time)>,
     last_id: u64,
-    /// The id, header length and body of each captured response.
-    captured: Vec<(u64, u32, Bytes)>,
+    /// The request, header length and body of each captured response.
+    captured: Vec<(RequestId, u32, Bytes)>,
     /// Replies by the number of the barrier that they wait for.
     held: BTreeMap<u32, Vec<HeldReply>>,
     /// The number of the barrier that the shard starts next.
@@ -77,13 +85,14 @@ impl Responses {
     /// Registers a request and gives it its private reply subject.
     pub(super) fn register(&mut self, now: Time, inbound: Inbound, message: &mut Delivered) {
         self.last_id += 1;
-        self.inbound.insert(self.last_id, (inbound, now + REQUEST_TIMEOUT));
+        let id = RequestId { number: self.last_id, account: message.account };
+        self.inbound.insert(id, (inbound, now + REQUEST_TIMEOUT));
         message.reply = Some([&*self.prefix, self.last_id.to_string().as_bytes()].concat().into());
     }
 
     /// The registration of a request, unless it has been failed meanwhile.
     pub(super) fn find(&mut self, message: &Delivered) -> Option<&mut Inbound> {
-        let id = id_of(&self.prefix, message.reply.as_deref()?)?;
+        let id = id_of(&self.prefix, message.account, message.reply.as_deref()?)?;
         self.inbound.get_mut(&id).map(|(inbound, _)| inbound)
     }
 
@@ -94,7 +103,8 @@ impl Responses {
         outcome: Outcome,
         transport: &mut Transport,
     ) {
-        let id = message.reply.as_deref().and_then(|reply| id_of(&self.prefix, reply));
+        let id =
+            message.reply.as_deref().and_then(|reply| id_of(&self.prefix, message.account, reply));
         if let Some((inbound, _)) = id.and_then(|id| self.inbound.remove(&id)) {
             transport.reply(inbound.caller, outcome, Bytes::new());
         }
@@ -186,20 +196,21 @@ impl Responses {
     }
 }
 
-fn id_of(prefix: &[u8], subject: &[u8]) -> Option<u64> {
-    std::str::from_utf8(subject.strip_prefix(prefix)?).ok()?.parse().ok()
+fn id_of(prefix: &[u8], account: AccountId, subject: &[u8]) -> Option<RequestId> {
+    let number = std::str::from_utf8(subject.strip_prefix(prefix)?).ok()?.parse().ok()?;
+    Some(RequestId { number, account })
 }
 
 /// The bus of the request handlers.
 pub(super) struct Intercept<'a> {
     bus: &'a mut dyn MessageBus,
     prefix: &'a [u8],
-    captured: &'a mut Vec<(u64, u32, Bytes)>,
+    captured: &'a mut Vec<(RequestId, u32, Bytes)>,
 }
 
 impl MessageBus for Intercept<'_> {
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
-        let Some(id) = id_of(self.prefix, message.subject) else {
+        let Some(id) = id_of(self.prefix, message.account, message.subject) else {
             return self.bus.publish(message);
         };
         self.captured.push((

@@ -100,7 +100,7 @@ impl Engine {
         for report in inbox.extract_if(.., |one| one.subscription == latency::REPORTS) {
             self.on_latency_report(&report);
         }
-        if let Some(requester) = client.and_then(|slot| self.requester(slot)) {
+        if let Some(requester) = client.and_then(|slot| self.requester(slot, message.account)) {
             inbox
                 .iter_mut()
                 .for_each(|delivered| delivered.requester = Some(Box::new(requester.clone())));
@@ -108,9 +108,15 @@ impl Engine {
         self.note_deliveries(inbox);
     }
 
-    /// The identity of a client, for internal request handlers.
-    pub(crate) fn requester(&self, slot: ConnSlot) -> Option<Requester> {
+    /// The identity of a client, for the internal request handlers of `account`.
+    ///
+    /// A client of another account is anonymous. What its import discloses about it is in the
+    /// request's `Nats-Request-Info`.
+    pub(crate) fn requester(&self, slot: ConnSlot, account: AccountId) -> Option<Requester> {
         let client = self.sessions.get(slot)?;
+        if ![client.account, AccountId::SYSTEM].contains(&account) {
+            return Some(Requester::default());
+        }
         let metadata = client.metadata.as_ref();
         Some(Requester {
             cid: client.cid,

@@ -2,23 +2,12 @@
 
 use std::net::SocketAddr;
 
-use base::ids::{AccountId, ConnSlot};
+use auth::account::crossing::{self, Disclosure};
+use base::ids::ConnSlot;
 use conn::{EngineOptions, SessionTable};
 use proto::headers;
 use ring::{Clocks, WallTime};
 use routing::router::Message;
-
-/// How much the header discloses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Disclosure {
-    /// The client's account, and the importing account if it differs.
-    Account {
-        /// The last account that imported the service.
-        by: AccountId,
-    },
-    /// Full client information (`share: true`).
-    Client,
-}
 
 /// Describes requesters.
 pub(crate) struct RequestInfo<'a> {
@@ -49,14 +38,13 @@ impl<'a> RequestInfo<'a> {
         message: &Message<'_>,
         disclosure: Disclosure,
     ) -> (u32, Vec<u8>) {
-        let info = match slot {
-            Some(slot) => self.header_value(slot, disclosure),
-            None => {
-                let acc = self.options.accounts.name(message.account);
-                serde_json::to_vec(&AccountInfo { acc, svc: "", rtt: 0 }).unwrap_or_default()
-            }
+        let header_len = message.header_len.unwrap_or(0);
+        let Some(slot) = slot else {
+            let accounts = &self.options.accounts;
+            return crossing::on_behalf_of(accounts, message.account, header_len, message.body);
         };
-        headers::with(message.body, message.header_len.unwrap_or(0), headers::REQUEST_INFO, &info)
+        let info = self.header_value(slot, disclosure);
+        headers::with(message.body, header_len, headers::REQUEST_INFO, &info)
     }
 
     /// The header length and body of a request in the account of its service. A trace destination

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use auth::account::Accounts;
+use auth::account::crossing::{self, Crossing, Refusal};
 use auth::account::imports::ServiceImport;
 use base::ids::{AccountId, ConnSlot};
 use base::subject::{Name, SubjectBuf};
@@ -41,24 +42,29 @@ impl<'a> ServiceChain<'a> {
         self.hops.pop()
     }
 
-    /// Uses up an import of the hop's account, if it applies. Returns the exporter, and the subject
-    /// in that account.
+    /// Uses up an import of the hop's account for a request with the header block `block`.
     pub(super) fn apply(
         &mut self,
         hop: &Hop,
         service: &'a Arc<ServiceImport>,
-    ) -> Option<(AccountId, SubjectBuf)> {
+        block: &[u8],
+    ) -> Result<Crossing, Refusal> {
         if self.used.iter().any(|other| Arc::ptr_eq(other, service)) {
-            return None;
+            return Err(Refusal::NotImported);
         }
-        let wanted = service.request(&hop.subject)?;
-        let exporter = self.accounts.find(service.exporter.as_bytes())?;
+        let result =
+            crossing::to_exporter(self.accounts, hop.account, service, &hop.subject, block);
         // An account that imports its own service has this request already.
-        if exporter == hop.account && hop.account != self.origin && wanted == hop.subject {
-            return None;
+        let is_repeated = result.as_ref().is_ok_and(|crossing| {
+            crossing.exporter() == hop.account
+                && hop.account != self.origin
+                && *crossing.subject() == *hop.subject
+        });
+        if is_repeated || result == Err(Refusal::NotImported) {
+            return Err(Refusal::NotImported);
         }
         self.used.push(service);
-        Some((exporter, wanted))
+        result
     }
 
     /// Continues in an account where the message has been republished.

@@ -1,16 +1,10 @@
-//! Stream imports: which subscriptions get shadows in the exporting account, and what an imported
-//! message may do to the stream that stores it.
+//! Stream imports: which subscriptions get shadows in the exporting account.
 
 use auth::account::Accounts;
-use auth::permissions::namespace;
 use base::ids::{AccountId, SubscriptionId};
-use base::subject;
 use conn::SessionTable;
-use proto::headers;
-use routing::router::{ImportingStream, Message, OriginClusters, Router};
+use routing::router::{OriginClusters, Router};
 use routing::sublist::{Importer, Owner};
-
-use crate::pipeline::stream_access::StreamAccess;
 
 /// The importer behind a subscription; `None` if its kind does not import. Other servers and
 /// shards have their own shadows, and APIs must not be reachable from another account.
@@ -53,26 +47,4 @@ pub(super) fn affected_by_reload(
             && !matches!(subscription.owner, Owner::Import(_))
     });
     originals.map(|(index, _)| SubscriptionId::at(index)).collect()
-}
-
-/// The header length and body without a roll-up that is not limited to the message's subject, if it
-/// has one. That would purge the importer's own messages, and those of other exporters.
-pub(super) fn without_stream_rollup(message: &Message<'_>) -> Option<(u32, Vec<u8>)> {
-    const ROLLUP: &str = "Nats-Rollup";
-    let header_len = message.header_len?;
-    headers::pairs(message.headers())
-        .any(|(name, value)| name == ROLLUP.as_bytes() && !value.eq_ignore_ascii_case(b"sub"))
-        .then(|| headers::without(message.body, header_len, ROLLUP))
-}
-
-/// Whether the headers of an imported message make the stream access only imported subjects.
-pub(super) fn stays_within_import(stream: &ImportingStream, block: &[u8]) -> bool {
-    let is_imported = |filter: &[u8]| subject::covers(stream.import.local().as_bytes(), filter);
-    !headers::has_directives(block)
-        || StreamAccess::authorize(&namespace::normalize(&stream.subject), block, |access| {
-            match access {
-                StreamAccess::Write(filter) => is_imported(&filter),
-                StreamAccess::Read(source) => is_imported(source),
-            }
-        })
 }

@@ -240,7 +240,7 @@ impl Engine {
     /// The publisher of a message, if it is a client of this shard that an advisory may name.
     pub(crate) fn audited_client(&self, message: &Message<'_>) -> Option<Box<Requester>> {
         let slot = message.origin.client().filter(|_| is_audited(message.subject))?;
-        Some(Box::new(Requester { permissions: None, ..self.requester(slot)? }))
+        Some(Box::new(Requester { permissions: None, ..self.requester(slot, message.account)? }))
     }
 
     /// Queues a message of another account. Its publisher is not throttled, or an importer could

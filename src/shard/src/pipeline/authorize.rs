@@ -5,6 +5,7 @@
 //! nats-server, and to the others only with [`Enforcement::Strict`].
 
 use auth::permissions::namespace::{self, Namespace};
+use auth::permissions::stream_access::StreamAccess;
 use auth::permissions::{Enforcement, Permissions};
 use base::ids::AccountId;
 use base::subject::{self, Subject};
@@ -13,7 +14,6 @@ use proto::encode::Violation;
 use proto::headers;
 use routing::router::Message;
 
-use super::stream_access::StreamAccess;
 use crate::Engine;
 use crate::auth::rule::Rule;
 use crate::imports::rules::ImportRules;
@@ -151,37 +151,6 @@ impl Engine {
         } else {
             Err(Denial::Rule(Violation::Publish(message.subject), Rule::StreamHeader))
         }
-    }
-
-    /// Whether a request for the exporter's `subject`, with its headers, makes streams access only
-    /// subjects that the importer has imported.
-    pub(crate) fn stays_within_imports(
-        &self,
-        importer: AccountId,
-        exporter: &str,
-        subject: &[u8],
-        block: &[u8],
-    ) -> bool {
-        // The API reads the tail of a direct get or consumer request as a filter.
-        let has_filter = subject.starts_with(b"$JS.") && subject::has_wildcard(subject);
-        if !has_filter && !headers::has_directives(block) {
-            return true;
-        }
-        let services = &self.options.accounts.get(importer).services;
-        let is_imported = |filter: &[u8]| {
-            let mut services = services.iter().filter(|service| *service.exporter == *exporter);
-            services.any(|service| {
-                subject::covers(&namespace::normalize(service.subject().as_bytes()), filter)
-            })
-        };
-        let subject = namespace::normalize(subject);
-        if has_filter && !is_imported(&subject) {
-            return false;
-        }
-        StreamAccess::authorize(&subject, block, |access| match access {
-            StreamAccess::Write(filter) => is_imported(&filter),
-            StreamAccess::Read(source) => is_imported(source),
-        })
     }
 
     /// A gateway prefix on a reply subject diverts everything that local clients publish to that

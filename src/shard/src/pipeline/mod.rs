@@ -15,8 +15,8 @@ pub(super) mod deliver;
 pub(super) mod mappings;
 pub(super) mod message_trace;
 pub(super) mod no_responders;
-pub(super) mod stream_access;
 
+use auth::account::crossing::Disclosure;
 use base::close::ErrorText;
 use base::ids::{ConnSlot, ShardSet};
 use base::subject;
@@ -30,7 +30,7 @@ use self::authorize::Denial;
 use self::mappings::ACK_PREFIX;
 use super::Engine;
 use super::imports::latency::is_tracked;
-use super::imports::request_info::{Disclosure, RequestInfo};
+use super::imports::request_info::RequestInfo;
 use message_trace::{TraceDecision, TraceRequest};
 
 /// The publisher of the server's own messages: a token that names no link.

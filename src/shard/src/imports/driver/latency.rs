@@ -1,5 +1,6 @@
 //! Publishes latency metrics, and the reports that shards and servers exchange for them.
 
+use auth::account::crossing::Disclosure;
 use auth::account::imports::ServiceImport;
 use auth::permissions::{Principal, namespace};
 use base::ids::{AccountId, ConnSlot};
@@ -11,7 +12,7 @@ use routing::router::{Delivered, InterestKey, Message, Origin};
 
 use crate::imports::latency::{Answered, Finished, REPORTS, Sampled, measurable_name};
 use crate::imports::latency_metric::{Metric, ResponderReport, Status};
-use crate::imports::request_info::{Disclosure, RequestInfo};
+use crate::imports::request_info::RequestInfo;
 use crate::imports::responses::name_of;
 use crate::{Engine, NO_CONNECTION};
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use auth::account::crossing::{Crossing, Disclosure, Refusal};
 use auth::account::imports::{ResponsePolicy, ServiceImport};
 use auth::permissions::Principal;
 use base::ids::{AccountId, ConnSlot};
@@ -15,7 +16,7 @@ use routing::router::{Delivery, Message, Origin};
 use crate::Engine;
 use crate::auth::rule::Rule;
 use crate::imports::jetstream_import::{OutOfScope, Retry};
-use crate::imports::request_info::{Disclosure, RequestInfo};
+use crate::imports::request_info::RequestInfo;
 use crate::imports::responses::ImportedRequest;
 use crate::imports::rules::ImportRules;
 use crate::imports::service_import::{Hop, ServiceChain, origin_in_exporter};
@@ -162,26 +163,29 @@ impl Engine {
         let request = Request { slot, message, wants_responders };
         while let Some(hop) = chain.next_hop() {
             for service in &accounts.get(hop.account).services {
-                let Some((exporter, wanted)) = chain.apply(&hop, service) else { continue };
-                if !self.stays_within_imports(
-                    hop.account,
-                    &service.exporter,
-                    &wanted,
-                    message.headers(),
-                ) {
-                    if let Some(slot) = slot {
-                        self.log_rule(slot, message.subject, Rule::BeyondImport);
+                let crossing = match chain.apply(&hop, service, message.headers()) {
+                    Ok(crossing) => crossing,
+                    Err(Refusal::NotImported) => continue,
+                    Err(Refusal::ExceedsImports) => {
+                        if let Some(slot) = slot {
+                            self.log_rule(slot, message.subject, Rule::BeyondImport);
+                        }
+                        // A leaf node would disconnect on the error.
+                        if let Some(slot) = slot
+                            && !self
+                                .sessions
+                                .get(slot)
+                                .is_some_and(|session| session.kind.is_leaf())
+                        {
+                            self.deny(slot, Violation::Publish(message.subject), b"");
+                        }
+                        continue;
                     }
-                    // A leaf node would disconnect on the error.
-                    if let Some(slot) = slot
-                        && !self.sessions.get(slot).is_some_and(|session| session.kind.is_leaf())
-                    {
-                        self.deny(slot, Violation::Publish(message.subject), b"");
-                    }
-                    continue;
-                }
-                let wanted = self.map_in(exporter, &wanted).unwrap_or(wanted);
-                all.add(&self.publish_request(&request, &hop, service, exporter, &wanted));
+                };
+                let exporter = crossing.exporter();
+                let mapped = self.map_in(exporter, crossing.subject());
+                let wanted = mapped.unwrap_or_else(|| crossing.subject().into());
+                all.add(&self.publish_request(&request, &hop, service, &crossing, &wanted));
                 let traced = hop.traced.filter(|_| service.allow_trace);
                 chain.follow(Hop { account: exporter, subject: wanted, traced });
             }
@@ -208,16 +212,17 @@ impl Engine {
         if is_advisory { self.request_services(None, false, message) } else { Delivery::default() }
     }
 
-    /// Publishes a request in the exporting account.
+    /// Publishes a request in the exporting account, whose mappings have chosen `subject`.
     fn publish_request(
         &mut self,
         request: &Request<'_>,
         hop: &Hop,
         service: &ServiceImport,
-        exporter: AccountId,
+        crossing: &Crossing,
         subject: &Subject,
     ) -> Delivery {
         let Request { slot, message, wants_responders } = *request;
+        let exporter = crossing.exporter();
         self.record_trace_step(hop.traced, |engine| {
             engine.service_event(exporter, &hop.subject, subject)
         });
@@ -225,11 +230,6 @@ impl Engine {
         if traced.is_none() && message.traced.is_some_and(|traced| traced.is_trace_only) {
             return Delivery::default();
         }
-        let disclosure = if service.shares_client_info {
-            Disclosure::Client
-        } else {
-            Disclosure::Account { by: hop.account }
-        };
         // The exporter's trace events reach the requester's destination as a stream of responses.
         let dest = traced.and_then(|_| headers::trace_dest(message.headers()));
         let dest = dest.filter(|dest| subject::is_valid_literal(dest));
@@ -240,7 +240,7 @@ impl Engine {
         });
         let dest = dest.as_deref().map_or(headers::TRACE_DISABLED, Subject::as_bytes);
         let (header_len, body) = RequestInfo::new(&self.sessions, &self.options, self.clocks())
-            .export(slot, message, disclosure, dest);
+            .export(slot, message, crossing.disclosure(), dest);
         let mut reply = message.reply.map(|reply| {
             let request = ImportedRequest::of(message, reply);
             self.expect_service_response((exporter, subject), service.responses, request)

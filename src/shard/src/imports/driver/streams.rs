@@ -5,15 +5,15 @@
 
 use std::sync::Arc;
 
+use auth::account::crossing::{self, Admission};
 use base::ids::{ConnSlot, SubscriptionId};
+use base::subject;
 use conn::EngineOptions;
 use routing::router::{Delivered, InterestKey, Message};
 use routing::sublist::{Importer, Owner};
 
 use crate::Engine;
-use crate::imports::stream_import::{
-    affected_by_reload, importer, stays_within_import, without_stream_rollup,
-};
+use crate::imports::stream_import::{affected_by_reload, importer};
 
 impl Engine {
     /// Adds a shadow subscription for each stream import that a subscription overlaps.
@@ -74,19 +74,25 @@ impl Engine {
     /// on a subject of the exporter's choice.
     #[cold]
     pub(crate) fn deliver_to_importing_streams(&mut self, message: &Message<'_>) {
-        let rewritten = without_stream_rollup(message);
-        let message = message.with_body(rewritten.as_ref());
+        let header_len = message.header_len.unwrap_or(0);
         let mut streams = std::mem::take(&mut self.router.targets.importing_streams);
-        for stream in
-            streams.drain(..).filter(|stream| stays_within_import(stream, message.headers()))
-        {
+        for stream in streams.drain(..) {
+            let imported = stream.import.local().as_bytes();
+            let is_imported = |filter: &[u8]| subject::covers(imported, filter);
+            let (header_len, body) =
+                match crossing::to_importer(&stream.subject, header_len, message.body, is_imported)
+                {
+                    Admission::Unchanged => (header_len, message.body.into()),
+                    Admission::Rewritten(header_len, body) => (header_len, body.into()),
+                    Admission::Refused => continue,
+                };
             self.enqueue_imported(Delivered {
                 subscription: stream.subscription,
                 account: stream.account,
                 subject: stream.subject.as_bytes().into(),
                 reply: None,
-                header_len: message.header_len.unwrap_or(0),
-                body: message.body.into(),
+                header_len,
+                body,
                 requester: None,
                 principal: message.principal,
                 traced: None,

@@ -2,15 +2,16 @@
 
 use std::borrow::Cow;
 
-use auth::permissions::namespace;
 use base::subject;
 use proto::headers;
+
+use super::namespace;
 
 /// Bounds the checks per message. Only duplicate headers can exceed it.
 const ACCESSES_MAX: usize = 16;
 
 /// An access beyond storing the message under its own subject.
-pub(crate) enum StreamAccess<'a> {
+pub enum StreamAccess<'a> {
     /// Messages that match this filter are added or removed.
     Write(Cow<'a, [u8]>),
     /// The last message on this subject is copied.
@@ -20,7 +21,7 @@ pub(crate) enum StreamAccess<'a> {
 impl<'a> StreamAccess<'a> {
     /// Whether `is_allowed` accepts every access that a header block requests. `subject` must be
     /// normalized.
-    pub(crate) fn authorize(
+    pub fn authorize(
         subject: &'a [u8],
         block: &'a [u8],
         is_allowed: impl Fn(Self) -> bool,

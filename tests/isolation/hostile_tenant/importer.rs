@@ -1,0 +1,189 @@
+//! Property: an account that imports every request which, by the API table, changes no stream,
+//! cannot change, move or stall the exporter's stream, whatever it sends and whichever server is
+//! down. It learns nothing beyond its imports, and the exporter nothing about its clients.
+//!
+//! The requests come from [`ENDPOINTS`], so a new endpoint is attacked without a change here.
+
+use base::api::{ENDPOINTS, Object, Operation, Scope};
+use serde_json::{Value, json};
+use support::client::new_inbox;
+use support::{Broker, Client, Cluster, eventually};
+
+/// The growth of a server's peak memory that an account with limits of 4 MB may cause.
+const MEMORY_GROWTH_MAX: u64 = 200 << 20;
+
+/// The JetStream endpoints as patterns without `$JS.API.`, and whether the importer gets them.
+fn endpoints() -> impl Iterator<Item = (&'static str, bool)> {
+    ENDPOINTS.iter().filter_map(|endpoint| {
+        let Operation::JetStream(op) = endpoint.operation else { return None };
+        let is_harmless = matches!(op.changes(), None | Some(Object::Consumer));
+        let call = endpoint.pattern.strip_prefix("$JS.API.")?;
+        Some((call, is_harmless && endpoint.scope == Scope::Tenant))
+    })
+}
+
+/// Account A imports these calls of account B under `b.`, and the deliveries under `to.a.`.
+fn config<'a>(calls: impl Iterator<Item = &'a str>) -> String {
+    let mut exports = vec![json!({"stream": "to.a.>"})];
+    let mut imports = vec![json!({"stream": {"account": "B", "subject": "to.a.>"}})];
+    for call in calls {
+        let subject = format!("$JS.API.{call}");
+        exports.push(json!({ "service": subject }));
+        let service = json!({"account": "B", "subject": subject});
+        imports.push(json!({"service": service, "to": format!("b.{call}")}));
+    }
+    let user = |name: &str| json!([{"user": name, "password": "p"}]);
+    let limits = json!({"max_mem": 4 << 20, "max_file": 4 << 20});
+    let accounts = json!({
+        "A": {"jetstream": limits, "users": user("a"), "imports": imports},
+        "B": {"jetstream": "enabled", "users": user("b"), "exports": exports},
+    });
+    // A double-quoted `$JS` is no variable. Indentation keeps `{"` apart from the placeholders.
+    format!("jetstream {{ store_dir: {{dir}} }}\naccounts: {accounts:#}")
+}
+
+fn external() -> Value {
+    json!({"api": "b", "deliver": "to.a"})
+}
+
+/// Sends every request, in A's own account and across the import, with the names of B's objects.
+fn attack(client: &mut Client, peers: &[String]) {
+    let consumer = json!({"durable_name": "mine", "ack_policy": "explicit"});
+    let mut bodies = vec![
+        json!({}),
+        json!({"seq": 1}),
+        json!({"name": "VAULT", "subjects": ["vault"], "max_msgs": 1}),
+        json!({"stream_name": "VAULT", "config": consumer}),
+    ];
+    for peer in peers {
+        bodies.push(json!({ "peer": peer }));
+        bodies.push(json!({"placement": {"preferred": peer}}));
+    }
+    // A reply subject without a subscriber, because some requests have no response or a late one.
+    let reply = new_inbox();
+    for (pattern, _) in endpoints() {
+        let call = pattern.replacen('*', "VAULT", 1).replacen('*', "mine", 1).replace('>', "vault");
+        for body in &bodies {
+            for prefix in ["b", "$JS.API"] {
+                client.publish_with_reply(&format!("{prefix}.{call}"), &reply, body.to_string());
+            }
+        }
+    }
+    client.flush();
+}
+
+/// The parts of B's stream that only B may change.
+fn vault(owner: &mut Client) -> Value {
+    let info = owner.js_ok("STREAM.INFO.VAULT", "");
+    json!([info["config"], info["created"], info["state"]["messages"], info["cluster"]["leader"]])
+}
+
+#[test]
+fn an_importer_changes_only_consumers() {
+    let imported = endpoints().filter(|(_, is_imported)| *is_imported).map(|(call, _)| call);
+    let mut cluster = Cluster::new(3, &config(imported));
+    let peers: Vec<_> = cluster.nodes.iter().map(|node| node.plan.name.to_string()).collect();
+    let mut owner = cluster.nodes[0].login("b", "p");
+    eventually("JetStream", || !owner.request("$JS.API.INFO", "").is_no_responders());
+    let info = owner.js_ok("STREAM.CREATE.VAULT", json!({"name": "VAULT", "subjects": ["vault"]}));
+    let home = peers.iter().position(|peer| info["cluster"]["leader"] == **peer).unwrap();
+    let other = (home + 1) % 3;
+    let mut owner = cluster.nodes[other].login("b", "p");
+    (1..=10).for_each(|seq| owner.store("vault", seq, "precious"));
+    let before = vault(&mut owner);
+    let memory = cluster.nodes[other].peak_rss();
+
+    let mut attacker = cluster.nodes[other].login("a", "p");
+    attacker.js_ok(
+        "STREAM.CREATE.COPY",
+        json!({"name": "COPY", "sources": [{"name": "VAULT", "external": external()}]}),
+    );
+    for is_down in [false, true] {
+        if is_down {
+            cluster.stop(home);
+        }
+        attack(&mut attacker, &peers);
+        if is_down {
+            cluster.restart(home);
+        }
+        // The requests about one stream keep their order, so these responses end the attack.
+        for call in ["CONSUMER.PEER.EVACUATE", "CONSUMER.PEER.REMOVE"] {
+            let body = json!({"peer": peers[home]}).to_string();
+            let mut code = Value::Null;
+            eventually("a metadata leader", || {
+                let response = attacker.request(&format!("b.{call}.VAULT.mine"), &body);
+                code = response.json()["error"]["err_code"].take();
+                code != 10008
+            });
+            assert_eq!(code, 10003, "{call}");
+        }
+        assert_eq!(vault(&mut owner), before, "with the stream's server down: {is_down}");
+    }
+    owner.store("vault", 11, "progress");
+    eventually("the source", || attacker.js_ok("STREAM.INFO.COPY", "")["state"]["messages"] == 11);
+    assert!(cluster.nodes[other].peak_rss() - memory < MEMORY_GROWTH_MAX);
+}
+
+#[test]
+fn an_importer_does_not_move_a_leader() {
+    let cluster = Cluster::new(2, &config(["CONSUMER.>"].into_iter()));
+    let [mut importer, mut owner] = ["a", "b"].map(|user| cluster.nodes[0].login(user, "p"));
+    eventually("JetStream", || !owner.request("$JS.API.INFO", "").is_no_responders());
+    owner.js_ok("STREAM.CREATE.S", json!({"name": "S", "num_replicas": 2}));
+    owner
+        .js_ok("CONSUMER.CREATE.S.C", json!({"stream_name": "S", "config": {"durable_name": "C"}}));
+    let response = importer.request("b.CONSUMER.LEADER.STEPDOWN.S.C", "").json();
+    assert_eq!(response["error"]["err_code"], 10003, "{response}");
+}
+
+#[test]
+fn a_mirror_reads_only_what_is_imported() {
+    let broker = Broker::new(&config(["CONSUMER.CREATE.S.*.data.*"].into_iter()));
+    let [mut importer, mut owner] = ["a", "b"].map(|user| broker.login(user, "p"));
+    owner.js_ok("STREAM.CREATE.S", json!({"name": "S", "subjects": ["data.>"]}));
+    owner.store("data.public", 1, "");
+    owner.store("data.private.salary", 2, "");
+    for (name, filter) in [("ALLOWED", "data.*"), ("WIDER", "data.>")] {
+        let mirror = json!({"name": "S", "filter_subject": filter, "external": external()});
+        importer.js_ok(&format!("STREAM.CREATE.{name}"), json!({"name": name, "mirror": mirror}));
+    }
+    eventually("the copy", || importer.js_ok("STREAM.INFO.ALLOWED", "")["state"]["messages"] == 1);
+    let wider = importer.js_ok("STREAM.INFO.WIDER", "");
+    assert_eq!(wider["state"]["messages"], 0);
+    assert_eq!(wider["mirror"]["error"]["err_code"], 10003, "{wider}");
+}
+
+#[test]
+fn an_exporter_does_not_purge_through_a_source() {
+    let broker = Broker::new(&config(["CONSUMER.>"].into_iter()));
+    let [mut importer, mut owner] = ["a", "b"].map(|user| broker.login(user, "p"));
+    let origin = json!({"name": "S", "subjects": ["theirs.>"], "allow_rollup_hdrs": true});
+    owner.js_ok("STREAM.CREATE.S", origin);
+    let source = json!({"name": "S", "filter_subject": "theirs.>", "external": external()});
+    let all =
+        json!({"name": "ALL", "subjects": ["own"], "allow_rollup_hdrs": true, "sources": [source]});
+    importer.js_ok("STREAM.CREATE.ALL", all);
+    importer.store("own", 1, "");
+    owner.request_with_headers("theirs.a", &["Nats-Rollup: all"], "");
+    let mut state = || importer.js_ok("STREAM.INFO.ALL", "")["state"].take();
+    eventually("the copy", || state()["last_seq"] == 2);
+    assert_eq!(state()["messages"], 2);
+}
+
+#[test]
+fn an_exporter_learns_only_the_account_of_a_requester() {
+    let broker = Broker::new(&config(["CONSUMER.>"].into_iter()));
+    let [mut importer, mut owner] = ["a", "b"].map(|user| broker.login(user, "p"));
+    owner.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    let mut auditor = broker.login("b", "p");
+    auditor.subscribe("$JS.EVENT.ADVISORY.API");
+    auditor.flush();
+    importer.request("b.CONSUMER.NAMES.S", "");
+    let mirror = json!({"name": "S", "external": external()});
+    importer.js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": mirror}));
+    for requester in ["a client", "a mirror"] {
+        let mut client = auditor.message().json()["client"].take();
+        client.as_object_mut().unwrap().remove("rtt");
+        assert_eq!(client, json!({"acc": "A"}), "{requester}");
+    }
+}
