@@ -35,6 +35,8 @@ tests:
         values: 0x27 5x2
       - series: ringmesh_jetstream_forced_streams
         values: 1x30
+      - series: ringmesh_jetstream_undecided_streams
+        values: 0x30
       - series: ringmesh_jetstream_metadata_current
         values: 1x29 0
       - series: ringmesh_jetstream_offline_servers
@@ -89,6 +91,8 @@ tests:
         values: 5x30
       - series: ringmesh_jetstream_forced_streams
         values: 0x10 1x19
+      - series: ringmesh_jetstream_undecided_streams
+        values: 1x30
       - series: ringmesh_jetstream_metadata_current
         values: 0x30
       - series: ringmesh_jetstream_offline_servers
@@ -121,6 +125,7 @@ tests:
           - { labels: '{alertname="RingmeshBlockingReads"}', value: 1 }
           - { labels: '{alertname="RingmeshMessagesLost"}', value: 1 }
           - { labels: '{alertname="RingmeshStreamForced"}', value: 1 }
+          - { labels: '{alertname="RingmeshStreamUndecided"}', value: 1 }
           - { labels: '{alertname="RingmeshNoMetadataLeader"}', value: 1 }
           - { labels: '{alertname="RingmeshServerOffline"}', value: 1 }
           - { labels: '{alertname="RingmeshStreamsWithoutLeader"}', value: 1 }

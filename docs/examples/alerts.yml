@@ -53,6 +53,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: A stream was recovered without a quorum, and may have lost messages.
+      - alert: RingmeshStreamUndecided
+        expr: ringmesh_jetstream_undecided_streams > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: A stream waits for an operator's decision. /healthz names the choices.
       - alert: RingmeshNoMetadataLeader
         expr: ringmesh_jetstream_metadata_current == 0
         for: 2m

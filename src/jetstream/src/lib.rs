@@ -27,6 +27,7 @@
 //! | `consumer` | delivery, acknowledgements and pull requests |
 //! | `mirror` | mirrors and sources |
 //! | `backup`, `jobs` | backup and restore in nats-server's formats, run in steps |
+//! | [`abandoned`] | the abandoned replicas of a stopped server |
 //! | `outbox` | output that waits for a commit |
 //! | `backlog` | scheduling of streams that are busy with a long task |
 //! | `limits`, `ledger` | configured limits, and each account's usage |
@@ -45,6 +46,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod abandoned;
 mod api;
 mod backlog;
 mod backup;

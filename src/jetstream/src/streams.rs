@@ -154,10 +154,12 @@ impl Streams {
         }
     }
 
-    /// See [`Stream::encode_consumers`]. `None` unless this shard leads a memory stream in a cluster.
+    /// See [`Stream::encode_consumers`]. `None` unless this shard leads the stream in a cluster.
     pub(crate) fn encode_consumers(&mut self, group: u64, bytes_max: usize) -> Option<String> {
         let stream = &mut self.streams[*self.groups.get(&group)? as usize];
-        stream.backs_up_consumers().then(|| stream.encode_consumers(&self.core, bytes_max))
+        stream
+            .backs_up_consumers(&self.core)
+            .then(|| stream.encode_consumers(&self.core, bytes_max))
     }
 
     /// Starts serving a stream. The newer of `definition` and the one in the partition applies.
@@ -222,6 +224,7 @@ impl Streams {
             stream.recreate_consumers(&mut self.core, &definition.consumers);
         } else {
             stream.load(&mut self.core)?;
+            stream.add_interim_consumers(&mut self.core, definition);
         }
         // The former leader may not have saved its last change.
         stream.request_consumer_backup(&mut self.core);

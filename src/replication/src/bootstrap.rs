@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::{self, Catalog, Phase, Server};
 use crate::group::{NodeId, ReplicaId};
 use crate::peers::Peers;
-use crate::protocol::{ClusterMembership, Heartbeat};
+use crate::protocol::{ClusterMembership, Decision, Heartbeat};
 
 /// What a server persists about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +28,8 @@ pub(crate) struct Identity {
     /// The most recently dissolved clusters that the server belonged to. Its heartbeats advertise
     /// them to members that missed the commit of the dissolution.
     pub(crate) dissolved: Vec<u64>,
+    /// What an operator has decided while the server was stopped, until the catalog shows it.
+    pub(crate) decisions: Vec<Decision>,
     /// Whether the server has become an observer. Its membership, if any, is then that of its hub.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[serde(deserialize_with = "catalog::appended_flag")]
@@ -74,34 +76,17 @@ pub(crate) fn next_step(peers: &Peers, identity: &Identity) -> Option<Step> {
         return Some(Step::Leave { is_dissolved: false });
     }
     // The replica is discarded only in favour of one that has state.
-    let is_usable = |peer: &&Heartbeat| peer.progress.applied > 0 && !has_forked(peer, own);
+    let is_usable = |peer: &&Heartbeat| peer.progress.applied > 0;
     let epochs = peers.electable().filter(is_usable).filter_map(|peer| peer.membership);
     let latest =
         epochs.filter(|theirs| theirs.cluster == cluster).map(|theirs| theirs.epoch).max()?;
     (latest > epoch).then_some(Step::Join { cluster, epoch: latest, is_bound: identity.is_bound })
 }
 
-/// Whether `peer` continues an automatic recovery that has overlooked this server: the survivor's
-/// catalog was older than this member. What this server has may then be the only copy.
-fn has_forked(peer: &Heartbeat, own: &Heartbeat) -> bool {
-    let (Some(theirs), Some(ours)) = (peer.membership, own.membership) else { return false };
-    theirs.cluster == ours.cluster
-        && theirs.epoch > ours.epoch
-        && theirs.is_unattended()
-        && own.progress.applied > 0
-        && !peer.known.contains(&own.node)
-}
-
 /// A server whose streams cannot merge with this server's: one of another cluster with at least
-/// `servers_min` members, or one of a fork.
+/// `servers_min` members.
 pub(crate) fn rival(peers: &Peers, servers_min: usize) -> Option<&Heartbeat> {
-    conflict(peers).filter(|rival| rival.servers >= servers_min).or_else(|| fork(peers))
-}
-
-/// An online server whose history has forked from this server's, so that this server must not
-/// follow it.
-fn fork(peers: &Peers) -> Option<&Heartbeat> {
-    peers.online().find(|peer| !peer.known.is_empty() && has_forked(peer, peers.own()))
+    conflict(peers).filter(|rival| rival.servers >= servers_min)
 }
 
 /// Whether this server may found a cluster. Only the server with the lowest id does, which makes
@@ -230,25 +215,6 @@ pub(crate) fn has_lost_catalog(peers: &Peers, now: Time) -> bool {
         && peers.stable_for(now) >= RECOVERY_SETTLE_TIME
 }
 
-/// Whether this server has the latest metadata that is left: every member is back, and none shows a
-/// later log. Waiting cannot recover more.
-pub(crate) fn is_best_survivor(peers: &Peers, catalog: &Catalog, now: Time) -> bool {
-    let own = peers.own();
-    let members = || peers.electable().chain([own]).filter(|peer| history(peer) == history(own));
-    let is_back = |server: &Server| {
-        members().any(|peer| peer.node == server.id || peer.profile.name == server.profile.name)
-    };
-    let merit = |peer: &&Heartbeat| {
-        let listed = catalog.server(peer.node).map(|server| server.metadata);
-        (peer.progress.last, listed == peer.membership.map(|theirs| theirs.metadata), peer.node)
-    };
-    !own.is_observer
-        && !misses_peers(peers)
-        && peers.stable_for(now) >= RECOVERY_SETTLE_TIME
-        && catalog.electable().all(is_back)
-        && members().max_by_key(merit).is_some_and(|best| best.node == own.node)
-}
-
 /// The online server with the latest metadata, if it has committed changes that this one lacks.
 pub(crate) fn better_survivor(peers: &Peers) -> Option<&Heartbeat> {
     let own = peers.own();
@@ -276,6 +242,6 @@ const SETTLE_TIME: Duration = Duration::from_millis(150);
 /// Replaces [`SETTLE_TIME`] with gateways. It spans two heartbeats, because the server at the other
 /// end of a gateway may run no node although others of its cluster do.
 const GATEWAY_SETTLE_TIME: Duration = Duration::from_millis(1200);
-/// How long the topology must be stable before an automatic recovery. Running members that the
-/// survivor does not know redial every second, and must have time to appear.
+/// How long the topology must be stable before the catalog counts as lost. Running members that
+/// this server does not know redial every second, and must have time to appear.
 const RECOVERY_SETTLE_TIME: Duration = Duration::from_secs(3);

@@ -26,6 +26,7 @@
 //! | [`group`] | Raft on top of partitions: elections, the log, snapshots, repair and links |
 //! | `catalog` | the records of the metadata group, their indexes and id allocation |
 //! | `controller` | the metadata leader's work: the registry, reconfiguration and recovery |
+//! | [`offline`] | lists, restores and discards the abandoned replicas of a stopped server |
 //! | `placement` | the choice of servers for a group |
 //! | `bootstrap` | which cluster a server founds, joins or leaves |
 //! | `peers` | the liveness of servers, from their heartbeats |
@@ -39,6 +40,8 @@
 //! - The controller keeps all work in progress in the catalog, so any leader can resume it.
 //! - A stream's partition is deleted only after its removal from the catalog has committed. One
 //!   that the catalog does not know is kept.
+//! - No step discards a committed write unless an operator has asked for it. A replica that may
+//!   have the only copy of one is [abandoned](Abandoned): kept, and able to return.
 //! - Clusters that both have data never merge.
 //! - The crate is sans-io, and its random choices are seeded, so simulations are reproducible.
 
@@ -49,6 +52,7 @@ mod catalog;
 mod controller;
 pub mod group;
 mod node;
+pub mod offline;
 mod peers;
 mod placement;
 mod protocol;
@@ -56,8 +60,8 @@ mod protocol;
 mod sim;
 
 pub use catalog::{
-    Assignment, Catalog, DataLoss, Load, Loss, Origin, Profile, Replica, Server, ServerState, Spec,
-    Stage,
+    Abandoned, Assignment, Catalog, DataLoss, Load, Loss, Origin, Profile, Replica, Server,
+    ServerState, Spec, Stage, Standing,
 };
 pub use group::{Address, GroupId, Limits, Member, MemberStatus, NodeId, ReplicaId, Role, Status};
 pub use node::{

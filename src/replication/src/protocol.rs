@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::{self, Assignment, FORMAT, Ids, Loss, Phase, Profile};
+use crate::catalog::{self, Assignment, Catalog, FORMAT, Ids, Loss, Phase, Profile};
 use crate::group::{Address, GroupId, Member, NodeId, ReplicaId};
-use crate::node::FRAME_HEADER_BYTES;
+use crate::node::{Create, FRAME_HEADER_BYTES};
 
 /// The start of every frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,38 +65,24 @@ pub(crate) struct Heartbeat {
     pub(crate) dissolved: Vec<u64>,
     /// The number of members in the sender's catalog.
     pub(crate) servers: usize,
-    /// The servers that the sender's catalog has a record of, if its epoch is unattended. Appended
-    /// by [`Self::encode`].
-    #[serde(skip)]
-    pub(crate) known: Vec<NodeId>,
     pub(crate) is_current: bool,
     /// The sender knows of a server or a cluster whose heartbeats it does not receive.
     pub(crate) misses_peers: bool,
     pub(crate) is_writable: bool,
     pub(crate) progress: Progress,
-    /// The sender never votes in the metadata group. Appended by [`Self::encode`].
-    #[serde(skip)]
+    /// The sender never votes in the metadata group.
     pub(crate) is_observer: bool,
 }
 
 impl Heartbeat {
-    /// The body of a heartbeat frame. The fields that were added within the format follow the
-    /// report, where older servers ignore them, and are omitted if they have their defaults.
+    /// The body of a heartbeat frame.
     pub(crate) fn encode(&self, report: Option<&[u8]>) -> Bytes {
-        if self.is_observer || !self.known.is_empty() {
-            encode(&(self, report, self.is_observer, &self.known))
-        } else {
-            encode(&(self, report))
-        }
+        encode(&(self, report))
     }
 
     /// Returns the heartbeat and its report, or `None` if any part is malformed.
     pub(crate) fn parse(body: &[u8]) -> Option<(Self, Option<Vec<u8>>)> {
-        let ((mut heartbeat, report), appendix): ((Self, _), _) = catalog::decode_prefix(body)?;
-        if !appendix.is_empty() {
-            (heartbeat.is_observer, heartbeat.known) = postcard::from_bytes(appendix).ok()?;
-        }
-        Some((heartbeat, report))
+        catalog::decode(body)
     }
 }
 
@@ -120,19 +106,6 @@ pub(crate) struct ClusterMembership {
     pub(crate) metadata: Member,
 }
 
-impl ClusterMembership {
-    /// Whether the epoch began with an automatic recovery from the loss of a majority, which no
-    /// operator has agreed to.
-    pub(crate) const fn is_unattended(self) -> bool {
-        self.epoch & UNATTENDED_BIT != 0
-    }
-
-    /// Begins an epoch whose number is `epoch`, except for the bit that records `is_unattended`.
-    pub(crate) const fn begin_epoch(&mut self, epoch: u64, is_unattended: bool) {
-        self.epoch = if is_unattended { epoch | UNATTENDED_BIT } else { epoch & !UNATTENDED_BIT };
-    }
-}
-
 /// A message between the controller and a shard. All are repeated until they have had an effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Control {
@@ -150,6 +123,62 @@ pub(crate) enum Report {
     Lost(ReplicaId, Loss),
     /// The state of a replica; `None` if it has no usable state.
     Position(ReplicaId, Option<Position>),
+    /// The history that started empty has a message in this epoch.
+    Written { epoch: u64 },
+    /// What is in a partition that was abandoned in `epoch`.
+    Found { partition: u64, epoch: u64, finding: Finding },
+    /// An operator's decision, from the server in whose store it was made.
+    Decided(Decision),
+}
+
+/// What an abandoned partition holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Finding {
+    /// The partition does not exist, or has never had a message.
+    Nothing,
+    Messages,
+    /// The partition has continued in an epoch that the catalog has lost.
+    LaterEpoch,
+}
+
+/// What an operator has decided about a replica that is not served.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Decision {
+    pub(crate) group: GroupId,
+    pub(crate) member: Member,
+    pub(crate) action: Action,
+}
+
+/// An `epoch` is that of the replica's record. A repeated decision thus has no effect on a replica
+/// that was restored and abandoned again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Action {
+    Restore {
+        epoch: u64,
+    },
+    Discard {
+        epoch: u64,
+    },
+    /// Restores a replica that the catalog does not know, and creates its group if necessary.
+    Adopt(Box<Create>),
+}
+
+impl Decision {
+    /// Whether the decision can be carried out, and has not been.
+    pub(crate) fn is_pending(&self, catalog: &Catalog) -> bool {
+        let assignment = catalog.get(self.group);
+        match &self.action {
+            Action::Restore { epoch } | Action::Discard { epoch } => {
+                let mut records = assignment.iter().flat_map(|assignment| &assignment.abandoned);
+                records.any(|record| (record.member, record.epoch) == (self.member, *epoch))
+            }
+            Action::Adopt(request) => {
+                let is_free = catalog.find(&request.namespace, &request.name).is_none();
+                !catalog.header().ids.is_allocated(self.member.partition)
+                    && (assignment.is_some() || is_free)
+            }
+        }
+    }
 }
 
 /// How much of its group's history a replica has.
@@ -157,9 +186,6 @@ pub(crate) enum Report {
 pub(crate) struct Position {
     /// The term and the index of the replica's last entry.
     pub(crate) last: (u64, u64),
-    /// Like `last`, but including the entries that the replica has dropped because they follow
-    /// damage.
-    pub(crate) last_seen: (u64, u64),
     pub(crate) applied: u64,
     /// Both halves of the replica's configuration. Empty if it is not running.
     pub(crate) voters: [Vec<ReplicaId>; 2],
@@ -211,8 +237,6 @@ pub(crate) fn encode<T: Serialize>(message: &T) -> Bytes {
     catalog::encode(message).into()
 }
 
-/// Marks an epoch that began with an automatic recovery.
-const UNATTENDED_BIT: u64 = 1;
 /// The maximum number of reports or probes in one frame.
 pub(crate) const BATCH_MAX: usize = 1024;
 
@@ -220,20 +244,6 @@ pub(crate) const BATCH_MAX: usize = 1024;
 mod tests {
     use super::*;
     use crate::bootstrap::Identity;
-
-    #[test]
-    fn the_appendix_of_a_heartbeat_may_be_absent_but_not_malformed() {
-        let plain = Heartbeat::default();
-        let full = Heartbeat { is_observer: true, known: vec![NodeId(7)], ..plain.clone() };
-        let short = plain.encode(None);
-        let long = full.encode(None);
-        assert_eq!(long, [&short[..], &[1, 1, 7]].concat());
-        assert_eq!(Heartbeat::parse(&short), Some((plain, None)));
-        assert_eq!(Heartbeat::parse(&[&long[..], b"later"].concat()), Some((full, None)));
-        for appendix in [&[1][..], &[1, 1], &[2, 0]] {
-            assert_eq!(Heartbeat::parse(&[&short[..], appendix].concat()), None, "{appendix:?}");
-        }
-    }
 
     #[test]
     fn an_appended_flag_may_be_absent_but_not_malformed() {

@@ -21,7 +21,7 @@
 //! - `hashing` and `handshakers` are the worker threads for bcrypt and TLS handshakes.
 //!   `fair_queue` orders the work that unauthenticated peers cause.
 //! - `logging` writes the log. [`signals`], [`doctor`] and [`store_commands`] implement the
-//!   commands of the executable that start no server.
+//!   commands of the executable that start no server, the last with `abandoned_replicas`.
 //!
 //! # Invariants
 //!
@@ -33,6 +33,7 @@
 
 #![forbid(unsafe_code)]
 
+mod abandoned_replicas;
 mod account_lookup;
 mod account_server;
 mod account_store;

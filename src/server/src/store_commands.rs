@@ -1,4 +1,4 @@
-//! `ringmesh store import` and `ringmesh store verify`.
+//! The `ringmesh store` subcommands.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -9,6 +9,8 @@ use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use jetstream::convert::{self, Conversion, Progress, STORE};
 use ring::file::LocalDisk;
 use storage::{Encryption, Verification};
+
+use crate::abandoned_replicas::StoppedStore;
 
 /// The directory of JetStream below a `store_dir`.
 const JETSTREAM: &str = "jetstream";
@@ -38,6 +40,17 @@ pub fn run(command: &StoreCommand, encryption: Option<Encryption>) -> Result<(),
             .map_err(|error| printable(&error.to_string()))?
         }
         StoreCommand::Verify { directory } => verify(directory, encryption, &bar)?,
+        StoreCommand::List { directory } => {
+            let lines = StoppedStore::open(&find_home(directory)?, encryption)?.list()?;
+            lines.iter().for_each(|line| print(&bar, line));
+            format!("Abandoned replicas: {}", lines.len())
+        }
+        StoreCommand::Restore { directory, id } => {
+            StoppedStore::open(&find_home(directory)?, encryption)?.restore(*id)?
+        }
+        StoreCommand::Discard { directory, id } => {
+            StoppedStore::open(&find_home(directory)?, encryption)?.discard(*id)?
+        }
     };
     bar.finish_and_clear();
     print(&bar, &summary);
@@ -67,10 +80,7 @@ fn verify(
     encryption: Option<Encryption>,
     bar: &ProgressBar,
 ) -> Result<String, String> {
-    // The argument is either a `store_dir` or the path that the server logs as its store directory.
-    let homes = [convert::home(&jetstream_directory(directory)), directory.into()];
-    let home = homes.into_iter().find(|home| home.join(STORE).is_dir());
-    let home = home.ok_or_else(|| format!("{} has no Ringmesh store", directory.display()))?;
+    let home = find_home(directory)?;
     let _lock = super::streams::lock_stopped(&home)?;
     let options = storage::Options { encryption, ..storage::Options::new(home.join(STORE), 0) };
     let mut on_progress = |done, total| advance(bar, done, total);
@@ -89,6 +99,14 @@ fn verify(
     }
     let bytes = HumanBytes(segment_bytes);
     Ok(format!("{} is intact: {partitions} partitions, {bytes} of segments", home.display()))
+}
+
+/// The directory with Ringmesh's files. The argument is either a `store_dir` or the path that the
+/// server logs as its store directory.
+fn find_home(directory: &Path) -> Result<PathBuf, String> {
+    let homes = [convert::home(&jetstream_directory(directory)), directory.into()];
+    let home = homes.into_iter().find(|home| home.join(STORE).is_dir());
+    home.ok_or_else(|| format!("{} has no Ringmesh store", directory.display()))
 }
 
 /// Accepts a `store_dir`, and also the directory that nats-server logs as its store directory.

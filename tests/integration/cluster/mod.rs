@@ -24,3 +24,4 @@ mod reconnect;
 mod sources;
 mod streams;
 mod system_account;
+mod volumes;

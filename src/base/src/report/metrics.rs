@@ -42,6 +42,9 @@ pub struct ReplicaHealth {
     pub under_replicated: u64,
     /// Streams that were recovered without a quorum.
     pub forced: u64,
+    /// Replicas that wait for an operator: their stream has lost its majority, has two histories,
+    /// or is unknown to the catalog.
+    pub undecided: u64,
     /// Messages that are lost to corruption.
     pub lost_messages: u64,
     /// The highest lag of a follower of a led stream, in log entries.
@@ -54,6 +57,7 @@ impl ReplicaHealth {
         self.leaderless += other.leaderless;
         self.under_replicated += other.under_replicated;
         self.forced += other.forced;
+        self.undecided += other.undecided;
         self.lost_messages = self.lost_messages.saturating_add(other.lost_messages);
         self.lag_max = self.lag_max.max(other.lag_max);
     }

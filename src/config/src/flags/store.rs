@@ -35,4 +35,32 @@ pub enum StoreCommand {
         #[arg(value_name = "DIR")]
         directory: PathBuf,
     },
+    /// List the abandoned replicas: those that are kept, but not served
+    List {
+        /// The server's store_dir
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
+    /// Serve an abandoned replica from the next start on, and abandon the present ones
+    Restore {
+        /// The server's store_dir
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+        /// The replica, as `store list` prints it
+        #[arg(value_parser = replica_id)]
+        id: u64,
+    },
+    /// Delete an abandoned replica for good
+    Discard {
+        /// The server's store_dir
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+        /// The replica, as `store list` prints it
+        #[arg(value_parser = replica_id)]
+        id: u64,
+    },
+}
+
+fn replica_id(text: &str) -> Result<u64, &'static str> {
+    u64::from_str_radix(text, 16).map_err(|_| "expected 16 hexadecimal digits")
 }

@@ -14,7 +14,7 @@ use crate::core::{Core, Event};
 use crate::json::Stamp;
 use crate::quotas::Resource;
 use crate::stream::Stream;
-use crate::stream::table::Key;
+use crate::stream::table::{Definition, Key};
 
 /// The fewest changes between two checkpoints.
 const CHANGES_MIN: usize = 256;
@@ -128,9 +128,9 @@ impl Consumer {
 }
 
 impl Stream {
-    /// Whether this is a clustered memory stream, whose consumer definitions the catalog keeps.
-    pub(crate) fn backs_up_consumers(&self) -> bool {
-        self.is_persisted && !self.messages.is_durable()
+    /// Whether this is the leader of a clustered stream, whose consumer definitions the catalog keeps.
+    pub(crate) fn backs_up_consumers(&self, core: &Core) -> bool {
+        self.is_persisted && core.options.is_replicated
     }
 
     /// Schedules a catalog update if consumers with `config` are backed up.
@@ -141,7 +141,7 @@ impl Stream {
     }
 
     pub(crate) fn request_consumer_backup(&self, core: &mut Core) {
-        if self.backs_up_consumers() {
+        if self.backs_up_consumers(core) {
             core.events.push(Event::ConsumersChanged(self.group));
         }
     }
@@ -167,8 +167,8 @@ impl Stream {
         }
         if !std::mem::replace(&mut self.has_omitted_consumers, omitted > 0) && omitted > 0 {
             tracing::warn!(
-                "JetStream memory stream '{} > {}' has too many or too large durable consumers. Some \
-                 will not survive a restart of all its replicas",
+                "JetStream stream '{} > {}' has too many or too large durable consumers. Some will \
+                 not survive the loss of all its replicas",
                 self.account_name,
                 self.config.name
             );
@@ -201,6 +201,17 @@ impl Stream {
                     tracing::error!("Stream {} has lost a consumer: {error}", self.config.name);
                 }
             }
+        }
+    }
+
+    /// Gives a replica that was abandoned the consumers that were created in its absence. That is
+    /// done once, because the catalog may still list a consumer that has been deleted since.
+    pub(crate) fn add_interim_consumers(&mut self, core: &mut Core, definition: &Definition) {
+        let Some(epoch) = definition.restored_epoch.map(u64::to_le_bytes) else { return };
+        let key = Key::RestoredEpoch.encode();
+        if self.messages.value(&key).is_none_or(|seen| seen != epoch) {
+            self.messages.put(&key, &epoch);
+            self.recreate_consumers(core, &definition.consumers);
         }
     }
 

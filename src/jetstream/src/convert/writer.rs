@@ -132,6 +132,7 @@ impl Writer {
             version: 1,
             is_restoring: false,
             consumers: String::new(),
+            restored_epoch: None,
         };
         let reserved_bytes = source.config.reserved();
         let create = Create {

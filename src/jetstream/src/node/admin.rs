@@ -129,6 +129,13 @@ fn replace_peer(group: GroupId, body: &[u8], may_give_up: bool, ctx: &mut Contex
     if request.peer.is_empty() {
         return Err(BAD_REQUEST);
     }
+    // Giving up the peer that has a second history keeps the one that is served.
+    let has_other_history = ctx.node.catalog().get(group).is_some_and(|assignment| {
+        assignment.conflicts().any(|record| record.server == request.peer)
+    });
+    if may_give_up && has_other_history {
+        return ctx.node.keep_current(group).map_err(api_error).and_then(|_| success());
+    }
     // A removed server can still be a peer.
     let replicas = ctx.node.catalog().get(group).into_iter().flat_map(|it| &it.replicas);
     let is_named = |node: &NodeId| {

@@ -1,8 +1,8 @@
-//! Keeps the definitions of a memory stream's durable consumers in the catalog.
+//! Keeps the definitions of a clustered stream's durable consumers in the catalog.
 //!
-//! Consumers live in their stream's partition, which a memory stream loses when all its replicas
-//! restart. Its next leader then recreates them from the catalog, without progress, as nats-server
-//! does.
+//! Consumers live in their stream's partition, which is gone when a memory stream's replicas all
+//! restart, or a file stream's disks are replaced. The next leader then recreates them from the
+//! catalog, without progress, as nats-server does.
 //!
 //! The stream's leader compares its consumers with the catalog whenever either changes, and repeats
 //! an update until they agree. No response to a client waits for that.
@@ -29,6 +29,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay per byte of an update. Each has all definitions of its stream, so this limits an
 /// account to 250 kB/s of the metadata log per shard.
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(4);
+/// The delay that an account may owe before it waits, so that a few consumers are saved at once.
+const BURST: Duration = Duration::from_secs(1);
 
 /// The streams of this shard whose consumers may differ from the catalog.
 #[derive(Default)]
@@ -37,15 +39,18 @@ pub(super) struct ConsumerBackups {
     queues: BTreeMap<AccountId, VecDeque<GroupId>>,
     queued: BTreeSet<GroupId>,
     timers: BTreeSet<(Time, AccountId)>,
+    /// When the delays of each account's updates so far will have passed.
+    delayed_until: BTreeMap<AccountId, Time>,
     /// When to compare again after an update, in ascending order and once per stream.
     retries: VecDeque<(Time, GroupId)>,
     retrying: BTreeSet<GroupId>,
 }
 
 impl ConsumerBackups {
-    /// Queues a comparison, if this shard leads the group and it is a memory stream.
+    /// Queues a comparison, if this shard leads the group in a cluster.
     pub(super) fn schedule(&mut self, group: GroupId, ctx: &Context) {
-        if let Some(stream) = ctx.streams.stream(group.0).filter(|it| it.backs_up_consumers())
+        if let Some(stream) = ctx.streams.stream(group.0)
+            && stream.backs_up_consumers(&ctx.streams.core)
             && self.queued.insert(group)
         {
             let queue = self.queues.entry(stream.account).or_insert_with(|| {
@@ -79,7 +84,9 @@ impl ConsumerBackups {
                 self.retries.push_back((ctx.now + RETRY_INTERVAL, group));
             }
             let bytes = u32::try_from(bytes.unwrap_or(0)).unwrap_or(u32::MAX);
-            self.timers.insert((ctx.now + PAUSE_PER_BYTE * bytes, account));
+            let until = self.delayed_until.entry(account).or_insert(ctx.now);
+            *until = ctx.now.max(*until) + PAUSE_PER_BYTE * bytes;
+            self.timers.insert((ctx.now + until.since(ctx.now).saturating_sub(BURST), account));
             if ctx.streams.core.is_budget_spent() {
                 return;
             }
@@ -117,8 +124,8 @@ pub(super) fn save(
     if !ctx.node.is_metadata_leader() {
         return Err(redirect(ctx));
     }
-    let consumers = std::str::from_utf8(payload).ok().filter(|it| it.len() <= BYTES_MAX);
-    let assignment = ctx.node.catalog().get(group).filter(|it| it.version == version);
+    let consumers = std::str::from_utf8(payload).ok().filter(|text| text.len() <= BYTES_MAX);
+    let assignment = ctx.node.catalog().get(group).filter(|current| current.version == version);
     if let (Some(consumers), Some(assignment), Some(old)) =
         (consumers, assignment, ctx.index.get(group))
         && admits(old, consumers.len(), ctx)
@@ -135,8 +142,8 @@ pub(super) fn save(
 /// full disk, which removals need, or beyond the account's quota.
 fn admits(old: &Definition, bytes: usize, ctx: &Context) -> bool {
     let growth = bytes.saturating_sub(old.consumers.len());
-    let used = ctx.index.account(&old.account).map_or(0, |it| it.metadata_bytes);
+    let used = ctx.index.account(&old.account).map_or(0, |account| account.metadata_bytes);
     growth == 0
         || (used + growth <= Resource::MetadataBytes.limit()
-            && ctx.node.servers().iter().all(|it| it.writable || !it.online))
+            && ctx.node.servers().iter().all(|server| server.writable || !server.online))
 }

@@ -100,7 +100,7 @@ fn insert(
 ) -> Result<GroupId, ApiError> {
     check_resources(request.account, &config, None, ctx)?;
     let account = ctx.account_name(request.account);
-    let (name, spec) = (config.name.clone(), spec_of(&config, ctx));
+    let (name, spec) = (config.name.clone(), spec_of(&config, ctx.is_clustered()));
     let definition = Definition {
         account: account.into(),
         config,
@@ -108,6 +108,7 @@ fn insert(
         version: 1,
         is_restoring,
         consumers: String::new(),
+        restored_epoch: None,
     };
     let create = Create {
         namespace: account.into(),
@@ -151,7 +152,7 @@ pub(super) fn replace(
     definition: &Definition,
     ctx: &mut Context,
 ) -> Result<(), ApiError> {
-    let spec = spec_of(&definition.config, ctx);
+    let spec = spec_of(&definition.config, ctx.is_clustered());
     let leader = ctx.calls.leader(group);
     ctx.node.update(group, index::encode(definition), spec, leader).map_err(api_error)?;
     ctx.index.refresh(group, ctx.node.catalog());
@@ -169,8 +170,8 @@ pub(super) fn find<'a>(
 }
 
 /// As in nats-server, a standalone server ignores placement.
-fn spec_of(config: &StreamConfig, ctx: &Context) -> Spec {
-    let placement = config.placement.clone().filter(|_| ctx.is_clustered()).unwrap_or_default();
+pub(crate) fn spec_of(config: &StreamConfig, is_clustered: bool) -> Spec {
+    let placement = config.placement.clone().filter(|_| is_clustered).unwrap_or_default();
     Spec {
         replicas: replicas(config),
         durable: config.storage == Storage::File,

@@ -46,7 +46,8 @@ pub(super) struct Tier {
 /// The definition of an assignment; `None` if a later version wrote one that this one cannot read.
 pub(super) fn decode(assignment: &Assignment) -> Option<Definition> {
     let definition = serde_json::from_slice(&assignment.definition).ok()?;
-    Some(Definition { version: assignment.version, ..definition })
+    let restored_epoch = assignment.is_restored.then_some(assignment.epoch);
+    Some(Definition { version: assignment.version, restored_epoch, ..definition })
 }
 
 pub(super) fn encode(definition: &Definition) -> Vec<u8> {

@@ -59,7 +59,15 @@ fn first_page(ctx: &mut Context) -> MetricsPage {
     report::add_accounts(&mut totals, &JetStreamRequest::default(), ctx);
     totals.ha_assets = u64::from(ctx.is_clustered() && ctx.node.metadata_status().is_some());
     let server = (ctx.address().shard == 0).then(|| server_metrics(ctx));
-    MetricsPage { totals, server, store: Some(store_metrics(ctx)), ..MetricsPage::default() }
+    let undecided = ctx.node.unknown_partitions() as u64;
+    let health = ReplicaHealth { undecided, ..ReplicaHealth::default() };
+    MetricsPage {
+        totals,
+        server,
+        health,
+        store: Some(store_metrics(ctx)),
+        ..MetricsPage::default()
+    }
 }
 
 fn store_metrics(ctx: &mut Context) -> StoreMetrics {
@@ -131,6 +139,8 @@ fn check_health(
     let has_leader = status.is_some_and(|it| it.leader.is_some());
     health.leaderless += u64::from(!has_leader || replicas.error_of(group).is_some());
     health.forced += u64::from(assignment.data_loss.is_some());
+    health.undecided +=
+        u64::from(assignment.has_conflict() || (assignment.is_blocked && !has_leader));
     for lost in ctx.node.partition(group).map(|it| it.lost()).unwrap_or_default() {
         health.lost_messages = health.lost_messages.saturating_add(lost.last - lost.first + 1);
     }

@@ -49,6 +49,7 @@ use storage::Store;
 
 use self::calls::Calls;
 use self::context::Context;
+pub(crate) use self::definitions::spec_of;
 use self::dispatch::Handlers;
 use self::extension::{Access, Extender};
 use self::responses::Responses;

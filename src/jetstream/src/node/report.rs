@@ -35,6 +35,10 @@ pub(super) fn report(
     report
         .problems
         .extend(server_problem(ctx).map(|error| JetStreamProblem { stream: None, error }));
+    if request.health && request.account.is_empty() && ctx.node.unknown_partitions() > 0 {
+        let error = format!("JetStream {}", Unhealthy::UnknownReplica);
+        report.problems.push(JetStreamProblem { stream: None, error });
+    }
     report.missing = missing_asset(request, ctx);
     let system = ctx.account_name(AccountId::SYSTEM);
     if let Some(status) = ctx.node.metadata_status().filter(|_| ctx.is_clustered()) {
@@ -267,6 +271,9 @@ fn stream_problem(
     }
     if let Err(problem) = ctx.node.group_health(assignment.group) {
         return Some(format!("is not current: {problem}"));
+    }
+    if let Some(record) = assignment.conflicts().next() {
+        return Some(Unhealthy::TwoHistories(record.server.clone()).to_string());
     }
     // A loss is permanent. It must not fail the server's probes, which would restart it forever.
     if request.account.is_empty() {

@@ -27,10 +27,13 @@ pub(crate) struct Definition {
     pub(crate) version: u64,
     /// It is hidden until a backup has been uploaded.
     pub(crate) is_restoring: bool,
-    /// What [`Stream::encode_consumers`] has returned for a memory stream, in case that restarts
+    /// What [`Stream::encode_consumers`] has returned, in case the stream restarts
     /// empty. Only the catalog has it, and treats it as opaque.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) consumers: String,
+    /// The epoch of the stream's group, if that continues from a replica that had been abandoned.
+    #[serde(skip)]
+    pub(crate) restored_epoch: Option<u64>,
 }
 
 /// A key of the table.
@@ -45,6 +48,8 @@ pub(crate) enum Key<'a> {
     LastMessageId,
     /// When interest retention last dropped a message on arrival.
     LastSkipped,
+    /// The last [`Definition::restored_epoch`] that a leader has seen.
+    RestoredEpoch,
     /// A consumer's creation time and configuration.
     Consumer(&'a str),
     /// A checkpoint of a consumer's delivery state, and the changes since.
@@ -74,6 +79,7 @@ impl<'a> Key<'a> {
             Self::Intents => vec![b'i'],
             Self::LastMessageId => vec![b'l'],
             Self::LastSkipped => vec![b't'],
+            Self::RestoredEpoch => vec![b'r'],
             Self::Consumer(name) => named(b'c', name),
             Self::Progress(name) => named(b'p', name),
             Self::Source(key) => named(b's', key),
@@ -93,6 +99,7 @@ impl<'a> Key<'a> {
             b"i" => Self::Intents,
             b"l" => Self::LastMessageId,
             b"t" => Self::LastSkipped,
+            b"r" => Self::RestoredEpoch,
             [b'c', rest @ ..] => Self::Consumer(name(rest)?),
             [b'p', rest @ ..] => Self::Progress(name(rest)?),
             [b's', rest @ ..] => Self::Source(name(rest)?),
@@ -164,6 +171,7 @@ impl Stream {
             version: self.version,
             is_restoring: !self.is_complete,
             consumers: String::new(),
+            restored_epoch: None,
         };
         let json = serde_json::to_vec(&definition).expect("a definition has only string keys");
         table.put(&Key::Definition.encode(), &json);
@@ -227,6 +235,7 @@ impl Stream {
             | Key::DigestSecret
             | Key::Intents
             | Key::LastSkipped
+            | Key::RestoredEpoch
             | Key::Progress(_)
             | Key::SourceConsumer(_) => {}
         }
@@ -253,6 +262,7 @@ mod tests {
             Key::Intents,
             Key::LastMessageId,
             Key::LastSkipped,
+            Key::RestoredEpoch,
         ];
         for key in named.into_iter().chain(numbered).chain(single) {
             assert_eq!(Key::decode(&key.encode()), Some(key));

@@ -112,7 +112,15 @@ impl Process {
             let config: StreamConfig = serde_json::from_str(body).unwrap();
             let config = config.check(false, 0, &|_| None).unwrap();
             let (account, consumers) = (GLOBAL.into(), String::new());
-            Definition { account, config, created, version, is_restoring: false, consumers }
+            Definition {
+                account,
+                config,
+                created,
+                version,
+                is_restoring: false,
+                consumers,
+                restored_epoch: None,
+            }
         };
         match (action, known) {
             ("CREATE", None) => {

@@ -107,8 +107,14 @@ impl Inventory {
     }
 
     fn write_health(&self, text: &mut Text, server_name: &str, totals: &JetStreamReport) {
-        let ReplicaHealth { leaderless, under_replicated, forced, lost_messages, lag_max } =
-            self.health;
+        let ReplicaHealth {
+            leaderless,
+            under_replicated,
+            forced,
+            undecided,
+            lost_messages,
+            lag_max,
+        } = self.health;
         let is_current = u64::from(self.server.is_metadata_current);
         let mut rows = vec![
             ("jetstream_metadata_current", "Whether it follows a metadata leader.", is_current),
@@ -120,6 +126,7 @@ impl Inventory {
                 under_replicated,
             ),
             ("jetstream_forced_streams", "Streams recovered without a quorum.", forced),
+            ("jetstream_undecided_streams", "Replicas that wait for an operator.", undecided),
             ("jetstream_lost_messages", "Messages lost to corruption.", lost_messages),
             ("jetstream_replica_lag_max", "The highest lag of a follower, in entries.", lag_max),
         ];

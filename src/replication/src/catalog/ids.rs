@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Ids {
     /// The last counter of each series. The last series is in use.
     series: Vec<(u16, u32)>,
+    /// Forgotten ids whose partitions an operator has restored.
+    adopted: Vec<u64>,
 }
 
 impl Ids {
@@ -31,10 +33,18 @@ impl Ids {
         u64::from(*tag) << 48 | u64::from(*counter) << 16 | u64::from(slot)
     }
 
+    /// Makes an id count as allocated, so that its partition is deleted with its group.
+    pub(crate) fn adopt(&mut self, id: u64) {
+        if !self.is_allocated(id) {
+            self.adopted.push(id);
+        }
+    }
+
     pub(crate) fn is_allocated(&self, id: u64) -> bool {
         let tag = id >> 48;
         let counter = id >> 16 & u64::from(u32::MAX);
         self.series.iter().any(|&(used, last)| u64::from(used) == tag && counter <= u64::from(last))
+            || self.adopted.contains(&id)
     }
 
     /// Whether the catalog has lost no entries since it allocated `id`.

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) use ids::{Ids, is_managed, shard_of};
 pub(crate) use records::Seed;
 pub use records::{
-    Assignment, DataLoss, Load, Loss, Origin, Profile, Replica, Server, ServerState, Spec, Stage,
+    Abandoned, Assignment, DataLoss, Load, Loss, Origin, Profile, Replica, Server, ServerState,
+    Spec, Stage, Standing,
 };
 pub(crate) use table::{Change, Table};
 
@@ -265,12 +266,7 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 
 /// Decodes what [`encode`] wrote. Later versions may append fields without changing the format.
 pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    decode_prefix(bytes).map(|(value, _)| value)
-}
-
-/// Like [`decode`], and returns the bytes of the appended fields, too.
-pub(crate) fn decode_prefix<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
-    postcard::take_from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
+    postcard::from_bytes(bytes.strip_prefix(&[FORMAT])?).ok()
 }
 
 /// Decodes a flag that was appended to a record, and is omitted if it is false.

@@ -6,6 +6,7 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 use crate::group::{GroupId, Member, NodeId, ReplicaId};
+use crate::node::Create;
 
 /// A named group and the servers that hold it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,17 +35,77 @@ pub struct Assignment {
     pub origin: Option<Origin>,
     /// The last recovery of a durable group that may have lost acknowledged writes.
     pub data_loss: Option<DataLoss>,
+    /// Whether the group has lost so many replicas that only their return or an operator can make it
+    /// continue.
+    pub is_blocked: bool,
+    /// Whether the epoch continues from a replica that had been abandoned.
+    pub is_restored: bool,
+    /// Whether the group has restarted empty, and no message has been reported since.
+    pub(crate) is_blank: bool,
     /// Whether the epoch has had a leader, so that its founders must not start empty again.
     pub(crate) is_formed: bool,
     /// Whether an operator has agreed to force the group if it has lost its majority.
     pub(crate) may_force: bool,
     /// How the current epoch starts.
     pub(crate) seed: Seed,
-    /// Partitions that were given up without a successor. Their data stays on disk.
-    pub(crate) abandoned: Vec<Member>,
+    /// The replicas of earlier epochs whose data stays on disk, oldest first.
+    pub abandoned: Vec<Abandoned>,
 }
 
 impl Assignment {
+    /// An assignment without replicas.
+    pub(crate) fn new(group: GroupId, request: Create) -> Self {
+        let Create { namespace, name, definition, spec, .. } = request;
+        Self {
+            group,
+            namespace,
+            name,
+            definition,
+            version: 1,
+            spec,
+            cluster: String::new(),
+            replicas: Vec::new(),
+            revision: 0,
+            epoch: 0,
+            origin: None,
+            data_loss: None,
+            is_blocked: false,
+            is_restored: false,
+            is_blank: false,
+            is_formed: false,
+            may_force: false,
+            seed: Seed::Founders(Vec::new()),
+            abandoned: Vec::new(),
+        }
+    }
+
+    /// The abandoned replicas that have another history than the group.
+    pub fn conflicts(&self) -> impl Iterator<Item = &Abandoned> {
+        self.abandoned.iter().filter(|record| record.standing == Standing::Conflicting)
+    }
+
+    /// Whether an operator has to choose between two histories of the group.
+    pub fn has_conflict(&self) -> bool {
+        self.conflicts().next().is_some()
+    }
+
+    pub(crate) fn change_standing(&mut self, from: Standing, to: Standing) {
+        for record in self.abandoned.iter_mut().filter(|record| record.standing == from) {
+            record.standing = to;
+        }
+    }
+
+    /// Whether the group has one replica, and had no more before a reconfiguration in progress.
+    pub(crate) const fn is_unreplicated(&self) -> bool {
+        self.spec.replicas == 1 && self.origin.is_none()
+    }
+
+    /// Whether the group continues without data when no replica has any. That is reversible for an
+    /// unreplicated group, and the data of a volatile one cannot return.
+    pub(crate) const fn may_restart_empty(&self) -> bool {
+        self.is_unreplicated() || !self.spec.durable || self.may_force
+    }
+
     /// Whether the membership differs from the target.
     pub fn is_reconfiguring(&self) -> bool {
         self.replicas.iter().any(|replica| replica.stage != Stage::Member)
@@ -66,8 +127,40 @@ impl Assignment {
 
     /// Every partition that must not be deleted.
     pub(crate) fn members(&self) -> impl Iterator<Item = &Member> {
-        self.replicas.iter().map(|replica| &replica.member).chain(&self.abandoned)
+        let abandoned = self.abandoned.iter().map(|record| &record.member);
+        self.replicas.iter().map(|replica| &replica.member).chain(abandoned)
     }
+}
+
+/// A durable replica that a later epoch has left behind. Its data is kept, but not served.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Abandoned {
+    /// The replica's last identity, and its location.
+    pub member: Member,
+    /// The name that the replica's server had.
+    pub server: String,
+    /// Why the replica is kept.
+    pub standing: Standing,
+    /// The last epoch that the replica belonged to.
+    pub(crate) epoch: u64,
+    /// The assignment's [`data_loss`](Assignment::data_loss) in that epoch.
+    pub(crate) data_loss: Option<DataLoss>,
+}
+
+/// Why an abandoned replica is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Standing {
+    /// No message was reported for the replica. It is deleted once its server confirms that.
+    Blank,
+    /// The group has all committed entries of the replica. It is deleted once the group is rebuilt.
+    Copied,
+    /// The group has continued without the replica, and without an operator. If the replica returns
+    /// before the group has a new message, the group continues from it.
+    Awaited,
+    /// Both the replica and the group have messages that the other lacks.
+    Conflicting,
+    /// An operator has let the group continue without the replica.
+    GivenUp,
 }
 
 /// The resources and constraints of a group.
@@ -121,8 +214,8 @@ pub enum Stage {
 /// Why a replica will never run again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Loss {
-    /// The data is gone: the server was wiped, or the replica was in memory and the server
-    /// restarted.
+    /// The data is absent: the server is back with another store, or the replica was in memory and
+    /// the server restarted. The replica counts again if its store returns within the epoch.
     Wiped,
     /// The replica has data, but may have forgotten votes or entries.
     Damaged,
@@ -144,7 +237,8 @@ pub struct Origin {
 /// A recovery that may have lost acknowledged writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DataLoss {
-    /// A majority was lost, and the group continued from its best survivor.
+    /// The group continued from a replica that may lack writes: a survivor of a lost majority, a
+    /// damaged only replica, or one of two histories.
     Forced,
     /// All replicas were lost, and the group restarted empty.
     Emptied,

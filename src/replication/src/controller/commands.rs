@@ -3,7 +3,7 @@
 use super::Controller;
 use super::plan::target_nodes;
 use crate::catalog::{
-    Assignment, Loss, Origin, Phase, Record, Replica, Seed, Server, ServerState, Spec, Stage,
+    Assignment, Loss, Origin, Phase, Record, Replica, Server, ServerState, Spec, Stage,
 };
 use crate::group::{GroupId, NodeId};
 use crate::node::{Create, Error};
@@ -11,33 +11,15 @@ use crate::placement::PlacementError;
 
 impl Controller<'_> {
     pub(crate) fn create(&mut self, request: Create) -> Result<GroupId, Error> {
-        let Create { namespace, name, definition, spec, preferred_cluster } = request;
-        if self.catalog().find(&namespace, &name).is_some() {
+        if self.catalog().find(&request.namespace, &request.name).is_some() {
             return Err(Error::Exists);
         }
-        let (cluster, nodes) = self.place(&spec, preferred_cluster.as_deref())?;
+        let (cluster, nodes) = self.place(&request.spec, request.preferred_cluster.as_deref())?;
         let mut header = self.catalog().header().clone();
         header.phase = Phase::Used;
         let group = GroupId(header.ids.allocate(0));
         self.table.put_header(header);
-        let mut assignment = Assignment {
-            group,
-            namespace,
-            name,
-            definition,
-            version: 1,
-            spec,
-            cluster,
-            replicas: Vec::new(),
-            revision: 0,
-            epoch: 0,
-            origin: None,
-            data_loss: None,
-            is_formed: false,
-            may_force: false,
-            seed: Seed::Founders(Vec::new()),
-            abandoned: Vec::new(),
-        };
+        let mut assignment = Assignment { cluster, ..Assignment::new(group, request) };
         self.found(&mut assignment, &nodes);
         self.save(assignment);
         Ok(group)
@@ -200,7 +182,7 @@ impl Controller<'_> {
         Ok(())
     }
 
-    fn assignment(&self, group: GroupId) -> Result<Assignment, Error> {
+    pub(super) fn assignment(&self, group: GroupId) -> Result<Assignment, Error> {
         self.catalog()
             .get(group)
             .map(|assignment| Assignment::clone(assignment))

@@ -4,6 +4,7 @@
 //! The controller has no state that a successor would need. Whatever is in progress is recorded in
 //! the catalog, and a new leader finds it with one scan.
 
+mod abandoned;
 mod commands;
 mod plan;
 mod recovery;
@@ -101,6 +102,9 @@ impl Controller<'_> {
     }
 
     pub(crate) fn handle_report(&mut self, group: GroupId, report: Report) {
+        if let Report::Decided(decision) = report {
+            return self.handle_decision(decision);
+        }
         let Some(current) = self.catalog().get(group) else { return };
         let mut assignment = Assignment::clone(current);
         match report {
@@ -118,6 +122,15 @@ impl Controller<'_> {
                     return;
                 };
                 replica.loss = Some(loss);
+                // An operator's consent covers only the losses that were known.
+                assignment.may_force = false;
+            }
+            Report::Written { epoch } => abandoned::on_written(&mut assignment, epoch),
+            Report::Found { partition, epoch, finding } => {
+                abandoned::on_finding(&mut assignment, partition, epoch, finding);
+            }
+            Report::Decided(_) => {
+                unreachable!("a decision needs no assignment, and was handled above")
             }
             Report::Position(replica, position) => {
                 return self.on_position(&assignment, replica, position);

@@ -2,8 +2,9 @@
 //!
 //! While an assignment has lost replicas, the controller probes the others. If their configuration
 //! still allows a quorum, it leaves the group alone. Otherwise it starts a new epoch from the best
-//! survivor if that is lossless, if no damaged WAL shows later entries, if the group is volatile or
-//! has one replica, or if an operator has accepted the loss.
+//! survivor if that is lossless, if what is missing exists nowhere any more (the group is volatile,
+//! or its only replica is damaged), or if an operator has accepted the loss. In all other cases the
+//! group is blocked, because the replicas that seem lost may be on volumes that are not mounted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,8 +13,9 @@ use ring::Time;
 
 use super::Controller;
 use super::plan::target_nodes;
-use crate::catalog::{Assignment, DataLoss, Loss, Replica, Seed, Stage, shard_of};
+use crate::catalog::{Assignment, DataLoss, Loss, Replica, Seed, Stage, Standing, shard_of};
 use crate::group::{Address, GroupId, NodeId, ReplicaId};
+use crate::node::Unhealthy;
 use crate::protocol::Position;
 
 /// The groups that have lost replicas.
@@ -28,7 +30,6 @@ pub(super) struct Recoveries {
 struct Round {
     due: Time,
     positions: Positions,
-    has_warned: bool,
 }
 
 type Positions = BTreeMap<ReplicaId, Option<Position>>;
@@ -37,7 +38,7 @@ type Positions = BTreeMap<ReplicaId, Option<Position>>;
 enum Verdict {
     /// The group can recover by itself, or a response is missing.
     Wait,
-    /// Only an operator can accept the loss.
+    /// The lost replicas must return, or an operator must accept the loss.
     Blocked,
     Force {
         survivor: ReplicaId,
@@ -53,7 +54,7 @@ impl Recoveries {
 
     /// Discards the responses so far, and probes again at `due`.
     fn schedule(&mut self, group: GroupId, due: Time) {
-        let new = || Round { due, positions: Positions::new(), has_warned: false };
+        let new = || Round { due, positions: Positions::new() };
         let round = self.rounds.entry(group).or_insert_with(new);
         self.timers.remove(&(round.due, group));
         self.timers.insert((due, group));
@@ -110,6 +111,7 @@ impl Controller<'_> {
         id: ReplicaId,
         position: Option<Position>,
     ) {
+        let lost_servers = self.lost_servers(current);
         let Some(round) = self.state.recoveries.rounds.get_mut(&current.group) else { return };
         if !current.replica(id).is_some_and(Replica::may_have_data) {
             return;
@@ -117,14 +119,16 @@ impl Controller<'_> {
         round.positions.insert(id, position);
         let mut assignment = current.clone();
         let nodes = target_nodes(current);
-        match judge(current, &round.positions) {
+        match judge(current, &round.positions, lost_servers) {
             Verdict::Wait => return,
-            Verdict::Blocked if std::mem::replace(&mut round.has_warned, true) => return,
+            Verdict::Blocked if current.is_blocked => return,
             Verdict::Blocked => {
-                return tracing::error!(
-                    "JetStream stream {current} has lost a majority of its replicas. To continue \
-                     from the best survivor, which may lose messages, remove a lost peer"
-                );
+                tracing::error!("JetStream stream {current} waits: {}", Unhealthy::ReplicasLost);
+                assignment.is_blocked = true;
+                return self.save(assignment);
+            }
+            Verdict::RestartEmpty if self.review_abandoned(&mut assignment, true) => {
+                return self.review(assignment);
             }
             Verdict::RestartEmpty if nodes.is_empty() => return,
             Verdict::RestartEmpty => self.restart_empty(&mut assignment, &nodes),
@@ -136,32 +140,48 @@ impl Controller<'_> {
         self.save(assignment);
     }
 
+    /// The number of servers that have lost a replica. Successive stores of one server count once.
+    fn lost_servers(&self, assignment: &Assignment) -> usize {
+        let lost = assignment.replicas.iter().filter(|replica| replica.loss.is_some());
+        let names = lost.map(|replica| {
+            let server = self.catalog().server(replica.member.node);
+            server.map(|server| &server.profile.name).ok_or(replica.member.node)
+        });
+        names.collect::<BTreeSet<_>>().len()
+    }
+
     pub(super) fn restart_empty(&mut self, assignment: &mut Assignment, nodes: &[NodeId]) {
-        if assignment.spec.durable {
+        if assignment.spec.durable && assignment.may_force {
             tracing::error!(
                 "JetStream stream {assignment} has lost all replicas, and restarts empty"
             );
-            assignment.data_loss = Some(DataLoss::Emptied);
+        } else if assignment.spec.durable {
+            tracing::error!(
+                "JetStream stream {assignment} has lost its only replica, and restarts empty. If \
+                 its volume is only missing, start its server with that volume"
+            );
         }
-        self.begin_epoch(assignment);
+        self.abandon_replicas(assignment, false);
         self.found(assignment, nodes);
+        assignment.is_blank = assignment.spec.durable;
+        assignment.data_loss = assignment.spec.durable.then_some(DataLoss::Emptied);
     }
 
     /// Makes `survivor` the only voter, under a new id. The target's other servers join it empty.
     fn force_onto(&mut self, assignment: &mut Assignment, survivor: ReplicaId, is_lossless: bool) {
         let mut replica = assignment.replica(survivor).expect("it has responded").clone();
+        let mut nodes = target_nodes(assignment);
+        if nodes.is_empty() {
+            nodes.push(replica.member.node);
+        }
+        assignment.replicas.retain(|other| other.member.replica != survivor);
+        self.abandon_replicas(assignment, is_lossless);
         if assignment.spec.durable && !is_lossless {
             tracing::error!(
                 "JetStream stream {assignment} continues from one replica, and may have lost messages"
             );
             assignment.data_loss = Some(DataLoss::Forced);
         }
-        let mut nodes = target_nodes(assignment);
-        if nodes.is_empty() {
-            nodes.push(replica.member.node);
-        }
-        assignment.replicas.retain(|other| other.member.replica != survivor);
-        self.begin_epoch(assignment);
         replica.member.replica = ReplicaId(self.allocate(0));
         replica.stage = Stage::Member;
         replica.loss = None;
@@ -170,32 +190,25 @@ impl Controller<'_> {
         self.retarget(assignment, &nodes);
     }
 
-    /// Raises the group's epoch. Durable replicas that could not be consulted are recorded as
-    /// abandoned and keep their data, because their servers may yet come back.
-    fn begin_epoch(&self, assignment: &mut Assignment) {
-        let is_unreachable = |replica: &&Replica| {
-            let node = replica.member.node;
-            let is_away = replica.loss == Some(Loss::Removed)
-                || !self.peers.is_online(node)
-                || self.catalog().server(node).is_none_or(|server| server.is_gone);
-            assignment.spec.durable && is_away
+    /// Begins an epoch without the assignment's replicas. Those that could not be consulted keep
+    /// their data, and so do damaged ones that an operator or a survivor has passed over.
+    fn abandon_replicas(&self, assignment: &mut Assignment, is_lossless: bool) {
+        let standing = match (is_lossless, assignment.may_force) {
+            (true, _) => Standing::Copied,
+            (false, true) => Standing::GivenUp,
+            (false, false) => Standing::Awaited,
         };
-        let unreachable: Vec<_> = assignment
-            .replicas
-            .iter()
-            .filter(is_unreachable)
-            .map(|replica| replica.member)
-            .collect();
-        assignment.abandoned.extend(unreachable);
-        assignment.abandoned.drain(..assignment.abandoned.len().saturating_sub(ABANDONED_MAX));
-        assignment.epoch = self.next_version(assignment.epoch);
-        assignment.origin = None;
-        assignment.may_force = false;
+        self.begin_epoch(assignment, standing, |replica| {
+            // Without either, the epoch begins only if the damaged replicas have nothing left.
+            let is_passed_over =
+                standing != Standing::Awaited && replica.loss == Some(Loss::Damaged);
+            is_passed_over || self.is_away(replica)
+        });
     }
 }
 
 /// Decides how a group with lost replicas continues, given the responses to the probes.
-fn judge(assignment: &Assignment, positions: &Positions) -> Verdict {
+fn judge(assignment: &Assignment, positions: &Positions, lost_servers: usize) -> Verdict {
     let replicas = &assignment.replicas;
     // A silent replica may be the only one that has an acknowledged write.
     if replicas
@@ -204,18 +217,17 @@ fn judge(assignment: &Assignment, positions: &Positions) -> Verdict {
     {
         return Verdict::Wait;
     }
-    let is_only_copy = assignment.spec.replicas == 1 && assignment.origin.is_none();
-    let may_lose = is_only_copy || !assignment.spec.durable || assignment.may_force;
     let states = || positions.iter().filter_map(|(id, position)| Some((*id, position.as_ref()?)));
     let is_intact =
         |id: &ReplicaId| assignment.replica(*id).is_some_and(|replica| replica.loss.is_none());
-    let Some((survivor, best)) =
-        states().max_by_key(|(id, position)| (position.last, is_intact(id)))
+    let Some((survivor, _)) = states().max_by_key(|(id, position)| (position.last, is_intact(id)))
     else {
         // The replicas that are not lost are then successors, which have received nothing.
-        let is_wiped =
-            replicas.iter().all(|replica| replica.loss.is_none_or(|loss| loss == Loss::Wiped));
-        return if may_lose || is_wiped { Verdict::RestartEmpty } else { Verdict::Blocked };
+        return if assignment.may_restart_empty() {
+            Verdict::RestartEmpty
+        } else {
+            Verdict::Blocked
+        };
     };
     let intact = |voters: &[ReplicaId]| voters.iter().filter(|id| is_intact(id)).count();
     let survivors = || states().filter(|(id, _)| is_intact(id));
@@ -229,20 +241,22 @@ fn judge(assignment: &Assignment, positions: &Positions) -> Verdict {
         // Half of the voters intersect every quorum, so one of them has each committed entry.
         let complete =
             |voters: &[ReplicaId]| survivors().filter(|(id, _)| voters.contains(id)).count();
+        // The survivors may not have applied a later configuration, so they must also intersect
+        // every quorum of the specified size.
+        let stays =
+            |id: &ReplicaId| assignment.target().any(|replica| replica.member.replica == *id);
+        let staying = survivors().filter(|(id, _)| stays(id)).count();
+        let size = assignment.spec.replicas;
         if halves.all(|voters| 2 * complete(voters) >= voters.len())
+            && (2 * lost_servers <= size || 2 * staying >= size)
             && let Some((survivor, _)) = survivors().max_by_key(|(_, position)| position.last)
         {
             return Verdict::Force { survivor, is_lossless: true };
         }
     }
-    let has_no_later_entries = |replica: &Replica| match replica.loss {
-        None | Some(Loss::Wiped) => true,
-        Some(Loss::Damaged) => states()
-            .any(|(id, position)| id == replica.member.replica && position.last_seen <= best.last),
-        Some(Loss::Removed) => false,
-    };
-    let is_most_up_to_date = is_intact(&survivor) && replicas.iter().all(has_no_later_entries);
-    match may_lose || is_most_up_to_date {
+    let is_only_copy =
+        assignment.is_unreplicated() && !is_intact(&survivor) && states().count() == 1;
+    match is_only_copy || !assignment.spec.durable || assignment.may_force {
         true => Verdict::Force { survivor, is_lossless: false },
         false => Verdict::Blocked,
     }
@@ -250,5 +264,3 @@ fn judge(assignment: &Assignment, positions: &Positions) -> Verdict {
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const PROBES_PER_TURN: usize = 256;
-/// The most abandoned partitions that an assignment records. The oldest are dropped first.
-const ABANDONED_MAX: usize = 16;

@@ -17,6 +17,7 @@ impl Controller<'_> {
         };
         assignment.target().count() < assignment.spec.replicas
             || !assignment.replicas.iter().all(is_healthy)
+            || self.has_returned(assignment)
     }
 
     /// Brings an assignment in line with the registry, and saves it.
@@ -24,19 +25,29 @@ impl Controller<'_> {
         for replica in assignment.replicas.iter_mut().filter(|replica| replica.boot.is_none()) {
             replica.boot = self.boot_of(replica.member.node);
         }
+        let mut has_removal = false;
         for at in 0..assignment.replicas.len() {
             let loss = self.loss_of(&assignment, &assignment.replicas[at]);
             let old = std::mem::replace(&mut assignment.replicas[at].loss, loss);
-            assignment.may_force |= old.is_none() && loss == Some(Loss::Removed);
+            if old.is_none() && loss.is_some() {
+                // An operator's consent covers only the losses that were known.
+                assignment.may_force = false;
+                has_removal |= loss == Some(Loss::Removed);
+            }
+            assignment.is_blocked &= old == loss;
         }
-        assignment.may_force &= assignment.replicas.iter().any(|replica| replica.loss.is_some());
+        let has_losses = assignment.replicas.iter().any(|replica| replica.loss.is_some());
+        assignment.may_force = has_removal || (assignment.may_force && has_losses);
+        assignment.is_blocked &= has_losses;
         let is_empty = !assignment.replicas.iter().any(Replica::may_have_data);
         // The memory streams of a standalone server do not outlive the process.
         if is_empty && !assignment.spec.durable && self.is_standalone() {
             return self.table.write(Record::Assignment(assignment.group, None));
         }
+        let must_restart = is_empty && assignment.may_restart_empty();
+        let is_restored = self.review_abandoned(&mut assignment, must_restart);
         let nodes = self.choose_target(&mut assignment);
-        if is_empty && !nodes.is_empty() {
+        if must_restart && !is_restored && !nodes.is_empty() {
             self.restart_empty(&mut assignment, &nodes);
         } else {
             self.retarget(&mut assignment, &nodes);

@@ -5,6 +5,7 @@
 
 mod frame;
 mod hard_state;
+mod inspect;
 mod links;
 mod log;
 mod membership;
@@ -26,6 +27,7 @@ use ring::Time;
 use storage::{Partition, PartitionId};
 
 use hard_state::HardState;
+pub(crate) use inspect::apply_log;
 use replica::Replica;
 use shard::Shard;
 pub use types::*;

@@ -105,6 +105,12 @@ impl Node {
         self.mutate(|controller| controller.force(group))
     }
 
+    /// Resolves a [conflict](Assignment::has_conflict) in favour of the history that is served. The
+    /// other one stays abandoned.
+    pub fn keep_current(&mut self, group: GroupId) -> Result<Ticket, Error> {
+        self.mutate(|controller| controller.keep_current(group))
+    }
+
     /// Moves all replicas off a server, which stays a member.
     pub fn evacuate_server(&mut self, node: NodeId) -> Result<Ticket, Error> {
         self.mutate(|controller| controller.evacuate_server(node))

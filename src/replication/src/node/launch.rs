@@ -83,7 +83,7 @@ pub(super) fn running_position(shard: &Shard, assignment: &Assignment) -> Option
     let status =
         shard.groups.status(assignment.group).filter(|status| status.role != Role::Joining)?;
     let last = (status.last_term, status.last_index);
-    Some(Position { last, last_seen: last, applied: status.applied, voters: status.voters })
+    Some(Position { last, applied: status.applied, voters: status.voters })
 }
 
 /// The position of a damaged replica; `None` if nothing is left of it.
@@ -92,12 +92,11 @@ pub(super) fn stored_position(shard: &Shard, member: Member, epoch: u64) -> Opti
     let index = partition.last_index().max(partition.applied());
     let term = partition.term(index).unwrap_or_else(|| partition.annotation().term);
     let has_state = index > 0 && !partition.has_partial_snapshot();
-    let last_seen = partition.last_seen().unwrap_or_default().max((term, index));
     // The catalog was rescued, and does not know this epoch. Its terms are not comparable, so the
-    // replica is the last choice, and only an operator may give it up.
+    // replica is the last choice.
     let is_foreign = Groups::identity(&partition).is_some_and(|stored| stored.epoch > epoch);
-    let (term, last_seen) = if is_foreign { (0, (u64::MAX, index)) } else { (term, last_seen) };
-    has_state.then(|| Position { last: (term, index), last_seen, ..Position::default() })
+    let term = if is_foreign { 0 } else { term };
+    has_state.then(|| Position { last: (term, index), ..Position::default() })
 }
 
 /// Whether a replica without state is certain to be new.

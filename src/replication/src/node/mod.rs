@@ -1,5 +1,6 @@
 //! One shard's part of a server.
 
+mod abandoned;
 mod admin;
 mod feed;
 mod launch;
@@ -23,6 +24,7 @@ use crate::group::{self, DiskHealth, NodeId};
 use crate::protocol::{Control, Envelope, Kind, Local};
 use metadata::Metadata;
 use replicas::Replicas;
+pub(crate) use seat::IDENTITY;
 use seat::METADATA;
 use shard::Shard;
 
@@ -95,6 +97,7 @@ impl Node {
         self.begin(now);
         for partition in self.shard.store.take_dirty() {
             self.shard.groups.on_dirty(partition);
+            self.replicas.on_dirty(&self.shard, partition);
         }
         self.shard.groups.end_turn(now);
         self.react();
@@ -225,6 +228,7 @@ impl Node {
         let leader = self.shard.view.leader;
         if let Some(metadata) = &mut self.metadata {
             metadata.poll(&mut self.shard);
+            metadata.submit_decisions(&self.shard, &mut self.replicas.reports);
         }
         self.take_group_events();
         for _ in 0..MESSAGES_PER_TURN {

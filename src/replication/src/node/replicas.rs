@@ -6,8 +6,9 @@ use std::rc::Rc;
 use ring::Time;
 use storage::{Partition, PartitionId};
 
+use super::abandoned;
 use super::launch::{self, Run};
-use super::reports::Reports;
+use super::reports::{Reports, Topic};
 use super::shard::Shard;
 use super::{Event, StopReason, Unhealthy};
 use crate::catalog::{Assignment, Loss, Replica, Seed, Stage, is_managed, shard_of};
@@ -25,12 +26,16 @@ pub(super) struct Replicas {
     has_synced: bool,
     /// The groups of the running replicas.
     running: BTreeMap<PartitionId, GroupId>,
-    /// Groups with a replica in [`Run::Waiting`].
+    /// The running replicas whose first message the controller has to learn of.
+    blank: BTreeSet<PartitionId>,
+    /// Groups with a replica in [`Run::Waiting`], or with an abandoned one that is not inspected yet.
     waiting: BTreeSet<GroupId>,
     /// Groups that need no peer and do not serve yet.
     starting: BTreeSet<GroupId>,
     /// Stored partitions that no assignment mentions.
     unclaimed: BTreeSet<u64>,
+    /// Stored partitions with messages whose ids the catalog has not issued.
+    unknown: BTreeSet<u64>,
     needs_sweep: bool,
     pub(super) reports: Reports,
 }
@@ -51,9 +56,11 @@ impl Replicas {
             feed: FeedState::default(),
             has_synced: false,
             running: BTreeMap::new(),
+            blank: BTreeSet::new(),
             waiting: BTreeSet::new(),
             starting: BTreeSet::new(),
             unclaimed: stored.filter(|id| is_managed(*id)).collect(),
+            unknown: BTreeSet::new(),
             needs_sweep: false,
             reports: Reports::default(),
         }
@@ -93,7 +100,8 @@ impl Replicas {
         let event = match *event {
             group::Event::Serving(group) => {
                 self.starting.remove(&group);
-
+                // The log that the replica has just applied may have had the first message.
+                self.report(shard, group);
                 Event::Serving(group)
             }
             group::Event::Stopped(group) => {
@@ -119,6 +127,19 @@ impl Replicas {
             group::Event::Applied(_) => return,
         };
         shard.events.push(event);
+    }
+
+    /// Reports the first message of a blank group in the turn that proposes it.
+    pub(super) fn on_dirty(&mut self, shard: &Shard, partition: PartitionId) {
+        if self.blank.contains(&partition)
+            && let Some(group) = self.group_of(partition)
+        {
+            self.report(shard, group);
+        }
+    }
+
+    pub(super) fn unknown_partitions(&self) -> usize {
+        self.unknown.len()
     }
 
     /// Responds to the controller's probes for the replicas whose state is known. The others are
@@ -190,6 +211,7 @@ impl Replicas {
             && assignment.replicas.iter().any(|replica| replica.stage == Stage::Leaving)
             && assignment.replicas.iter().all(|replica| replica.loss.is_none());
         match assignment.replica(member.replica).map(|replica| replica.stage) {
+            _ if assignment.is_blocked && status.leader.is_none() => Err(Unhealthy::ReplicasLost),
             Some(Stage::Leaving) => Ok(()),
             Some(Stage::Joining) if awaits_source => Ok(()),
             Some(_) | None if status.leader.is_none() => Err(Unhealthy::NoLeader),
@@ -208,15 +230,33 @@ impl Replicas {
             .as_ref()
             .zip(new.as_ref())
             .is_some_and(|(old, new)| old.assignment.version != new.version);
+        for record in old.iter().flat_map(|entry| &entry.assignment.abandoned) {
+            self.reports.update(Topic::Abandoned(record.member.partition), group, None);
+        }
+        let had_conflict = old.as_ref().is_some_and(|entry| entry.assignment.has_conflict());
         let current = old.and_then(|entry| entry.replica);
         let Some(assignment) = new else {
             self.stop(shard, group, current, StopReason::Deleted);
             return self.reports.clear(group);
         };
         let replica = self.transition(shard, &assignment, current);
+        if let Some((_, Run::Running(partition))) = &replica {
+            match assignment.is_blank {
+                true => self.blank.insert(partition.id()),
+                false => self.blank.remove(&partition.id()),
+            };
+        }
+        self.inspect_abandoned(shard, &assignment);
+        if let Some(record) = assignment.conflicts().next().filter(|_| !had_conflict) {
+            let conflict = Unhealthy::TwoHistories(record.server.clone());
+            tracing::error!("JetStream stream {assignment} {conflict}");
+        }
         let mut claims = assignment.members().filter(|member| is_local(shard, member)).peekable();
         if claims.peek().is_some() {
-            claims.for_each(|member| _ = self.unclaimed.remove(&member.partition));
+            for member in claims {
+                self.unclaimed.remove(&member.partition);
+                self.unknown.remove(&member.partition);
+            }
             self.entries.insert(group, Entry { assignment: Rc::clone(&assignment), replica });
         }
         let voters: Vec<_> = assignment.target().map(|replica| replica.member).collect();
@@ -228,6 +268,19 @@ impl Replicas {
             shard.events.push(Event::DefinitionChanged(group));
         }
         self.report(shard, group);
+    }
+
+    fn inspect_abandoned(&mut self, shard: &Shard, assignment: &Assignment) {
+        for record in assignment.abandoned.iter().filter(|record| is_local(shard, &record.member)) {
+            if self.feed.is_current {
+                let report = abandoned::inspect(shard, assignment, record);
+                let topic = Topic::Abandoned(record.member.partition);
+                self.reports.update(topic, assignment.group, report);
+            } else {
+                // The group may continue from the replica when the controller registers this server.
+                self.waiting.insert(assignment.group);
+            }
+        }
     }
 
     /// Turns the current replica into the assigned one.
@@ -290,6 +343,7 @@ impl Replicas {
         }
         shard.groups.remove(group);
         self.running.remove(&partition.id());
+        self.blank.remove(&partition.id());
         if !partition.is_durable() {
             shard.remove_later(partition.id().0);
         }
@@ -345,9 +399,11 @@ impl Replicas {
         if self.feed.is_current {
             self.has_synced = true;
             for partition in std::mem::take(&mut self.unclaimed) {
-                tracing::warn!(
-                    "JetStream keeps partition {partition:016x}, which the catalog does not know"
-                );
+                let stored = shard.store.partition(PartitionId(partition));
+                if stored.as_ref().is_some_and(abandoned::may_have_messages) {
+                    self.unknown.insert(partition);
+                    tracing::error!("JetStream {}: {partition:016x}", Unhealthy::UnknownReplica);
+                }
             }
         }
     }
@@ -360,6 +416,10 @@ impl Entry {
         let (member, run) = self.replica.as_ref()?;
         if let Run::Lost(loss) = run {
             return Some((Report::Lost(member.replica, *loss), true));
+        }
+        if matches!(run, Run::Running(partition) if assignment.is_blank && abandoned::was_written(partition))
+        {
+            return Some((Report::Written { epoch: assignment.epoch }, true));
         }
         let is_urgent = assignment.is_reconfiguring();
         let is_unformed = assignment.spec.durable && !assignment.is_formed;

@@ -9,10 +9,21 @@ use super::shard::Shard;
 use crate::group::{Address, GroupId};
 use crate::protocol::{BATCH_MAX, Control, Kind, Report};
 
+/// What a report is about. Each topic has one pending report at most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Topic {
+    /// The replica that the shard runs for a group.
+    Replica(GroupId),
+    /// The contents of an abandoned partition.
+    Abandoned(u64),
+    /// An operator's decision about a partition.
+    Decision(u64),
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Reports {
-    pending: BTreeMap<GroupId, Report>,
-    unsent: BTreeSet<GroupId>,
+    pending: BTreeMap<Topic, (GroupId, Report)>,
+    unsent: BTreeSet<Topic>,
     retry_at: Option<Time>,
 }
 
@@ -20,13 +31,25 @@ impl Reports {
     /// Records a group's report. One that is not urgent waits for the next retry, to share a commit
     /// with others.
     pub(super) fn set(&mut self, group: GroupId, report: Report, is_urgent: bool) {
-        if self.pending.insert(group, report.clone()) != Some(report) && is_urgent {
-            self.unsent.insert(group);
+        self.insert(Topic::Replica(group), (group, report), is_urgent);
+    }
+
+    /// Records an urgent report, or with `None` withdraws it.
+    pub(super) fn update(&mut self, topic: Topic, group: GroupId, report: Option<Report>) {
+        match report {
+            Some(report) => self.insert(topic, (group, report), true),
+            None => drop(self.pending.remove(&topic)),
+        }
+    }
+
+    fn insert(&mut self, topic: Topic, report: (GroupId, Report), is_urgent: bool) {
+        if self.pending.insert(topic, report.clone()) != Some(report) && is_urgent {
+            self.unsent.insert(topic);
         }
     }
 
     pub(super) fn clear(&mut self, group: GroupId) {
-        self.pending.remove(&group);
+        self.pending.remove(&Topic::Replica(group));
     }
 
     pub(super) fn resend(&mut self) {
@@ -44,9 +67,8 @@ impl Reports {
             self.resend();
         }
         self.retry_at.get_or_insert(shard.now + RETRY_INTERVAL);
-        let groups = std::iter::from_fn(|| self.unsent.pop_first()).take(BATCH_MAX);
-        let batch: Vec<_> =
-            groups.filter_map(|group| Some((group, self.pending.get(&group)?.clone()))).collect();
+        let topics = std::iter::from_fn(|| self.unsent.pop_first()).take(BATCH_MAX);
+        let batch: Vec<_> = topics.filter_map(|topic| self.pending.get(&topic).cloned()).collect();
         if !batch.is_empty() {
             shard.send(Address { node: leader, shard: 0 }, Kind::Control, &Control::Reports(batch));
         }

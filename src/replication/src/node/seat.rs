@@ -8,7 +8,7 @@ use super::shard::Shard;
 use crate::bootstrap::{Identity, Step};
 use crate::catalog::{self, FORMAT, Table, is_managed};
 use crate::group::{self, GroupId, Groups, Member, NodeId, ReplicaId, Role};
-use crate::protocol::{self, ClusterMembership, View};
+use crate::protocol::{self, ClusterMembership, Decision, View};
 
 /// The metadata group. The catalog never allocates this id.
 pub(super) const METADATA: GroupId = GroupId(0);
@@ -18,8 +18,6 @@ pub(super) const METADATA: GroupId = GroupId(0);
 pub(super) enum Rescue {
     /// No other server can have later metadata.
     Safe,
-    /// The replica is the best that is known to be left after the loss of a majority.
-    Unattended,
     /// An operator has chosen the replica. That outranks the automatic rescues of other servers.
     Operator,
 }
@@ -98,6 +96,12 @@ impl Seat {
 
     pub(super) fn become_observer(&mut self) {
         self.identity.is_observer = true;
+        self.persist();
+    }
+
+    /// Forgets the decisions for which `keeps` is false.
+    pub(super) fn retain_decisions(&mut self, keeps: impl FnMut(&Decision) -> bool) {
+        self.identity.decisions.retain(keeps);
         self.persist();
     }
 
@@ -225,8 +229,7 @@ impl Seat {
         let low_bits = u64::from(self.rng.u16(2..));
         // An operator's rescue skips further ahead, so that it outranks concurrent automatic ones.
         let skipped = if rescue == Rescue::Operator { 0xff_ffff } else { 0xffff };
-        let epoch = (membership.epoch | skipped).saturating_add(1 + low_bits);
-        membership.begin_epoch(epoch, rescue == Rescue::Unattended);
+        membership.epoch = (membership.epoch | skipped).saturating_add(1 + low_bits);
         membership.metadata.replica = ReplicaId(self.rng.u64(1..));
         self.identity.is_observer = false;
         self.persist();
@@ -262,5 +265,6 @@ fn is_alone(partition: &Partition) -> bool {
     servers <= 1
 }
 
-const IDENTITY: PartitionId = PartitionId(0);
+/// The partition whose hard state is the server's identity.
+pub(crate) const IDENTITY: PartitionId = PartitionId(0);
 const DISSOLVED_MAX: usize = 8;

@@ -70,6 +70,12 @@ impl Node {
         self.replicas.health(&self.shard, group)
     }
 
+    /// The number of this shard's partitions that have messages, and that the catalog does not know.
+    /// See [`Unhealthy::UnknownReplica`].
+    pub fn unknown_partitions(&self) -> usize {
+        self.replicas.unknown_partitions()
+    }
+
     /// The local replica of the catalog.
     pub fn catalog(&self) -> &Catalog {
         self.table().map_or(&self.empty, Table::catalog)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use storage::Ticket;
 
 use crate::catalog::{Profile, Server, Spec};
@@ -142,7 +143,7 @@ pub enum StopReason {
 }
 
 /// A request to create an assignment.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Create {
     /// The scope of the name.
     pub namespace: String,
@@ -219,7 +220,8 @@ pub enum Unhealthy {
     NoMetadataLeader,
     /// A majority of the metadata voters has come back without its replicas.
     #[error(
-        "a majority of the servers has lost its metadata: rescue it from a server that has not"
+        "a majority of the servers is back without its metadata: start them with their volumes, or \
+         if those are lost, send $JS.API.META.RESCUE to a server that has it"
     )]
     MajorityLost,
     /// The local catalog lags, or does not list this server yet.
@@ -258,6 +260,26 @@ pub enum Unhealthy {
     /// The replica is starting, catching up or being repaired.
     #[error("the replica is catching up")]
     Behind,
+    /// The group [is blocked](crate::Assignment::is_blocked).
+    #[error(
+        "a majority of its replicas is lost: start their servers with their volumes, or accept the \
+         loss of messages by removing a lost peer or its server"
+    )]
+    ReplicasLost,
+    /// The group has a [conflict](crate::Assignment::has_conflict) with a replica that the named
+    /// server has abandoned.
+    #[error(
+        "has two histories, and serves one. The other is in a store of server '{0}'. To keep the \
+         one that is served, remove the peer '{0}' from the stream. To serve the other, start that \
+         server on that store, or if it runs there, stop it and run `ringmesh store restore`"
+    )]
+    TwoHistories(String),
+    /// The store has a partition with messages that the catalog does not know.
+    #[error(
+        "keeps a replica that the catalog does not know. Stop this server, and run `ringmesh store \
+         list`, then `ringmesh store restore` or `ringmesh store discard`"
+    )]
+    UnknownReplica,
     /// The replica has lost state and awaits its replacement.
     #[error("the replica has lost its state")]
     Lost,

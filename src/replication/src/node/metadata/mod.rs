@@ -6,6 +6,7 @@ use ring::Time;
 use storage::Ticket;
 
 use super::feed::{Feed, Readiness};
+use super::reports::{Reports, Topic};
 use super::seat::{METADATA, Seat};
 use super::shard::Shard;
 use super::{Error, Event, OpenError, Usage};
@@ -29,6 +30,7 @@ pub(super) struct Metadata {
     has_replayed: bool,
     has_warned_of_conflict: bool,
     has_warned_of_loss: bool,
+    has_warned_of_majority: bool,
     has_warned_of_stall: bool,
     next_heartbeat: Time,
     next_report: Time,
@@ -63,6 +65,7 @@ impl Metadata {
             has_replayed: false,
             has_warned_of_conflict: false,
             has_warned_of_loss: false,
+            has_warned_of_majority: false,
             has_warned_of_stall: false,
             next_heartbeat: shard.now,
             next_report: shard.now,
@@ -148,6 +151,28 @@ impl Metadata {
                 controller.handle_report(group, report);
             }
             Ok(())
+        });
+    }
+
+    /// Submits the operator's decisions from before this start, until the catalog shows their effect.
+    pub(super) fn submit_decisions(&mut self, shard: &Shard, reports: &mut Reports) {
+        if self.seat.identity().decisions.is_empty()
+            || !self.is_registered(shard)
+            || !self.table.is_loaded()
+            || self.table.has_uncommitted()
+        {
+            return;
+        }
+        let catalog = self.table.catalog();
+        self.seat.retain_decisions(|decision| {
+            let is_pending = decision.is_pending(catalog);
+            let partition = decision.member.partition;
+            let report = is_pending.then(|| Report::Decided(decision.clone()));
+            reports.update(Topic::Decision(partition), decision.group, report);
+            if !is_pending {
+                tracing::info!("JetStream has no decision left about replica {partition:016x}");
+            }
+            is_pending
         });
     }
 

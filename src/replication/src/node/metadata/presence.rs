@@ -13,7 +13,7 @@ use crate::group::{DiskHealth, ReplicaId, Role, Status};
 use crate::node::seat::{METADATA, Rescue};
 use crate::node::shard::Shard;
 use crate::node::{Destination, Error, Topology, Unhealthy, Usage};
-use crate::protocol::{ClusterMembership, Heartbeat, Kind, Local, Progress};
+use crate::protocol::{Heartbeat, Kind, Local, Progress};
 
 impl Metadata {
     pub(in crate::node) fn handle_heartbeat(&mut self, shard: &mut Shard, now: Time, body: &[u8]) {
@@ -128,7 +128,6 @@ impl Metadata {
         let has_state =
             applied > 0 || status.as_ref().is_some_and(|status| status.role != Role::Joining);
         let phase = if identity.is_bound { Phase::Used } else { self.feed.header.phase };
-        let is_unattended = identity.membership.is_some_and(ClusterMembership::is_unattended);
         let Usage { store_bytes, memory_bytes, .. } = self.usage;
         let heartbeat = Heartbeat {
             node: identity.node,
@@ -140,7 +139,6 @@ impl Metadata {
             phase: (has_state || identity.is_bound).then_some(phase),
             dissolved: identity.dissolved.clone(),
             servers: self.feed.servers.values().filter(|server| server.state.is_member()).count(),
-            known: self.feed.servers.keys().copied().filter(|_| is_unattended).collect(),
             is_current: self.is_registered(shard) && shard.view.leader.is_some(),
             misses_peers: bootstrap::misses_peers(&self.peers),
             is_writable: shard.is_writable(),
@@ -192,15 +190,10 @@ impl Metadata {
             tracing::warn!("JetStream continues from this server: the other has lost its metadata");
             self.stop_leading(shard);
             self.seat.rescue(shard, Rescue::Safe);
-        } else if self.must_recover(shard) {
-            tracing::error!(
-                "JetStream continues from this server's metadata: a majority of the servers has \
-                 lost its replicas. The latest changes may be lost"
-            );
-            self.seat.rescue(shard, Rescue::Unattended);
         } else {
             self.warn_if_unformed(shard);
             self.warn_of_lost_catalog(shard);
+            self.warn_of_lost_majority(shard);
             return self.warn_of_conflict();
         }
         self.is_dirty = true;
@@ -229,13 +222,6 @@ impl Metadata {
         status.is_some_and(|status| {
             bootstrap::has_lost_majority(&self.peers, self.table.catalog(), &status.voters[0])
         })
-    }
-
-    fn must_recover(&self, shard: &Shard) -> bool {
-        self.has_replayed
-            && self.table.is_loaded()
-            && self.has_lost_majority(shard)
-            && bootstrap::is_best_survivor(&self.peers, self.table.catalog(), shard.now)
     }
 
     fn warn_if_unformed(&mut self, shard: &Shard) {
@@ -267,6 +253,13 @@ impl Metadata {
         let is_lost = bootstrap::has_lost_catalog(&self.peers, shard.now);
         if !std::mem::replace(&mut self.has_warned_of_loss, is_lost) && is_lost {
             tracing::error!("JetStream cannot start: {}", Unhealthy::MetadataLost);
+        }
+    }
+
+    fn warn_of_lost_majority(&mut self, shard: &Shard) {
+        let is_lost = self.has_lost_majority(shard);
+        if !std::mem::replace(&mut self.has_warned_of_majority, is_lost) && is_lost {
+            tracing::error!("JetStream waits: {}", Unhealthy::MajorityLost);
         }
     }
 

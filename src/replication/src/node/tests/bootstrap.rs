@@ -8,7 +8,7 @@ use super::cluster::Cluster;
 use super::{durable, seconds};
 use crate::protocol::{self, Envelope, Heartbeat, Kind};
 use crate::sim::for_each_seed;
-use crate::{DataLoss, Profile, Unhealthy};
+use crate::{DataLoss, Error, Profile, Unhealthy};
 
 const ALL: Option<&[usize]> = Some(&[0, 1, 2]);
 
@@ -46,7 +46,7 @@ fn servers_with_one_seed_converge_in_any_start_order() {
 }
 
 #[test]
-fn wiped_majority_starts_no_history_and_continues_from_the_survivor() {
+fn wiped_majority_starts_no_history_and_waits_for_the_operator() {
     let mut cluster = Cluster::started(0, 3);
     let group = cluster.create("S", &durable(3));
     cluster.settle();
@@ -56,13 +56,17 @@ fn wiped_majority_starts_no_history_and_continues_from_the_survivor() {
     cluster.run_for(seconds(15));
     assert_eq!(cluster.metadata_leader(), None);
     cluster.start(2);
+    cluster.run_for(seconds(15));
+    assert_eq!(cluster.node(2).health(), Err(Unhealthy::MajorityLost));
+    cluster.rescue(2);
+    cluster.accept_loss(group);
     cluster.settle();
     assert_eq!(cluster.holders(group), [0, 1, 2]);
     assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
 }
 
 #[test]
-fn wiped_majority_waits_for_every_survivor_and_continues_from_the_best() {
+fn wiped_majority_continues_from_the_best_survivor_once_the_operator_agrees() {
     for_each_seed(4, |seed| {
         let mut cluster = Cluster::started(seed, 5);
         let first = cluster.create("S", &durable(5));
@@ -76,60 +80,34 @@ fn wiped_majority_waits_for_every_survivor_and_continues_from_the_best() {
         cluster.run_for(seconds(15));
         assert_eq!(cluster.node(3).health(), Err(Unhealthy::MajorityLost));
         cluster.start(4);
+        cluster.run_for(seconds(2));
+        assert_eq!(cluster.node_mut(3).rescue(), Err(Error::Behind("n4".into())));
+        cluster.rescue(4);
+        [first, second].into_iter().for_each(|group| cluster.accept_loss(group));
         cluster.settle();
         [first, second].into_iter().for_each(|group| cluster.fill(group));
     });
 }
 
 #[test]
-fn members_that_a_stale_survivor_does_not_know_keep_their_data() {
-    for are_running in [true, false] {
-        let mut cluster = Cluster::started(0, 3);
-        let group = cluster.create("S", &durable(3));
-        cluster.kill(2);
-        let added = [(); 2].map(|()| cluster.add(Some(&[0, 1])));
-        added.into_iter().for_each(|server| cluster.start(server));
-        cluster.run_for(seconds(5));
-        cluster.update(group, &durable(5)).unwrap();
-        cluster.run_for(seconds(5));
-        cluster.fill(group);
-        cluster.run_for(seconds(2));
-        let members = |cluster: &Cluster| {
-            added.map(|server| cluster.node(server).catalog().servers().count())
-        };
-        let epoch = cluster.assignment(group).epoch;
-        cluster.kill_all();
-        (0..2).for_each(|server| cluster.wipe(server));
-        (0..3).for_each(|server| cluster.start(server));
-        cluster.run_for(seconds(if are_running { 1 } else { 15 }));
-        cluster.start_all();
-        if are_running {
-            cluster.settle();
-            continue;
-        }
-        cluster.run_for(seconds(15));
-        assert_eq!(members(&cluster), [5, 5]);
-        for server in added {
-            assert!(matches!(cluster.node(server).health(), Err(Unhealthy::Conflict(_))));
-            assert_eq!(cluster.node(server).catalog().get(group).unwrap().epoch, epoch);
-        }
-        // The operator prefers their side, and the other side returns with its stores.
-        (0..3).for_each(|server| cluster.kill(server));
-        cluster.run_for(seconds(3));
-        cluster
-            .node_mut(added[0])
-            .rescue()
-            .or_else(|_| cluster.node_mut(added[1]).rescue())
-            .unwrap();
-        cluster.start_all();
-        cluster.run_for(seconds(15));
-        assert!(cluster.up().into_iter().all(|server| cluster.node(server).health().is_ok()));
-        assert_eq!(cluster.leader(group), None);
-        let stale = cluster.id(2);
-        cluster.mutate(|node| node.remove_peer(group, stale)).unwrap();
-        cluster.fill(group);
-        assert!(added.contains(&cluster.leader(group).unwrap()));
-    }
+fn stale_survivor_waits_for_members_that_it_does_not_know() {
+    let mut cluster = Cluster::started(0, 3);
+    let group = cluster.create("S", &durable(3));
+    cluster.kill(2);
+    let added = [(); 2].map(|()| cluster.add(Some(&[0, 1])));
+    added.into_iter().for_each(|server| cluster.start(server));
+    cluster.run_for(seconds(5));
+    cluster.update(group, &durable(5)).unwrap();
+    cluster.run_for(seconds(5));
+    cluster.fill(group);
+    cluster.run_for(seconds(2));
+    cluster.kill_all();
+    (0..2).for_each(|server| cluster.wipe(server));
+    (0..3).for_each(|server| cluster.start(server));
+    cluster.run_for(seconds(15));
+    assert_eq!(cluster.node(2).health(), Err(Unhealthy::MajorityLost));
+    cluster.start_all();
+    cluster.settle();
 }
 
 #[test]

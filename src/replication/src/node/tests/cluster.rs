@@ -14,6 +14,7 @@ use crate::catalog::is_managed;
 use crate::sim::{Drive, Network};
 use crate::{
     Address, Assignment, Create, Destination, Error, Frame, GroupId, Node, NodeId, Spec, Topology,
+    Unhealthy,
 };
 
 pub(super) struct Cluster {
@@ -91,6 +92,30 @@ impl Cluster {
     pub(super) fn wipe(&mut self, server: usize) {
         self.kill(server);
         self.servers[server].drive = Drive::new(self.rng.u64(..));
+    }
+
+    /// The operator rescues the metadata from a server that has no leader.
+    #[track_caller]
+    pub(super) fn rescue(&mut self, server: usize) {
+        self.wait(|cluster| cluster.node_mut(server).rescue().map_err(|error| error.to_string()));
+    }
+
+    /// Checks that a group waits for an operator, who then accepts the loss.
+    #[track_caller]
+    pub(super) fn accept_loss(&mut self, group: GroupId) {
+        self.wait(|cluster| {
+            cluster.metadata_leader().ok_or("no metadata leader")?;
+            cluster.assignment(group).is_blocked.then_some(()).ok_or_else(|| "not blocked".into())
+        });
+        self.run_for(seconds(5));
+        assert_eq!(self.leader(group), None);
+        let hosts = self.servers.iter().flat_map(|server| &server.shards);
+        for host in hosts.filter(|host| host.node.status(group).is_some()) {
+            assert_eq!(host.node.group_health(group), Err(Unhealthy::ReplicasLost));
+        }
+        let assignment = self.assignment(group);
+        let lost = assignment.replicas.iter().find(|replica| replica.loss.is_some()).unwrap();
+        self.mutate(|node| node.remove_peer(group, lost.member.node)).unwrap();
     }
 
     /// Drops the frames between two sides, while their connections stay open.
@@ -281,7 +306,7 @@ impl Cluster {
         stored.filter(|partition| partition.is_durable() && is_managed(partition.id().0)).count()
     }
 
-    fn convergence(&self) -> Result<(), String> {
+    pub(super) fn convergence(&self) -> Result<(), String> {
         let catalog = self.node(self.metadata_leader().ok_or("no metadata leader")?).catalog();
         for server in self.up() {
             for host in &self.servers[server].shards {

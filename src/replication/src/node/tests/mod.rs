@@ -10,6 +10,7 @@ mod random;
 mod recovery;
 mod server;
 mod standalone;
+mod volumes;
 
 use std::time::Duration;
 

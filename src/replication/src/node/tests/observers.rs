@@ -139,6 +139,10 @@ fn hub_recovers_from_a_wiped_majority_whatever_its_observers_have() {
             cluster.kill(leaves.start);
             (1..count).for_each(|server| cluster.wipe(server));
             (1..count).for_each(|server| cluster.start(server));
+            // One of two has every committed entry, and needs no operator.
+            if count > 2 {
+                cluster.rescue(0);
+            }
             cluster.settle();
             cluster.start_all();
             cluster.settle();

@@ -47,25 +47,6 @@ fn each_server_is_wiped_in_turn() {
 }
 
 #[test]
-fn unreplicated_stream_of_a_wiped_server_restarts_empty_and_says_so() {
-    let mut cluster = Cluster::started(0, 3);
-    let group = cluster.create("S", &tagged(durable(1), &["n1"]));
-    cluster.kill(1);
-    let original = std::mem::replace(&mut cluster.servers[1].drive, crate::sim::Drive::new(1));
-    cluster.model.allow_loss(group);
-    cluster.start(1);
-    cluster.settle();
-    assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Emptied));
-    // If the volume was merely not mounted, its data must not be deleted.
-    cluster.kill(1);
-    cluster.servers[1].drive = original;
-    cluster.start(1);
-    cluster.settle();
-    cluster.run_for(seconds(1));
-    assert_eq!(cluster.stored(1), 2);
-}
-
-#[test]
 fn replicas_count_again_when_their_volumes_are_back() {
     let mut cluster = Cluster::started(0, 5);
     let group = cluster.create("S", &durable(3));
@@ -90,7 +71,7 @@ fn replicas_count_again_when_their_volumes_are_back() {
 }
 
 #[test]
-fn stream_restarts_empty_if_its_servers_come_back_wiped_one_after_another() {
+fn replicated_stream_restarts_empty_only_if_the_operator_agrees() {
     let mut cluster = Cluster::started(0, 7);
     let group = cluster.create("S", &durable(3));
     cluster.settle();
@@ -101,6 +82,7 @@ fn stream_restarts_empty_if_its_servers_come_back_wiped_one_after_another() {
         cluster.run_for(seconds(5));
         cluster.start(server);
     }
+    cluster.accept_loss(group);
     cluster.settle();
     assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Emptied));
 }
@@ -235,7 +217,7 @@ fn isolated_leader_acknowledges_no_creation() {
 }
 
 #[test]
-fn durable_stream_with_a_wiped_majority_continues_from_the_survivor() {
+fn durable_stream_with_a_wiped_majority_waits_for_the_operator() {
     let mut cluster = Cluster::started(0, 5);
     let group = cluster.create("S", &durable(3));
     cluster.settle();
@@ -243,12 +225,13 @@ fn durable_stream_with_a_wiped_majority_continues_from_the_survivor() {
         cluster.wipe(server);
     }
     cluster.start_all();
+    cluster.accept_loss(group);
     cluster.settle();
     assert_eq!(cluster.assignment(group).data_loss, Some(DataLoss::Forced));
 }
 
 #[test]
-fn damaged_majority_yields_only_to_a_survivor_that_has_what_it_shows() {
+fn damaged_majority_waits_for_the_operator_whatever_its_logs_show() {
     for is_behind in [false, true] {
         for_each_seed(3, |seed| {
             let mut cluster = Cluster::started(seed, 3);
@@ -265,12 +248,17 @@ fn damaged_majority_yields_only_to_a_survivor_that_has_what_it_shows() {
             cluster.kill_all();
             (0..2).for_each(|server| cluster.damage_wal(server, MARKER + 2));
             cluster.start_all();
+            cluster.run_for(seconds(15));
+            assert_eq!(cluster.leader(group), None);
             if is_behind {
-                cluster.run_for(seconds(15));
-                assert_eq!(cluster.leader(group), None);
-            } else {
-                cluster.settle();
+                cluster.model.allow_loss(group);
             }
+            // The metadata is damaged too if it shares the WAL.
+            if cluster.metadata_leader().is_none() {
+                cluster.rescue(2);
+            }
+            cluster.accept_loss(group);
+            cluster.settle();
         });
     }
 }

@@ -68,10 +68,14 @@ impl Server {
         !self.shards.is_empty()
     }
 
-    pub(super) fn boot(&mut self, seed: u64, now: Time) -> Result<(), OpenError> {
+    pub(super) fn directory(&self, seed: u64) -> Directory {
         let options = storage::Options::tiny("/store".into(), seed);
         let disk = Arc::new(self.drive.disk.clone());
-        let directory = Directory::open(disk, options, self.shard_count as usize).unwrap();
+        Directory::open(disk, options, self.shard_count as usize).unwrap()
+    }
+
+    pub(super) fn boot(&mut self, seed: u64, now: Time) -> Result<(), OpenError> {
+        let directory = self.directory(seed);
         let clustered = self.routes.is_some();
         let cluster = if clustered { self.profile.cluster.clone() } else { String::new() };
         for shard in 0..self.shard_count {

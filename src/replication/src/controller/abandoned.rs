@@ -1,0 +1,211 @@
+//! Keeps the replicas that a new epoch leaves behind, and continues from one that returns.
+//!
+//! A volume that is not mounted looks like a replaced disk, so the restart of an unreplicated group
+//! must be reversible. The old replica wins when it returns, provided that the new history has no
+//! message. Otherwise both are kept, and an operator chooses.
+
+use super::Controller;
+use crate::catalog::{
+    Abandoned, Assignment, DataLoss, Loss, Phase, Replica, Seed, Stage, Standing,
+};
+use crate::group::{GroupId, Member, ReplicaId};
+use crate::node::Error;
+use crate::protocol::{Action, Decision, Finding};
+
+impl Controller<'_> {
+    /// Raises the group's epoch, and records the durable replicas that satisfy `keeps` as abandoned.
+    /// The others are deleted once the caller has replaced them.
+    pub(super) fn begin_epoch(
+        &self,
+        assignment: &mut Assignment,
+        standing: Standing,
+        keeps: impl Fn(&Replica) -> bool,
+    ) {
+        if standing != Standing::Copied {
+            // The history that had their entries may end here.
+            assignment.change_standing(Standing::Copied, Standing::GivenUp);
+        }
+        let kept = assignment.replicas.iter().filter(|replica| keeps(replica));
+        for replica in kept.filter(|_| assignment.spec.durable) {
+            let server = self.catalog().server(replica.member.node);
+            assignment.abandoned.push(Abandoned {
+                member: replica.member,
+                server: server.map(|server| server.profile.name.clone()).unwrap_or_default(),
+                standing: if assignment.is_blank { Standing::Blank } else { standing },
+                epoch: assignment.epoch,
+                data_loss: assignment.data_loss,
+            });
+        }
+        let is_dispensable =
+            |record: &Abandoned| matches!(record.standing, Standing::Blank | Standing::Copied);
+        let records = &mut assignment.abandoned;
+        let count = records.iter().filter(|record| is_dispensable(record)).count();
+        let excess = count.saturating_sub(DISPENSABLE_MAX);
+        records.extract_if(.., |record| is_dispensable(record)).take(excess).for_each(drop);
+        assignment.epoch = self.next_version(assignment.epoch);
+        assignment.origin = None;
+        assignment.may_force = false;
+        assignment.is_blocked = false;
+        assignment.is_restored = false;
+    }
+
+    /// Whether a replica's data is out of reach, and may yet come back.
+    pub(super) fn is_away(&self, replica: &Replica) -> bool {
+        replica.loss == Some(Loss::Removed) || !self.is_present(&replica.member)
+    }
+
+    fn is_present(&self, member: &Member) -> bool {
+        self.peers.is_online(member.node)
+            && self.catalog().server(member.node).is_some_and(|server| !server.is_gone)
+    }
+
+    /// Whether [`review_abandoned`](Self::review_abandoned) would change an intact assignment.
+    pub(super) fn has_returned(&self, assignment: &Assignment) -> bool {
+        assignment.abandoned.iter().any(|record| {
+            let is_undecided = record.standing == Standing::Awaited
+                || (record.standing == Standing::Conflicting && assignment.is_blank);
+            is_undecided && self.is_present(&record.member)
+        })
+    }
+
+    /// Continues from an abandoned replica that is back, if that discards nothing: the current
+    /// history has no message, or `would_restart_empty`. Returns whether it has done so.
+    pub(super) fn review_abandoned(
+        &mut self,
+        assignment: &mut Assignment,
+        would_restart_empty: bool,
+    ) -> bool {
+        let is_candidate = |record: &&Abandoned| match record.standing {
+            Standing::Awaited | Standing::Conflicting => assignment.is_blank || would_restart_empty,
+            // The replica may have messages whose report has not reached the catalog.
+            Standing::Blank => would_restart_empty,
+            Standing::Copied | Standing::GivenUp => false,
+        };
+        let present = assignment.abandoned.iter().filter(|record| self.is_present(&record.member));
+        let best = present
+            .filter(is_candidate)
+            .max_by_key(|record| (record.standing != Standing::Blank, record.epoch))
+            .cloned();
+        if let Some(record) = &best {
+            tracing::warn!(
+                "JetStream stream {assignment} continues from its replica on '{}', which is back",
+                record.server
+            );
+            self.continue_from(assignment, record, Standing::Awaited);
+        }
+        // Another history is in conflict if it is within reach, or later than the one that continues.
+        let returned = best.as_ref().filter(|best| best.standing != Standing::Blank);
+        for record in &mut assignment.abandoned {
+            let is_later = returned.is_some_and(|returned| record.epoch > returned.epoch);
+            if record.standing == Standing::Awaited && (is_later || self.is_present(&record.member))
+            {
+                record.standing = Standing::Conflicting;
+            }
+        }
+        best.is_some()
+    }
+
+    /// Makes an abandoned replica the only one of a new epoch. The current replicas are abandoned
+    /// with `standing`.
+    fn continue_from(&mut self, assignment: &mut Assignment, from: &Abandoned, standing: Standing) {
+        assignment.abandoned.retain(|record| record.member != from.member);
+        self.begin_epoch(assignment, standing, |replica| {
+            replica.may_have_data() || self.is_away(replica)
+        });
+        let member = Member { replica: ReplicaId(self.allocate(0)), ..from.member };
+        let boot = self.boot_of(member.node);
+        assignment.replicas = vec![Replica { member, stage: Stage::Member, loss: None, boot }];
+        assignment.seed = Seed::Survivor(member.replica);
+        assignment.data_loss = from.data_loss;
+        assignment.is_formed = true;
+        assignment.is_blank = from.standing == Standing::Blank;
+        assignment.is_restored = true;
+    }
+
+    /// Resolves a conflict in favour of the current history. The others stay on their disks.
+    pub(crate) fn keep_current(&mut self, group: GroupId) -> Result<(), Error> {
+        let mut assignment = self.assignment(group)?;
+        if assignment.has_conflict() {
+            assignment.change_standing(Standing::Conflicting, Standing::GivenUp);
+            assignment.data_loss.get_or_insert(DataLoss::Forced);
+            self.save(assignment);
+        }
+        Ok(())
+    }
+
+    /// Carries out what an operator has decided with the server stopped. The decision is repeated
+    /// until the catalog shows its effect.
+    pub(super) fn handle_decision(&mut self, decision: Decision) {
+        if !decision.is_pending(self.catalog()) {
+            return;
+        }
+        let Decision { group, member, action } = decision;
+        let current = self.assignment(group).ok();
+        let (mut assignment, is_restored) = match (action, current) {
+            (Action::Discard { .. }, Some(assignment)) => (assignment, false),
+            (Action::Restore { .. } | Action::Adopt(_), Some(assignment)) => (assignment, true),
+            (Action::Adopt(request), None) => {
+                let version = self.next_version(0);
+                (Assignment { version, ..Assignment::new(group, *request) }, true)
+            }
+            (Action::Restore { .. } | Action::Discard { .. }, None) => return,
+        };
+        if is_restored {
+            let mut header = self.catalog().header().clone();
+            header.ids.adopt(member.partition);
+            header.phase = Phase::Used;
+            self.table.put_header(header);
+            let from = Abandoned {
+                member,
+                server: String::new(),
+                standing: Standing::GivenUp,
+                epoch: assignment.epoch,
+                data_loss: Some(DataLoss::Forced),
+            };
+            self.continue_from(&mut assignment, &from, Standing::GivenUp);
+            assignment.change_standing(Standing::Conflicting, Standing::GivenUp);
+        } else {
+            assignment.abandoned.retain(|record| record.member != member);
+        }
+        self.review(assignment);
+    }
+}
+
+/// Records that the history of `epoch` has a message.
+pub(super) fn on_written(assignment: &mut Assignment, epoch: u64) {
+    assignment.is_blank &= epoch != assignment.epoch;
+    for record in &mut assignment.abandoned {
+        if record.epoch == epoch && record.standing == Standing::Blank {
+            record.standing = Standing::Awaited;
+        }
+    }
+}
+
+/// Applies what a server has found in a partition that was abandoned in `epoch`.
+pub(super) fn on_finding(
+    assignment: &mut Assignment,
+    partition: u64,
+    epoch: u64,
+    finding: Finding,
+) {
+    let is_rebuilt = !assignment.is_reconfiguring();
+    assignment.abandoned.retain_mut(|record| {
+        if (record.member.partition, record.epoch) != (partition, epoch) {
+            return true;
+        }
+        match (finding, record.standing) {
+            (Finding::Nothing, _) => return false,
+            (Finding::Messages, Standing::Copied) => return !is_rebuilt,
+            (Finding::Messages | Finding::LaterEpoch, Standing::Blank) => {
+                record.standing = Standing::Awaited;
+            }
+            (Finding::LaterEpoch, Standing::Copied) => record.standing = Standing::Conflicting,
+            (_, Standing::Awaited | Standing::Conflicting | Standing::GivenUp) => {}
+        }
+        true
+    });
+}
+
+/// The most blank and copied replicas that an assignment records. The oldest are dropped first.
+/// Those that may have the only copy of a write stay until an operator discards them.
+const DISPENSABLE_MAX: usize = 16;

@@ -1,0 +1,24 @@
+//! Reads the state of a partition that no replica runs.
+
+use bytes::Bytes;
+use storage::{Applied, Partition, blocking};
+
+use super::log::KIND_CHANGES;
+
+/// Applies a partition's log with blocking reads, up to the first entry that cannot be applied.
+///
+/// That includes entries that have not committed, so the store must write nothing afterwards.
+pub(crate) fn apply_log(partition: &Partition) {
+    for index in partition.applied() + 1..=partition.last_index() {
+        let is_applied = blocking(|| {
+            let entries = partition.entries(index..index + 1, u64::MAX).unwrap_or_default();
+            let Some(entry) = entries.into_iter().next() else { return Ok(false) };
+            let data = if entry.kind == KIND_CHANGES { entry.data } else { Bytes::new() };
+            let mut budget = u64::MAX;
+            Ok(matches!(partition.apply(index, &data, &mut budget), Ok(Applied::Done)))
+        });
+        if !is_applied {
+            return;
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! A server's side of abandoned replicas: what they hold, and what an operator has decided.
+
+use storage::{Partition, PartitionId};
+
+use super::shard::Shard;
+use crate::catalog::{Abandoned, Assignment, Standing};
+use crate::group::Groups;
+use crate::protocol::{Finding, Report};
+
+/// The report that this shard owes about one of its abandoned replicas.
+pub(super) fn inspect(
+    shard: &Shard,
+    assignment: &Assignment,
+    record: &Abandoned,
+) -> Option<Report> {
+    let Abandoned { member, epoch, standing, .. } = *record;
+    let stored = shard.store.partition(PartitionId(member.partition)).filter(may_have_messages);
+    let finding = match stored.as_ref().map(Groups::identity) {
+        None => Finding::Nothing,
+        Some(Some(identity)) if identity.epoch > epoch => Finding::LaterEpoch,
+        Some(_) => Finding::Messages,
+    };
+    let has_effect = match (finding, standing) {
+        (Finding::Nothing, _) | (_, Standing::Blank) | (Finding::LaterEpoch, Standing::Copied) => {
+            true
+        }
+        (Finding::Messages, Standing::Copied) => !assignment.is_reconfiguring(),
+        (_, Standing::Awaited | Standing::Conflicting | Standing::GivenUp) => false,
+    };
+    has_effect.then_some(Report::Found { partition: member.partition, epoch, finding })
+}
+
+/// Whether a message was ever appended to the state of a partition.
+pub(super) fn was_written(partition: &Partition) -> bool {
+    partition.totals().last_time != 0
+}
+
+/// Like [`was_written`], for a partition without a replica. Nothing applies the log of such a
+/// partition, so its entries count as messages.
+pub(super) fn may_have_messages(partition: &Partition) -> bool {
+    was_written(partition) || partition.last_index() > partition.applied() || partition.is_damaged()
+}

@@ -1,0 +1,120 @@
+//! Servers that start without their volumes, and the `store` commands for abandoned replicas.
+
+use serde_json::{Value, json};
+use support::{Cluster, eventually, files_containing};
+
+use super::placement::{call, configure, on, start};
+
+/// Stops `c`, moves its store to `away`, and starts it on the one in `back`, or on none.
+fn swap_store(cluster: &mut Cluster, away: &str, back: Option<&str>) {
+    cluster.stop(2);
+    let dir = cluster.nodes[2].dir();
+    std::fs::rename(dir.join("jetstream"), dir.join(away)).unwrap();
+    if let Some(back) = back {
+        std::fs::rename(dir.join(back), dir.join("jetstream")).unwrap();
+    }
+    cluster.restart(2);
+}
+
+#[track_caller]
+fn await_health(cluster: &Cluster, text: &str) {
+    eventually(text, || {
+        let health = cluster.nodes[2].try_monitor("/healthz");
+        health.is_some_and(|health| health.to_string().contains(text))
+    });
+}
+
+fn state(cluster: &Cluster) -> Value {
+    call(&mut cluster.client(0), "STREAM.INFO.S", &Value::Null)["state"].take()
+}
+
+/// Runs `ringmesh store` on the store of `c`. Returns its standard output, or its error.
+fn store(cluster: &Cluster, command: &str, id: Option<&str>) -> Result<String, String> {
+    let dir = cluster.nodes[2].dir();
+    let args: Vec<_> = ["store", command, dir.to_str().unwrap()].into_iter().chain(id).collect();
+    let output = support::run(&support::Kind::DEFAULT.binary(), &args, dir);
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+}
+
+const HEALTHY: &str = r#""status":"ok""#;
+
+#[test]
+fn a_stream_restarts_with_its_consumers_and_its_volume_wins_when_it_returns() {
+    let mut cluster = start(3, "");
+    let mut client = cluster.client(0);
+    let mut config = on("c");
+    config["retention"] = json!("interest");
+    assert_eq!(configure(&mut client, "CREATE", "S", config), None);
+    let add_consumer = |cluster: &Cluster, name: &str| {
+        let config = json!({ "durable_name": name, "ack_policy": "explicit" });
+        let request = json!({ "stream_name": "S", "config": config });
+        let response = call(&mut cluster.client(0), &format!("CONSUMER.CREATE.S.{name}"), &request);
+        assert_eq!(response["name"], name, "{response}");
+        eventually("a catalog with the consumer", || {
+            !files_containing(cluster.nodes[0].dir(), name.as_bytes()).is_empty()
+        });
+    };
+    add_consumer(&cluster, "created-before");
+    (1..=3).for_each(|seq| client.store("S", seq, "old"));
+
+    swap_store(&mut cluster, "original", None);
+    await_health(&cluster, HEALTHY);
+    let empty = state(&cluster);
+    assert_eq!([&empty["messages"], &empty["consumer_count"]], [0, 1]);
+    add_consumer(&cluster, "created-meanwhile");
+
+    swap_store(&mut cluster, "interim", Some("original"));
+    await_health(&cluster, HEALTHY);
+    assert_eq!(state(&cluster)["messages"], 3);
+    for name in ["created-before", "created-meanwhile"] {
+        let info = call(&mut client, &format!("CONSUMER.INFO.S.{name}"), &Value::Null);
+        assert_eq!(info["num_pending"], 3, "{info}");
+    }
+    assert_eq!(cluster.nodes[2].monitor("/healthz?account=A")["status"], "ok");
+}
+
+#[test]
+fn two_histories_are_reported_and_either_can_be_served() {
+    let mut cluster = start(3, "");
+    let mut client = cluster.client(0);
+    assert_eq!(configure(&mut client, "CREATE", "S", on("c")), None);
+    (1..=3).for_each(|seq| client.store("S", seq, "old"));
+    swap_store(&mut cluster, "original", None);
+    await_health(&cluster, HEALTHY);
+    assert_eq!(state(&cluster)["messages"], 0);
+    client.store("S", 1, "new");
+
+    swap_store(&mut cluster, "interim", Some("original"));
+    await_health(&cluster, "has two histories");
+    cluster.nodes[2].await_log("ringmesh store restore");
+    assert_eq!(state(&cluster)["messages"], 3);
+    assert!(store(&cluster, "list", None).unwrap_err().contains("stop its server first"));
+    let removed = call(&mut client, "STREAM.PEER.REMOVE.S", &json!({ "peer": "c" }));
+    assert_eq!(removed["success"], true, "{removed}");
+    await_health(&cluster, HEALTHY);
+    assert_eq!(state(&cluster)["messages"], 3);
+
+    // The operator has a change of mind. The kill leaves the catalog in the log.
+    swap_store(&mut cluster, "original", Some("interim"));
+    await_health(&cluster, HEALTHY);
+    cluster.kill(2);
+    let list = store(&cluster, "list", None).unwrap();
+    let id_of = |text: &str| {
+        let line = list.lines().find(|line| line.contains(text));
+        line.unwrap_or_else(|| panic!("no {text} in {list}")).split(' ').next()
+    };
+    let new = id_of("'A > S'  1 messages, last sequence 1; given up by an operator");
+    let old = id_of("'A > S'  in another store of server 'c'");
+    assert!(store(&cluster, "restore", old).unwrap_err().contains("in another store"));
+    assert!(store(&cluster, "discard", Some("1")).unwrap_err().contains("no abandoned replica"));
+    store(&cluster, "restore", new).unwrap();
+    store(&cluster, "discard", old).unwrap();
+    cluster.restart(2);
+    eventually("the restored history", || state(&cluster)["messages"] == 1);
+    await_health(&cluster, HEALTHY);
+    client.store("S", 2, "new");
+    cluster.stop(2);
+    let list = store(&cluster, "list", None).unwrap();
+    assert!(!list.contains(old.unwrap()) && !list.contains(new.unwrap()), "{list}");
+}
