@@ -15,8 +15,8 @@ tests:
         values: 20x30
       - series: ringmesh_store_size_bytes
         values: 100x30
-      - series: ringmesh_store_fsync_pending_seconds
-        values: 0.01x30
+      - series: ringmesh_store_state{state="stalled"}
+        values: 0x29 1
       - series: ringmesh_fsync_latency_seconds_bucket{le="0.05"}
         values: 0+60x30
       - series: ringmesh_fsync_latency_seconds_bucket{le="0.5"}
@@ -71,8 +71,8 @@ tests:
         values: 10x30
       - series: ringmesh_store_size_bytes
         values: 100x30
-      - series: ringmesh_store_fsync_pending_seconds
-        values: 0+60x30
+      - series: ringmesh_store_state{state="stalled"}
+        values: 1x30
       - series: ringmesh_fsync_latency_seconds_bucket{le="0.05"}
         values: 0x30
       - series: ringmesh_fsync_latency_seconds_bucket{le="0.5"}

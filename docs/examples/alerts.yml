@@ -19,11 +19,11 @@ groups:
         annotations:
           summary: Less than 15 % of the store's volume is free.
       - alert: RingmeshDiskStalled
-        expr: ringmesh_store_fsync_pending_seconds > 5
+        expr: ringmesh_store_state{state="stalled"} == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: A write to the WAL does not complete.
+          summary: The disk does not complete writes. Unreplicated streams on it are unavailable.
       - alert: RingmeshSlowFsync
         expr: histogram_quantile(0.99, rate(ringmesh_fsync_latency_seconds_bucket[5m])) > 0.1
         for: 10m

@@ -32,21 +32,20 @@ fn stopped_server_takes_no_requests_after_a_peer_has_left() {
 }
 
 #[test]
-fn stopped_server_takes_no_direct_gets_after_the_quorum_is_lost() {
+fn servers_take_direct_gets_only_while_they_run_and_are_current() {
     let mut members = Members::default();
     let config = r#"{"name":"S","subjects":["s.*"],"num_replicas":3,"allow_direct":true}"#;
     members.request(0, "$JS.API.STREAM.UPDATE.S", config, TIMEOUT).unwrap();
     members.await_response("in.nobody", Duration::from_secs(1));
     for (index, server) in members.servers.iter_mut().enumerate().take(2) {
-        let is_stopped = index == 0;
-        if is_stopped {
+        assert!(server.is_subscribed(server.tenants[0], b"$JS.API.DIRECT.GET.S"));
+        if index == 0 {
             server.stop();
         }
         // A server that runs by itself receives no packets.
         for _ in 0..300 {
             server.advance(Duration::from_millis(50));
         }
-        let serves = server.is_subscribed(server.tenants[0], b"$JS.API.DIRECT.GET.S");
-        assert_eq!(serves, !is_stopped);
+        assert!(!server.is_subscribed(server.tenants[0], b"$JS.API.DIRECT.GET.S"));
     }
 }

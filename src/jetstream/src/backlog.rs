@@ -1,10 +1,9 @@
 //! Scheduling of busy streams: their [tasks](super::stream::tasks), the request that waits for the
 //! result, and whatever else arrives for them meanwhile. A stream is also busy while its next message
-//! waits for a [prefetch](super::stream::prefetch).
+//! waits for a [prefetch](super::stream::prefetch), or for earlier changes to commit.
 //!
 //! Messages and timers are deferred in one FIFO queue per stream, so an acknowledgement still
-//! precedes the ack timeout that followed it. Deferred messages count against a per-account quota;
-//! beyond it the account's inbox is not served, which throttles its publishers.
+//! precedes the ack timeout that followed it. [`overload`](super::overload) bounds the queues.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,10 +16,11 @@ use storage::Pending;
 use super::api::SuspendedRequest;
 use super::bus::{
     ACK_ID, API_ID, CONSUMER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS, MessageBus,
-    SNAPSHOTS, STREAMS, UPSTREAMS,
+    SNAPSHOTS, STREAMS, UPSTREAMS, is_direct_get,
 };
 use super::core::{MESSAGE_VISITS, Timer};
-use super::quotas::{Permit, Resource};
+use super::overload::{Charge, StreamBacklog, Tally};
+use super::stream::Stream;
 use super::stream::table::Definition;
 use super::streams::Streams;
 
@@ -43,16 +43,20 @@ struct Backlog {
     waits_for_route: bool,
     /// How often the first message has waited for its prefetch.
     prefetches: u32,
+    /// Counts the messages of `queue`, from the first one on.
+    tally: Option<Tally>,
 }
 
 enum Deferred {
-    Message { message: Delivered, _permit: Permit },
+    Message { message: Delivered, _permit: Charge },
     Timer(Timer),
     Update(Box<Definition>),
 }
 
-/// The least that a deferred message is charged, which bounds their number.
-const MESSAGE_BYTES_MIN: usize = 1024;
+/// An API request up to this size does not wait for a checkpoint.
+const SMALL_REQUEST_BYTES: usize = 1024;
+/// A longer backlog gets more of a turn, to drain faster than a route can add to it.
+const LONG_BACKLOG: usize = 32_768;
 /// Prefetches after which a message proceeds, in case a small cache keeps evicting what it needs.
 const PREFETCHES_MAX: u32 = 256;
 /// Messages of a backlog whose lookups are started together.
@@ -67,11 +71,13 @@ impl Backlogs {
         debug_assert!(before.is_none(), "a busy stream handles no second request");
     }
 
-    /// When to check again whether a full route has drained, which is not signalled.
+    /// When to check again whether a full route has drained, which is not signalled, or whether a
+    /// backlog is stuck.
     pub(crate) fn next_deadline(&self, now: u64) -> Option<Time> {
-        let mut all = self.streams.values().chain(self.orphans.iter().map(|(_, it)| it));
+        let mut all = self.streams.values().chain(self.orphans.iter().map(|(_, backlog)| backlog));
         let waits = all.any(|backlog| backlog.waits_for_route);
-        waits.then(|| Time::from_nanos(now + ROUTE_POLL_INTERVAL))
+        let stuck = self.streams.values().filter_map(|backlog| backlog.tally.as_ref()?.stuck_at());
+        stuck.chain(waits.then_some(now + ROUTE_POLL_INTERVAL)).min().map(Time::from_nanos)
     }
 
     /// Whether an account has requests that outlived their stream.
@@ -90,30 +96,45 @@ impl Backlogs {
 }
 
 impl Streams {
-    /// Defers a message if the stream in `slot` is busy or has to load data. Returns it otherwise.
+    /// The backlogs that hold messages.
+    pub(crate) fn backlogs(&self) -> impl Iterator<Item = StreamBacklog> {
+        self.backlogs.streams.iter().filter_map(|(slot, backlog)| {
+            Some(backlog.tally.as_ref()?.report(&self.streams[*slot as usize]))
+        })
+    }
+
+    /// Defers a message if the stream in `slot` is busy, has too much uncommitted or has to load
+    /// data. Returns it otherwise.
     pub(super) fn defer_message(
         &mut self,
         slot: Option<u32>,
         message: Delivered,
+        bus: &mut dyn MessageBus,
     ) -> Option<Delivered> {
         let Some(slot) = slot else { return Some(message) };
         // Prefetching for a busy stream, too, lets the lookups of its backlog overlap.
         let is_loaded = self.prefetch(slot, &message).is_ok();
-        if is_loaded && !self.is_busy(slot) && !self.must_wait(slot, &message) {
+        let is_blocked = self.streams[slot as usize].is_write_blocked(&self.core);
+        if is_loaded && !is_blocked && !self.is_busy(slot) && !self.must_wait(slot, &message) {
             return Some(message);
         }
         self.streams[slot as usize].set_busy(&mut self.core);
-        let size = message.memory_size().max(MESSAGE_BYTES_MIN);
-        let permit = self.core.quotas.charge(message.account, Resource::BacklogBytes, size);
         let backlog = self.backlogs.streams.entry(slot).or_default();
+        let tally =
+            backlog.tally.get_or_insert_with(|| Tally::new(&mut self.core.quotas, message.account));
+        if tally.refuses(&message) {
+            self.reject(&message, bus);
+            return None;
+        }
+        let permit = tally.charge(&message);
         backlog.queue.push_back(Deferred::Message { message, _permit: permit });
         None
     }
 
-    /// Handles a parked request again. Its response may be large, so it is subject to the same
-    /// back-pressure as its account's inbox.
+    /// Handles a request that has waited. Many may resume at once, so those that exceed the turn's
+    /// budget go to their stream's backlog.
     pub(super) fn retry(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
-        if self.core.is_write_blocked(message.account)
+        if self.core.is_budget_spent()
             && let Some(slot) = self.stream_for(&message)
         {
             self.streams[slot as usize].set_busy(&mut self.core);
@@ -152,7 +173,7 @@ impl Streams {
             }
             UPSTREAMS.. => stream.is_congested(&self.core),
             // It may define a large consumer.
-            API_ID if message.body.len() > MESSAGE_BYTES_MIN => stream.is_congested(&self.core),
+            API_ID if message.body.len() > SMALL_REQUEST_BYTES => stream.is_congested(&self.core),
             _ => false,
         }
     }
@@ -178,6 +199,11 @@ impl Streams {
 
     fn is_busy(&self, slot: u32) -> bool {
         self.streams.get(slot as usize).is_some_and(|stream| stream.tasks.is_busy)
+    }
+
+    /// The stream that a message concerns.
+    pub(crate) fn target_of(&self, message: &Delivered) -> Option<&Stream> {
+        Some(&self.streams[self.stream_for(message)? as usize])
     }
 
     /// The slot of the stream that a message concerns.
@@ -207,12 +233,13 @@ impl Streams {
         let is_runnable = |slot: &u32| {
             let stream = &self.streams[*slot as usize];
             !stream.tasks.is_waiting
-                && !self.core.is_write_blocked(stream.account)
+                && !stream.is_write_blocked(&self.core)
                 && self.backlogs.streams.get(slot).is_none_or(|backlog| !backlog.waits_for_route)
         };
-        let has_runnable_orphans = self.backlogs.orphans.iter().any(|(account, backlog)| {
-            !self.core.is_write_blocked(*account) && !backlog.waits_for_route
-        });
+        let has_runnable_orphans =
+            self.backlogs.orphans.iter().any(|(account, backlog)| {
+                !self.core.is_rationed(*account) && !backlog.waits_for_route
+            });
         has_runnable_orphans || self.core.busy.iter().any(is_runnable)
     }
 
@@ -226,6 +253,13 @@ impl Streams {
             }
             let Some(slot) = self.core.busy.pop_front() else { break };
             self.run_backlog(slot, bus);
+        }
+        for (slot, backlog) in &self.backlogs.streams {
+            let stream = &self.streams[*slot as usize];
+            if let Some(tally) = &backlog.tally {
+                let is_waiting = stream.tasks.is_waiting || stream.is_write_blocked(&self.core);
+                tally.observe(is_waiting, self.core.now);
+            }
         }
         // Orphans block their account, so the tasks of others must not starve them.
         self.core.visited.set(0);
@@ -243,10 +277,7 @@ impl Streams {
         loop {
             let Self { core, streams, backlogs, .. } = self;
             let stream = &mut streams[slot as usize];
-            if stream.tasks.is_waiting
-                || core.is_budget_spent()
-                || core.is_write_blocked(stream.account)
-            {
+            if stream.tasks.is_waiting || core.is_budget_spent() || stream.is_write_blocked(core) {
                 return core.busy.push_back(slot);
             }
             let backlog = backlogs.streams.entry(slot).or_default();
@@ -267,7 +298,11 @@ impl Streams {
                 // Consumers deliver before the next task, or a series of tasks would starve them.
                 return core.busy.push_back(slot);
             } else if let Some(deferred) = backlog.queue.pop_front() {
-                core.charge(2 * MESSAGE_VISITS);
+                core.charge(if backlog.queue.len() > LONG_BACKLOG {
+                    1
+                } else {
+                    2 * MESSAGE_VISITS
+                });
                 self.run_deferred(slot, deferred, bus);
             } else {
                 stream.tasks.is_busy = false;
@@ -333,7 +368,7 @@ impl Streams {
         self.core.busy.retain(|busy| *busy != slot);
         let Some(mut backlog) = self.backlogs.streams.remove(&slot) else { return };
         if let Some(message) = backlog.request.take().map(SuspendedRequest::into_message) {
-            let permit = self.core.quotas.charge(message.account, Resource::BacklogBytes, 0);
+            let permit = Tally::new(&mut self.core.quotas, message.account).charge(&message);
             backlog.queue.push_front(Deferred::Message { message, _permit: permit });
         }
         // They precede the account's other orphans, which have not been dispatched yet.
@@ -343,6 +378,9 @@ impl Streams {
                     if is_deleted && message.subscription < STREAMS =>
                 {
                     self.backlogs.orphans_of(message.account).queue.push_front(deferred);
+                }
+                Deferred::Message { message, .. } if is_direct_get(&message) => {
+                    self.unserved_gets.push(message);
                 }
                 Deferred::Message { mut message, .. } => {
                     message.subscription = DISCARDED_ID;
@@ -356,7 +394,7 @@ impl Streams {
     /// Dispatches the orphans of the next account, with the same back-pressure as its inbox.
     fn run_orphans(&mut self, bus: &mut dyn MessageBus) {
         let Some((account, mut backlog)) = self.backlogs.orphans.pop_front() else { return };
-        while !self.core.is_budget_spent() && !self.core.is_write_blocked(account) {
+        while !self.core.is_budget_spent() && !self.core.is_rationed(account) {
             backlog.waits_for_route = bus.is_backlogged(account);
             if backlog.waits_for_route {
                 break;

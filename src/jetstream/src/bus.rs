@@ -45,6 +45,14 @@ pub const fn is_stream_id(id: u32) -> bool {
     matches!(id, STREAMS..SNAPSHOTS | INTEREST_ONLY)
 }
 
+/// Whether a message is a direct get. One with a domain prefix arrives as an API request.
+pub(crate) fn is_direct_get(message: &routing::router::Delivered) -> bool {
+    match message.subscription {
+        API_ID => message.subject.starts_with(b"$JS.API.DIRECT.GET."),
+        id => matches!(id, DIRECT_ID | MIRROR_GETS..UPSTREAMS),
+    }
+}
+
 /// The outcome of a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PublishOutcome {
@@ -73,6 +81,11 @@ pub trait MessageBus {
         subject: &[u8],
         queue: Option<&[u8]>,
     ) -> bool;
+    /// Whether a server of this cluster takes the direct gets on `subject`, other than through this
+    /// shard's subscription `except`.
+    fn has_get_responder(&mut self, _account: AccountId, _subject: &[u8], _except: u32) -> bool {
+        false
+    }
     /// Visits the account and subject of each subscription that was added since the last call.
     fn take_new_interest(&mut self, _visit: &mut dyn FnMut(AccountId, &[u8])) {}
     /// A counter that changes whenever the account's subscriptions do.

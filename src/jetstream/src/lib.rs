@@ -75,4 +75,5 @@ mod time;
 pub use api::reject_system_account;
 pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome, is_stream_id};
 pub use node::{JetStream, SharedState};
+pub use overload::StreamBacklog;
 pub use stream::fast_batch::fast_batch_tokens;

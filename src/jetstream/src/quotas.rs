@@ -35,8 +35,10 @@ pub(crate) enum Resource {
     /// Waiting pull requests.
     PullBytes,
     /// Messages that wait for a busy stream.
+    QueuedBytes,
+    /// Those of them that are not publishes, unless their stream is stuck.
     BacklogBytes,
-    /// Read requests that wait for the disk.
+    /// Read requests that wait for the disk, or until their replica is known to be current.
     ReadBytes,
     /// Deliveries to a mirror or source that overtook the response to its consumer request.
     EarlyDeliveryBytes,
@@ -60,8 +62,11 @@ impl Resource {
             Self::FastBatches => 50_000,
             Self::MessageIds => 8_000_000,
             Self::BacklogBytes | Self::ForwardedBytes => 16 << 20,
-            Self::ReadBytes | Self::UncommittedBytes | Self::SourceProgressBytes => 16 << 20,
-            Self::PullBytes | Self::EarlyDeliveryBytes | Self::HeldReplyBytes => 64 << 20,
+            Self::ReadBytes | Self::SourceProgressBytes => 16 << 20,
+            Self::PullBytes | Self::EarlyDeliveryBytes => 64 << 20,
+            Self::UncommittedBytes => 128 << 20,
+            Self::HeldReplyBytes => 256 << 20,
+            Self::QueuedBytes => 512 << 20,
             Self::StagedBytes | Self::BackupBytes => 128 << 20,
             Self::MetadataBytes | Self::StartListBytes => 256 << 20,
         }
@@ -126,6 +131,20 @@ pub(crate) struct Permit {
 impl Permit {
     pub(crate) const fn amount(&self) -> usize {
         self.amount
+    }
+
+    /// What all permits of the account hold of the resource.
+    pub(crate) fn account_total(&self) -> usize {
+        self.usage[self.resource as usize].get()
+    }
+
+    /// Whether the holder has its share of the resource. The holders of an account share a quarter
+    /// of the limit, and each may take as much of that as it leaves free, so those that never
+    /// release anything cannot starve the others. The rest allows each holder `floor`.
+    pub(crate) fn has_its_share(&self, floor: usize) -> bool {
+        let total = self.account_total();
+        let limit = self.resource.limit();
+        total >= limit || (self.amount >= floor && self.amount + total >= limit / 4)
     }
 
     /// An empty permit for another resource of the same account.

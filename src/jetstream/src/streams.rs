@@ -1,6 +1,7 @@
 //! The streams that a shard serves, and the dispatch of their messages and timers.
 //!
-//! A stream exists here only while the shard leads its group. It is loaded from its partition by
+//! A stream exists here only while the shard leads its group, or serves its direct gets as a
+//! follower. It is loaded from its partition by
 //! [`Streams::start`], and dropped by [`Streams::stop`]. Every operation on a stream ends with
 //! [`Stream::settle`], which holds its output until its changes have committed.
 
@@ -62,6 +63,8 @@ pub(crate) struct Streams {
     pub(crate) accounts: Vec<Account>,
     pub(super) jobs: Jobs,
     pub(super) backlogs: Backlogs,
+    /// Direct gets that a stream has given up, for the node to admit again.
+    pub(crate) unserved_gets: Vec<Delivered>,
     due: Vec<Timer>,
 }
 
@@ -75,6 +78,7 @@ impl Streams {
             accounts: Vec::new(),
             jobs: Jobs::default(),
             backlogs: Backlogs::default(),
+            unserved_gets: Vec::new(),
             due: Vec::new(),
         }
     }
@@ -118,6 +122,7 @@ impl Streams {
         (own.max_memory, own.max_storage) = (options.max_memory, options.max_storage);
         (own.consumer_limits, own.max_ha_assets) = (options.consumer_limits, options.max_ha_assets);
         own.stream_limits = options.stream_limits;
+        own.inbox_limits = options.inbox_limits;
         self.core.ledger.consumers = options.consumer_limits;
     }
 
@@ -256,6 +261,13 @@ impl Streams {
         }
     }
 
+    /// Undoes [`drain`](Self::drain) for a reader that has caught up.
+    pub(crate) fn reopen(&mut self, group: u64, bus: &mut dyn MessageBus) {
+        if let Some(slot) = self.groups.get(&group) {
+            self.streams[*slot as usize].open(&mut self.core, bus);
+        }
+    }
+
     /// Stops serving a stream. Unless it was deleted, its uncommitted output is dropped, and clients
     /// retry with the next leader.
     pub(crate) fn stop(&mut self, group: u64, reason: Stop, bus: &mut dyn MessageBus) {
@@ -335,9 +347,9 @@ impl Streams {
         Some(&self.streams[*self.groups.get(&group)? as usize])
     }
 
-    /// An account's stream, unless it is being restored.
+    /// An account's stream, if this shard leads it and it is not being restored.
     pub(crate) fn stream_named(&self, account: AccountId, name: &str) -> Option<&Stream> {
-        Some(&self.streams[self.find(account, name)? as usize])
+        Some(&self.streams[self.find(account, name)? as usize]).filter(|stream| !stream.is_reader)
     }
 
     /// All streams, including readers and those that are being restored.
@@ -413,7 +425,7 @@ impl Streams {
     /// Its body ends with CR LF.
     pub(crate) fn handle(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         let slot = self.stream_for(&message);
-        if let Some(message) = self.defer_message(slot, message) {
+        if let Some(message) = self.defer_message(slot, message, bus) {
             self.handle_now(slot, message, bus);
         }
     }

@@ -34,6 +34,7 @@ pub struct Directory {
     layout: Layout,
     /// What recovery found while it moved partitions between shards.
     pub(crate) damage: Vec<Error>,
+    pub(crate) stalled_stores: crate::store::StalledStores,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,7 +62,9 @@ impl Directory {
         let found = read_layout(&fs, &options.directory)?;
         let layout = found.unwrap_or(Layout { generation: 0, shards: 0 });
         let codec = Codec::new(options.encryption.as_ref());
-        let mut directory = Self { disk, options, codec, layout, damage: Vec::new() };
+        let stalled_stores = Arc::default();
+        let mut directory =
+            Self { disk, options, codec, layout, damage: Vec::new(), stalled_stores };
         if found.is_none() {
             directory.check_unused(&fs)?;
             directory.create(&fs)?;

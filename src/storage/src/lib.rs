@@ -79,7 +79,7 @@ pub use frame::{Algorithm, Encryption};
 pub use io::TOKEN_INDEX;
 pub use options::Options;
 pub use partition::{
-    Annotation, Applied, InstallProgress, InvalidEntry, Partition, SendProgress, Settings,
+    Annotation, Applied, InstallProgress, InvalidEntry, Partition, Pin, SendProgress, Settings,
     SnapshotReceiver, SnapshotSender, Ticket,
 };
 pub use store::{Health, Stats, Store};

@@ -79,28 +79,6 @@ fn a_new_leader_of_a_mirror_serves_the_gets_of_its_offline_origin() {
 }
 
 #[test]
-fn a_replica_without_a_quorum_serves_no_expired_messages() {
-    let mut cluster = start(3, "");
-    let mut client = cluster.client(0);
-    let config = json!({ "num_replicas": 3, "allow_direct": true, "allow_msg_ttl": true });
-    assert_eq!(configure(&mut client, "CREATE", "S", config), None);
-    client.store("S", 1, "x");
-    client.request_idempotent("S", &["Nats-Msg-Id: lease", "Nats-TTL: 3s"], "x");
-    // The survivor must know that the lease has committed.
-    client.store("S", 3, "x");
-    eventually("a current replica", || {
-        let streams = cluster.nodes[0].monitor("/jsz?streams=true");
-        streams["account_details"][0]["stream_detail"][0]["state"]["last_seq"] == 3
-    });
-    (1..3).for_each(|node| cluster.kill(node));
-    let mut get = |seq: u64| {
-        client.request_idempotent("$JS.API.DIRECT.GET.S", &[], &json!({ "seq": seq }).to_string())
-    };
-    eventually("the end of the lease", || get(2).status() == Some(404));
-    eventually("a direct get", || get(1).text() == "x");
-}
-
-#[test]
 fn a_memory_stream_that_restarts_empty_keeps_its_durable_consumers() {
     let mut cluster = start(3, "");
     let mut client = cluster.client(0);

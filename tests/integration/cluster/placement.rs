@@ -436,9 +436,7 @@ fn a_minority_serves_its_own_streams_and_can_be_rescued() {
     for endpoint in ["STREAM.NAMES", "STREAM.PURGE.ALL"] {
         assert_eq!(client.js(endpoint, "")["error"]["err_code"], 10008, "{endpoint}");
     }
-    eventually("a direct get", || {
-        client.request("$JS.API.DIRECT.GET.ALL", r#"{"seq":1}"#).text() == "x"
-    });
+    assert!(client.request("$JS.API.DIRECT.GET.ALL", r#"{"seq":1}"#).is_no_responders());
 
     let mut system = cluster.nodes[0].login("sys", "p");
     let [rescued, elected, removed] =

@@ -12,6 +12,7 @@
 mod audit;
 mod client;
 mod clocks;
+mod currency;
 mod log;
 mod machine;
 mod model;

@@ -78,7 +78,7 @@ pub struct StoreMetrics {
 
 impl StoreMetrics {
     /// The states of a store.
-    pub const STATES: [&str; 4] = ["ok", "congested", "full", "failed"];
+    pub const STATES: [&str; 5] = ["ok", "congested", "stalled", "full", "failed"];
 }
 
 /// What only the first shard knows.

@@ -37,9 +37,6 @@ struct GetRequest {
     multi_last: Vec<String>,
     up_to_seq: u64,
     up_to_time: Option<Stamp>,
-    /// Messages from before this time have expired, but are not removed.
-    #[serde(skip)]
-    expired_before: u64,
 }
 
 impl GetRequest {
@@ -165,25 +162,12 @@ impl Stream {
     /// The lowest sequence that a request selects.
     fn start_of(&self, params: &GetRequest) -> Result<u64, Pending> {
         let time = params.start_time.0;
-        let start = if time > 0 { self.messages.first_at(time)? } else { params.seq };
-        match params.expired_before {
-            0 => Ok(start),
-            time => Ok(start.max(self.messages.first_at(time)?)),
-        }
+        if time > 0 { self.messages.first_at(time) } else { Ok(params.seq) }
     }
 
-    /// The time before which all messages of a reader have expired, or else 0. Only a leader can
-    /// remove them.
-    fn expired_before(&self, now: u64) -> u64 {
-        let max_age = self.config.max_age.unsigned_abs();
-        // A TTL can exempt a message from `max_age`.
-        let applies = self.is_reader && max_age > 0 && !self.config.allow_msg_ttl;
-        if applies { now.saturating_sub(max_age) } else { 0 }
-    }
-
-    /// Whether a reader must hide a message that a leader would have removed by now.
-    fn hides(&self, meta: &Meta, now: u64) -> bool {
-        self.is_reader && self.has_expired(meta, now)
+    /// Whether this is a follower whose partition is between two entries, or lacks messages.
+    fn is_unreadable(&self) -> bool {
+        self.is_reader && !self.messages.is_readable()
     }
 
     /// The highest sequence that a `multi_last` request selects.
@@ -266,8 +250,7 @@ impl Stream {
         params: &GetRequest,
         selected: Option<&Selected>,
     ) -> Result<(), NoResult> {
-        let meta = self.find(params, selected)?.filter(|meta| !self.hides(meta, core.date()));
-        let meta = meta.ok_or(NOT_FOUND)?;
+        let meta = self.find(params, selected)?.ok_or(NOT_FOUND)?;
         core.charge(MESSAGE_VISITS);
         if bus.is_backlogged(to.account) {
             core.send_status(bus, to, TOO_MANY_REQUESTS, "");
@@ -350,8 +333,13 @@ impl Stream {
         if is_held && !self.may_hold_get() {
             return Err(Wait::Commit);
         }
-        let meta = match self.messages.get(seq)?.filter(|meta| !self.hides(meta, core.date())) {
+        let meta = match self.messages.get(seq)? {
             Some(meta) if self.read_uncommitted_body(core, &meta)? => meta,
+            // Another replica may have the message, so the batch ends and reports it as pending.
+            Some(_) | None if self.is_unreadable() => {
+                get.batch.left += 1;
+                return Ok(Next::End);
+            }
             // It was removed during a wait, which the rest of the response reveals.
             Some(_) | None => {
                 get.ticket = get.ticket.max(self.commits.removed_at);
@@ -530,10 +518,10 @@ impl Streams {
             &self.streams[self.stream_of(request).ok()? as usize]
         };
         let slot = stream.slot;
-        let params =
-            GetRequest { expired_before: stream.expired_before(self.core.date()), ..params };
         let Ok(selection) = stream.plan(&params) else { return Some(Err(slot)) };
-        self.streams[slot as usize].select(&mut self.core, selection?);
+        let mut selection = selection?;
+        selection.selected.pin = stream.is_reader.then(|| stream.messages.pin());
+        self.streams[slot as usize].select(&mut self.core, selection);
         Some(Ok(slot))
     }
 
@@ -687,12 +675,17 @@ impl Streams {
             }
         };
         let slot = stream.slot;
-        let params =
-            GetRequest { expired_before: stream.expired_before(self.core.date()), ..params };
+        if stream.is_unreadable() {
+            return self.unserved_gets.push(request.message.clone());
+        }
         let (stream, core) = (&mut self.streams[slot as usize], &mut self.core);
         match stream.serve_get(core, bus, to, &params, request.selected.as_ref()) {
             Ok(()) => {}
             Err(NoResult::Wait(wait)) => self.park_request(slot, wait, request.message, bus),
+            // The read has found corrupt messages, which another replica may have.
+            Err(NoResult::Status(_)) if stream.is_unreadable() => {
+                self.unserved_gets.push(request.message.clone());
+            }
             Err(NoResult::Status(status)) => {
                 // "Not found" may reveal a removal that a crash can still undo.
                 let is_held = stream.has_uncommitted_removal();

@@ -347,7 +347,7 @@ impl Restore {
         }
         let mut work = 0;
         loop {
-            if core.is_blocked(self.account)
+            if stream.is_write_blocked(core)
                 || stream.is_congested(core)
                 || stream.tasks.is_running()
             {

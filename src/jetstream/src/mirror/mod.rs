@@ -197,6 +197,7 @@ impl Stream {
         bus: &mut dyn MessageBus,
         number: u32,
     ) {
+        let has_rival = self.has_rival_for_origin_gets(bus);
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         upstream.armed = None;
         if upstream.phase == Phase::Active
@@ -208,11 +209,16 @@ impl Stream {
             match upstream.phase {
                 Phase::Backoff => {
                     if upstream.is_origin_offline() && upstream.lag < DIRECT_GET_LAG_MAX {
-                        self.update_origin_gets(core, bus, true);
+                        self.update_origin_gets(core, bus, !has_rival);
                     }
                     return self.request_consumer(core, bus, number);
                 }
-                Phase::Active => return self.request_consumer(core, bus, number),
+                Phase::Active => {
+                    if has_rival {
+                        self.serve_origin_gets(core, bus, false);
+                    }
+                    return self.request_consumer(core, bus, number);
+                }
                 Phase::Requested => upstream.fail(core, bus, None),
             }
         }
@@ -354,6 +360,19 @@ impl Stream {
     fn update_origin_gets(&mut self, core: &Core, bus: &mut dyn MessageBus, is_current: bool) {
         let serves = is_current && self.config.mirror_direct && self.messages.totals().messages > 0;
         self.serve_origin_gets(core, bus, serves);
+    }
+
+    /// Whether something else in this cluster serves the origin's direct gets. A mirror that has
+    /// lost its link may be far behind, so it only stands in where nothing else does.
+    fn has_rival_for_origin_gets(&self, bus: &mut dyn MessageBus) -> bool {
+        self.config.mirror.as_ref().filter(|_| self.config.mirror_direct).is_some_and(|origin| {
+            let subject = format!("$JS.API.DIRECT.GET.{}", origin.name);
+            bus.has_get_responder(
+                self.account,
+                subject.as_bytes(),
+                crate::bus::MIRROR_GETS + self.slot,
+            )
+        })
     }
 
     /// Responds to flow control. The origin may delete the messages that this acknowledges.

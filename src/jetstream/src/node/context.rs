@@ -13,11 +13,12 @@ use serde::Serialize;
 use super::alerts::Alerts;
 use super::calls::{Call, Calls, Network, Owner, Target};
 use super::envelope::{Caller, Method, Outcome};
+use super::gets::{self, Gets};
 use super::index::Index;
 use super::responses::{Intercept, Responses};
 use super::transport::Transport;
 use crate::api::ApiResult;
-use crate::bus::{API_ID, MessageBus};
+use crate::bus::{API_ID, MessageBus, is_direct_get};
 use crate::streams::Streams;
 
 /// How long a request waits for an election. Clients time out after 2 seconds or more.
@@ -39,6 +40,7 @@ pub(super) struct Context {
     pub(super) calls: Calls,
     pub(super) responses: Responses,
     pub(super) alerts: Alerts,
+    pub(super) gets: Gets,
 }
 
 impl Context {
@@ -113,7 +115,14 @@ impl Context {
 
     /// Passes an API request to the streams of this shard.
     pub(super) fn serve(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
-        let message = Delivered { subscription: API_ID, ..message };
+        self.deliver(Delivered { subscription: API_ID, ..message }, bus);
+    }
+
+    /// Passes a message to the streams of this shard. A direct get first has to be admitted.
+    pub(super) fn deliver(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
+        if self.is_clustered() && is_direct_get(&message) {
+            return gets::admit(message, self, bus);
+        }
         self.with_streams(bus, |streams, bus| streams.handle(message, bus));
     }
 

@@ -17,10 +17,10 @@ use super::frontend::Frontend;
 use super::metadata::{self, Metadata};
 use super::missing_accounts::MissingAccounts;
 use super::operations::Parsed;
-use super::replicas::{BARRIER_TIMEOUT, Replicas};
+use super::replicas::{BARRIER_TIMEOUT, Replicas, stop_reader};
 use super::responses::Inbound;
 use super::usage::ShardUsage;
-use super::view;
+use super::{gets, view};
 use crate::bus::{API_ID, FORWARDED_ID, MessageBus};
 
 /// How long a response waits for routes to confirm a consumer's interest. Servers also retry a pull
@@ -46,7 +46,12 @@ impl Handlers {
         let mut has_acted = false;
         loop {
             while let Some(event) = ctx.node.poll_event() {
-                has_acted |= !matches!(event, Event::Committed(_) | Event::ReadConfirmed(..));
+                has_acted |= !matches!(
+                    event,
+                    Event::Committed(_)
+                        | Event::ReadConfirmed(..)
+                        | Event::FollowerReadConfirmed(..)
+                );
                 self.on_event(event, ctx, bus);
             }
             ctx.responses.flush(ctx.now, &mut ctx.transport);
@@ -93,7 +98,13 @@ impl Handlers {
             Event::ReadConfirmed(group, index) => {
                 self.replicas.on_read_confirmed(group, index, ctx, bus)
             }
-            Event::LeaderChanged(group, Some(_)) => self.replicas.stop_reader(group, ctx, bus),
+            Event::FollowerReadConfirmed(group, number) => {
+                gets::on_follower_confirmed(group, number, ctx, bus)
+            }
+            Event::LeaderChanged(group, leader) if leader != Some(ctx.address().node) => {
+                self.replicas.probe(group, ctx)
+            }
+            Event::Removed(group) => stop_reader(group, ctx, bus),
             Event::QuorumLost(group) => self.replicas.on_quorum_lost(group, ctx, bus),
             Event::MetadataServing => announce_metadata_leader(ctx, bus),
             Event::MetadataStopped => self.metadata.on_stopped(ctx, bus),
@@ -107,7 +118,7 @@ impl Handlers {
                     self.missing_accounts.require(&assignment.namespace, ctx);
                 }
             }
-            Event::LeaderChanged(_, None) => {}
+            Event::LeaderChanged(..) => {}
         }
     }
 

@@ -281,7 +281,10 @@ impl Tenant {
         };
         let would_overtake =
             queue.in_flight > 0 && !name.is_empty() && route_of(next.op) == Route::Catalog;
-        if !queue.is_ready && !queue.is_blocked && !would_overtake {
+        // A stream that does not respond must leave some of the account's requests to the others.
+        let has_its_share =
+            queue.in_flight > 0 && queue.in_flight + self.in_flight >= IN_FLIGHT_MAX;
+        if !queue.is_ready && !queue.is_blocked && !would_overtake && !has_its_share {
             queue.is_ready = true;
             self.ready.push_back(name);
         }

@@ -71,8 +71,9 @@ fn first_page(ctx: &mut Context) -> MetricsPage {
 }
 
 fn store_metrics(ctx: &mut Context) -> StoreMetrics {
-    let [ok, congested, full, failed] = StoreMetrics::STATES;
+    let [ok, congested, stalled, full, failed] = StoreMetrics::STATES;
     let state = match ctx.node.store().health() {
+        Health::Ok | Health::Congested if ctx.node.store().is_stalled() => stalled,
         Health::Ok => ok,
         Health::Congested => congested,
         Health::Full => full,

@@ -6,6 +6,7 @@
 //! | `subscriptions`, `frontend`, `rescue` | receive API requests and route them | first |
 //! | `metadata`, `definitions`, `admin`, `gather` | the metadata leader's API | first |
 //! | `replicas` | starts and stops streams, and serves their requests | all |
+//! | `gets` | admits direct gets while a replica is current | all |
 //! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
 //! | `extension` | whether a leaf node joins its hub's JetStream, and for which accounts | all |
 //! | `missing_accounts` | loads accounts from an on-demand resolver | all |
@@ -22,6 +23,7 @@ mod envelope;
 mod extension;
 mod frontend;
 mod gather;
+mod gets;
 mod index;
 mod listing;
 mod metadata;
@@ -67,6 +69,7 @@ use routing::router::Delivered;
 use self::usage::Reporter;
 use super::bus::{API_ID, DOMAIN_ID, FORWARDED_ID, GROUP_ID, MessageBus, RESCUE_ID};
 use super::ledger::SharedUsage;
+use super::overload::StreamBacklog;
 use super::stream::config::LEVEL;
 use super::streams::Streams;
 
@@ -189,6 +192,7 @@ impl JetStream {
             calls: Calls::new(secrets.number()),
             responses: Responses::new(&mut secrets),
             alerts: alerts::Alerts::default(),
+            gets: gets::Gets::default(),
         };
         let (handlers, subscriptions, reporter) = Default::default();
         Ok(Self {
@@ -339,6 +343,8 @@ impl JetStream {
         ctx.alerts.set_health(&health);
         alerts::poll(ctx, bus);
         ctx.with_streams(bus, |streams, bus| streams.set_health(health, bus));
+        gets::expire(ctx, bus);
+        gets::readmit(ctx, bus);
         ctx.with_calls(Calls::expire);
         ctx.responses.expire(ctx.now, &mut ctx.transport);
         self.reporter.poll(ctx);
@@ -355,7 +361,7 @@ impl JetStream {
             DOMAIN_ID => handlers.frontend.handle_prefixed(message, ctx, bus),
             FORWARDED_ID => handlers.handle_forwarded(message, ctx, bus),
             RESCUE_ID => rescue::observe(&message, ctx, bus),
-            _ => return ctx.with_streams(bus, |streams, bus| streams.handle(message, bus)),
+            _ => return ctx.deliver(message, bus),
         }
         // A request for this shard takes effect before the client's next message.
         handlers.dispatch(ctx, bus);
@@ -398,10 +404,21 @@ impl JetStream {
         self.ctx.streams.take_visits()
     }
 
-    /// Whether an account's messages should stay queued until earlier ones have committed.
+    /// Whether an account's messages should all stay queued.
     #[must_use]
     pub fn is_blocked(&self, account: AccountId) -> bool {
         self.ctx.streams.is_blocked(account)
+    }
+
+    /// What waits for each busy stream. The host must throttle or reject their publishers.
+    pub fn backlogs(&self) -> impl Iterator<Item = StreamBacklog> {
+        self.ctx.streams.backlogs()
+    }
+
+    /// The names of the cluster's members that send no heartbeats.
+    #[must_use]
+    pub fn offline_servers(&self) -> &[String] {
+        self.ctx.node.offline_servers()
     }
 
     /// Packets for other shards of this server. They must arrive, and in order.
@@ -456,6 +473,7 @@ impl JetStream {
             ctx.node.next_deadline(),
             ctx.streams.next_deadline(),
             ctx.alerts.next_deadline(),
+            ctx.gets.next_deadline(),
             ctx.calls.next_deadline(),
             ctx.responses.next_deadline(),
             ctx.transport.next_deadline(),
@@ -472,6 +490,7 @@ impl JetStream {
         let ctx = &self.ctx;
         !self.needs_turn
             && ctx.streams.is_idle()
+            && ctx.streams.unserved_gets.is_empty()
             && ctx.transport.is_idle()
             && ctx.responses.is_idle()
     }

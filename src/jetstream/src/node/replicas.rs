@@ -1,6 +1,6 @@
 //! Runs a stream for each group that this shard leads, and serves the calls to their leaders.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::api::JsOp;
@@ -16,7 +16,7 @@ use super::consumer_backup::ConsumerBackups;
 use super::context::Context;
 use super::envelope::{Caller, Method, Outcome};
 use super::operations::{Parsed, Route, route_of};
-use super::{admin, index, view};
+use super::{admin, gets, index, view};
 use crate::bus::MessageBus;
 use crate::core::Event;
 use crate::stream::Role;
@@ -28,14 +28,12 @@ pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the end of a restore waits for a metadata leader. A new leader of the stream repeats it.
 const END_RESTORE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// How often readers check that their replicas still exist, for which there is no event.
-const READER_INTERVAL: Duration = Duration::from_millis(500);
 
 struct Led {
     since: Time,
-    /// It is handing over, and takes no new requests.
+    /// The leader is handing over, and takes no new requests.
     is_draining: bool,
-    /// Why its stream is not running.
+    /// Why the group's stream is not running.
     error: Option<String>,
 }
 
@@ -43,9 +41,6 @@ struct Led {
 #[derive(Default)]
 pub(super) struct Replicas {
     led: BTreeMap<GroupId, Led>,
-    /// Replicas without a leader that serve direct gets.
-    readers: BTreeSet<GroupId>,
-    readers_due: Time,
     /// The streams' own barrier numbers, by group and the number that the node has given them.
     barriers: BTreeMap<(GroupId, u64), u64>,
     /// Restored streams, which the catalog reveals once these tickets have committed.
@@ -81,8 +76,8 @@ impl Replicas {
         if self.is_stopping {
             return;
         }
-        self.stop_reader(group, ctx, bus);
-        let is_replicated = ctx.node.hosted(group).is_some_and(|it| it.replicas.len() > 1);
+        stop_reader(group, ctx, bus);
+        let is_replicated = ctx.node.hosted(group).is_some_and(|hosted| hosted.replicas.len() > 1);
         let role = if is_replicated { Role::FencedLeader } else { Role::Leader };
         let error = start(group, role, ctx, bus).err();
         if let (Some(error), Some(assignment)) = (&error, ctx.node.hosted(group)) {
@@ -92,8 +87,8 @@ impl Replicas {
         self.led.insert(group, Led { since: ctx.now, is_draining: false, error });
         self.refresh_view(group, ctx);
         // A stream that is being restored is hidden, and announced at the end.
-        let definition = ctx.node.hosted(group).and_then(|it| index::decode(it));
-        if !definition.is_some_and(|it| it.is_restoring) {
+        let definition = ctx.node.hosted(group).and_then(|hosted| index::decode(hosted));
+        if !definition.is_some_and(|stream| stream.is_restoring) {
             announce_leader(group, ctx, bus);
         }
     }
@@ -101,8 +96,9 @@ impl Replicas {
     /// Sets the views of the streams that have waited for their accounts.
     pub(super) fn set_missing_views(&self, ctx: &mut Context) {
         let missing =
-            ctx.streams.iter().filter(|it| it.view.cluster.is_null()).map(|it| GroupId(it.group));
-        missing.collect::<Vec<_>>().into_iter().for_each(|it| self.refresh_view(it, ctx));
+            ctx.streams.iter().filter(|stream| !stream.is_reader && stream.view.cluster.is_null());
+        let missing = missing.map(|stream| GroupId(stream.group));
+        missing.collect::<Vec<_>>().into_iter().for_each(|group| self.refresh_view(group, ctx));
     }
 
     pub(super) fn on_draining(
@@ -130,6 +126,7 @@ impl Replicas {
             StopReason::LeadershipLost => Stop::LeadershipChange,
         };
         self.led.remove(&group);
+        gets::reset(group, ctx);
         self.restored.remove(&group);
         self.take_barriers(group, u64::MAX);
         ctx.with_streams(bus, |streams, bus| streams.stop(group.0, stop, bus));
@@ -148,10 +145,13 @@ impl Replicas {
     /// Stops all streams at shutdown.
     pub(super) fn stop_all(&mut self, ctx: &mut Context, bus: &mut dyn MessageBus) {
         self.is_stopping = true;
-        for group in self.led.keys().chain(&self.readers).copied().collect::<Vec<_>>() {
+        for group in self.led.keys().copied().collect::<Vec<_>>() {
             self.on_stopped(group, StopReason::LeadershipLost, ctx, bus);
         }
-        self.readers.clear();
+        for group in ctx.node.hosted_groups().map(|assignment| assignment.group).collect::<Vec<_>>()
+        {
+            stop_reader(group, ctx, bus);
+        }
     }
 
     pub(super) fn on_definition_changed(
@@ -160,47 +160,28 @@ impl Replicas {
         ctx: &mut Context,
         bus: &mut dyn MessageBus,
     ) {
-        if let Some(definition) = ctx.node.hosted(group).and_then(|it| index::decode(it)) {
+        if let Some(definition) = ctx.node.hosted(group).and_then(|hosted| index::decode(hosted)) {
             ctx.with_streams(bus, |streams, bus| streams.update(group.0, definition, bus));
         }
         self.consumer_backups.schedule(group, ctx);
+        self.probe(group, ctx);
     }
 
-    /// Keeps direct gets working while the group cannot elect a leader.
+    /// Lets a follower start or stop serving direct gets, according to whether it is current.
+    pub(super) fn probe(&self, group: GroupId, ctx: &mut Context) {
+        if !self.is_stopping && !self.led.contains_key(&group) {
+            gets::probe(group, ctx);
+        }
+    }
+
     pub(super) fn on_quorum_lost(
-        &mut self,
+        &self,
         group: GroupId,
         ctx: &mut Context,
         bus: &mut dyn MessageBus,
     ) {
-        if self.is_stopping {
-            return;
-        }
-        announce(group, "QUORUM_LOST", ctx, bus);
-        let definition = ctx.node.hosted(group).and_then(|it| index::decode(it));
-        // A replica that is still joining has arbitrarily little.
-        let is_member = ctx.node.status(group).is_some_and(|it| {
-            matches!(it.role, replication::Role::Follower | replication::Role::Candidate)
-        });
-        if is_member
-            && definition.is_some_and(|it| it.config.allow_direct && !it.is_restoring)
-            && ctx.streams.stream(group.0).is_none()
-            && start(group, Role::Reader, ctx, bus).is_ok()
-        {
-            self.readers.insert(group);
-        }
-    }
-
-    pub(super) fn stop_reader(
-        &mut self,
-        group: GroupId,
-        ctx: &mut Context,
-        bus: &mut dyn MessageBus,
-    ) {
-        if self.readers.remove(&group) {
-            ctx.with_streams(bus, |streams, bus| {
-                streams.stop(group.0, Stop::LeadershipChange, bus)
-            });
+        if !self.is_stopping {
+            announce(group, "QUORUM_LOST", ctx, bus);
         }
     }
 
@@ -238,6 +219,7 @@ impl Replicas {
         if let Some(number) = self.take_barriers(group, index) {
             ctx.with_streams(bus, |streams, bus| streams.on_read_confirmed(group.0, number, bus));
         }
+        gets::on_leader_confirmed(group, index, ctx, bus);
     }
 
     /// Checks that this shard serves a stream with at least this version of its definition.
@@ -247,13 +229,17 @@ impl Replicas {
         version: u64,
         ctx: &Context,
     ) -> Result<(), Outcome> {
-        let is_current = ctx.node.hosted(group).is_some_and(|it| it.version >= version);
+        let is_current = ctx.node.hosted(group).is_some_and(|hosted| hosted.version >= version);
         match self.led.get(&group) {
             Some(led) if led.error.is_none() && !led.is_draining && is_current => Ok(()),
             Some(_) => Err(Outcome::Retry(None)),
             None => {
-                let leader = ctx.node.status(group).and_then(|it| it.leader).map(|it| it.node);
-                Err(Outcome::Retry(leader.filter(|it| *it != ctx.address().node)))
+                let leader = ctx
+                    .node
+                    .status(group)
+                    .and_then(|status| status.leader)
+                    .map(|member| member.node);
+                Err(Outcome::Retry(leader.filter(|node| *node != ctx.address().node)))
             }
         }
     }
@@ -314,34 +300,30 @@ impl Replicas {
         let stream = ctx.streams.stream(group.0).ok_or(Outcome::Retry(None))?;
         let config = serde_json::from_slice(config).map_err(|_| Outcome::Unavailable)?;
         let error = stream.check_consumers(&config).err();
-        Ok(error.and_then(|it| serde_json::to_vec(&it).ok()).unwrap_or_default().into())
+        Ok(error.and_then(|error| serde_json::to_vec(&error).ok()).unwrap_or_default().into())
     }
 
     pub(super) fn await_removal(&mut self, group: GroupId, caller: Caller, now: Time) {
         self.removals.push((group, caller, now + REMOVAL_TIMEOUT));
     }
 
-    /// Backs up consumers, reports committed restores, stops readers without a replica, and replies
-    /// to the callers whose streams are gone.
+    /// Backs up consumers, reports committed restores, and replies to the callers whose streams are
+    /// gone.
     pub(super) fn poll(&mut self, ctx: &mut Context, bus: &mut dyn MessageBus) {
         self.consumer_backups.poll(ctx);
         self.restored.retain(|group, ticket| {
-            let is_committed =
-                ctx.node.partition(*group).is_some_and(|it| it.committed_ticket() >= *ticket);
+            let is_committed = ctx
+                .node
+                .partition(*group)
+                .is_some_and(|partition| partition.committed_ticket() >= *ticket);
             if is_committed {
                 end_restore(*group, true, ctx);
                 announce_leader(*group, ctx, bus);
             }
             !is_committed
         });
-        if !self.readers.is_empty() && self.readers_due <= ctx.now {
-            self.readers_due = ctx.now + READER_INTERVAL;
-            let gone = self.readers.iter().copied().filter(|it| ctx.node.hosted(*it).is_none());
-            gone.collect::<Vec<_>>().into_iter().for_each(|it| self.stop_reader(it, ctx, bus));
-        }
         for (group, caller, deadline) in std::mem::take(&mut self.removals) {
             if ctx.node.hosted(group).is_none() && !self.led.contains_key(&group) {
-                self.stop_reader(group, ctx, bus);
                 ctx.reply_after_barrier(caller, BARRIER_TIMEOUT);
             } else if ctx.now < deadline {
                 self.removals.push((group, caller, deadline));
@@ -352,12 +334,17 @@ impl Replicas {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
-        let readers = (!self.readers.is_empty()).then_some(self.readers_due);
-        readers.into_iter().chain(self.consumer_backups.next_deadline()).min()
+        self.consumer_backups.next_deadline()
     }
 }
 
-fn start(
+/// Stops serving direct gets from a replica that does not lead.
+pub(super) fn stop_reader(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus) {
+    gets::reset(group, ctx);
+    ctx.with_streams(bus, |streams, bus| streams.stop(group.0, Stop::LeadershipChange, bus));
+}
+
+pub(super) fn start(
     group: GroupId,
     role: Role,
     ctx: &mut Context,
@@ -383,7 +370,7 @@ fn end_restore(group: GroupId, is_complete: bool, ctx: &mut Context) {
 }
 
 fn announce_leader(group: GroupId, ctx: &mut Context, bus: &mut dyn MessageBus) {
-    if ctx.node.hosted(group).is_some_and(|it| it.spec.replicas > 1) {
+    if ctx.node.hosted(group).is_some_and(|hosted| hosted.spec.replicas > 1) {
         announce(group, "LEADER_ELECTED", ctx, bus);
     }
 }

@@ -249,6 +249,9 @@ fn server_problem(ctx: &mut Context) -> Option<String> {
     match ctx.node.store().health() {
         Health::Full => return Some("JetStream storage is full".into()),
         Health::Failed(error) => return Some(format!("JetStream storage has failed: {error}")),
+        Health::Ok | Health::Congested if ctx.node.store().is_stalled() => {
+            return Some("JetStream storage is stalled: the disk does not complete writes".into());
+        }
         Health::Ok | Health::Congested => {}
     }
     Some(match ctx.node.health().err()? {

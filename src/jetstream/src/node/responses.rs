@@ -250,6 +250,10 @@ impl MessageBus for Intercept<'_> {
         self.bus.has_literal_interest(account, subject, queue)
     }
 
+    fn has_get_responder(&mut self, account: AccountId, subject: &[u8], except: u32) -> bool {
+        self.bus.has_get_responder(account, subject, except)
+    }
+
     fn take_new_interest(&mut self, visit: &mut dyn FnMut(AccountId, &[u8])) {
         self.bus.take_new_interest(visit);
     }

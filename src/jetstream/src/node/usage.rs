@@ -179,8 +179,8 @@ impl Reporter {
 /// The bytes of this shard's replicas that no stream accounts for, by storage type.
 fn followed_bytes(ctx: &Context) -> [u64; 2] {
     let mut bytes = [0; 2];
-    for assignment in ctx.node.hosted_groups().filter(|it| ctx.streams.stream(it.group.0).is_none())
-    {
+    let is_followed = |group: u64| ctx.streams.stream(group).is_none_or(|stream| stream.is_reader);
+    for assignment in ctx.node.hosted_groups().filter(|hosted| is_followed(hosted.group.0)) {
         let storage = super::report::storage_of(assignment);
         let totals = ctx.node.partition(assignment.group).map(storage::Partition::totals);
         bytes[storage as usize] += totals.map_or(0, |totals| stored_bytes(&totals, storage));

@@ -42,8 +42,8 @@ pub(crate) struct Commits {
     pub(crate) is_full: bool,
     /// The last ticket and the time of each turn that has uncommitted changes.
     timed: VecDeque<(Ticket, u64)>,
-    held_bytes: Permit,
-    uncommitted_bytes: Permit,
+    pub(crate) held_bytes: Permit,
+    pub(crate) uncommitted_bytes: Permit,
 }
 
 impl Commits {
@@ -129,7 +129,9 @@ impl Stream {
             bus.count_replicated(self.account, messages * followers, bytes * followers);
         }
         self.charge_uncommitted(core);
-        self.time_commits(core);
+        if !self.is_reader {
+            self.time_commits(core);
+        }
     }
 
     /// Sends the responses that precede the first erasure in progress.

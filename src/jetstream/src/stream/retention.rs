@@ -96,13 +96,6 @@ impl Stream {
         }
     }
 
-    /// Whether a message has exceeded `max_age` or its TTL.
-    pub(crate) fn has_expired(&self, meta: &Meta, now: u64) -> bool {
-        let age = self.config.max_age.unsigned_abs();
-        let is_old = age > 0 && meta.time.saturating_add(age) <= now;
-        meta.expires != NEVER && (is_old || (1..=now).contains(&meta.expires))
-    }
-
     /// The date on which a message expires next, at the earliest.
     pub(super) fn next_expiry(&self) -> u64 {
         let age = self.config.max_age.unsigned_abs();

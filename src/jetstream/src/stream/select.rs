@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use storage::{Pending, SubjectState};
+use storage::{Pending, Pin, SubjectState};
 
 use super::messages::Messages;
 use super::scan::SubjectScan;
@@ -26,6 +26,8 @@ pub(crate) struct Selected {
     pub(crate) seqs: BTreeSet<u64>,
     /// For [`Query::Next`]: all matching messages at or after `from`.
     pub(crate) total: u64,
+    /// On a follower, keeps the partition as the scan has seen it until the get has been served.
+    pub(crate) pin: Option<Pin>,
 }
 
 /// A query in progress.

@@ -17,12 +17,48 @@ fn start(sim: &SimWorld, consumer: &Value) -> Process {
 fn state_that_a_small_request_rewrites_is_charged_to_its_account() {
     let sim = SimWorld::with(SimOptions::default());
     let mut process = start(&sim, &json!({"metadata": {"k": "x".repeat(120_000)}}));
-    for _ in 0..140 {
+    for _ in 0..130 {
         process.jetstream.take_visits();
         process.send("$JS.API.CONSUMER.PAUSE.S.C", "");
         assert!(process.jetstream.take_visits() > work::bytes(120_000));
     }
+    (0..10).for_each(|_| process.send("$JS.API.CONSUMER.PAUSE.S.C", ""));
+    assert!(process.jetstream.streams[0].is_write_blocked(&process.jetstream.core));
+}
+
+/// Runs JetStream's part of a turn, in which nothing commits.
+fn run_without_disk(process: &mut Process, sim: &SimWorld, seconds: u64) {
+    sim.advance(Duration::from_secs(seconds));
+    process.jetstream.begin_turn(process.ring.clocks());
+    process.jetstream.end_turn(&mut process.bus);
+}
+
+#[test]
+fn a_stream_that_cannot_commit_does_not_block_its_account() {
+    let sim = SimWorld::with(SimOptions::default());
+    let mut process = start(&sim, &json!({}));
+    process.send("$JS.API.STREAM.CREATE.T", r#"{"name":"T"}"#);
+    process.write_all(&sim);
+    let payload = "x".repeat(1 << 20);
+    (0..40).for_each(|_| process.send("S", &payload));
+    (0..8).for_each(|_| process.send("T", &payload));
+    assert_eq!([process.seqs(0).len(), process.seqs(1).len()], [16, 8]);
+    assert!(!process.jetstream.is_blocked(AccountId::GLOBAL));
+
+    // Other requests hold up the account only until the stream counts as stuck.
+    (0..16).for_each(|_| process.send("$JS.API.DIRECT.GET.S", &payload));
+    run_without_disk(&mut process, &sim, 0);
     assert!(process.jetstream.is_blocked(AccountId::GLOBAL));
+    run_without_disk(&mut process, &sim, 3);
+    assert!(!process.jetstream.is_blocked(AccountId::GLOBAL));
+    process.send("$JS.API.DIRECT.GET.S.S", "");
+    assert!(process.bus.sent.last().unwrap().body.contains("429"));
+    let backlogs: Vec<_> = process.jetstream.backlogs().collect();
+    assert!(matches!(backlogs[..], [crate::StreamBacklog { messages: 40, is_stuck: true, .. }]));
+
+    process.write_all(&sim);
+    assert_eq!(process.seqs(0).len(), 40);
+    assert_eq!(process.jetstream.core.quotas.used(AccountId::GLOBAL, Resource::QueuedBytes), 0);
 }
 
 #[test]

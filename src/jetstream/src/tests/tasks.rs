@@ -214,6 +214,8 @@ fn a_long_backlog_blocks_its_account_until_it_has_drained() {
     let _others = quotas.charge(account, resource, resource.limit() - 1);
     assert!(!server.process.jetstream.is_blocked(account));
     server.process.send("s.few.0", "");
+    assert!(!server.process.jetstream.is_blocked(account), "publishers are throttled by stream");
+    server.request("STREAM.INFO.S", &Value::Null);
     assert!(server.process.jetstream.is_blocked(account));
     server.settle();
     assert!(!server.process.jetstream.is_blocked(account));

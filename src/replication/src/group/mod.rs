@@ -59,7 +59,6 @@ pub struct Groups {
     ticking: Vec<GroupId>,
     next_tick: Time,
     ticks: u64,
-    store_health: DiskHealth,
 }
 
 impl Groups {
@@ -75,7 +74,6 @@ impl Groups {
             ticking: Vec::new(),
             next_tick: now,
             ticks: 0,
-            store_health: DiskHealth::Ok,
         }
     }
 
@@ -118,7 +116,6 @@ impl Groups {
         replica.resign(&mut self.shard);
         self.partitions.remove(&replica.partition_id());
         self.awake.remove(&group);
-        self.shard.stalled.remove(&group);
         Some(replica)
     }
 
@@ -154,6 +151,13 @@ impl Groups {
         Some(number)
     }
 
+    /// Begins a read on a replica that does not lead. Returns the number that
+    /// [`Event::FollowerReadConfirmed`] will reach. All calls of a turn share one round trip. The
+    /// request is repeated, across elections too, for as long as it takes.
+    pub fn follower_read(&mut self, group: GroupId) -> Option<u64> {
+        self.update(group, |replica, _| replica.follower_read())
+    }
+
     /// Marks a group whose followers are read, like the metadata group. It emits [`Event::Applied`],
     /// announces and persists its commit index at once, and may use the reserve of a full disk.
     pub fn watch(&mut self, group: GroupId) {
@@ -181,8 +185,13 @@ impl Groups {
 
     /// Reports the health of this shard's store.
     pub fn set_disk_health(&mut self, health: DiskHealth) {
-        self.store_health = health;
-        self.update_health();
+        let previous = mem::replace(&mut self.shard.health, health);
+        if health != previous {
+            self.shard.links.set_condition(health, self.shard.is_leaving);
+            if health.max(previous) >= DiskHealth::Full {
+                self.wake_leaders();
+            }
+        }
     }
 
     /// Reports a server's shard count. Optional: frames carry it, and unknown servers are probed.
@@ -234,7 +243,6 @@ impl Groups {
                 self.advance(group);
             }
         }
-        self.update_health();
     }
 
     /// Proposes one entry for each dirty partition, then does the same as [`poll`](Self::poll).
@@ -392,19 +400,6 @@ impl Groups {
         // A shard that cannot keep up slows its timers down.
         if self.ticking.is_empty() {
             self.ticking.extend(&self.awake);
-        }
-    }
-
-    fn update_health(&mut self) {
-        let is_stalled = !self.shard.stalled.is_empty();
-        let health =
-            self.store_health.max(if is_stalled { DiskHealth::Stalled } else { DiskHealth::Ok });
-        let previous = mem::replace(&mut self.shard.health, health);
-        if health != previous {
-            self.shard.links.set_condition(health, self.shard.is_leaving);
-            if health.max(previous) >= DiskHealth::Full {
-                self.wake_leaders();
-            }
         }
     }
 

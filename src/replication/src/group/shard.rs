@@ -17,7 +17,7 @@ pub(super) struct Shard {
     pub(super) events: VecDeque<Event>,
     pub(super) rng: fastrand::Rng,
     pub(super) logger: slog::Logger,
-    /// The store's health, or `Stalled`.
+    /// The store's health.
     pub(super) health: DiskHealth,
     /// The server is shutting down.
     pub(super) is_leaving: bool,
@@ -34,8 +34,6 @@ pub(super) struct Shard {
     /// The number of repairs that are being sent. They have their own limit, because a leader does
     /// not serve until it is repaired.
     pub(super) repairs: Meter,
-    /// Groups with a write that has been outstanding for too long.
-    pub(super) stalled: BTreeSet<GroupId>,
     /// Leaders that hold entries back until a link or a follower's disk has caught up.
     pub(super) throttled: BTreeSet<GroupId>,
     /// Groups that wait for `snapshots` or `catchup` to fall below its limit.
@@ -60,7 +58,6 @@ impl Shard {
             catchup: Meter::default(),
             snapshots: Meter::default(),
             repairs: Meter::default(),
-            stalled: BTreeSet::new(),
             throttled: BTreeSet::new(),
             queued_snapshots: BTreeSet::new(),
         }

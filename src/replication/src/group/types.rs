@@ -148,7 +148,7 @@ pub enum DiskHealth {
     Congested,
     /// The disk has only its reserve left.
     Full,
-    /// A write has been outstanding for seconds. `Groups` detects this by itself.
+    /// The disk has stopped completing writes, or takes seconds for each.
     Stalled,
     /// The disk has returned an error.
     Failed,
@@ -174,6 +174,9 @@ pub enum Event {
     /// All reads up to this number, from [`Groups::read_index`](super::Groups::read_index), are
     /// confirmed.
     ReadConfirmed(GroupId, u64),
+    /// The partition of a replica that does not lead has everything that had committed when the
+    /// reads up to this number began; see [`Groups::follower_read`](super::Groups::follower_read).
+    FollowerReadConfirmed(GroupId, u64),
     /// [`Groups::is_full`](super::Groups::is_full) has changed for a serving replica.
     SpaceChanged(GroupId),
     /// The known leader has changed.

@@ -38,6 +38,15 @@ pub(super) enum Body {
     /// The sender does not lead, or no longer.
     NotLeader,
     Transfer(u64, Transfer),
+    /// Requests the leader's commit index, for a read on the sender.
+    ReadRequest {
+        token: u64,
+    },
+    /// The response to that. The entry at `index` has the term of the envelope.
+    ReadIndex {
+        token: u64,
+        index: u64,
+    },
 }
 
 /// A message of the snapshot transfer or repair with the given id, which the receiver picks.

@@ -19,6 +19,12 @@ impl Node {
         self.shard.groups.read_index(group)
     }
 
+    /// Begins a linearizable read on a replica that does not lead. Returns the number that
+    /// [`Event::FollowerReadConfirmed`] will reach, or `None` if no replica runs here.
+    pub fn follower_read(&mut self, group: GroupId) -> Option<u64> {
+        self.shard.groups.follower_read(group)
+    }
+
     /// Like [`read_barrier`](Self::read_barrier), for [`Event::CatalogReadConfirmed`].
     pub fn catalog_read_barrier(&mut self) -> Option<u64> {
         self.is_metadata_leader().then(|| self.shard.groups.read_index(METADATA))?

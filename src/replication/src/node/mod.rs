@@ -296,6 +296,7 @@ fn group_of(event: &group::Event) -> group::GroupId {
         | group::Event::Applied(group)
         | group::Event::SpaceChanged(group)
         | group::Event::ReadConfirmed(group, _)
+        | group::Event::FollowerReadConfirmed(group, _)
         | group::Event::LeaderChanged(group, _)
         | group::Event::TargetReached(group)
         | group::Event::QuorumLost(group)

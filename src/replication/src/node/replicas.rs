@@ -111,6 +111,9 @@ impl Replicas {
             group::Event::Draining(group) => Event::Draining(group),
             group::Event::Committed(group) => Event::Committed(group),
             group::Event::ReadConfirmed(group, read) => Event::ReadConfirmed(group, read),
+            group::Event::FollowerReadConfirmed(group, read) => {
+                Event::FollowerReadConfirmed(group, read)
+            }
             group::Event::LeaderChanged(group, leader) => {
                 Event::LeaderChanged(group, leader.map(|member| member.node))
             }
@@ -341,6 +344,7 @@ impl Replicas {
         if shard.events.is_serving(group) {
             shard.events.push(Event::Stopped(group, reason));
         }
+        shard.events.push(Event::Removed(group));
         shard.groups.remove(group);
         self.running.remove(&partition.id());
         self.blank.remove(&partition.id());

@@ -64,6 +64,7 @@ impl Shard {
 
     pub(super) fn disk_health(&self) -> DiskHealth {
         match self.store.health() {
+            Health::Ok | Health::Congested if self.store.is_stalled() => DiskHealth::Stalled,
             Health::Ok => DiskHealth::Ok,
             Health::Congested => DiskHealth::Congested,
             Health::Full => DiskHealth::Full,
@@ -71,7 +72,13 @@ impl Shard {
         }
     }
 
+    /// Whether the store takes writes. A stalled one does, and may yet complete them.
     pub(super) fn is_writable(&self) -> bool {
+        matches!(self.store.health(), Health::Ok | Health::Congested)
+    }
+
+    /// Whether the store is neither full, stalled nor failed.
+    pub(super) fn is_disk_healthy(&self) -> bool {
         self.disk_health() <= DiskHealth::Congested
     }
 
@@ -169,14 +176,15 @@ impl Events {
             let applies = match event {
                 Event::Serving(group) => self.is_serving(group) && self.announced.insert(group),
                 Event::Stopped(group, _) => self.announced.remove(&group),
-                Event::Draining(group) | Event::DefinitionChanged(group) => {
-                    self.is_serving(group) && self.announced.contains(&group)
-                }
+                Event::Draining(group) => self.is_serving(group) && self.announced.contains(&group),
                 Event::Committed(group)
                 | Event::ReadConfirmed(group, _)
                 | Event::SpaceChanged(group) => self.announced.contains(&group),
                 Event::Identified(_)
                 | Event::Ready(_)
+                | Event::DefinitionChanged(_)
+                | Event::FollowerReadConfirmed(..)
+                | Event::Removed(_)
                 | Event::LeaderChanged(..)
                 | Event::QuorumLost(_)
                 | Event::MetadataServing

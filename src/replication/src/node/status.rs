@@ -45,6 +45,11 @@ impl Node {
         if self.id() == Some(node) { Some(&self.shard.options.profile.name) } else { name }
     }
 
+    /// The names of the members that send no heartbeats. Available on every shard.
+    pub fn offline_servers(&self) -> &[String] {
+        &self.shard.view.offline
+    }
+
     /// Whether the host should hold back writes to the group until [`Event::Committed`].
     pub fn is_congested(&self, group: GroupId) -> bool {
         self.shard.groups.is_congested(group)
@@ -58,7 +63,7 @@ impl Node {
 
     /// The health of this shard's store and, on shard 0, of the server's membership.
     pub fn health(&self) -> Result<(), Unhealthy> {
-        if !self.shard.is_writable() {
+        if !self.shard.is_disk_healthy() {
             return Err(Unhealthy::Storage);
         }
         self.metadata.as_ref().map_or(Ok(()), |metadata| metadata.health(&self.shard))?;

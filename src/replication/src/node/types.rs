@@ -102,7 +102,7 @@ pub enum Event {
     /// Stop mutating the partition and drop withheld responses. The partition is intact until the
     /// next call of `poll` or `end_turn`.
     Stopped(GroupId, StopReason),
-    /// A serving group has a new version of its definition.
+    /// A hosted group has a new version of its definition.
     DefinitionChanged(GroupId),
     /// The committed ticket of a serving partition has advanced. An unreplicated volatile partition
     /// commits every mutation at once, without this event.
@@ -113,6 +113,10 @@ pub enum Event {
     Ready(GroupId),
     /// Read barriers up to this number are confirmed.
     ReadConfirmed(GroupId, u64),
+    /// [Follower reads](super::Node::follower_read) up to this number are confirmed.
+    FollowerReadConfirmed(GroupId, u64),
+    /// A replica has been removed or replaced. Stop reading its partition.
+    Removed(GroupId),
     /// A hosted replica has learned of a new leader, or that there is none.
     LeaderChanged(GroupId, Option<NodeId>),
     /// A hosted replica has no leader, and none is about to be elected. Once per outage.

@@ -271,6 +271,8 @@ pub struct Link {
     pub headers: bool,
     /// The shutdown state.
     pub closing: Closing,
+    /// Whether this is a route to a JetStream server that has stopped sending heartbeats.
+    pub is_silent: bool,
     /// Whether messages were queued in this turn.
     pub has_messages: bool,
     /// Whether the connection is closing and still has subscriptions to remove.
@@ -323,6 +325,7 @@ impl Link {
             out_bytes: 0,
             headers: false,
             closing: Closing::No,
+            is_silent: false,
             has_messages: false,
             is_tearing_down: false,
             receive: ReceiveState::Idle,

@@ -12,6 +12,7 @@ use proto::route::RoutedHead;
 
 use super::local_subjects::{crosses_gateway, is_stored_here};
 use super::origin::{Excluded, Provenance};
+use super::queue_group::is_avoided;
 use super::shadows::Shadows;
 use super::{
     Delivered, Directory, Message, Offer, RecipientLoad, Refusal, RemoteTarget, RemoteTargets,
@@ -312,7 +313,16 @@ impl Router {
         is_candidate: impl Fn(RemoteTarget) -> bool,
     ) -> Option<RemoteTarget> {
         let random = self.random.u64(..);
-        let target = self.remote_members(links, message, group)?.choose(is_candidate, random)?;
+        let target = {
+            let members = self.remote_members(links, message, group)?;
+            let is_preferred = |target| match target {
+                RemoteTarget::Route(slot) if is_avoided(links, slot, group) => false,
+                target => is_candidate(target),
+            };
+            members
+                .choose(is_preferred, random)
+                .or_else(|| members.choose(&is_candidate, random))?
+        };
         if let RemoteTarget::Route(slot) = target {
             let groups = std::iter::once(group);
             let accounts = &*self.accounts;

@@ -3,10 +3,12 @@
 //! Selection is weighted random among eligible members. Skipping ineligible ones after the draw
 //! would bias it towards their neighbours.
 
-use base::subject::API_QUEUE;
+use base::ids::{AccountId, ConnSlot};
+use base::subject::{API_QUEUE, Name, RESERVED_QUEUE};
 
 use super::publish::{FanOut, may_go_to_leaf};
-use super::{Message, Origin, RemoteTarget, fence, is_named};
+use super::{Message, Origin, RemoteTarget, Router, fence, is_named};
+use crate::outbound::LinkTable;
 use crate::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
 
 /// How many slow or unauthorized members are tried before a message is dropped.
@@ -31,7 +33,8 @@ struct Allowed {
 /// Member tiers, in order of preference. A tier is used only if the earlier ones have no member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rank {
-    /// This server itself, for the JetStream API only. That keeps a client's requests in order.
+    /// This server itself, for the JetStream API only. That keeps a client's requests in order, and
+    /// its direct gets local.
     Server,
     /// Clients of this cluster, and its servers themselves.
     Clients,
@@ -39,6 +42,37 @@ enum Rank {
     Leafs,
     /// The cluster behind this gateway, which may be on another shard.
     Gateway(Owner),
+    /// Servers that seem to have failed; see [`is_avoided`].
+    Silent,
+}
+
+/// Whether a route is the last choice for a group. The interest of a server that has failed
+/// silently stays until its routes time out, and would swallow a share of the direct gets.
+pub(super) fn is_avoided(links: &LinkTable, route: ConnSlot, group: &Name) -> bool {
+    *group == *RESERVED_QUEUE && links.at(route).is_some_and(|link| link.is_silent)
+}
+
+impl Router {
+    /// Whether a server of this cluster takes the direct gets on `subject`, other than through this
+    /// shard's internal subscription `except`.
+    pub fn has_get_responder(
+        &mut self,
+        links: &LinkTable,
+        account: AccountId,
+        subject: &[u8],
+        except: u32,
+    ) -> bool {
+        let (matches, groups) = self.sublists[account.index()].search(subject);
+        let queues = matches.queues.iter().filter(|queue| *queue.name == *RESERVED_QUEUE);
+        let members = queues.flat_map(|queue| groups.others(queue));
+        members.filter_map(|member| self.subscriptions.get(member.id.index())).any(|subscription| {
+            match subscription.owner {
+                Owner::Internal(id) => id != except,
+                Owner::Route(slot) => !is_avoided(links, slot, RESERVED_QUEUE),
+                owner => matches!(owner, Owner::Shard(_) | Owner::ShardRoutes(_)),
+            }
+        })
+    }
 }
 
 impl Allowed {
@@ -87,11 +121,16 @@ impl FanOut<'_> {
         }
         let leafs = Allowed { rank: Rank::Leafs, ..allowed };
         let server = Allowed { rank: Rank::Server, ..allowed };
-        let is_api = *queue.name == *API_QUEUE;
+        let is_get = *queue.name == *RESERVED_QUEUE;
+        let is_api = is_get || *queue.name == *API_QUEUE;
         let taken = is_api.then(|| self.draw(groups, queue, message, server, random)).flatten();
         let taken = taken.or_else(|| self.draw(groups, queue, message, allowed, random));
         let taken = taken.or_else(|| self.draw(groups, queue, message, leafs, random));
         let taken = taken.or_else(|| self.draw_cluster(groups, queue, message, allowed, random));
+        // Another shard's message is redirected instead, since that shard may have other routes.
+        let may_be_silent = is_get && !matches!(message.origin, Origin::Shard { .. });
+        let silent = may_be_silent.then_some(Allowed { rank: Rank::Silent, ..allowed });
+        let taken = taken.or_else(|| self.draw(groups, queue, message, silent?, random));
         let Some(selected) = taken else { return false };
         if !matches!(message.origin, Origin::Client { .. } | Origin::Internal) {
             self.targets.served.push(queue.name.clone());
@@ -167,6 +206,7 @@ impl FanOut<'_> {
         let rank = match owner {
             Owner::Gateway(_) | Owner::ShardGateway(..) => Rank::Gateway(owner),
             Owner::Internal(_) | Owner::Shard(_) if allowed.rank == Rank::Server => Rank::Server,
+            Owner::Route(slot) if is_avoided(self.links, slot, &queue.name) => Rank::Silent,
             Owner::Import(Importer::Leaf(..)) => Rank::Leafs,
             _ if owner.is_leaf() => Rank::Leafs,
             _ => Rank::Clients,

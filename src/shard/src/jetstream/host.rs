@@ -42,6 +42,8 @@ pub(crate) struct JetStreamHost {
     /// The shards that have not passed each barrier yet.
     barriers: BTreeMap<u32, usize>,
     phase: Phase,
+    /// The servers whose routes are marked as silent.
+    offline_servers: Vec<String>,
     /// Kept for a JetStream that a reload starts.
     registered_pool: Option<ring::RegisteredPool>,
 }
@@ -378,6 +380,8 @@ impl Engine {
         self.respond_to_rejected(&mut jetstream);
         self.serve_inbox(&mut jetstream);
         jetstream.end_turn(self);
+        self.update_backlogs(&jetstream);
+        self.mark_silent_routes(jetstream.offline_servers());
         jetstream.take_visits();
         work::take_incurred();
         self.enqueue_forwarded(&mut jetstream);
@@ -397,6 +401,20 @@ impl Engine {
         let status = jetstream.extension_status();
         self.jetstream_host.jetstream = Some(jetstream);
         crate::protocols::leaf::set_extension_status(self, status);
+    }
+
+    /// Steers direct gets away from the servers that JetStream knows to be offline.
+    fn mark_silent_routes(&mut self, offline: &[String]) {
+        if self.jetstream_host.offline_servers == offline {
+            return;
+        }
+        self.jetstream_host.offline_servers = offline.to_vec();
+        for slot in self.routes.registered() {
+            let peer = self.sessions.route(*slot).and_then(|route| route.registration.as_deref());
+            if let (Some(peer), Some(link)) = (peer, self.links.at_mut(*slot)) {
+                link.is_silent = offline.iter().any(|name| **name == *peer.remote_name);
+            }
+        }
     }
 
     /// Each forwarding server bounds its requests per account, so they need no throttling.
@@ -426,6 +444,11 @@ impl Engine {
             }
         }
         self.jetstream_host.inbox.end_quantum();
+    }
+
+    /// Tells the inbox what waits in the streams, and resumes the publishers that may continue.
+    fn update_backlogs(&mut self, jetstream: &JetStream) {
+        self.jetstream_host.inbox.set_backlogs(jetstream.backlogs());
         for publisher in self.jetstream_host.inbox.take_released() {
             self.notify_throttled(publisher, false);
         }
@@ -460,6 +483,10 @@ impl MessageBus for Engine {
     ) -> bool {
         Principal::Delivery.may_address(account, subject)
             && self.router.has_subscription_to(account, subject, queue)
+    }
+
+    fn has_get_responder(&mut self, account: AccountId, subject: &[u8], except: u32) -> bool {
+        self.router.has_get_responder(&self.links, account, subject, except)
     }
 
     fn take_new_interest(&mut self, visit: &mut dyn FnMut(AccountId, &[u8])) {

@@ -6,6 +6,10 @@
 //! | its limits | messages from routes, gateways and stream imports are rejected |
 //! | [`HEADROOM`] more | all messages are rejected |
 //!
+//! The same thresholds apply to each [`StreamBacklog`], for publishes to that stream only. While
+//! a stream is stuck, a publish with a reply subject is treated like one from a route: its
+//! connection also serves other streams, and the publisher learns of a rejection.
+//!
 //! Routes and gateways carry other accounts too, so they are never throttled. Replication messages
 //! and rejected ones have queues of their own, which every run drains completely.
 
@@ -13,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use base::ids::{AccountId, ShardId};
 use base::jetstream::InboxLimits;
-use jetstream::{DISCARDED_ID, JetStream};
+use jetstream::{DISCARDED_ID, JetStream, StreamBacklog};
 use ring::Token;
 use routing::router::Delivered;
 
@@ -44,6 +48,20 @@ pub(crate) struct PublisherId {
 struct Ticket {
     account: AccountId,
     position: u64,
+    /// The stream that the publisher waits for, and the position in its backlog.
+    stream: Option<(Congested, u64)>,
+}
+
+/// A stream whose backlog throttles a publisher.
+#[derive(Clone, Copy)]
+struct Congested {
+    subscription: u32,
+    /// The publisher would learn of a rejection.
+    has_reply: bool,
+}
+
+const fn reaches(backlog: &StreamBacklog, limits: InboxLimits) -> bool {
+    backlog.messages >= limits.messages || backlog.bytes >= limits.bytes
 }
 
 #[derive(Default)]
@@ -54,6 +72,8 @@ struct Queue {
     served: u64,
     /// By subscription id, the value of `served` up to which its messages are discarded.
     discarded: BTreeMap<u32, u64>,
+    /// The stream, if any, for which [`Inbox::push`] has last advised throttling.
+    congested: Option<Congested>,
 }
 
 impl Queue {
@@ -77,6 +97,8 @@ pub(crate) struct Inbox {
     replication: VecDeque<Delivered>,
     rejected: Vec<Delivered>,
     throttled: BTreeMap<PublisherId, Ticket>,
+    /// By the subscription id of their streams, as of JetStream's last run.
+    backlogs: BTreeMap<u32, StreamBacklog>,
 }
 
 impl Inbox {
@@ -87,6 +109,12 @@ impl Inbox {
     /// Changes the limits. Queued messages stay.
     pub(crate) const fn set_limits(&mut self, limits: InboxLimits) {
         self.limits = limits;
+    }
+
+    /// Replaces the backlogs of the streams.
+    pub(crate) fn set_backlogs(&mut self, backlogs: impl Iterator<Item = StreamBacklog>) {
+        self.backlogs.clear();
+        self.backlogs.extend(backlogs.map(|backlog| (backlog.subscription, backlog)));
     }
 
     /// Messages queued for all accounts.
@@ -109,9 +137,12 @@ impl Inbox {
         }
     }
 
-    /// Whether an account's queue has reached its limits.
+    /// Whether an account's queue has reached its limits, or else the backlog of the stream for
+    /// which [`push`](Self::push) has last advised throttling.
     pub(crate) fn is_full(&self, account: AccountId) -> bool {
-        self.queues.get(account.index()).is_some_and(|queue| queue.reaches(self.limits))
+        let Some(queue) = self.queues.get(account.index()) else { return false };
+        let backlog = queue.congested.and_then(|stream| self.backlogs.get(&stream.subscription));
+        queue.reaches(self.limits) || backlog.is_some_and(|backlog| reaches(backlog, self.limits))
     }
 
     /// Queues or rejects a message. Returns whether its publisher should be throttled.
@@ -126,9 +157,18 @@ impl Inbox {
             self.queues.resize_with(account.index() + 1, Queue::default);
         }
         let queue = &mut self.queues[account.index()];
+        let stream =
+            Congested { subscription: message.subscription, has_reply: message.reply.is_some() };
+        let backlog =
+            self.backlogs.get(&stream.subscription).filter(|backlog| backlog.account == account);
+        let bytes = queue.bytes + backlog.map_or(0, |backlog| backlog.bytes);
+        let messages = queue.messages.len() + backlog.map_or(0, |backlog| backlog.messages);
+        let may_wait = !(stream.has_reply && backlog.is_some_and(|backlog| backlog.is_stuck));
         let is_rejected = match ingress {
-            Ingress::Local => queue.bytes >= self.limits.bytes.saturating_add(HEADROOM),
-            Ingress::Shared => queue.reaches(self.limits),
+            Ingress::Local if may_wait => bytes >= self.limits.bytes.saturating_add(HEADROOM),
+            Ingress::Local | Ingress::Shared => {
+                messages >= self.limits.messages || bytes >= self.limits.bytes
+            }
         };
         if is_rejected {
             self.rejected.push(Delivered { header_len: 0, body: Box::default(), ..message });
@@ -140,7 +180,12 @@ impl Inbox {
             queue.messages.push_back(message);
             self.len += 1;
         }
-        ingress == Ingress::Local && queue.reaches(high_water)
+        let is_congested = may_wait && backlog.is_some_and(|backlog| reaches(backlog, high_water));
+        let throttles = ingress == Ingress::Local && (is_congested || queue.reaches(high_water));
+        if throttles {
+            queue.congested = is_congested.then_some(stream);
+        }
+        throttles
     }
 
     /// Dequeues the next message of an account that is not blocked.
@@ -198,7 +243,11 @@ impl Inbox {
     pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) -> bool {
         let queue = &self.queues[account.index()];
         let position = queue.served + queue.messages.len() as u64;
-        self.throttled.insert(publisher, Ticket { account, position }).is_none()
+        let stream = queue.congested.and_then(|stream| {
+            let backlog = self.backlogs.get(&stream.subscription)?;
+            Some((stream, backlog.served + (backlog.messages + queue.messages.len()) as u64))
+        });
+        self.throttled.insert(publisher, Ticket { account, position, stream }).is_none()
     }
 
     /// Removes and returns the throttled publishers that may continue.
@@ -211,9 +260,16 @@ impl Inbox {
         self.throttled.retain(|publisher, ticket| {
             let queue = &self.queues[ticket.account.index()];
             // Routes can keep a queue above the low-water mark, and must not starve local clients.
-            let is_served = queue.served >= ticket.position
-                && queue.bytes < self.limits.bytes.saturating_add(HEADROOM / 4);
-            let waits = queue.reaches(low_water) && !is_served;
+            let bytes_max = self.limits.bytes.saturating_add(HEADROOM / 4);
+            let is_served = queue.served >= ticket.position && queue.bytes < bytes_max;
+            let waits_for_stream = ticket.stream.is_some_and(|(stream, position)| {
+                self.backlogs.get(&stream.subscription).is_some_and(|backlog| {
+                    let is_served = backlog.served >= position && backlog.bytes < bytes_max;
+                    let is_exempt = stream.has_reply && backlog.is_stuck;
+                    reaches(backlog, low_water) && !is_served && !is_exempt
+                })
+            });
+            let waits = (queue.reaches(low_water) && !is_served) || waits_for_stream;
             if !waits {
                 released.push(*publisher);
             }
@@ -255,6 +311,40 @@ mod tests {
         assert!(!inbox.has_work(|account| account == A));
         inbox.push(message(B), Ingress::Local);
         assert_eq!(inbox.pop(|account| account == A).map(|message| message.account), Some(B));
+    }
+
+    #[test]
+    fn the_backlog_of_a_stream_holds_up_only_its_own_publishers() {
+        let mut inbox = Inbox::new(InboxLimits { messages: 100, ..InboxLimits::default() });
+        let subscription = jetstream::FIRST_ID + 0x100;
+        let silent = Delivered { subscription, ..message(A) };
+        let request = Delivered { reply: Some(Box::default()), ..silent.clone() };
+        let [first, second] =
+            [1, 2].map(|index| PublisherId { shard: ShardId(0), token: Token::new(index, 1) });
+        let backlog = StreamBacklog {
+            subscription,
+            account: A,
+            messages: 100,
+            bytes: 0,
+            served: 0,
+            is_stuck: false,
+        };
+        inbox.set_backlogs([backlog].into_iter());
+        assert!(
+            !inbox.push(message(A), Ingress::Local) && !inbox.push(message(A), Ingress::Shared)
+        );
+        assert!(inbox.push(silent.clone(), Ingress::Local) && inbox.throttle(first, A));
+        assert!(inbox.push(request.clone(), Ingress::Local) && inbox.throttle(second, A));
+        assert!(inbox.take_rejected().is_empty() && inbox.take_released().is_empty());
+        inbox.push(silent, Ingress::Shared);
+        assert_eq!(inbox.take_rejected().len(), 1);
+
+        inbox.set_backlogs([StreamBacklog { is_stuck: true, ..backlog }].into_iter());
+        assert_eq!(inbox.take_released(), [second]);
+        assert!(!inbox.push(request, Ingress::Local));
+        assert_eq!(inbox.take_rejected().len(), 1);
+        inbox.set_backlogs(std::iter::empty());
+        assert_eq!(inbox.take_released(), [first]);
     }
 
     #[test]

@@ -46,6 +46,7 @@ struct Shared {
 
 struct InFlight {
     owner: Option<PartitionId>,
+    submitted_at: Time,
     on_complete: Box<dyn FnOnce(FileOutcome)>,
 }
 
@@ -94,8 +95,8 @@ impl Io {
         let slot = Rc::new(RefCell::new(None));
         let task = Task(slot.clone());
         let on_complete = Box::new(move |outcome| *slot.borrow_mut() = Some(convert(outcome)));
-        let key =
-            self.shared.in_flight.borrow_mut().insert(InFlight { owner: self.owner, on_complete });
+        let in_flight = InFlight { owner: self.owner, submitted_at: self.now(), on_complete };
+        let key = self.shared.in_flight.borrow_mut().insert(in_flight);
         let key = u32::try_from(key).expect("operations in flight are bounded");
         self.shared.queued.borrow_mut().push((Token::new(TOKEN_INDEX, key), op));
         task
@@ -141,7 +142,7 @@ impl Io {
     }
 
     pub(crate) fn complete(&self, token: Token, outcome: FileOutcome) {
-        let InFlight { owner, on_complete } =
+        let InFlight { owner, on_complete, .. } =
             self.shared.in_flight.borrow_mut().remove(token.generation as usize);
         on_complete(outcome);
         self.shared.ready.borrow_mut().extend(owner);
@@ -163,6 +164,11 @@ impl Io {
 
     pub(crate) fn is_idle(&self) -> bool {
         self.shared.in_flight.borrow().is_empty()
+    }
+
+    /// When the oldest operation in flight was submitted.
+    pub(crate) fn oldest_submission(&self) -> Option<Time> {
+        self.shared.in_flight.borrow().iter().map(|(_, operation)| operation.submitted_at).min()
     }
 
     pub(crate) fn blocking_reads(&self) -> u64 {

@@ -177,7 +177,7 @@ impl State {
         data: &[u8],
         budget: &mut u64,
     ) -> Result<Applied, InvalidEntry> {
-        if self.is_reopening() {
+        if self.is_reopening() || self.pins > 0 {
             return Ok(Applied::Pending);
         }
         if index <= self.history.applied {

@@ -38,6 +38,8 @@ pub(super) struct State {
     pub(super) partial_snapshot: Option<u64>,
     /// A snapshot or a repair has included removals up to this index.
     pub(super) consistent_from: u64,
+    /// The number of [`Pin`](super::Pin)s.
+    pub(super) pins: u32,
     pub(super) signals: Signals,
 }
 
@@ -60,6 +62,7 @@ impl State {
             generation: 0,
             partial_snapshot: None,
             consistent_from: 0,
+            pins: 0,
             signals: Signals::detached(),
         }
     }

@@ -9,6 +9,7 @@ use super::erasure::Erasures;
 use super::rotation::Rotation;
 use super::schedule::Schedule;
 use super::space::Space;
+use super::watchdog::Watchdog;
 use super::{Health, Member, Members};
 use crate::error::{Error, Result};
 use crate::io::Io;
@@ -30,6 +31,7 @@ pub(super) struct Durable {
     pub(super) erasures: Erasures,
     pub(super) rotation: Rotation,
     pub(super) space: Space,
+    pub(super) watchdog: Watchdog,
     pub(super) members: Members,
     /// Partitions to name in `take_ready` that need no poll.
     pub(super) ready: BTreeSet<PartitionId>,
@@ -65,6 +67,7 @@ impl Durable {
             erasures: Erasures::default(),
             rotation: Rotation::Done,
             space: Space::open(&io, options, &path, directory.shards())?,
+            watchdog: Watchdog::new(directory.stalled_stores.clone()),
             options: options.clone(),
             members: Members::new(),
             ready: BTreeSet::new(),
@@ -120,6 +123,8 @@ impl Durable {
             self.segments.allow_direct_writes(has_space && !self.is_full());
             self.segments.set_free_bytes(self.space.free);
             self.wal.poll_files();
+            let may_probe = !self.is_full() && !self.schedule.is_closing;
+            self.watchdog.poll(&self.io, &self.wal, may_probe);
             self.maintain();
             self.advance_rotation();
             self.segments.end_turn();
@@ -136,7 +141,8 @@ impl Durable {
         let retry = self.wal.retry_at().filter(|at| *at > self.io.now());
         let retry = retry.into_iter().chain(self.subjects.next_deadline()).min();
         let maintenance = self.next_maintenance().into_iter().chain(self.rotation_deadline()).min();
-        [maintenance, self.space.next_deadline(), self.segments.next_deadline(), retry]
+        let sample = self.watchdog.next_deadline(&self.io);
+        [maintenance, self.space.next_deadline(), self.segments.next_deadline(), retry, sample]
             .into_iter()
             .flatten()
             .min()
@@ -179,6 +185,7 @@ impl Durable {
             } else if self.failure.is_none() {
                 tracing::error!("Storage has failed, and needs a restart: {error}");
                 self.wal.fail();
+                self.watchdog.clear();
                 self.failure = Some(error);
             }
         }

@@ -8,6 +8,7 @@ mod schedule;
 mod space;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,6 +17,7 @@ use std::time::Duration;
 use ring::{FileOutcome, Op, RegisteredPool, Time, Token};
 
 use self::durable::Durable;
+pub(crate) use self::watchdog::StalledStores;
 use crate::checkpoint::Participant;
 use crate::error::{Error, Result};
 use crate::partition::Signals;
@@ -222,6 +224,14 @@ impl Store {
     #[must_use]
     pub fn health(&self) -> Health {
         self.durable.as_ref().map_or(Health::Ok, |durable| durable.health())
+    }
+
+    /// Whether the disk has completed no write for 3 s, for any store of the directory, and has not
+    /// been prompt again since. A stalled store still accepts what its [`health`](Self::health)
+    /// allows. Only the store that has noticed the stall schedules a turn when it changes.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.durable.as_ref().is_some_and(|durable| durable.watchdog.is_stalled())
     }
 
     /// Whether even removals must pause, because the disk is full and a checkpoint is overdue.

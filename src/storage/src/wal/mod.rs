@@ -136,6 +136,18 @@ impl Wal {
         self.0.writer.borrow_mut().confirm();
     }
 
+    /// Writes an empty block, unless a write is outstanding anyway.
+    pub(crate) fn probe(&self) {
+        let mut writer = self.0.writer.borrow_mut();
+        writer.is_unconfirmed |= writer.is_flushed();
+        writer.confirm();
+    }
+
+    /// Whether no record is queued and no block is in flight.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.0.writer.borrow().is_flushed()
+    }
+
     pub(crate) fn fail(&self) {
         self.0.writer.borrow_mut().fail();
     }

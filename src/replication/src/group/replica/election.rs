@@ -255,7 +255,11 @@ impl Replica {
             DiskHealth::Full => {
                 self.is_sole_voter() || self.election.leaderless_ticks >= PREFERENCE_TICKS
             }
-            DiskHealth::Stalled | DiskHealth::Failed => false,
+            // The last resort, in case all disks are that slow.
+            DiskHealth::Stalled => {
+                self.is_sole_voter() || self.election.leaderless_ticks >= QUORUM_LOST_TICKS
+            }
+            DiskHealth::Failed => false,
         };
         is_fit
             && !shard.is_leaving

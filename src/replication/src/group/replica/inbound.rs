@@ -48,6 +48,8 @@ impl Replica {
             }
             Body::Hibernate { .. } | Body::NotLeader => {}
             Body::Wake => self.handle_wake(&from, shard),
+            Body::ReadRequest { token } => self.handle_read_request(from, term, token),
+            Body::ReadIndex { token, index } => self.handle_read_index(token, index, term),
             Body::Transfer(id, message) => match message {
                 Transfer::Request { .. } | Transfer::Ack { .. } | Transfer::Done => {
                     self.handle_receiver_message(from, term, (id, message), payload, shard);
@@ -134,7 +136,7 @@ impl Replica {
     /// shrink through further entries is never overloaded.
     fn is_overloaded(&self, shard: &Shard) -> bool {
         let is_behind = self.applied < self.committed() || !self.writes.is_empty();
-        self.health(shard) >= DiskHealth::Stalled
+        self.health(shard) == DiskHealth::Failed
             || (is_behind && shard.backlog.total() > shard.limits.backlog_bytes)
     }
 

@@ -140,8 +140,17 @@ impl Replica {
             // A full disk's reserve is for the metadata, and for removals that cannot commit
             // without this follower.
             DiskHealth::Full => peer.is_down || !(self.is_watched || self.is_full(shard)),
-            DiskHealth::Stalled | DiskHealth::Failed => true,
+            // The disk may be merely slow, which beats having no quorum.
+            DiskHealth::Stalled => peer.is_down || self.has_unstalled_quorum(shard),
+            DiskHealth::Failed => true,
         }
+    }
+
+    fn has_unstalled_quorum(&self, shard: &Shard) -> bool {
+        self.membership.has_quorum(|member| {
+            let peer = self.peer(member, shard);
+            !peer.is_down && peer.health < DiskHealth::Stalled
+        })
     }
 
     /// Whether entries can commit only by using the reserve of a full disk.
@@ -300,6 +309,7 @@ impl Replica {
             self.membership.remains_voter(member.replica.0)
                 && wanted.is_none_or(|wanted| wanted == member.replica)
                 && !peer.is_leaving
+                && peer.health < DiskHealth::Stalled
                 && (peer.health < DiskHealth::Full || (must_leave && self.is_unfit(shard)))
                 && !self.is_absent(member, shard)
                 && self

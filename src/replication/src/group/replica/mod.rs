@@ -3,6 +3,7 @@
 //! Input only changes the state. [`Replica::advance`] then does everything that has become possible.
 
 mod election;
+mod follower_reads;
 mod inbound;
 mod leader;
 mod pipeline;
@@ -32,6 +33,7 @@ use super::{
     DiskHealth, Event, Failure, GroupId, Identity, Member, ReplicaConfig, ReplicaId, Target,
 };
 use election::Election;
+use follower_reads::FollowerReads;
 use leader::Leadership;
 use pipeline::Write;
 use receive_snapshot::Incoming;
@@ -62,6 +64,7 @@ pub(super) struct Replica {
     membership_index_max: u64,
     service: Service,
     reads: Reads,
+    follower_reads: FollowerReads,
     election: Election,
     leadership: Leadership,
     outgoing: Vec<Outgoing>,
@@ -101,6 +104,7 @@ impl Replica {
             marks: Default::default(),
             service: Service::Stopped,
             reads: Reads::default(),
+            follower_reads: FollowerReads::default(),
             election: Election::default(),
             leadership: Leadership::default(),
             outgoing: Vec::new(),
@@ -155,6 +159,7 @@ impl Replica {
         self.failure = None;
         self.incoming = None;
         self.repair = None;
+        self.follower_reads.restart();
         let log = mem::take(self.node.mut_store());
         self.restart_node(log, shard);
         self.save_vote();
@@ -165,7 +170,6 @@ impl Replica {
     fn restart_node(&mut self, log: Log, shard: &mut Shard) {
         self.writes.clear();
         self.outgoing.clear();
-        shard.stalled.remove(&self.group());
         match start_node(&self.hard, &self.membership, log, shard) {
             Ok(node) => {
                 self.node = node;
@@ -191,6 +195,7 @@ impl Replica {
             } else {
                 self.advance_election(shard);
             }
+            self.advance_follower_reads(shard);
             self.advance_service(shard);
             self.advance_outgoing(shard);
             if !self.node.has_ready() {
@@ -209,10 +214,11 @@ impl Replica {
         if !self.needs_ticks() {
             return;
         }
-        self.tick_writes(shard);
+        self.tick_writes();
         self.tick_outgoing(shard);
         self.tick_incoming(shard);
         self.tick_repair();
+        self.tick_follower_reads();
         if self.is_leader() {
             self.tick_leader(shard);
         } else if !self.is_hibernating {
@@ -224,6 +230,7 @@ impl Replica {
         let is_busy = !self.writes.is_empty()
             || !self.outgoing.is_empty()
             || self.incoming.is_some()
+            || self.awaits_read_index()
             || self.repair.is_some();
         self.failure.is_none()
             && !(self.is_alone() && self.is_leader())
@@ -270,7 +277,6 @@ impl Replica {
         self.repair = None;
         self.outgoing.clear();
         self.writes.clear();
-        shard.stalled.remove(&self.group());
         shard.events.push_back(Event::Failed(self.group(), failure));
     }
 

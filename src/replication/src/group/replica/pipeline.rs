@@ -17,9 +17,8 @@ pub(super) struct Write {
     mark: LogMark,
     /// The messages to send once the write is durable.
     messages: Vec<Message>,
-    /// Ticks for which this has been the oldest outstanding write.
-    ticks: u32,
-    /// How many of those ticks passed with committed entries missing from the local disk.
+    /// Ticks for which this has been the oldest outstanding write, with committed entries missing
+    /// from the local disk.
     outpaced_ticks: u32,
 }
 
@@ -62,18 +61,13 @@ impl Replica {
                 messages.truncate(HELD_MESSAGES_MAX.saturating_sub(last.messages.len()));
                 last.messages.append(&mut messages);
             }
-            _ => {
-                self.writes.push_back(Write { number, mark, messages, ticks: 0, outpaced_ticks: 0 })
-            }
+            _ => self.writes.push_back(Write { number, mark, messages, outpaced_ticks: 0 }),
         }
     }
 
     fn complete_writes(&mut self, shard: &mut Shard) {
         while self.writes.front().is_some_and(|write| self.is_durable(write.mark)) {
             let write = self.writes.pop_front().expect("it was just inspected");
-            if write.ticks >= STALL_TICKS {
-                shard.stalled.remove(&self.group());
-            }
             self.node.on_persist_ready(write.number);
             for message in write.messages {
                 self.send_raft(message, shard);
@@ -81,17 +75,12 @@ impl Replica {
         }
     }
 
-    pub(super) fn tick_writes(&mut self, shard: &mut Shard) {
+    pub(super) fn tick_writes(&mut self) {
         // Writes behind a snapshot wait for a whole checkpoint.
         let is_installing = self.is_installing();
-        let group = self.group();
         let is_committed = self.committed() > self.node.raft.raft_log.persisted;
         if let Some(write) = self.writes.front_mut().filter(|_| !is_installing) {
             write.outpaced_ticks = write.outpaced_ticks.saturating_add(is_committed.into());
-            write.ticks = write.ticks.saturating_add(1);
-            if write.ticks == STALL_TICKS {
-                shard.stalled.insert(group);
-            }
         }
     }
 
@@ -337,8 +326,6 @@ impl Replica {
     }
 }
 
-/// A write that takes 3 s marks the disk as stalled.
-const STALL_TICKS: u32 = 60;
 /// A leader hands over when its disk is 1.5 s behind those of a quorum.
 const OUTPACED_TICKS: u32 = 30;
 /// Further responses to a stalled write are dropped. Raft recovers from lost messages.

@@ -42,6 +42,10 @@ impl Reads {
         }
     }
 
+    pub(super) const fn is_confirmed(&self, number: u64) -> bool {
+        number <= self.confirmed
+    }
+
     pub(super) const fn is_pending(&self) -> bool {
         self.reported < self.requested
     }

@@ -241,6 +241,30 @@ impl Cluster {
         }
     }
 
+    /// Begins a read on a replica that does not lead. The model checks its confirmation.
+    pub(super) fn follower_read(&mut self, server: usize, group: usize) {
+        let acknowledged = self.groups[group].model.acknowledged;
+        let Some(process) = &mut self.servers[server].process else { return };
+        let number = process.groups.follower_read(id(group));
+        process.follower_reads.extend(number.map(|number| (id(group), number, acknowledged)));
+    }
+
+    fn confirm_follower_reads(&mut self, server: usize, group: GroupId, confirmed: u64) {
+        let process = self.servers[server].process.as_mut().unwrap();
+        let model = &self.groups[index(group)].model;
+        let reads =
+            process.follower_reads.extract_if(.., |read| read.0 == group && read.1 <= confirmed);
+        for (.., acknowledged) in reads {
+            // A forced reconfiguration makes the model forget what was acknowledged.
+            let expected = acknowledged.min(model.acknowledged);
+            assert!(
+                model.depth(&process.partitions[&group]) >= expected,
+                "a follower's read is stale"
+            );
+            self.confirmed_reads += 1;
+        }
+    }
+
     pub(super) fn run(&mut self, millis: u64) {
         let end = self.now + Duration::from_millis(millis);
         while self.step(end) {}
@@ -319,6 +343,9 @@ impl Cluster {
                         assert!(is_fresh, "a stale read was confirmed");
                         self.confirmed_reads += 1;
                     }
+                }
+                Some(Event::FollowerReadConfirmed(group, number)) => {
+                    self.confirm_follower_reads(server, group, number);
                 }
                 Some(event) => self.handle_event(server, event),
             }
@@ -419,6 +446,7 @@ impl Cluster {
 fn restart_replica(process: &mut Process, group: GroupId, state: &Group, member: Option<&Member>) {
     let id = member.map(|member| PartitionId(member.partition));
     process.services.remove(&group);
+    process.follower_reads.retain(|read| read.0 != group);
     let old = process.partitions.remove(&group);
     if let Some(old) = old.as_ref().filter(|old| Some(old.id()) != id) {
         process.groups.remove(group);

@@ -1,9 +1,11 @@
 //! Simulated clusters of [`Groups`](super::Groups) on real stores.
 
 mod cluster;
+mod follower_reads;
 mod input;
 mod model;
 mod random;
 mod repair;
 mod scenarios;
 mod server;
+mod stalls;

@@ -71,7 +71,13 @@ fn use_groups(cluster: &mut Cluster) {
     for _ in 0..cluster.rng.u32(..5) {
         let group = cluster.rng.usize(..GROUPS);
         let bytes = 1 << cluster.rng.u32(3..14);
-        if cluster.rng.u32(..4) == 0 { cluster.read(group) } else { cluster.write(group, bytes) }
+        if cluster.rng.u32(..4) == 0 {
+            cluster.read(group)
+        } else {
+            cluster.write(group, bytes)
+        }
+        let server = cluster.rng.usize(..SERVERS);
+        cluster.follower_read(server, group);
     }
 }
 

@@ -27,6 +27,8 @@ pub(super) struct Process {
     pub(super) inbox: Vec<Bytes>,
     pub(super) partitions: BTreeMap<GroupId, Partition>,
     pub(super) services: BTreeMap<GroupId, Service>,
+    /// Unconfirmed follower reads: their number, and the writes acknowledged before they began.
+    pub(super) follower_reads: Vec<(GroupId, u64, usize)>,
     /// The test has called it since its last turn.
     pub(super) is_touched: bool,
 }
@@ -69,6 +71,7 @@ impl Server {
             inbox: Vec::new(),
             partitions: BTreeMap::new(),
             services: BTreeMap::new(),
+            follower_reads: Vec::new(),
             is_touched: true,
         });
     }
@@ -95,6 +98,7 @@ impl Server {
             process.groups.on_loaded(partition);
         }
         let health = match process.store.health() {
+            Health::Ok | Health::Congested if process.store.is_stalled() => DiskHealth::Stalled,
             Health::Ok => DiskHealth::Ok,
             Health::Congested => DiskHealth::Congested,
             Health::Full => DiskHealth::Full,

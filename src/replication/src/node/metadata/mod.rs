@@ -134,6 +134,7 @@ impl Metadata {
                 }
             }
             group::Event::ReadConfirmed(..)
+            | group::Event::FollowerReadConfirmed(..)
             | group::Event::Committed(_)
             | group::Event::Applied(_)
             | group::Event::SpaceChanged(_)
@@ -279,12 +280,15 @@ impl Metadata {
         // Two processes with the same replica ids could vote twice. Without a cluster id, neither
         // exchanges Raft messages.
         let membership = self.seat.identity().membership.filter(|_| self.peers.twin().is_none());
+        let members = self.feed.servers.values().filter(|server| server.state.is_member());
+        let offline = members.filter(|server| !self.peers.is_online(server.id));
         let view = View {
             node: shard.view.node,
             cluster: membership.map_or(0, |membership| membership.cluster),
             leader,
             is_observer: self.seat.is_observer(shard),
             servers: servers.collect(),
+            offline: offline.map(|server| server.profile.name.clone()).collect(),
         };
         if view.leader != shard.view.leader {
             shard.events.push(Event::MetadataLeaderChanged(view.leader));

@@ -141,7 +141,7 @@ impl Metadata {
             servers: self.feed.servers.values().filter(|server| server.state.is_member()).count(),
             is_current: self.is_registered(shard) && shard.view.leader.is_some(),
             misses_peers: bootstrap::misses_peers(&self.peers),
-            is_writable: shard.is_writable(),
+            is_writable: shard.is_disk_healthy(),
             progress: Progress { applied, last, store_bytes, memory_bytes },
             is_observer: self.seat.is_observer(shard),
         };

@@ -6,6 +6,7 @@ mod descriptors;
 mod encryption;
 mod erasure;
 mod resources;
+mod stalls;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,0 +1,175 @@
+//! Linearizable reads on a replica that does not lead.
+//!
+//! The follower asks the leader for its commit index, and confirms the read once it has applied
+//! that. The leader responds only when a quorum has been in its term since the request was sent, so
+//! no successor can have committed anything before the read began. The request itself shows that of
+//! the follower. With up to three voters that suffices, and a hibernating group stays asleep.
+
+use std::collections::VecDeque;
+use std::mem;
+
+use super::Replica;
+use crate::group::shard::Shard;
+use crate::group::wire::Body;
+use crate::group::{DiskHealth, Event, Member};
+
+/// The reads of a follower, numbered from 1. One number stands for all reads of a turn.
+#[derive(Default)]
+pub(super) struct FollowerReads {
+    requested: u64,
+    issued: u64,
+    /// The token and number of each unanswered request. Tokens are random, because a response may
+    /// outlive the process that asked for it.
+    sent: VecDeque<(u64, u64)>,
+    /// The leader that got the last request.
+    sent_to: Option<Member>,
+    /// Ticks since the last request or response.
+    silent_ticks: u32,
+    answered: VecDeque<Answered>,
+    /// On the leader: the requests that it has yet to respond to.
+    inquiries: Vec<Inquiry>,
+}
+
+/// Reads that wait until an entry is applied.
+#[derive(Clone, Copy)]
+struct Answered {
+    number: u64,
+    index: u64,
+    term: u64,
+}
+
+struct Inquiry {
+    from: Member,
+    term: u64,
+    token: u64,
+    /// The leader's own read that confirms it, if the two replicas are no quorum.
+    read: Option<u64>,
+}
+
+impl FollowerReads {
+    /// Asks again for all unconfirmed reads, because the indexes of the old epoch mean nothing.
+    pub(super) fn restart(&mut self) {
+        let is_pending = !self.sent.is_empty() || !self.answered.is_empty();
+        let requested = self.requested.max(self.issued + u64::from(is_pending));
+        *self = Self { requested, issued: self.issued, ..Self::default() };
+    }
+}
+
+impl Replica {
+    pub(in crate::group) const fn follower_read(&mut self) -> u64 {
+        self.follower_reads.requested = self.follower_reads.issued + 1;
+        self.follower_reads.requested
+    }
+
+    pub(super) fn handle_read_request(&mut self, from: Member, term: u64, token: u64) {
+        let is_member = self.membership.member(from.replica.0).is_some();
+        if is_member && self.follower_reads.inquiries.len() < INQUIRIES_MAX {
+            self.follower_reads.inquiries.push(Inquiry { from, term, token, read: None });
+        }
+    }
+
+    pub(super) fn handle_read_index(&mut self, token: u64, index: u64, term: u64) {
+        let reads = &mut self.follower_reads;
+        let Some(position) = reads.sent.iter().position(|(sent, _)| *sent == token) else { return };
+        let (_, number) = reads.sent[position];
+        reads.sent.drain(..=position);
+        reads.silent_ticks = 0;
+        // A later response is valid for earlier reads too.
+        reads.answered.truncate(ROUNDS_MAX - 1);
+        reads.answered.push_back(Answered { number, index, term });
+    }
+
+    /// Whether a request may have to be sent again.
+    pub(super) fn awaits_read_index(&self) -> bool {
+        let reads = &self.follower_reads;
+        (reads.requested > reads.issued || !reads.sent.is_empty())
+            && self.leader().is_some()
+            && !self.is_leader()
+    }
+
+    pub(super) const fn tick_follower_reads(&mut self) {
+        self.follower_reads.silent_ticks = self.follower_reads.silent_ticks.saturating_add(1);
+    }
+
+    /// It must run before `advance_service`, to see every interruption of the leader's service.
+    pub(super) fn advance_follower_reads(&mut self, shard: &mut Shard) {
+        self.answer_inquiries(shard);
+        // A stalled disk may not complete the reads either.
+        if self.awaits_read_index() && self.health(shard) < DiskHealth::Stalled {
+            self.request_read_index(shard);
+        }
+        if !self.follower_reads.answered.is_empty() && !self.is_leader() && !self.needs_snapshot() {
+            self.confirm_follower_reads(shard);
+        }
+    }
+
+    fn request_read_index(&mut self, shard: &mut Shard) {
+        let Some(leader) = self.leader() else { return };
+        let reads = &mut self.follower_reads;
+        let is_due = (reads.requested > reads.issued && reads.sent.len() < ROUNDS_MAX)
+            || reads.silent_ticks >= RETRY_TICKS
+            || reads.sent_to != Some(leader);
+        if !is_due {
+            return;
+        }
+        if reads.sent.len() == ROUNDS_MAX {
+            reads.sent.pop_front();
+        }
+        let token = shard.rng.u64(..);
+        reads.issued = reads.requested;
+        reads.sent.push_back((token, reads.issued));
+        reads.sent_to = Some(leader);
+        reads.silent_ticks = 0;
+        self.send(&leader, Body::ReadRequest { token }, shard);
+    }
+
+    fn confirm_follower_reads(&mut self, shard: &mut Shard) {
+        for Answered { index, term, .. } in &self.follower_reads.answered {
+            // The leader would announce its commit index only with its next entry. A log that has
+            // this entry matches the leader's up to there; any other log is left alone.
+            self.node.raft.raft_log.maybe_commit(*index, *term);
+        }
+        if !self.service.is_stopped() || !self.partition.is_readable() {
+            return;
+        }
+        let answered = &mut self.follower_reads.answered;
+        if let Some(last) = answered.iter().rposition(|read| read.index <= self.applied) {
+            let number = answered[last].number;
+            answered.drain(..=last);
+            shard.events.push_back(Event::FollowerReadConfirmed(self.group(), number));
+        }
+    }
+
+    fn answer_inquiries(&mut self, shard: &mut Shard) {
+        if self.follower_reads.inquiries.is_empty() {
+            return;
+        }
+        let mut inquiries = mem::take(&mut self.follower_reads.inquiries);
+        inquiries.retain(|inquiry| self.is_leader() && inquiry.term == self.node.raft.term);
+        inquiries.retain_mut(|inquiry| {
+            if !self.is_serving() {
+                // A new leader does not know the commit index yet, and a stop voids its reads.
+                inquiry.read = None;
+                return true;
+            }
+            let pair = [self.id(), inquiry.from.replica.0];
+            if !self.membership.has_quorum(|member| pair.contains(&member.replica.0)) {
+                inquiry.read = inquiry.read.or_else(|| self.read_index());
+                if !inquiry.read.is_some_and(|number| self.reads.is_confirmed(number)) {
+                    return true;
+                }
+            }
+            let response = Body::ReadIndex { token: inquiry.token, index: self.committed() };
+            self.send(&inquiry.from, response, shard);
+            false
+        });
+        self.follower_reads.inquiries = inquiries;
+    }
+}
+
+/// The limit on a follower's unanswered requests, and on its responses that are not applied.
+const ROUNDS_MAX: usize = 16;
+/// A leader drops further requests, which their senders repeat.
+const INQUIRIES_MAX: usize = 8 * ROUNDS_MAX;
+/// An unanswered request is repeated after 150 ms.
+const RETRY_TICKS: u32 = 3;
