@@ -43,6 +43,16 @@ fn only_tests_simulate_secrets() {
 }
 
 #[test]
+fn only_the_consensus_module_uses_the_raft_library() {
+    let module = Path::new("src/replication/src/group/consensus");
+    for (path, text) in rust_files() {
+        let is_exempt = path.starts_with(module) || !path.starts_with("src/replication");
+        let uses_library = code_lines(&text).any(|(_, line)| line.contains("raft::"));
+        assert!(is_exempt || !uses_library, "{} uses the raft library", path.display());
+    }
+}
+
+#[test]
 fn the_data_plane_reads_no_clock_and_hashes_with_a_seed() {
     // Simulations replay only when time and the order of maps come from the ring's seed.
     let banned =

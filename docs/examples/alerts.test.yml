@@ -37,6 +37,8 @@ tests:
         values: 1x30
       - series: ringmesh_jetstream_undecided_streams
         values: 0x30
+      - series: ringmesh_jetstream_diverged_replicas
+        values: 0x30
       - series: ringmesh_jetstream_metadata_current
         values: 1x29 0
       - series: ringmesh_jetstream_offline_servers
@@ -92,6 +94,8 @@ tests:
       - series: ringmesh_jetstream_forced_streams
         values: 0x10 1x19
       - series: ringmesh_jetstream_undecided_streams
+        values: 0x10 1x19
+      - series: ringmesh_jetstream_diverged_replicas
         values: 1x30
       - series: ringmesh_jetstream_metadata_current
         values: 0x30
@@ -126,6 +130,7 @@ tests:
           - { labels: '{alertname="RingmeshMessagesLost"}', value: 1 }
           - { labels: '{alertname="RingmeshStreamForced"}', value: 1 }
           - { labels: '{alertname="RingmeshStreamUndecided"}', value: 1 }
+          - { labels: '{alertname="RingmeshReplicaDiverged"}', value: 1 }
           - { labels: '{alertname="RingmeshNoMetadataLeader"}', value: 1 }
           - { labels: '{alertname="RingmeshServerOffline"}', value: 1 }
           - { labels: '{alertname="RingmeshStreamsWithoutLeader"}', value: 1 }

@@ -59,6 +59,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: A stream waits for an operator's decision. /healthz names the choices.
+      - alert: RingmeshReplicaDiverged
+        expr: ringmesh_jetstream_diverged_replicas > 0
+        labels: { severity: critical }
+        annotations:
+          summary: A replica had writes that its stream lacks. The log names the data that was kept.
       - alert: RingmeshNoMetadataLeader
         expr: ringmesh_jetstream_metadata_current == 0
         for: 2m

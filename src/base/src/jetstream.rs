@@ -108,6 +108,8 @@ pub struct JetStreamOptions {
     pub max_ha_assets: usize,
     /// Unacknowledged bytes of all snapshot transfers from this server.
     pub max_outstanding_catchup: usize,
+    /// The silence after which another server counts as failed.
+    pub failure_timeout: std::time::Duration,
     /// The store is encrypted at rest. Only the storage engine gets the key.
     pub is_encrypted: bool,
 }

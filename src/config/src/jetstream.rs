@@ -1,8 +1,9 @@
 //! The `jetstream {}` block.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use base::duration::quote;
+use base::duration::{self, quote};
 use base::jetstream::{InboxLimits, StreamLimits};
 use storage::{Algorithm, Encryption};
 
@@ -35,6 +36,7 @@ pub(super) struct JetStreamSettings {
     batch_timeout: Option<i64>,
     unique_tag: Option<String>,
     max_outstanding_catchup: Option<i64>,
+    failure_timeout: Option<Duration>,
     key: Option<String>,
     previous_key: Option<String>,
     cipher: Algorithm,
@@ -69,6 +71,8 @@ pub struct JetStreamConfig {
     pub unique_tag: String,
     /// `max_outstanding_catchup`: unacknowledged bytes of all snapshot transfers from this server.
     pub max_outstanding_catchup: usize,
+    /// `failure_timeout`: the silence after which another server counts as failed.
+    pub failure_timeout: Duration,
     /// `key`, `prev_key` and `cipher`: encryption at rest.
     pub encryption: Option<Encryption>,
 }
@@ -107,6 +111,7 @@ impl JetStreamSettings {
             max_ha_assets: positive(self.max_ha_assets).unwrap_or_default(),
             unique_tag: self.unique_tag.unwrap_or_default().trim().to_lowercase(),
             max_outstanding_catchup: positive(self.max_outstanding_catchup).unwrap_or(64 << 20),
+            failure_timeout: self.failure_timeout.unwrap_or(Duration::from_millis(700)),
             encryption,
         })
     }
@@ -252,6 +257,9 @@ impl ConfigReader {
             "max_outstanding_catchup" => {
                 self.set(node, |s| &mut s.jetstream.max_outstanding_catchup);
             }
+            "failure_timeout" => {
+                self.settings.jetstream.failure_timeout = self.take(failure_timeout(node));
+            }
             "limits" if matches!(node.value, Value::Map(_)) => {
                 for (key, value) in node.entries() {
                     self.jetstream_limit(key, value);
@@ -290,6 +298,16 @@ impl ConfigReader {
             name => self.unknown(key, name, node, &[]),
         }
     }
+}
+
+/// The lower bound is three heartbeats.
+fn failure_timeout(node: &Node) -> Result<Duration, ConfigError> {
+    let bounds = Duration::from_millis(300)..=Duration::from_secs(60);
+    let text = decode::<String>(node).ok();
+    let nanos = text.and_then(|text| u64::try_from(duration::parse(&text).ok()?).ok());
+    nanos.map(Duration::from_nanos).filter(|timeout| bounds.contains(timeout)).ok_or_else(|| {
+        node.error("failure_timeout must be a duration between \"300ms\" and \"1m\"")
+    })
 }
 
 fn cipher(node: &Node) -> Result<Algorithm, ConfigError> {

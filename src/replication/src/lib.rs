@@ -37,6 +37,8 @@
 //! - The host mutates a partition only between [`Event::Serving`] and [`Event::Stopped`].
 //! - A replica id never runs with less state than it had before. A replica that may have forgotten
 //!   a vote or an entry is replaced under a new id.
+//! - A replica never applies an entry on top of another history. A divergent one is replaced, and
+//!   its data is kept.
 //! - The controller keeps all work in progress in the catalog, so any leader can resume it.
 //! - A stream's partition is deleted only after its removal from the catalog has committed. One
 //!   that the catalog does not know is kept.

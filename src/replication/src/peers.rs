@@ -19,6 +19,7 @@ pub(crate) struct Peers {
     twin: Option<(String, Time)>,
     topology: Topology,
     topology_changed_at: Time,
+    failure_timeout: Duration,
     started_at: Time,
     /// The last call of [`expire`](Self::expire), and the last one that followed a pause.
     expired_at: Time,
@@ -41,13 +42,14 @@ pub(crate) struct Peer {
 }
 
 impl Peers {
-    pub(crate) fn new(own: Heartbeat, now: Time) -> Self {
+    pub(crate) fn new(own: Heartbeat, failure_timeout: Duration, now: Time) -> Self {
         Self {
             own,
             peers: BTreeMap::new(),
             twin: None,
             topology: Topology::default(),
             topology_changed_at: now,
+            failure_timeout,
             started_at: now,
             expired_at: now,
             resumed_at: now,
@@ -142,15 +144,17 @@ impl Peers {
         if now.since(std::mem::replace(&mut self.expired_at, now)) >= PAUSE_MIN {
             self.resumed_at = now;
         }
+        let suspect_after = self.failure_timeout.max(HEARTBEAT_GAP) + SUSPECT_MARGIN;
+        let offline_after = self.failure_timeout + OFFLINE_MARGIN;
         for peer in self.peers.values_mut() {
-            peer.is_suspect = now.since(peer.last_contact) >= SUSPECT_AFTER;
-            if peer.is_online && now.since(peer.last_contact.max(self.resumed_at)) >= OFFLINE_AFTER
+            peer.is_suspect = now.since(peer.last_contact) >= suspect_after;
+            if peer.is_online && now.since(peer.last_contact.max(self.resumed_at)) >= offline_after
             {
                 peer.is_online = false;
                 self.version += 1;
             }
         }
-        self.twin.take_if(|(_, last_contact)| now.since(*last_contact) >= OFFLINE_AFTER);
+        self.twin.take_if(|(_, last_contact)| now.since(*last_contact) >= offline_after);
         self.peers.retain(|_, peer| now.since(peer.last_contact) < FORGET_AFTER);
     }
 
@@ -221,8 +225,12 @@ impl Peers {
     }
 }
 
-const SUSPECT_AFTER: Duration = Duration::from_millis(750);
-const OFFLINE_AFTER: Duration = Duration::from_secs(2);
+/// The longest gap between the heartbeats of a server that is well.
+const HEARTBEAT_GAP: Duration = Duration::from_millis(700);
+/// With the default failure timeout, a server is suspect after 750 ms.
+const SUSPECT_MARGIN: Duration = Duration::from_millis(50);
+/// With the default failure timeout, a server is offline after 2 s.
+const OFFLINE_MARGIN: Duration = Duration::from_millis(1300);
 /// Twice the interval at which a running server sends heartbeats and expires its peers.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -234,7 +242,7 @@ mod tests {
 
     #[test]
     fn silence_during_a_pause_of_the_observer_does_not_count() {
-        let mut peers = Peers::new(Heartbeat::default(), Time::ZERO);
+        let mut peers = Peers::new(Heartbeat::default(), Duration::from_millis(700), Time::ZERO);
         let other = NodeId(2);
         peers.on_heartbeat(Time::ZERO, Heartbeat { node: other, ..Heartbeat::default() }, None);
         let is_online = [10_000, 10_500, 11_000, 11_500, 12_000].map(|millis| {

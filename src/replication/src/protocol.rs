@@ -123,6 +123,8 @@ pub(crate) enum Report {
     Lost(ReplicaId, Loss),
     /// The state of a replica; `None` if it has no usable state.
     Position(ReplicaId, Option<Position>),
+    /// The replica cannot run, and has writes that its group's history lacks.
+    Diverged(ReplicaId),
     /// The history that started empty has a message in this epoch.
     Written { epoch: u64 },
     /// What is in a partition that was abandoned in `epoch`.
@@ -227,6 +229,8 @@ pub(crate) struct Update {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FeedState {
     pub(crate) ids: Ids,
+    /// See `Identity::diverged_ids`.
+    pub(crate) diverged_ids: Ids,
     /// The shard has every assignment that mentions it, as of `ids`.
     pub(crate) is_complete: bool,
     /// The catalog lists this boot, so it is later than anything that earlier boots acted upon.

@@ -351,6 +351,7 @@ pub(super) fn jetstream(
         unique_tag: config.unique_tag.clone(),
         max_ha_assets: config.max_ha_assets,
         max_outstanding_catchup: config.max_outstanding_catchup,
+        failure_timeout: config.failure_timeout,
         is_encrypted: config.encryption.is_some(),
     }))
 }

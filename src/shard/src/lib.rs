@@ -293,7 +293,7 @@ impl Engine {
             self.serve_waiting();
         }
         self.expire();
-        if !should_yield {
+        if !should_yield || self.jetstream_host.is_overdue(self.now) {
             self.run_jetstream();
         }
         // MQTT sessions publish next, and must not be paused for the previous publisher.

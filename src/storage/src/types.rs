@@ -129,6 +129,8 @@ pub struct Entry {
     pub term: u64,
     /// The caller's type of entry, which the log does not interpret.
     pub kind: u8,
+    /// The caller's hash of the log up to this entry, which the log keeps like the term.
+    pub hash: u64,
     /// The payload, which the log does not interpret.
     pub data: Bytes,
 }

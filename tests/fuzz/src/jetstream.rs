@@ -164,6 +164,7 @@ impl Harness {
             server_name: format!("n{number}"),
             is_replicated: member.is_some(),
             max_outstanding_catchup: 1 << 20,
+            failure_timeout: Duration::from_millis(700),
             ..JetStreamOptions::default()
         });
         let mut ring = world.ring_at([10, 0, 0, 1 + number].into());

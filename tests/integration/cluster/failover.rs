@@ -101,6 +101,7 @@ fn a_memory_stream_that_restarts_empty_keeps_its_durable_consumers() {
     config["description"] = json!("An update of the stream keeps them.");
     assert_eq!(configure(&mut client, "UPDATE", "S", config), None);
     client.store("S", 1, "x");
+    client.expect_elections();
     cluster.kill(2);
     cluster.restart(2);
     eventually("an empty stream", || message_count(&mut client, "S") == 0);

@@ -78,6 +78,7 @@ fn servers(client: &mut Client, stream: &str) -> Vec<String> {
 /// catalog has not recorded the end of the previous move.
 #[track_caller]
 fn move_off(client: &mut Client, server: &str, mut request: impl FnMut() -> Value) {
+    client.expect_elections();
     let (mut due, mut last) = (now(), Value::Null);
     let moved = poll(|| {
         if now() >= due {
@@ -90,6 +91,7 @@ fn move_off(client: &mut Client, server: &str, mut request: impl FnMut() -> Valu
 }
 
 pub(super) fn step_down(client: &mut Client, stream: &str) {
+    client.expect_elections();
     let leader = |client: &mut Client| {
         call(client, &format!("STREAM.INFO.{stream}"), &Value::Null)["cluster"]["leader"].take()
     };
@@ -148,6 +150,7 @@ fn a_stream_scales_and_moves_with_its_messages_and_consumers() {
         &json!({ "stream_name": "S", "config": { "durable_name": "C" } }),
     );
     client.store("S", 1, "x");
+    client.expect_elections();
     for (seq, (config, names, counts)) in (2..).zip([
         (json!({ "num_replicas": 3 }), &["a", "b", "c"][..], [2, 2, 2]),
         (on("c"), &["c"], [0, 0, 3]),
@@ -167,6 +170,7 @@ fn a_consumer_cannot_be_placed_apart_from_the_others_of_its_stream() {
     let mut client = cluster.client(0);
     assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 2 })), None);
     let replicas = servers(&mut client, "S");
+    client.expect_elections();
     let mut add_and_place = |name: &str| {
         let request = json!({ "stream_name": "S", "config": { "durable_name": name } });
         client.js_ok(&format!("CONSUMER.CREATE.S.{name}"), &request);
@@ -187,6 +191,8 @@ fn operators_move_leaders_and_replicas_and_purge_accounts() {
     assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 2 })), None);
     client.store("S", 1, "x");
     let before = servers(&mut client, "S");
+    client.expect_elections();
+    system.expect_elections();
     assert_eq!(
         call(&mut client, "STREAM.PEER.REMOVE.S", &json!({ "peer": "z" }))["error"]["err_code"],
         10040
@@ -218,6 +224,8 @@ fn every_evacuation_request_moves_a_replica() {
     let cluster = start(3, "");
     let (mut client, mut system) = (cluster.client(0), cluster.nodes[1].login("sys", "p"));
     assert_eq!(configure(&mut client, "CREATE", "S", json!({ "num_replicas": 2 })), None);
+    client.expect_elections();
+    system.expect_elections();
     let mut observer = cluster.client(0);
     let peer = servers(&mut client, "S").remove(0);
     let request = json!({ "peer": peer });
@@ -246,6 +254,7 @@ fn every_evacuation_request_moves_a_replica() {
 
     let remaining = cluster.nodes.iter().find(|node| node.plan.name != name).unwrap();
     let mut system = remaining.login("sys", "p");
+    system.expect_elections();
     eventually("a removal", || {
         call(&mut system, "SERVER.REMOVE", &request);
         remaining.monitor("/jsz")["meta_cluster"]["cluster_size"] == 2
@@ -369,20 +378,10 @@ fn memory_consumers_survive_a_leader_change() {
     client.store("S", 1, "x");
     let (mut puller, info) = (cluster.client(0), "CONSUMER.INFO.S.M");
     let pulled = puller.subscribe("pulled");
-    // An election would end a pull request.
-    let ack = poll(|| {
-        puller.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.S.M", "pulled", "1");
-        puller.message_within(pulled, RETRY_INTERVAL)?.reply
-    });
-    let ack = ack.expect("a delivery");
+    puller.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.S.M", "pulled", "1");
+    let ack = puller.message_of(pulled).reply.expect("a delivery");
     // The response to an acknowledgement follows its commit.
-    let confirmed = puller.subscribe("confirmed");
-    eventually("a confirmed acknowledgement", || {
-        puller.publish_with_reply(&ack, "confirmed", "+ACK");
-        puller
-            .message_within(confirmed, RETRY_INTERVAL)
-            .is_some_and(|message| message.status().is_none())
-    });
+    assert_eq!(puller.request(&ack, "+ACK").status(), None);
     step_down(&mut client, "S");
     let after = client.js_ok(info, "");
     assert_eq!(after["config"]["mem_storage"], true, "{after}");
@@ -463,8 +462,8 @@ fn a_scale_down_keeps_the_leader() {
     let leader = |client: &mut Client, name: &str| {
         call(client, &format!("STREAM.INFO.{name}"), &Value::Null)["cluster"]["leader"].take()
     };
-    // A busy machine can cause an election at any time, but not in every round.
-    let is_kept = ["P", "Q", "R"].into_iter().any(|name| {
+    client.expect_elections();
+    for name in ["P", "Q", "R"] {
         assert_eq!(configure(&mut client, "CREATE", name, json!({ "num_replicas": 3 })), None);
         servers(&mut client, name);
         let founder = leader(&mut client, name);
@@ -474,9 +473,8 @@ fn a_scale_down_keeps_the_leader() {
                 .filter(|leader| leader.is_string() && *leader != founder)
         });
         assert_eq!(configure(&mut client, "UPDATE", name, json!({ "num_replicas": 1 })), None);
-        successor.unwrap() == *servers(&mut client, name)[0]
-    });
-    assert!(is_kept);
+        assert_eq!(successor.unwrap(), *servers(&mut client, name)[0]);
+    }
 }
 
 #[test]
@@ -505,6 +503,7 @@ fn the_replica_count_of_consumers_follows_their_stream() {
     call(&mut client, "CONSUMER.CREATE.S.C", &json!({ "stream_name": "S", "config": config }));
     let interest = json!({ "num_replicas": 3, "retention": "interest" });
     assert_eq!(configure(&mut client, "UPDATE", "S", interest), None);
+    client.expect_elections();
     for _ in 0..2 {
         let info = call(&mut client, "CONSUMER.INFO.S.C", &Value::Null);
         assert_eq!(info["config"]["num_replicas"], 3, "{info}");

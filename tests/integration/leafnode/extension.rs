@@ -194,6 +194,7 @@ fn spokes_reach_each_other_through_the_hub() {
     spokes[1].restart();
     spokes[0].client().store("$KV.S.restarted", 10, "");
     let mut client = spokes[0].client();
+    client.expect_elections();
     let mut config = client.js_ok("STREAM.INFO.KV_S", "")["config"].take();
     config["placement"] = json!({ "cluster": "hub" });
     client.js_ok("STREAM.UPDATE.KV_S", config);

@@ -1,8 +1,8 @@
-//! JetStream requests that tolerate a leader change.
+//! JetStream requests, which fail if an election interrupts them.
 //!
-//! A server that a busy machine stalls for a second loses its leaderships, so an election can
-//! happen at any point of a cluster test. API requests then fail with error 10008, and publishes
-//! get no response. A standalone server has no elections, and its errors are never retried.
+//! During an election API requests fail with error 10008, and publishes get no response. Only a
+//! client's first request and first publish wait that out, because its server may have just
+//! started. A test that causes elections later says so with [`Client::expect_elections`].
 
 use std::fmt::Display;
 use std::path::Path;
@@ -32,14 +32,27 @@ const ALREADY_REMOVED: [(&str, u64); 3] =
 /// How long a request goes without a response before it is sent again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Which requests of a client are repeated while JetStream is unavailable.
+#[derive(Default)]
+pub(crate) struct Patience {
+    has_called: bool,
+    has_stored: bool,
+    expects_elections: bool,
+}
+
 impl Client {
+    /// Repeats this client's requests from now on, because the test stops servers or moves leaders.
+    pub fn expect_elections(&mut self) {
+        self.patience.expects_elections = true;
+    }
+
     /// Sends one request to `$JS.API.<endpoint>`. `body` is JSON, as a value or as text, or `""`.
     #[track_caller]
     pub fn js(&mut self, endpoint: &str, body: impl Display) -> Value {
         self.request(&format!("$JS.API.{endpoint}"), &body.to_string()).json()
     }
 
-    /// Like [`Self::js`], but waits out elections and offline servers in a cluster.
+    /// Like [`Self::js`], but waits for a starting cluster and for expected elections.
     #[track_caller]
     pub fn js_settled(&mut self, endpoint: &str, body: impl Display) -> Value {
         self.repeat_while_unavailable(endpoint, &body.to_string()).0
@@ -60,7 +73,8 @@ impl Client {
     #[track_caller]
     fn repeat_while_unavailable(&mut self, endpoint: &str, body: &str) -> (Value, bool) {
         let (mut response, mut is_repeated) = (self.js(endpoint, body), false);
-        if self.info["cluster"].is_string() {
+        let is_first = !std::mem::replace(&mut self.patience.has_called, true);
+        if self.info["cluster"].is_string() && (is_first || self.patience.expects_elections) {
             poll(|| {
                 let is_unavailable = response["error"]["err_code"] == UNAVAILABLE;
                 let is_offline = response["error"]["err_code"] == OFFLINE
@@ -82,7 +96,18 @@ impl Client {
     /// message, because that would lower the sequence.
     #[track_caller]
     pub fn store(&mut self, subject: &str, seq: u64, payload: &str) {
-        let ack = self.request_idempotent(subject, &[&format!("Nats-Msg-Id: {seq}")], payload);
+        let id = format!("Nats-Msg-Id: {seq}");
+        let is_first = !std::mem::replace(&mut self.patience.has_stored, true);
+        let ack = if is_first || self.patience.expects_elections {
+            self.request_idempotent(subject, &[&id], payload)
+        } else {
+            let inbox = new_inbox();
+            let sid = self.subscribe(&inbox);
+            self.publish_message(subject, &inbox, &[&id], payload.as_bytes());
+            let ack = self.message_of(sid);
+            self.unsubscribe(sid);
+            ack
+        };
         assert_eq!(ack.json()["seq"], seq, "{}", ack.text());
     }
 

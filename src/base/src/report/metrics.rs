@@ -45,6 +45,8 @@ pub struct ReplicaHealth {
     /// Replicas that wait for an operator: their stream has lost its majority, has two histories,
     /// or is unknown to the catalog.
     pub undecided: u64,
+    /// Replicas that have been found to differ from their leader since the server started.
+    pub diverged: u64,
     /// Messages that are lost to corruption.
     pub lost_messages: u64,
     /// The highest lag of a follower of a led stream, in log entries.
@@ -58,6 +60,7 @@ impl ReplicaHealth {
         self.under_replicated += other.under_replicated;
         self.forced += other.forced;
         self.undecided += other.undecided;
+        self.diverged += other.diverged;
         self.lost_messages = self.lost_messages.saturating_add(other.lost_messages);
         self.lag_max = self.lag_max.max(other.lag_max);
     }

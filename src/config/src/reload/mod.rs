@@ -450,6 +450,7 @@ impl Changes {
             max_ha_assets: _,
             unique_tag,
             max_outstanding_catchup,
+            failure_timeout,
         } = new;
         require_unchanged("JetStreamUniqueTag", &old.unique_tag, unique_tag)?;
 
@@ -458,6 +459,9 @@ impl Changes {
             old.max_outstanding_catchup,
             *max_outstanding_catchup,
         )?;
+        if old.failure_timeout != *failure_timeout {
+            return Err(needs_restart("JetStreamFailureTimeout", "failure_timeout"));
+        }
         require_unchanged("JetStreamDomain", &old.domain, domain)?;
         if old.will_extend != *will_extend {
             return Err(needs_restart("JetStreamExtHint", "extension_hint"));

@@ -200,6 +200,17 @@ fn unsupported_keys_are_rejected() {
 }
 
 #[test]
+fn the_failure_timeout_is_a_duration_within_bounds() {
+    let text = |value: &str| format!("jetstream {{ failure_timeout: {value} }}");
+    let timeout = options(&text("\"2.5s\"")).unwrap().jetstream.unwrap().failure_timeout;
+    assert_eq!(timeout, Duration::from_millis(2500));
+    for value in ["\"299ms\"", "\"61s\"", "\"-1s\"", "\"soon\"", "700"] {
+        let error = diagnostics(&text(value));
+        assert!(error.starts_with("x.conf:1:12: failure_timeout must be"), "{value}: {error}");
+    }
+}
+
+#[test]
 fn jetstream_is_on_or_off_and_has_limits() {
     let jetstream = |text: &str| options(text).unwrap().jetstream;
     for off in ["", "jetstream: disabled", "jetstream { enabled: false }", "store_dir: /a"] {
@@ -223,6 +234,7 @@ fn jetstream_is_on_or_off_and_has_limits() {
         stream_limits: base::jetstream::StreamLimits::default(),
         max_ha_assets: 0,
         max_outstanding_catchup: 64 << 20,
+        failure_timeout: Duration::from_millis(700),
         unique_tag: String::new(),
         encryption: Some(Encryption {
             algorithm: Algorithm::Aes256Gcm,

@@ -128,7 +128,8 @@ impl Consumer {
 }
 
 impl Stream {
-    /// Whether this is the leader of a clustered stream, whose consumer definitions the catalog keeps.
+    /// Whether this is the leader of a clustered stream, whose consumer definitions the catalog
+    /// keeps.
     pub(crate) fn backs_up_consumers(&self, core: &Core) -> bool {
         self.is_persisted && core.options.is_replicated
     }

@@ -60,7 +60,8 @@ fn first_page(ctx: &mut Context) -> MetricsPage {
     totals.ha_assets = u64::from(ctx.is_clustered() && ctx.node.metadata_status().is_some());
     let server = (ctx.address().shard == 0).then(|| server_metrics(ctx));
     let undecided = ctx.node.unknown_partitions() as u64;
-    let health = ReplicaHealth { undecided, ..ReplicaHealth::default() };
+    let health =
+        ReplicaHealth { undecided, diverged: ctx.node.divergences(), ..ReplicaHealth::default() };
     MetricsPage {
         totals,
         server,
@@ -139,7 +140,8 @@ fn check_health(
     let group = assignment.group;
     let has_leader = status.is_some_and(|it| it.leader.is_some());
     health.leaderless += u64::from(!has_leader || replicas.error_of(group).is_some());
-    health.forced += u64::from(assignment.data_loss.is_some());
+    health.forced +=
+        u64::from(assignment.data_loss.is_some_and(|loss| loss != replication::DataLoss::Diverged));
     health.undecided +=
         u64::from(assignment.has_conflict() || (assignment.is_blocked && !has_leader));
     for lost in ctx.node.partition(group).map(|it| it.lost()).unwrap_or_default() {

@@ -173,7 +173,11 @@ impl JetStream {
             clustered: options.is_replicated,
             may_observe: options.extends_hub,
             profile: profile(&options, cluster),
-            limits: Limits { catchup_bytes, ..Limits::default() },
+            limits: Limits {
+                catchup_bytes,
+                failure_timeout: options.failure_timeout,
+                ..Limits::default()
+            },
         };
         let transport = Transport::new(shard, &options.domain, shared.boot_id);
         let is_reencrypting = options.is_encrypted;
@@ -292,6 +296,12 @@ impl JetStream {
             is_observer: self.ctx.node.is_observer(),
             cluster: self.ctx.node.cluster_id(),
         }
+    }
+
+    /// Whether this server replicates with others, which expect its heartbeats.
+    #[must_use]
+    pub fn is_clustered(&self) -> bool {
+        self.ctx.is_clustered()
     }
 
     /// What this server's shards share.

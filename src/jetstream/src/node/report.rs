@@ -290,6 +290,9 @@ fn stream_problem(
         (Some(DataLoss::Forced), None) => {
             Some("was recovered without a quorum, and may have lost messages".into())
         }
+        (Some(DataLoss::Diverged), None) => Some(
+            "had a divergent replica, and may lack messages that its abandoned data has".into(),
+        ),
         (None, None) => None,
     }
 }

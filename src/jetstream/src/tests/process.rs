@@ -211,7 +211,7 @@ impl Process {
             let index = partition.applied() + 1;
             if let Some(data) = partition.take_changes(index) {
                 self.logged_bytes += data.len();
-                partition.append_entries(&[Entry { index, term: 0, kind: 0, data }]);
+                partition.append_entries(&[Entry { hash: 0, index, term: 0, kind: 0, data }]);
                 writes.push_back((partition.log_mark(), index));
             }
         }
@@ -302,6 +302,7 @@ pub(super) fn server_options() -> JetStreamOptions {
         unique_tag: String::new(),
         max_ha_assets: 0,
         max_outstanding_catchup: 0,
+        failure_timeout: Duration::from_millis(700),
         is_encrypted: false,
     }
 }

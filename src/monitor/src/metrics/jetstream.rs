@@ -112,6 +112,7 @@ impl Inventory {
             under_replicated,
             forced,
             undecided,
+            diverged,
             lost_messages,
             lag_max,
         } = self.health;
@@ -127,6 +128,7 @@ impl Inventory {
             ),
             ("jetstream_forced_streams", "Streams recovered without a quorum.", forced),
             ("jetstream_undecided_streams", "Replicas that wait for an operator.", undecided),
+            ("jetstream_diverged_replicas", "Divergent replicas since the start.", diverged),
             ("jetstream_lost_messages", "Messages lost to corruption.", lost_messages),
             ("jetstream_replica_lag_max", "The highest lag of a follower, in entries.", lag_max),
         ];

@@ -209,7 +209,7 @@ impl Client {
     fn connect(&mut self, packet: &[u8]) {
         while !self.is_connected {
             self.rig = Rig::new(packet);
-            self.rig.secrets = base::secrets::Secrets::simulated(self.jetstream.requests as u64);
+            self.rig.secrets = Secrets::simulated(self.jetstream.requests as u64);
             self.rig.authenticate(&mut Registry::default());
             self.delivered.clear();
             self.is_connected = true;

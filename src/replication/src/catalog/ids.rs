@@ -47,6 +47,14 @@ impl Ids {
             || self.adopted.contains(&id)
     }
 
+    /// Makes the ids of `other` count as allocated. The result must not allocate any more.
+    pub(crate) fn absorb(&mut self, other: &Self) {
+        self.series.extend(&other.series);
+        // Of each series, the highest counter stays.
+        self.series.sort_unstable_by(|a, b| b.cmp(a));
+        self.series.dedup_by_key(|(tag, _)| *tag);
+    }
+
     /// Whether the catalog has lost no entries since it allocated `id`.
     pub(crate) fn is_current(&self, id: u64) -> bool {
         self.series.last().is_some_and(|(tag, _)| u64::from(*tag) == id >> 48)

@@ -35,8 +35,8 @@ pub struct Assignment {
     pub origin: Option<Origin>,
     /// The last recovery of a durable group that may have lost acknowledged writes.
     pub data_loss: Option<DataLoss>,
-    /// Whether the group has lost so many replicas that only their return or an operator can make it
-    /// continue.
+    /// Whether the group has lost so many replicas that only their return or an operator can make
+    /// it continue.
     pub is_blocked: bool,
     /// Whether the epoch continues from a replica that had been abandoned.
     pub is_restored: bool,
@@ -159,7 +159,8 @@ pub enum Standing {
     Awaited,
     /// Both the replica and the group have messages that the other lacks.
     Conflicting,
-    /// An operator has let the group continue without the replica.
+    /// An operator has let the group continue without the replica, or the replica has diverged from
+    /// a quorum.
     GivenUp,
 }
 
@@ -242,6 +243,9 @@ pub enum DataLoss {
     Forced,
     /// All replicas were lost, and the group restarted empty.
     Emptied,
+    /// A replica had writes that the group's history lacks, as after a disk was rolled back. It was
+    /// rebuilt, and its data is abandoned.
+    Diverged,
 }
 
 /// How an epoch of a group starts.

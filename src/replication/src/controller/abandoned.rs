@@ -13,8 +13,8 @@ use crate::node::Error;
 use crate::protocol::{Action, Decision, Finding};
 
 impl Controller<'_> {
-    /// Raises the group's epoch, and records the durable replicas that satisfy `keeps` as abandoned.
-    /// The others are deleted once the caller has replaced them.
+    /// Raises the group's epoch, and records the durable replicas that satisfy `keeps` as
+    /// abandoned. The others are deleted once the caller has replaced them.
     pub(super) fn begin_epoch(
         &self,
         assignment: &mut Assignment,
@@ -47,6 +47,27 @@ impl Controller<'_> {
         assignment.may_force = false;
         assignment.is_blocked = false;
         assignment.is_restored = false;
+    }
+
+    /// Has a divergent replica replaced like a damaged one, but keeps its data: it may be the only
+    /// copy of acknowledged writes. Returns false if there is nothing to change.
+    pub(super) fn abandon_divergent(&self, assignment: &mut Assignment, id: ReplicaId) -> bool {
+        let mut intact = assignment.replicas.iter_mut().filter(|replica| replica.loss.is_none());
+        let Some(replica) = intact.find(|replica| replica.member.replica == id) else {
+            return false;
+        };
+        replica.loss = Some(Loss::Damaged);
+        let member = replica.member;
+        let server = self.catalog().server(member.node);
+        assignment.abandoned.push(Abandoned {
+            member,
+            server: server.map(|server| server.profile.name.clone()).unwrap_or_default(),
+            standing: Standing::GivenUp,
+            epoch: assignment.epoch,
+            data_loss: assignment.data_loss,
+        });
+        assignment.data_loss = Some(DataLoss::Diverged);
+        true
     }
 
     /// Whether a replica's data is out of reach, and may yet come back.
@@ -93,7 +114,8 @@ impl Controller<'_> {
             );
             self.continue_from(assignment, record, Standing::Awaited);
         }
-        // Another history is in conflict if it is within reach, or later than the one that continues.
+        // Another history is in conflict if it is within reach, or later than the one that
+        // continues.
         let returned = best.as_ref().filter(|best| best.standing != Standing::Blank);
         for record in &mut assignment.abandoned {
             let is_later = returned.is_some_and(|returned| record.epoch > returned.epoch);

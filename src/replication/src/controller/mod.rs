@@ -132,6 +132,11 @@ impl Controller<'_> {
             Report::Decided(_) => {
                 unreachable!("a decision needs no assignment, and was handled above")
             }
+            Report::Diverged(id) => {
+                if !self.abandon_divergent(&mut assignment, id) {
+                    return;
+                }
+            }
             Report::Position(replica, position) => {
                 return self.on_position(&assignment, replica, position);
             }

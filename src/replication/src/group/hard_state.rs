@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::history::Position;
 use super::membership::Membership;
 use super::{Failure, Identity};
 
@@ -19,6 +20,8 @@ pub(super) struct HardState {
     /// The lowest index that a snapshot may have. The log, which a snapshot replaces, holds nothing
     /// committed beyond this index, and a partly installed snapshot holds nothing newer.
     pub(super) snapshot_index_min: u64,
+    /// The history that a partly installed snapshot belongs to, which the log does not show.
+    pub(super) snapshot_position: Option<Position>,
     /// The founding or forced membership. It holds until the partition has a later one.
     pub(super) membership: Membership,
     /// Lost sequence ranges that no other replica has either.
@@ -35,6 +38,7 @@ impl HardState {
             commit: 0,
             has_joined: membership.is_valid(),
             snapshot_index_min: 0,
+            snapshot_position: None,
             membership,
             accepted_losses: Vec::new(),
         }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use storage::{Applied, Partition, blocking};
 
-use super::log::KIND_CHANGES;
+use super::consensus::KIND_CHANGES;
 
 /// Applies a partition's log with blocking reads, up to the first entry that cannot be applied.
 ///

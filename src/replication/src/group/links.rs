@@ -2,20 +2,24 @@
 //!
 //! Every frame counts as a heartbeat, so the cost of failure detection does not depend on the
 //! number of groups. Silence is counted in ticks, of which a pause of this shard produces only one.
+//! Heartbeats are due by the clock instead, so a shard sends one with each late tick.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::time::Duration;
 
 use bytes::Bytes;
 use ring::Time;
 
 use super::frame::{FRAME_BYTES_MIN, Header, Priority, Queue, Reassembly};
+use super::timeouts::{self, Timeouts};
 use super::{Address, Config, DiskHealth, Member, NodeId};
 
 pub(super) struct Links {
     /// What this shard says about itself.
     local: Header,
     frame_bytes: usize,
+    timeouts: Timeouts,
     nodes: BTreeMap<NodeId, Node>,
     links: BTreeMap<Address, Link>,
     /// Links with a frame to send.
@@ -46,7 +50,16 @@ struct Link {
     is_watched: bool,
     is_down: bool,
     silent_ticks: u32,
-    idle_ticks: u32,
+    gaps: Gaps,
+    sent_at: Time,
+}
+
+/// The longest gaps between the frames of a link, in the current and the previous period.
+#[derive(Default)]
+struct Gaps {
+    current_ticks: u32,
+    previous_ticks: u32,
+    age_ticks: u32,
 }
 
 /// What is known about the shard of a member.
@@ -76,6 +89,7 @@ impl Links {
         Self {
             local,
             frame_bytes: config.limits.frame_bytes.max(FRAME_BYTES_MIN),
+            timeouts: Timeouts::new(config.limits.failure_timeout),
             nodes: BTreeMap::from([(config.address.node, node)]),
             links: BTreeMap::new(),
             pending: BTreeSet::new(),
@@ -193,7 +207,7 @@ impl Links {
         }
         self.set_shards(from.node, header.shards);
         let link = self.links.entry(from).or_default();
-        let previous = link.remote.replace((header, now)).map(|(previous, _)| previous);
+        let (previous, previous_at) = link.remote.replace((header, now)).unzip();
         let is_in_order = previous.is_some_and(|previous| {
             previous.boot_id == header.boot_id
                 && previous.sequence.checked_add(1) == Some(header.sequence)
@@ -201,6 +215,15 @@ impl Links {
         if !is_in_order {
             // A frame was lost or the sender restarted, so partial messages cannot be completed.
             link.reassembly = Reassembly::default();
+        }
+        // A gap shows a delay only if the sender owed heartbeats, and none was lost. One beyond the
+        // longest timeout was an outage.
+        let gap_ticks = previous_at.map_or(0, |at| timeouts::ticks(now.since(at)));
+        if is_in_order
+            && previous.is_some_and(|previous| previous.wants_heartbeats)
+            && gap_ticks <= self.timeouts.link_silence_ticks_max()
+        {
+            link.gaps.record(gap_ticks);
         }
         let health = previous.map_or(DiskHealth::Ok, |previous| previous.health);
         self.is_relieved |= header.health < health;
@@ -220,7 +243,7 @@ impl Links {
         Some(header)
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(super) fn tick(&mut self, now: Time) {
         self.needs_ticks = false;
         for (address, link) in &mut self.links {
             link.silent_ticks = link.silent_ticks.saturating_add(1);
@@ -228,11 +251,12 @@ impl Links {
                 continue;
             }
             self.needs_ticks = true;
-            link.idle_ticks += 1;
-            if link.idle_ticks >= HEARTBEAT_TICKS {
+            if now.since(link.sent_at) >= HEARTBEAT_AFTER {
                 self.pending.insert(*address);
             }
-            if link.is_watched && !link.is_down && link.silent_ticks > DOWN_TICKS {
+            link.gaps.tick();
+            let silence_ticks = self.timeouts.link_silence_ticks(link.gaps.longest_ticks());
+            if link.is_watched && !link.is_down && link.silent_ticks > silence_ticks {
                 link.go_down();
                 self.changed.insert(address.node);
             }
@@ -255,7 +279,7 @@ impl Links {
         self.is_relieved || !self.pending.is_empty()
     }
 
-    pub(super) fn take_frames(&mut self, frames: &mut Vec<(Address, Bytes)>) {
+    pub(super) fn take_frames(&mut self, now: Time, frames: &mut Vec<(Address, Bytes)>) {
         for address in mem::take(&mut self.pending) {
             // Without credit only control messages leave, so that heartbeats and votes still flow.
             let (classes, credit) = match self.credit(address.node) {
@@ -265,6 +289,7 @@ impl Links {
             // Only a whole frame counts as a heartbeat, so a slow link needs small ones.
             let frame_bytes = (credit / FRAMES_PER_TURN).clamp(FRAME_BYTES_MIN, self.frame_bytes);
             let Some(link) = self.links.get_mut(&address) else { continue };
+            link.sent_at = now;
             let was_congested = link.is_congested();
             for _ in 0..FRAMES_PER_TURN {
                 frames.push((address, link.take_frame(self.local, classes, frame_bytes)));
@@ -304,7 +329,6 @@ impl Link {
 
     fn take_frame(&mut self, local: Header, classes: usize, frame_bytes: usize) -> Bytes {
         self.sequence += 1;
-        self.idle_ticks = 0;
         let header = Header { sequence: self.sequence, wants_heartbeats: self.is_watched, ..local };
         let mut frame = header.encode(self.bytes(classes).min(frame_bytes));
         // Every eighth frame reverses the priorities, so that a busy queue cannot starve others.
@@ -321,15 +345,32 @@ impl Link {
     }
 }
 
+impl Gaps {
+    fn record(&mut self, gap_ticks: u32) {
+        self.current_ticks = self.current_ticks.max(gap_ticks);
+    }
+
+    fn tick(&mut self) {
+        self.age_ticks += 1;
+        if self.age_ticks == GAP_PERIOD_TICKS {
+            *self = Self { previous_ticks: self.current_ticks, ..Self::default() };
+        }
+    }
+
+    fn longest_ticks(&self) -> u32 {
+        self.current_ticks.max(self.previous_ticks)
+    }
+}
+
 const fn shards_of(node: NodeId) -> std::ops::RangeInclusive<Address> {
     Address { node, shard: 0 }..=Address { node, shard: u32::MAX }
 }
 
 const PRIORITIES: usize = Priority::ALL.len();
-/// An otherwise idle link sends a heartbeat every 100 ms.
-const HEARTBEAT_TICKS: u32 = 2;
-/// A link is down after 700 ms of silence.
-const DOWN_TICKS: u32 = 14;
+/// An otherwise idle link sends a heartbeat at every second tick, so every 100 ms.
+const HEARTBEAT_AFTER: Duration = Duration::from_millis(75);
+/// A gap between frames is remembered for 5 to 10 s.
+const GAP_PERIOD_TICKS: u32 = 100;
 /// A link that no local group needs counts as unused after 10 s of silence.
 const UNUSED_TICKS: u32 = 200;
 /// Limits how long one turn copies, and how far it runs ahead of the host's backlog signal.

@@ -3,9 +3,6 @@
 //! A membership entry holds the complete new membership, and its log index makes applying it
 //! idempotent.
 
-use raft::eraftpb::{
-    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
-};
 use serde::{Deserialize, Serialize};
 
 use super::{Member, ReplicaId, Target};
@@ -81,6 +78,11 @@ impl Membership {
         self.seat(id).is_some_and(|seat| seat.role == Suffrage::Voter)
     }
 
+    /// Whether the replica is a learner after a joint configuration has ended.
+    pub(super) fn remains_learner(&self, id: u64) -> bool {
+        self.seat(id).is_some_and(|seat| seat.role == Suffrage::Learner)
+    }
+
     pub(super) fn is_only_member(&self, id: ReplicaId) -> bool {
         matches!(&self.seats[..], [seat] if seat.member.replica == id)
     }
@@ -140,50 +142,22 @@ impl Membership {
         )
     }
 
-    /// The library's form of the step to `next`. `None` if that is not a legal step.
-    pub(super) fn change_to(&self, next: &Self) -> Option<ConfChangeV2> {
-        let mut change = ConfChangeV2::default();
+    /// Whether `next` is a legal step: only a joint configuration changes the voters.
+    pub(super) fn may_precede(&self, next: &Self) -> bool {
         if self.is_joint() {
-            return (next.seats == self.leave_joint().seats).then_some(change);
+            return next.seats == self.leave_joint().seats;
         }
-        let old_voters = next.seats.iter().filter(|seat| {
-            if next.is_joint() { seat.is_outgoing } else { seat.role == Suffrage::Voter }
-        });
-        if !old_voters.map(Seat::id).eq(self.voters().map(|member| member.replica.0)) {
-            return None;
-        }
-        let removed = self.seats.iter().filter(|seat| next.seat(seat.id()).is_none());
-        let removed = removed.map(|seat| (seat.id(), Suffrage::Removed));
-        for (node_id, role) in next.seats.iter().map(|seat| (seat.id(), seat.role)).chain(removed) {
-            let change_type = match role {
-                Suffrage::Voter => ConfChangeType::AddNode,
-                Suffrage::Learner => ConfChangeType::AddLearnerNode,
-                Suffrage::Removed => ConfChangeType::RemoveNode,
-            };
-            change.changes.push(ConfChangeSingle { change_type, node_id, ..Default::default() });
-        }
-        // The library treats every change of several members as joint, so a change of learners is
-        // applied one member at a time.
-        if next.is_joint() {
-            change.transition = ConfChangeTransition::Explicit;
-        }
-        Some(change)
+        let [incoming, outgoing] = next.halves();
+        let old_voters = if next.is_joint() { outgoing } else { incoming };
+        old_voters.into_iter().eq(self.voters().map(|member| member.replica))
     }
 
-    pub(super) fn conf_state(&self) -> ConfState {
-        let mut state = ConfState::default();
-        for seat in &self.seats {
-            match (seat.role, seat.is_outgoing) {
-                (Suffrage::Voter, _) => state.voters.push(seat.id()),
-                (Suffrage::Learner, false) => state.learners.push(seat.id()),
-                (Suffrage::Learner, true) => state.learners_next.push(seat.id()),
-                (Suffrage::Removed, _) => {}
-            }
-            if seat.is_outgoing {
-                state.voters_outgoing.push(seat.id());
-            }
-        }
-        state
+    /// The incoming and the outgoing voters.
+    pub(super) fn halves(&self) -> [Vec<ReplicaId>; 2] {
+        let half = |is_in_half: fn(&&Seat) -> bool| {
+            self.seats.iter().filter(is_in_half).map(|seat| seat.member.replica).collect()
+        };
+        [half(|seat| seat.role == Suffrage::Voter), half(|seat| seat.is_outgoing)]
     }
 
     pub(super) fn is_valid(&self) -> bool {
@@ -199,8 +173,14 @@ impl Membership {
     }
 
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        Self::split(bytes).map(|(membership, _)| membership)
+    }
+
+    /// Parses a membership, and returns the bytes that follow it too.
+    pub(super) fn split(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (&VERSION, bytes) = bytes.split_first()? else { return None };
-        postcard::from_bytes(bytes).ok().filter(Self::is_valid)
+        let (membership, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
+        membership.is_valid().then_some((membership, rest))
     }
 }
 

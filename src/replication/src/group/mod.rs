@@ -1,21 +1,23 @@
 //! The Raft groups of one shard.
 //!
-//! Consensus is the `raft` library's. This module connects it to partitions, the WAL, time and the
-//! transport, and shares the cost of all that among the groups. See `docs/raft.md`.
+//! Consensus comes from the `raft` library, which only `consensus` uses. This module connects it to
+//! partitions, the WAL, time and the transport, and shares the cost of all that among the groups.
+//! See `docs/raft.md`.
 
+mod consensus;
 mod frame;
 mod hard_state;
+mod history;
 mod inspect;
 mod links;
-mod log;
 mod membership;
 mod meter;
 mod replica;
 mod shard;
 #[cfg(test)]
 mod tests;
+mod timeouts;
 mod types;
-mod validate;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -269,7 +271,7 @@ impl Groups {
 
     /// Appends the frames to send. The transport may lose them, but must not reorder them.
     pub fn take_frames(&mut self, frames: &mut Vec<(Address, Bytes)>) {
-        self.shard.links.take_frames(frames);
+        self.shard.links.take_frames(self.shard.now, frames);
     }
 
     /// When the next turn is due. In the past if work is left over.
@@ -380,7 +382,7 @@ impl Groups {
 
     fn tick(&mut self) {
         let links = &mut self.shard.links;
-        links.tick();
+        links.tick(self.shard.now);
         let changed = links.take_changed();
         if !changed.is_empty() {
             for (group, replica) in &mut self.replicas {

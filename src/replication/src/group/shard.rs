@@ -6,13 +6,16 @@ use ring::Time;
 
 use super::links::Links;
 use super::meter::Meter;
+use super::timeouts::Timeouts;
 use super::{Config, DiskHealth, Event, GroupId, Limits, NodeId};
 
 /// What the Raft groups of one shard share: the time, the limits and the links to other shards.
 pub(super) struct Shard {
     pub(super) node: NodeId,
+    pub(super) boot_id: u64,
     pub(super) now: Time,
     pub(super) limits: Limits,
+    pub(super) timeouts: Timeouts,
     pub(super) links: Links,
     pub(super) events: VecDeque<Event>,
     pub(super) rng: fastrand::Rng,
@@ -44,7 +47,9 @@ impl Shard {
     pub(super) fn new(config: Config, now: Time) -> Self {
         Self {
             node: config.address.node,
+            boot_id: config.boot_id,
             now,
+            timeouts: Timeouts::new(config.limits.failure_timeout),
             links: Links::new(&config),
             limits: config.limits,
             events: VecDeque::new(),

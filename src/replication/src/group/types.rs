@@ -75,7 +75,7 @@ pub struct Config {
     pub limits: Limits,
 }
 
-/// Resource limits of one shard.
+/// The resource limits and the failure timeout of one shard.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Bytes of applied entries that stay in memory for lagging followers.
@@ -93,6 +93,10 @@ pub struct Limits {
     pub transfers: usize,
     /// The size of a frame.
     pub frame_bytes: usize,
+    /// The silence after which another shard counts as failed, rounded up to 50 ms. It grows up to
+    /// fourfold while that shard's frames arrive late. The other timeouts that can cost a leader
+    /// its role are derived from it.
+    pub failure_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -105,6 +109,7 @@ impl Default for Limits {
             chunk_bytes: 256 << 10,
             transfers: 16,
             frame_bytes: 512 << 10,
+            failure_timeout: Duration::from_millis(700),
         }
     }
 }
@@ -204,6 +209,11 @@ pub enum Failure {
     /// The replica's persisted Raft state is malformed or inconsistent.
     #[error("the persisted Raft state is invalid")]
     InvalidState,
+    /// The replica has entries that contradict its leader's history, as after a disk of the group
+    /// was rolled back to an earlier copy. They may be the only copy of acknowledged writes. The
+    /// partition has applied nothing of the leader's history beyond the common part.
+    #[error("the replica's history differs from its leader's")]
+    Diverged,
 }
 
 /// The role of a replica.

@@ -6,11 +6,10 @@
 //! New variants go at the end of [`Body`]. A receiver ignores messages that it cannot parse.
 
 use bytes::{Buf, Bytes};
-use raft::CAMPAIGN_TRANSFER;
-use raft::eraftpb::{Message, MessageType};
 use serde::{Deserialize, Serialize};
 
-use super::log::{self, KIND_MEMBERSHIP};
+use super::consensus::{KIND_MEMBERSHIP, Message};
+use super::history::{self, Position};
 use super::{GroupId, ReplicaId};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -46,17 +45,20 @@ pub(super) enum Body {
     ReadIndex {
         token: u64,
         index: u64,
+        position: Option<Position>,
     },
+    /// The leader's log lacks a position that the receiver has reported.
+    Diverged,
 }
 
 /// A message of the snapshot transfer or repair with the given id, which the receiver picks.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Transfer {
     /// Requests a transfer of the state as of `index_min` or later. The payload says what the
-    /// receiver has.
-    Request { index_min: u64, is_repair: bool },
-    /// The payload is chunk `number`, read from a state no newer than `commit`.
-    Chunk { number: u64, commit: u64 },
+    /// receiver has, and `position` which history that belongs to.
+    Request { index_min: u64, is_repair: bool, position: Option<Position> },
+    /// The payload is chunk `number`.
+    Chunk { number: u64, source: Source },
     /// Acknowledges chunks. With `is_probe` it requests `Sent` or `Abort`.
     Ack { chunks: u64, is_probe: bool },
     /// The sender has sent this many chunks. The message is queued behind them, so it reveals the
@@ -68,19 +70,31 @@ pub(super) enum Transfer {
     Done,
 }
 
+/// The state that a chunk was read from.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Source {
+    /// The state is no newer than this index.
+    pub(super) commit: u64,
+    /// The history that the state belongs to.
+    pub(super) position: Option<Position>,
+    /// The running hash at the snapshot's own index.
+    pub(super) snapshot_hash: u64,
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RaftBody {
+    message: Message,
+    entries: Vec<EntryHeader>,
+}
+
+/// An entry without its data. The receiver computes the hash.
+#[derive(Debug, Serialize, Deserialize)]
+struct EntryHeader {
+    term: u64,
     kind: u8,
-    log_term: u64,
-    index: u64,
-    commit: u64,
-    commit_term: u64,
-    reject: bool,
-    reject_hint: u64,
-    /// The ReadIndex number of a heartbeat, or 1 for the vote request of a leadership transfer.
-    context: u64,
-    /// The term, kind and length of each entry.
-    entries: Vec<(u64, u8, usize)>,
+    length: usize,
+    /// The id of the leadership that an empty entry begins; otherwise 0.
+    leadership: u32,
 }
 
 impl Envelope {
@@ -99,79 +113,37 @@ impl Envelope {
 }
 
 impl RaftBody {
-    /// Returns `None` for a message type that replicas do not exchange.
-    pub(super) fn new(message: &Message) -> Option<Self> {
-        let kind = (0..).zip(KINDS).find(|(_, kind)| *kind == message.get_msg_type())?.0;
-        let (index, log_term) = if message.get_msg_type() == MessageType::MsgSnapshot {
-            let metadata = message.get_snapshot().get_metadata();
-            (metadata.index, metadata.term)
-        } else {
-            (message.index, message.log_term)
-        };
-        let context = match <[u8; 8]>::try_from(&message.context[..]) {
-            Ok(number) => u64::from_le_bytes(number),
-            Err(_) => u64::from(message.context == CAMPAIGN_TRANSFER),
-        };
-        let entries = message.entries.iter();
-        let entries =
-            entries.map(|entry| (entry.term, log::kind_of(entry), entry.data.len())).collect();
-        let Message { commit, commit_term, reject, reject_hint, .. } = *message;
-        Some(Self {
-            kind,
-            log_term,
-            index,
-            commit,
-            commit_term,
-            reject,
-            reject_hint,
-            context,
-            entries,
-        })
+    /// The data of the message's entries must follow as the payload.
+    pub(super) fn new(message: &Message) -> Self {
+        let entries = message.entries.iter().map(|entry| EntryHeader {
+            term: entry.term,
+            kind: entry.kind,
+            length: entry.data.len(),
+            leadership: if entry.data.is_empty() { history::leadership(entry.hash) } else { 0 },
+        });
+        Self { message: Message { entries: Vec::new(), ..*message }, entries: entries.collect() }
     }
 
     /// Whether a newer version has written one of the entries.
     pub(super) fn has_unknown_entry(&self) -> bool {
-        self.entries.iter().any(|(_, kind, _)| *kind > KIND_MEMBERSHIP)
+        self.entries.iter().any(|entry| entry.kind > KIND_MEMBERSHIP)
     }
 
     /// The message without sender, recipient and term. `None` if it is malformed.
     pub(super) fn into_message(self, mut payload: Bytes) -> Option<Message> {
-        let Self { kind, log_term, index, commit, commit_term, reject, reject_hint, .. } = self;
-        if index.max(commit).max(reject_hint) > INDEX_MAX {
+        let Self { mut message, entries } = self;
+        if message.index.max(message.commit).max(message.reject_hint) > INDEX_MAX {
             return None;
         }
-        let msg_type = *KINDS.get(usize::from(kind))?;
-        let context = match msg_type {
-            _ if self.context == 0 => Bytes::new(),
-            MessageType::MsgRequestVote => Bytes::from_static(CAMPAIGN_TRANSFER),
-            _ => Bytes::copy_from_slice(&self.context.to_le_bytes()),
-        };
-        let mut message = Message { msg_type, log_term, index, context, ..Message::default() };
-        message.commit = commit;
-        message.commit_term = commit_term;
-        message.reject = reject;
-        message.reject_hint = reject_hint;
-        for (index, (term, kind, length)) in (index + 1..).zip(self.entries) {
+        for (index, header) in (message.index + 1..).zip(entries) {
+            let EntryHeader { term, kind, length, leadership } = header;
             let data = (length <= payload.len()).then(|| payload.split_to(length))?;
-            message.entries.push(log::to_raft(storage::Entry { index, term, kind, data }));
+            let hash = history::of_leadership(leadership);
+            message.entries.push(storage::Entry { index, term, kind, hash, data });
         }
         Some(message)
     }
 }
-
-/// The message types that replicas exchange, indexed by wire code.
-const KINDS: [MessageType; 10] = [
-    MessageType::MsgAppend,
-    MessageType::MsgAppendResponse,
-    MessageType::MsgRequestVote,
-    MessageType::MsgRequestVoteResponse,
-    MessageType::MsgRequestPreVote,
-    MessageType::MsgRequestPreVoteResponse,
-    MessageType::MsgHeartbeat,
-    MessageType::MsgHeartbeatResponse,
-    MessageType::MsgSnapshot,
-    MessageType::MsgTimeoutNow,
-];
 
 /// The highest valid term or index. It keeps arithmetic on peer input from overflowing.
 pub(super) const INDEX_MAX: u64 = 1 << 62;

@@ -28,7 +28,8 @@ pub(super) struct Replicas {
     running: BTreeMap<PartitionId, GroupId>,
     /// The running replicas whose first message the controller has to learn of.
     blank: BTreeSet<PartitionId>,
-    /// Groups with a replica in [`Run::Waiting`], or with an abandoned one that is not inspected yet.
+    /// Groups with a replica in [`Run::Waiting`], or with an abandoned one that is not inspected
+    /// yet.
     waiting: BTreeSet<GroupId>,
     /// Groups that need no peer and do not serve yet.
     starting: BTreeSet<GroupId>,
@@ -37,6 +38,10 @@ pub(super) struct Replicas {
     /// Stored partitions with messages whose ids the catalog has not issued.
     unknown: BTreeSet<u64>,
     needs_sweep: bool,
+    /// Whether `unclaimed` may hold partitions that only a divergent catalog knew.
+    may_have_orphans: bool,
+    /// The replicas that have stopped because their history differs from their leader's.
+    diverged: BTreeSet<ReplicaId>,
     pub(super) reports: Reports,
 }
 
@@ -62,6 +67,8 @@ impl Replicas {
             unclaimed: stored.filter(|id| is_managed(*id)).collect(),
             unknown: BTreeSet::new(),
             needs_sweep: false,
+            may_have_orphans: false,
+            diverged: BTreeSet::new(),
             reports: Reports::default(),
         }
     }
@@ -70,6 +77,7 @@ impl Replicas {
         self.incoming.extend(
             update.changes.into_iter().map(|(group, assignment)| (group, assignment.map(Rc::new))),
         );
+        self.may_have_orphans |= self.feed.diverged_ids != update.state.diverged_ids;
         self.feed = update.state;
         self.needs_sweep = self.feed.is_complete;
         if self.feed.is_current {
@@ -204,6 +212,9 @@ impl Replicas {
         let status = match run {
             Run::Running(_) => shard.groups.status(group).ok_or(Unhealthy::Behind)?,
             Run::Waiting => return Err(Unhealthy::Behind),
+            Run::Lost(_) if self.diverged.contains(&member.replica) => {
+                return Err(Unhealthy::Diverged);
+            }
             Run::Lost(_) => return Err(Unhealthy::Lost),
         };
         // A rolling restart relies on a healthy replica being one that counts toward the quorum.
@@ -280,7 +291,8 @@ impl Replicas {
                 let topic = Topic::Abandoned(record.member.partition);
                 self.reports.update(topic, assignment.group, report);
             } else {
-                // The group may continue from the replica when the controller registers this server.
+                // The group may continue from the replica when the controller registers this
+                // server.
                 self.waiting.insert(assignment.group);
             }
         }
@@ -357,6 +369,19 @@ impl Replicas {
         let Some(entry) = self.entries.get_mut(&group) else { return };
         let Some((member, run)) = entry.replica.take() else { return };
         tracing::error!("JetStream replica of {} has stopped: {failure}", entry.assignment);
+        if failure == group::Failure::Diverged {
+            shard.divergences += 1;
+            if entry.assignment.spec.durable {
+                tracing::error!(
+                    "JetStream replica of {} will be rebuilt, and partition {:016x} kept as an \
+                     abandoned replica. It may have acknowledged writes that the stream has lost, \
+                     if a server was started on an earlier copy of its store",
+                    entry.assignment,
+                    member.partition
+                );
+                self.diverged.insert(member.replica);
+            }
+        }
         let loss = if entry.assignment.spec.durable { Loss::Damaged } else { Loss::Wiped };
         entry.replica = Some((member, Run::Lost(loss)));
         self.stop(shard, group, Some((member, run)), StopReason::LeadershipLost);
@@ -366,6 +391,9 @@ impl Replicas {
     /// Derives what the controller has yet to learn about a group.
     fn report(&mut self, shard: &Shard, group: GroupId) {
         match self.entries.get(&group).and_then(|entry| entry.news(shard)) {
+            Some((Report::Lost(id, _), is_urgent)) if self.diverged.contains(&id) => {
+                self.reports.set(group, Report::Diverged(id), is_urgent);
+            }
             Some((report, is_urgent)) => self.reports.set(group, report, is_urgent),
             None => self.reports.clear(group),
         }
@@ -388,8 +416,9 @@ impl Replicas {
     fn sweep(&mut self, shard: &mut Shard) {
         self.needs_sweep = false;
         let ids = &self.feed.ids;
-        let removed: Vec<_> =
-            self.unclaimed.iter().copied().filter(|id| ids.is_allocated(*id)).collect();
+        let is_orphan = |id: u64| self.may_have_orphans && self.feed.diverged_ids.is_allocated(id);
+        let is_removed = |id: &u64| ids.is_allocated(*id) && !is_orphan(*id);
+        let removed: Vec<_> = self.unclaimed.iter().copied().filter(is_removed).collect();
         for partition in removed {
             self.unclaimed.remove(&partition);
             if shard
@@ -402,6 +431,7 @@ impl Replicas {
         }
         if self.feed.is_current {
             self.has_synced = true;
+            self.may_have_orphans = false;
             for partition in std::mem::take(&mut self.unclaimed) {
                 let stored = shard.store.partition(PartitionId(partition));
                 if stored.as_ref().is_some_and(abandoned::may_have_messages) {
@@ -421,7 +451,8 @@ impl Entry {
         if let Run::Lost(loss) = run {
             return Some((Report::Lost(member.replica, *loss), true));
         }
-        if matches!(run, Run::Running(partition) if assignment.is_blank && abandoned::was_written(partition))
+        if assignment.is_blank
+            && matches!(run, Run::Running(partition) if abandoned::was_written(partition))
         {
             return Some((Report::Written { epoch: assignment.epoch }, true));
         }

@@ -6,7 +6,7 @@ use super::OpenError;
 use super::launch;
 use super::shard::Shard;
 use crate::bootstrap::{Identity, Step};
-use crate::catalog::{self, FORMAT, Table, is_managed};
+use crate::catalog::{self, FORMAT, Ids, Table, is_managed};
 use crate::group::{self, GroupId, Groups, Member, NodeId, ReplicaId, Role};
 use crate::protocol::{self, ClusterMembership, Decision, View};
 
@@ -126,6 +126,12 @@ impl Seat {
                 table.clear();
             }
         }
+    }
+
+    /// Remembers what a divergent catalog has allocated, before that catalog is discarded.
+    pub(super) fn on_diverged(&mut self, ids: &Ids) {
+        self.identity.diverged_ids.absorb(ids);
+        self.persist();
     }
 
     /// Replaces the metadata replica by an empty one with a new id.

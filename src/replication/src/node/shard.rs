@@ -22,6 +22,8 @@ pub(super) struct Shard {
     pub(super) events: Events,
     /// Frames to this very shard, and local frames that wait for `poll`.
     pub(super) inbox: VecDeque<(Kind, Bytes)>,
+    /// The replicas that have been found divergent since the start.
+    pub(super) divergences: u64,
     frames: Vec<Frame>,
     raft_frames: Vec<(Address, Bytes)>,
     /// Partitions to remove once the host has seen that they have stopped.
@@ -38,6 +40,7 @@ impl Shard {
             now,
             events: Events::default(),
             inbox: VecDeque::new(),
+            divergences: 0,
             frames: Vec::new(),
             raft_frames: Vec::new(),
             doomed: Vec::new(),

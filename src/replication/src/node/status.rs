@@ -75,10 +75,16 @@ impl Node {
         self.replicas.health(&self.shard, group)
     }
 
-    /// The number of this shard's partitions that have messages, and that the catalog does not know.
-    /// See [`Unhealthy::UnknownReplica`].
+    /// The number of this shard's partitions that have messages, and that the catalog does not
+    /// know. See [`Unhealthy::UnknownReplica`].
     pub fn unknown_partitions(&self) -> usize {
         self.replicas.unknown_partitions()
+    }
+
+    /// How many replicas of this shard, the metadata's included, have been found to differ from
+    /// their leader's history since the start.
+    pub fn divergences(&self) -> u64 {
+        self.shard.divergences
     }
 
     /// The local replica of the catalog.

@@ -31,7 +31,7 @@ pub struct Options {
     pub may_observe: bool,
     /// What the server declares about itself.
     pub profile: Profile,
-    /// Resource limits of the shard's groups.
+    /// The resource limits and the failure timeout of the shard's groups.
     pub limits: Limits,
 }
 
@@ -287,6 +287,9 @@ pub enum Unhealthy {
     /// The replica has lost state and awaits its replacement.
     #[error("the replica has lost its state")]
     Lost,
+    /// The replica's history differs from its leader's, and it awaits its replacement.
+    #[error("the replica has diverged from its leader")]
+    Diverged,
 }
 
 /// A member of the cluster, as shard 0 of any server sees it.

@@ -37,6 +37,8 @@ pub(crate) struct JetStreamHost {
     quiet_until: Time,
     /// Batches are limited to [`STEP`] until this time.
     steps_until: Time,
+    /// The start of the last turn in which JetStream ran.
+    ran_at: Time,
     /// Packets from other shards.
     packets: Vec<Bytes>,
     /// The shards that have not passed each barrier yet.
@@ -74,6 +76,9 @@ pub(crate) const BARRIER: u32 = u32::MAX - 1;
 const STARTUP_BARRIER: u32 = 1 << 23;
 /// How long a shutdown waits for leadership transfers.
 const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The interval of replication's heartbeats.
+const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 
 /// Messages per turn while the shard also has core NATS traffic, to bound its latency.
 const STEP: usize = 128;
@@ -117,6 +122,13 @@ impl JetStreamHost {
         let resigning =
             if let Phase::Resigning(deadline, _) = self.phase { Some(deadline) } else { None };
         self.jetstream.as_ref()?.next_deadline().into_iter().chain(resigning).min()
+    }
+
+    /// Whether JetStream must run even in a turn that yields to core NATS traffic. On a busy
+    /// machine turns are far apart, and skipping one would double the gap between heartbeats.
+    pub(crate) fn is_overdue(&self, now: Time) -> bool {
+        now.since(self.ran_at) >= OVERDUE_AFTER
+            && self.jetstream.as_deref().is_some_and(JetStream::is_clustered)
     }
 
     /// A page of `/metrics`.
@@ -363,6 +375,7 @@ impl Engine {
     pub(crate) fn run_jetstream(&mut self) {
         let Some(mut jetstream) = self.jetstream_host.jetstream.take() else { return };
         jetstream.begin_turn(self.clocks());
+        self.jetstream_host.ran_at = self.now;
         if self.budget.has_delivered(self.counters.out_msgs) {
             self.jetstream_host.steps_until = self.now + STEPS_FOR;
         }

@@ -11,7 +11,6 @@ use base::ids::AccountId;
 use base::subject::{self, Subject};
 use conn::{Sender, Trust};
 use proto::encode::Violation;
-use proto::headers;
 use routing::router::Message;
 
 use crate::Engine;

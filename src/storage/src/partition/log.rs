@@ -41,6 +41,11 @@ impl Partition {
         self.log().term(index)
     }
 
+    /// The [hash](Entry::hash) of an entry, for the same indexes as [`term`](Self::term).
+    pub fn hash(&self, index: u64) -> Option<u64> {
+        self.log().hash(index)
+    }
+
     /// A prefix of the retained entries in `range`: at least one, and then up to `max_bytes`.
     pub fn entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, Pending> {
         self.log().entries(range, max_bytes)

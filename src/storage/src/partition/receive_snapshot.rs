@@ -30,6 +30,8 @@ pub struct SnapshotReceiver {
     offset: usize,
     previous: Previous,
     header: Option<Header>,
+    /// The hash of the snapshot's last entry.
+    hash: u64,
     table: Values,
 }
 
@@ -107,6 +109,7 @@ impl SnapshotReceiver {
             offset: 0,
             previous: Previous::default(),
             header: None,
+            hash: 0,
             table: Values::new(),
         }
     }
@@ -120,6 +123,12 @@ impl SnapshotReceiver {
     /// The start of the first lost range that did not fit in the request.
     pub const fn next_page(&self) -> Option<u64> {
         self.next_page
+    }
+
+    /// Sets the [hash](crate::Entry::hash) of the snapshot's last entry, which a durable log keeps
+    /// when the snapshot replaces its entries.
+    pub const fn set_hash(&mut self, hash: u64) {
+        self.hash = hash;
     }
 
     /// Installs the next chunk of one transfer, charging `budget` like [`Partition::apply`].
@@ -302,7 +311,7 @@ impl SnapshotReceiver {
             if log.cancel_capture() {
                 state.end_capture(false);
             }
-            log.reset(header.index, header.annotation.term);
+            log.reset(header.index, header.annotation.term, self.hash);
             if header.erasures != self.request.erasures {
                 // The old log's entries were kept until now, and may hold an erased message.
                 log.erase();

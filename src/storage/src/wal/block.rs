@@ -47,12 +47,14 @@ pub(super) enum Kind {
         index: u64,
         term: u64,
         kind: u8,
+        hash: u64,
     },
     /// A copy of an entry that frees an old file. It replaces no later entry.
     Relocated {
         index: u64,
         term: u64,
         kind: u8,
+        hash: u64,
     },
 }
 

@@ -252,14 +252,14 @@ impl RecoveredLog {
         self.state.last_record = self.state.last_record.max(header.number);
         match header.kind {
             Kind::HardState if is_new => self.state.hard_state = data.to_vec(),
-            Kind::Entry { index, term, kind } => {
+            Kind::Entry { index, term, kind, hash } => {
                 if self.slots.last_key_value().is_some_and(|(last, _)| *last >= index) {
                     self.slots.split_off(&index);
                 }
-                self.insert(index, term, kind, header.number, data);
+                self.insert(index, Slot::new(term, kind, hash, header.number, data));
             }
-            Kind::Relocated { index, term, kind } => {
-                self.insert(index, term, kind, header.number, data)
+            Kind::Relocated { index, term, kind, hash } => {
+                self.insert(index, Slot::new(term, kind, hash, header.number, data));
             }
             Kind::HardState | Kind::Create | Kind::Remove => {}
         }
@@ -274,9 +274,9 @@ impl RecoveredLog {
         }
     }
 
-    fn insert(&mut self, index: u64, term: u64, kind: u8, record: u64, data: Bytes) {
+    fn insert(&mut self, index: u64, slot: Slot) {
         if index > self.state.index {
-            self.slots.insert(index, Slot::new(term, kind, record, data));
+            self.slots.insert(index, slot);
         }
     }
 }

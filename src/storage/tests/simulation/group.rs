@@ -67,7 +67,10 @@ impl Group {
             id,
             is_durable,
             is_alone: is_durable && random.u8(..3) == 0,
-            log: vec![(Entry { index: 0, term: 0, kind: 0, data: Bytes::new() }, Model::default())],
+            log: vec![(
+                Entry { index: 0, term: 0, kind: 0, hash: 0, data: Bytes::new() },
+                Model::default(),
+            )],
             commit: 0,
             copied_seq: 0,
             leader: None,
@@ -198,7 +201,7 @@ impl Group {
     fn push(&mut self, data: Bytes, model: Model) {
         let index = self.log.len() as u64;
         let kind = self.random.u8(..);
-        self.log.push((Entry { index, term: self.term, kind, data }, model));
+        self.log.push((Entry { index, term: self.term, kind, hash: 0, data }, model));
     }
 
     pub(crate) fn mutate(&mut self, at: usize) {

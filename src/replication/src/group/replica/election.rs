@@ -6,11 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use raft::eraftpb::{Message, MessageType};
-use raft::{INVALID_ID, StateRole};
-
 use super::Replica;
 use super::leader::Leadership;
+use crate::group::consensus::{Message, NO_LEADER, State};
 use crate::group::shard::Shard;
 use crate::group::wire::Body;
 use crate::group::{DiskHealth, Event, Member, NodeId};
@@ -20,10 +18,13 @@ pub(super) struct Election {
     /// The term and leader that `observe_role` has last seen.
     observed: (u64, u64),
     leader_boot_id: u64,
+    /// The leader of this term, if it was given up only because its link went down.
+    suspect: Option<u64>,
     /// Ticks since the last message from the leader.
     silent_ticks: u32,
     leaderless_ticks: u32,
     has_reported_quorum_loss: bool,
+    has_reported_foreign_vote: bool,
     /// Ticks until the next campaign, while there is no leader.
     countdown: u32,
     /// The leader has requested a campaign, to transfer its leadership.
@@ -54,10 +55,16 @@ impl Election {
 
     /// Campaigns again at once in a new group. The first founder usually campaigns before the
     /// others exist, and need not wait for its timer once one of them has started.
-    pub(super) fn on_peer_started(&mut self, role: StateRole, term: u64) {
-        if role == StateRole::PreCandidate && term == 1 {
+    pub(super) fn on_peer_started(&mut self, role: State, term: u64) {
+        if role == State::PreCandidate && term == 1 {
             self.countdown = 0;
         }
+    }
+
+    /// Records a vote from a replica with another history. Returns whether it is the first since
+    /// the group had a leader.
+    pub(super) const fn note_foreign_vote(&mut self) -> bool {
+        !std::mem::replace(&mut self.has_reported_foreign_vote, true)
     }
 
     /// Whether an election has failed to produce a leader promptly.
@@ -76,14 +83,14 @@ impl Replica {
         preferred: Option<&Member>,
         shard: &mut Shard,
     ) {
-        let rank = self.rank(self.id(), INVALID_ID);
+        let rank = self.rank(self.id(), NO_LEADER);
         let countdown = match preferred {
             _ if self.is_sole_voter() => 0,
             Some(preferred) if preferred.replica.0 == self.id() => 0,
             Some(_) => PREFERENCE_TICKS + rank * STAGGER_TICKS,
             None => (1 + rank) * STAGGER_TICKS,
         };
-        let observed = (self.node.raft.term, INVALID_ID);
+        let observed = (self.consensus.term(), NO_LEADER);
         self.election = Election { observed, countdown, ..Election::default() };
         self.is_hibernating = false;
         self.broadcast(|| Body::Wake, shard);
@@ -91,22 +98,24 @@ impl Replica {
 
     /// Reacts to a change of term or leader. It runs after everything that may cause one.
     pub(super) fn observe_role(&mut self, shard: &mut Shard) {
-        let current = (self.node.raft.term, self.node.raft.leader_id);
+        let current = (self.consensus.term(), self.consensus.leader());
         let (_, previous_leader) = self.election.observed;
         if self.election.observed == current {
             return;
         }
         let election = &mut self.election;
         election.observed = current;
+        election.suspect = None;
         election.has_timeout_now = false;
         election.recent_commit = None;
         election.silent_ticks = 0;
         // A vote takes two disk writes in sequence. Repeated failures suggest that they are slow.
         let backoff = (election.leaderless_ticks / 4).min(2 * VOTE_TICKS);
         election.countdown = VOTE_TICKS + shard.rng.u32(0..=VOTE_TICKS + backoff);
-        if current.1 != INVALID_ID {
+        if current.1 != NO_LEADER {
             election.leaderless_ticks = 0;
             election.has_reported_quorum_loss = false;
+            election.has_reported_foreign_vote = false;
         }
         self.leadership = Leadership::default();
         self.wake();
@@ -121,7 +130,7 @@ impl Replica {
     }
 
     pub(in crate::group) fn leader(&self) -> Option<Member> {
-        self.locate(self.node.raft.leader_id)
+        self.locate(self.consensus.leader())
     }
 
     /// Wakes the replica if a change of the links to `nodes` concerns it.
@@ -134,6 +143,7 @@ impl Replica {
     }
 
     pub(super) fn tick_election(&mut self, shard: &mut Shard) {
+        self.recall_leader(shard);
         let Some(leader) = self.leader() else { return self.tick_leaderless(shard) };
         let election = &mut self.election;
         election.silent_ticks += 1;
@@ -141,8 +151,10 @@ impl Replica {
         if election.ticks.is_multiple_of(LAG_TICKS) {
             election.recent_commit = Some(election.leader_commit);
         }
-        if election.silent_ticks >= SILENCE_TICKS || self.is_leader_gone(shard) {
+        if election.silent_ticks >= shard.timeouts.replica_silence_ticks() {
             self.forget_leader(shard);
+        } else if self.is_leader_gone(shard) {
+            self.suspect_leader(shard);
         } else if self.election.silent_ticks.is_multiple_of(WAKE_TICKS) {
             self.send(&leader, Body::Wake, shard);
         }
@@ -184,9 +196,30 @@ impl Replica {
         })
     }
 
+    fn suspect_leader(&mut self, shard: &mut Shard) {
+        let leader = self.consensus.leader();
+        self.forget_leader(shard);
+        self.election.suspect = Some(leader);
+    }
+
+    /// Follows a suspected leader again if its link is back before an election has begun. The
+    /// silence was then a delay, possibly of this server's own input.
+    pub(super) fn recall_leader(&mut self, shard: &mut Shard) {
+        let Some(leader) = self.election.suspect.and_then(|id| self.locate(id)) else { return };
+        let peer = shard.links.peer(&leader);
+        let is_same_process =
+            peer.last_contact.is_some() && peer.boot_id == self.election.leader_boot_id;
+        if !peer.is_down && is_same_process && self.election.leaderless_ticks < QUORUM_LOST_TICKS {
+            self.consensus.follow(self.consensus.term(), leader.replica.0);
+            self.observe_role(shard);
+            // If the leader has stepped down meanwhile, it responds with `NotLeader`.
+            self.send(&leader, Body::Wake, shard);
+        }
+    }
+
     pub(super) fn forget_leader(&mut self, shard: &mut Shard) {
-        let rank = self.rank(self.id(), self.node.raft.leader_id);
-        self.become_follower();
+        let rank = self.rank(self.id(), self.consensus.leader());
+        self.consensus.step_down();
         self.observe_role(shard);
         self.election.countdown = rank * STAGGER_TICKS;
     }
@@ -194,7 +227,7 @@ impl Replica {
     /// The position of a voter in the order of campaigning. All replicas compute the same order,
     /// and it differs between groups and terms, which spreads the leaders.
     fn rank(&self, id: u64, excluded: u64) -> u32 {
-        let seed = self.group().0 ^ self.node.raft.term.rotate_left(32);
+        let seed = self.group().0 ^ self.consensus.term().rotate_left(32);
         let key = |id: u64| (fastrand::Rng::with_seed(seed ^ id.rotate_left(17)).u64(..), id);
         let voters = self.membership.voters().map(|member| member.replica.0);
         voters.filter(|other| *other != excluded).map(|other| u32::from(key(other) < key(id))).sum()
@@ -202,48 +235,44 @@ impl Replica {
 
     pub(super) fn handle_vote_request(&mut self, message: Message, shard: &mut Shard) {
         let from = message.from;
-        let is_from_leader = from == self.node.raft.leader_id && message.term > self.node.raft.term;
+        let is_from_leader =
+            from == self.consensus.leader() && message.term > self.consensus.term();
         if !self.hard.has_joined {
             return;
         }
-        if is_from_leader || self.is_leader_gone(shard) {
+        if is_from_leader {
             self.forget_leader(shard);
+        } else if self.is_leader_gone(shard) {
+            self.suspect_leader(shard);
         } else if self.is_leader() && self.membership.member(from).is_some() {
             self.wake();
         }
-        let sent = self.node.raft.msgs.len();
-        self.step(message);
-        if self.node.raft.msgs.get(sent).is_none_or(|response| response.reject) {
+        if !self.consensus.step_vote_request(message) {
             return;
         }
         // Of two pre-candidates that support each other, one yields, or they would split the vote.
-        if self.node.raft.state == StateRole::PreCandidate {
-            if self.rank(self.id(), INVALID_ID) < self.rank(from, INVALID_ID) {
+        if self.consensus.state() == State::PreCandidate {
+            if self.rank(self.id(), NO_LEADER) < self.rank(from, NO_LEADER) {
                 return;
             }
-            self.become_follower();
+            self.consensus.step_down();
         }
         self.election.countdown = self.election.countdown.max(2 * STAGGER_TICKS);
     }
 
     pub(super) fn advance_election(&mut self, shard: &mut Shard) {
-        let raft = &self.node.raft;
-        let is_due = raft.leader_id == INVALID_ID && self.election.countdown == 0;
+        let is_due = self.consensus.leader() == NO_LEADER && self.election.countdown == 0;
         if !(is_due || self.election.has_timeout_now) || !self.can_campaign(shard) {
             return;
         }
         if self.election.has_timeout_now {
-            let msg_type = MessageType::MsgTimeoutNow;
-            let from = raft.leader_id;
-            let to = raft.id;
-            let term = raft.term;
-            self.step(Message { msg_type, from, to, term, ..Message::default() });
+            self.consensus.campaign(true);
             self.election.has_timeout_now = false;
         } else {
             // A pre-vote disturbs nobody, and fails while others still hold the lease: retry soon.
             let ticks = (2 + self.election.leaderless_ticks / 4).min(WAKE_TICKS);
             self.election.countdown = ticks + shard.rng.u32(0..=ticks / 2);
-            let _ = self.node.campaign();
+            self.consensus.campaign(false);
         }
         self.observe_role(shard);
     }
@@ -265,8 +294,8 @@ impl Replica {
             && !shard.is_leaving
             && self.membership.is_voter(self.id())
             && !self.needs_snapshot()
-            && self.node.store().applied() == self.committed()
-            && self.node.raft.raft_log.persisted == self.last_index()
+            && self.consensus.log().applied() == self.committed()
+            && self.consensus.persisted() == self.last_index()
             && self.reaches_quorum(shard)
     }
 }
@@ -279,8 +308,6 @@ const PREFERENCE_TICKS: u32 = 30;
 const VOTE_TICKS: u32 = 12;
 /// A follower that is not hibernating requests a heartbeat after 1 s without one.
 const WAKE_TICKS: u32 = 20;
-/// A follower gives up on a silent leader after 4 s, even if the link works.
-const SILENCE_TICKS: u32 = 80;
 /// A replica reports [`Event::QuorumLost`] after at most 5 s without a leader.
 const QUORUM_LOST_TICKS: u32 = 100;
 /// A follower is current if it lags by less than about this long.

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::mem;
 
 use super::Replica;
+use crate::group::history::Position;
 use crate::group::shard::Shard;
 use crate::group::wire::Body;
 use crate::group::{DiskHealth, Event, Member};
@@ -36,6 +37,7 @@ struct Answered {
     number: u64,
     index: u64,
     term: u64,
+    position: Option<Position>,
 }
 
 struct Inquiry {
@@ -68,15 +70,21 @@ impl Replica {
         }
     }
 
-    pub(super) fn handle_read_index(&mut self, token: u64, index: u64, term: u64) {
+    pub(super) fn handle_read_index(
+        &mut self,
+        token: u64,
+        index: u64,
+        term: u64,
+        position: Option<Position>,
+    ) {
         let reads = &mut self.follower_reads;
-        let Some(position) = reads.sent.iter().position(|(sent, _)| *sent == token) else { return };
-        let (_, number) = reads.sent[position];
-        reads.sent.drain(..=position);
+        let Some(round) = reads.sent.iter().position(|(sent, _)| *sent == token) else { return };
+        let (_, number) = reads.sent[round];
+        reads.sent.drain(..=round);
         reads.silent_ticks = 0;
         // A later response is valid for earlier reads too.
         reads.answered.truncate(ROUNDS_MAX - 1);
-        reads.answered.push_back(Answered { number, index, term });
+        reads.answered.push_back(Answered { number, index, term, position });
     }
 
     /// Whether a request may have to be sent again.
@@ -124,10 +132,9 @@ impl Replica {
     }
 
     fn confirm_follower_reads(&mut self, shard: &mut Shard) {
-        for Answered { index, term, .. } in &self.follower_reads.answered {
-            // The leader would announce its commit index only with its next entry. A log that has
-            // this entry matches the leader's up to there; any other log is left alone.
-            self.node.raft.raft_log.maybe_commit(*index, *term);
+        for Answered { index, term, position, .. } in &self.follower_reads.answered {
+            // The leader would announce its commit index only with its next entry.
+            self.consensus.commit_for_read(*index, *term, *position);
         }
         if !self.service.is_stopped() || !self.partition.is_readable() {
             return;
@@ -145,7 +152,7 @@ impl Replica {
             return;
         }
         let mut inquiries = mem::take(&mut self.follower_reads.inquiries);
-        inquiries.retain(|inquiry| self.is_leader() && inquiry.term == self.node.raft.term);
+        inquiries.retain(|inquiry| self.is_leader() && inquiry.term == self.consensus.term());
         inquiries.retain_mut(|inquiry| {
             if !self.is_serving() {
                 // A new leader does not know the commit index yet, and a stop voids its reads.
@@ -159,7 +166,9 @@ impl Replica {
                     return true;
                 }
             }
-            let response = Body::ReadIndex { token: inquiry.token, index: self.committed() };
+            let index = self.committed();
+            let position = self.consensus.position(index);
+            let response = Body::ReadIndex { token: inquiry.token, index, position };
             self.send(&inquiry.from, response, shard);
             false
         });

@@ -1,13 +1,11 @@
 //! Messages from other replicas.
 
 use bytes::Bytes;
-use raft::StateRole;
-use raft::eraftpb::{Message, MessageType};
 
 use super::Replica;
+use crate::group::consensus::{Kind, Message, State};
 use crate::group::frame::Header;
 use crate::group::shard::Shard;
-use crate::group::validate;
 use crate::group::wire::{Body, Envelope, Transfer};
 use crate::group::{DiskHealth, Failure, Member};
 
@@ -23,12 +21,13 @@ impl Replica {
         if self.failure.is_some() || to.0 != self.id() || epoch != self.hard.identity.epoch {
             return;
         }
+        self.recall_leader(shard);
         let guest = Member { replica: from, node: header.from.node, partition };
         let from = self.locate(from.0).unwrap_or_else(|| self.admit_guest(guest));
-        let is_from_leader = self.node.raft.leader_id == from.replica.0;
+        let is_from_leader = self.consensus.leader() == from.replica.0;
         match body {
             Body::Raft(body) if body.has_unknown_entry() => {
-                if term >= self.node.raft.term {
+                if term >= self.consensus.term() {
                     self.fail(Failure::InvalidEntry, shard);
                 }
             }
@@ -37,19 +36,26 @@ impl Replica {
                 message.from = from.replica.0;
                 message.to = to.0;
                 message.term = term;
-                self.handle_raft(message, header.boot_id, shard);
+                if !self.is_foreign(&from, &message, shard) {
+                    self.handle_raft(message, header.boot_id, shard);
+                }
             }
-            Body::Hibernate { commit } if is_from_leader && term == self.node.raft.term => {
+            Body::Hibernate { commit } if is_from_leader && term == self.consensus.term() => {
                 self.election.on_final_commit(commit);
                 self.hibernate();
             }
-            Body::NotLeader if is_from_leader && term >= self.node.raft.term => {
+            Body::NotLeader if is_from_leader && term >= self.consensus.term() => {
                 self.forget_leader(shard);
             }
-            Body::Hibernate { .. } | Body::NotLeader => {}
+            Body::Diverged if is_from_leader && term == self.consensus.term() => {
+                self.fail(Failure::Diverged, shard);
+            }
+            Body::Hibernate { .. } | Body::NotLeader | Body::Diverged => {}
             Body::Wake => self.handle_wake(&from, shard),
             Body::ReadRequest { token } => self.handle_read_request(from, term, token),
-            Body::ReadIndex { token, index } => self.handle_read_index(token, index, term),
+            Body::ReadIndex { token, index, position } => {
+                self.handle_read_index(token, index, term, position);
+            }
             Body::Transfer(id, message) => match message {
                 Transfer::Request { .. } | Transfer::Ack { .. } | Transfer::Done => {
                     self.handle_receiver_message(from, term, (id, message), payload, shard);
@@ -63,7 +69,7 @@ impl Replica {
 
     fn admit_guest(&mut self, guest: Member) -> Member {
         if self.guests.len() == GUESTS_MAX {
-            let leader = self.node.raft.leader_id;
+            let leader = self.consensus.leader();
             // The oldest guest makes room, unless it is the leader, whom responses must still
             // reach.
             self.guests.remove(usize::from(self.guests[0].replica.0 == leader));
@@ -75,61 +81,66 @@ impl Replica {
     fn handle_wake(&mut self, from: &Member, shard: &mut Shard) {
         if !self.is_leader() {
             self.send(from, Body::NotLeader, shard);
-            self.election.on_peer_started(self.node.raft.state, self.node.raft.term);
+            self.election.on_peer_started(self.consensus.state(), self.consensus.term());
         } else if self.membership.member(from.replica.0).is_some() {
             self.wake();
-            self.node.ping();
+            self.consensus.ping();
         }
     }
 
     fn handle_raft(&mut self, message: Message, boot_id: u64, shard: &mut Shard) {
-        if !validate::is_acceptable(&self.node.raft, &message) {
+        if !self.consensus.is_acceptable(&message) {
             return;
         }
-        if message.term > self.node.raft.term {
+        if message.term > self.consensus.term() {
             // Changes that are in the log may still commit. Others would force a rollback.
             self.propose(shard);
         }
-        match message.msg_type {
-            _ if validate::is_from_leader(&message) && message.term >= self.node.raft.term => {
-                self.handle_leader_message(message, boot_id, shard);
-            }
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                self.handle_vote_request(message, shard);
-            }
-            _ => self.step(message),
+        let outcome = if message.is_from_leader() && message.term >= self.consensus.term() {
+            self.handle_leader_message(message, boot_id, shard)
+        } else if matches!(message.kind, Kind::Vote | Kind::PreVote) {
+            self.handle_vote_request(message, shard);
+            Ok(())
+        } else {
+            self.consensus.step(message)
+        };
+        match outcome {
+            Ok(()) => self.observe_role(shard),
+            Err(failure) => self.fail(failure, shard),
         }
-        self.observe_role(shard);
     }
 
-    fn handle_leader_message(&mut self, mut message: Message, boot_id: u64, shard: &mut Shard) {
-        let raft = &mut self.node.raft;
-        if (raft.term, raft.leader_id, raft.state)
-            != (message.term, message.from, StateRole::Follower)
+    fn handle_leader_message(
+        &mut self,
+        mut message: Message,
+        boot_id: u64,
+        shard: &mut Shard,
+    ) -> Result<(), Failure> {
+        let consensus = &mut self.consensus;
+        if (consensus.term(), consensus.leader(), consensus.state())
+            != (message.term, message.from, State::Follower)
         {
-            raft.become_follower(message.term, message.from);
+            consensus.follow(message.term, message.from);
             self.observe_role(shard);
         }
-        let is_append = message.msg_type == MessageType::MsgAppend;
+        let is_append = message.kind == Kind::Append;
         self.election
             .on_leader_contact(boot_id, if is_append { message.commit } else { message.index });
         self.wake();
-        match message.msg_type {
-            MessageType::MsgHeartbeat => {
-                if self.needs_snapshot() {
-                    message.commit = 0;
-                } else if message.commit > self.last_index() {
-                    // The leader only announces what this replica has acknowledged.
-                    return self.fail(Failure::LogLost, shard);
-                }
-                self.step(message);
+        match message.kind {
+            Kind::Heartbeat if self.needs_snapshot() => {
+                // The snapshot replaces the log, so only the response matters.
+                message.commit = 0;
+                message.position = None;
+                self.consensus.step(message)?;
             }
             _ if self.needs_snapshot() => {}
-            MessageType::MsgSnapshot => self.handle_snapshot_offer(message),
-            MessageType::MsgTimeoutNow => self.election.on_timeout_now(),
-            _ if !message.entries.is_empty() && self.is_overloaded(shard) => {}
-            _ => self.step(message),
+            Kind::Snapshot => self.handle_snapshot_offer(&message)?,
+            Kind::TimeoutNow => self.election.on_timeout_now(),
+            _ if is_append && !message.entries.is_empty() && self.is_overloaded(shard) => {}
+            _ => self.consensus.step(message)?,
         }
+        Ok(())
     }
 
     /// Whether to drop entries, which the leader sends again later. A group whose backlog can only
@@ -138,11 +149,6 @@ impl Replica {
         let is_behind = self.applied < self.committed() || !self.writes.is_empty();
         self.health(shard) == DiskHealth::Failed
             || (is_behind && shard.backlog.total() > shard.limits.backlog_bytes)
-    }
-
-    pub(super) fn step(&mut self, message: Message) {
-        // The only errors are for responses from removed members.
-        let _ = self.node.step(message);
     }
 }
 

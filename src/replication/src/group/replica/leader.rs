@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use raft::eraftpb::{Message, MessageType};
-use raft::{Progress, ProgressState, SnapshotStatus};
-use storage::Entry;
 
 use super::Replica;
-use crate::group::log::{self, KIND_CHANGES};
+use crate::group::consensus::{
+    CATCHUP_WINDOW_MESSAGES, Flow, KIND_CHANGES, Kind, Message, Progress,
+};
 use crate::group::shard::Shard;
 use crate::group::wire::Body;
 use crate::group::{DiskHealth, Event, Member, ReplicaId};
@@ -63,7 +62,7 @@ impl Replica {
         }
         let index = self.last_index() + 1;
         if let Some(data) = self.partition.take_changes(index) {
-            self.speculative = Some((index, self.node.raft.term));
+            self.speculative = Some((index, self.consensus.term()));
             self.append(KIND_CHANGES, data, shard);
         } else if !self.partition.has_uncommitted() {
             // An unreplicated volatile partition commits without entries.
@@ -71,15 +70,11 @@ impl Replica {
         }
     }
 
-    /// Appends an entry and broadcasts it. This bypasses `RawNode::propose`, which copies the data
-    /// and parses membership entries.
+    /// Appends an entry and broadcasts it.
     pub(super) fn append(&mut self, kind: u8, data: Bytes, shard: &mut Shard) {
         self.wake();
         self.pace(shard);
-        let entry = log::to_raft(Entry { index: 0, term: 0, kind, data });
-        let is_appended = self.node.raft.append_entry(&mut [entry]);
-        assert!(is_appended, "the library has no limit on uncommitted entries");
-        self.node.raft.bcast_append();
+        self.consensus.append(kind, data);
     }
 
     pub(super) fn advance_leader(&mut self, shard: &mut Shard) {
@@ -100,8 +95,8 @@ impl Replica {
 
     /// Sizes the window of each follower, and resumes those that were waiting.
     fn pace(&mut self, shard: &mut Shard) {
-        let was_loading = self.node.store().take_is_loading();
-        let applied = self.node.store().applied();
+        let was_loading = self.consensus.take_is_loading();
+        let applied = self.consensus.log().applied();
         let last_index = self.last_index();
         for member in self.membership.members() {
             let Some(progress) = self.progress(member).filter(|_| member.replica.0 != self.id())
@@ -109,8 +104,8 @@ impl Replica {
                 continue;
             };
             let id = member.replica.0;
-            let next = progress.next_idx;
-            let was_paused = progress.is_paused();
+            let next = progress.next;
+            let was_paused = progress.is_paused;
             let window = if !self.is_throttled(member, shard) {
                 // Messages with new entries are small and many, those with old ones full.
                 if next > applied { WINDOW_MESSAGES } else { CATCHUP_WINDOW_MESSAGES }
@@ -120,9 +115,9 @@ impl Replica {
                 }
                 0
             };
-            self.node.raft.adjust_max_inflight_msgs(id, window);
+            self.consensus.set_window(id, window);
             if (was_paused || was_loading) && next <= last_index {
-                self.node.raft.send_append(id);
+                self.consensus.send_entries(id);
             }
         }
     }
@@ -167,9 +162,8 @@ impl Replica {
     /// Whether an append may be sent. This filters probes, which the window does not limit and
     /// which every heartbeat response would repeat.
     pub(super) fn admit_append(&mut self, to: &Member, message: &Message, shard: &Shard) -> bool {
-        let is_probe =
-            self.progress(to).is_some_and(|progress| progress.state == ProgressState::Probe);
-        if !is_probe || !self.is_leader() || message.msg_type != MessageType::MsgAppend {
+        let is_probe = self.progress(to).is_some_and(|progress| progress.flow == Flow::Probe);
+        if !is_probe || !self.is_leader() || message.kind != Kind::Append {
             return true;
         }
         if self.is_throttled(to, shard) {
@@ -189,17 +183,17 @@ impl Replica {
         !is_repeated
     }
 
-    pub(super) fn progress(&self, member: &Member) -> Option<&Progress> {
-        self.node.raft.prs().get(member.replica.0)
+    pub(super) fn progress(&self, member: &Member) -> Option<Progress> {
+        self.consensus.progress(member.replica.0)
     }
 
     /// Whether a follower has what was committed a tick ago, and takes more.
     pub(super) fn is_current(&self, member: &Member, shard: &Shard) -> bool {
         let index = self.leadership.commits[0];
         let progress = self.progress(member);
-        progress.is_some_and(|progress| {
-            progress.state == ProgressState::Replicate && progress.matched >= index
-        }) && !self.is_absent(member, shard)
+        progress
+            .is_some_and(|progress| progress.flow == Flow::Replicate && progress.matched >= index)
+            && !self.is_absent(member, shard)
     }
 
     pub(super) fn tick_leader(&mut self, shard: &mut Shard) {
@@ -219,21 +213,16 @@ impl Replica {
         if let Some(handover) = &mut state.handover {
             handover.ticks += 1;
         }
-        if state.isolated_ticks >= ISOLATED_TICKS {
+        if state.isolated_ticks >= shard.timeouts.isolated_ticks() {
             return self.resign(shard);
         }
-        for (_, progress) in self.node.raft.mut_prs().iter_mut() {
-            // The library ends a probe only when an acknowledgement advances `matched`.
-            if progress.state == ProgressState::Probe && progress.matched == last_index {
-                progress.become_replicate();
-            }
-        }
+        self.consensus.end_complete_probes();
         if state.idle_ticks >= IDLE_TICKS && reaches_quorum && self.is_quiescent(shard) {
             self.broadcast(|| Body::Hibernate { commit }, shard);
             self.leadership.probes.clear();
             return self.hibernate();
         }
-        self.node.tick();
+        self.consensus.tick_leader();
         self.observe_role(shard);
         if self.is_leader() {
             self.remind_followers(shard);
@@ -244,22 +233,20 @@ impl Replica {
         // Under load the next append carries the commit index.
         let is_uninformed = |member: &Member| {
             let progress = self.progress(member).filter(|_| !self.is_absent(member, shard));
-            progress.is_some_and(|progress| {
-                progress.committed_index < progress.matched.min(self.committed())
-            })
+            progress
+                .is_some_and(|progress| progress.committed < progress.matched.min(self.committed()))
         };
         if self.leadership.idle_ticks == 2 && self.others().any(is_uninformed) {
-            self.node.ping();
+            self.consensus.ping();
         }
         if self.leadership.ticks.is_multiple_of(OFFER_TICKS) {
             // An offer or its response may have been lost.
             let offered = self.others().filter(|member| {
-                self.progress(member)
-                    .is_some_and(|progress| progress.state == ProgressState::Snapshot)
+                self.progress(member).is_some_and(|progress| progress.flow == Flow::Snapshot)
                     && self.outgoing.iter().all(|transfer| transfer.to != **member)
             });
             for id in offered.map(|member| member.replica.0).collect::<Vec<_>>() {
-                self.node.report_snapshot(id, SnapshotStatus::Failure);
+                self.consensus.end_snapshot(id, false);
             }
         }
     }
@@ -268,9 +255,8 @@ impl Replica {
         let last = self.last_index();
         let is_settled = |member: &Member| {
             let progress = self.progress(member);
-            progress.is_some_and(|progress| {
-                progress.matched == last && progress.committed_index == last
-            }) || self.is_absent(member, shard)
+            progress.is_some_and(|progress| progress.matched == last && progress.committed == last)
+                || self.is_absent(member, shard)
         };
         self.applied == last
             && self.leadership.handover.is_none()
@@ -284,7 +270,7 @@ impl Replica {
     fn is_unfit(&self, shard: &Shard) -> bool {
         shard.is_leaving
             || self.health(shard) >= DiskHealth::Full
-            || self.is_outpaced()
+            || self.is_outpaced(shard)
             || !self.membership.remains_voter(self.id())
     }
 
@@ -312,9 +298,7 @@ impl Replica {
                 && peer.health < DiskHealth::Stalled
                 && (peer.health < DiskHealth::Full || (must_leave && self.is_unfit(shard)))
                 && !self.is_absent(member, shard)
-                && self
-                    .progress(member)
-                    .is_some_and(|progress| progress.state != ProgressState::Snapshot)
+                && self.progress(member).is_some_and(|progress| progress.flow != Flow::Snapshot)
         };
         let preference = |member: &&Member| {
             let voters = self.target.iter().flat_map(|target| &target.voters);
@@ -322,7 +306,7 @@ impl Replica {
             // The target's order counts only if this replica is being replaced.
             let is_replaced = !self.membership.remains_voter(self.id());
             let matched = self.progress(member).map_or(0, |progress| progress.matched);
-            let seed = self.group().0 ^ member.replica.0.rotate_left(17) ^ self.node.raft.term;
+            let seed = self.group().0 ^ member.replica.0.rotate_left(17) ^ self.consensus.term();
             (
                 !self.is_current(member, shard),
                 self.peer(member, shard).health == DiskHealth::Full,
@@ -345,13 +329,12 @@ impl Replica {
         }
         let Some(Handover { to, ticks }) = self.leadership.handover else { return };
         if ticks >= HANDOVER_TICKS {
-            self.node.raft.abort_leader_transfer();
+            self.consensus.abort_transfer();
             self.leadership.handover = None;
             self.leadership.handover_tick_min =
                 self.leadership.ticks.saturating_add(HANDOVER_TICKS);
         } else if self.service.is_stopped() {
-            // The library ignores a repeated request.
-            self.node.transfer_leader(to);
+            self.consensus.transfer_leadership(to);
         }
     }
 
@@ -360,16 +343,8 @@ impl Replica {
     }
 }
 
-/// Links detect failed servers, so these heartbeats only retry: every 250 ms.
-pub(super) const HEARTBEAT_TICKS: usize = 5;
-/// The library's check-quorum period, for replicas that are silent on a working link.
-pub(super) const CHECK_QUORUM_TICKS: usize = 80;
-/// The limit on unacknowledged append messages per follower.
+/// The limit on unacknowledged append messages to a follower that keeps up.
 const WINDOW_MESSAGES: usize = 256;
-/// Replaces [`WINDOW_MESSAGES`] for a follower that is catching up.
-pub(super) const CATCHUP_WINDOW_MESSAGES: usize = 8;
-/// A leader steps down when the links to a quorum have been down for 800 ms.
-const ISOLATED_TICKS: u32 = 16;
 /// A group hibernates after 1 s without proposals or reads.
 const IDLE_TICKS: u32 = 20;
 /// A leadership transfer is aborted after 2 s, and an automatic one is retried 2 s later.

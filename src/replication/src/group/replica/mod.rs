@@ -1,7 +1,8 @@
-//! One replica: a `RawNode`, its partition, and the state around them.
+//! One replica: its [`Consensus`], its partition, and the state around them.
 //!
 //! Input only changes the state. [`Replica::advance`] then does everything that has become possible.
 
+mod divergence;
 mod election;
 mod follower_reads;
 mod inbound;
@@ -18,17 +19,16 @@ use std::collections::VecDeque;
 use std::mem;
 
 use bytes::Bytes;
-use raft::eraftpb;
-use raft::{RaftState, RawNode, StateRole};
 use storage::{Entry, LogMark, Partition, PartitionId};
 
+use super::consensus::{Consensus, Log, State};
 use super::frame::Priority;
 use super::hard_state::HardState;
+use super::history;
 use super::links::Peer;
-use super::log::Log;
 use super::membership::Membership;
 use super::shard::Shard;
-use super::wire::{Body, Envelope, INDEX_MAX};
+use super::wire::{Body, Envelope};
 use super::{
     DiskHealth, Event, Failure, GroupId, Identity, Member, ReplicaConfig, ReplicaId, Target,
 };
@@ -42,7 +42,7 @@ use send_snapshot::Outgoing;
 use service::{Reads, Service};
 
 pub(super) struct Replica {
-    node: RawNode<Log>,
+    consensus: Consensus,
     partition: Partition,
     hard: HardState,
     membership: Membership,
@@ -88,11 +88,12 @@ impl Replica {
     ) -> Result<Self, Failure> {
         let (hard, is_new) = recover(config, &partition)?;
         let membership = current_membership(&hard, &partition)?;
-        let log = open_log(&partition, shard)?;
+        let log = open_log(&partition, history::UNKNOWN, shard)?;
+        let consensus = Consensus::start(&hard, &membership, log, shard)?;
         let mut replica = Self {
-            applied: log.applied(),
-            membership_index_max: log.last().0,
-            node: start_node(&hard, &membership, log, shard)?,
+            applied: consensus.log().applied(),
+            membership_index_max: consensus.last_index(),
+            consensus,
             partition,
             hard,
             membership,
@@ -152,7 +153,7 @@ impl Replica {
         self.membership = Membership::of_voters(self.last_index(), &[member]);
         let identity = Identity { replica, epoch, ..self.hard.identity };
         self.hard = HardState {
-            term: self.node.raft.term + 1,
+            term: self.consensus.term() + 1,
             ..HardState::new(identity, self.membership.clone())
         };
         self.target = None;
@@ -160,20 +161,20 @@ impl Replica {
         self.incoming = None;
         self.repair = None;
         self.follower_reads.restart();
-        let log = mem::take(self.node.mut_store());
+        let log = self.consensus.take_log();
         self.restart_node(log, shard);
         self.save_vote();
         self.schedule_first_election(None, shard);
     }
 
-    /// Replaces the `RawNode` by one that starts from the hard state and `log`.
+    /// Replaces the [`Consensus`] by one that starts from the hard state and `log`.
     fn restart_node(&mut self, log: Log, shard: &mut Shard) {
         self.writes.clear();
         self.outgoing.clear();
-        match start_node(&self.hard, &self.membership, log, shard) {
-            Ok(node) => {
-                self.node = node;
-                self.node.skip_bcast_commit(!self.is_watched);
+        match Consensus::start(&self.hard, &self.membership, log, shard) {
+            Ok(consensus) => {
+                self.consensus = consensus;
+                self.consensus.set_announces_commits(self.is_watched);
             }
             Err(failure) => self.fail(failure, shard),
         }
@@ -198,7 +199,7 @@ impl Replica {
             self.advance_follower_reads(shard);
             self.advance_service(shard);
             self.advance_outgoing(shard);
-            if !self.node.has_ready() {
+            if !self.consensus.has_ready() {
                 self.evict(shard);
                 return shard.budget == 0 && self.has_work();
             }
@@ -239,38 +240,29 @@ impl Replica {
 
     fn hibernate(&mut self) {
         self.is_hibernating = true;
-        self.node.mut_store().shrink();
-        self.node.raft.maybe_free_inflight_buffers();
-        self.node.raft.raft_log.unstable.entries.shrink_to_fit();
+        self.consensus.shrink();
         self.writes.shrink_to_fit();
         self.replay.shrink_to_fit();
     }
 
     pub(super) fn wake(&mut self) {
         if mem::take(&mut self.is_hibernating) && self.is_leader() {
-            // Followers get a whole check-quorum period to respond.
-            self.node.raft.election_elapsed = 0;
+            self.consensus.restart_quorum_check();
         }
         self.leadership.idle_ticks = 0;
     }
 
     /// Stops serving and leading.
     pub(super) fn resign(&mut self, shard: &mut Shard) {
-        if self.node.raft.state != StateRole::Follower {
-            self.become_follower();
+        if self.consensus.state() != State::Follower {
+            self.consensus.step_down();
         }
         self.observe_role(shard);
     }
 
-    /// Forgets the leader, which also ends the lease that rejects votes.
-    fn become_follower(&mut self) {
-        let term = self.node.raft.term;
-        self.node.raft.become_follower(term, raft::INVALID_ID);
-    }
-
     fn fail(&mut self, failure: Failure, shard: &mut Shard) {
         tracing::error!("Raft group {:016x} stops its replica here: {failure}", self.group().0);
-        self.become_follower();
+        self.consensus.step_down();
         self.observe_role(shard);
         self.failure = Some(failure);
         self.incoming = None;
@@ -292,11 +284,11 @@ impl Replica {
 
     pub(super) fn watch(&mut self) {
         self.is_watched = true;
-        self.node.skip_bcast_commit(false);
+        self.consensus.set_announces_commits(true);
     }
 
     fn send(&self, to: &Member, body: Body, shard: &mut Shard) {
-        let head = self.envelope(to, self.node.raft.term, body);
+        let head = self.envelope(to, self.consensus.term(), body);
         shard.links.send_to(to, Priority::Control, [head].into_iter());
     }
 
@@ -355,7 +347,7 @@ impl Replica {
     }
 
     pub(super) fn is_leader(&self) -> bool {
-        self.node.raft.state == StateRole::Leader
+        self.consensus.is_leader()
     }
 
     fn is_alone(&self) -> bool {
@@ -367,11 +359,11 @@ impl Replica {
     }
 
     fn committed(&self) -> u64 {
-        self.node.raft.raft_log.committed
+        self.consensus.committed()
     }
 
     fn last_index(&self) -> u64 {
-        self.node.raft.raft_log.last_index()
+        self.consensus.last_index()
     }
 }
 
@@ -388,8 +380,8 @@ fn recover(config: &ReplicaConfig, partition: &Partition) -> Result<(HardState, 
             Ok((HardState { identity, ..stored }, false))
         }
         // The partition belonged to another replica id, so this replica joins as a new member.
-        Some(HardState { term, snapshot_index_min, .. }) => {
-            Ok((HardState { term, snapshot_index_min, ..joiner() }, true))
+        Some(HardState { term, snapshot_index_min, snapshot_position, .. }) => {
+            Ok((HardState { term, snapshot_index_min, snapshot_position, ..joiner() }, true))
         }
         None if partition.committed() > 0 => Ok((joiner(), true)),
         None => Ok((HardState::new(identity, Membership::of_voters(0, &config.founders)), true)),
@@ -412,39 +404,7 @@ fn current_membership(hard: &HardState, partition: &Partition) -> Result<Members
         .ok_or(Failure::InvalidState)
 }
 
-fn open_log(partition: &Partition, shard: &Shard) -> Result<Log, Failure> {
-    Log::open(partition, shard.cache.charge(0), shard.backlog.charge(0)).ok_or(Failure::LogLost)
-}
-
-fn start_node(
-    hard: &HardState,
-    membership: &Membership,
-    mut log: Log,
-    shard: &Shard,
-) -> Result<RawNode<Log>, Failure> {
-    let (last_index, last_term) = log.last();
-    // Only a damaged log is shorter, and such a replica starts only to be forced.
-    let commit = hard.commit.min(last_index).max(log.applied());
-    log.shared_after = membership.shared_after;
-    if last_index.max(last_term).max(hard.term) > INDEX_MAX || hard.term == 0 {
-        return Err(Failure::InvalidState);
-    }
-    let id = hard.identity.replica.0;
-    // If the vote of the last entry's term is unknown, no other candidate may get it.
-    let (term, vote) = if hard.term < last_term { (last_term, id) } else { (hard.term, hard.vote) };
-    let hard_state = eraftpb::HardState { term, vote, commit, ..Default::default() };
-    log.set_initial_state(RaftState::new(hard_state, membership.conf_state()));
-    let config = raft::Config {
-        id,
-        applied: log.applied(),
-        election_tick: leader::CHECK_QUORUM_TICKS,
-        heartbeat_tick: leader::HEARTBEAT_TICKS,
-        max_size_per_msg: shard.limits.frame_bytes as u64 / 2,
-        max_inflight_msgs: leader::CATCHUP_WINDOW_MESSAGES,
-        check_quorum: true,
-        pre_vote: true,
-        skip_bcast_commit: true,
-        ..raft::Config::default()
-    };
-    RawNode::new(&config, log, &shard.logger).map_err(|_| Failure::InvalidState)
+fn open_log(partition: &Partition, volatile_hash: u64, shard: &Shard) -> Result<Log, Failure> {
+    Log::open(partition, volatile_hash, shard.cache.charge(0), shard.backlog.charge(0))
+        .ok_or(Failure::LogLost)
 }

@@ -1,11 +1,13 @@
 //! The path of an entry: persist, send, apply, evict.
 
-use raft::eraftpb::{ConfChangeV2, Message, MessageType};
+use std::mem;
+
 use storage::{Applied, Entry, LogMark};
 
 use super::Replica;
+use crate::group::consensus::{KIND_CHANGES, KIND_MEMBERSHIP, Kind, Message};
 use crate::group::frame::Priority;
-use crate::group::log::{self, KIND_CHANGES, KIND_MEMBERSHIP};
+use crate::group::history::Lineage;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
 use crate::group::wire::{Body, RaftBody};
@@ -26,28 +28,31 @@ impl Replica {
     /// Completes durable writes, and starts new ones.
     pub(super) fn persist(&mut self, shard: &mut Shard) {
         self.complete_writes(shard);
-        while self.node.has_ready() {
-            let mut ready = self.node.ready();
-            assert!(ready.snapshot().is_empty(), "snapshots are installed by `receive_snapshot`");
-            self.reads.on_confirmed(ready.take_read_states());
-            let entries: Vec<Entry> =
-                ready.take_entries().into_iter().map(log::from_raft).collect();
-            self.write(&entries);
+        while let Some(mut ready) = self.consensus.take_ready() {
+            self.reads.on_confirmed(ready.confirmed_read);
+            self.write(&ready.entries);
             let mut held = Vec::new();
             // A leader replicates in parallel with its own write. Only a sole voter can lead before
             // its term is durable, and it must not, after a crash, reuse a term that others saw.
             let may_send = self.is_durable(self.marks.0);
             // A heartbeat response says nothing about entries, so it need not wait for them.
             let may_respond = self.is_durable(self.marks.1);
-            let immediate = ready.take_messages().into_iter().map(|message| (may_send, message));
-            let persisted = ready.take_persisted_messages().into_iter().map(|message| {
-                (may_respond && message.msg_type == MessageType::MsgHeartbeatResponse, message)
-            });
-            for (is_immediate, message) in immediate.chain(persisted) {
-                if is_immediate { self.send_raft(message, shard) } else { held.push(message) }
+            for message in mem::take(&mut ready.messages) {
+                if may_send { self.send_raft(message, shard) } else { held.push(message) }
             }
-            let number = ready.number();
-            self.node.advance_append_async(ready);
+            for message in mem::take(&mut ready.persisted_messages) {
+                if message.kind == Kind::HeartbeatResponse && may_respond {
+                    self.send_raft(message, shard);
+                    continue;
+                }
+                if message.kind == Kind::HeartbeatResponse && may_send {
+                    // Only the commit index has to be durable before it is reported. A leader that
+                    // heard nothing until then would lose its quorum to a slow disk.
+                    self.send_raft(Message { commit: 0, ..message.clone() }, shard);
+                }
+                held.push(message);
+            }
+            let number = self.consensus.finish_ready(ready);
             self.hold(number, held);
             self.complete_writes(shard);
         }
@@ -68,7 +73,7 @@ impl Replica {
     fn complete_writes(&mut self, shard: &mut Shard) {
         while self.writes.front().is_some_and(|write| self.is_durable(write.mark)) {
             let write = self.writes.pop_front().expect("it was just inspected");
-            self.node.on_persist_ready(write.number);
+            self.consensus.on_persisted(write.number);
             for message in write.messages {
                 self.send_raft(message, shard);
             }
@@ -78,7 +83,7 @@ impl Replica {
     pub(super) fn tick_writes(&mut self) {
         // Writes behind a snapshot wait for a whole checkpoint.
         let is_installing = self.is_installing();
-        let is_committed = self.committed() > self.node.raft.raft_log.persisted;
+        let is_committed = self.committed() > self.consensus.persisted();
         if let Some(write) = self.writes.front_mut().filter(|_| !is_installing) {
             write.outpaced_ticks = write.outpaced_ticks.saturating_add(is_committed.into());
         }
@@ -86,17 +91,18 @@ impl Replica {
 
     /// Whether the followers have long committed entries that the leader's disk still has to write.
     /// A disk that is slow for all replicas does not count: another leader would not help.
-    pub(super) fn is_outpaced(&self) -> bool {
-        self.writes.front().is_some_and(|write| write.outpaced_ticks >= OUTPACED_TICKS)
+    pub(super) fn is_outpaced(&self, shard: &Shard) -> bool {
+        let ticks_max = shard.timeouts.outpaced_ticks();
+        self.writes.front().is_some_and(|write| write.outpaced_ticks >= ticks_max)
     }
 
     /// Writes the term and vote, the entries and the commit index, in an order of which every
     /// prefix is a valid state after a crash.
     fn write(&mut self, entries: &[Entry]) {
-        let raft = &self.node.raft;
-        if (raft.term, raft.vote) != (self.hard.term, self.hard.vote) {
-            self.hard.term = raft.term;
-            self.hard.vote = raft.vote;
+        let consensus = &self.consensus;
+        if (consensus.term(), consensus.vote()) != (self.hard.term, self.hard.vote) {
+            self.hard.term = consensus.term();
+            self.hard.vote = consensus.vote();
             self.save_vote();
         }
         for run in entries.chunk_by(|_, next| next.kind != KIND_MEMBERSHIP) {
@@ -106,7 +112,7 @@ impl Replica {
                 self.save_commit(self.committed().min(run[0].index - 1));
                 self.membership_index_max = self.membership_index_max.max(run[0].index);
             }
-            self.node.mut_store().append(run);
+            self.consensus.store(run);
         }
         // For other groups and entries the commit index is not worth a write, because a leader
         // announces it again.
@@ -142,20 +148,14 @@ impl Replica {
         mark == LogMark(0) || mark <= self.partition.durable_mark()
     }
 
-    fn send_raft(&mut self, mut message: Message, shard: &mut Shard) {
+    fn send_raft(&mut self, message: Message, shard: &mut Shard) {
         let Some(to) = self.locate(message.to) else { return };
-        let priority = match message.msg_type {
-            MessageType::MsgAppend if !self.admit_append(&to, &message, shard) => return,
-            MessageType::MsgAppend => Priority::Entries,
-            MessageType::MsgHeartbeat => {
-                // A heartbeat's `commit` is capped at what the follower has, so `index` carries the
-                // real commit index, from which the follower learns how far it lags.
-                message.index = self.committed();
-                Priority::Control
-            }
-            _ => Priority::Control,
-        };
-        let Some(body) = RaftBody::new(&message) else { return };
+        if message.kind == Kind::Append && !self.admit_append(&to, &message, shard) {
+            return;
+        }
+        let priority =
+            if message.kind == Kind::Append { Priority::Entries } else { Priority::Control };
+        let body = RaftBody::new(&message);
         let head = self.envelope(&to, message.term, Body::Raft(body));
         let data = message.entries.into_iter().map(|entry| entry.data);
         shard.links.send_to(&to, priority, [head].into_iter().chain(data));
@@ -172,8 +172,7 @@ impl Replica {
         let before = self.applied;
         let outcome = self.apply_entries(shard);
         if self.applied > before {
-            let applied = self.node.store().applied();
-            self.node.advance_apply_to(applied);
+            self.consensus.finish_applying();
             if self.is_serving() {
                 shard.events.push_back(Event::Committed(self.group()));
             } else if self.is_watched {
@@ -191,7 +190,7 @@ impl Replica {
             self.applied = self.partition.applied();
             self.replay.clear();
         }
-        while self.applied < self.committed().min(self.node.raft.raft_log.persisted) {
+        while self.applied < self.committed().min(self.consensus.persisted()) {
             let index = self.applied + 1;
             let is_own = self.speculative.is_some();
             if shard.budget == 0 && !is_own {
@@ -209,10 +208,13 @@ impl Replica {
                 self.apply_membership(&entry, shard)?;
             }
             if entry.kind == KIND_MEMBERSHIP || entry.term != self.partition.annotation().term {
-                self.partition.set_annotation(index, entry.term, self.membership.encode());
+                let mut lineage = Lineage::of_annotation(&self.partition.annotation().data);
+                lineage.record(&entry);
+                let data = lineage.encode_annotation(&self.membership);
+                self.partition.set_annotation(index, entry.term, data);
             }
             self.replay.pop_front();
-            self.node.mut_store().on_applied(index);
+            self.consensus.on_applied(index);
             self.applied = index;
         }
         Ok(())
@@ -220,7 +222,7 @@ impl Replica {
 
     /// The committed entry at `index`, or `None` while it is being read from the WAL.
     fn committed_entry(&mut self, index: u64, shard: &Shard) -> Result<Option<Entry>, Failure> {
-        let log = self.node.store();
+        let log = self.consensus.log();
         if self.replay.is_empty() {
             if let Some(entry) = log.cached(index) {
                 return Ok(Some(entry.clone()));
@@ -264,23 +266,12 @@ impl Replica {
         next.index = entry.index;
         let was_alone = self.membership.members().count() == 1;
         next.shared_after = if was_alone { entry.index } else { self.membership.shared_after };
-        self.node.mut_store().shared_after = next.shared_after;
         // An offer to a new member names the applied index, which must include this entry.
-        self.node.mut_store().on_applied(entry.index);
-        let change = self.membership.change_to(&next).ok_or(Failure::InvalidEntry)?;
+        self.consensus.on_applied(entry.index);
         if !next.is_voter(self.id()) && self.membership.is_voter(self.id()) {
-            // The library leaves it to us to step down, and panics if a removed replica leads.
             self.resign(shard);
         }
-        let steps = if next.is_joint() || self.membership.is_joint() {
-            vec![change]
-        } else {
-            let single = |step| ConfChangeV2 { changes: vec![step].into(), ..Default::default() };
-            change.changes.into_iter().map(single).collect()
-        };
-        for step in steps {
-            self.node.raft.apply_conf_change(&step).map_err(|_| Failure::InvalidEntry)?;
-        }
+        self.consensus.apply_membership(&self.membership, &next)?;
         self.membership = next;
         self.leadership.has_reached_target = false;
         self.outgoing.retain(|transfer| self.membership.member(transfer.to.replica.0).is_some());
@@ -292,7 +283,7 @@ impl Replica {
 
     /// Drops cached entries that no follower needs, or that exceed the shard's limit.
     pub(super) fn evict(&mut self, shard: &Shard) {
-        let cached = self.node.store().cache_bytes();
+        let cached = self.consensus.log().cache_bytes();
         if cached == 0 {
             return;
         }
@@ -316,18 +307,16 @@ impl Replica {
             bytes_max = bytes_max.min(if is_tight { 0 } else { FOLLOWER_CACHE_BYTES });
             0
         };
-        self.node.mut_store().evict(index, bytes_max);
+        self.consensus.evict(index, bytes_max);
     }
 
     /// The index after which a follower needs entries.
     fn needed_after(&self, member: &Member) -> u64 {
-        let progress = self.node.raft.prs().get(member.replica.0);
+        let progress = self.consensus.progress(member.replica.0);
         progress.map_or(u64::MAX, |progress| progress.matched.max(progress.pending_snapshot))
     }
 }
 
-/// A leader hands over when its disk is 1.5 s behind those of a quorum.
-const OUTPACED_TICKS: u32 = 30;
 /// Further responses to a stalled write are dropped. Raft recovers from lost messages.
 const HELD_MESSAGES_MAX: usize = 256;
 const FOLLOWER_CACHE_BYTES: u64 = 256 << 10;

@@ -7,15 +7,16 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft::eraftpb::{Message, MessageType};
 use storage::{InstallProgress, LogMark, SnapshotReceiver};
 
 use super::send_snapshot::WINDOW_CHUNKS;
 use super::{Replica, open_log};
+use crate::group::consensus::Message;
 use crate::group::frame::Priority;
+use crate::group::history;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
-use crate::group::wire::{Body, INDEX_MAX, Transfer};
+use crate::group::wire::{Body, INDEX_MAX, Source, Transfer};
 use crate::group::{Event, Failure, Member};
 
 pub(super) struct Incoming {
@@ -23,8 +24,8 @@ pub(super) struct Incoming {
     id: u64,
     is_repair: bool,
     stage: Stage,
-    /// Chunks that are not installed yet, with the sender's commit index.
-    chunks: VecDeque<(Bytes, u64)>,
+    /// Chunks that are not installed yet.
+    chunks: VecDeque<(Bytes, Source)>,
     installed_chunks: u64,
     ticks: u32,
     silent_ticks: u32,
@@ -61,19 +62,25 @@ impl Replica {
             .is_some_and(|incoming| matches!(incoming.stage, Stage::Installing(_)))
     }
 
-    pub(super) fn handle_snapshot_offer(&mut self, mut message: Message) {
-        let index = message.index;
-        let term = message.log_term;
-        if index < self.committed() || self.node.raft.raft_log.match_term(index, term) {
-            // The library then only acknowledges the commit index.
-            self.node.raft.raft_log.commit_to(index);
-            let metadata = message.mut_snapshot().mut_metadata();
-            metadata.index = index;
-            metadata.term = term;
-            self.step(message);
-        } else if let Some(leader) = self.leader() {
-            self.raise_snapshot_index(index);
+    pub(super) fn handle_snapshot_offer(&mut self, offer: &Message) -> Result<(), Failure> {
+        if !self.consensus.decline_snapshot(offer)?
+            && let Some(leader) = self.leader()
+        {
+            self.raise_snapshot_index(offer.index);
             self.incoming = Some(Box::new(Incoming::new(leader, 0, false, Stage::Offered)));
+        }
+        Ok(())
+    }
+
+    /// Persists where a chunk comes from, before the partition holds any of it.
+    fn record_source(&mut self, source: &Source) {
+        let hard = &mut self.hard;
+        let known = hard.snapshot_position.map_or(0, |position| position.index);
+        let position = source.position.filter(|position| position.index > known);
+        if position.is_some() || source.commit > hard.snapshot_index_min {
+            hard.snapshot_position = position.or(hard.snapshot_position);
+            hard.snapshot_index_min = hard.snapshot_index_min.max(source.commit);
+            self.save();
         }
     }
 
@@ -110,12 +117,12 @@ impl Replica {
         incoming.silent_ticks = 0;
         let received = incoming.installed_chunks + incoming.chunks.len() as u64;
         match message {
-            Transfer::Chunk { number, commit }
+            Transfer::Chunk { number, source }
                 if number == received
-                    && commit <= INDEX_MAX
+                    && source.commit <= INDEX_MAX
                     && incoming.chunks.len() < WINDOW_CHUNKS =>
             {
-                incoming.chunks.push_back((payload, commit));
+                incoming.chunks.push_back((payload, source));
                 if let Some(repair) = &mut self.repair {
                     repair.on_chunk(from);
                 }
@@ -175,8 +182,9 @@ impl Replica {
         let id = shard.rng.u64(..);
         let index_min =
             if is_repair { self.partition.applied() } else { self.hard.snapshot_index_min };
-        let body = Body::Transfer(id, Transfer::Request { index_min, is_repair });
-        let head = self.envelope(&from, self.node.raft.term, body);
+        let position = self.committed_position();
+        let body = Body::Transfer(id, Transfer::Request { index_min, is_repair, position });
+        let head = self.envelope(&from, self.consensus.term(), body);
         shard.links.send_to(&from, Priority::Control, [head, receiver.request()].into_iter());
         self.incoming = Some(Box::new(Incoming::new(
             from,
@@ -190,13 +198,16 @@ impl Replica {
         let mut incoming = self.incoming.take().expect("the caller has checked the stage");
         let before = incoming.installed_chunks;
         let mut is_complete = false;
-        while let (Stage::Receiving(receiver), Some((chunk, commit))) =
+        let mut snapshot_hash = history::UNKNOWN;
+        while let (Stage::Receiving(receiver), Some((chunk, source))) =
             (&mut incoming.stage, incoming.chunks.front())
             && shard.budget > 0
             && !is_complete
         {
             if !incoming.is_repair {
-                self.raise_snapshot_index(*commit);
+                self.record_source(source);
+                snapshot_hash = source.snapshot_hash;
+                receiver.set_hash(snapshot_hash);
             }
             match receiver.apply(chunk, &mut shard.budget) {
                 Ok(InstallProgress::Chunk) => {
@@ -221,7 +232,7 @@ impl Replica {
         }
         match (is_complete, incoming.is_repair) {
             (false, _) => self.incoming = Some(incoming),
-            (true, false) => self.restore(incoming, shard),
+            (true, false) => self.restore(incoming, snapshot_hash, shard),
             (true, true) => {
                 self.send(&incoming.from, Body::Transfer(incoming.id, Transfer::Done), shard);
                 self.finish_repair(&incoming.from, shard);
@@ -230,25 +241,24 @@ impl Replica {
     }
 
     /// Continues Raft from the snapshot. Nothing is acknowledged until that is durable.
-    fn restore(&mut self, mut incoming: Box<Incoming>, shard: &mut Shard) {
+    fn restore(&mut self, mut incoming: Box<Incoming>, hash: u64, shard: &mut Shard) {
         incoming.stage = Stage::Installing(self.log_mark());
         incoming.chunks.clear();
         self.incoming = Some(incoming);
         let membership = Membership::parse(&self.partition.annotation().data);
         let is_recent = self.partition.committed() >= self.committed();
         let (Some(membership), Ok(log), true) =
-            (membership, open_log(&self.partition, shard), is_recent)
+            (membership, open_log(&self.partition, hash, shard), is_recent)
         else {
             return self.fail(Failure::InvalidEntry, shard);
         };
         // `persist` has just run, so the hard state has the current term and vote.
-        let leader = self.node.raft.leader_id;
+        let leader = self.consensus.leader();
         self.membership = membership;
         self.applied = log.applied();
         self.restart_node(log, shard);
         if self.failure.is_none() {
-            let term = self.node.raft.term;
-            self.node.raft.become_follower(term, leader);
+            self.consensus.follow(self.consensus.term(), leader);
             self.observe_role(shard);
         }
     }
@@ -258,26 +268,13 @@ impl Replica {
         self.hard.has_joined = true;
         self.hard.commit = self.applied;
         self.hard.membership = Membership::default();
+        self.hard.snapshot_position = None;
         if self.partition.is_damaged() {
             self.partition.clear_damage();
         }
         self.save();
         self.send(&incoming.from, Body::Transfer(incoming.id, Transfer::Done), shard);
-        let raft = &mut self.node.raft;
-        let from = raft.id;
-        let to = raft.leader_id;
-        let term = raft.term;
-        let msg_type = MessageType::MsgAppendResponse;
-        let index = self.applied;
-        raft.msgs.push(Message {
-            msg_type,
-            from,
-            to,
-            term,
-            index,
-            commit: index,
-            ..Message::default()
-        });
+        self.consensus.acknowledge_committed();
         if self.is_watched {
             shard.events.push_back(Event::Applied(self.group()));
         }

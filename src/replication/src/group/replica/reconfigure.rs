@@ -5,17 +5,16 @@
 //! the leader is on its way out, and leave the joint configuration.
 
 use super::Replica;
-use crate::group::log::KIND_MEMBERSHIP;
+use crate::group::consensus::KIND_MEMBERSHIP;
 use crate::group::membership::Membership;
 use crate::group::shard::Shard;
 use crate::group::{Event, Member, Target};
 
 impl Replica {
     pub(super) fn advance_membership(&mut self, shard: &mut Shard) {
-        let raft = &self.node.raft;
         if self.leadership.has_reached_target
-            || raft.has_pending_conf()
-            || !raft.apply_to_current_term()
+            || self.consensus.has_pending_membership()
+            || !self.consensus.has_applied_current_term()
             || self.is_handing_over()
             || self.partition.is_damaged()
             || self.awaits_repair()
@@ -89,7 +88,7 @@ impl Replica {
             if member.replica.0 == self.id() {
                 return self.is_durable(self.marks.1);
             }
-            self.progress(member).is_some_and(|progress| progress.committed_index >= index)
+            self.progress(member).is_some_and(|progress| progress.committed >= index)
         })
     }
 
@@ -99,7 +98,6 @@ impl Replica {
         }
         // Earlier entries may depend on local files. New replicas start from a later snapshot.
         self.partition.set_replicated(true);
-        self.node.raft.pending_conf_index = self.last_index() + 1;
         self.append(KIND_MEMBERSHIP, next.encode(), shard);
     }
 

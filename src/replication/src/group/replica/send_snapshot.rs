@@ -3,15 +3,16 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft::{ProgressState, SnapshotStatus};
 use storage::{SendProgress, SnapshotSender};
 
 use super::Replica;
 use crate::group::Member;
+use crate::group::consensus::Flow;
 use crate::group::frame::Priority;
+use crate::group::history::{self, Position};
 use crate::group::meter::Charge;
 use crate::group::shard::Shard;
-use crate::group::wire::{Body, Transfer};
+use crate::group::wire::{Body, Source, Transfer};
 
 pub(super) struct Outgoing {
     pub(super) to: Member,
@@ -29,7 +30,7 @@ pub(super) struct Outgoing {
 
 enum Stage {
     Queued { request: Bytes },
-    Running { sender: Box<SnapshotSender>, _slot: Charge },
+    Running { sender: Box<SnapshotSender>, snapshot_hash: u64, _slot: Charge },
     Sent,
 }
 
@@ -44,11 +45,23 @@ impl Replica {
     ) {
         let at = self.outgoing.iter().position(|transfer| transfer.to == from && transfer.id == id);
         match (message, at) {
-            (Transfer::Request { index_min, is_repair }, _) => {
+            (Transfer::Request { index_min, is_repair, position }, _) => {
                 self.outgoing.retain(|transfer| transfer.to != from);
-                let may_send = is_repair || (self.is_leader() && term == self.node.raft.term);
+                let may_send = is_repair || (self.is_leader() && term == self.consensus.term());
                 if !may_send || self.membership.member(from.replica.0).is_none() {
                     return self.send(&from, Body::Transfer(id, Transfer::Abort), shard);
+                }
+                // A transfer keeps the messages that its receiver has, so both need one history.
+                // The sender of a repair may be behind, and can judge only what it has committed.
+                let is_known =
+                    |position: &Position| !is_repair || position.index <= self.committed();
+                if position.filter(is_known).is_some_and(|position| self.lacks(position)) {
+                    let refusal = if is_repair {
+                        Body::Transfer(id, Transfer::Abort)
+                    } else {
+                        Body::Diverged
+                    };
+                    return self.send(&from, refusal, shard);
                 }
                 let stage = Stage::Queued { request: payload };
                 let window = VecDeque::new();
@@ -86,7 +99,7 @@ impl Replica {
             }
             (Transfer::Done, Some(at)) if self.outgoing.remove(at).is_repair => {}
             (Transfer::Done, Some(_)) => {
-                self.node.report_snapshot(from.replica.0, SnapshotStatus::Finish);
+                self.consensus.end_snapshot(from.replica.0, true);
             }
             _ => {}
         }
@@ -95,20 +108,10 @@ impl Replica {
     fn queue_transfer(&mut self, transfer: Outgoing) {
         if !transfer.is_repair {
             self.wake();
-            // The receiver knows that this index is committed. A new leader that needs the receiver
-            // for its quorum could not find that out, and so could never serve the request.
-            if transfer.index_min <= self.last_index() {
-                self.node.raft.raft_log.commit_to(transfer.index_min);
-            }
-            self.pause_follower(&transfer.to, self.committed());
+            self.consensus.adopt_commit(transfer.index_min);
+            self.consensus.begin_snapshot(transfer.to.replica.0, self.committed());
         }
         self.outgoing.push(transfer);
-    }
-
-    fn pause_follower(&mut self, member: &Member, snapshot_index: u64) {
-        if let Some(progress) = self.node.raft.mut_prs().get_mut(member.replica.0) {
-            progress.become_snapshot(snapshot_index);
-        }
     }
 
     fn send_bulk(
@@ -118,7 +121,7 @@ impl Replica {
         data: Bytes,
         shard: &mut Shard,
     ) {
-        let head = self.envelope(to, self.node.raft.term, Body::Transfer(id, message));
+        let head = self.envelope(to, self.consensus.term(), Body::Transfer(id, message));
         shard.links.send_to(to, Priority::Bulk, [head, data].into_iter());
     }
 
@@ -149,9 +152,8 @@ impl Replica {
             return;
         }
         let can_acknowledge = |member: &Member| {
-            let is_paused = self
-                .progress(member)
-                .is_none_or(|progress| progress.state == ProgressState::Snapshot);
+            let is_paused =
+                self.progress(member).is_none_or(|progress| progress.flow == Flow::Snapshot);
             member.replica.0 == self.id() || !(is_paused || self.is_absent(member, shard))
         };
         let is_blocked =
@@ -174,7 +176,7 @@ impl Replica {
                 return None;
             }
             let index_min =
-                outgoing.index_min.max(self.node.store().applied()).max(self.membership.index);
+                outgoing.index_min.max(self.consensus.log().applied()).max(self.membership.index);
             if self.applied < index_min && outgoing.is_repair && outgoing.ticks >= BEHIND_TICKS {
                 // This replica may get no entries for a long time. The requester turns to another one.
                 return None;
@@ -193,16 +195,19 @@ impl Replica {
                 }
             };
             let sender = self.partition.send_snapshot(request).ok()?;
+            let mut snapshot_hash = history::UNKNOWN;
             if !outgoing.is_repair {
-                self.pause_follower(&outgoing.to, sender.index());
+                snapshot_hash = self.consensus.hash(sender.index())?;
+                self.consensus.begin_snapshot(outgoing.to.replica.0, sender.index());
             }
-            outgoing.stage = Stage::Running { sender: Box::new(sender), _slot: slot };
+            outgoing.stage =
+                Stage::Running { sender: Box::new(sender), snapshot_hash, _slot: slot };
         }
         self.send_chunks(outgoing, shard)
     }
 
     fn send_chunks(&self, outgoing: &mut Outgoing, shard: &mut Shard) -> Option<()> {
-        while let Stage::Running { sender, .. } = &mut outgoing.stage
+        while let Stage::Running { sender, snapshot_hash, .. } = &mut outgoing.stage
             && outgoing.window.len() < WINDOW_CHUNKS
             && shard.budget > 0
             && !self.is_absent(&outgoing.to, shard)
@@ -211,6 +216,7 @@ impl Replica {
             if !shard.can_send_chunk() && !outgoing.window.is_empty() {
                 break;
             }
+            let snapshot_hash = *snapshot_hash;
             let bytes_max = shard.limits.chunk_bytes.min(shard.limits.catchup_bytes);
             let chunk = match sender.poll(usize::try_from(bytes_max).unwrap_or(usize::MAX)) {
                 SendProgress::Chunk(chunk) => chunk,
@@ -225,7 +231,8 @@ impl Replica {
             shard.budget = shard.budget.saturating_sub(bytes_max.max(1));
             outgoing.window.push_back(shard.catchup.charge(chunk.len() as u64));
             let commit = self.committed().max(self.hard.snapshot_index_min);
-            let message = Transfer::Chunk { number: outgoing.sent_chunks, commit };
+            let source = Source { commit, position: self.committed_position(), snapshot_hash };
+            let message = Transfer::Chunk { number: outgoing.sent_chunks, source };
             self.send_bulk(&outgoing.to, (outgoing.id, message), chunk, shard);
             outgoing.sent_chunks += 1;
         }

@@ -1,7 +1,5 @@
 //! When the host may mutate the partition, and what happens to its speculative changes afterwards.
 
-use raft::ReadState;
-
 use super::Replica;
 use crate::group::shard::Shard;
 use crate::group::{DiskHealth, Event};
@@ -34,12 +32,8 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    pub(super) fn on_confirmed(&mut self, states: Vec<ReadState>) {
-        // The read index needs no check: a serving partition is ahead of the commit index.
-        for state in states {
-            let number = state.request_ctx.try_into().map_or(0, u64::from_le_bytes);
-            self.confirmed = self.confirmed.max(number);
-        }
+    pub(super) fn on_confirmed(&mut self, number: u64) {
+        self.confirmed = self.confirmed.max(number);
     }
 
     pub(super) const fn is_confirmed(&self, number: u64) -> bool {
@@ -104,7 +98,7 @@ impl Replica {
             (Service::Draining, _) => {
                 let is_drained = !self.partition.has_uncommitted() && !self.reads.is_pending();
                 let is_late = handover.is_none_or(|handover| handover.ticks >= DRAIN_TICKS);
-                let is_stuck = self.is_outpaced() || self.health(shard) >= DiskHealth::Stalled;
+                let is_stuck = self.is_outpaced(shard) || self.health(shard) >= DiskHealth::Stalled;
                 if is_drained || is_late || is_stuck {
                     self.propose(shard);
                     self.stop_serving(shard);
@@ -119,7 +113,7 @@ impl Replica {
     fn can_serve(&self, shard: &Shard) -> bool {
         // A restart forgets the commit index. If the disk fails before the new term's first entry
         // is durable, the known committed state may lack acknowledged writes, and is not served.
-        let persisted = self.node.raft.raft_log.persisted;
+        let persisted = self.consensus.persisted();
         let is_read_only = self.is_read_only(shard);
         let index = if is_read_only { self.committed().max(persisted) } else { self.last_index() };
         self.is_leader()
@@ -141,9 +135,9 @@ impl Replica {
             reads.reported = reads.confirmed;
             shard.events.push_back(Event::ReadConfirmed(group, reads.confirmed));
         }
-        if reads.requested > reads.issued && self.node.raft.pending_read_count() < READS_MAX {
+        if reads.requested > reads.issued && self.consensus.pending_reads() < READS_MAX {
             reads.issued = reads.requested;
-            self.node.read_index(reads.issued.to_le_bytes().to_vec());
+            self.consensus.read_index(reads.issued);
         }
     }
 
@@ -183,8 +177,7 @@ impl Replica {
         self.service = Service::Idle;
         // Without a leader the changes may never commit, and the host reads only committed state.
         let is_abandoned = self.election.is_overdue() || self.is_read_only(shard);
-        let log = &self.node.raft.raft_log;
-        let is_lost = |(index, term)| is_abandoned || !log.match_term(index, term);
+        let is_lost = |(index, term)| is_abandoned || !self.consensus.has_entry(index, term);
         if is_orphaned || self.speculative.is_some_and(is_lost) {
             self.roll_back();
         }

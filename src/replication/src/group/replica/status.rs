@@ -1,15 +1,14 @@
 //! The status reports of a replica, for monitoring.
 
-use raft::StateRole;
-
 use super::Replica;
+use crate::group::consensus::State;
 use crate::group::shard::Shard;
-use crate::group::{Member, MemberStatus, ReplicaId, Role, Status};
+use crate::group::{Member, MemberStatus, Role, Status};
 
 impl Replica {
     pub(in crate::group) fn status(&self, shard: &Shard) -> Status {
         let has_caught_up = if self.is_leader() {
-            self.node.raft.apply_to_current_term()
+            self.consensus.has_applied_current_term()
         } else {
             self.leader().is_some() && self.election.is_caught_up(self.applied)
         };
@@ -18,38 +17,34 @@ impl Replica {
             && self.repair.is_none()
             && self.partition.is_consistent();
         let members = self.membership.members();
-        let state = self.membership.conf_state();
-        let voters = if self.needs_snapshot() {
-            Default::default()
-        } else {
-            [state.voters, state.voters_outgoing]
-        };
+        let voters =
+            if self.needs_snapshot() { Default::default() } else { self.membership.halves() };
         Status {
-            last_term: self.node.raft.raft_log.last_term(),
-            voters: voters.map(|ids| ids.into_iter().map(ReplicaId).collect()),
+            last_term: self.consensus.last_term(),
+            voters,
             identity: self.hard.identity,
             role: self.role(),
             leader: self.leader(),
             serving: self.is_serving(),
             current,
             hibernating: !self.needs_ticks(),
-            term: self.node.raft.term,
+            term: self.consensus.term(),
             commit: self.committed(),
             applied: self.applied,
-            first_index: self.node.raft.raft_log.first_index(),
+            first_index: self.consensus.first_index(),
             last_index: self.last_index(),
             members: members.map(|member| self.member_status(member, current, shard)).collect(),
         }
     }
 
     fn role(&self) -> Role {
-        match (self.failure, self.node.raft.state) {
+        match (self.failure, self.consensus.state()) {
             (Some(failure), _) => Role::Failed(failure),
             _ if self.needs_snapshot() => Role::Joining,
             _ if !self.membership.is_voter(self.id()) => Role::Learner,
-            (_, StateRole::Follower) => Role::Follower,
-            (_, StateRole::PreCandidate | StateRole::Candidate) => Role::Candidate,
-            (_, StateRole::Leader) => Role::Leader,
+            (_, State::Follower) => Role::Follower,
+            (_, State::PreCandidate | State::Candidate) => Role::Candidate,
+            (_, State::Leader) => Role::Leader,
         }
     }
 

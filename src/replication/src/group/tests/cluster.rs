@@ -23,7 +23,10 @@ pub(super) struct Cluster {
     pub(super) events: Vec<(usize, Event)>,
     pub(super) messages_max: usize,
     pub(super) confirmed_reads: usize,
-    limits: Limits,
+    /// Whether a divergent replica is left to the test, rather than failing it.
+    pub(super) expects_divergence: bool,
+    /// The limits of servers that boot from now on.
+    pub(super) limits: Limits,
     is_tiny: bool,
     last_id: u64,
 }
@@ -52,6 +55,7 @@ impl Cluster {
             chunk_bytes: 1 << 10,
             transfers: 2,
             frame_bytes: 2 << 10,
+            ..Limits::default()
         };
         let mut cluster = Self {
             now: Time::ZERO + Duration::from_secs(1),
@@ -62,6 +66,7 @@ impl Cluster {
             events: Vec::new(),
             messages_max: 24,
             confirmed_reads: 0,
+            expects_divergence: false,
             limits: if is_tiny { tiny } else { Limits::default() },
             is_tiny,
             last_id: 0,
@@ -389,6 +394,9 @@ impl Cluster {
                 } else {
                     self.replace(group, server, true);
                 }
+            }
+            Event::Failed(_, Failure::Diverged) => {
+                assert!(self.expects_divergence, "{server} has diverged:\n{}", self.describe());
             }
             Event::Failed(..) if has_disk_errors => {}
             Event::Failed(..) => panic!("{event:?} on {server}:\n{}", self.describe()),

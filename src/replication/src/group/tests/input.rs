@@ -1,14 +1,15 @@
 //! Malformed and impossible messages.
 
 use bytes::Bytes;
-use raft::eraftpb::{Message, MessageType};
 use storage::Entry;
 
 use super::cluster::{Cluster, id, node};
 use super::scenarios::cluster;
+use crate::group::consensus::{Kind, Message};
 use crate::group::frame::{Header, Priority, Queue, Reassembly};
+use crate::group::history::Position;
 use crate::group::wire::{Body, Envelope, RaftBody, Transfer};
-use crate::group::{Address, DiskHealth, Event, Failure, ReplicaId, log};
+use crate::group::{Address, DiskHealth, Event, Failure, ReplicaId};
 use crate::sim::for_each_seed;
 
 #[test]
@@ -30,29 +31,21 @@ fn no_message_panics() {
 }
 
 #[test]
-fn proposals_have_no_encoding() {
-    for msg_type in [MessageType::MsgPropose, MessageType::MsgTransferLeader, MessageType::MsgHup] {
-        assert!(RaftBody::new(&Message { msg_type, ..Message::default() }).is_none());
-    }
-}
-
-#[test]
 fn an_invalid_entry_stops_the_replica() {
     let mut cluster = cluster(0, 1, false, true);
     let status = cluster.status(1, 0).unwrap();
     let index = status.last_index;
     let term = status.term;
-    let msg_type = MessageType::MsgAppend;
-    let mut message =
-        Message { msg_type, index, log_term: term, commit: index + 1, ..Message::default() };
+    let mut message = Message {
+        kind: Kind::Append,
+        index,
+        log_term: term,
+        commit: index + 1,
+        ..Message::default()
+    };
     let data = Bytes::from_static(b"\xffnew");
-    message.entries.push(log::to_raft(Entry {
-        index: index + 1,
-        term,
-        kind: 0,
-        data: data.clone(),
-    }));
-    let frame = frame(1, 2, term, Body::Raft(RaftBody::new(&message).unwrap()), data);
+    message.entries.push(Entry { index: index + 1, term, kind: 0, hash: 0, data: data.clone() });
+    let frame = frame(1, 2, term, Body::Raft(RaftBody::new(&message)), data);
     let events = exchange(&mut cluster, 1, frame.into());
     assert!(events.contains(&Event::Failed(id(0), Failure::InvalidEntry)));
 }
@@ -92,7 +85,6 @@ fn exchange(cluster: &mut Cluster, server: usize, frame: Bytes) -> Vec<Event> {
 }
 
 fn random_frame(rng: &mut fastrand::Rng, cluster: &Cluster, server: usize) -> Vec<u8> {
-    use MessageType::*;
     let status = cluster.status(server, 0).unwrap();
     let near = |rng: &mut fastrand::Rng, value: u64| match rng.u32(..40) {
         0 => u64::MAX,
@@ -101,41 +93,47 @@ fn random_frame(rng: &mut fastrand::Rng, cluster: &Cluster, server: usize) -> Ve
         _ => value.saturating_add_signed(rng.i64(-2..3)),
     };
     let kinds = [
-        MsgAppend,
-        MsgAppend,
-        MsgAppendResponse,
-        MsgRequestVote,
-        MsgRequestVoteResponse,
-        MsgRequestPreVote,
-        MsgRequestPreVoteResponse,
-        MsgHeartbeat,
-        MsgHeartbeatResponse,
-        MsgSnapshot,
-        MsgTimeoutNow,
+        Kind::Append,
+        Kind::Append,
+        Kind::AppendResponse,
+        Kind::Vote,
+        Kind::VoteResponse,
+        Kind::PreVote,
+        Kind::PreVoteResponse,
+        Kind::Heartbeat,
+        Kind::HeartbeatResponse,
+        Kind::Snapshot,
+        Kind::TimeoutNow,
     ];
-    let mut message = Message { msg_type: kinds[rng.usize(..kinds.len())], ..Message::default() };
+    let mut message = Message { kind: kinds[rng.usize(..kinds.len())], ..Message::default() };
     message.index = near(rng, status.last_index);
     message.log_term = near(rng, status.last_term);
     message.commit = near(rng, status.commit) / rng.u64(1..4);
     message.commit_term = near(rng, status.term);
     message.reject = rng.bool();
     message.reject_hint = near(rng, status.last_index);
-    let metadata = message.mut_snapshot().mut_metadata();
-    metadata.index = near(rng, status.last_index);
-    metadata.term = near(rng, status.term);
+    // A position stops most replicas, after which no further message would reach the library.
+    let position = Position::new(near(rng, status.last_index), rng.u64(..));
+    message.position = position.filter(|_| rng.u32(..30) == 0);
     for _ in 0..rng.u32(..3) {
         let term = near(rng, status.term);
         let kind = u8::from(rng.u32(..30) == 0);
-        message.entries.push(log::to_raft(Entry { index: 0, term, kind, data: Bytes::new() }));
+        message.entries.push(Entry { index: 0, term, kind, hash: 0, data: Bytes::new() });
     }
     let index = near(rng, status.last_index);
     let body = match rng.u32(..16) {
         0 => Body::Hibernate { commit: index },
         1 => Body::NotLeader,
-        2 => Body::Transfer(0, Transfer::Request { index_min: index, is_repair: rng.bool() }),
+        2 => {
+            let position = position.filter(|_| rng.bool());
+            Body::Transfer(
+                0,
+                Transfer::Request { index_min: index, is_repair: rng.bool(), position },
+            )
+        }
         3 => Body::Transfer(0, Transfer::Ack { chunks: index, is_probe: true }),
         4 => Body::Transfer(0, Transfer::Done),
-        _ => Body::Raft(RaftBody::new(&message).unwrap()),
+        _ => Body::Raft(RaftBody::new(&message)),
     };
     let payload = cluster.partition(server, 0).id();
     let payload = storage::Partition::volatile(payload).begin_snapshot().request();

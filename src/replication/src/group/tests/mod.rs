@@ -1,8 +1,10 @@
 //! Simulated clusters of [`Groups`](super::Groups) on real stores.
 
 mod cluster;
+mod divergence;
 mod follower_reads;
 mod input;
+mod load;
 mod model;
 mod random;
 mod repair;

@@ -15,6 +15,8 @@ pub(super) struct Server {
     pub(super) process: Option<Process>,
     /// The process does not run before this time.
     pub(super) paused_until: Time,
+    /// The process runs, but its frames are held up until this time.
+    pub(super) deaf_until: Time,
     /// Overrides the store's health.
     pub(super) health: Option<DiskHealth>,
     /// Until the next crash.
@@ -49,6 +51,7 @@ impl Server {
             drive: Drive::new(seed),
             process: None,
             paused_until: Time::ZERO,
+            deaf_until: Time::ZERO,
             health: None,
             has_disk_errors: false,
         }
@@ -78,7 +81,8 @@ impl Server {
 
     pub(super) fn next_deadline(&self) -> Option<Time> {
         let process = self.process.as_ref()?;
-        let input = (process.is_touched || !process.inbox.is_empty()).then_some(Time::ZERO);
+        let frames = (!process.inbox.is_empty()).then_some(self.deaf_until);
+        let input = process.is_touched.then_some(Time::ZERO).or(frames);
         let timers = [process.groups.next_deadline(), process.store.next_deadline()];
         let deadline =
             [input, self.drive.next_deadline()].into_iter().chain(timers).flatten().min();
@@ -88,8 +92,10 @@ impl Server {
     pub(super) fn begin_turn(&mut self, now: Time) {
         let process = self.process.as_mut().unwrap();
         process.is_touched = false;
-        for frame in process.inbox.drain(..) {
-            process.groups.handle_frame(now, frame);
+        if now >= self.deaf_until {
+            for frame in process.inbox.drain(..) {
+                process.groups.handle_frame(now, frame);
+            }
         }
         while let Some((_, token, outcome)) = self.drive.complete(now) {
             process.store.complete(token, outcome);

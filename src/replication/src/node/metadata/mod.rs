@@ -56,7 +56,7 @@ impl Metadata {
         shard.send_to_other_shards(&Local::View(shard.view.clone()));
         Ok(Self {
             table,
-            peers: Peers::new(own, shard.now),
+            peers: Peers::new(own, shard.options.limits.failure_timeout, shard.now),
             usage: Usage::default(),
             seat,
             feed: Feed::new(shard.options.shards),
@@ -101,7 +101,7 @@ impl Metadata {
         self.update_view(shard);
         self.announce_changes(shard);
         let readiness = self.readiness(shard);
-        self.is_dirty |= self.feed.flush(shard, readiness);
+        self.is_dirty |= self.feed.flush(shard, readiness, &self.seat.identity().diverged_ids);
         self.send_heartbeat(shard);
     }
 
@@ -129,6 +129,10 @@ impl Metadata {
             group::Event::Failed(_, failure) => {
                 tracing::error!("JetStream metadata replica has stopped: {failure}");
                 self.stop_leading(shard);
+                if failure == group::Failure::Diverged {
+                    shard.divergences += 1;
+                    self.seat.on_diverged(&self.feed.header.ids);
+                }
                 if shard.options.clustered {
                     self.seat.rejoin(shard, &mut self.table);
                 }
@@ -155,7 +159,8 @@ impl Metadata {
         });
     }
 
-    /// Submits the operator's decisions from before this start, until the catalog shows their effect.
+    /// Submits the operator's decisions from before this start, until the catalog shows their
+    /// effect.
     pub(super) fn submit_decisions(&mut self, shard: &Shard, reports: &mut Reports) {
         if self.seat.identity().decisions.is_empty()
             || !self.is_registered(shard)

@@ -2,6 +2,7 @@
 
 mod bootstrap;
 mod cluster;
+mod divergence;
 mod membership;
 mod model;
 mod observers;

@@ -57,7 +57,7 @@ impl Server {
         let index = self.partition.applied() + 1;
         (first..first + count).for_each(|seq| self.partition.append(message(seq, &body(seq, LEN))));
         let data = self.partition.take_changes(index).unwrap();
-        self.partition.append_entries(&[Entry { index, term: 1, kind: 0, data }]);
+        self.partition.append_entries(&[Entry { index, term: 1, kind: 0, hash: 0, data }]);
         self.store.run_blocking(Time::ZERO);
         let is_durable = self.partition.durable_mark() == self.partition.log_mark();
         self.partition.commit(index - u64::from(!is_durable));

@@ -139,6 +139,7 @@ impl World {
             index,
             term: self.term,
             kind: self.rng.u8(..),
+            hash: self.term << 32 | index,
             data: source.take_changes(1).unwrap(),
         };
         partition.append_entries(std::slice::from_ref(&entry));

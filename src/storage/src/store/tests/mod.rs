@@ -163,7 +163,7 @@ fn append(partition: &Partition, body: &[u8]) {
 fn propose(partition: &Partition) -> u64 {
     let index = partition.last_index() + 1;
     let data = partition.take_changes(index).unwrap();
-    partition.append_entries(&[Entry { index, term: 1, kind: 0, data }]);
+    partition.append_entries(&[Entry { index, term: 1, kind: 0, hash: 0, data }]);
     index
 }
 
@@ -215,7 +215,7 @@ fn an_entry_larger_than_a_file_is_read_back_and_recovered() {
     let mut server = Server::new();
     let partition = server.create(A);
     let data: Bytes = (0..100_000_u32).flat_map(u32::to_le_bytes).collect();
-    let expected = [Entry { index: 1, term: 3, kind: 7, data }];
+    let expected = [Entry { index: 1, term: 3, kind: 7, hash: u64::MAX, data }];
     partition.append_entries(&expected);
     server.run();
     assert!(partition.entries(1..2, 1).is_err(), "it exceeds the cache");
@@ -349,7 +349,8 @@ fn a_real_disk_works_with_direct_and_synchronous_writes() {
             Directory::open(Arc::new(ring::file::LocalDisk), options.clone(), 1).unwrap();
         let mut store = Store::open(&directory, 0, Time::ZERO).unwrap();
         let partition = store.partition(A).unwrap_or_else(|| store.create(A));
-        let entry = |index| Entry { index, term: 1, kind: 0, data: vec![9; 50_000].into() };
+        let entry =
+            |index| Entry { index, term: 1, kind: 0, hash: 0, data: vec![9; 50_000].into() };
         partition.append_entries(&[entry(round + 1)]);
         store.run_blocking(Time::ZERO);
         assert_eq!(entries(&partition, 1), (1..=round + 1).map(entry).collect::<Vec<_>>());

@@ -9,9 +9,10 @@ use crate::manifest::SharedImage;
 /// What the manifest holds of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogState {
-    /// The index and term of the last entry that the checkpoint covers.
+    /// The index, term and hash of the last entry that the checkpoint covers.
     pub(crate) index: u64,
     pub(crate) term: u64,
+    pub(crate) hash: u64,
     pub(crate) hard_state: Vec<u8>,
     /// Records up to this one belong to a log that was replaced.
     pub(crate) since: u64,
@@ -90,12 +91,13 @@ impl Log {
 
     /// Empties the log, because the partition now has the state of `index`. That and all later
     /// writes are durable only after a checkpoint.
-    pub(crate) fn reset(&self, index: u64, term: u64) {
+    pub(crate) fn reset(&self, index: u64, term: u64, hash: u64) {
         let mut state = self.0.state.borrow_mut();
         let first_needed = state.first_needed(state.durable.index);
         state.mark += 1;
         state.reset = Some(Reset { index, mark: state.mark, first_needed });
         state.base = (index, term);
+        state.base_hash = hash;
         state.slots.clear();
         state.deferred.clear();
         drop(state);
@@ -237,6 +239,7 @@ impl Log {
         if let Some(index) = index {
             next.index = index;
             next.term = state.term(index).expect("`can_publish` holds");
+            next.hash = state.hash(index).expect("`can_publish` holds");
             state.capture = CaptureState::Writing { reset };
             if state.repair == Repair::Captured {
                 next.is_damaged = false;
@@ -266,6 +269,7 @@ impl Log {
         let durable = &mut state.durable;
         durable.index = published.index;
         durable.term = published.term;
+        durable.hash = published.hash;
         durable.since = published.since;
         durable.is_damaged = published.is_damaged;
         durable.sequences_at_risk = published.sequences_at_risk;

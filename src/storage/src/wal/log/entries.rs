@@ -26,6 +26,7 @@ const RELOCATION_SLOTS: u64 = 4096;
 /// An entry and its location.
 pub(in crate::wal) struct Slot {
     pub(super) term: u64,
+    pub(super) hash: u64,
     pub(super) record: u64,
     data: Option<Bytes>,
     len: u32,
@@ -66,7 +67,7 @@ impl Log {
             else {
                 break;
             };
-            entries.push(Entry { index, term: slot.term, kind: slot.kind, data });
+            entries.push(Entry { index, term: slot.term, kind: slot.kind, hash: slot.hash, data });
             if !slot.is_enrolled && slot.record != UNWRITTEN {
                 self.enroll(index, slot);
             }
@@ -89,12 +90,12 @@ impl Log {
         drop(state);
         let entries = self.entries(first..end, RELOCATION_BYTES)?;
         let mut state = self.0.state.borrow_mut();
-        for Entry { index, term, kind, data } in entries.iter().cloned() {
+        for Entry { index, term, kind, hash, data } in entries.iter().cloned() {
             if let Some(record) =
                 state.slot(index).map(|slot| slot.record).filter(|record| *record < before)
             {
                 state.pin(record);
-                self.submit(&mut state, Kind::Relocated { index, term, kind }, data, 0);
+                self.submit(&mut state, Kind::Relocated { index, term, kind, hash }, data, 0);
             }
         }
         Ok(entries.last().map(|last| last.index + 1))
@@ -195,6 +196,7 @@ impl State {
     /// Drops the entries up to `index`.
     fn compact(&mut self, index: u64) {
         if let (Some(position), Some(term)) = (self.position(index), self.term(index)) {
+            self.base_hash = self.slots[position].hash;
             self.slots.drain(..=position);
             self.base = (index, term);
         }
@@ -217,13 +219,13 @@ impl State {
 }
 
 impl Slot {
-    pub(in crate::wal) fn new(term: u64, kind: u8, record: u64, data: Bytes) -> Self {
+    pub(in crate::wal) fn new(term: u64, kind: u8, hash: u64, record: u64, data: Bytes) -> Self {
         let len = u32::try_from(data.len()).expect("an entry is shorter than 4 GiB");
-        Self { term, record, data: Some(data), len, kind, is_enrolled: false }
+        Self { term, hash, record, data: Some(data), len, kind, is_enrolled: false }
     }
 
     pub(in crate::wal) fn with_data(&self, data: Bytes) -> Self {
-        Self::new(self.term, self.kind, self.record, data)
+        Self::new(self.term, self.kind, self.hash, self.record, data)
     }
 
     pub(in crate::wal) const fn len(&self) -> u64 {
@@ -231,7 +233,10 @@ impl Slot {
     }
 
     pub(in crate::wal) fn relocated(&self, index: u64) -> Option<(Kind, Bytes)> {
-        Some((Kind::Relocated { index, term: self.term, kind: self.kind }, self.data.clone()?))
+        Some((
+            Kind::Relocated { index, term: self.term, kind: self.kind, hash: self.hash },
+            self.data.clone()?,
+        ))
     }
 }
 

@@ -39,6 +39,8 @@ struct State {
     /// The index and term of the entry before the first slot. It is at most the checkpoint's index,
     /// unless a reset is pending.
     base: (u64, u64),
+    /// The hash of that entry.
+    base_hash: u64,
     slots: VecDeque<Slot>,
     hard_state: Bytes,
     last_record: u64,
@@ -87,6 +89,7 @@ impl Log {
     pub(crate) fn resume(wal: &Wal, recovered: RecoveredLog) -> Self {
         let state = State {
             base: (recovered.state.index, recovered.state.term),
+            base_hash: recovered.state.hash,
             slots: recovered.slots.into_values().collect(),
             hard_state: recovered.state.hard_state.clone().into(),
             last_record: recovered.state.last_record,
@@ -126,15 +129,15 @@ impl Log {
     /// If they would leave a gap.
     pub(crate) fn append(&self, entries: &[Entry]) {
         let mut state = self.0.state.borrow_mut();
-        for &Entry { index, term, kind, ref data } in entries {
+        for &Entry { index, term, kind, hash, ref data } in entries {
             assert!(index <= state.last_index() + 1, "log entries are consecutive");
             if index <= state.covered_index() {
                 // The entry is committed, so it equals the one that the checkpoint covers.
                 continue;
             }
             state.truncate(index);
-            state.slots.push_back(Slot::new(term, kind, UNWRITTEN, data.clone()));
-            self.write(&mut state, Kind::Entry { index, term, kind }, data.clone());
+            state.slots.push_back(Slot::new(term, kind, hash, UNWRITTEN, data.clone()));
+            self.write(&mut state, Kind::Entry { index, term, kind, hash }, data.clone());
         }
     }
 
@@ -161,6 +164,11 @@ impl Log {
     /// The term of an entry, for `first_index() - 1..=last_index()`.
     pub(crate) fn term(&self, index: u64) -> Option<u64> {
         self.0.state.borrow().term(index)
+    }
+
+    /// The hash of an entry, for the same indexes as [`term`](Self::term).
+    pub(crate) fn hash(&self, index: u64) -> Option<u64> {
+        self.0.state.borrow().hash(index)
     }
 
     /// Covers all writes so far.
@@ -289,6 +297,14 @@ impl State {
             Some(self.base.1)
         } else {
             self.slot(index).map(|slot| slot.term)
+        }
+    }
+
+    fn hash(&self, index: u64) -> Option<u64> {
+        if index == self.base.0 {
+            Some(self.base_hash)
+        } else {
+            self.slot(index).map(|slot| slot.hash)
         }
     }
 

@@ -3,23 +3,25 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use raft::eraftpb::{self, EntryType, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 use storage::{Entry, Partition, Pending};
 
-use super::meter::Charge;
+use crate::group::history;
+use crate::group::meter::Charge;
 
 /// The `kind` of an entry with a partition's changes, or of a no-op.
-pub(super) const KIND_CHANGES: u8 = 0;
+pub(in crate::group) const KIND_CHANGES: u8 = 0;
 /// The `kind` of an entry with a membership.
-pub(super) const KIND_MEMBERSHIP: u8 = 1;
+pub(in crate::group) const KIND_MEMBERSHIP: u8 = 1;
 
 #[derive(Default)]
-pub(super) struct Log {
+pub(in crate::group) struct Log {
     /// The partition, if it is durable.
     wal: Option<Partition>,
-    /// The index and term of the entry before `tail`.
-    base: (u64, u64),
+    /// The entry before `tail`.
+    base: Link,
     tail: VecDeque<Entry>,
     /// Entries up to this index count as `cache` and may be evicted; later ones as `backlog`.
     applied: u64,
@@ -33,16 +35,42 @@ pub(super) struct Log {
     initial_state: Cell<Option<Box<RaftState>>>,
 }
 
+/// What the log knows of an entry without reading it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Link {
+    pub(super) index: u64,
+    pub(super) term: u64,
+    pub(super) hash: u64,
+}
+
+impl Link {
+    const fn of(entry: &Entry) -> Self {
+        Self { index: entry.index, term: entry.term, hash: entry.hash }
+    }
+
+    fn in_wal(wal: &Partition, index: u64) -> Option<Self> {
+        Some(Self { index, term: wal.term(index)?, hash: wal.hash(index)? })
+    }
+}
+
 impl Log {
-    /// The log of a partition: what its WAL has, or for a volatile one nothing. `None` if the WAL
-    /// does not continue the partition's state.
-    pub(super) fn open(partition: &Partition, cache: Charge, backlog: Charge) -> Option<Self> {
+    /// The log of a partition: what its WAL has, or for a volatile one nothing, after an entry with
+    /// `volatile_hash`. `None` if the WAL does not continue the partition's state.
+    pub(in crate::group) fn open(
+        partition: &Partition,
+        volatile_hash: u64,
+        cache: Charge,
+        backlog: Charge,
+    ) -> Option<Self> {
         let applied = partition.committed();
         let wal = partition.is_durable().then(|| partition.clone());
         let base = match &wal {
             Some(wal) if !(wal.first_index() - 1..=wal.last_index()).contains(&applied) => None,
-            Some(wal) => wal.term(wal.last_index()).map(|term| (wal.last_index(), term)),
-            None => Some((applied, if applied == 0 { 0 } else { partition.annotation().term })),
+            Some(wal) => Link::in_wal(wal, wal.last_index()),
+            None => {
+                let term = if applied == 0 { 0 } else { partition.annotation().term };
+                Some(Link { index: applied, term, hash: volatile_hash })
+            }
         }?;
         Some(Self { wal, base, applied, cache, backlog, ..Self::default() })
     }
@@ -52,33 +80,42 @@ impl Log {
     }
 
     /// The last committed index that has been applied. A rollback does not lower it.
-    pub(super) const fn applied(&self) -> u64 {
+    pub(in crate::group) const fn applied(&self) -> u64 {
         self.applied
     }
 
-    pub(super) fn last(&self) -> (u64, u64) {
-        self.tail.back().map_or(self.base, |entry| (entry.index, entry.term))
+    pub(super) fn last(&self) -> Link {
+        self.tail.back().map_or(self.base, Link::of)
     }
 
     fn first(&self) -> u64 {
-        self.wal.as_ref().map_or(u64::MAX, Partition::first_index).min(self.base.0 + 1)
+        self.wal.as_ref().map_or(u64::MAX, Partition::first_index).min(self.base.index + 1)
     }
 
-    pub(super) fn cached(&self, index: u64) -> Option<&Entry> {
-        self.tail.get(usize::try_from(index.checked_sub(self.base.0 + 1)?).ok()?)
+    pub(in crate::group) fn cached(&self, index: u64) -> Option<&Entry> {
+        self.tail.get(usize::try_from(index.checked_sub(self.base.index + 1)?).ok()?)
     }
 
-    fn term_at(&self, index: u64) -> Option<u64> {
-        match index.cmp(&self.base.0) {
-            std::cmp::Ordering::Less => self.wal.as_ref()?.term(index),
-            std::cmp::Ordering::Equal => Some(self.base.1),
-            std::cmp::Ordering::Greater => self.cached(index).map(|entry| entry.term),
+    pub(super) fn link(&self, index: u64) -> Option<Link> {
+        match index.cmp(&self.base.index) {
+            std::cmp::Ordering::Less => Link::in_wal(self.wal.as_ref()?, index),
+            std::cmp::Ordering::Equal => Some(self.base),
+            std::cmp::Ordering::Greater => self.cached(index).map(Link::of),
         }
     }
 
+    fn term_at(&self, index: u64) -> Option<u64> {
+        self.link(index).map(|link| link.term)
+    }
+
     /// Reads entries that are not cached. The result is empty if the WAL no longer has them.
-    pub(super) fn read(&self, low: u64, high: u64, bytes_max: u64) -> Result<Vec<Entry>, Pending> {
-        let high = high.min(self.base.0 + 1).min(low + ENTRIES_MAX);
+    pub(in crate::group) fn read(
+        &self,
+        low: u64,
+        high: u64,
+        bytes_max: u64,
+    ) -> Result<Vec<Entry>, Pending> {
+        let high = high.min(self.base.index + 1).min(low + ENTRIES_MAX);
         match &self.wal {
             Some(wal) if low >= wal.first_index() => wal.entries(low..high, bytes_max),
             _ => Ok(Vec::new()),
@@ -89,12 +126,18 @@ impl Log {
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         assert!(first.index > self.applied, "applied entries are never replaced");
+        let base = self.link(first.index - 1).expect("entries leave no gap in the log");
+        let mut previous = base;
+        for entry in entries {
+            assert_eq!(entry.index, previous.index + 1, "entries are consecutive");
+            assert!(entry.term >= previous.term, "entry {} has a lower term", entry.index);
+            previous = Link::of(entry);
+        }
         while self.tail.back().is_some_and(|entry| entry.index >= first.index) {
             self.backlog.release(self.tail.pop_back().as_ref().map_or(0, size));
         }
-        if first.index <= self.base.0 {
-            let term = self.term_at(first.index - 1).expect("the library has matched this entry");
-            self.base = (first.index - 1, term);
+        if first.index <= self.base.index {
+            self.base = base;
         }
         if let Some(wal) = &self.wal {
             wal.append_entries(entries);
@@ -104,7 +147,9 @@ impl Log {
     }
 
     pub(super) fn on_applied(&mut self, index: u64) {
+        // After a rollback the partition applies earlier entries again.
         if index > self.applied {
+            assert_eq!(index, self.applied + 1, "entries are applied in order");
             self.applied = index;
             let bytes = self.cached(index).map_or(0, size);
             self.backlog.release(bytes);
@@ -118,13 +163,13 @@ impl Log {
             && entry.index <= self.applied
             && (entry.index <= index || self.cache.amount() > bytes_max)
         {
-            self.base = (entry.index, entry.term);
+            self.base = Link::of(entry);
             self.cache.release(size(entry));
             self.tail.pop_front();
         }
     }
 
-    pub(super) const fn cache_bytes(&self) -> u64 {
+    pub(in crate::group) const fn cache_bytes(&self) -> u64 {
         self.cache.amount()
     }
 
@@ -151,9 +196,10 @@ impl raft::Storage for Log {
         context: GetEntriesContext,
     ) -> raft::Result<Vec<eraftpb::Entry>> {
         if !context.can_async() {
-            // The library reads committed entries synchronously, to hand them out and to look for
-            // unapplied membership changes before an election. Replicas read what they apply by
-            // themselves, so one placeholder serves both: it may always be a membership change.
+            // Departure: the library reads committed entries synchronously, to hand them out and to
+            // look for unapplied membership changes before an election. Replicas read what they
+            // apply by themselves, so one placeholder serves both. Safety argument: it claims to be
+            // a membership change, which can only make the library refuse to campaign.
             let entry_type = EntryType::EntryConfChangeV2;
             return Ok(vec![eraftpb::Entry { index: high - 1, entry_type, ..Default::default() }]);
         }
@@ -161,7 +207,7 @@ impl raft::Storage for Log {
             return Err(StorageError::Compacted.into());
         }
         let bytes_max = bytes_max.into().unwrap_or(u64::MAX);
-        if low > self.base.0 {
+        if low > self.base.index {
             let mut bytes = 0;
             let entries = (low..high.min(low + ENTRIES_MAX)).map_while(|index| self.cached(index));
             let entries = entries.take_while(|entry| {
@@ -189,7 +235,7 @@ impl raft::Storage for Log {
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.last().0)
+        Ok(self.last().index)
     }
 
     /// Returns only the snapshot's position. A follower that lacks it requests the data; see
@@ -204,18 +250,22 @@ impl raft::Storage for Log {
     }
 }
 
-pub(super) fn kind_of(entry: &eraftpb::Entry) -> u8 {
-    if entry.entry_type == EntryType::EntryNormal { KIND_CHANGES } else { KIND_MEMBERSHIP }
-}
-
-pub(super) fn to_raft(Entry { index, term, kind, data }: Entry) -> eraftpb::Entry {
+/// The library's form of an entry, which carries the hash in its `context`.
+pub(super) fn to_raft(Entry { index, term, kind, hash, data }: Entry) -> eraftpb::Entry {
     let entry_type =
         if kind == KIND_CHANGES { EntryType::EntryNormal } else { EntryType::EntryConfChangeV2 };
-    eraftpb::Entry { entry_type, index, term, data, ..Default::default() }
+    let context = Bytes::copy_from_slice(&hash.to_le_bytes());
+    eraftpb::Entry { entry_type, index, term, data, context, ..Default::default() }
 }
 
 pub(super) fn from_raft(entry: eraftpb::Entry) -> Entry {
-    Entry { index: entry.index, term: entry.term, kind: kind_of(&entry), data: entry.data }
+    let kind =
+        if entry.entry_type == EntryType::EntryNormal { KIND_CHANGES } else { KIND_MEMBERSHIP };
+    Entry { index: entry.index, term: entry.term, kind, hash: hash_of(&entry), data: entry.data }
+}
+
+pub(super) fn hash_of(entry: &eraftpb::Entry) -> u64 {
+    entry.context[..].try_into().map_or(history::UNKNOWN, u64::from_le_bytes)
 }
 
 /// The memory that an entry takes, including its bookkeeping.

@@ -1,0 +1,83 @@
+//! Checks of a peer's message before the library sees it.
+//!
+//! The library panics on some input that no correct replica produces, and trusts that an index and
+//! a term identify an entry. These checks keep the process alive, and keep a foreign history out
+//! of the log. They do not make Raft tolerate a malicious member.
+
+use super::{Consensus, Kind, Message, NO_LEADER};
+use crate::group::{Failure, history};
+
+/// Whether a message is possible for the receiver's role, term and log.
+pub(super) fn is_acceptable(receiver: &Consensus, message: &Message) -> bool {
+    // Term 0 marks a local message, which bypasses the library's own term checks.
+    if message.term == 0 {
+        return false;
+    }
+    let term = receiver.term();
+    match message.kind {
+        Kind::Append | Kind::Heartbeat | Kind::Snapshot | Kind::TimeoutNow => {
+            // For a deposed leader the library only responds with the current term.
+            let may_lead = [NO_LEADER, message.from].contains(&receiver.leader());
+            message.term < term || ((message.term > term || may_lead) && has_valid_terms(message))
+        }
+        Kind::AppendResponse => {
+            !receiver.is_leader() || message.term != term || message.index <= receiver.last_index()
+        }
+        // A candidate requests votes only after persisting its log, and must not win before.
+        Kind::VoteResponse | Kind::PreVoteResponse => receiver.persisted() == receiver.last_index(),
+        Kind::Vote | Kind::PreVote | Kind::HeartbeatResponse => true,
+    }
+}
+
+/// Checks a heartbeat, which announces only a commit index that the receiver has acknowledged.
+pub(super) fn check_heartbeat(receiver: &Consensus, heartbeat: &Message) -> Result<(), Failure> {
+    if heartbeat.commit > receiver.last_index() {
+        return Err(Failure::LogLost);
+    }
+    match heartbeat.position.zip(receiver.position(heartbeat.commit)) {
+        Some((leaders, own)) if leaders != own => Err(Failure::Diverged),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Checks the entry that an append follows, or that a snapshot ends with.
+pub(super) fn check_base(receiver: &Consensus, message: &Message) -> Result<(), Failure> {
+    let Some(position) = message.position else { return Ok(()) };
+    check_entry(receiver, message.index, message.log_term, position.hash)
+}
+
+/// Computes the hashes of an append's entries, and checks them against those in the log.
+pub(super) fn chain_entries(receiver: &Consensus, append: &mut Message) -> Result<(), Failure> {
+    check_base(receiver, append)?;
+    let base = receiver.hash(append.index);
+    // Without a matching base the library appends nothing.
+    let Some(mut hash) = base.filter(|_| receiver.has_entry(append.index, append.log_term)) else {
+        return Ok(());
+    };
+    for entry in &mut append.entries {
+        hash = history::extend(hash, entry);
+        entry.hash = hash;
+        check_entry(receiver, entry.index, entry.term, hash)?;
+    }
+    Ok(())
+}
+
+/// Compares an entry of the current leader with the receiver's. Raft allows them to differ only if
+/// their terms do, and the receiver's is not committed.
+fn check_entry(receiver: &Consensus, index: u64, term: u64, hash: u64) -> Result<(), Failure> {
+    let differs = receiver.position(index).is_some_and(|own| own.hash != hash);
+    if differs && (index <= receiver.committed() || receiver.has_entry(index, term)) {
+        return Err(Failure::Diverged);
+    }
+    Ok(())
+}
+
+fn has_valid_terms(message: &Message) -> bool {
+    if !matches!(message.kind, Kind::Append | Kind::Snapshot) {
+        return true;
+    }
+    let entries = message.entries.iter().map(|entry| entry.term);
+    // The library reports term 0 for an index outside the log, so term 0 would match there.
+    (message.log_term == 0) == (message.index == 0)
+        && [message.log_term.max(1)].into_iter().chain(entries).chain([message.term]).is_sorted()
+}

@@ -1,0 +1,62 @@
+//! Compares the history of a follower or a voter with this replica's.
+//!
+//! A follower checks its leader's messages itself, in [`Consensus`](crate::group::consensus). That
+//! needs an entry that both logs have. The checks here cover the rest: a follower whose log is
+//! compacted past the leader's, or the other way round.
+
+use super::Replica;
+use crate::group::Member;
+use crate::group::consensus::{Kind, Message, State};
+use crate::group::history::{Lineage, Position};
+use crate::group::shard::Shard;
+use crate::group::wire::Body;
+
+impl Replica {
+    /// The last point that this replica knows to be committed and holds data of.
+    pub(super) fn committed_position(&self) -> Option<Position> {
+        let positions = [self.consensus.position(self.committed()), self.hard.snapshot_position];
+        positions.into_iter().flatten().max_by_key(|position| position.index)
+    }
+
+    /// Whether `position` is certainly not part of this replica's log.
+    pub(super) fn lacks(&self, position: Position) -> bool {
+        if let Some(own) = self.consensus.position(position.index) {
+            return own != position;
+        }
+        if position.index > self.partition.committed() {
+            return position.index > self.last_index();
+        }
+        Lineage::of_annotation(&self.partition.annotation().data).contradicts(position)
+    }
+
+    /// Whether a response comes from a replica with another history, and must not count.
+    pub(super) fn is_foreign(
+        &mut self,
+        from: &Member,
+        message: &Message,
+        shard: &mut Shard,
+    ) -> bool {
+        let is_awaited = match self.consensus.state() {
+            State::Leader => {
+                message.kind == Kind::AppendResponse && message.term == self.consensus.term()
+            }
+            State::PreCandidate => message.kind == Kind::PreVoteResponse,
+            State::Candidate => message.kind == Kind::VoteResponse,
+            State::Follower => false,
+        };
+        if !is_awaited || !message.position.is_some_and(|position| self.lacks(position)) {
+            return false;
+        }
+        if self.is_leader() {
+            self.send(from, Body::Diverged, shard);
+        } else if self.election.note_foreign_vote() {
+            // Winning with this vote would discard what the voter knows to be committed.
+            tracing::warn!(
+                "Raft group {:016x} cannot be led from here: another replica has committed \
+                 entries that this one lacks. If no leader appears, start the absent servers",
+                self.group().0
+            );
+        }
+        true
+    }
+}

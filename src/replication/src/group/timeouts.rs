@@ -1,0 +1,56 @@
+//! The timeouts that follow from [`Limits::failure_timeout`](super::Limits::failure_timeout).
+
+use std::time::Duration;
+
+use super::TICK;
+
+/// Timeouts in ticks. The documentation of each gives its value for the default of 700 ms.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timeouts {
+    failure_ticks: u32,
+}
+
+impl Timeouts {
+    pub(super) fn new(failure_timeout: Duration) -> Self {
+        Self { failure_ticks: ticks(failure_timeout) }
+    }
+
+    /// The silence after which a link is down, given the longest recent gap between its frames:
+    /// 700 ms, and up to 2.8 s.
+    ///
+    /// Late frames show that a thread on their path, on either server, has to wait for a core. Its
+    /// next wait may be several times as long, and must not be taken for a failure.
+    pub(super) fn link_silence_ticks(self, gap_ticks: u32) -> u32 {
+        let allowance = gap_ticks.saturating_sub(PUNCTUAL_TICKS).saturating_mul(DELAY_FACTOR);
+        self.failure_ticks.saturating_add(allowance).min(self.link_silence_ticks_max())
+    }
+
+    pub(super) const fn link_silence_ticks_max(self) -> u32 {
+        self.failure_ticks.saturating_mul(DELAY_FACTOR)
+    }
+
+    /// The silence after which a replica is given up although its link works: 4 s. It is also the
+    /// period of a leader's check-quorum.
+    pub(super) const fn replica_silence_ticks(self) -> u32 {
+        self.link_silence_ticks_max().saturating_add(24)
+    }
+
+    /// How long a leader stays after the links to a quorum have gone down: 800 ms.
+    pub(super) const fn isolated_ticks(self) -> u32 {
+        self.failure_ticks.saturating_add(2)
+    }
+
+    /// How far a leader's disk may be behind those of a quorum before it hands over: 1.5 s.
+    pub(super) const fn outpaced_ticks(self) -> u32 {
+        self.failure_ticks.saturating_mul(2).saturating_add(2)
+    }
+}
+
+/// A duration in ticks, rounded up.
+pub(super) fn ticks(duration: Duration) -> u32 {
+    u32::try_from(duration.as_nanos().div_ceil(TICK.as_nanos())).unwrap_or(u32::MAX)
+}
+
+/// The longest gap between the frames of a link on idle machines: 150 ms.
+const PUNCTUAL_TICKS: u32 = 3;
+const DELAY_FACTOR: u32 = 4;

@@ -1,0 +1,64 @@
+//! A server that is started on an earlier copy of its store.
+
+use super::cluster::Cluster;
+use super::model::Model;
+use super::{durable, seconds, tagged};
+use crate::sim::for_each_seed;
+use crate::{DataLoss, GroupId, Unhealthy};
+
+/// A cluster with one replicated stream, of which only server 1 is running.
+fn common_history(seed: u64) -> (Cluster, GroupId) {
+    let mut cluster = Cluster::started(seed, 3);
+    let group = cluster.create("S", &durable(3));
+    cluster.settle();
+    cluster.kill(2);
+    cluster.kill(0);
+    (cluster, group)
+}
+
+#[test]
+fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
+    for_each_seed(3, |seed| {
+        // A seed replays exactly, so a second run provides the copy of the volume.
+        let copy = common_history(seed).0.servers.remove(0).drive;
+        let (mut cluster, group) = common_history(seed);
+        cluster.start(0);
+        cluster.fill(group);
+        cluster.create("FORGOTTEN", &tagged(durable(1), &["n1"]));
+        cluster.run_for(seconds(1));
+        let divergent = cluster.assignment(group).replica_on(cluster.id(1)).unwrap().member;
+
+        cluster.partition(&[1]);
+        cluster.kill(0);
+        cluster.servers[0].drive = copy;
+        let next_value = cluster.model.next_value;
+        cluster.model = Model::default();
+        cluster.model.next_value = next_value;
+        cluster.start_all();
+        cluster.fill(group);
+        // These streams get the ids that the forgotten one had. The model knows streams by their
+        // ids, so they get no writes, which server 1 would apply to the forgotten stream.
+        for name in ["A", "B"] {
+            cluster.try_create(name, &tagged(durable(1), &["n0"])).unwrap();
+        }
+
+        cluster.network.heal();
+        cluster.wait(|cluster| {
+            let mut hosts = cluster.servers[1].shards.iter();
+            let is_reported =
+                hosts.any(|host| host.node.group_health(group) == Err(Unhealthy::Diverged));
+            is_reported.then_some(()).ok_or_else(|| "no divergence is reported".into())
+        });
+        cluster.settle();
+        let divergences = cluster.servers[1].shards.iter().map(|host| host.node.divergences());
+        assert_eq!(divergences.sum::<u64>(), 2, "the stream and the metadata");
+        let assignment = cluster.assignment(group);
+        assert_eq!(assignment.data_loss, Some(DataLoss::Diverged));
+        let abandoned: Vec<_> = assignment.abandoned.iter().map(|record| record.member).collect();
+        assert_eq!(abandoned, [divergent]);
+        cluster.restart(1);
+        cluster.settle();
+        cluster.fill(group);
+        assert_eq!(cluster.stored(1), 3, "the new replica, the old one and the forgotten stream");
+    });
+}
