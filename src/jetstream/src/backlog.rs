@@ -287,13 +287,13 @@ impl Streams {
                 return core.busy.push_back(slot);
             }
             if is_running {
-                stream.run_tasks(core);
+                self.apply(slot, bus, |stream, core, _| stream.run_tasks(core));
                 has_run_tasks = true;
             } else if let Some(request) = backlog.request.take() {
                 stream.tasks.has_request = false;
                 stream.wake_deferred_consumers(core);
                 has_run_tasks = true;
-                self.resume_request(&request, bus);
+                self.operate(Some(slot), bus, |streams, bus| streams.resume_request(&request, bus));
             } else if has_run_tasks && !backlog.queue.is_empty() {
                 // Consumers deliver before the next task, or a series of tasks would starve them.
                 return core.busy.push_back(slot);
@@ -309,7 +309,6 @@ impl Streams {
                 backlogs.streams.remove(&slot);
                 return;
             }
-            self.settle(Some(slot), bus);
         }
     }
 
@@ -344,7 +343,7 @@ impl Streams {
             }
             Deferred::Timer(timer) => self.on_timer(timer, bus),
             Deferred::Update(definition) => {
-                self.streams[slot as usize].update(&mut self.core, bus, *definition);
+                self.apply(slot, bus, |stream, core, bus| stream.update(core, bus, *definition));
             }
         }
     }
@@ -386,7 +385,8 @@ impl Streams {
                     message.subscription = DISCARDED_ID;
                     self.handle_now(None, message, bus);
                 }
-                Deferred::Timer(_) | Deferred::Update(_) => {}
+                Deferred::Timer(timer) => self.core.timers.cancel(timer),
+                Deferred::Update(_) => {}
             }
         }
     }

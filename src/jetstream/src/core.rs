@@ -13,23 +13,23 @@ use base::ids::AccountId;
 use base::jetstream::JetStreamOptions;
 use base::report::Step;
 use base::secrets::Secrets;
-use base::timer::Wheel;
 use proto::encode::single_line;
 use ring::{Clocks, Time, WallTime};
 use slab::Slab;
 use storage::Health;
 
-use super::bus::{Destination, MessageBus, PublishOutcome, publish};
+use super::bus::Destination;
 use super::consumer::push::Unbound;
 use super::json::{self, Stamp};
 use super::ledger::Ledger;
 use super::margin::Margin;
-use super::outbox::Outbox;
+use super::operation::GatedBus;
 use super::quotas::Quotas;
 use super::stream::bodies::Waiting;
+use super::timers::Timers;
 
 /// The owner of a timer. The id detects reuse of a slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
     Stream {
         stream: u32,
@@ -72,7 +72,7 @@ pub(crate) struct Core {
     /// For choices that tenants may predict.
     pub(crate) random: fastrand::Rng,
     pub(crate) secrets: Secrets,
-    pub(crate) timers: Wheel<Timer>,
+    pub(crate) timers: Timers,
     /// The timers that wait for a date, by stream slot and consumer slot.
     pub(crate) calendar: Calendar<(u32, Option<u32>), Timer>,
     /// Expired timers that did not fit into their turn.
@@ -98,12 +98,8 @@ pub(crate) struct Core {
     pub(crate) margin: Margin,
     /// The largest message that fits on that disk, in bytes.
     pub(crate) message_bytes_max: u64,
-    /// The output of the current operation, until [`Stream::settle`] takes it.
-    ///
-    /// [`Stream::settle`]: super::stream::Stream::settle
-    pub(crate) staged: Outbox,
-    /// That output reveals state without changing it, so the leader must confirm that it still leads.
-    pub(crate) is_read: bool,
+    /// Output waits for changes that only the end of a turn proposes.
+    pub(crate) needs_turn: bool,
     /// The number of the next read barrier.
     pub(crate) read_barrier: u64,
     /// Readers that can resume, and that did not fit into their turn.
@@ -165,7 +161,7 @@ impl Core {
             wall: clocks.wall,
             random: fastrand::Rng::with_seed(secrets.number()),
             secrets,
-            timers: Wheel::new(clocks.now),
+            timers: Timers::default(),
             calendar: Calendar::default(),
             expired: VecDeque::new(),
             ready: Vec::new(),
@@ -180,8 +176,7 @@ impl Core {
             health: Health::Ok,
             margin: Margin::default(),
             message_bytes_max: u64::MAX,
-            staged: Outbox::default(),
-            is_read: false,
+            needs_turn: false,
             read_barrier: 1,
             ready_readers: VecDeque::new(),
             paused_gets: Slab::new(),
@@ -208,87 +203,21 @@ impl Core {
         self.last_id
     }
 
-    /// Responds to the current message once the stream's changes so far have committed.
-    pub(crate) fn reply(&mut self, account: AccountId, subject: &[u8], body: &[u8]) {
-        self.send_when_committed(Destination::response(account, subject), 0, body);
-    }
-
-    /// Sends a message once the stream's changes so far have committed.
-    pub(crate) fn send_when_committed(
-        &mut self,
-        to: Destination<'_>,
-        header_len: u32,
-        body: &[u8],
-    ) {
-        self.staged.push(to, header_len, body);
-    }
-
-    /// Like [`send_status`](Self::send_status), once the stream's changes so far have committed.
-    pub(crate) fn send_status_when_committed(
-        &mut self,
-        to: Destination<'_>,
-        status: &str,
-        headers: &str,
-    ) {
-        let header_len = self.encode_status(status, headers);
-        self.staged.push(to, header_len, &self.scratch);
-    }
-
-    /// Sends the output of an operation that concerns no stream.
-    pub(crate) fn flush(&mut self, bus: &mut dyn MessageBus) {
-        self.is_read = false;
-        self.staged.send_all(bus);
-    }
-
     /// An unguessable base-62 identifier.
     pub(crate) fn random_name(&mut self, len: usize) -> String {
         self.secrets.name(len)
     }
 
-    /// Schedules a timer for the monotonic time `at`, unless `armed` shows an earlier one.
-    pub(crate) fn arm(&mut self, armed: &mut Option<u64>, at: u64, due: Timer) {
-        if at != u64::MAX && armed.is_none_or(|pending| at < pending) {
-            *armed = Some(at);
-            self.timers.schedule(Time::from_nanos(at), due);
+    /// Makes a timer fire no later than the monotonic time `at`. A deadline that has saturated never
+    /// comes.
+    pub(crate) fn arm(&mut self, timer: Timer, at: u64) {
+        if at != u64::MAX {
+            self.timers.arm(timer, Time::from_nanos(at));
         }
     }
 
-    /// Sends a message without headers immediately. `body` must end with CR LF.
-    pub(crate) fn send(
-        &self,
-        bus: &mut dyn MessageBus,
-        account: AccountId,
-        subject: &[u8],
-        body: &[u8],
-    ) -> PublishOutcome {
-        publish(bus, Destination::response(account, subject), None, 0, body)
-    }
-
-    /// Sends a status message. `status` follows `NATS/1.0 `; `headers` holds complete lines.
-    pub(crate) fn send_status(
-        &mut self,
-        bus: &mut dyn MessageBus,
-        to: Destination<'_>,
-        status: &str,
-        headers: &str,
-    ) -> PublishOutcome {
-        self.send_status_with_reply(bus, to, None, status, headers)
-    }
-
-    pub(crate) fn send_status_with_reply(
-        &mut self,
-        bus: &mut dyn MessageBus,
-        to: Destination<'_>,
-        reply: Option<&[u8]>,
-        status: &str,
-        headers: &str,
-    ) -> PublishOutcome {
-        let header_len = self.encode_status(status, headers);
-        publish(bus, to, reply, header_len, &self.scratch)
-    }
-
     /// Encodes a status message in `scratch`, and returns its header length.
-    fn encode_status(&mut self, status: &str, headers: &str) -> u32 {
+    pub(crate) fn encode_status(&mut self, status: &str, headers: &str) -> u32 {
         self.scratch.clear();
         self.scratch.extend_from_slice(b"NATS/1.0 ");
         // The description of an error may quote the request.
@@ -305,7 +234,7 @@ impl Core {
     /// schema name after `io.nats.jetstream.`.
     pub(crate) fn send_advisory(
         &mut self,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         account: AccountId,
         subject: &str,
         kind: &str,
@@ -330,7 +259,7 @@ impl Core {
         json::write(&mut body, &advisory);
         body.extend_from_slice(b"\r\n");
         let to = Destination::new(Principal::Delivery, account, subject.as_bytes());
-        self.send_when_committed(to, 0, &body);
+        bus.send(to, 0, &body);
     }
 }
 
@@ -346,7 +275,7 @@ struct Advisory<'a, T> {
 }
 
 /// Identifies a job by its slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Job {
     Snapshot(u32),
     Restore(u32),

@@ -48,12 +48,6 @@ impl ApiError {
     pub(crate) fn store(text: &'static str) -> Self {
         fixed(503, 10077, text)
     }
-
-    /// Whether a publish was rejected because of an earlier message: a failed expectation, or a
-    /// duplicate within a batch.
-    pub(crate) const fn reveals_state(&self) -> bool {
-        matches!(self.err_code, 10070 | 10071 | 10164 | 10201)
-    }
 }
 
 const fn fixed(code: u16, err_code: u16, text: &'static str) -> ApiError {

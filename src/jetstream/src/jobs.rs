@@ -11,6 +11,7 @@ use super::backup::restore::Restore;
 use super::backup::snapshot::Snapshot;
 use super::bus::{MessageBus, RESTORES, SNAPSHOTS};
 use super::core::{Job, Timer};
+use super::operation::GatedBus;
 use super::streams::Streams;
 
 /// The jobs in progress and their run queue.
@@ -45,22 +46,6 @@ impl Jobs {
         }
     }
 
-    /// The deadline of the job's pending timer.
-    fn armed(&mut self, job: Job) -> Option<&mut Option<u64>> {
-        match job {
-            Job::Snapshot(slot) => Some(&mut self.snapshots.get_mut(slot as usize)?.armed),
-            Job::Restore(slot) => Some(&mut self.restores.get_mut(slot as usize)?.armed),
-        }
-    }
-
-    /// Handles the expiry of a job's timer.
-    pub(crate) fn on_timer(&mut self, job: Job) {
-        if let Some(armed) = self.armed(job) {
-            *armed = None;
-            self.wake(job);
-        }
-    }
-
     pub(crate) fn is_idle(&self) -> bool {
         self.ready.is_empty()
     }
@@ -78,22 +63,24 @@ impl Streams {
     fn step_next_job(&mut self, bus: &mut dyn MessageBus) {
         let Some(job) = self.jobs.ready.pop_front() else { return };
         let step = match job {
-            Job::Snapshot(slot) => self.step_snapshot(slot, bus),
-            Job::Restore(slot) => self.step_restore(slot, bus),
+            // A snapshot sends only what has committed.
+            Job::Snapshot(slot) => {
+                self.operate(None, bus, |streams, bus| streams.step_snapshot(slot, bus))
+            }
+            Job::Restore(slot) => {
+                let stream = self.jobs.restores.get(slot as usize).map(|restore| restore.stream);
+                self.operate(stream, bus, |streams, bus| streams.step_restore(slot, bus))
+            }
         };
         match step {
             Step::More => self.jobs.wake(job),
-            Step::Blocked(until) => {
-                if let Some(armed) = self.jobs.armed(job) {
-                    self.core.arm(armed, until, Timer::Job(job));
-                }
-            }
-            Step::Done => {}
+            Step::Blocked(until) => self.core.arm(Timer::Job(job), until),
+            Step::Done => self.core.timers.cancel(Timer::Job(job)),
         }
     }
 
     /// Handles a restore chunk or the acknowledgement of a snapshot chunk.
-    pub(crate) fn on_job_message(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
+    pub(crate) fn on_job_message(&mut self, message: Delivered, bus: &mut GatedBus<'_>) {
         if message.subscription >= RESTORES {
             self.on_restore_chunk(message.subscription - RESTORES, message, bus);
         } else {

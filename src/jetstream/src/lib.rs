@@ -28,7 +28,8 @@
 //! | `mirror` | mirrors and sources |
 //! | `backup`, `jobs` | backup and restore in nats-server's formats, run in steps |
 //! | [`abandoned`] | the abandoned replicas of a stopped server |
-//! | `outbox` | output that waits for a commit |
+//! | `operation`, `outbox` | the only way to produce output, and the output that waits for a commit |
+//! | `timers` | one timer per stream, consumer, link and job |
 //! | `backlog` | scheduling of streams that are busy with a long task |
 //! | `limits`, `ledger` | configured limits, and each account's usage |
 //! | `quotas`, `overload`, `margin` | per-account bounds on memory, backlog and a full disk |
@@ -37,6 +38,7 @@
 //! # Invariants
 //!
 //! - No response, advisory or delivery reveals a change that has not committed.
+//! - A deposed leader delivers nothing, and a redelivery is sent only once it is recorded.
 //! - The leader of a replicated stream accepts only publishes that were routed after its election;
 //!   see [`routing::router::fence`], and `docs/replication.md` for the exceptions.
 //! - The response to a stream's creation, update or deletion follows its commit, and a barrier
@@ -63,6 +65,7 @@ mod limits;
 mod margin;
 mod mirror;
 mod node;
+mod operation;
 mod outbox;
 mod overload;
 mod quotas;
@@ -71,6 +74,7 @@ mod streams;
 #[cfg(test)]
 mod tests;
 mod time;
+mod timers;
 
 pub use api::reject_system_account;
 pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome, is_stream_id};

@@ -141,7 +141,7 @@ impl Stream {
             return Ok(());
         }
         let [old, new] = [old, new].map(|config| {
-            let config = config.filter(|it| it.is_persisted(core.options.is_replicated));
+            let config = config.filter(|config| self.persists(core, config));
             config.map_or(0, metadata_size)
         });
         core.margin.resize(old, new)

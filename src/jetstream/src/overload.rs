@@ -16,7 +16,7 @@ use super::bus::{
 };
 use super::core::Core;
 use super::error::TOO_MANY_REQUESTS;
-use super::json;
+use super::operation::GatedBus;
 use super::quotas::{Permit, Quotas, Resource};
 use super::stream::Stream;
 use super::streams::Streams;
@@ -180,16 +180,18 @@ impl Streams {
         if let Some(traced) = message.traced {
             bus.record_trace_event(traced.number, None);
         }
+        self.operate(None, bus, |streams, bus| streams.refuse(message, bus));
+    }
+
+    /// Like [`reject`](Self::reject), within an operation, which completes the message's trace.
+    pub(crate) fn refuse(&mut self, message: &Delivered, bus: &mut GatedBus<'_>) {
         if (RESTORES..MIRROR_GETS).contains(&message.subscription) {
             return self.on_chunk_rejected(message.subscription - RESTORES, message, bus);
         }
         let Some(reply) = &message.reply else { return };
         match message.subscription {
             API_ID | DOMAIN_ID => {
-                let mut body = b"{\"error\":".to_vec();
-                json::write(&mut body, &TOO_MANY_REQUESTS);
-                body.extend_from_slice(b"}\r\n");
-                self.core.send(bus, message.account, reply, &body);
+                bus.refuse(Destination::response(message.account, reply), &TOO_MANY_REQUESTS);
             }
             CONSUMER_ID | DIRECT_ID | MIRROR_GETS..UPSTREAMS => {
                 self.core.send_status(
@@ -202,8 +204,7 @@ impl Streams {
             id @ STREAMS..SNAPSHOTS => {
                 let stream = self.streams.get((id - STREAMS) as usize);
                 if let Some(stream) = stream.filter(|stream| stream.account == message.account) {
-                    stream.send_pub_ack(&mut self.core, reply, Err(TOO_MANY_REQUESTS));
-                    self.core.flush(bus);
+                    stream.send_pub_ack(&mut self.core, bus, reply, Err(TOO_MANY_REQUESTS));
                 }
             }
             // Any response would confirm an acknowledgement or a delivery. Redelivery and gap

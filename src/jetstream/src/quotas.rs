@@ -46,6 +46,8 @@ pub(crate) enum Resource {
     ForwardedBytes,
     /// Changes that are not committed yet.
     UncommittedBytes,
+    /// Deliveries that wait for a sync or a quorum.
+    HeldDeliveryBytes,
     /// Responses that wait for a sync or a quorum.
     HeldReplyBytes,
 }
@@ -67,6 +69,7 @@ impl Resource {
             Self::UncommittedBytes => 128 << 20,
             Self::HeldReplyBytes => 256 << 20,
             Self::QueuedBytes => 512 << 20,
+            Self::HeldDeliveryBytes => 64 << 20,
             Self::StagedBytes | Self::BackupBytes => 128 << 20,
             Self::MetadataBytes | Self::StartListBytes => 256 << 20,
         }

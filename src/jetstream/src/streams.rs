@@ -2,8 +2,8 @@
 //!
 //! A stream exists here only while the shard leads its group, or serves its direct gets as a
 //! follower. It is loaded from its partition by
-//! [`Streams::start`], and dropped by [`Streams::stop`]. Every operation on a stream ends with
-//! [`Stream::settle`], which holds its output until its changes have committed.
+//! [`Streams::start`], and dropped by [`Streams::stop`]. Whatever produces output is an
+//! [operation](super::operation).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,6 +28,7 @@ use super::consumer::StreamRef;
 use super::consumer::acks::AckSubject;
 use super::core::{Core, Event, MESSAGE_VISITS, Timer};
 use super::jobs::Jobs;
+use super::operation::{Buffers, GatedBus};
 use super::stream::bodies::{Reader, Wait};
 use super::stream::table::Definition;
 use super::stream::{Identity, Role, Stream, View};
@@ -66,6 +67,7 @@ pub(crate) struct Streams {
     /// Direct gets that a stream has given up, for the node to admit again.
     pub(crate) unserved_gets: Vec<Delivered>,
     due: Vec<Timer>,
+    pub(super) buffers: Buffers,
 }
 
 impl Streams {
@@ -80,6 +82,7 @@ impl Streams {
             backlogs: Backlogs::default(),
             unserved_gets: Vec::new(),
             due: Vec::new(),
+            buffers: Buffers::default(),
         }
     }
 
@@ -94,16 +97,13 @@ impl Streams {
             let before = (id.index() < previous.len()).then(|| previous.get(id));
             let has_new_imports = before
                 .is_some_and(|it| it.services != account.services || it.streams != account.streams);
-            for slot in ours.streams.values() {
-                let stream = &mut self.streams[*slot as usize];
-                match (was_enabled, ours.is_enabled) {
-                    (false, true) => stream.open(&mut self.core, bus),
-                    (true, false) => {
-                        stream.suspend(&mut self.core, bus, "409 JetStream Not Enabled")
-                    }
-                    _ if has_new_imports => stream.reconnect_imported_sources(&mut self.core, bus),
+            for slot in ours.streams.values().copied().collect::<Vec<_>>() {
+                self.apply(slot, bus, |stream, core, bus| match (was_enabled, account.jetstream) {
+                    (false, true) => stream.open(core, bus),
+                    (true, false) => stream.suspend(core, bus, "409 JetStream Not Enabled"),
+                    _ if has_new_imports => stream.reconnect_imported_sources(core, bus),
                     _ => {}
-                }
+                });
             }
         }
         for (group, (partition, definition, role)) in std::mem::take(&mut self.dormant) {
@@ -130,10 +130,10 @@ impl Streams {
     pub(crate) fn require_domain_prefix(&mut self, is_required: bool, bus: &mut dyn MessageBus) {
         if self.core.options.requires_domain_prefix != is_required {
             Arc::make_mut(&mut self.core.options).requires_domain_prefix = is_required;
-            for (_, stream) in &mut self.streams {
-                stream.suspend(&mut self.core, bus, "409 Leadership Change");
-                stream.open(&mut self.core, bus);
-            }
+            self.apply_to_all(bus, |stream, core, bus| {
+                stream.suspend(core, bus, "409 Leadership Change");
+                stream.open(core, bus);
+            });
         }
     }
 
@@ -148,7 +148,8 @@ impl Streams {
             self.streams[*slot as usize].tasks.is_waiting = false;
         }
         if matches!(self.core.health, Health::Failed(_)) {
-            self.streams.iter_mut().for_each(|(_, stream)| stream.settle(&mut self.core, bus));
+            // A consumer may wait for a response that will never be sent.
+            self.apply_to_all(bus, |stream, core, _| stream.readers.wake(core, Wait::Commit));
         }
     }
 
@@ -208,7 +209,7 @@ impl Streams {
         if role == Role::FencedLeader && stream.charged_bytes > 0 {
             core.ledger.inherit(account, &stream.config, stream.charged_bytes, core.now);
         }
-        stream.open(core, bus);
+        self.apply(slot, bus, Stream::open);
         self.update(group, definition, bus);
         Ok(())
     }
@@ -249,23 +250,24 @@ impl Streams {
         } else if let Some(slot) = self.groups.get(&group).copied()
             && let Some(definition) = self.defer_update(slot, definition)
         {
-            self.streams[slot as usize].update(&mut self.core, bus, definition);
-            self.settle(Some(slot), bus);
+            self.apply(slot, bus, |stream, core, bus| stream.update(core, bus, definition));
         }
     }
 
     /// Withdraws a stream's interest before a leadership transfer, so that its writes can drain.
     pub(crate) fn drain(&mut self, group: u64, bus: &mut dyn MessageBus) {
-        if let Some(slot) = self.groups.get(&group) {
-            self.streams[*slot as usize].unsubscribe(bus);
-        }
+        self.apply_to_group(group, bus, |stream, _, bus| {
+            stream.commits.is_draining = true;
+            stream.unsubscribe(bus);
+        });
     }
 
     /// Undoes [`drain`](Self::drain) for a reader that has caught up.
     pub(crate) fn reopen(&mut self, group: u64, bus: &mut dyn MessageBus) {
-        if let Some(slot) = self.groups.get(&group) {
-            self.streams[*slot as usize].open(&mut self.core, bus);
-        }
+        self.apply_to_group(group, bus, |stream, core, bus| {
+            stream.commits.is_draining = false;
+            stream.open(core, bus);
+        });
     }
 
     /// Stops serving a stream. Unless it was deleted, its uncommitted output is dropped, and clients
@@ -273,12 +275,16 @@ impl Streams {
     pub(crate) fn stop(&mut self, group: u64, reason: Stop, bus: &mut dyn MessageBus) {
         self.dormant.remove(&group);
         let Some(slot) = self.groups.remove(&group) else { return };
-        self.abort_restore(slot, bus);
+        self.operate(Some(slot), bus, |streams, bus| streams.abort_restore(slot, bus));
         let Self { core, streams, accounts, .. } = self;
         let mut stream = streams.remove(slot as usize);
         accounts[stream.account.index()].streams.remove(&*stream.config.name);
         stream.release_bytes(core);
-        stream.consumers.iter().for_each(|it| core.unbound.remove(stream.account, slot, it));
+        core.timers.cancel(Timer::Stream { stream: slot, id: stream.id });
+        for consumer in stream.consumers.iter() {
+            core.unbound.remove(stream.account, slot, consumer);
+            core.timers.cancel(consumer.timer_key(slot));
+        }
         stream.readers.wake(core, Wait::Disk);
         stream.readers.wake(core, Wait::Commit);
         if reason != Stop::Deleted {
@@ -287,48 +293,45 @@ impl Streams {
                 .retain(|it| !matches!(it.reader, Reader::Request(_, of) if of == slot));
         }
         bus.discard_queued(stream.account, STREAMS + slot);
-        if reason == Stop::Deleted && !stream.is_reader {
-            stream.on_deleted(core, bus);
-        }
         let status = match reason {
             Stop::Deleted => "409 Consumer Deleted",
             Stop::LeadershipChange => "409 Leadership Change",
             Stop::Shutdown => "409 Server Shutdown",
         };
-        stream.suspend(core, bus, status);
-        core.flush(bus);
+        let consumers = (stream.account, &mut stream.consumers);
+        stream.commits.deliveries.abandon(core, bus, consumers, status);
+        self.operate(None, bus, |streams, bus| {
+            if reason == Stop::Deleted && !stream.is_reader {
+                stream.on_deleted(&mut streams.core, bus);
+            }
+            stream.suspend(&mut streams.core, bus, status);
+        });
         self.detach_backlog(slot, reason == Stop::Deleted, bus);
     }
 
     /// Handles progress of a group's commit index.
     pub(crate) fn on_commit(&mut self, group: u64, bus: &mut dyn MessageBus) {
-        if let Some(slot) = self.groups.get(&group) {
-            let stream = &mut self.streams[*slot as usize];
+        self.apply_to_group(group, bus, |stream, core, _| {
             stream.commits.held_get_bytes = 0;
-            stream.readers.wake(&mut self.core, Wait::Commit);
-            stream.settle(&mut self.core, bus);
-        }
+            stream.readers.wake(core, Wait::Commit);
+        });
     }
 
     /// Resumes what waits for the disk reads of a group.
     pub(crate) fn on_ready(&mut self, group: u64, bus: &mut dyn MessageBus) {
-        if let Some(slot) = self.groups.get(&group) {
-            let stream = &mut self.streams[*slot as usize];
+        self.apply_to_group(group, bus, |stream, core, _| {
             stream.tasks.is_waiting = false;
-            stream.readers.wake(&mut self.core, Wait::Disk);
-            stream.check_for_losses(&mut self.core);
-            stream.settle(&mut self.core, bus);
-        }
+            stream.readers.wake(core, Wait::Disk);
+            stream.check_for_losses(core);
+        });
     }
 
     /// Handles the confirmation of an [`Event::ReadBarrier`].
     pub(crate) fn on_read_confirmed(&mut self, group: u64, number: u64, bus: &mut dyn MessageBus) {
-        if let Some(slot) = self.groups.get(&group) {
-            let stream = &mut self.streams[*slot as usize];
+        self.apply_to_group(group, bus, |stream, core, _| {
             stream.commits.confirm_read(number);
-            stream.readers.wake(&mut self.core, Wait::Commit);
-            stream.settle(&mut self.core, bus);
-        }
+            stream.readers.wake(core, Wait::Commit);
+        });
     }
 
     /// The requests to the replication layer since the last call.
@@ -383,11 +386,26 @@ impl Streams {
         self.accounts.get(account.index()).is_some_and(|it| it.is_enabled)
     }
 
-    /// Ends an operation on the stream in `slot`, or on none.
-    pub(super) fn settle(&mut self, slot: Option<u32>, bus: &mut dyn MessageBus) {
-        match slot.and_then(|slot| self.streams.get_mut(slot as usize)) {
-            Some(stream) => stream.settle(&mut self.core, bus),
-            None => self.core.flush(bus),
+    /// Like [`apply`](Self::apply), for the stream of a group.
+    fn apply_to_group(
+        &mut self,
+        group: u64,
+        bus: &mut dyn MessageBus,
+        act: impl FnOnce(&mut Stream, &mut Core, &mut GatedBus<'_>),
+    ) {
+        if let Some(slot) = self.groups.get(&group).copied() {
+            self.apply(slot, bus, act);
+        }
+    }
+
+    /// Like [`apply`](Self::apply), for each stream in turn.
+    fn apply_to_all(
+        &mut self,
+        bus: &mut dyn MessageBus,
+        act: impl Fn(&mut Stream, &mut Core, &mut GatedBus<'_>),
+    ) {
+        for slot in self.groups.values().copied().collect::<Vec<_>>() {
+            self.apply(slot, bus, &act);
         }
     }
 
@@ -414,6 +432,7 @@ impl Streams {
     /// Whether the event loop may sleep.
     pub(crate) fn is_idle(&self) -> bool {
         self.core.ready.is_empty()
+            && !self.core.needs_turn
             && self.core.expired.is_empty()
             && self.core.ready_readers.is_empty()
             && self.core.events.is_empty()
@@ -438,19 +457,13 @@ impl Streams {
         bus: &mut dyn MessageBus,
     ) {
         let traced = message.traced;
-        self.dispatch_message(slot, message, bus);
-        self.settle(slot, bus);
+        self.operate(slot, bus, |streams, bus| streams.dispatch_message(slot, message, bus));
         if let Some(traced) = traced {
             bus.record_trace_event(traced.number, self.core.trace_event.take());
         }
     }
 
-    fn dispatch_message(
-        &mut self,
-        slot: Option<u32>,
-        message: Delivered,
-        bus: &mut dyn MessageBus,
-    ) {
+    fn dispatch_message(&mut self, slot: Option<u32>, message: Delivered, bus: &mut GatedBus<'_>) {
         let core = &mut self.core;
         let stream = slot.and_then(|slot| self.streams.get_mut(slot as usize));
         match (message.subscription, stream.filter(|stream| !stream.is_reader)) {
@@ -490,7 +503,7 @@ impl Streams {
         self.run_backlogs(bus);
         self.run_jobs(bus);
         self.run_consumers(bus);
-        debug_assert!(self.core.staged.is_empty(), "an operation has not settled");
+        self.core.needs_turn = false;
     }
 
     /// Delivers what the commits of this turn have made visible, within the turn's budget.
@@ -505,10 +518,7 @@ impl Streams {
         while !self.core.is_budget_spent()
             && let Some((stream, consumer)) = ready.next()
         {
-            if let Some(stream) = self.streams.get_mut(stream as usize) {
-                stream.serve(consumer, &mut self.core, bus);
-                stream.settle(&mut self.core, bus);
-            }
+            self.apply(stream, bus, |stream, core, bus| stream.serve(consumer, core, bus));
         }
         self.core.ready.splice(..0, ready);
     }
@@ -531,7 +541,12 @@ impl Streams {
     }
 
     pub(super) fn on_timer(&mut self, due: Timer, bus: &mut dyn MessageBus) {
+        self.operate(due.stream(), bus, |streams, bus| streams.dispatch_timer(due, bus));
+    }
+
+    fn dispatch_timer(&mut self, due: Timer, bus: &mut GatedBus<'_>) {
         let Self { core, streams, .. } = self;
+        core.timers.cancel(due);
         match due {
             Timer::Stream { stream, id } => {
                 if let Some(stream) = streams.get_mut(stream as usize)
@@ -545,22 +560,15 @@ impl Streams {
                     stream.on_upstream_timer(core, bus, number);
                 }
             }
-            Timer::Job(job) => self.jobs.on_timer(job),
+            Timer::Job(job) => self.jobs.wake(job),
             Timer::Get(key) => core.ready_readers.extend(core.paused_gets.try_remove(key)),
             Timer::Consumer { stream, consumer, id } => {
                 self.on_consumer_timer(stream, consumer, id, bus);
             }
         }
-        self.settle(due.stream(), bus);
     }
 
-    fn on_consumer_timer(
-        &mut self,
-        stream_slot: u32,
-        slot: u32,
-        id: u32,
-        bus: &mut dyn MessageBus,
-    ) {
+    fn on_consumer_timer(&mut self, stream_slot: u32, slot: u32, id: u32, bus: &mut GatedBus<'_>) {
         let Self { core, streams, .. } = self;
         let Some(stream) = streams.get_mut(stream_slot as usize) else { return };
         let parent = StreamRef { account: stream.account, name: &stream.config.name };
@@ -594,22 +602,19 @@ impl Streams {
     fn bind_push_consumers(&mut self, slots: Vec<(u32, u32)>, bus: &mut dyn MessageBus) {
         self.core.charge(slots.len());
         for (stream_slot, slot) in slots {
-            let stream = &mut self.streams[stream_slot as usize];
-            stream.consumers[slot].bind(&mut self.core, bus, stream.account, stream_slot);
+            self.apply(stream_slot, bus, |stream, core, bus| {
+                stream.consumers[slot].bind(core, bus, stream.account, stream_slot);
+            });
         }
     }
 
     /// Deletes a consumer, fails its pull requests and removes messages that only it retained.
-    pub(super) fn remove_consumer(
-        &mut self,
-        stream_slot: u32,
-        slot: u32,
-        bus: &mut dyn MessageBus,
-    ) {
+    pub(super) fn remove_consumer(&mut self, stream_slot: u32, slot: u32, bus: &mut GatedBus<'_>) {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
         let Some(mut consumer) = stream.consumers.remove(slot) else { return };
         core.unbound.remove(stream.account, stream_slot, &consumer);
+        core.timers.cancel(consumer.timer_key(stream_slot));
         _ = stream.resize_consumer(core, Some(&consumer.config), None);
         consumer.log_deleted();
         stream.on_consumer_changed(core, &consumer.config);
@@ -617,7 +622,7 @@ impl Streams {
         consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         for pull in consumer.waiting.drain(..) {
             let to = Destination::response(stream.account, &pull.reply);
-            core.send_status_when_committed(to, "409 Consumer Deleted", "");
+            core.send_status_when_committed(bus, to, "409 Consumer Deleted", "");
         }
         let name = &stream.config.name;
         let advisory =

@@ -7,13 +7,14 @@ use routing::router::Delivered;
 use serde::{Deserialize, Serialize};
 
 use super::{ApiResult, Completion, Request, json_response};
-use crate::bus::{Destination, MessageBus};
+use crate::bus::Destination;
 use crate::consumer::Consumer;
-use crate::consumer::config::{AckPolicy, DeliverPolicy, PriorityPolicy};
+use crate::consumer::config::{DeliverPolicy, PriorityPolicy};
 use crate::consumer::pull::{Pull, PullRequest};
 use crate::core::Core;
 use crate::error::{API_LEVEL, ApiError};
 use crate::json;
+use crate::operation::GatedBus;
 use crate::quotas::Resource;
 use crate::stream::headers::has_level;
 use crate::stream::messages::Messages;
@@ -32,7 +33,7 @@ impl Streams {
         &mut self,
         op: JsOp,
         request: &Request<'_>,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) {
         let Ok((stream_slot, slot)) = self.consumer_of(request) else { return };
         let Some(reply) = &request.message.reply else { return };
@@ -59,7 +60,7 @@ impl Streams {
         request: &Request<'_>,
         stream_slot: u32,
         slot: u32,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
@@ -87,7 +88,7 @@ impl Stream {
     pub(crate) fn pull(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         slot: u32,
         body: &[u8],
         reply: &[u8],
@@ -138,17 +139,17 @@ impl Stream {
                     );
                     return;
                 }
-                // A deposed leader would deliver messages whose acks its successor has confirmed.
-                if consumer.config.ack_policy != AckPolicy::None {
-                    pull.read_barrier = self.request_read_barrier(core);
-                }
-                let consumer = &mut self.consumers[slot];
+                // Only a replicated stream can have a successor while the client stays connected.
+                let is_recorded = self.commits.is_replicated && pull.is_recorded();
                 consumer.waiting.push_back(pull);
                 if consumer.config.priority_policy == PriorityPolicy::Prioritized {
                     // A request with a higher priority may arrive in the same turn.
                     consumer.wake(core, self.slot);
                 } else {
                     self.serve(slot, core, bus);
+                }
+                if is_recorded {
+                    self.consumers[slot].record_inbox(core, reply);
                 }
             }
         }
@@ -157,7 +158,7 @@ impl Stream {
     pub(super) fn reset_response(
         &self,
         core: &Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         slot: u32,
         reset_seq: u64,
     ) -> ApiResult {

@@ -6,15 +6,16 @@ use auth::permissions::Principal;
 use proto::headers;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use storage::Health;
 
 use super::streams::{INFOS_PER_PAGE, NAMES_PER_PAGE};
 use super::{ApiResult, Completion, Page, PageRequest, Request, json_response};
-use crate::bus::{CONSUMER_ID, MessageBus, subscribe};
+use crate::bus::CONSUMER_ID;
 use crate::consumer::config::{
     AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, is_group_name,
 };
 use crate::consumer::persist::Persistence;
-use crate::consumer::{Consumer, SequencePair, StreamRef};
+use crate::consumer::{Announcement, Consumer, SequencePair, StreamRef};
 use crate::core::Core;
 use crate::error::{
     ACCOUNT_MAX, ApiError, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
@@ -24,6 +25,7 @@ use crate::error::{
     WORKQUEUE_DELIVER_ALL, WORKQUEUE_FILTERS, WORKQUEUE_UNFILTERED,
 };
 use crate::json::{self, Stamp, is_default};
+use crate::operation::GatedBus;
 use crate::quotas::Resource;
 use crate::stream::Stream;
 use crate::stream::config::{Retention, require_level};
@@ -117,9 +119,10 @@ struct UnpinRequest {
 
 impl Consumer {
     /// The `cluster` block, given that of its stream. Only the leader has a consumer that is not
-    /// persisted.
+    /// persisted. As in nats-server, an ordered consumer lists no replicas either.
     pub(super) fn cluster_info<'a>(&self, of_stream: &'a Value) -> Cow<'a, Value> {
-        if self.persistence.is_some() || of_stream.get("replicas").is_none() {
+        let lists_replicas = self.persistence.is_some() && !self.config.is_ordered();
+        if lists_replicas || of_stream.get("replicas").is_none() {
             return Cow::Borrowed(of_stream);
         }
         Cow::Owned(serde_json::json!({ "name": of_stream["name"], "leader": of_stream["leader"] }))
@@ -208,11 +211,11 @@ impl Stream {
     pub(crate) fn consumer_info<'a>(
         &'a self,
         core: &'a Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         slot: u32,
     ) -> ConsumerInfo<'a> {
         let consumer = &self.consumers[slot];
-        let is_bound = consumer.has_push_interest(bus, self.account);
+        let is_bound = consumer.has_push_interest(&**bus, self.account);
         let mut info = consumer.info(core, &self.config.name, is_bound);
         // Clients poll this count after unsubscribing, so exclude requests without interest.
         core.charge(consumer.waiting.len());
@@ -226,7 +229,7 @@ impl Stream {
     pub(crate) fn send_pause_advisory(
         &self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         slot: u32,
         pause_until: Stamp,
     ) {
@@ -310,25 +313,24 @@ impl Stream {
     }
 
     /// Whether the state of a consumer with `config` goes into the stream's table.
-    fn persists(&self, core: &Core, config: &ConsumerConfig) -> bool {
-        self.is_persisted && config.is_persisted(core.options.is_replicated)
+    pub(crate) fn persists(&self, core: &Core, config: &ConsumerConfig) -> bool {
+        // Clients read buckets with ordered consumers, which must work on a full or failed disk.
+        let is_writable = core.health == Health::Ok && !self.commits.is_full;
+        self.is_persisted
+            && config.is_persisted(core.options.is_replicated)
+            && (is_writable || !config.is_ordered())
     }
 
     /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
-    pub(crate) fn open_consumer(&mut self, core: &mut Core, bus: &mut dyn MessageBus, slot: u32) {
+    pub(crate) fn open_consumer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, slot: u32) {
         self.subscribe_to_acks(bus);
         let consumer = &mut self.consumers[slot];
         let serves_requests = !core.options.requires_domain_prefix && !consumer.config.direct;
         for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| serves_requests) {
             let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", self.config.name, consumer.name);
-            consumer.subscriptions.extend(subscribe(
-                bus,
-                self.account,
-                &subject,
-                None,
-                CONSUMER_ID,
-            ));
+            consumer.subscriptions.extend(bus.subscribe(self.account, &subject, None, CONSUMER_ID));
         }
+        consumer.end_inherited_pulls(core, bus, self.account);
         consumer.bind(core, bus, self.account, self.slot);
         consumer.arm(core, self.slot);
     }
@@ -339,7 +341,7 @@ impl Streams {
         &mut self,
         request: &Request<'_>,
         is_durable_form: bool,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let body: CreateRequest = json::read_optional_config(request.body, &self.core.options)?;
         let (action, pedantic) = (body.action, body.pedantic);
@@ -409,12 +411,13 @@ impl Streams {
         stream_slot: u32,
         config: ConsumerConfig,
         creator: Principal,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> Result<u32, ApiError> {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
         let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
         let slot = stream.add_consumer(core, &name, config, creator)?;
+        stream.consumers[slot].announcement = Announcement::Due;
         stream.seek_to_start(core, slot);
         stream.open_consumer(core, bus, slot);
         let advisory =
@@ -433,7 +436,7 @@ impl Streams {
         stream_slot: u32,
         slot: u32,
         config: ConsumerConfig,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> Result<(), ApiError> {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
@@ -441,7 +444,7 @@ impl Streams {
         config.check_update(&before.config)?;
         stream.check_work_queue(&config, Some(slot))?;
         let changes_subject = config.deliver_subject != before.config.deliver_subject;
-        if changes_subject && before.has_push_interest(bus, stream.account) {
+        if changes_subject && before.has_push_interest(&**bus, stream.account) {
             // The new leader of a mirror or source replaces one that no longer responds.
             let parent = StreamRef { account: stream.account, name: &stream.config.name };
             let consumer = &mut stream.consumers[slot];
@@ -471,7 +474,7 @@ impl Streams {
         consumer.bind(core, bus, account, stream_slot);
         consumer.wake(core, stream_slot);
         if is_persisted {
-            // An ordered consumer may have become a durable or a replicated one.
+            // An ordered consumer that was created on a full disk is not persisted yet.
             let table = &stream.messages;
             consumer.persistence.get_or_insert_with(|| Persistence::new(table, &consumer.name));
         }
@@ -508,11 +511,7 @@ impl Streams {
         json_response(&Names { page, consumers })
     }
 
-    pub(crate) fn consumer_list(
-        &self,
-        request: &Request<'_>,
-        bus: &mut dyn MessageBus,
-    ) -> ApiResult {
+    pub(crate) fn consumer_list(&self, request: &Request<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
         #[derive(Serialize)]
         struct List<'a> {
             #[serde(flatten)]
@@ -532,11 +531,7 @@ impl Streams {
         json_response(&List { page, consumers })
     }
 
-    pub(crate) fn consumer_info(
-        &self,
-        request: &Request<'_>,
-        bus: &mut dyn MessageBus,
-    ) -> ApiResult {
+    pub(crate) fn consumer_info(&self, request: &Request<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
         if !json::is_empty(request.body) {
             return Err(NOT_EMPTY);
         }
@@ -548,7 +543,7 @@ impl Streams {
     pub(crate) fn delete_consumer(
         &mut self,
         request: &Request<'_>,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         if !json::is_empty(request.body) {
             return Err(NOT_EMPTY);
@@ -561,7 +556,7 @@ impl Streams {
     pub(crate) fn pause_consumer(
         &mut self,
         request: &Request<'_>,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let params: PauseRequest = json::read_optional(request.body)?;
         let (stream_slot, slot) = self.consumer_of(request)?;
@@ -591,7 +586,7 @@ impl Streams {
     pub(crate) fn unpin_consumer(
         &mut self,
         request: &Request<'_>,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let params: UnpinRequest = json::read(request.body)?;
         if params.group.is_empty() {

@@ -7,15 +7,18 @@ use base::subject;
 use data_encoding::BASE64;
 use routing::router::Delivered;
 use serde::{Deserialize, Serialize};
-use storage::{Meta, Pending, Scan};
+use storage::{Meta, Pending, Scan, Ticket};
 
 use super::{ApiResult, Request, json_response, success};
-use crate::bus::{Destination, MIRROR_GETS, MessageBus, PublishOutcome, publish};
+use crate::bus::{Destination, MIRROR_GETS, MessageBus, PublishOutcome};
 use crate::core::{Core, MESSAGE_VISITS};
 use crate::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED};
 use crate::json::{self, Stamp};
+use crate::operation::GatedBus;
+use crate::outbox::Outgoing;
 use crate::stream::Stream;
 use crate::stream::bodies::{Batch, BatchedGet, LoadedMessage, Reader, Wait};
+use crate::stream::commit::Visible;
 use crate::stream::config::LEVEL;
 use crate::stream::filters::check_scans;
 use crate::stream::get_flow::{Flow, Next};
@@ -206,7 +209,7 @@ impl Stream {
     fn serve_get(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         to: Destination<'_>,
         params: &GetRequest,
         selected: Option<&Selected>,
@@ -245,7 +248,7 @@ impl Stream {
     fn get_one(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         to: Destination<'_>,
         params: &GetRequest,
         selected: Option<&Selected>,
@@ -263,9 +266,9 @@ impl Stream {
         } else {
             self.config.max_msgs_per_subject == 1 && !subject::has_wildcard(key)
         };
-        let is_held =
-            !self.is_visible(meta.seq) || (!is_only_candidate && self.has_uncommitted_removal());
-        if is_held && !self.may_hold_get() {
+        let removals = if is_only_candidate { Ticket::default() } else { self.commits.removed_at };
+        let visible = self.visible(meta.seq, removals);
+        if visible.is_none() && !self.may_hold_get() {
             return Err(NoResult::Wait(Wait::Commit));
         }
         if !self.read_uncommitted_body(core, &meta)? {
@@ -273,7 +276,7 @@ impl Stream {
         }
         let found = LoadedMessage { stored: &meta, body: &core.body };
         let response = self.encode_message(found, params.no_hdr, None);
-        self.send_get_response(core, bus, to, &response, is_held);
+        self.send_get_response(bus, to, &response, visible);
         Ok(())
     }
 
@@ -325,12 +328,12 @@ impl Stream {
     fn send_next(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         get: &mut BatchedGet,
         seq: u64,
     ) -> Result<Next, Wait> {
-        let is_held = self.must_hold(get);
-        if is_held && !self.may_hold_get() {
+        let visible = self.visible_part(get);
+        if visible.is_none() && !self.may_hold_get() {
             return Err(Wait::Commit);
         }
         let meta = match self.messages.get(seq)? {
@@ -351,27 +354,24 @@ impl Stream {
         let response =
             self.encode_message(found, get.no_headers, Some((pending, get.batch.last_seq)));
         let to = Destination::response(get.account, &get.reply);
-        let is_slow = self.send_get_response(core, bus, to, &response, is_held);
-        if is_held {
-            (get.ticket, get.has_held) = (self.messages.ticket(), true);
+        let is_slow = self.send_get_response(bus, to, &response, visible);
+        if visible.is_none() {
+            get.ticket = self.messages.ticket();
+            get.has_held = true;
         }
         get.batch.bytes_left = get.batch.bytes_left.saturating_sub(counted_size(&meta));
         get.batch.last_seq = seq;
         Ok(get.flow.on_sent(response.body.len(), is_slow))
     }
 
-    /// Whether the next response would reveal an uncommitted change, or overtake a held one.
-    fn must_hold(&self, get: &BatchedGet) -> bool {
-        self.visible_ticket() < get.ticket || (get.has_held && !self.commits.outbox.is_empty())
+    /// Permits the next response at once, unless it would reveal an uncommitted change or overtake a
+    /// held one.
+    fn visible_part(&self, get: &BatchedGet) -> Option<Visible> {
+        self.visible(0, get.ticket).filter(|_| !get.has_held || self.commits.outbox.is_empty())
     }
 
     /// Continues a batched get until it completes or has to wait.
-    fn continue_get(
-        &mut self,
-        core: &mut Core,
-        bus: &mut dyn MessageBus,
-        mut get: Box<BatchedGet>,
-    ) {
+    fn continue_get(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, mut get: Box<BatchedGet>) {
         while let Some(seq) = get.seqs.front().copied()
             && get.batch.bytes_left > 0
         {
@@ -402,7 +402,7 @@ impl Stream {
             }
         }
         let to = Destination::response(get.account, &get.reply);
-        self.send_get_response(core, bus, to, &encode_end(&get), self.must_hold(&get));
+        self.send_get_response(bus, to, &encode_end(&get), self.visible_part(&get));
     }
 
     /// Encodes a message with its stream metadata headers. In a batch they include the number of
@@ -435,19 +435,18 @@ impl Stream {
     /// Returns whether the recipient is falling behind.
     fn send_get_response(
         &mut self,
-        core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         to: Destination<'_>,
         Encoded { header_len, body }: &Encoded,
-        is_held: bool,
+        visible: Option<Visible>,
     ) -> bool {
-        if is_held {
+        let Some(visible) = visible else {
             self.commits.held_get_bytes += body.len();
-            core.send_when_committed(to, *header_len, body);
-            false
-        } else {
-            publish(bus, to, None, *header_len, body) == PublishOutcome::Slow
-        }
+            bus.send(to, *header_len, body);
+            return false;
+        };
+        let message = Outgoing { to, reply: None, header_len: *header_len, body };
+        bus.send_visible(visible, message) == PublishOutcome::Slow
     }
 }
 
@@ -531,27 +530,28 @@ impl Streams {
         slot: u32,
         wait: Wait,
         message: &Delivered,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) {
         if self.core.may_wait(message.account) {
             // The caller completes the trace.
             let message = Box::new(Delivered { traced: None, ..message.clone() });
             self.streams[slot as usize].park(&mut self.core, wait, Reader::Request(message, slot));
         } else {
-            self.reject(&Delivered { traced: None, ..message.clone() }, bus);
+            self.refuse(message, bus);
         }
     }
 
     /// Continues a batched get after a wait.
     pub(crate) fn resume_batched_get(&mut self, get: Box<BatchedGet>, bus: &mut dyn MessageBus) {
         let (slot, id) = get.stream;
-        if let Some(stream) = self.streams.get_mut(slot as usize).filter(|it| it.id == id) {
-            stream.continue_get(&mut self.core, bus, get);
-            stream.settle(&mut self.core, bus);
+        if self.streams.get(slot as usize).is_some_and(|stream| stream.id == id) {
+            self.apply(slot, bus, |stream, core, bus| stream.continue_get(core, bus, get));
         } else {
             // Without a status the client would wait for the end of the batch.
             let to = Destination::response(get.account, &get.reply);
-            self.core.send_status(bus, to, "409 Stream Stopped", "");
+            self.operate(None, bus, |streams, bus| {
+                streams.core.send_status(bus, to, "409 Stream Stopped", "");
+            });
         }
     }
 
@@ -638,7 +638,7 @@ impl Streams {
 
     /// Handles `DIRECT.GET`, for a stream that allows it or a mirror that serves its origin's
     /// reads.
-    pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, bus: &mut dyn MessageBus) {
+    pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, bus: &mut GatedBus<'_>) {
         let Some(reply) = &request.message.reply else { return };
         let Some(stream) = self.direct_get_target(request.message, request.stream()) else {
             return;
@@ -688,8 +688,8 @@ impl Streams {
             }
             Err(NoResult::Status(status)) => {
                 // "Not found" may reveal a removal that a crash can still undo.
-                let is_held = stream.has_uncommitted_removal();
-                stream.send_get_response(core, bus, to, &encode_status(status, ""), is_held);
+                let visible = stream.visible(0, stream.commits.removed_at);
+                stream.send_get_response(bus, to, &encode_status(status, ""), visible);
             }
         }
     }

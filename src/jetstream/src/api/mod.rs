@@ -16,6 +16,7 @@ use serde::Serialize;
 use super::bus::{Destination, MessageBus};
 use super::error::{API_LEVEL, ApiError, NOT_ENABLED, UNAVAILABLE};
 use super::json::{self, is_default};
+use super::operation::GatedBus;
 use super::stream::bodies::Wait;
 use super::stream::config;
 use super::stream::headers::has_level;
@@ -102,6 +103,17 @@ impl<'a> Request<'a> {
         }
     }
 
+    /// Sends an encoded response, with the stream's identity if the request has succeeded.
+    fn respond(&self, bus: &mut GatedBus<'_>, is_ok: bool, response: &[u8]) {
+        let Some(reply) = &self.message.reply else { return };
+        let identity = self.identity.borrow();
+        let mut text =
+            if is_ok && !identity.is_empty() { identity_block(&identity) } else { Vec::new() };
+        let header_len = u32::try_from(text.len()).unwrap_or(0);
+        text.extend_from_slice(response);
+        bus.send(Destination::response(self.message.account, reply), header_len, &text);
+    }
+
     /// The consumer named in the subject; empty if there is none.
     pub(crate) fn consumer(&self) -> &str {
         self.call.names[1].unwrap_or_default()
@@ -182,7 +194,7 @@ pub(crate) fn identity_block(identity: &str) -> Vec<u8> {
 
 impl Streams {
     /// Dispatches an API request. Like nats-server, it ignores subjects that are not in the table.
-    pub(crate) fn on_request(&mut self, message: &Delivered, bus: &mut dyn MessageBus) {
+    pub(crate) fn on_request(&mut self, message: &Delivered, bus: &mut GatedBus<'_>) {
         let Some((op, mut request)) = Request::parse(message) else { return };
         self.core.charge(request.body.len() / JSON_BYTES_PER_VISIT);
         if let Some(selection) = self.start_selection(op, &request) {
@@ -205,7 +217,7 @@ impl Streams {
         self.backlogs.suspend(stream, SuspendedRequest { message, identity, stream, completion });
     }
 
-    fn dispatch(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) {
+    fn dispatch(&mut self, op: JsOp, request: &Request<'_>, bus: &mut GatedBus<'_>) {
         match op {
             JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, request, bus),
             JsOp::DirectGet => self.on_direct_get(request, bus),
@@ -213,7 +225,7 @@ impl Streams {
         }
     }
 
-    fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) {
+    fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, bus: &mut GatedBus<'_>) {
         let result = match self.admit(request) {
             Err(error) => Err(error),
             Ok(()) if op == JsOp::MessageGet => match self.get_message(request) {
@@ -231,7 +243,7 @@ impl Streams {
         request: &Request<'_>,
         stream_slot: u32,
         completion: Completion,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let stream = &self.streams[stream_slot as usize];
         if stream.tasks.is_running() {
@@ -254,11 +266,7 @@ impl Streams {
     }
 
     /// Responds to a request whose tasks have finished.
-    pub(crate) fn resume_request(
-        &mut self,
-        suspended: &SuspendedRequest,
-        bus: &mut dyn MessageBus,
-    ) {
+    pub(crate) fn resume_request(&mut self, suspended: &SuspendedRequest, bus: &mut GatedBus<'_>) {
         let SuspendedRequest { message, identity, stream, completion } = suspended;
         let Some((op, mut request)) = Request::parse(message) else { return };
         request.identity.replace(identity.clone());
@@ -277,17 +285,15 @@ impl Streams {
         op: JsOp,
         request: &Request<'_>,
         result: ApiResult,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) {
         let message = request.message;
         if let Some((stream, completion)) = request.suspended.take() {
             return self.suspend_request(request, stream, completion);
         }
-        // The response to a snapshot must precede the chunks, which wait only for the commit.
-        self.core.is_read = op != JsOp::StreamSnapshot;
         let response = encode_response(response_type(op), &result);
         self.core.charge(response.len() / JSON_BYTES_PER_VISIT);
-        self.stage_response(request, result.is_ok(), &response);
+        request.respond(bus, result.is_ok(), &response);
         // An audit advisory would disclose the message to subscribers that may not read the stream.
         if (op == JsOp::MessageGet && result.is_ok()) || op == JsOp::ConsumerReset {
             return;
@@ -308,7 +314,7 @@ impl Streams {
         if has_level(block, config::LEVEL) { Ok(()) } else { Err(API_LEVEL) }
     }
 
-    fn call(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) -> ApiResult {
+    fn call(&mut self, op: JsOp, request: &Request<'_>, bus: &mut GatedBus<'_>) -> ApiResult {
         match op {
             JsOp::StreamCreate => self.confirm_creation(request, bus),
             JsOp::StreamUpdate => self.confirm_update(request, bus),
@@ -338,28 +344,14 @@ impl Streams {
         bus: &mut dyn MessageBus,
     ) {
         if let Some((op, request)) = Request::parse(message) {
-            self.finish_request(op, &request, result, bus);
-            self.core.flush(bus);
+            self.operate(None, bus, |streams, bus| {
+                streams.finish_request(op, &request, result, bus)
+            });
         }
     }
 
-    fn stage_response(&mut self, request: &Request<'_>, is_ok: bool, response: &[u8]) {
-        let message = request.message;
-        let Some(reply) = &message.reply else { return };
-        let identity = request.identity.borrow();
-        let mut text =
-            if is_ok && !identity.is_empty() { identity_block(&identity) } else { Vec::new() };
-        let header_len = u32::try_from(text.len()).unwrap_or(0);
-        text.extend_from_slice(response);
-        self.core.send_when_committed(
-            Destination::response(message.account, reply),
-            header_len,
-            &text,
-        );
-    }
-
     /// Publishes the API audit advisory.
-    fn audit(&mut self, request: &Request<'_>, response: &[u8], bus: &mut dyn MessageBus) {
+    fn audit(&mut self, request: &Request<'_>, response: &[u8], bus: &mut GatedBus<'_>) {
         let message = request.message;
         if !bus.has_interest(message.account, b"$JS.EVENT.ADVISORY.API", None) {
             return;

@@ -18,6 +18,7 @@ use crate::core::Core;
 use crate::error::{ApiError, BAD_REQUEST, SEALED, STREAM_NOT_FOUND};
 use crate::json::{self, Stamp, is_default};
 use crate::mirror::upstream::SourceInfo;
+use crate::operation::GatedBus;
 use crate::stream::Stream;
 use crate::stream::config::StreamConfig;
 use crate::stream::messages::Messages;
@@ -246,7 +247,7 @@ impl Stream {
     pub(crate) fn send_action_advisory(
         &self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         subject: &str,
         action: &str,
     ) {
@@ -257,10 +258,10 @@ impl Stream {
     }
 
     /// Handles the committed deletion of the stream, which supersedes its uncommitted changes.
-    pub(crate) fn on_deleted(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
-        self.commits.outbox.send_all(bus);
-        self.commits.erasures.send_all(bus);
-        self.commits.after_restore.send_all(bus);
+    pub(crate) fn on_deleted(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
+        bus.on_catalog_commit(&mut self.commits.outbox);
+        bus.on_catalog_commit(&mut self.commits.erasures);
+        bus.on_catalog_commit(&mut self.commits.after_restore);
         self.stop_sourcing(core, bus);
         if self.is_complete {
             self.send_action_advisory(core, bus, "DELETED", "delete");
@@ -279,7 +280,7 @@ impl Streams {
     pub(crate) fn confirm_creation(
         &mut self,
         request: &Request<'_>,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let slot = self.stream_of(request)?;
         let stream = &mut self.streams[slot as usize];
@@ -293,7 +294,7 @@ impl Streams {
     pub(crate) fn confirm_update(
         &mut self,
         request: &Request<'_>,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let slot = self.stream_of(request)?;
         self.streams[slot as usize].send_action_advisory(&mut self.core, bus, "UPDATED", "modify");
@@ -350,7 +351,7 @@ impl Streams {
     pub(crate) fn stream_info(
         &mut self,
         request: &Request<'_>,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let params: InfoRequest = json::read_optional(request.body)?;
         let stream_slot = self.stream_of(request)?;
@@ -407,7 +408,7 @@ impl Streams {
     pub(crate) fn purge_stream(
         &mut self,
         request: &Request<'_>,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let params: PurgeRequest = json::read_optional(request.body)?;
         let stream_slot = self.stream_of(request)?;

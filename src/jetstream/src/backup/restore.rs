@@ -18,9 +18,9 @@ use super::archive::{
 use super::snapshot::CompletedAdvisory;
 use super::unpack::{Unpacked, Unpacker};
 use crate::api::{ApiResult, Client, Request, encode_response, json_response};
-use crate::bus::{MessageBus, RESTORES, subscribe};
+use crate::bus::RESTORES;
 use crate::consumer::state::Progress;
-use crate::core::{Core, Event, Job};
+use crate::core::{Core, Event, Job, Timer};
 use crate::error::{
     ACCOUNT_MAX, ApiError, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED, STORAGE_MAX,
     TOO_MANY_REQUESTS, UNAVAILABLE,
@@ -29,7 +29,7 @@ use crate::jobs::{Jobs, MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::json::{self, Stamp};
 use crate::limits::Demand;
 use crate::mirror::config::read_header;
-use crate::outbox::Gate;
+use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource, metadata_size};
 use crate::stream::Stream;
 use crate::stream::headers::{PublishHeaders, Ttl, ttl};
@@ -53,7 +53,7 @@ pub(crate) struct Restore {
     reconciled: u32,
     account: AccountId,
     /// The stream's slot.
-    stream: u32,
+    pub(crate) stream: u32,
     client: Client,
     pub(crate) subscription: Option<SubscriptionId>,
     state: StoredState,
@@ -69,7 +69,6 @@ pub(crate) struct Restore {
     bytes: u64,
     started: u64,
     last_activity: u64,
-    pub(crate) armed: Option<u64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -103,7 +102,7 @@ struct RestoreAdvisory<'a> {
 /// The timeout for the client's next chunk.
 const CHUNK_TIMEOUT: u64 = 5 * SECOND;
 /// How long a new stream waits for the request that it was created for.
-const REQUEST_TIMEOUT: u64 = 10 * SECOND;
+const REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 /// The retry interval while the disk is busy.
 const RETRY_INTERVAL: u64 = SECOND / 200;
 /// The limit on buffered compressed bytes.
@@ -126,12 +125,12 @@ impl Streams {
     pub(crate) fn restore_stream(
         &mut self,
         request: &Request<'_>,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let account = request.message.account;
         let slot = self.find_any(account, request.stream()).ok_or(UNAVAILABLE)?;
         let stream = &mut self.streams[slot as usize];
-        if std::mem::replace(&mut stream.restore_deadline, u64::MAX) == u64::MAX {
+        if stream.restore_deadline.take().is_none() {
             return Err(NAME_TAKEN_FOR_RESTORE);
         }
         let group = stream.group;
@@ -148,11 +147,11 @@ impl Streams {
     }
 
     /// Ends the restore of a stream that this shard stops serving.
-    pub(crate) fn abort_restore(&mut self, stream_slot: u32, bus: &mut dyn MessageBus) {
+    pub(crate) fn abort_restore(&mut self, stream_slot: u32, bus: &mut GatedBus<'_>) {
         let found = self.jobs.restores.iter().find(|(_, it)| it.stream == stream_slot);
         if let Some(slot) = found.and_then(|(key, _)| u32::try_from(key).ok()) {
             self.end_restore(slot, Err(failed("the stream's leader has changed")), bus);
-            self.streams[stream_slot as usize].commits.after_restore.send_all(bus);
+            bus.on_catalog_commit(&mut self.streams[stream_slot as usize].commits.after_restore);
         }
     }
 
@@ -162,7 +161,7 @@ impl Streams {
         stream_slot: u32,
         state: StoredState,
         permit: Permit,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         let core = &mut self.core;
         let stream = &mut self.streams[stream_slot as usize];
@@ -184,7 +183,7 @@ impl Streams {
             account,
             stream: stream_slot,
             client,
-            subscription: subscribe(bus, account, &inbox, None, RESTORES + slot),
+            subscription: bus.subscribe(account, &inbox, None, RESTORES + slot),
             state,
             // Servers add headers to the messages that they store.
             unpacker: Unpacker::new(max_payload + HEADERS_MAX as usize),
@@ -195,7 +194,6 @@ impl Streams {
             bytes: 0,
             started: core.date(),
             last_activity: core.now,
-            armed: None,
         });
         self.jobs.wake(Job::Restore(slot));
         json_response(&RestoreResponse { deliver_subject: &inbox })
@@ -213,7 +211,7 @@ impl Streams {
         &mut self,
         slot: u32,
         chunk: &Delivered,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) {
         let Some(restore) = Self::restore_of(&mut self.jobs, slot, chunk) else { return };
         restore.replies.extend(chunk.reply.clone());
@@ -225,7 +223,7 @@ impl Streams {
         &mut self,
         slot: u32,
         message: Delivered,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) {
         let Some(restore) = Self::restore_of(&mut self.jobs, slot, &message) else { return };
         let chunk = &message.body[message.header_len as usize..message.body.len() - 2];
@@ -250,7 +248,7 @@ impl Streams {
         }
     }
 
-    pub(crate) fn step_restore(&mut self, slot: u32, bus: &mut dyn MessageBus) -> Step {
+    pub(crate) fn step_restore(&mut self, slot: u32, bus: &mut GatedBus<'_>) -> Step {
         let Some(restore) = self.jobs.restores.get_mut(slot as usize) else { return Step::Done };
         let stream = &mut self.streams[restore.stream as usize];
         let now = self.core.now;
@@ -259,7 +257,6 @@ impl Streams {
             restore.last_activity = now;
         }
         let read = restore.read(&mut self.core, stream);
-        stream.settle(&mut self.core, bus);
         let result = match read {
             Ok(Pause::Turn) => return Step::More,
             Ok(Pause::Disk) => return Step::Blocked(now + RETRY_INTERVAL),
@@ -270,7 +267,7 @@ impl Streams {
             }
             Ok(Pause::Input) => {
                 for reply in restore.replies.drain(..) {
-                    self.core.send(bus, restore.account, &reply, b"\r\n");
+                    bus.signal(restore.account, &reply);
                 }
                 return Step::Blocked(restore.last_activity + CHUNK_TIMEOUT);
             }
@@ -281,8 +278,9 @@ impl Streams {
     }
 
     /// Makes the stream visible on success, or requests its deletion on failure.
-    fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, bus: &mut dyn MessageBus) {
+    fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, bus: &mut GatedBus<'_>) {
         let mut restore = self.jobs.restores.remove(slot as usize);
+        self.core.timers.cancel(Timer::Job(Job::Restore(slot)));
         if let Some(id) = restore.subscription {
             bus.unsubscribe(id);
         }
@@ -305,10 +303,10 @@ impl Streams {
         };
         let last = restore.replies.pop();
         for reply in restore.replies {
-            self.core.send(bus, account, &reply, b"\r\n");
+            bus.signal(account, &reply);
         }
         if let Some(reply) = last {
-            self.core.reply(account, &reply, &encode_response("stream_create", &response));
+            bus.reply(account, &reply, &encode_response("stream_create", &response));
         }
         let completed = CompletedAdvisory {
             stream: &name,
@@ -321,11 +319,10 @@ impl Streams {
         let subject = format!("ADVISORY.STREAM.RESTORE_COMPLETE.{name}");
         self.core.send_advisory(bus, account, &subject, "advisory.v1.restore_complete", &completed);
         let stream = &mut self.streams[stream_slot as usize];
-        stream.commits.after_restore.append(&mut self.core.staged, Gate::default());
-        stream.settle(&mut self.core, bus);
+        bus.await_catalog(&mut stream.commits.after_restore);
     }
 
-    fn open_restored(&mut self, restore: &Restore, bus: &mut dyn MessageBus) {
+    fn open_restored(&mut self, restore: &Restore, bus: &mut GatedBus<'_>) {
         let (core, stream) = (&mut self.core, &mut self.streams[restore.stream as usize]);
         stream.is_complete = true;
         stream.expire(core);
@@ -432,7 +429,7 @@ impl Restore {
 impl Stream {
     /// Starts the timeout of a stream that was created for a restore.
     pub(crate) fn await_restore(&mut self, core: &mut Core) {
-        self.restore_deadline = core.now + REQUEST_TIMEOUT;
+        self.restore_deadline = Some(core.clocks().now + REQUEST_TIMEOUT);
         self.arm(core);
     }
 

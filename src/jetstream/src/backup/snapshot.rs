@@ -16,12 +16,14 @@ use transport::s2::Encoder;
 use super::archive::{self, ConsumerState, StoredState};
 use crate::api::streams::StreamState;
 use crate::api::{ApiResult, Client, Request, json_response};
-use crate::bus::{Destination, MessageBus, PublishOutcome, SNAPSHOTS, publish, subscribe};
+use crate::bus::{Destination, PublishOutcome, SNAPSHOTS};
 use crate::consumer::config::ConsumerConfig;
 use crate::core::{Core, Job};
 use crate::error::{BAD_REQUEST, DELIVER_NOT_VALID, TOO_MANY_REQUESTS};
 use crate::jobs::{MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::json::{self, Stamp};
+use crate::operation::GatedBus;
+use crate::outbox::{Outgoing, Position};
 use crate::quotas::{Permit, Resource};
 use crate::stream::Stream;
 use crate::stream::bodies::{LoadedMessage, Reader, Wait};
@@ -41,6 +43,8 @@ pub(crate) struct Snapshot {
     stream: (u32, u32),
     /// Covers the state and the consumers that it has copied.
     ticket: storage::Ticket,
+    /// The response to the request, which precedes the chunks, is before this place in the outbox.
+    response: Option<Position>,
     name: String,
     client: Client,
     /// The deliver subject.
@@ -68,7 +72,6 @@ pub(crate) struct Snapshot {
     started: u64,
     /// When a chunk was last sent or acknowledged.
     last_activity: u64,
-    pub(crate) armed: Option<u64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -122,7 +125,7 @@ impl Streams {
     pub(crate) fn snapshot_stream(
         &mut self,
         request: &Request<'_>,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> ApiResult {
         if json::is_empty(request.body) {
             return Err(BAD_REQUEST);
@@ -171,7 +174,7 @@ impl Streams {
         }
     }
 
-    pub(crate) fn step_snapshot(&mut self, slot: u32, bus: &mut dyn MessageBus) -> Step {
+    pub(crate) fn step_snapshot(&mut self, slot: u32, bus: &mut GatedBus<'_>) -> Step {
         let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return Step::Done };
         let (stream_slot, id) = snapshot.stream;
         let stream = self.streams.get_mut(stream_slot as usize).filter(|stream| stream.id == id);
@@ -190,7 +193,6 @@ impl Streams {
         };
         let snapshot = self.jobs.snapshots.remove(slot as usize);
         snapshot.end(&mut self.core, bus, status);
-        self.core.flush(bus);
         Step::Done
     }
 }
@@ -198,7 +200,7 @@ impl Streams {
 impl Snapshot {
     fn new(
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         slot: u32,
         stream: &Stream,
         params: &SnapshotRequest,
@@ -235,11 +237,12 @@ impl Snapshot {
             account: stream.account,
             stream: (stream.slot, stream.id),
             ticket: messages.ticket(),
+            response: None,
             name,
             client,
             deliver: params.deliver_subject.as_bytes().into(),
             ack_prefix,
-            subscription: subscribe(bus, stream.account, &subject, None, SNAPSHOTS + slot),
+            subscription: bus.subscribe(stream.account, &subject, None, SNAPSHOTS + slot),
             chunk: usize::try_from(chunk).unwrap_or(STEP_BYTES),
             credits: usize::try_from(window / chunk).unwrap_or(1),
             sent: 0,
@@ -254,7 +257,6 @@ impl Snapshot {
             compressed: Vec::new(),
             started: core.now,
             last_activity: core.now,
-            armed: None,
         }
     }
 
@@ -262,13 +264,15 @@ impl Snapshot {
     fn step(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: &mut Stream,
     ) -> Result<Step, &'static str> {
-        if stream.visible_ticket() < self.ticket {
+        let outbox = &stream.commits.outbox;
+        let has_responded = outbox.has_passed(*self.response.get_or_insert_with(|| outbox.end()));
+        let Some(visible) = stream.visible(0, self.ticket).filter(|_| has_responded) else {
             stream.park(core, Wait::Commit, Reader::Job(Job::Snapshot(self.slot)));
             return Ok(Step::Blocked(u64::MAX));
-        }
+        };
         // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
         if !bus.has_literal_interest(self.account, &self.deliver, None) {
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;
@@ -287,8 +291,10 @@ impl Snapshot {
             self.last_activity = core.now;
             let reply = format!("{}{}.{}", self.ack_prefix, chunk.len(), self.sent);
             let body = [chunk, b"\r\n"].concat();
-            let dest = Destination::response(self.account, &self.deliver);
-            if publish(bus, dest, Some(reply.as_bytes()), 0, &body) == PublishOutcome::Slow {
+            let to = Destination::response(self.account, &self.deliver);
+            let message =
+                Outgoing { to, reply: Some(reply.as_bytes()), header_len: 0, body: &body };
+            if bus.send_visible(visible, message) == PublishOutcome::Slow {
                 self.compressed.drain(..used);
                 return Ok(Step::Blocked(core.now + SLOW_BACKOFF));
             }
@@ -307,7 +313,9 @@ impl Snapshot {
         }
         if !self.compressed.is_empty() {
             self.compressed.extend_from_slice(b"\r\n");
-            core.send(bus, self.account, &self.deliver, &self.compressed);
+            let to = Destination::response(self.account, &self.deliver);
+            let message = Outgoing { to, reply: None, header_len: 0, body: &self.compressed };
+            bus.send_visible(visible, message);
         }
         Ok(Step::Done)
     }
@@ -369,12 +377,12 @@ impl Snapshot {
     }
 
     /// Sends the final status and publishes the advisory.
-    fn end(self, core: &mut Core, bus: &mut dyn MessageBus, status: &str) {
+    fn end(self, core: &mut Core, bus: &mut GatedBus<'_>, status: &str) {
         if let Some(id) = self.subscription {
             bus.unsubscribe(id);
         }
         if status.is_empty() {
-            core.send(bus, self.account, &self.deliver, b"\r\n");
+            bus.signal(self.account, &self.deliver);
         } else {
             core.send_status(bus, Destination::response(self.account, &self.deliver), status, "");
         }

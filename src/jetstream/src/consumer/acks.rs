@@ -6,8 +6,9 @@ use super::config::AckPolicy;
 use super::deliver::MessageAdvisory;
 use super::state::Change;
 use super::{Consumer, StreamRef};
-use crate::bus::{Destination, MessageBus};
+use crate::bus::Destination;
 use crate::core::{Core, MESSAGE_VISITS};
+use crate::operation::GatedBus;
 use crate::stream::Stream;
 use crate::time::duration;
 
@@ -103,14 +104,14 @@ impl Stream {
     pub(crate) fn on_ack(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         ack: AckSubject<'_>,
         message: &Delivered,
     ) {
         let slot = self.consumers.slot_of(ack.consumer);
         let expects_acks = |slot: u32| self.consumers[slot].config.ack_policy != AckPolicy::None;
         let Some(slot) = slot.filter(|slot| expects_acks(*slot)) else {
-            return self.send_no_responders(core, message);
+            return self.send_no_responders(core, bus, message);
         };
         let consumer = &mut self.consumers[slot];
         let seq = ack.stream_seq;
@@ -154,17 +155,22 @@ impl Stream {
                 self.pull(core, bus, slot, request.trim_ascii(), reply);
             }
             (_, Some(reply)) => {
-                core.reply(self.account, reply, b"\r\n");
+                bus.reply(self.account, reply, b"\r\n");
             }
             (_, None) => {}
         }
     }
 
     /// Sends "no responders", so that a synchronous ack need not time out.
-    fn send_no_responders(&self, core: &mut Core, message: &Delivered) {
+    fn send_no_responders(&self, core: &mut Core, bus: &mut GatedBus<'_>, message: &Delivered) {
         let Some(reply) = &message.reply else { return };
         let line = format!("Nats-Subject: {}\r\n", String::from_utf8_lossy(&message.subject));
-        core.send_status_when_committed(Destination::response(self.account, reply), "503", &line);
+        core.send_status_when_committed(
+            bus,
+            Destination::response(self.account, reply),
+            "503",
+            &line,
+        );
     }
 }
 
@@ -193,7 +199,7 @@ impl Consumer {
     pub(super) fn report_terminated(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
         stream_slot: u32,
     ) {
@@ -216,7 +222,7 @@ impl Consumer {
     fn send_ack_advisory(
         &self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
         ack: AckSubject<'_>,
         term_reason: Option<&str>,
@@ -243,7 +249,7 @@ impl Consumer {
     fn sample(
         &self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
         ack: AckSubject<'_>,
     ) {

@@ -182,11 +182,15 @@ impl ConsumerConfig {
     }
 
     /// Whether the consumer is persisted, if its stream is. In a cluster that includes
-    /// `mem_storage` consumers, which must survive a leader change. Ordered consumers, which are
-    /// ephemeral and have one replica, are recreated by their clients instead.
-    pub(crate) fn is_persisted(&self, is_replicated: bool) -> bool {
-        let is_ordered = self.durable_name.is_empty() && self.num_replicas == 1;
-        !self.direct && (!self.mem_storage || (is_replicated && !is_ordered))
+    /// `mem_storage` consumers, which must survive a leader change.
+    pub(crate) const fn is_persisted(&self, is_replicated: bool) -> bool {
+        !self.direct && (!self.mem_storage || is_replicated)
+    }
+
+    /// Whether this is how clients configure an ordered consumer, such as a key-value watcher. They
+    /// recreate it when they see a gap in its deliveries.
+    pub(crate) const fn is_ordered(&self) -> bool {
+        self.mem_storage && self.durable_name.is_empty() && self.num_replicas == 1
     }
 
     /// Applies defaults and validates the configuration against its stream.

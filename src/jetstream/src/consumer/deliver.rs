@@ -1,8 +1,9 @@
 //! Message delivery for push and pull consumers, and consumer timers.
 //!
 //! A consumer delivers a bounded number of messages per turn, and backs off while its subscriber is
-//! slow.
+//! slow. See [`held`](super::held) for when a delivery may be sent.
 
+use std::borrow::Cow;
 use std::rc::Rc;
 
 use auth::permissions::Principal;
@@ -12,19 +13,20 @@ use serde::Serialize;
 use storage::Meta;
 
 use super::config::{AckPolicy, PriorityPolicy};
+use super::held::{Kind, Needs, SLOW_BACKOFF};
 use super::pull::Pin;
 use super::state::Change;
-use super::{Consumer, Pick, StreamRef};
-use crate::bus::{Destination, MessageBus, PublishOutcome, publish};
+use super::{Announcement, Consumer, Pick, StreamRef};
+use crate::bus::{Destination, PublishOutcome};
 use crate::core::{Core, MESSAGE_VISITS};
+use crate::operation::GatedBus;
+use crate::outbox::Outgoing;
 use crate::stream::Stream;
 use crate::stream::bodies::{Evicted, LoadedMessage, Reader, Wait};
 use crate::stream::headers::{extend_headers, line};
 
 /// Messages that a consumer delivers before yielding.
 const DELIVERIES_PER_TURN: usize = 256;
-/// The backoff after delivering to a slow subscriber, in nanoseconds.
-const SLOW_BACKOFF: u64 = 2_000_000;
 
 /// Whether the delivery loop continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +44,9 @@ struct Next {
     seq: u64,
     deliveries: u32,
     stored: Meta,
-    /// It is no longer in the stream, and so not in `num_pending`.
+    /// The message is no longer in the stream, and so not in `num_pending`.
     is_evicted: bool,
+    needs: Needs,
 }
 
 /// The body of NAK, TERM and max-deliveries advisories, and of the ack metric.
@@ -75,7 +78,7 @@ pub(crate) struct PinAdvisory<'a> {
 
 impl Stream {
     /// Delivers a consumer's available messages, within the turn's budget.
-    pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut dyn MessageBus) {
+    pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut GatedBus<'_>) {
         self.check_for_losses(core);
         let stream_slot = self.slot;
         let Some(consumer) = self.consumers.get_mut(slot) else { return };
@@ -89,8 +92,10 @@ impl Stream {
             return;
         }
         consumer.check_binding(core, bus, self.account, stream_slot);
+        consumer.drop_abandoned_pulls(core);
+        let is_due = !consumer.is_paused(core.date()) && consumer.delayed_until <= core.now;
         let mut acked = Vec::new();
-        if !consumer.is_paused(core.date()) && consumer.delayed_until <= core.now {
+        if is_due && !self.is_leaving(core) && self.is_announced(core, slot) {
             let mut served = 0;
             while self.deliver_one(slot, core, bus, &mut acked) == Flow::Continue {
                 served += 1;
@@ -101,7 +106,7 @@ impl Stream {
                 }
             }
         } else {
-            consumer.evicted = None;
+            self.consumers[slot].evicted = None;
         }
         if !acked.is_empty() {
             // One record covers all deliveries of the turn.
@@ -119,15 +124,46 @@ impl Stream {
         consumer.arm(core, stream_slot);
     }
 
+    /// Whether the response to a consumer's creation has been sent. If not, parks the consumer.
+    fn is_announced(&mut self, core: &mut Core, slot: u32) -> bool {
+        let outbox = &self.commits.outbox;
+        let announcement = &mut self.consumers[slot].announcement;
+        let position = match *announcement {
+            Announcement::Sent => return true,
+            Announcement::Due => outbox.end(),
+            Announcement::Held(position) => position,
+        };
+        if outbox.has_passed(position) {
+            *announcement = Announcement::Sent;
+            return true;
+        }
+        *announcement = Announcement::Held(position);
+        self.park_consumer(core, slot, Wait::Commit);
+        false
+    }
+
+    /// What a consumer's next delivery needs if its message has committed.
+    fn needs_of(&self, core: &Core, consumer: &Consumer) -> Needs {
+        let is_counted = consumer.config.max_deliver > 0 || !consumer.redeliveries.is_empty();
+        if is_counted && consumer.persistence.is_some() && self.awaits_commits(core) {
+            Needs::Commit
+        } else if self.commits.is_replicated {
+            Needs::Leadership
+        } else {
+            Needs::Order
+        }
+    }
+
     /// Selects the next message and reads its body into `core.body`.
     fn find_next(
         &mut self,
         slot: u32,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
     ) -> Result<Next, Flow> {
+        let needs = self.needs_of(core, &self.consumers[slot]);
         let consumer = &mut self.consumers[slot];
-        let evicted = consumer.evicted.take().filter(|it| it.meta.seq == consumer.next);
+        let evicted = consumer.evicted.take().filter(|evicted| evicted.meta.seq == consumer.next);
         let pull_index = match &consumer.push {
             Some(push) if !push.is_bound || push.is_stalled() => return Err(Flow::Stop),
             Some(_) => None,
@@ -140,14 +176,17 @@ impl Stream {
             consumer.end_pull(core, bus, self.account, pull_index, "408 Request Timeout");
             return Err(Flow::Continue);
         }
-        if pull_index
-            .is_some_and(|it| !self.commits.is_confirmed(consumer.waiting[it].read_barrier))
+        let is_held = needs != Needs::Order || !consumer.window.is_empty();
+        let deliveries = &self.commits.deliveries;
+        if is_held
+            && (consumer.available() > 0 || evicted.is_some())
+            && !deliveries.has_room(core, self.account, &consumer.window, bus)
         {
             consumer.evicted = evicted;
             return Err(self.park_consumer(core, slot, Wait::Commit));
         }
-        if let Some(evicted) = evicted.filter(|it| consumer.may_deliver(core.now, &it.meta)) {
-            return self.next_evicted(core, slot, pull_index, evicted);
+        if let Some(evicted) = evicted.filter(|copy| consumer.may_deliver(core.now, &copy.meta)) {
+            return self.next_evicted(core, slot, pull_index, evicted, needs);
         }
         let Ok(pick) = consumer.pick(&self.messages) else {
             return Err(self.park_consumer(core, slot, Wait::Disk));
@@ -170,8 +209,13 @@ impl Stream {
             consumer.delayed_until = at;
             return Err(Flow::Stop);
         }
-        match self.read_body(core, &stored) {
-            Ok(true) => Ok(Next { pull_index, seq, deliveries, stored, is_evicted: false }),
+        let (found, needs) = if is_held && !self.is_visible(seq) && !self.has_failed(core) {
+            (self.read_uncommitted_body(core, &stored).map_err(Wait::from), Needs::Commit)
+        } else {
+            (self.read_body(core, &stored), needs)
+        };
+        match found {
+            Ok(true) => Ok(Next { pull_index, seq, deliveries, stored, is_evicted: false, needs }),
             Ok(false) => {
                 self.consumers[slot].skip(seq);
                 Err(Flow::Continue)
@@ -192,6 +236,7 @@ impl Stream {
         slot: u32,
         pull_index: Option<usize>,
         evicted: Rc<Evicted>,
+        needs: Needs,
     ) -> Result<Next, Flow> {
         let seq = evicted.meta.seq;
         if !self.is_visible(seq) {
@@ -199,7 +244,8 @@ impl Stream {
             return Err(self.park_consumer(core, slot, Wait::Commit));
         }
         core.body.clone_from(&evicted.body);
-        Ok(Next { pull_index, seq, deliveries: 1, stored: evicted.meta.clone(), is_evicted: true })
+        let stored = evicted.meta.clone();
+        Ok(Next { pull_index, seq, deliveries: 1, stored, is_evicted: true, needs })
     }
 
     /// Parks a consumer once, although it may run again before it is woken.
@@ -214,10 +260,10 @@ impl Stream {
         &mut self,
         slot: u32,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         acked: &mut Vec<u64>,
     ) -> Flow {
-        let Next { pull_index, seq, deliveries, stored, is_evicted } =
+        let Next { pull_index, seq, deliveries, stored, is_evicted, needs } =
             match self.find_next(slot, core, bus) {
                 Ok(next) => next,
                 Err(flow) => return flow,
@@ -230,9 +276,13 @@ impl Stream {
             consumer.end_pull(core, bus, account, pull_index, "423 Nats-Wrong-Pin-Id");
             return Flow::Continue;
         }
+        // A held delivery finds out too late that nobody receives it, so check once per turn.
+        let is_held = needs != Needs::Order || !consumer.window.is_empty();
         if let Some(pull_index) = pull_index
             && let pull = &consumer.waiting[pull_index]
-            && (consumer.is_pinned_next(pull_index) || pull.has_gateway_prefix())
+            && ((is_held && (pull.sent == 0 || pull.last_sent != core.now))
+                || consumer.is_pinned_next(pull_index)
+                || pull.has_gateway_prefix())
             && !pull.has_interest(bus, account, core.now)
         {
             return consumer.on_no_interest(core, account, self.slot, Some(pull_index));
@@ -250,11 +300,17 @@ impl Stream {
             consumer.pin_for(pull_index, core, bus, StreamRef { account, name })
         });
         let to = match pull_index {
-            Some(pull_index) => &*consumer.waiting[pull_index].reply,
-            None => consumer.config.deliver_subject.as_bytes(),
+            Some(pull_index) => Destination::response(account, &consumer.waiting[pull_index].reply),
+            None => {
+                let subject = consumer.config.deliver_subject.as_bytes();
+                Destination::new(Principal::Delivery, account, subject)
+            }
         };
         let found = LoadedMessage { stored: &stored, body: &core.body };
-        let sent = consumer.send(bus, account, to, &reply, found, pin.as_deref());
+        let (header_len, body) = encode_body(found, consumer.config.headers_only, pin.as_deref());
+        let message = Outgoing { to, reply: Some(&reply), header_len, body: &body };
+        let kind = if deliveries > 1 { Kind::Redelivery } else { Kind::Delivery };
+        let sent = consumer.window.send(core.now, bus, message, kind, needs);
         core.scratch = reply;
         if sent == PublishOutcome::NoInterest {
             return consumer.on_no_interest(core, account, self.slot, pull_index);
@@ -280,6 +336,30 @@ impl Stream {
     }
 }
 
+/// The header length and the body of a delivery, with `headers_only` and the pin id applied.
+fn encode_body<'a>(
+    found: LoadedMessage<'a>,
+    headers_only: bool,
+    pin: Option<&str>,
+) -> (u32, Cow<'a, [u8]>) {
+    if !headers_only && pin.is_none() {
+        return (found.stored.header_len, found.body.into());
+    }
+    let mut body = Vec::with_capacity(found.body.len() + 64);
+    let payload = found.payload();
+    let header_len = extend_headers(&mut body, found.headers(), |lines| {
+        if headers_only {
+            line(lines, "Nats-Msg-Size", &payload.len().to_string());
+        }
+        if let Some(pin) = pin {
+            line(lines, "Nats-Pin-Id", pin);
+        }
+    });
+    body.extend_from_slice(if headers_only { b"" } else { payload });
+    body.extend_from_slice(b"\r\n");
+    (header_len, body.into())
+}
+
 /// The size of a headers-only delivery, including `Nats-Msg-Size`.
 fn headers_size(stored: &Meta) -> usize {
     const EMPTY: usize = "NATS/1.0\r\n\r\n".len();
@@ -295,6 +375,7 @@ impl Consumer {
     fn record_skipped(&mut self, core: &mut Core) {
         let seq = self.next.saturating_sub(1);
         if self.persistence.is_some()
+            && !self.config.is_ordered()
             && self.num_pending == 0
             && self.listed.is_empty()
             && self.evicted.is_none()
@@ -333,43 +414,11 @@ impl Consumer {
         (reply, size)
     }
 
-    /// Publishes a delivery, applying `headers_only` and the pin id.
-    fn send(
-        &self,
-        bus: &mut dyn MessageBus,
-        account: AccountId,
-        to: &[u8],
-        reply: &[u8],
-        found: LoadedMessage<'_>,
-        pin: Option<&str>,
-    ) -> PublishOutcome {
-        let principal = if self.push.is_some() { Principal::Delivery } else { Principal::Response };
-        let dest = Destination::new(principal, account, to);
-        let headers_only = self.config.headers_only;
-        if !headers_only && pin.is_none() {
-            let header_len = found.stored.header_len;
-            return publish(bus, dest, Some(reply), header_len, found.body);
-        }
-        let mut body = Vec::with_capacity(found.body.len() + 64);
-        let payload = found.payload();
-        let header_len = extend_headers(&mut body, found.headers(), |lines| {
-            if headers_only {
-                line(lines, "Nats-Msg-Size", &payload.len().to_string());
-            }
-            if let Some(pin) = pin {
-                line(lines, "Nats-Pin-Id", pin);
-            }
-        });
-        body.extend_from_slice(if headers_only { b"" } else { payload });
-        body.extend_from_slice(b"\r\n");
-        publish(bus, dest, Some(reply), header_len, &body)
-    }
-
     /// Charges a delivery to a pull request, then completes or requeues it.
     fn charge_pull(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         account: AccountId,
         pull_index: usize,
         size: u64,
@@ -396,35 +445,25 @@ impl Consumer {
     pub(crate) fn end_pull(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         account: AccountId,
         pull_index: usize,
         status: &str,
     ) {
         if let Some(pull) = self.waiting.remove(pull_index) {
-            core.send_status(
-                bus,
-                Destination::response(account, &pull.reply),
-                status,
-                &pull.pending_headers(),
-            );
+            pull.end(core, bus, (account, &mut self.window), status, &pull.pending_headers());
         }
     }
 
     /// Ends `no_wait` requests if no message is available, or the consumer is paused.
-    fn end_no_wait_pulls(&mut self, core: &mut Core, bus: &mut dyn MessageBus, account: AccountId) {
+    fn end_no_wait_pulls(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, account: AccountId) {
         let is_available = self.available() > 0 && !self.is_paused(core.date());
         if is_available || !self.waiting.iter().any(|pull| pull.no_wait) {
             return;
         }
         self.waiting.retain(|pull| {
             if pull.ends_when_drained() {
-                core.send_status(
-                    bus,
-                    Destination::response(account, &pull.reply),
-                    "404 No Messages",
-                    "",
-                );
+                pull.end(core, bus, (account, &mut self.window), "404 No Messages", "");
             }
             !pull.ends_when_drained()
         });
@@ -455,7 +494,7 @@ impl Consumer {
         &mut self,
         pull_index: usize,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
     ) -> Option<Box<str>> {
         let StreamRef { account, name: stream } = stream;
@@ -481,7 +520,7 @@ impl Consumer {
     pub(crate) fn unpin(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
         group: &str,
         reason: &str,
@@ -507,7 +546,7 @@ impl Consumer {
     fn exhaust(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
         stream_seq: u64,
     ) {
@@ -530,7 +569,11 @@ impl Consumer {
 
     /// Schedules the consumer's timer for its earliest deadline.
     pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
-        let mut at = self.next_ack_deadline().unwrap_or(u64::MAX).min(self.next_heartbeat());
+        let mut at = [self.next_ack_deadline(), self.next_heartbeat()]
+            .into_iter()
+            .flatten()
+            .min()
+            .unwrap_or(u64::MAX);
         core.charge(self.waiting.len() / 8);
         for pull in &self.waiting {
             at = at.min(pull.deadline());
@@ -547,8 +590,7 @@ impl Consumer {
             at = at.min(self.delayed_until);
         }
         at = at.min(self.inactive_deadline(core.now));
-        let due = self.timer_key(stream);
-        core.arm(&mut self.armed, at, due);
+        core.arm(self.timer_key(stream), at);
     }
 
     /// When the inactivity threshold expires.
@@ -575,11 +617,10 @@ impl Consumer {
     pub(crate) fn on_timer(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
         stream_slot: u32,
     ) -> bool {
-        self.armed = None;
         // What exceeds the budget stays overdue, so the timer fires again in the next turn.
         while let Some(seq) = self.expire_next(core.now) {
             if self.push.is_none() {
@@ -599,7 +640,7 @@ impl Consumer {
             .pins
             .iter()
             .filter(|pin| pin.until <= core.now)
-            .map(|it| it.group.clone())
+            .map(|pin| pin.group.clone())
             .collect();
         for group in expired {
             self.unpin(core, bus, stream, &group, "timeout");
@@ -610,7 +651,7 @@ impl Consumer {
     }
 
     /// Ends pull requests that expired or lost interest, and sends idle heartbeats to the rest.
-    fn expire_pulls(&mut self, core: &mut Core, bus: &mut dyn MessageBus, account: AccountId) {
+    fn expire_pulls(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, account: AccountId) {
         core.charge(self.waiting.len() * MESSAGE_VISITS);
         let last = self.last_sequence_headers();
         let active_at = &mut self.active_at;
@@ -619,19 +660,20 @@ impl Consumer {
         let is_due = !self.is_parked[Wait::Commit as usize]
             && self.waiting.iter().any(|pull| pull.deadline() <= core.now);
         self.waiting.retain_mut(|pull| {
-            let to = Destination::response(account, &pull.reply);
+            let outlet = (account, &mut self.window);
             if pull.is_expired(core.now) {
-                core.send_status(bus, to, "408 Request Timeout", &pull.pending_headers());
+                pull.end(core, bus, outlet, "408 Request Timeout", &pull.pending_headers());
                 *active_at = core.now;
                 return false;
             }
             if is_due && pull.ends_when_drained() {
-                core.send_status(bus, to, "404 No Messages", "");
+                pull.end(core, bus, outlet, "404 No Messages", "");
                 *active_at = core.now;
                 return false;
             }
             if pull.heartbeat > 0 && pull.last_sent + pull.heartbeat <= core.now {
                 pull.last_sent = core.now;
+                let to = Destination::response(account, &pull.reply);
                 return core.send_status(bus, to, "100 Idle Heartbeat", &last)
                     != PublishOutcome::NoInterest;
             }

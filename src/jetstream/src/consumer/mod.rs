@@ -6,6 +6,8 @@
 pub(super) mod acks;
 pub(super) mod config;
 pub(super) mod deliver;
+pub(super) mod handover;
+pub(super) mod held;
 pub(super) mod pacing;
 pub(super) mod persist;
 pub(super) mod pull;
@@ -25,6 +27,8 @@ use storage::{Meta, Scan};
 
 use self::acks::Terminated;
 use self::config::ConsumerConfig;
+use self::handover::Inboxes;
+use self::held::Window;
 use self::pacing::Pace;
 use self::persist::Persistence;
 use self::pull::{Pin, Pull};
@@ -32,6 +36,7 @@ use self::push::Push;
 use self::state::{Pending, Progress};
 use super::core::{Core, Timer};
 use super::json::Stamp;
+use super::outbox::Position;
 use super::quotas::{Permit, Resource};
 use super::stream::bodies::Evicted;
 use super::stream::messages::Messages;
@@ -89,13 +94,15 @@ pub(crate) struct Consumer {
     /// Waiting pull requests.
     pub(crate) waiting: VecDeque<Pull>,
     pub(crate) pins: Vec<Pin>,
+    inboxes: Inboxes,
+    window: Window,
+    pub(crate) announcement: Announcement,
     pub(crate) push: Option<Box<Push>>,
     /// `$JS.ACK.<stream>.<consumer>.`
     pub(crate) ack_prefix: Box<[u8]>,
     pub(crate) subscriptions: Vec<SubscriptionId>,
     /// `None` if its state is not persisted.
     pub(crate) persistence: Option<Persistence>,
-    pub(crate) armed: Option<u64>,
     pub(crate) is_ready: bool,
     /// Whether it is parked for each kind of [`Wait`](super::stream::bodies::Wait).
     pub(crate) is_parked: [bool; 2],
@@ -112,6 +119,16 @@ pub(crate) struct Consumer {
     pub(crate) start_list_permit: Permit,
     /// The last search of the consumer table that found it.
     last_search: u64,
+}
+
+/// The state of the response to a consumer's creation, which precedes its first delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Announcement {
+    /// The response will be in the stream's outbox, or sent, when the consumer is first served.
+    Due,
+    /// The response is in the stream's outbox, before this position.
+    Held(Position),
+    Sent,
 }
 
 /// The choice of what to deliver next.
@@ -164,11 +181,13 @@ impl Consumer {
             evicted: None,
             waiting: VecDeque::new(),
             pins: Vec::new(),
+            inboxes: Inboxes::default(),
+            window: Window::default(),
+            announcement: Announcement::Sent,
             push: config.is_push().then(Box::default),
             ack_prefix: format!("$JS.ACK.{stream}.{name}.").into_bytes().into(),
             subscriptions: Vec::new(),
             persistence: None,
-            armed: None,
             is_ready: false,
             is_parked: [false; 2],
             active_at: core.now,

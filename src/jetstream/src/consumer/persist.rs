@@ -25,7 +25,7 @@ const OMITTED_MAX: usize = 8;
 
 /// Where a consumer is persisted.
 pub(crate) struct Persistence {
-    table: Partition,
+    pub(super) table: Partition,
     progress_key: Box<[u8]>,
     /// The changes since the checkpoint; `None` before the first one.
     changes: Option<usize>,
@@ -123,6 +123,7 @@ impl Consumer {
         if let Some(Persistence { table, progress_key, .. }) = self.persistence.take() {
             table.delete(&Key::Consumer(&self.name).encode());
             table.delete(&progress_key);
+            table.delete(&Key::Inboxes(&self.name).encode());
         }
     }
 }
@@ -233,6 +234,7 @@ impl Stream {
         // A consumer that was persisted in a cluster stays so.
         let persistence = Persistence::new(&self.messages, name);
         consumer.persistence = Some(Persistence { changes: Some(changes), ..persistence });
+        consumer.take_over(core);
         Ok(())
     }
 }

@@ -6,8 +6,11 @@ use serde::Deserialize;
 
 use super::Consumer;
 use super::config::PriorityPolicy;
-use crate::bus::MessageBus;
+use super::held::{Needs, Window};
+use crate::bus::Destination;
+use crate::core::Core;
 use crate::json;
+use crate::operation::GatedBus;
 use crate::quotas::Permit;
 
 /// Bytes of a priority group or pin id. Valid ones are much shorter.
@@ -82,8 +85,6 @@ pub(crate) struct Pull {
     pub(crate) min_ack_pending: u64,
     pub(crate) id: Box<str>,
     pub(crate) priority: u8,
-    /// It receives no message until this read barrier is confirmed.
-    pub(crate) read_barrier: u64,
     /// Covers it once it is queued.
     pub(crate) permit: Option<Permit>,
 }
@@ -112,7 +113,6 @@ impl Pull {
             min_ack_pending: request.min_ack_pending,
             id: request.id.into(),
             priority: u8::try_from(request.priority).unwrap_or(0),
-            read_barrier: 0,
             permit: None,
         }
     }
@@ -145,7 +145,7 @@ impl Pull {
     /// Whether its reply subject still has interest.
     pub(crate) fn has_interest(
         &self,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         account: AccountId,
         now: u64,
     ) -> bool {
@@ -160,6 +160,23 @@ impl Pull {
     /// Whether its deliveries are routed by a gateway prefix, and so do not fail without interest.
     pub(crate) fn has_gateway_prefix(&self) -> bool {
         without_gateway_prefix(&self.reply).is_some()
+    }
+
+    /// Sends the status that ends the request, behind any of its deliveries that are held.
+    pub(super) fn end(
+        &self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        (account, window): (AccountId, &mut Window),
+        status: &str,
+        headers: &str,
+    ) {
+        let to = Destination::response(account, &self.reply);
+        if self.sent == 0 {
+            core.send_status(bus, to, status, headers);
+        } else {
+            window.send_status(core, bus, (to, None), (status, headers), Needs::Order);
+        }
     }
 
     /// The `Nats-Pending-*` headers for the unfulfilled part of the request.

@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::ids::AccountId;
 
 use super::config::AckPolicy;
+use super::held::{CONFIRMATION_TIME_MAX, Needs};
 use super::{Consumer, StreamRef};
 use crate::bus::{Destination, MessageBus};
 use crate::core::Core;
+use crate::operation::GatedBus;
 
 /// Delivery state specific to push consumers.
 #[derive(Debug)]
@@ -18,6 +20,8 @@ pub(crate) struct Push {
     generation: Option<u64>,
     /// When the last message or heartbeat was sent.
     pub(crate) last_sent: u64,
+    /// Nothing has been sent since a leader change, so a heartbeat is due at once.
+    pub(super) owes_heartbeat: bool,
     /// The flow control window, in bytes.
     window: u64,
     /// Bytes sent and not yet confirmed.
@@ -77,6 +81,7 @@ impl Default for Push {
             is_bound: false,
             generation: None,
             last_sent: 0,
+            owes_heartbeat: false,
             window: WINDOW_INITIAL,
             unconfirmed: 0,
             flow_request: None,
@@ -106,11 +111,11 @@ impl Consumer {
     pub(crate) fn bind(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         account: AccountId,
         stream: u32,
     ) {
-        if !self.has_push_interest(bus, account) {
+        if !self.has_push_interest(&**bus, account) {
             return self.unbind(core, account, stream);
         }
         core.unbound.remove(account, stream, self);
@@ -133,14 +138,14 @@ impl Consumer {
     pub(super) fn check_binding(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         account: AccountId,
         stream: u32,
     ) {
         let Some(push) = self.push.as_mut().filter(|push| push.is_bound) else { return };
         let generation = bus.generation(account);
         if push.generation.replace(generation) != Some(generation)
-            && !self.has_push_interest(bus, account)
+            && !self.has_push_interest(&**bus, account)
         {
             self.unbind(core, account, stream);
         }
@@ -150,7 +155,7 @@ impl Consumer {
     pub(crate) fn charge_window(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
         bytes: u64,
     ) {
@@ -158,6 +163,7 @@ impl Consumer {
         let needs_ack = self.config.ack_policy == AckPolicy::FlowControl && self.is_full();
         let Some(push) = &mut self.push else { return };
         push.last_sent = core.now;
+        push.owes_heartbeat = false;
         if !flow_control {
             return;
         }
@@ -171,7 +177,7 @@ impl Consumer {
     fn request_flow_control(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
     ) {
         let StreamRef { account, name: stream } = stream;
@@ -183,7 +189,8 @@ impl Consumer {
         push.flow_request = Some((reply.clone(), push.unconfirmed));
         push.flow_requested_at = core.now;
         let to = Destination::response(account, self.config.deliver_subject.as_bytes());
-        core.send_status_with_reply(bus, to, Some(&reply), "100 FlowControl Request", "");
+        let status = ("100 FlowControl Request", "");
+        self.window.send_status(core, bus, (to, Some(&reply)), status, Needs::Order);
     }
 
     /// Probes the subscriber with a flow control request. Returns whether it has left one unanswered
@@ -191,7 +198,7 @@ impl Consumer {
     pub(crate) fn is_subscriber_silent(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
     ) -> bool {
         const SILENCE_MAX: u64 = 2_000_000_000;
@@ -223,22 +230,31 @@ impl Consumer {
     pub(crate) fn send_heartbeat(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         stream: StreamRef<'_>,
     ) {
-        let interval = self.config.idle_heartbeat.unsigned_abs();
+        let Some(lateness) = self.next_heartbeat().and_then(|due| core.now.checked_sub(due)) else {
+            return;
+        };
         let last = self.last_sequence_headers();
         let Some(push) = &mut self.push else { return };
-        if interval == 0 || !push.is_bound || push.last_sent.saturating_add(interval) > core.now {
+        push.last_sent = core.now;
+        push.owes_heartbeat = false;
+        if !self.window.is_empty() {
+            // The held messages take its place. If they are stuck, the client should notice.
             return;
         }
-        push.last_sent = core.now;
+        // A leader that was paused may report a position that its successor has passed. Confirming
+        // every heartbeat would keep idle groups from hibernating.
+        let is_doubtful = core.options.is_replicated && lateness > CONFIRMATION_TIME_MAX;
+        let needs = if is_doubtful { Needs::Leadership } else { Needs::Order };
         // The request or its response may have been lost, and no other is sent until then.
         let stalled = push.flow_request.as_ref().map_or_else(String::new, |(subject, _)| {
             format!("Nats-Consumer-Stalled: {}\r\n", String::from_utf8_lossy(subject))
         });
         let to = Destination::response(stream.account, self.config.deliver_subject.as_bytes());
-        core.send_status(bus, to, "100 Idle Heartbeat", &(last + &stalled));
+        let status = ("100 Idle Heartbeat", &*(last + &stalled));
+        self.window.send_status(core, bus, (to, None), status, needs);
         if self.config.ack_policy == AckPolicy::FlowControl && !self.pending.is_empty() {
             self.request_flow_control(core, bus, stream);
         }
@@ -255,11 +271,9 @@ impl Consumer {
     }
 
     /// When the next heartbeat is due.
-    pub(crate) fn next_heartbeat(&self) -> u64 {
+    pub(crate) fn next_heartbeat(&self) -> Option<u64> {
         let interval = self.config.idle_heartbeat.unsigned_abs();
-        match &self.push {
-            Some(push) if interval > 0 && push.is_bound => push.last_sent.saturating_add(interval),
-            Some(_) | None => u64::MAX,
-        }
+        let push = self.push.as_ref().filter(|push| interval > 0 && push.is_bound)?;
+        Some(push.last_sent.saturating_add(if push.owes_heartbeat { 0 } else { interval }))
     }
 }

@@ -9,10 +9,10 @@ use routing::router::Delivered;
 
 use super::config::AckPolicy;
 use super::state::Change;
-use crate::bus::MessageBus;
 use crate::core::Core;
 use crate::json::Stamp;
 use crate::mirror::config::hash;
+use crate::operation::GatedBus;
 use crate::stream::Stream;
 use crate::stream::headers::number;
 
@@ -26,7 +26,7 @@ impl Stream {
     pub(crate) fn on_flow_response(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         slot: u32,
         message: &Delivered,
     ) {

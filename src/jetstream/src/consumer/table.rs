@@ -16,6 +16,7 @@ use slab::Slab;
 
 use super::Consumer;
 use super::config::ConsumerConfig;
+use super::held::Window;
 
 /// The consumer table of a stream.
 pub(crate) struct Consumers {
@@ -49,6 +50,7 @@ impl Consumers {
     pub(crate) fn insert(&mut self, mut consumer: Consumer) -> u32 {
         let slot = u32::try_from(self.slots.vacant_key()).expect("slots fit in u32");
         consumer.slot = slot;
+        consumer.window = Window::of(&consumer);
         self.by_name.insert(Rc::clone(&consumer.name), slot);
         self.slots.insert(consumer);
         self.link(slot);

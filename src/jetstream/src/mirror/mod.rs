@@ -12,7 +12,7 @@
 //! backoff.
 
 pub(super) mod config;
-mod origin;
+pub(super) mod origin;
 pub(super) mod upstream;
 
 use std::collections::BTreeMap;
@@ -26,11 +26,12 @@ use routing::router::Delivered;
 
 use self::config::{Source, SourceProgress, SourceTracker, hash, write_header};
 use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
-use super::bus::{Destination, MessageBus, PublishOutcome};
+use super::bus::{Destination, PublishOutcome};
 use super::consumer::SequencePair;
 use super::consumer::config::AckPolicy;
-use super::core::Core;
+use super::core::{Core, Timer};
 use super::error::{ApiError, MIRROR_NEEDS_FLOW_CONTROL, SOURCE_NEEDS_FLOW_CONTROL};
+use super::operation::GatedBus;
 use super::stream::Stream;
 use super::stream::headers::line;
 use super::stream::publish::{Arrival, Origin, invalid_subject};
@@ -55,7 +56,7 @@ const RETAINED_BYTES_MAX: usize = 1024;
 
 impl Stream {
     /// Reconciles the upstream links with the configuration.
-    pub(crate) fn start_sourcing(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+    pub(crate) fn start_sourcing(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         if self.is_reader {
             return;
         }
@@ -92,7 +93,7 @@ impl Stream {
     }
 
     /// Closes all upstream links and deletes their durable consumers.
-    pub(crate) fn stop_sourcing(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+    pub(crate) fn stop_sourcing(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         for (number, upstream) in std::mem::take(&mut self.upstreams) {
             self.close_upstream(core, bus, number, upstream);
         }
@@ -101,9 +102,10 @@ impl Stream {
 
     /// Disconnects from all origins, but keeps the durable consumers there: without its consumer,
     /// an origin with interest retention would drop the messages that are not copied yet.
-    pub(crate) fn pause_sourcing(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+    pub(crate) fn pause_sourcing(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         for (number, mut upstream) in std::mem::take(&mut self.upstreams) {
             core.upstream_owners.remove(number as usize);
+            core.timers.cancel(Timer::Upstream { stream: self.slot, number });
             upstream.stop(bus);
         }
         self.serve_origin_gets(core, bus, false);
@@ -111,7 +113,7 @@ impl Stream {
 
     /// Resolves sources in other accounts again. They subscribe in the exporter's account, and
     /// would otherwise outlive the imports that allowed that.
-    pub(crate) fn reconnect_imported_sources(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+    pub(crate) fn reconnect_imported_sources(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         let imported = self.upstreams.iter().filter(|(_, it)| it.account != self.account);
         let imported: Vec<u32> = imported.map(|(number, _)| *number).collect();
         for number in imported {
@@ -122,17 +124,18 @@ impl Stream {
     fn close_upstream(
         &self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         number: u32,
         mut upstream: Upstream,
     ) {
         core.upstream_owners.remove(number as usize);
+        core.timers.cancel(Timer::Upstream { stream: self.slot, number });
         upstream.stop(bus);
         if upstream.is_durable() {
             let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
             let call = format!("CONSUMER.DELETE.{stream}.{consumer}");
             if let Ok(api) = upstream.api(core, self.account, &call) {
-                api.request(&core.accounts, bus, None, 0, b"\r\n");
+                bus.call_origin(&api, &core.accounts, None, 0, b"\r\n");
             }
         }
     }
@@ -162,7 +165,7 @@ impl Stream {
     }
 
     /// Requests a consumer on the origin that starts after the last message received.
-    fn request_consumer(&mut self, core: &mut Core, bus: &mut dyn MessageBus, number: u32) {
+    fn request_consumer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, number: u32) {
         let (own, last_seq) = (self.account, self.messages.last_seq());
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         if upstream.is_mirror {
@@ -180,7 +183,7 @@ impl Stream {
                 upstream.account = api.account();
                 upstream.listen(bus);
                 let reply = Some(upstream.inbox.as_bytes());
-                let outcome = api.request(&core.accounts, bus, reply, header_len, &body);
+                let outcome = bus.call_origin(&api, &core.accounts, reply, header_len, &body);
                 if outcome == PublishOutcome::NoInterest {
                     upstream.fail_unreachable(core, bus);
                 }
@@ -194,12 +197,11 @@ impl Stream {
     pub(crate) fn on_upstream_timer(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         number: u32,
     ) {
         let has_rival = self.has_rival_for_origin_gets(bus);
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
-        upstream.armed = None;
         if upstream.phase == Phase::Active
             && let Some(last_seen) = upstream.last_seen
         {
@@ -229,7 +231,7 @@ impl Stream {
     pub(crate) fn on_upstream(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         number: u32,
         message: Delivered,
     ) {
@@ -264,7 +266,7 @@ impl Stream {
             }
             Event::Repeated(delivery) => upstream.advance(delivery),
             Event::Gap => self.request_consumer(core, bus, number),
-            Event::FlowControl(to) => self.respond_to_flow_control(core, number, to),
+            Event::FlowControl(to) => self.respond_to_flow_control(bus, number, to),
             Event::Message(delivery) => {
                 let copied = self.copy(core, bus, number, delivery, subject, &message);
                 if let Some(upstream) = self.upstreams.get_mut(&number) {
@@ -281,7 +283,7 @@ impl Stream {
     fn on_create_response(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         number: u32,
         message: &Delivered,
     ) {
@@ -357,14 +359,14 @@ impl Stream {
 
     /// Serves the origin's direct gets if the mirror has messages and is not known to lag. A new
     /// leader cannot wait for a delivery to find that out: the origin may be idle or unreachable.
-    fn update_origin_gets(&mut self, core: &Core, bus: &mut dyn MessageBus, is_current: bool) {
+    fn update_origin_gets(&mut self, core: &Core, bus: &mut GatedBus<'_>, is_current: bool) {
         let serves = is_current && self.config.mirror_direct && self.messages.totals().messages > 0;
         self.serve_origin_gets(core, bus, serves);
     }
 
     /// Whether something else in this cluster serves the origin's direct gets. A mirror that has
     /// lost its link may be far behind, so it only stands in where nothing else does.
-    fn has_rival_for_origin_gets(&self, bus: &mut dyn MessageBus) -> bool {
+    fn has_rival_for_origin_gets(&self, bus: &mut GatedBus<'_>) -> bool {
         self.config.mirror.as_ref().filter(|_| self.config.mirror_direct).is_some_and(|origin| {
             let subject = format!("$JS.API.DIRECT.GET.{}", origin.name);
             bus.has_get_responder(
@@ -376,7 +378,7 @@ impl Stream {
     }
 
     /// Responds to flow control. The origin may delete the messages that this acknowledges.
-    fn respond_to_flow_control(&self, core: &mut Core, number: u32, to: &[u8]) {
+    fn respond_to_flow_control(&self, bus: &mut GatedBus<'_>, number: u32, to: &[u8]) {
         let Some(upstream) = self.upstreams.get(&number) else { return };
         let block = format!(
             "NATS/1.0\r\nNats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n\r\n",
@@ -388,14 +390,14 @@ impl Stream {
         let principal = if is_flow_control { Principal::Source } else { Principal::Response };
         let body = block + "\r\n";
         let dest = Destination::new(principal, upstream.account, to);
-        core.send_when_committed(dest, header_len, body.as_bytes());
+        bus.send(dest, header_len, body.as_bytes());
     }
 
     /// Stores a message delivered by the origin.
     fn copy(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         number: u32,
         delivery: Delivery<'_>,
         subject: &[u8],
@@ -435,7 +437,7 @@ impl Stream {
             origin,
             is_trace_only: false,
         };
-        let accepted = self.accept(core, arrival)?;
+        let accepted = self.accept(core, bus, arrival)?;
         let is_near = delivery.pending < DIRECT_GET_LAG_MAX;
         if let Some(upstream) = self.upstreams.get_mut(&number) {
             upstream.advance(delivery);

@@ -13,12 +13,13 @@ use serde::{Deserialize, Serialize};
 
 use super::config::{External, Source};
 use super::origin::OriginApi;
-use crate::bus::{MessageBus, UPSTREAMS, subscribe};
+use crate::bus::UPSTREAMS;
 use crate::consumer::SequencePair;
 use crate::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use crate::core::{Core, Timer};
 use crate::error::{ApiError, STREAM_OFFLINE, UNAVAILABLE};
 use crate::json::{self, Stamp, is_default};
+use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
 use crate::stream::config::SubjectTransform;
 use crate::stream::headers::line;
@@ -65,7 +66,6 @@ pub(crate) struct Upstream {
     failures: u32,
     /// The next retry or timeout.
     pub(crate) due: u64,
-    pub(crate) armed: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -208,7 +208,6 @@ impl Upstream {
             early: Default::default(),
             failures: 0,
             due: 0,
-            armed: None,
         }
     }
 
@@ -229,11 +228,10 @@ impl Upstream {
     }
 
     /// Replaces the subscriptions with ones to the current inbox and deliver subject.
-    pub(crate) fn listen(&mut self, bus: &mut dyn MessageBus) {
+    pub(crate) fn listen(&mut self, bus: &mut GatedBus<'_>) {
         self.stop(bus);
         for subject in [&self.inbox, &self.deliver] {
-            self.subscriptions.extend(subscribe(
-                bus,
+            self.subscriptions.extend(bus.subscribe(
                 self.account,
                 subject,
                 None,
@@ -242,7 +240,7 @@ impl Upstream {
         }
     }
 
-    pub(crate) fn stop(&mut self, bus: &mut dyn MessageBus) {
+    pub(crate) fn stop(&mut self, bus: &mut GatedBus<'_>) {
         self.early = Default::default();
         for id in self.subscriptions.drain(..) {
             bus.unsubscribe(id);
@@ -273,7 +271,7 @@ impl Upstream {
     pub(crate) fn fail(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         error: Option<ApiError>,
     ) {
         self.stop(bus);
@@ -289,13 +287,13 @@ impl Upstream {
 
     /// Records that a request had no recipient. It has cost the origin nothing, so it is repeated
     /// soon, and copying resumes shortly after a route or leaf node has reconnected.
-    pub(crate) fn fail_unreachable(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+    pub(crate) fn fail_unreachable(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         self.failures = self.failures.min(UNREACHABLE_DOUBLINGS_MAX);
         self.fail(core, bus, None);
     }
 
     /// Records an error that only an operator can resolve, so attempts follow at the slowest rate.
-    pub(crate) fn halt(&mut self, core: &mut Core, bus: &mut dyn MessageBus, error: ApiError) {
+    pub(crate) fn halt(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, error: ApiError) {
         self.failures = u32::MAX;
         self.fail(core, bus, Some(error));
     }
@@ -326,9 +324,9 @@ impl Upstream {
     }
 
     /// Schedules the link's timer.
-    pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
+    pub(crate) fn arm(&self, core: &mut Core, stream: u32) {
         let due = Timer::Upstream { stream, number: self.number };
-        core.arm(&mut self.armed, self.due, due);
+        core.arm(due, self.due);
     }
 
     /// The recipient of an API request to the origin. `own` is the local stream's account.

@@ -161,7 +161,8 @@ impl Context {
         bus: &mut dyn MessageBus,
     ) {
         let (subject, kind) = (format!("ADVISORY.{subject}"), format!("advisory.v1.{kind}"));
-        self.streams.core.send_advisory(bus, account, &subject, &kind, fields);
-        self.streams.core.flush(bus);
+        self.streams.operate(None, bus, |streams, bus| {
+            streams.core.send_advisory(bus, account, &subject, &kind, fields);
+        });
     }
 }

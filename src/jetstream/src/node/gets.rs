@@ -137,7 +137,8 @@ fn pass_on(message: &Delivered, ctx: &mut Context, bus: &mut dyn MessageBus) {
     let to = Destination::new(message.principal, message.account, &message.subject);
     let outcome = bus::publish(bus, to, Some(reply), message.header_len, &message.body);
     if outcome == PublishOutcome::NoInterest {
-        ctx.streams.core.send_status(bus, Destination::response(message.account, reply), "503", "");
+        let to = Destination::response(message.account, reply);
+        ctx.streams.operate(None, bus, |streams, bus| streams.core.send_status(bus, to, "503", ""));
     }
 }
 

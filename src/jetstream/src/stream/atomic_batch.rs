@@ -17,13 +17,13 @@ use super::counters::Count;
 use super::headers::{PublishHeaders, has_level, number, with_header};
 use super::messages::{Incoming, message_size};
 use super::publish::{Effects, Origin};
-use crate::bus::MessageBus;
 use crate::core::{Core, VISITS_PER_REQUEST};
 use crate::error::{
     API_LEVEL, ApiError, BATCH_COMMIT, BATCH_DUPLICATE, BATCH_ID, BATCH_INCOMPLETE, BATCH_SEQUENCE,
     BATCHES_MAX, INSUFFICIENT, MESSAGE_TOO_LARGE, SEALED, WRONG_SEQUENCE,
 };
 use crate::limits::Demand;
+use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
 
 /// Bytes per batch, which is stored in one turn.
@@ -124,7 +124,7 @@ impl Stream {
     pub(crate) fn stage(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         mut message: Delivered,
     ) {
         let reply = message.reply.take().filter(|_| !self.config.no_ack);
@@ -138,19 +138,16 @@ impl Stream {
             Ok(Some(Committed { seq, count, id })) => {
                 self.write_batch_ack(&mut text, seq, false, &id, count as u64);
             }
-            Err(error) => {
-                core.is_read |= error.reveals_state();
-                self.write_error(&mut text, &error);
-            }
+            Err(error) => self.write_error(&mut text, &error),
         }
-        core.reply(self.account, &reply, &text);
+        bus.reply(self.account, &reply, &text);
         core.scratch = text;
     }
 
     fn stage_one(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         message: Delivered,
     ) -> Result<Option<Committed>, ApiError> {
         let Delivered { subject, header_len, body, .. } = message;
@@ -180,7 +177,7 @@ impl Stream {
                 with_header(&last.body, last.header_len, "Nats-Batch-Commit", "1");
         }
         let count = messages.len();
-        let seq = self.commit(core, messages)?;
+        let seq = self.commit(core, bus, messages)?;
         Ok(Some(Committed { seq, count, id }))
     }
 
@@ -270,7 +267,7 @@ impl Stream {
     }
 
     /// Abandons idle batches.
-    pub(crate) fn expire_batches(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+    pub(crate) fn expire_batches(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         let expired = self.batches.open.iter().filter(|(_, batch)| batch.deadline <= core.now);
         let expired: Vec<Box<[u8]>> = expired.map(|(id, _)| id.clone()).collect();
         for id in expired {
@@ -282,7 +279,7 @@ impl Stream {
     fn send_abandoned_advisory(
         &self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         id: &[u8],
         reason: Option<&str>,
     ) {
@@ -300,7 +297,12 @@ impl Stream {
     }
 
     /// Validates and stores a whole batch. Returns the last sequence.
-    fn commit(&mut self, core: &mut Core, messages: Vec<Staged>) -> Result<u64, ApiError> {
+    fn commit(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        messages: Vec<Staged>,
+    ) -> Result<u64, ApiError> {
         let mut draft = Draft::default();
         let mut checked = Vec::with_capacity(messages.len());
         self.expire_ids(core.date());
@@ -324,7 +326,14 @@ impl Stream {
             let (time, subject) = (core.date(), &*subject);
             let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
             let admission = self.has_interest(subject).then_some(&mut admission);
-            self.store_checked(core, self.messages.last_seq() + 1, message, effects, admission);
+            self.store_checked(
+                core,
+                bus,
+                self.messages.last_seq() + 1,
+                message,
+                effects,
+                admission,
+            );
         }
         Ok(self.messages.last_seq())
     }

@@ -179,7 +179,7 @@ impl Core {
         let permit = Some(self.quotas.charge(get.account, Resource::ReadBytes, size));
         let key =
             self.paused_gets.insert(Waiting { reader: Reader::Batched(get), _permit: permit });
-        self.timers.schedule(Time::from_nanos(self.now) + pause, Timer::Get(key));
+        self.timers.arm(Timer::Get(key), Time::from_nanos(self.now) + pause);
     }
 
     /// Whether one more request may wait for the disk.

@@ -6,9 +6,12 @@ use std::collections::VecDeque;
 use storage::{ErasureMark, Health, Ticket};
 
 use super::Stream;
+use super::bodies::Wait;
 use super::config::PersistMode;
 use crate::bus::MessageBus;
+use crate::consumer::held::{HeldDeliveries, Needs, Tag};
 use crate::core::{Core, Event};
+use crate::operation::Staged;
 use crate::outbox::{Gate, Outbox};
 use crate::quotas::{Permit, Resource};
 
@@ -20,6 +23,11 @@ const HELD_GET_BYTES_MAX: usize = 4 << 20;
 /// The output of a stream that waits for a commit, and the quota that this takes.
 pub(crate) struct Commits {
     pub(crate) outbox: Outbox,
+    pub(crate) deliveries: HeldDeliveries,
+    /// The stream has had other replicas during this leadership, which could elect a successor.
+    pub(crate) is_replicated: bool,
+    /// The leader is handing over, and starts no delivery that it might not complete.
+    pub(crate) is_draining: bool,
     /// Responses that also wait for erased messages to leave the disk. They delay no others.
     pub(crate) erasures: Outbox,
     /// The erasure that each of them waits for, by the ticket of its gate.
@@ -47,9 +55,12 @@ pub(crate) struct Commits {
 }
 
 impl Commits {
-    pub(crate) fn new(account: &Permit) -> Self {
+    pub(crate) fn new(account: &Permit, is_replicated: bool) -> Self {
         Self {
             outbox: Outbox::default(),
+            deliveries: HeldDeliveries::new(account),
+            is_replicated,
+            is_draining: false,
             erasures: Outbox::default(),
             erasure_marks: VecDeque::new(),
             after_restore: Outbox::default(),
@@ -66,16 +77,22 @@ impl Commits {
         }
     }
 
-    pub(crate) const fn is_confirmed(&self, read_barrier: u64) -> bool {
-        read_barrier <= self.read_confirmed
-    }
-
     pub(crate) fn confirm_read(&mut self, number: u64) {
         self.read_confirmed = self.read_confirmed.max(number);
     }
 }
 
+/// Proof that some data of a stream has committed. Only [`Stream::visible`] issues it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Visible(());
+
 impl Stream {
+    /// Permits output at once that reveals only the messages up to `seq` and the changes up to
+    /// `ticket`, if those have committed.
+    pub(crate) fn visible(&self, seq: u64, ticket: Ticket) -> Option<Visible> {
+        (self.is_visible(seq) && ticket <= self.visible_ticket()).then_some(Visible(()))
+    }
+
     /// Changes up to this ticket may be revealed.
     pub(crate) fn visible_ticket(&self) -> Ticket {
         match self.config.persist_mode {
@@ -89,35 +106,42 @@ impl Stream {
         self.config.persist_mode == PersistMode::Async || seq <= self.messages.committed_seq()
     }
 
-    /// Whether the absence of a message must not be revealed yet.
-    pub(crate) fn has_uncommitted_removal(&self) -> bool {
-        self.visible_ticket() < self.commits.removed_at
-    }
-
     /// Whether one more response to a direct get may be held. If not, a commit is outstanding.
     pub(crate) fn may_hold_get(&self) -> bool {
         self.commits.held_get_bytes < HELD_GET_BYTES_MAX
             || self.messages.ticket() <= self.visible_ticket()
     }
 
-    /// Ends an operation: holds its staged output, and sends what has committed.
-    pub(crate) fn settle(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
-        let (is_read, has_erased) =
-            (std::mem::take(&mut core.is_read), std::mem::take(&mut self.commits.has_erased));
-        let reached =
+    /// Ends an [operation](crate::operation): holds its staged output, and sends what is safe.
+    pub(crate) fn settle(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        staged: &mut Staged,
+    ) {
+        let has_erased = std::mem::take(&mut self.commits.has_erased);
+        let mut reached =
             Gate { ticket: self.visible_ticket(), read_barrier: self.commits.read_confirmed };
+        if !staged.deliveries.is_empty() {
+            self.hold_deliveries(core, &mut staged.deliveries);
+        }
+        if !self.commits.deliveries.is_empty() {
+            self.release_deliveries(core, bus, reached);
+            if let Some(ticket) = self.commits.deliveries.first_redelivery() {
+                reached.ticket = reached.ticket.min(ticket);
+            }
+        }
         self.commits.outbox.send(reached, bus);
-        if !core.staged.is_empty() {
-            let gate =
-                Gate { ticket: self.messages.ticket(), read_barrier: self.barrier(core, is_read) };
+        if !staged.responses.is_empty() {
+            let gate = Gate { ticket: self.messages.ticket(), read_barrier: self.barrier(core) };
             let commits = &mut self.commits;
             if has_erased {
-                commits.erasures.append(&mut core.staged, gate);
+                commits.erasures.append(&mut staged.responses, gate);
                 commits.erasure_marks.push_back((gate.ticket, self.messages.erasure_mark()));
             } else if commits.outbox.is_empty() && gate.is_open(reached) {
-                core.staged.send_all(bus);
+                staged.responses.send_all(bus);
             } else {
-                commits.outbox.append(&mut core.staged, gate);
+                commits.outbox.append(&mut staged.responses, gate);
             }
         }
         if !self.commits.erasures.is_empty() {
@@ -132,6 +156,59 @@ impl Stream {
         if !self.is_reader {
             self.time_commits(core);
         }
+    }
+
+    /// Puts the messages that consumers have staged behind their gates.
+    fn hold_deliveries(&mut self, core: &mut Core, staged: &mut Outbox<Tag>) {
+        // An entry that is proposed from now on confirms the leader by committing.
+        let commit_confirms = self.messages.has_changes() || !self.commits.is_replicated;
+        let ticket = self.messages.ticket();
+        let read_barrier = core.read_barrier;
+        core.needs_turn |= self.messages.has_changes();
+        let mut needs_barrier = false;
+        self.commits.deliveries.hold(staged, |needs| {
+            let gate = match needs {
+                Needs::Order => Gate::default(),
+                Needs::Leadership => Gate { read_barrier, ..Gate::default() },
+                Needs::Commit if commit_confirms => Gate { ticket, ..Gate::default() },
+                Needs::Commit => Gate { ticket, read_barrier },
+            };
+            needs_barrier |= gate.read_barrier > 0;
+            gate
+        });
+        if needs_barrier {
+            let requested = self.request_read_barrier(core);
+            assert_eq!(requested, read_barrier, "only a cluster confirms its leaders");
+        }
+    }
+
+    fn release_deliveries(&mut self, core: &mut Core, bus: &mut dyn MessageBus, reached: Gate) {
+        // A handover does not wait for a barrier that is requested after the last commit.
+        let doubts_stale = self.commits.is_replicated && !self.commits.is_draining;
+        let has_failed = self.has_failed(core) && !self.commits.is_replicated;
+        let deliveries = &mut self.commits.deliveries;
+        let consumers = (self.slot, &mut self.consumers);
+        let has_sent = deliveries.release(core, bus, consumers, reached, doubts_stale);
+        if has_failed {
+            let consumers = (self.account, &mut self.consumers);
+            deliveries.abandon(core, bus, consumers, "409 Leadership Change");
+        } else if deliveries.needs_recheck(reached) {
+            let read_barrier = self.request_read_barrier(core);
+            self.commits.deliveries.recheck(read_barrier, core.now);
+        }
+        if has_sent || has_failed {
+            self.readers.wake(core, Wait::Commit);
+        }
+    }
+
+    /// Whether output can wait for a commit, and has to.
+    pub(crate) fn awaits_commits(&self, core: &Core) -> bool {
+        self.config.persist_mode == PersistMode::Default && !self.has_failed(core)
+    }
+
+    /// Whether another replica is about to take over, and should make all further deliveries.
+    pub(crate) fn is_leaving(&self, core: &Core) -> bool {
+        self.commits.is_draining || (self.commits.is_replicated && self.has_failed(core))
     }
 
     /// Sends the responses that precede the first erasure in progress.
@@ -162,15 +239,19 @@ impl Stream {
         }
     }
 
-    /// The read barrier for output that only reveals state, or 0 if it needs none.
-    fn barrier(&mut self, core: &mut Core, is_read: bool) -> u64 {
-        // An entry that is proposed from now on confirms the leader by committing.
-        if !is_read || self.messages.has_changes() { 0 } else { self.request_read_barrier(core) }
+    /// The read barrier for the responses of the current operation, or 0 if they need none.
+    fn barrier(&mut self, core: &mut Core) -> u64 {
+        if self.messages.has_changes() {
+            // An entry that is proposed from now on confirms the leader by committing.
+            core.needs_turn = true;
+            return 0;
+        }
+        self.request_read_barrier(core)
     }
 
     /// Has a quorum confirm that this replica still leads. Returns the number of the barrier, or 0
     /// if none is needed.
-    pub(crate) fn request_read_barrier(&mut self, core: &mut Core) -> u64 {
+    fn request_read_barrier(&mut self, core: &mut Core) -> u64 {
         if !core.options.is_replicated || self.is_reader {
             return 0;
         }

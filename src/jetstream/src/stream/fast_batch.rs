@@ -20,6 +20,7 @@ use crate::error::{
     FAST_DISABLED,
 };
 use crate::json;
+use crate::operation::GatedBus;
 use crate::quotas::{Permit, Resource};
 
 /// Open batches per stream, unless a limit is configured.
@@ -164,12 +165,17 @@ impl FastBatch {
 
 impl Stream {
     /// Handles a message of a fast batch.
-    pub(crate) fn ingest_fast(&mut self, core: &mut Core, mut message: Delivered) {
+    pub(crate) fn ingest_fast(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        mut message: Delivered,
+    ) {
         let Some(reply) = message.reply.take() else { return };
-        if let Err(error) = self.try_ingest_fast(core, &reply, message) {
+        if let Err(error) = self.try_ingest_fast(core, bus, &reply, message) {
             let mut text = Vec::new();
             self.write_error(&mut text, &error);
-            self.send_fast_response(core, &reply, &text);
+            self.send_fast_response(bus, &reply, &text);
         }
         self.arm(core);
     }
@@ -177,6 +183,7 @@ impl Stream {
     fn try_ingest_fast(
         &mut self,
         core: &mut Core,
+        bus: &mut GatedBus<'_>,
         reply: &[u8],
         message: Delivered,
     ) -> Result<(), ApiError> {
@@ -191,7 +198,7 @@ impl Stream {
             self.fast_batches.open.remove(part.id);
             return Err(API_LEVEL);
         }
-        if !self.handle_control(core, reply, &part) {
+        if !self.handle_control(bus, reply, &part) {
             return Ok(());
         }
         let Delivered { subject, header_len, body, .. } = message;
@@ -202,9 +209,9 @@ impl Stream {
             origin: Origin::Publisher,
             is_trace_only: false,
         };
-        match self.accept(core, arrival) {
-            Ok(accepted) => self.advance_fast(core, reply, &part, &accepted),
-            Err(error) => return self.fail_fast(core, reply, &part, error),
+        match self.accept(core, bus, arrival) {
+            Ok(accepted) => self.advance_fast(bus, reply, &part, &accepted),
+            Err(error) => return self.fail_fast(bus, reply, &part, error),
         }
         Ok(())
     }
@@ -241,7 +248,12 @@ impl Stream {
     }
 
     /// Handles gaps, pings and end markers. Returns whether the message should be stored.
-    fn handle_control(&mut self, core: &mut Core, reply: &[u8], part: &BatchReply<'_>) -> bool {
+    fn handle_control(
+        &mut self,
+        bus: &mut GatedBus<'_>,
+        reply: &[u8],
+        part: &BatchReply<'_>,
+    ) -> bool {
         let share = self.fast_batches.share();
         let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return false };
         let is_ping = part.operation == Operation::Ping;
@@ -251,9 +263,9 @@ impl Stream {
             let seq = if is_ping { part.seq + 1 } else { part.seq };
             let fits = batch.allows_gaps && part.seq >= expected;
             batch.last = if fits { part.seq - u64::from(!is_ping) } else { batch.last };
-            self.send_flow_message(core, reply, &FlowMessage::Gap { last_seq: expected, seq });
+            self.send_flow_message(bus, reply, &FlowMessage::Gap { last_seq: expected, seq });
             if !fits {
-                self.commit_fast(core, reply, part.id);
+                self.commit_fast(bus, reply, part.id);
                 return false;
             }
         }
@@ -261,18 +273,18 @@ impl Stream {
         match part.operation {
             Operation::Ping => {
                 let update = batch.progress(share).unwrap_or_else(|| batch.ack());
-                self.send_flow_message(core, reply, &update);
+                self.send_flow_message(bus, reply, &update);
                 return false;
             }
             Operation::End => {
-                self.commit_fast(core, reply, part.id);
+                self.commit_fast(bus, reply, part.id);
                 return false;
             }
             Operation::Start | Operation::Append | Operation::Commit => batch.last = part.seq,
         }
         if part.seq == 1 && part.operation != Operation::Commit {
             let update = batch.ack();
-            self.send_flow_message(core, reply, &update);
+            self.send_flow_message(bus, reply, &update);
         }
         true
     }
@@ -280,7 +292,7 @@ impl Stream {
     /// Advances the batch after a message was stored or deduplicated.
     fn advance_fast(
         &mut self,
-        core: &mut Core,
+        bus: &mut GatedBus<'_>,
         reply: &[u8],
         part: &BatchReply<'_>,
         accepted: &Accepted,
@@ -296,17 +308,17 @@ impl Stream {
         batch.is_duplicate = is_duplicate;
         let update = if is_last && !accepted.is_duplicate { None } else { batch.progress(share) };
         if let Some(update) = update {
-            self.send_flow_message(core, reply, &update);
+            self.send_flow_message(bus, reply, &update);
         }
         if is_last {
-            self.commit_fast(core, reply, part.id);
+            self.commit_fast(bus, reply, part.id);
         }
     }
 
     /// Reports a rejected message, which ends the batch unless gaps are allowed.
     fn fail_fast(
         &mut self,
-        core: &mut Core,
+        bus: &mut GatedBus<'_>,
         reply: &[u8],
         part: &BatchReply<'_>,
         error: ApiError,
@@ -315,36 +327,36 @@ impl Stream {
             self.fast_batches.open.remove(part.id);
             return Err(error);
         }
-        self.send_flow_message(core, reply, &FlowMessage::Err { seq: part.seq, error: &error });
+        self.send_flow_message(bus, reply, &FlowMessage::Err { seq: part.seq, error: &error });
         if part.allows_gaps && part.operation != Operation::Commit {
             return Ok(());
         }
         if let Some(batch) = self.fast_batches.open.get_mut(part.id) {
             batch.last -= 1;
         }
-        self.commit_fast(core, reply, part.id);
+        self.commit_fast(bus, reply, part.id);
         Ok(())
     }
 
     /// Ends a batch and sends the final PubAck.
-    fn commit_fast(&mut self, core: &mut Core, reply: &[u8], id: &[u8]) {
+    fn commit_fast(&mut self, bus: &mut GatedBus<'_>, reply: &[u8], id: &[u8]) {
         if let Some(batch) = self.fast_batches.open.remove(id) {
             let mut text = Vec::new();
             self.write_batch_ack(&mut text, batch.stored, batch.is_duplicate, id, batch.last);
-            self.send_fast_response(core, reply, &text);
+            self.send_fast_response(bus, reply, &text);
         }
     }
 
-    fn send_flow_message(&self, core: &mut Core, reply: &[u8], update: &FlowMessage<'_>) {
+    fn send_flow_message(&self, bus: &mut GatedBus<'_>, reply: &[u8], update: &FlowMessage<'_>) {
         let mut text = Vec::new();
         json::write(&mut text, update);
         text.extend_from_slice(b"\r\n");
-        self.send_fast_response(core, reply, &text);
+        self.send_fast_response(bus, reply, &text);
     }
 
-    fn send_fast_response(&self, core: &mut Core, reply: &[u8], text: &[u8]) {
+    fn send_fast_response(&self, bus: &mut GatedBus<'_>, reply: &[u8], text: &[u8]) {
         if !self.config.no_ack {
-            core.reply(self.account, reply, text);
+            bus.reply(self.account, reply, text);
         }
     }
 

@@ -33,7 +33,7 @@ use std::rc::Rc;
 use base::ids::{AccountId, SubscriptionId};
 use base::subject::NameBuf;
 use base::subject::transform::Transform;
-use ring::WallTime;
+use ring::{Time, WallTime};
 use routing::router::fence::{self, INTEREST_ONLY};
 use storage::{Message, Meta, Partition, Settings};
 
@@ -47,7 +47,7 @@ use self::messages::{Incoming, MARKER, Messages, message_size};
 use self::schedules::Schedules;
 use self::table::{Definition, Key};
 use self::tasks::Tasks;
-use super::bus::{ACK_ID, DIRECT_ID, FLOW_ID, MIRROR_GETS, MessageBus, STREAMS, subscribe};
+use super::bus::{ACK_ID, DIRECT_ID, FLOW_ID, MIRROR_GETS, STREAMS};
 use super::consumer::config::ConsumerConfig;
 use super::consumer::table::Consumers;
 use super::core::{Core, Event, Timer};
@@ -55,28 +55,29 @@ use super::json;
 use super::limits::Admission;
 use super::mirror::config::SourceTracker;
 use super::mirror::upstream::Upstream;
+use super::operation::GatedBus;
 use super::quotas::{Permit, Resource, metadata_size};
 
 /// A stream and its consumers.
 pub(crate) struct Stream {
-    /// Its slot in the stream table. Slots are reused; ids are not.
+    /// The stream's slot in the stream table. Slots are reused; ids are not.
     pub(crate) slot: u32,
     pub(crate) id: u32,
-    /// Its replication group.
+    /// The replication group.
     pub(crate) group: u64,
     pub(crate) account: AccountId,
     pub(crate) config: StreamConfig,
     pub(crate) created: u64,
-    /// The version of its definition.
+    /// The version of the definition.
     pub(crate) version: u64,
     pub(crate) messages: Messages,
-    /// Its bytes in the ledger.
+    /// The bytes that the ledger counts for the stream.
     pub(crate) charged_bytes: u64,
     pub(crate) commits: Commits,
     pub(crate) readers: Readers,
     pub(crate) view: View,
     pub(crate) ids: DedupWindow,
-    /// Covers its definition.
+    /// Covers the definition in the account's quota.
     pub(crate) permit: Permit,
     pub(crate) last_msg_id: Box<[u8]>,
     pub(crate) batches: Batches,
@@ -102,24 +103,23 @@ pub(crate) struct Stream {
     fence: Option<NameBuf>,
     /// Subscriptions to acknowledgements and flow control, from the first consumer on.
     ack_subscriptions: Vec<SubscriptionId>,
-    /// The monotonic time and the date for which the stream's timer is scheduled.
-    armed: Option<u64>,
+    /// The date for which the stream's timer is scheduled.
     armed_date: Option<u64>,
     /// No message that `max_age` applies to is older than this, or has a lower sequence.
     oldest: Option<(u64, u64)>,
     /// Expiry waits for the disk until this monotonic time.
     expiry_resumes_at: u64,
     pub(crate) account_name: Box<str>,
-    /// Its state goes into the table, because it is a file stream or in a cluster.
+    /// The stream's state goes into the table, because it is a file stream or in a cluster.
     pub(crate) is_persisted: bool,
     /// It serves only direct gets, from a replica that is not the leader.
     pub(crate) is_reader: bool,
-    /// The last backup of its consumers was incomplete, and a warning was logged.
+    /// The last backup of the consumers was incomplete, and a warning was logged.
     pub(crate) has_omitted_consumers: bool,
-    /// Its creation has not been announced yet.
+    /// The stream's creation has not been announced yet.
     pub(crate) is_new: bool,
-    /// It is deleted unless the upload of its backup begins by this time.
-    pub(crate) restore_deadline: u64,
+    /// The stream is deleted unless the upload of its backup begins by this time.
+    pub(crate) restore_deadline: Option<Time>,
     /// False while a restore is in progress.
     pub(crate) is_complete: bool,
 }
@@ -136,9 +136,9 @@ pub(crate) struct View {
 /// The role of a shard's replica of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It leads the only replica.
+    /// The shard leads the only replica.
     Leader,
-    /// It leads a replicated stream, and [`fence`]s off publishes routed before its election.
+    /// The shard leads a replicated stream, and [`fence`]s off publishes routed before its election.
     FencedLeader,
     /// It serves direct gets from its replica, and changes nothing.
     Reader,
@@ -189,7 +189,7 @@ impl Stream {
             oldest: (partition.totals().messages > 0).then_some((0, 0)),
             messages: Messages::new(partition, config.storage, Rc::clone(&core.visited)),
             charged_bytes: 0,
-            commits: Commits::new(&permit),
+            commits: Commits::new(&permit, role == Role::FencedLeader),
             readers: Readers::default(),
             view: View::default(),
             ids: DedupWindow::new(permit.sibling(Resource::MessageIds), digest_key),
@@ -210,7 +210,6 @@ impl Stream {
             subscriptions: Vec::new(),
             fence: (role == Role::FencedLeader).then(|| fence::group(&mut core.secrets)),
             ack_subscriptions: Vec::new(),
-            armed: None,
             armed_date: None,
             expiry_resumes_at: 0,
             account_name,
@@ -218,7 +217,7 @@ impl Stream {
             is_reader,
             has_omitted_consumers: false,
             is_new: false,
-            restore_deadline: u64::MAX,
+            restore_deadline: None,
             is_complete: !is_restoring,
             config: StreamConfig::default(),
         };
@@ -235,12 +234,12 @@ impl Stream {
     }
 
     /// Applies a newer definition, and starts to enforce its limits.
-    pub(crate) fn update(&mut self, core: &mut Core, bus: &mut dyn MessageBus, new: Definition) {
+    pub(crate) fn update(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, new: Definition) {
         if new.version <= self.version {
             return;
         }
         if !new.is_restoring {
-            self.commits.after_restore.send_all(bus);
+            bus.on_catalog_commit(&mut self.commits.after_restore);
         }
         let (before, config) = (&self.config, new.config);
         let must_resubscribe =
@@ -289,8 +288,9 @@ impl Stream {
     fn align_consumer_replicas(&mut self, core: &Core) {
         let (replicas, retention) = (self.config.num_replicas, self.config.retention);
         let is_invalid = |config: &ConsumerConfig| {
-            // An ordered consumer is not persisted, and must stay so.
-            let must_match = retention != Retention::Limits && config.is_persisted(true);
+            // The client of an ordered consumer has asked for one replica, whatever the retention.
+            let must_match =
+                retention != Retention::Limits && !config.direct && !config.is_ordered();
             config.num_replicas > replicas
                 || (must_match && (1..replicas).contains(&config.num_replicas))
         };
@@ -315,6 +315,7 @@ impl Stream {
         head.extend_from_slice(b",\"seq\":");
         self.ack_prefix = head.into();
         self.permit.resize(metadata_size(&config));
+        self.commits.is_replicated |= core.options.is_replicated && config.num_replicas > 1;
         self.config = config;
     }
 
@@ -323,7 +324,7 @@ impl Stream {
     }
 
     /// Starts serving: subscribes the stream and its consumers, and connects its sources.
-    pub(crate) fn open(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+    pub(crate) fn open(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         if !self.may_open(core) {
             return;
         }
@@ -336,7 +337,7 @@ impl Stream {
     }
 
     /// Undoes [`open`](Self::open), and ends waiting pull requests with `status`.
-    pub(crate) fn suspend(&mut self, core: &mut Core, bus: &mut dyn MessageBus, status: &str) {
+    pub(crate) fn suspend(&mut self, core: &mut Core, bus: &mut GatedBus<'_>, status: &str) {
         self.unsubscribe(bus);
         self.pause_sourcing(core, bus);
         for consumer in self.consumers.iter_mut() {
@@ -357,37 +358,37 @@ impl Stream {
     }
 
     /// Subscribes to the stream's subjects and, if allowed, to direct gets.
-    pub(crate) fn subscribe(&mut self, bus: &mut dyn MessageBus, requires_domain_prefix: bool) {
+    pub(crate) fn subscribe(&mut self, bus: &mut GatedBus<'_>, requires_domain_prefix: bool) {
         let before = std::mem::take(&mut self.subscriptions);
         let account = self.account;
         for subject in self.config.subjects.iter().filter(|_| !self.is_reader) {
             let fence = self.fence.as_deref();
-            self.subscriptions.extend(subscribe(bus, account, subject, fence, STREAMS + self.slot));
+            self.subscriptions.extend(bus.subscribe(account, subject, fence, STREAMS + self.slot));
             if fence.is_some() {
-                self.subscriptions.extend(subscribe(bus, account, subject, None, INTEREST_ONLY));
+                self.subscriptions.extend(bus.subscribe(account, subject, None, INTEREST_ONLY));
             }
         }
         if self.config.allow_direct && !requires_domain_prefix {
             for subject in direct_get_subjects(&self.config.name) {
                 let queue = Some(base::subject::RESERVED_QUEUE);
-                self.subscriptions.extend(subscribe(bus, account, &subject, queue, DIRECT_ID));
+                self.subscriptions.extend(bus.subscribe(account, &subject, queue, DIRECT_ID));
             }
         }
         before.into_iter().for_each(|id| bus.unsubscribe(id));
     }
 
     /// Subscribes to the acknowledgements and flow control responses of all consumers.
-    pub(crate) fn subscribe_to_acks(&mut self, bus: &mut dyn MessageBus) {
+    pub(crate) fn subscribe_to_acks(&mut self, bus: &mut GatedBus<'_>) {
         if self.ack_subscriptions.is_empty() {
             for (prefix, id) in [("ACK", ACK_ID), ("FC", FLOW_ID)] {
                 let subject = format!("$JS.{prefix}.{}.>", self.config.name);
-                self.ack_subscriptions.extend(subscribe(bus, self.account, &subject, None, id));
+                self.ack_subscriptions.extend(bus.subscribe(self.account, &subject, None, id));
             }
         }
     }
 
     /// Starts or stops serving direct gets for a mirror's origin.
-    pub(crate) fn serve_origin_gets(&mut self, core: &Core, bus: &mut dyn MessageBus, reads: bool) {
+    pub(crate) fn serve_origin_gets(&mut self, core: &Core, bus: &mut GatedBus<'_>, reads: bool) {
         if !reads {
             return self.reads.drain(..).for_each(|id| bus.unsubscribe(id));
         }
@@ -399,8 +400,7 @@ impl Stream {
         }
         for subject in direct_get_subjects(&mirror.name) {
             let queue = Some(base::subject::RESERVED_QUEUE);
-            self.reads.extend(subscribe(
-                bus,
+            self.reads.extend(bus.subscribe(
                 self.account,
                 &subject,
                 queue,
@@ -410,7 +410,7 @@ impl Stream {
     }
 
     /// Removes the subscriptions of the stream and its consumers.
-    pub(crate) fn unsubscribe(&mut self, bus: &mut dyn MessageBus) {
+    pub(crate) fn unsubscribe(&mut self, bus: &mut GatedBus<'_>) {
         let own = self.subscriptions.drain(..).chain(self.ack_subscriptions.drain(..));
         own.for_each(|id| bus.unsubscribe(id));
         for consumer in self.consumers.iter_mut() {
@@ -524,12 +524,9 @@ impl Stream {
     }
 
     /// Handles the stream's timer.
-    pub(crate) fn on_timer(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
-        // If a date has fired the timer, the entry in the wheel is still pending.
-        self.armed.take_if(|at| *at <= core.now);
+    pub(crate) fn on_timer(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         self.armed_date = None;
-        if self.restore_deadline <= core.now {
-            self.restore_deadline = u64::MAX;
+        if self.restore_deadline.take_if(|at| *at <= core.clocks().now).is_some() {
             core.events.push(Event::RestoreFailed(self.group));
         }
         if !self.is_complete {
@@ -539,7 +536,7 @@ impl Stream {
         self.expire(core);
         self.expire_batches(core, bus);
         self.expire_fast_batches(core);
-        self.fire_schedules(core);
+        self.fire_schedules(core, bus);
         self.arm(core);
     }
 
@@ -547,7 +544,10 @@ impl Stream {
     pub(crate) fn arm(&mut self, core: &mut Core) {
         let due = Timer::Stream { stream: self.slot, id: self.id };
         if !self.is_complete {
-            return core.arm(&mut self.armed, self.restore_deadline, due);
+            if let Some(at) = self.restore_deadline {
+                core.timers.arm(due, at);
+            }
+            return;
         }
         let mut at = self.batches.deadline().min(self.fast_batches.deadline());
         let window = self.config.duplicate_window.unsigned_abs();
@@ -562,7 +562,7 @@ impl Stream {
                 date = date.min(next);
             }
         }
-        core.arm(&mut self.armed, at, due);
+        core.arm(due, at);
         if date < self.armed_date.unwrap_or(u64::MAX) {
             self.armed_date = Some(date);
             core.calendar.schedule((self.slot, None), WallTime::from_unix_nanos(date), due);

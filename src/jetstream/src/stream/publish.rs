@@ -17,7 +17,7 @@ use super::headers::{
 };
 use super::messages::{Incoming, NEVER, message_size};
 use super::table::Key;
-use crate::bus::{Destination, MessageBus};
+use crate::bus::Destination;
 use crate::core::Core;
 use crate::error::{
     ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE, MESSAGE_TOO_LARGE,
@@ -26,6 +26,7 @@ use crate::error::{
 use crate::json;
 use crate::limits::{Admission, Demand};
 use crate::mirror::config::{SourceProgress, read_header};
+use crate::operation::GatedBus;
 use crate::time::SECOND;
 
 /// A message offered to a stream.
@@ -115,7 +116,7 @@ impl Stream {
     pub(crate) fn ingest(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         mut incoming: Delivered,
     ) {
         if !incoming.principal.may_be_stored() {
@@ -128,7 +129,7 @@ impl Stream {
             return self.ingest_traced(core, bus, incoming, traced.is_trace_only);
         }
         if is_fast(incoming.reply.as_deref()) {
-            return self.ingest_fast(core, incoming);
+            return self.ingest_fast(core, bus, incoming);
         }
         let block = &incoming.body[..incoming.header_len as usize];
         // Avoid parsing the headers twice for messages outside a batch.
@@ -146,21 +147,19 @@ impl Stream {
             origin: Origin::Publisher,
             is_trace_only: false,
         };
-        let accepted = self.accept(core, arrival);
+        let accepted = self.accept(core, bus, arrival);
         self.arm(core);
         if let Some(reply) = reply {
-            self.send_pub_ack(core, &reply, accepted);
+            self.send_pub_ack(core, bus, &reply, accepted);
         }
-        if self.has_failed(core) {
-            // The error reveals nothing, and must not wait for changes that never commit.
-            core.flush(bus);
-        }
+        bus.flush_if_failed(core, self);
     }
 
     /// Sends the PubAck or the error, unless the stream has `no_ack`.
     pub(crate) fn send_pub_ack(
         &self,
         core: &mut Core,
+        bus: &mut GatedBus<'_>,
         reply: &[u8],
         accepted: Result<Accepted, ApiError>,
     ) {
@@ -171,12 +170,9 @@ impl Stream {
         text.clear();
         match accepted {
             Ok(accepted) => self.write_ack(&mut text, &accepted),
-            Err(error) => {
-                core.is_read |= error.reveals_state();
-                self.write_error(&mut text, &error);
-            }
+            Err(error) => self.write_error(&mut text, &error),
         }
-        core.reply(self.account, reply, &text);
+        bus.reply(self.account, reply, &text);
         core.scratch = text;
     }
 
@@ -226,6 +222,7 @@ impl Stream {
     pub(crate) fn accept(
         &mut self,
         core: &mut Core,
+        bus: &mut GatedBus<'_>,
         arrival: Arrival<'_>,
     ) -> Result<Accepted, ApiError> {
         let Arrival { subject, header_len, body, origin, is_trace_only } = arrival;
@@ -278,7 +275,7 @@ impl Stream {
         let (body, count) = rewritten.map_or((body, None), |it| (it.body, it.count));
         let message = Incoming { time, subject, header_len, expires, is_marker, body: &body };
         let admission = has_interest.then_some(&mut admission);
-        Ok(Accepted { count, ..self.store_checked(core, seq, message, effects, admission) })
+        Ok(Accepted { count, ..self.store_checked(core, bus, seq, message, effects, admission) })
     }
 
     /// Rewrites counters, schedules and TTLs that are too short. `before` overrides the stored
@@ -336,6 +333,7 @@ impl Stream {
     pub(crate) fn store_checked(
         &mut self,
         core: &mut Core,
+        bus: &mut GatedBus<'_>,
         seq: u64,
         message: Incoming<'_>,
         effects: Effects,
@@ -344,7 +342,7 @@ impl Stream {
         let Effects { id, rollup, source, cancelled_schedule } = effects;
         let is_stored = admission.is_some();
         if let Some(admission) = admission {
-            self.store(core, seq, message, rollup, admission);
+            self.store(core, bus, seq, message, rollup, admission);
             if let Some((key, progress)) = source
                 && self.source_tracker.admits(&self.config, &key, &progress)
             {
@@ -375,13 +373,14 @@ impl Stream {
     fn store(
         &mut self,
         core: &mut Core,
+        bus: &mut GatedBus<'_>,
         seq: u64,
         message: Incoming<'_>,
         rollup: Option<Rollup>,
         admission: &mut Admission,
     ) {
         let subject = message.subject;
-        self.republish_message(core, seq, &message);
+        self.republish_message(core, bus, seq, &message);
         self.messages.skip_to(seq - 1);
         let seq = self.put(core, message, admission);
         self.roll_up(core, subject, seq, rollup);
@@ -391,15 +390,13 @@ impl Stream {
     /// The sequence of an earlier message with the same id. Mirrors do not deduplicate.
     fn find_duplicate(
         &mut self,
-        core: &mut Core,
+        core: &Core,
         headers: &PublishHeaders<'_>,
         origin: Origin,
     ) -> Option<u64> {
         let id = headers.msg_id.filter(|_| !matches!(origin, Origin::Mirror(..)))?;
         self.expire_ids(core.date());
-        let found = self.ids.find(id);
-        core.is_read |= found.is_some();
-        found
+        self.ids.find(id)
     }
 
     fn check_last_id(&self, headers: &PublishHeaders<'_>) -> Result<(), ApiError> {
@@ -602,7 +599,13 @@ impl Stream {
     }
 
     /// Republishes a message that is about to be stored, if the `republish` rule matches.
-    fn republish_message(&self, core: &mut Core, seq: u64, message: &Incoming<'_>) {
+    fn republish_message(
+        &self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        seq: u64,
+        message: &Incoming<'_>,
+    ) {
         let Some(rule) = &self.republish else { return };
         let subject = rule.apply(message.subject, &mut core.random).inspect_err(|error| {
             tracing::debug!(
@@ -625,6 +628,6 @@ impl Stream {
         body.extend_from_slice(if headers_only { b"" } else { payload });
         body.extend_from_slice(b"\r\n");
         let dest = Destination::new(Principal::Delivery, self.account, &subject);
-        core.send_when_committed(dest, header_len, &body);
+        bus.send(dest, header_len, &body);
     }
 }

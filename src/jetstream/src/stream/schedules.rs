@@ -26,6 +26,7 @@ use crate::error::{
     SCHEDULE_ZONE, SCHEDULER_INVALID, SCHEDULES_DISABLED, TTL_DISABLED,
 };
 use crate::json::Stamp;
+use crate::operation::GatedBus;
 use crate::time::{SECOND, duration};
 
 /// Schedules fired per turn.
@@ -286,7 +287,7 @@ impl Stream {
     }
 
     /// Fires the schedules that are due.
-    pub(crate) fn fire_schedules(&mut self, core: &mut Core) {
+    pub(crate) fn fire_schedules(&mut self, core: &mut Core, bus: &mut GatedBus<'_>) {
         let due = self.schedules.due.iter().take_while(|(at, _)| *at <= core.date());
         let mut due: Vec<(u64, Box<[u8]>)> = due
             .take(FIRED_PER_TURN)
@@ -317,7 +318,7 @@ impl Stream {
                 is_trace_only: false,
             };
             // Storing the message would advance the schedule, but interest retention may drop it.
-            match (self.accept(core, arrival), next) {
+            match (self.accept(core, bus, arrival), next) {
                 (Ok(_), Some(next)) => self.postpone_schedule(&name, next),
                 (Ok(_), None) => {
                     self.purge(core, &name, 0, 0);

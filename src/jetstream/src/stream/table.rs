@@ -54,6 +54,8 @@ pub(crate) enum Key<'a> {
     Consumer(&'a str),
     /// A checkpoint of a consumer's delivery state, and the changes since.
     Progress(&'a str),
+    /// The reply subjects of a consumer's long pull requests.
+    Inboxes(&'a str),
     /// How far a source has been copied.
     Source(&'a str),
     /// The name of a source's consumer on its origin.
@@ -82,6 +84,7 @@ impl<'a> Key<'a> {
             Self::RestoredEpoch => vec![b'r'],
             Self::Consumer(name) => named(b'c', name),
             Self::Progress(name) => named(b'p', name),
+            Self::Inboxes(name) => named(b'w', name),
             Self::Source(key) => named(b's', key),
             Self::SourceConsumer(key) => named(b'n', key),
             Self::Ids(page) => numbered(b'i', page),
@@ -102,6 +105,7 @@ impl<'a> Key<'a> {
             b"r" => Self::RestoredEpoch,
             [b'c', rest @ ..] => Self::Consumer(name(rest)?),
             [b'p', rest @ ..] => Self::Progress(name(rest)?),
+            [b'w', rest @ ..] => Self::Inboxes(name(rest)?),
             [b's', rest @ ..] => Self::Source(name(rest)?),
             [b'n', rest @ ..] => Self::SourceConsumer(name(rest)?),
             [PER_MESSAGE, b'i', rest @ ..] => Self::Ids(number(rest)?),
@@ -237,6 +241,7 @@ impl Stream {
             | Key::LastSkipped
             | Key::RestoredEpoch
             | Key::Progress(_)
+            | Key::Inboxes(_)
             | Key::SourceConsumer(_) => {}
         }
         Ok(())

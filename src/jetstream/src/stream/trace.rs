@@ -7,16 +7,16 @@ use routing::router::Delivered;
 use super::Stream;
 use super::headers::PublishHeaders;
 use super::publish::{Arrival, Origin};
-use crate::bus::MessageBus;
 use crate::core::Core;
 use crate::error::{ApiError, MESSAGE_TOO_LARGE, SEALED};
+use crate::operation::GatedBus;
 
 impl Stream {
     /// Records the outcome of a dry run, then stores the message unless it is trace-only.
     pub(crate) fn ingest_traced(
         &mut self,
         core: &mut Core,
-        bus: &mut dyn MessageBus,
+        bus: &mut GatedBus<'_>,
         incoming: Delivered,
         is_trace_only: bool,
     ) {
@@ -31,7 +31,7 @@ impl Stream {
             origin: Origin::Publisher,
             is_trace_only: true,
         };
-        let accepted = self.accept(core, arrival);
+        let accepted = self.accept(core, bus, arrival);
         let (subject, is_unwanted, error) = match &accepted {
             Ok(accepted) if accepted.is_duplicate => {
                 (String::new(), false, "msgid is duplicate".to_owned())
@@ -51,7 +51,7 @@ impl Stream {
             let incoming = Delivered { header_len, body: body.into(), traced: None, ..incoming };
             self.ingest(core, bus, incoming);
         } else if let Some(reply) = incoming.reply.filter(|_| !would_be_stored) {
-            self.send_pub_ack(core, &reply, accepted);
+            self.send_pub_ack(core, bus, &reply, accepted);
         }
     }
 

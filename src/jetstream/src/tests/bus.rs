@@ -26,6 +26,8 @@ pub(crate) struct TestBus {
     pub(super) undeliverable: usize,
     /// A route is full.
     pub(super) is_backlogged: bool,
+    /// The subscribers of deliveries are falling behind.
+    pub(super) is_slow: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -97,8 +99,9 @@ impl MessageBus for TestBus {
         let reply = message.reply.map(|reply| text(reply)).unwrap_or_default();
         let sent = Sent { subject: subject.to_owned(), reply, body: text(message.body) };
         self.delivered = self.delivered.max(sent.delivery().map_or(0, |(seq, _)| seq));
+        let is_slow = self.is_slow && sent.delivery().is_some();
         self.sent.push(sent);
-        PublishOutcome::Queued
+        if is_slow { PublishOutcome::Slow } else { PublishOutcome::Queued }
     }
 
     fn is_backlogged(&self, _: AccountId) -> bool {

@@ -224,16 +224,15 @@ fn a_pull_from_another_cluster_needs_interest_only_after_a_grace_period() {
     use base::ids::AccountId;
 
     use crate::consumer::pull::{Pull, PullRequest};
-    let bus = &mut bus::TestBus::default();
+    let mut server = Server::new(&json!({}));
+    let Process { jetstream, bus, .. } = &mut server.process;
     for (inbox, seconds, has_interest) in [("gone", 1, true), ("gone", 3, false), ("in.1", 3, true)]
     {
         let reply = format!("_GR_.aaaaaa.bbbbbb.{inbox}");
         let pull = Pull::new(PullRequest::default(), reply.as_bytes(), 0);
         let now = seconds * 1_000_000_000;
-        assert_eq!(
-            pull.has_interest(bus, AccountId::GLOBAL, now),
-            has_interest,
-            "{inbox} {seconds}"
-        );
+        let found =
+            jetstream.operate(None, bus, |_, bus| pull.has_interest(bus, AccountId::GLOBAL, now));
+        assert_eq!(found, has_interest, "{inbox} {seconds}");
     }
 }

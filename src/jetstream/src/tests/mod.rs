@@ -5,13 +5,16 @@ mod bus;
 mod clocks;
 mod consumers;
 mod crashes;
+mod deliveries;
 mod flow_control;
 mod full_disk;
+mod handover;
 mod model;
 pub(super) mod process;
 mod quotas;
 mod redelivery;
 mod tasks;
+mod timers;
 mod updates;
 mod visibility;
 
@@ -52,6 +55,27 @@ impl Server {
         let mut server = Self { sim, process };
         server.configure("CREATE", stream);
         server
+    }
+
+    /// The leader of a stream with three replicas.
+    fn replicated() -> Self {
+        let sim = SimWorld::with(SimOptions::default());
+        let process = Process::start_clustered(&sim);
+        let mut server = Self { sim, process };
+        server.configure("CREATE", &json!({"num_replicas": 3}));
+        server
+    }
+
+    /// Runs enough turns for a commit, also if the server cannot become idle.
+    fn run(&mut self) {
+        for _ in 0..50 {
+            self.turn();
+        }
+    }
+
+    /// Removes what was sent to subjects with a prefix, and returns the deliveries among it.
+    fn take_deliveries(&mut self, prefix: &str) -> Vec<(u64, u32)> {
+        self.take_sent(prefix).iter().filter_map(Sent::delivery).collect()
     }
 
     /// A server whose only message is not cached.

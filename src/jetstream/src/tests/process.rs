@@ -19,6 +19,7 @@ use storage::{
 
 use super::bus::TestBus;
 use crate::bus::API_ID;
+use crate::core::Event;
 use crate::stream::Role;
 use crate::stream::config::{Storage, StreamConfig};
 use crate::stream::table::Definition;
@@ -34,6 +35,10 @@ pub(crate) struct Process {
     requests: usize,
     /// The bytes of all log entries.
     pub(crate) logged_bytes: usize,
+    /// No quorum responds: nothing commits, and no read barrier is confirmed.
+    pub(crate) is_cut_off: bool,
+    /// The read barriers that wait for a quorum, by group and number.
+    barriers: Vec<(u64, u64)>,
 }
 
 impl Process {
@@ -43,6 +48,14 @@ impl Process {
             erasure_pause,
             ..Options::new("store".into(), seed)
         })
+    }
+
+    /// A member of a cluster, whose followers respond once per turn.
+    pub(crate) fn start_clustered(sim: &SimWorld) -> Self {
+        let mut accounts = Accounts::default();
+        accounts.add(GLOBAL, true);
+        let server = JetStreamOptions { is_replicated: true, ..server_options() };
+        Self::start_as(sim, server, |seed| Options::new("store".into(), seed), &Arc::new(accounts))
     }
 
     /// With segments and caches so small that most reads have to wait.
@@ -65,21 +78,28 @@ impl Process {
         options: impl Fn(u64) -> Options,
         accounts: &Arc<Accounts>,
     ) -> Self {
+        Self::start_as(sim, server_options(), options, accounts)
+    }
+
+    fn start_as(
+        sim: &SimWorld,
+        server: JetStreamOptions,
+        options: impl Fn(u64) -> Options,
+        accounts: &Arc<Accounts>,
+    ) -> Self {
         let mut ring = sim.ring_at([10, 0, 0, 1].into());
         let (seed, now) = (ring.random_seed(), ring.now());
         let directory = Directory::open(Arc::new(ring.disk()), options(seed), 1).unwrap();
         let mut process = Self {
-            jetstream: Streams::new(
-                Arc::new(server_options()),
-                Secrets::simulated(seed),
-                ring.clocks(),
-            ),
+            jetstream: Streams::new(Arc::new(server), Secrets::simulated(seed), ring.clocks()),
             ring,
             bus: TestBus::default(),
             store: Store::open(&directory, 0, now).unwrap(),
             partitions: BTreeMap::new(),
             requests: 0,
             logged_bytes: 0,
+            is_cut_off: false,
+            barriers: Vec::new(),
         };
         process.jetstream.set_accounts(accounts, &mut process.bus);
         for partition in process.store.partitions() {
@@ -190,10 +210,17 @@ impl Process {
         self.jetstream.begin_turn(self.ring.clocks());
         self.jetstream.core.margin.must_pause = self.store.must_pause();
         self.jetstream.set_health(self.store.health(), &mut self.bus);
-        for id in self.store.take_ready() {
+        let mut ready: Vec<_> = self.store.take_ready().into_iter().collect();
+        if self.jetstream.core.options.is_replicated {
+            self.confirm_barriers();
+            // Entries may have become durable while the quorum was away.
+            ready.extend(self.partitions.keys());
+        }
+        for id in ready {
             let Some((partition, writes)) = self.partitions.get_mut(&id) else { continue };
             while let Some((mark, index)) = writes.front().copied()
                 && mark <= partition.durable_mark()
+                && !self.is_cut_off
             {
                 writes.pop_front();
                 partition.commit(index);
@@ -202,6 +229,20 @@ impl Process {
             self.jetstream.on_ready(id.0, &mut self.bus);
         }
         visits
+    }
+
+    /// Has the quorum respond to the read barriers so far, unless it is cut off.
+    pub(crate) fn confirm_barriers(&mut self) {
+        for event in self.jetstream.take_events() {
+            if let Event::ReadBarrier { group, number } = event {
+                self.barriers.push((group, number));
+            }
+        }
+        if !self.is_cut_off {
+            for (group, number) in self.barriers.drain(..) {
+                self.jetstream.on_read_confirmed(group, number, &mut self.bus);
+            }
+        }
     }
 
     /// Appends the changes so far to the log, and runs file operations.

@@ -1,6 +1,7 @@
 //! What small requests can make the server write, read or keep.
 
 use base::ids::AccountId;
+use ring::Ring;
 
 use super::*;
 use crate::quotas::Resource;

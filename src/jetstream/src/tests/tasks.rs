@@ -304,7 +304,7 @@ fn a_new_consumer_delivers_nothing_before_its_delayed_response() {
     // The route has drained when the consumers have their turn, but not for the backlog.
     let Process { jetstream, bus, .. } = &mut server.process;
     bus.is_backlogged = false;
-    jetstream.streams[0].serve(0, &mut jetstream.core, bus);
+    jetstream.apply(0, bus, |stream, core, bus| stream.serve(0, core, bus));
     server.settle();
     let response = server.response(number).unwrap();
     assert_eq!([&response["delivered"]["stream_seq"], &response["num_pending"]], [59_990, 10]);

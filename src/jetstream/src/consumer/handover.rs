@@ -1,0 +1,108 @@
+//! How a new leader tells a consumer's clients what they have missed.
+//!
+//! A leader that has crashed sends nothing, so its successor speaks for it:
+//!
+//! - Pull requests were lost with it. Their clients get `409 Leadership Change` and pull again,
+//!   instead of waiting for two missed heartbeats. For this the leader records the reply subjects of
+//!   requests with heartbeats. Clients that pull continuously reuse theirs, so that is rare.
+//! - A delivery may have been recorded but not sent. Without acknowledgements nothing repeats it, so
+//!   a push consumer sends a heartbeat at once, in which an ordered client sees the gap.
+
+use std::collections::BTreeSet;
+
+use base::fields::{Fields, Reader};
+use base::ids::AccountId;
+
+use super::Consumer;
+use super::config::AckPolicy;
+use super::pull::Pull;
+use crate::bus::Destination;
+use crate::core::{Core, MESSAGE_VISITS};
+use crate::operation::GatedBus;
+use crate::stream::table::Key;
+
+/// The reply subjects that a consumer records at most, and the length of each in bytes. Other
+/// clients rely on their heartbeats.
+const INBOXES_MAX: usize = 1024;
+const INBOX_BYTES_MAX: usize = 256;
+/// The reply subjects of ended requests that may stay recorded, besides one per waiting request.
+const ENDED_MAX: usize = 8;
+
+/// The reply subjects in a consumer's [`Key::Inboxes`].
+#[derive(Debug, Default)]
+pub(super) struct Inboxes {
+    subjects: BTreeSet<Box<[u8]>>,
+    /// A former leader has recorded the subjects.
+    is_inherited: bool,
+}
+
+impl Pull {
+    /// Whether the request's reply subject is recorded while it waits.
+    pub(crate) fn is_recorded(&self) -> bool {
+        self.heartbeat > 0 && self.reply.len() <= INBOX_BYTES_MAX
+    }
+}
+
+impl Consumer {
+    /// Prepares a consumer that was loaded from the table.
+    pub(super) fn take_over(&mut self, core: &Core) {
+        let Some(persistence) = &self.persistence else { return };
+        let value = persistence.table.value(&Key::Inboxes(&self.name).encode()).unwrap_or_default();
+        let mut fields = Reader(&value);
+        while !fields.0.is_empty()
+            && let Ok(subject) = fields.bytes()
+        {
+            self.inboxes.subjects.insert(subject.into());
+            self.inboxes.is_inherited = true;
+        }
+        if let Some(push) = &mut self.push {
+            push.owes_heartbeat =
+                core.options.is_replicated && self.config.ack_policy == AckPolicy::None;
+        }
+    }
+
+    /// Ends the pull requests that waited at the former leader.
+    pub(crate) fn end_inherited_pulls(
+        &mut self,
+        core: &mut Core,
+        bus: &mut GatedBus<'_>,
+        account: AccountId,
+    ) {
+        if !self.inboxes.is_inherited {
+            return;
+        }
+        for subject in std::mem::take(&mut self.inboxes).subjects {
+            core.charge(MESSAGE_VISITS);
+            let to = Destination::response(account, &subject);
+            core.send_status_when_committed(bus, to, "409 Leadership Change", "");
+        }
+        if let Some(persistence) = &self.persistence {
+            persistence.table.delete(&Key::Inboxes(&self.name).encode());
+        }
+    }
+
+    /// Records the reply subject of a new request that [`is_recorded`](Pull::is_recorded).
+    pub(crate) fn record_inbox(&mut self, core: &Core, reply: &[u8]) {
+        let Some(persistence) = &self.persistence else { return };
+        let subjects = &mut self.inboxes.subjects;
+        if subjects.contains(reply) {
+            return;
+        }
+        let key = Key::Inboxes(&self.name).encode();
+        let mut value = Vec::new();
+        // The interval between two rewrites grows with their size, which keeps the cost constant.
+        if subjects.len() < INBOXES_MAX.min(2 * self.waiting.len() + ENDED_MAX) {
+            subjects.insert(reply.into());
+            Fields(&mut value).bytes(reply);
+            persistence.table.extend(&key, &value);
+        } else {
+            core.charge(self.waiting.len());
+            let recorded = self.waiting.iter().rev().filter(|pull| pull.is_recorded());
+            *subjects = recorded.take(INBOXES_MAX / 2).map(|pull| pull.reply.clone()).collect();
+            for subject in subjects.iter() {
+                Fields(&mut value).bytes(subject);
+            }
+            persistence.table.put(&key, &value);
+        }
+    }
+}

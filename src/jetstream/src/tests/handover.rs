@@ -1,0 +1,66 @@
+//! The clients of a consumer continue at once after its leader has crashed.
+
+use super::*;
+
+fn watcher() -> Server {
+    let mut server = Server::replicated();
+    let config = json!({
+        "name": "W", "deliver_subject": "in.watch", "ack_policy": "none", "max_deliver": 1,
+        "mem_storage": true, "num_replicas": 1, "flow_control": true, "idle_heartbeat": 5 * SECOND,
+    });
+    server.call("CONSUMER.CREATE.S.W", &json!({"stream_name": "S", "config": config}));
+    server
+}
+
+/// Crashes the leader, and runs a successor with the same log for 20 ms.
+fn fail_over(server: Server) -> Server {
+    let Server { sim, process } = server;
+    process.ring.kill();
+    let mut server = Server { process: Process::start_clustered(&sim), sim };
+    server.settle();
+    server.advance(SECOND / 50);
+    server
+}
+
+#[test]
+fn a_watcher_continues_without_a_gap() {
+    let mut server = watcher();
+    server.publish(["s.a"; 2]);
+    let mut server = fail_over(server);
+    server.publish(["s.a"]);
+    let sent = server.take_sent("in.watch");
+    assert_eq!(sent.len(), 2, "{sent:?}");
+    assert!(sent[0].body.contains("Nats-Last-Consumer: 2\r\n"), "{sent:?}");
+    assert!(sent[1].reply.starts_with("$JS.ACK.S.W.1.3.3."), "{sent:?}");
+}
+
+#[test]
+fn a_watcher_learns_of_a_delivery_that_was_recorded_but_not_sent() {
+    let mut server = watcher();
+    server.process.is_cut_off = true;
+    server.process.send("s.a", "");
+    server.run();
+    server.process.sync(&server.sim);
+    assert_eq!(server.take_sent("in.watch"), []);
+    let sent = fail_over(server).take_sent("in.watch");
+    assert!(sent.len() == 1 && sent[0].body.contains("Nats-Last-Consumer: 1\r\n"), "{sent:?}");
+}
+
+#[test]
+fn the_successor_ends_long_pull_requests() {
+    let mut server = Server::replicated();
+    server.consumer("C", &json!({}));
+    let request = json!({"batch": 1, "expires": 30 * SECOND, "idle_heartbeat": 15 * SECOND});
+    for _ in 0..50 {
+        server.request("CONSUMER.MSG.NEXT.S.C", &request);
+        server.publish(["s.a"]);
+    }
+    let waiting = server.request("CONSUMER.MSG.NEXT.S.C", &request);
+    server.settle();
+    let mut server = fail_over(server);
+    let sent = server.take_sent("in.pull.");
+    assert!(sent.len() <= 10, "the subjects of ended requests accumulate: {}", sent.len());
+    let status = sent.iter().find(|sent| sent.subject == format!("in.pull.{waiting}")).unwrap();
+    assert!(status.body.contains("409 Leadership Change"));
+    assert_eq!(fail_over(server).take_sent("in.pull."), []);
+}

@@ -1,0 +1,75 @@
+//! The monotonic deadlines of streams, consumers, links and jobs.
+//!
+//! Invariant: an owner has at most one timer, from the time it is armed until it has been handled or
+//! cancelled. A timer only ever moves to an earlier deadline, so the common case of a later one
+//! costs a lookup. When it fires, its owner checks what is due, and arms it again.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::timer::TICK;
+use ring::Time;
+
+use super::core::Timer;
+
+/// At most one timer per owner.
+#[derive(Debug, Default)]
+pub(crate) struct Timers {
+    states: BTreeMap<Timer, State>,
+    by_deadline: BTreeSet<(Time, Timer)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Armed(Time),
+    /// The timer waits for a turn's budget, or in the backlog of a busy stream.
+    Fired,
+}
+
+impl Timers {
+    /// Makes a timer fire no later than `at`, rounded up to a [`TICK`] so that timers fire in
+    /// batches.
+    pub(crate) fn arm(&mut self, timer: Timer, at: Time) {
+        let tick = u64::try_from(TICK.as_nanos()).expect("a tick is short");
+        let at = Time::from_nanos(at.nanos().div_ceil(tick).saturating_mul(tick));
+        match self.states.entry(timer) {
+            Entry::Vacant(entry) => _ = entry.insert(State::Armed(at)),
+            Entry::Occupied(mut entry) => match *entry.get() {
+                State::Armed(before) if at < before => {
+                    self.by_deadline.remove(&(before, timer));
+                    entry.insert(State::Armed(at));
+                }
+                State::Armed(_) | State::Fired => return,
+            },
+        }
+        self.by_deadline.insert((at, timer));
+    }
+
+    /// Removes a timer. Its handler calls this first, and so does whoever removes its owner.
+    pub(crate) fn cancel(&mut self, timer: Timer) {
+        if let Some(State::Armed(at)) = self.states.remove(&timer) {
+            self.by_deadline.remove(&(at, timer));
+        }
+    }
+
+    /// Appends the timers that are due at `now`.
+    pub(crate) fn advance(&mut self, now: Time, due: &mut Vec<Timer>) {
+        while let Some(&(at, timer)) = self.by_deadline.first()
+            && at <= now
+        {
+            self.by_deadline.pop_first();
+            self.states.insert(timer, State::Fired);
+            due.push(timer);
+        }
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.by_deadline.first().map(|(at, _)| *at)
+    }
+
+    /// The number of entries in the larger of the two indexes.
+    #[cfg(test)]
+    pub(crate) fn len(&self) -> usize {
+        self.states.len().max(self.by_deadline.len())
+    }
+}
