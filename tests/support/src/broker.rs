@@ -325,6 +325,7 @@ impl Broker {
 
     /// Simulates a crash with SIGKILL.
     pub fn kill(&mut self) {
+        crate::jetstream::note_disturbance();
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,9 +1,12 @@
 //! JetStream requests, which fail if an election interrupts them.
 //!
 //! During an election API requests fail with error 10008, and publishes get no response. Only a
-//! client's first request and first publish wait that out, because its server may have just
-//! started. A test that causes elections later says so with [`Client::expect_elections`].
+//! client's first request and its first publish to a subject wait that out, because its server or
+//! the stream may have just started. All requests do once the test has stopped a server, broken a
+//! link or asked to move a leader, or has called [`Client::expect_elections`].
 
+use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
@@ -32,12 +35,31 @@ const ALREADY_REMOVED: [(&str, u64); 3] =
 /// How long a request goes without a response before it is sent again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Parts of the names of API endpoints that can move a leader.
+const MOVES: [&str; 4] = ["STEPDOWN", "PEER.", "SERVER.", "STREAM.UPDATE."];
+
+thread_local! {
+    /// Whether the test on this thread has done something that can cause an election.
+    static IS_DISTURBED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Makes all clients of the calling test wait for elections from now on.
+pub(crate) fn note_disturbance() {
+    IS_DISTURBED.set(true);
+}
+
 /// Which requests of a client are repeated while JetStream is unavailable.
 #[derive(Default)]
 pub(crate) struct Patience {
     has_called: bool,
-    has_stored: bool,
+    stored_subjects: BTreeSet<String>,
     expects_elections: bool,
+}
+
+impl Patience {
+    fn allows_elections(&self) -> bool {
+        self.expects_elections || IS_DISTURBED.get()
+    }
 }
 
 impl Client {
@@ -49,6 +71,9 @@ impl Client {
     /// Sends one request to `$JS.API.<endpoint>`. `body` is JSON, as a value or as text, or `""`.
     #[track_caller]
     pub fn js(&mut self, endpoint: &str, body: impl Display) -> Value {
+        if MOVES.iter().any(|part| endpoint.contains(part)) {
+            note_disturbance();
+        }
         self.request(&format!("$JS.API.{endpoint}"), &body.to_string()).json()
     }
 
@@ -74,7 +99,7 @@ impl Client {
     fn repeat_while_unavailable(&mut self, endpoint: &str, body: &str) -> (Value, bool) {
         let (mut response, mut is_repeated) = (self.js(endpoint, body), false);
         let is_first = !std::mem::replace(&mut self.patience.has_called, true);
-        if self.info["cluster"].is_string() && (is_first || self.patience.expects_elections) {
+        if self.info["cluster"].is_string() && (is_first || self.patience.allows_elections()) {
             poll(|| {
                 let is_unavailable = response["error"]["err_code"] == UNAVAILABLE;
                 let is_offline = response["error"]["err_code"] == OFFLINE
@@ -97,8 +122,8 @@ impl Client {
     #[track_caller]
     pub fn store(&mut self, subject: &str, seq: u64, payload: &str) {
         let id = format!("Nats-Msg-Id: {seq}");
-        let is_first = !std::mem::replace(&mut self.patience.has_stored, true);
-        let ack = if is_first || self.patience.expects_elections {
+        let is_first = self.patience.stored_subjects.insert(subject.to_owned());
+        let ack = if is_first || self.patience.allows_elections() {
             self.request_idempotent(subject, &[&id], payload)
         } else {
             let inbox = new_inbox();
