@@ -75,7 +75,7 @@ fn describe(item: &Item) -> String {
     let reason = match record.as_ref().map(|(standing, _)| standing) {
         Some(Standing::Conflicting) => "conflicts with the history that is served",
         Some(Standing::Awaited) => "the stream has restarted without it",
-        Some(Standing::GivenUp) => "given up by an operator",
+        Some(Standing::GivenUp) => "given up by an operator, or diverged from the stream",
         Some(Standing::Copied) => "has been copied, and will be deleted",
         Some(Standing::Blank) => "no message was reported for it",
         None => "unknown to the catalog",

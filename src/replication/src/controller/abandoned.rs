@@ -67,6 +67,8 @@ impl Controller<'_> {
             data_loss: assignment.data_loss,
         });
         assignment.data_loss = Some(DataLoss::Diverged);
+        // An operator's consent covers only the losses that were known.
+        assignment.may_force = false;
         true
     }
 

@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use super::model::Model;
 use super::{durable, seconds, tagged};
 use crate::sim::for_each_seed;
-use crate::{DataLoss, GroupId, Unhealthy};
+use crate::{DataLoss, GroupId, Unhealthy, offline};
 
 /// A cluster with one replicated stream, of which only server 1 is running.
 fn common_history(seed: u64) -> (Cluster, GroupId) {
@@ -60,5 +60,16 @@ fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
         cluster.settle();
         cluster.fill(group);
         assert_eq!(cluster.stored(1), 3, "the new replica, the old one and the forgotten stream");
+
+        let items = cluster.list(1);
+        let [old, forgotten] = &items[..] else { panic!("two replicas are kept: {items:?}") };
+        assert_eq!(old.id, divergent.partition);
+        assert!(old.totals.is_some_and(|totals| totals.messages > 0), "{old:?}");
+        assert!(forgotten.record.is_none(), "{forgotten:?}");
+        assert!(matches!(cluster.restore(1, forgotten.id), Err(offline::Error::IdTaken)));
+        offline::discard(&cluster.servers[1].directory(3), forgotten.id).unwrap();
+        cluster.start(1);
+        cluster.settle();
+        assert_eq!(cluster.stored(1), 2);
     });
 }

@@ -58,12 +58,12 @@ impl Cluster {
     }
 
     /// Kills a server, and lists its abandoned replicas.
-    fn list(&mut self, server: usize) -> Vec<Item> {
+    pub(super) fn list(&mut self, server: usize) -> Vec<Item> {
         self.kill(server);
         offline::list(&self.servers[server].directory(1), describe).unwrap()
     }
 
-    fn restore(&mut self, server: usize, id: u64) -> Result<(), offline::Error> {
+    pub(super) fn restore(&mut self, server: usize, id: u64) -> Result<(), offline::Error> {
         offline::restore(&self.servers[server].directory(2), id, describe)
     }
 
