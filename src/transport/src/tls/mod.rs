@@ -7,13 +7,13 @@
 mod chain;
 pub mod names;
 mod options;
+mod stand_in;
+#[cfg(test)]
+mod stand_in_tests;
 #[cfg(test)]
 pub(super) mod tests;
 pub mod user;
 mod verify;
-mod version1;
-#[cfg(test)]
-mod version1_tests;
 
 use std::fmt;
 

@@ -21,11 +21,11 @@ use rustls_pki_types::pem::{self, PemObject as _};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
 use super::names;
+use super::stand_in::parsable;
 use super::verify::{
     Anchors, ClientPaths, ClientVerifier, P521_UNSUPPORTED, Pins, ServerVerifier, has_p521_key,
     is_for_name,
 };
-use super::version1::parsable;
 
 /// A `tls {}` block.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -178,8 +178,12 @@ impl TlsOptions {
                 roots.add(certificate).map_err(|error| bad(error.to_string()))?;
             }
         } else {
+            let system = rustls_native_certs::load_native_certs().certs;
+            for certificate in &system {
+                anchors.add_system_root(certificate);
+            }
             // Skip system roots that cannot be parsed.
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            roots.add_parsable_certificates(system);
         }
         if roots.is_empty() {
             return Err(bad("no CA certificate found".to_owned()));

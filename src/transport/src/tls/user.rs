@@ -276,7 +276,7 @@ mod tests {
     use rcgen::{CertificateParams, DnType, DnValue, KeyPair, SanType};
 
     use super::*;
-    use crate::tls::version1::{sequence, split_sequence};
+    use crate::tls::stand_in::{sequence, split_sequence};
 
     /// Asserts which user a certificate maps to. `subject` is ordered least specific first.
     fn check(

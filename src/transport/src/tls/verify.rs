@@ -22,7 +22,7 @@ use sha2::{Digest as _, Sha256};
 use webpki::KeyUsage;
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
-use super::version1::{Version1, parsable};
+use super::stand_in::{StandIn, parsable};
 use super::{TlsFileError, user};
 
 /// The length of a hex SHA-256 digest.
@@ -100,6 +100,16 @@ pub(super) struct Anchors(BTreeSet<Box<[u8]>>);
 impl Anchors {
     pub(super) fn add(&mut self, certificate: &CertificateDer<'_>) {
         self.0.insert(certificate.as_ref().into());
+    }
+
+    /// Adds one of the system's roots if it can be a server's certificate too. Adding the others
+    /// would only make each failed validation parse all of them.
+    pub(super) fn add_system_root(&mut self, certificate: &CertificateDer<'_>) {
+        let has_names = X509Certificate::from_der(certificate)
+            .is_ok_and(|(_, parsed)| matches!(parsed.subject_alternative_name(), Ok(Some(_))));
+        if has_names {
+            self.add(certificate);
+        }
     }
 
     /// The certificates with this subject.
@@ -188,7 +198,7 @@ pub(super) fn has_p521_key(certificate: &[u8]) -> bool {
 /// Validates the certification paths of clients.
 #[derive(Debug)]
 pub(super) struct ClientPaths {
-    version3: Arc<dyn ClientCertVerifier>,
+    regular: Arc<dyn ClientCertVerifier>,
     roots: Arc<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -200,7 +210,7 @@ impl ClientPaths {
     ) -> Result<Self, VerifierBuilderError> {
         let algorithms = provider.signature_verification_algorithms;
         let builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
-        Ok(Self { version3: builder.build()?, roots, algorithms })
+        Ok(Self { regular: builder.build()?, roots, algorithms })
     }
 
     fn verify(
@@ -209,8 +219,8 @@ impl ClientPaths {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let Some(leaf) = Version1::parse(leaf) else {
-            return self.version3.verify_client_cert(leaf, intermediates, now).map(drop);
+        let Some(leaf) = StandIn::parse(leaf) else {
+            return self.regular.verify_client_cert(leaf, intermediates, now).map(drop);
         };
         leaf.verify(intermediates, &self.roots, &self.algorithms, KeyUsage::client_auth(), now)
     }
@@ -279,7 +289,7 @@ fn names(certificate: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.paths.version3.root_hint_subjects()
+        self.paths.regular.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -302,7 +312,7 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.paths.version3.verify_tls12_signature(message, &parsable(certificate), signature)
+        self.paths.regular.verify_tls12_signature(message, &parsable(certificate), signature)
     }
 
     fn verify_tls13_signature(
@@ -311,11 +321,11 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.paths.version3.verify_tls13_signature(message, &parsable(certificate), signature)
+        self.paths.regular.verify_tls13_signature(message, &parsable(certificate), signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.paths.version3.supported_verify_schemes()
+        self.paths.regular.supported_verify_schemes()
     }
 }
 
@@ -329,7 +339,7 @@ pub(super) struct ServerVerifier {
 }
 
 struct ServerTrust {
-    version3: Arc<WebPkiServerVerifier>,
+    regular: Arc<WebPkiServerVerifier>,
     roots: Arc<RootCertStore>,
     anchors: Anchors,
 }
@@ -343,7 +353,7 @@ impl ServerVerifier {
     ) -> Result<Self, VerifierBuilderError> {
         let builder =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider));
-        let trust = ServerTrust { version3: builder.build()?, roots, anchors };
+        let trust = ServerTrust { regular: builder.build()?, roots, anchors };
         Ok(Self { trust: Some(trust), ..Self::insecure(provider, pins) })
     }
 
@@ -371,18 +381,18 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some(ServerTrust { version3, roots, anchors }) = &self.trust {
+        if let Some(ServerTrust { regular, roots, anchors }) = &self.trust {
             let verify_name = || {
                 let leaf = parsable(end_entity);
                 verify_server_name(&ParsedCertificate::try_from(&leaf)?, server_name)
             };
             let verified = if anchors.trusts(end_entity, now, false)? {
                 verify_name()
-            } else if let Some(leaf) = Version1::parse(end_entity) {
+            } else if let Some(leaf) = StandIn::parse(end_entity) {
                 leaf.verify(intermediates, roots, &self.algorithms, KeyUsage::server_auth(), now)
                     .and_then(|()| verify_name())
             } else {
-                version3
+                regular
                     .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)
                     .map(drop)
             };

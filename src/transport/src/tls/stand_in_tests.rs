@@ -1,4 +1,4 @@
-//! Handshakes with version 1 certificates, and the errors for P-521.
+//! Handshakes with certificates that need a stand-in, and the errors for P-521.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use rustls_pki_types::CertificateDer;
 use tempfile::TempDir;
 use x509_parser::asn1_rs::{Any, FromDer as _};
 
+use super::stand_in::{StandIn, parsable, sequence, split_sequence};
 use super::tests::Pair;
 use super::verify::pin;
-use super::version1::{Version1, parsable, sequence, split_sequence};
 use super::{TlsAcceptor, TlsConnector, TlsError, TlsOptions};
 
 /// A certificate and its key.
@@ -116,7 +116,7 @@ fn a_version_1_certificate_needs_a_valid_path() {
         let mut changed = ann.der.to_vec();
         changed[at] ^= 1;
         assert!(!acceptor.accepts(&[changed.into()], now), "byte {at}");
-        assert!(Version1::parse(&ann.der[..at]).is_none());
+        assert!(StandIn::parse(&ann.der[..at]).is_none());
     }
 }
 
@@ -146,6 +146,37 @@ fn both_ends_of_a_handshake_can_have_version_1_certificates() {
 
     let mismatched = TlsOptions { key_file: accepts.key_file, ..connects };
     assert!(TlsConnector::new(&mismatched).is_err());
+}
+
+#[test]
+fn a_leaf_may_be_marked_as_a_ca_or_for_any_usage() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = Party::new("root", None, as_ca);
+    let for_any = |params: &mut CertificateParams| {
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any];
+    };
+    let server = Party::new("a.test", Some(&root), as_ca).options(&dir, &root);
+    let client = Party::new("ann", Some(&root), for_any).options(&dir, &root);
+    Pair::new(&server, &client, "a.test").settle(usize::MAX).unwrap();
+    assert!(Pair::new(&server, &client, "b.test").settle(usize::MAX).is_err());
+
+    let acceptor = TlsAcceptor::new(&server).unwrap();
+    let now = Duration::from_secs(1_800_000_000);
+    let ann = Party::new("ann", Some(&root), as_ca);
+    assert!(acceptor.accepts(std::slice::from_ref(&ann.der), now));
+    assert!(!acceptor.accepts(&[parsable(&ann.der)], now), "a peer cannot present a stand-in");
+    let namesake = Party::new("root", None, as_ca);
+    assert!(!acceptor.accepts(&[Party::new("ann", Some(&namesake), as_ca).der], now));
+    let only_server = Party::new("ann", Some(&root), |params| {
+        as_ca(params);
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    });
+    assert!(!acceptor.accepts(&[only_server.der], now), "other extensions still apply");
+    for at in 0..ann.der.len() {
+        let mut changed = ann.der.to_vec();
+        changed[at] ^= 1;
+        assert!(!acceptor.accepts(&[changed.into()], now), "byte {at}");
+    }
 }
 
 #[test]
