@@ -30,7 +30,9 @@ fn state_that_a_small_request_rewrites_is_charged_to_its_account() {
 /// Runs JetStream's part of a turn, in which nothing commits.
 fn run_without_disk(process: &mut Process, sim: &SimWorld, seconds: u64) {
     sim.advance(Duration::from_secs(seconds));
-    process.jetstream.begin_turn(process.ring.clocks());
+    // The ring's own time advances only with a turn, which would complete the writes.
+    let clocks = ring::Clocks { now: process.ring.clock(), ..process.ring.clocks() };
+    process.jetstream.begin_turn(clocks);
     process.jetstream.end_turn(&mut process.bus);
 }
 

@@ -26,7 +26,8 @@ fn a_write_of_an_unreplicated_group_reveals_a_stall_to_hibernating_leaders() {
 fn disks_that_are_all_slow_enough_to_be_stalled_still_elect_a_leader_and_commit() {
     let mut cluster = cluster(0, 1, true, false);
     ALL.iter().for_each(|server| cluster.servers[*server].health = Some(DiskHealth::Stalled));
-    cluster.run(1000);
+    // The leader learns of its own stall first, and begins a transfer that has to time out.
+    cluster.run(3000);
     commit(&mut cluster, 0, 10);
     assert_eq!(cluster.serving(0), [0]);
     cluster.crash(0, false);
