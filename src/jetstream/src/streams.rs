@@ -148,8 +148,11 @@ impl Streams {
             self.streams[*slot as usize].tasks.is_waiting = false;
         }
         if matches!(self.core.health, Health::Failed(_)) {
-            // A consumer may wait for a response that will never be sent.
-            self.apply_to_all(bus, |stream, core, _| stream.readers.wake(core, Wait::Commit));
+            self.apply_to_all(bus, |stream, core, _| {
+                stream.unpersist_ordered_if_failed(core);
+                // A consumer may wait for a response that will never be sent.
+                stream.readers.wake(core, Wait::Commit);
+            });
         }
     }
 
@@ -230,6 +233,7 @@ impl Streams {
             stream.recreate_consumers(&mut self.core, &definition.consumers);
         } else {
             stream.load(&mut self.core)?;
+            stream.unpersist_ordered_if_failed(&self.core);
             stream.add_interim_consumers(&mut self.core, definition);
         }
         // The former leader may not have saved its last change.

@@ -315,7 +315,8 @@ impl Stream {
     /// Whether the state of a consumer with `config` goes into the stream's table.
     pub(crate) fn persists(&self, core: &Core, config: &ConsumerConfig) -> bool {
         // Clients read buckets with ordered consumers, which must work on a full or failed disk.
-        let is_writable = core.health == Health::Ok && !self.commits.is_full;
+        let is_writable =
+            matches!(core.health, Health::Ok | Health::Congested) && !self.commits.is_full;
         self.is_persisted
             && config.is_persisted(core.options.is_replicated)
             && (is_writable || !config.is_ordered())

@@ -217,6 +217,18 @@ impl Stream {
         }
     }
 
+    /// Keeps ordered consumers in memory only, if the disk of the only replica has failed. One more
+    /// change would never commit, and no later read of the stream would get its response.
+    pub(crate) fn unpersist_ordered_if_failed(&mut self, core: &Core) {
+        if self.has_failed(core) && !self.commits.is_replicated {
+            for consumer in self.consumers.iter_mut() {
+                if consumer.config.is_ordered() {
+                    consumer.persistence = None;
+                }
+            }
+        }
+    }
+
     /// Adds a consumer from its value in the table. Its `num_pending` is not known yet.
     pub(crate) fn load_consumer(
         &mut self,

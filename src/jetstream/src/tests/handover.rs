@@ -1,15 +1,21 @@
 //! The clients of a consumer continue at once after its leader has crashed.
 
+use storage::Health;
+
 use super::*;
 
 fn watcher() -> Server {
     let mut server = Server::replicated();
+    watch(&mut server);
+    server
+}
+
+fn watch(server: &mut Server) {
     let config = json!({
         "name": "W", "deliver_subject": "in.watch", "ack_policy": "none", "max_deliver": 1,
         "mem_storage": true, "num_replicas": 1, "flow_control": true, "idle_heartbeat": 5 * SECOND,
     });
     server.call("CONSUMER.CREATE.S.W", &json!({"stream_name": "S", "config": config}));
-    server
 }
 
 /// Crashes the leader, and runs a successor with the same log for 20 ms.
@@ -63,4 +69,26 @@ fn the_successor_ends_long_pull_requests() {
     let status = sent.iter().find(|sent| sent.subject == format!("in.pull.{waiting}")).unwrap();
     assert!(status.body.contains("409 Leadership Change"));
     assert_eq!(fail_over(server).take_sent("in.pull."), []);
+}
+
+#[test]
+fn a_watcher_that_is_created_under_load_continues() {
+    let mut server = Server::replicated();
+    server.process.jetstream.core.health = Health::Congested;
+    watch(&mut server);
+    assert_eq!(fail_over(server).take_sent("in.watch").len(), 1);
+}
+
+#[test]
+fn a_watcher_writes_nothing_to_a_failed_disk() {
+    let sim = SimWorld::with(SimOptions::default());
+    let mut server = Server { process: Process::start_clustered(&sim), sim };
+    server.configure("CREATE", &json!({}));
+    watch(&mut server);
+    let error = storage::Error::Corruption { path: "wal".into(), offset: 0, reason: String::new() };
+    server.process.jetstream.set_health(Health::Failed(error), &mut server.process.bus);
+    let deletion = server.request("CONSUMER.DELETE.S.W", &Value::Null);
+    server.process.confirm_barriers();
+    assert!(!server.process.jetstream.streams[0].messages.has_uncommitted());
+    assert_eq!(server.response(deletion).unwrap()["success"], true);
 }
