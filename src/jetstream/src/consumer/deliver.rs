@@ -144,10 +144,11 @@ impl Stream {
 
     /// What a consumer's next delivery needs if its message has committed.
     fn needs_of(&self, core: &Core, consumer: &Consumer) -> Needs {
-        let is_counted = consumer.config.max_deliver > 0 || !consumer.redeliveries.is_empty();
-        if is_counted && consumer.persistence.is_some() && self.awaits_commits(core) {
+        let is_confirmed =
+            self.commits.confirmed_at == Some(core.now) && consumer.sends_before_recording();
+        if consumer.is_counted() && consumer.persistence.is_some() && self.awaits_commits(core) {
             Needs::Commit
-        } else if self.commits.is_replicated {
+        } else if self.commits.is_replicated && !is_confirmed {
             Needs::Leadership
         } else {
             Needs::Order
@@ -209,7 +210,8 @@ impl Stream {
             consumer.delayed_until = at;
             return Err(Flow::Stop);
         }
-        let (found, needs) = if is_held && !self.is_visible(seq) && !self.has_failed(core) {
+        let shares_entry = is_held && !consumer.sends_before_recording();
+        let (found, needs) = if shares_entry && !self.is_visible(seq) && !self.has_failed(core) {
             (self.read_uncommitted_body(core, &stored).map_err(Wait::from), Needs::Commit)
         } else {
             (self.read_body(core, &stored), needs)
@@ -370,6 +372,26 @@ fn headers_size(stored: &Meta) -> usize {
 }
 
 impl Consumer {
+    /// Whether the next delivery must not be forgotten in a crash or failover.
+    fn is_counted(&self) -> bool {
+        // Some clients give an ordered pull consumer a `max_deliver`. They notice a repeated delivery
+        // at once, but a lost one only with the next message.
+        let is_ordered_pull = self.push.is_none()
+            && self.config.is_ordered()
+            && self.config.ack_policy == AckPolicy::None;
+        (self.config.max_deliver > 0 && !is_ordered_pull) || !self.redeliveries.is_empty()
+    }
+
+    /// Whether a new message must commit before its delivery is recorded. If both were in one log
+    /// entry, a successor would take the message for delivered although the leader has crashed before
+    /// sending it. Without acknowledgements it would be lost, and a push subscriber such as an MQTT
+    /// session would get it late and out of order.
+    fn sends_before_recording(&self) -> bool {
+        self.persistence.is_some()
+            && !self.is_counted()
+            && (self.push.is_some() || self.config.ack_policy == AckPolicy::None)
+    }
+
     /// Persists the cursor if it has passed the last delivery and nothing is left to deliver. As in
     /// nats-server, a replicated consumer then reports the skipped messages as delivered.
     fn record_skipped(&mut self, core: &mut Core) {

@@ -12,6 +12,9 @@
 //! message's log entry, whose commit also confirms the leader, and costs no further round trip.
 //! Other deliveries of an unreplicated stream are never held.
 //!
+//! A push consumer, or one without acknowledgements, rather repeats a first delivery than misses it.
+//! It decides in the turn in which the message commits, and that commit is its confirmation.
+//!
 //! Invariant: a consumer's deliveries, and the statuses that refer to them, are sent in order.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -36,7 +39,7 @@ const SHARE_DIVISOR: usize = 4;
 pub(super) const SLOW_BACKOFF: u64 = 2_000_000;
 /// A confirmation that took longer than this is repeated. The process may have been paused while
 /// the responses of its followers waited in a socket, and a successor may have been elected since.
-pub(super) const CONFIRMATION_TIME_MAX: u64 = SECOND / 2;
+pub(crate) const CONFIRMATION_TIME_MAX: u64 = SECOND / 2;
 
 /// What a consumer's message waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -277,7 +280,12 @@ impl Window {
         if is_held {
             self.bytes += message.held_size::<Tag>();
         }
-        bus.deliver(message, Tag { sender: self.sender, kind, needs, is_held, decided_at: now })
+        let tag = Tag { sender: self.sender, kind, needs, is_held, decided_at: now };
+        let outcome = bus.deliver(message, tag);
+        if !is_held {
+            self.is_slow = outcome == PublishOutcome::Slow;
+        }
+        outcome
     }
 
     /// Sends a status behind the consumer's held deliveries. `headers` holds complete lines.

@@ -9,7 +9,7 @@ use super::Stream;
 use super::bodies::Wait;
 use super::config::PersistMode;
 use crate::bus::MessageBus;
-use crate::consumer::held::{HeldDeliveries, Needs, Tag};
+use crate::consumer::held::{CONFIRMATION_TIME_MAX, HeldDeliveries, Needs, Tag};
 use crate::core::{Core, Event};
 use crate::operation::Staged;
 use crate::outbox::{Gate, Outbox};
@@ -26,6 +26,9 @@ pub(crate) struct Commits {
     pub(crate) deliveries: HeldDeliveries,
     /// The stream has had other replicas during this leadership, which could elect a successor.
     pub(crate) is_replicated: bool,
+    /// The monotonic time of the last turn in which a recent change has committed. A quorum has
+    /// thereby confirmed the leader.
+    pub(crate) confirmed_at: Option<u64>,
     /// The leader is handing over, and starts no delivery that it might not complete.
     pub(crate) is_draining: bool,
     /// Responses that also wait for erased messages to leave the disk. They delay no others.
@@ -60,6 +63,7 @@ impl Commits {
             outbox: Outbox::default(),
             deliveries: HeldDeliveries::new(account),
             is_replicated,
+            confirmed_at: None,
             is_draining: false,
             erasures: Outbox::default(),
             erasure_marks: VecDeque::new(),
@@ -223,12 +227,17 @@ impl Stream {
         self.commits.erasures.send(reached, bus);
     }
 
-    /// Records one commit latency for each turn that has changed the stream.
+    /// Records one commit latency for each turn that has changed the stream, and notes when a commit
+    /// confirms the leader.
     fn time_commits(&mut self, core: &mut Core) {
         let (latest, committed) = (self.messages.ticket(), self.messages.committed_ticket());
         let timed = &mut self.commits.timed;
         while let Some((_, since)) = timed.front().filter(|(ticket, _)| *ticket <= committed) {
-            core.commit_latency.record_nanos(core.now.saturating_sub(*since));
+            let latency = core.now.saturating_sub(*since);
+            core.commit_latency.record_nanos(latency);
+            if latency <= CONFIRMATION_TIME_MAX {
+                self.commits.confirmed_at = Some(core.now);
+            }
             timed.pop_front();
         }
         let is_full = timed.len() >= TIMED_MAX;

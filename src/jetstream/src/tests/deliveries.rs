@@ -46,6 +46,8 @@ fn a_first_delivery_needs_a_quorum_but_no_commit() {
         let mut server = Server::replicated();
         server.consumer("C", &json!({"deliver_subject": "to", "ack_policy": ack_policy}));
         server.publish(["s.a"]);
+        // The turn of the commit ends.
+        server.turn();
         server.process.is_cut_off = true;
         server.process.bus.add_interest("to");
         server.run();

@@ -53,6 +53,26 @@ fn a_watcher_learns_of_a_delivery_that_was_recorded_but_not_sent() {
 }
 
 #[test]
+fn the_successor_delivers_a_message_whose_commit_the_leader_has_not_seen() {
+    for config in [
+        json!({"deliver_subject": "in.pull.push", "ack_policy": "none"}),
+        json!({"deliver_subject": "in.pull.push", "ack_policy": "explicit"}),
+        json!({"ack_policy": "none"}),
+    ] {
+        let mut server = Server::replicated();
+        server.consumer("C", &config);
+        server.request("CONSUMER.MSG.NEXT.S.C", &json!(1));
+        server.settle();
+        server.process.is_cut_off = true;
+        server.process.send("s.a", "");
+        server.run();
+        server.process.sync(&server.sim);
+        assert_eq!(server.take_deliveries("in.pull."), []);
+        assert_eq!(fail_over(server).pull("C", 1), [(1, 1)], "{config}");
+    }
+}
+
+#[test]
 fn the_successor_ends_long_pull_requests() {
     let mut server = Server::replicated();
     server.consumer("C", &json!({}));
