@@ -405,7 +405,9 @@ fn acknowledged_messages_outlive_a_crash(kind: Kind) {
     let (mut subscriber, was_there) = Client::resume(&server.broker, &Options::persistent("s"));
     assert!(was_there);
     subscriber.expect("PUBLISH a first qos 1 id 1");
-    subscriber.expect("PUBLISH a second qos 2 id 2");
+    // Ringmesh derives the id from the stream sequence, of which the retained message took one.
+    let id = if kind == Kind::NatsServer { 2 } else { 3 };
+    subscriber.expect(&format!("PUBLISH a second qos 2 id {id}"));
     publisher.subscribe("kept", 1);
     publisher.expect("PUBLISH kept third qos 1 id 1 retained");
 }
