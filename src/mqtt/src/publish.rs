@@ -37,6 +37,9 @@ pub(crate) struct Inbound {
     acks: VecDeque<PendingAck>,
     /// The packet ids of the QoS 2 messages that this connection has staged and not released.
     staged: BTreeSet<u16>,
+    /// The packet ids of the PUBRELs whose messages are not published yet, in order, and the ids of
+    /// the requests that load them. The first one's request is always unanswered.
+    loading: VecDeque<(u16, Range<u64>)>,
     /// The subjects whose retained messages are being purged, and the ids of those requests. Input
     /// waits, because a publish takes a shorter path to its stream and could be purged.
     clearing: Vec<(Box<str>, Range<u64>)>,
@@ -54,7 +57,7 @@ struct PendingAck {
 impl Inbound {
     #[inline]
     pub(crate) fn is_blocked(&self) -> bool {
-        self.acks.len() >= IN_FLIGHT_MAX || !self.clearing.is_empty()
+        self.acks.len().max(self.loading.len()) >= IN_FLIGHT_MAX || !self.clearing.is_empty()
     }
 }
 
@@ -205,6 +208,11 @@ impl Session {
 
     /// Handles PUBREL by loading the staged message.
     pub fn on_pubrel(&mut self, env: &mut Env<'_>, packet: u16) {
+        self.inbound.loading.push_back((packet, self.requests.next_ids(1)));
+        self.load_staged(env, packet);
+    }
+
+    fn load_staged(&mut self, env: &mut Env<'_>, packet: u16) {
         let body = json!({ "last_by_subj": self.staging_subject(packet) }).to_string();
         let request = Request::api("STREAM.MSG.GET.$MQTT_qos2in", body);
         self.requests.send(env, Purpose::LoadStaged(packet), request);
@@ -213,6 +221,19 @@ impl Session {
     pub(crate) fn on_staged_loaded(&mut self, env: &mut Env<'_>, packet: u16, reply: &Reply) {
         if let Some(error) = reply.error.as_ref().filter(|error| error.err_code != NO_MESSAGE) {
             return self.fail(env, &error.description);
+        }
+        // nats-server answers in any order. A message that has overtaken an earlier one is loaded
+        // again in its turn, because keeping it would take memory that the client controls.
+        if self.inbound.loading.front().is_some_and(|(_, load)| self.requests.waits_for(load)) {
+            return;
+        }
+        self.inbound.loading.pop_front();
+        if let Some((next, load)) = self.inbound.loading.front_mut()
+            && !self.requests.waits_for(load)
+        {
+            *load = self.requests.next_ids(1);
+            let next = *next;
+            self.load_staged(env, next);
         }
         let Some(stored) = &reply.message else {
             // The PUBREL is a retransmission, and its message is already published.

@@ -440,6 +440,22 @@ fn qos_2_message_is_staged_once_and_completed_after_it_is_unstaged() {
 }
 
 #[test]
+fn qos_2_messages_are_published_in_order_if_their_loads_are_answered_in_reverse() {
+    let mut rig = Rig::open(CONNECT, &mut Registry::default());
+    for id in 1..=3 {
+        rig.call(|session, env| session.on_pubrel(env, id));
+    }
+    while let Some((_, reply)) = rig.requests.pop_back() {
+        rig.respond_to(&reply, &json!({ "message": { "seq": 8 } }));
+    }
+    let id_of = |action: &Action| match action {
+        Action::Publish(released) => Some(released.packet().id),
+        _ => None,
+    };
+    assert_eq!(rig.actions.iter().filter_map(id_of).collect::<Vec<_>>(), [1, 2, 3]);
+}
+
+#[test]
 fn retained_scan_skips_reserved_topics_and_waits_for_a_slow_client() {
     let mut rig = Rig::open(CONNECT_WITH_WILL, &mut Registry::default());
     rig.subscribe("#", Qos::AtMostOnce);
