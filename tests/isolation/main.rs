@@ -14,4 +14,5 @@ mod jwt;
 mod login_matrix;
 mod quotas;
 mod restore;
+mod shared_work;
 mod subjects;

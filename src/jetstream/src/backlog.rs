@@ -163,9 +163,13 @@ impl Streams {
         }
     }
 
-    /// Whether the next message of a stream waits for a checkpoint, or for a scan that this starts.
+    /// Whether the next message of a stream waits for a checkpoint, or for a lease or a scan that
+    /// this requests.
     fn must_wait(&mut self, slot: u32, message: &Delivered) -> bool {
         let stream = &mut self.streams[slot as usize];
+        if stream.awaits_lease(&mut self.core, message) {
+            return true;
+        }
         let block = &message.body[..message.header_len as usize];
         match message.subscription {
             STREAMS..SNAPSHOTS => {

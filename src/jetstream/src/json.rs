@@ -222,6 +222,18 @@ impl<'de> Deserialize<'de> for Stamp {
     }
 }
 
+/// An upper bound on the length of `text` in a response, where an escape takes six bytes.
+pub(crate) fn escaped_len(text: &[u8]) -> usize {
+    let len = |byte: &u8| match byte {
+        ..b' ' | b'<' | b'>' | b'&' => 6,
+        // Invalid UTF-8 becomes a replacement character of three bytes.
+        0x80.. => 3,
+        b'"' | b'\\' => 2,
+        _ => 1,
+    };
+    text.iter().map(len).sum()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

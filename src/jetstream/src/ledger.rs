@@ -2,8 +2,9 @@
 //!
 //! A shard counts the bytes of the streams that it leads, and publishes its changes to the other
 //! shards once per turn, before their acknowledgements leave. Concurrent publishers can therefore
-//! exceed a limit by one turn's messages per shard, and by half a second's per server. For up to
-//! 3 seconds after a leader change, other servers may leave the stream out.
+//! exceed a standalone server's limit by one turn's messages per shard. Servers report their usage
+//! twice a second, and may leave a stream out for 3 seconds after its leader has changed. In a
+//! cluster, a shard therefore also needs a [lease](super::lease) for what it adds.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +16,7 @@ use base::jetstream::ConsumerLimits;
 
 use super::consumer::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
 use super::error::{ACCOUNT_MAX, ApiError, NO_TIER, NOT_ENABLED};
+use super::lease::{Leases, Pool, Terms};
 use super::stream::config::{Storage, StreamConfig};
 
 /// The maximum `num_replicas`.
@@ -41,6 +43,7 @@ pub(crate) struct Ledger {
     dirty: Vec<AccountId>,
     /// Oldest first.
     handovers: VecDeque<Handover>,
+    pub(crate) leases: Leases,
     /// The server's limits of each consumer.
     pub(crate) consumers: ConsumerLimits,
 }
@@ -49,6 +52,8 @@ pub(crate) struct Ledger {
 #[derive(Debug, Default)]
 pub(crate) struct SharedUsage {
     used: [AtomicU64; 2],
+    /// The number of shards in the cluster; 0 on a standalone server.
+    cluster_shards: AtomicU64,
     /// Indexed by account id. It is locked only when a shard first meets an account.
     accounts: Mutex<Vec<Arc<SharedAccount>>>,
 }
@@ -275,9 +280,66 @@ impl Ledger {
         *self.counter(account, stream) += bytes;
     }
 
+    /// Adds a new message, which uses up some of the shard's lease.
+    pub(crate) fn spend(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
+        self.add(account, stream, bytes);
+        if let Some(terms) = self.lease_terms(account, stream) {
+            self.leases.spend(terms, bytes * terms.pool.weight(replicas(stream)));
+        }
+    }
+
+    /// Removes a message, whose bytes return to the shard's lease.
     pub(crate) fn remove(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
+        self.subtract(account, stream, bytes);
+        if let Some(terms) = self.lease_terms(account, stream) {
+            self.leases.refund(terms, bytes * terms.pool.weight(replicas(stream)));
+        }
+    }
+
+    /// Removes a whole stream's bytes. They may still be stored under another leader, so they do
+    /// not return to the lease.
+    pub(crate) fn release(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
+        self.subtract(account, stream, bytes);
+        if let Some(terms) = self.lease_terms(account, stream) {
+            self.leases.forget_survey(terms.pool);
+        }
+    }
+
+    fn subtract(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
         self.used[stream.storage as usize].bytes -= bytes;
         *self.counter(account, stream) -= bytes;
+    }
+
+    /// Sets the number of shards among which limits are leased.
+    pub(crate) fn set_cluster_shards(&self, shards: u64) {
+        self.shared.cluster_shards.store(shards, Ordering::Relaxed);
+    }
+
+    /// The pool that a stream counts towards and its limit in bytes, if it has one.
+    pub(crate) fn pool_of(&self, account: AccountId, stream: &StreamConfig) -> Option<(Pool, u64)> {
+        let limits = self.limits_of(account, stream).ok()?;
+        let max = u64::try_from(bytes_max(&limits, stream.storage)).ok()?;
+        let tier = if self.tiers(account).is_some() { replicas(stream) } else { 0 };
+        Some((Pool { account, tier, is_durable: stream.storage == Storage::File }, max))
+    }
+
+    /// The terms of the lease that a stream needs: none without a limit or a cluster.
+    pub(crate) fn lease_terms(&self, account: AccountId, stream: &StreamConfig) -> Option<Terms> {
+        let (pool, max) = self.pool_of(account, stream)?;
+        let shards = self.shared.cluster_shards.load(Ordering::Relaxed);
+        (shards > 0).then_some(Terms { pool, max, shards })
+    }
+
+    /// Requests a renewal unless the lease covers `more` bytes of a stream, or they will be
+    /// rejected anyway. Returns whether it did.
+    pub(crate) fn awaits_lease(&mut self, terms: Terms, stream: &StreamConfig, more: u64) -> bool {
+        let bytes = more * terms.pool.weight(replicas(stream));
+        if self.leases.covers(terms, bytes) || self.check(terms.pool.account, stream, more).is_err()
+        {
+            return false;
+        }
+        self.leases.request(terms, bytes);
+        true
     }
 
     fn counter(&mut self, account: AccountId, stream: &StreamConfig) -> &mut u64 {
@@ -357,7 +419,10 @@ impl Ledger {
         } else {
             usage.used(copies, storage).saturating_add(more)
         };
-        if more > 0 && wanted > max { Err(ACCOUNT_MAX) } else { Ok(()) }
+        let is_denied = self
+            .pool_of(account, stream)
+            .is_some_and(|(pool, _)| self.leases.denies(pool, more * pool.weight(copies)));
+        if more > 0 && (wanted > max || is_denied) { Err(ACCOUNT_MAX) } else { Ok(()) }
     }
 }
 

@@ -31,7 +31,7 @@
 //! | `operation`, `outbox` | the only way to produce output, and the output that waits for a commit |
 //! | `timers` | one timer per stream, consumer, link and job |
 //! | `backlog` | scheduling of streams that are busy with a long task |
-//! | `limits`, `ledger` | configured limits, and each account's usage |
+//! | `limits`, `ledger`, `lease` | configured limits, each account's usage, and a shard's part of it |
 //! | `quotas`, `overload`, `margin` | per-account bounds on memory, backlog and a full disk |
 //! | `bus` | [`MessageBus`] and the ids of internal subscriptions |
 //!
@@ -59,6 +59,7 @@ mod core;
 mod error;
 mod jobs;
 mod json;
+mod lease;
 mod ledger;
 mod lenient;
 mod limits;

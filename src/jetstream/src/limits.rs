@@ -41,7 +41,7 @@ impl Admission {
         debug_assert!(bytes <= self.bytes, "stored more than was admitted");
         self.bytes = self.bytes.saturating_sub(bytes);
         stream.charged_bytes += bytes;
-        core.ledger.add(stream.account, &stream.config, bytes);
+        core.ledger.spend(stream.account, &stream.config, bytes);
     }
 }
 
@@ -156,7 +156,7 @@ impl Stream {
 
     /// Removes the stream's bytes from the ledger.
     pub(crate) fn release_bytes(&mut self, core: &mut Core) {
-        core.ledger.remove(self.account, &self.config, std::mem::take(&mut self.charged_bytes));
+        core.ledger.release(self.account, &self.config, std::mem::take(&mut self.charged_bytes));
     }
 }
 

@@ -44,6 +44,10 @@ pub(crate) enum Resource {
     EarlyDeliveryBytes,
     /// API requests that await the response of another shard or server.
     ForwardedBytes,
+    /// The expected responses to those of them that have been sent.
+    ResponseBytes,
+    /// The expected replies that the metadata leader gathers from other shards.
+    GatherBytes,
     /// Changes that are not committed yet.
     UncommittedBytes,
     /// Deliveries that wait for a sync or a quorum.
@@ -66,6 +70,8 @@ impl Resource {
             Self::BacklogBytes | Self::ForwardedBytes => 16 << 20,
             Self::ReadBytes | Self::SourceProgressBytes => 16 << 20,
             Self::PullBytes | Self::EarlyDeliveryBytes => 64 << 20,
+            Self::ResponseBytes => 64 << 20,
+            Self::GatherBytes => 16 << 20,
             Self::UncommittedBytes => 128 << 20,
             Self::HeldReplyBytes => 256 << 20,
             Self::QueuedBytes => 512 << 20,

@@ -28,7 +28,7 @@ const JSON_BYTES_PER_VISIT: usize = 2;
 /// The longest `Nats-Request-Info` that advisories repeat. A snapshot or a restore retains it.
 const DISCLOSED_BYTES_MAX: usize = 16 << 10;
 /// A page ends with the entry that reaches this size.
-const PAGE_BYTES: usize = 4 << 20;
+pub(crate) const PAGE_BYTES: usize = 4 << 20;
 
 /// A parsed API request.
 pub(crate) struct Request<'a> {

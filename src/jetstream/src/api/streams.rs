@@ -381,7 +381,8 @@ impl Streams {
         }
         if !listing.subjects.is_empty() {
             page = Page::new(listing.total, params.offset, SUBJECTS_PER_PAGE);
-            info.state.subjects = page.fill(listing.subjects.into_iter(), |(name, _)| name.len());
+            let subjects = listing.subjects.into_iter();
+            info.state.subjects = page.fill(subjects, |(name, _)| json::escaped_len(name));
         }
         info.page = Some(page);
         json_response(&info)

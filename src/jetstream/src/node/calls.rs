@@ -12,6 +12,7 @@ use ring::Time;
 
 use super::envelope::{Caller, Head, Method, Outcome};
 use super::transport::Transport;
+use crate::lease::Pool;
 use crate::quotas::Permit;
 
 /// The longest pause between two attempts.
@@ -36,6 +37,13 @@ pub(super) enum Owner {
     Frontend(u64),
     /// One part of an operation of the metadata leader.
     Gather(u64, usize),
+    /// The lease that a survey renews.
+    Lease(Pool),
+    /// One shard's part of a survey, which may be the shard that has asked for it.
+    Survey {
+        id: u64,
+        is_caller: bool,
+    },
 }
 
 pub(super) struct Call {
@@ -62,6 +70,8 @@ pub(super) struct Finished {
 
 struct Active {
     call: Call,
+    /// The name of the account whose turns its envelopes take.
+    account: Box<str>,
     attempts: u32,
     /// The catalog has had its stream, so a missing one is deleted rather than new.
     was_listed: bool,
@@ -96,7 +106,9 @@ impl Calls {
 
     pub(super) fn start(&mut self, call: Call, network: &mut Network<'_>) {
         self.last_id += 1;
-        let active = Active { call, attempts: 0, was_listed: false, sent: None, due: network.now };
+        let account = call.method.account(network.node).into();
+        let active =
+            Active { call, account, attempts: 0, was_listed: false, sent: None, due: network.now };
         self.attempt(self.last_id, active, None, network);
     }
 
@@ -135,7 +147,7 @@ impl Calls {
             Caller { address: network.transport.address, id },
             active.call.method.clone(),
         );
-        network.transport.send(to, head, active.call.payload.clone());
+        network.transport.send_for(&active.account, to, head, active.call.payload.clone());
         active.sent = Some((to, network.now));
         let due = network.now + LIVENESS_INTERVAL.min(active.call.timeout);
         self.schedule(id, active, due);
@@ -254,7 +266,7 @@ impl Calls {
                     let caller = Caller { address: network.transport.address, id };
                     if to.node != caller.address.node {
                         let inquiry = Head::Inquiry(caller, active.attempts);
-                        network.transport.send(to, inquiry, Bytes::new());
+                        network.transport.send_for(&active.account, to, inquiry, Bytes::new());
                     }
                     let due = (now + LIVENESS_INTERVAL).min(at + active.call.timeout);
                     self.schedule(id, active, due);
@@ -325,7 +337,7 @@ mod tests {
             for head in network.transport.take_remote() {
                 match head {
                     Head::Call(caller, _) => {
-                        callee.on_call(caller);
+                        callee.on_call(caller, "");
                         received += 1;
                     }
                     Head::Inquiry(caller, attempt) => callee.on_inquiry(caller, attempt),

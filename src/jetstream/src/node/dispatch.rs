@@ -19,6 +19,7 @@ use super::missing_accounts::MissingAccounts;
 use super::operations::Parsed;
 use super::replicas::{BARRIER_TIMEOUT, Replicas, stop_reader};
 use super::responses::Inbound;
+use super::surveys::{self, Surveys};
 use super::usage::ShardUsage;
 use super::{gets, view};
 use crate::bus::{API_ID, FORWARDED_ID, MessageBus};
@@ -32,6 +33,7 @@ const CONSUMER_BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) struct Handlers {
     pub(super) frontend: Frontend,
     metadata: Metadata,
+    surveys: Surveys,
     pub(super) replicas: Replicas,
     pub(super) missing_accounts: MissingAccounts,
     /// Requests for the inbox.
@@ -60,6 +62,10 @@ impl Handlers {
             } else if let Some(finished) = ctx.calls.finished.pop_front() {
                 match finished.owner {
                     Owner::Nobody => {}
+                    Owner::Lease(pool) => surveys::renew(pool, &finished.payload, ctx),
+                    Owner::Survey { id, is_caller } => {
+                        self.surveys.on_reply(id, is_caller, &finished.payload, ctx)
+                    }
                     Owner::Frontend(id) => self.frontend.on_finished(id, &finished, ctx, bus),
                     Owner::Gather(id, part) => {
                         self.metadata.on_finished((id, part), finished, ctx, bus)
@@ -126,7 +132,7 @@ impl Handlers {
         let Envelope { head, payload } = envelope;
         match head {
             Head::Call(caller, method) => {
-                ctx.transport.on_call(caller);
+                ctx.transport.on_call(caller, method.account(&ctx.node));
                 if let Err(refusal) = self.on_call(caller, method, &payload, ctx, bus) {
                     ctx.transport.reply(caller, refusal, Bytes::new());
                 }
@@ -189,6 +195,8 @@ impl Handlers {
                 self.replicas.await_removal(group, caller, ctx.now);
                 return Ok(());
             }
+            Method::Survey(pool) => return self.surveys.start(caller, &pool, ctx),
+            Method::Holdings(pool, groups) => surveys::holdings(&pool, &groups, ctx),
             Method::Describe(group) => self.replicas.describe(group, ctx)?,
             Method::CheckUpdate(group) => self.replicas.check_update(group, payload, ctx)?,
             Method::Usage(name) => {

@@ -7,10 +7,12 @@ use auth::account::Accounts;
 use auth::permissions::Principal;
 use base::ids::AccountId;
 use bytes::Bytes;
-use replication::{Address, GroupId, NodeId};
+use replication::{Address, GroupId, Node, NodeId};
 use routing::router::{ClientDetails, Delivered, Requester};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use super::surveys::PoolName;
 
 /// One message.
 #[derive(Debug)]
@@ -29,7 +31,7 @@ pub(super) enum Head {
     Inquiry(Caller, u32),
     /// It is not, so the call or its reply was lost.
     Lost(u64, u32),
-    /// Requests an acknowledgement of this many bytes of Raft frames.
+    /// Requests an acknowledgement of this many bytes of Raft frames, calls and replies.
     Probe(Address, u64),
     ProbeAck(NodeId, u64),
 }
@@ -62,6 +64,10 @@ pub(super) enum Method {
     Usage(String),
     /// Replies once a shard has removed a stream, and all servers have dropped its interest.
     AwaitRemoval(GroupId),
+    /// Asks a server's first shard what the cluster stores towards a limit.
+    Survey(PoolName),
+    /// Requests a shard's claim on a limit, and the sizes of its replicas of these streams.
+    Holdings(PoolName, Vec<GroupId>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,6 +112,27 @@ impl Envelope {
             head: serde_json::from_slice(&bytes[..end]).ok()?,
             payload: bytes.slice(end + 1..),
         })
+    }
+}
+
+impl Method {
+    /// The name of the account that a call works for. It is empty for the server's own calls, and
+    /// if this shard does not know the stream.
+    pub(super) fn account<'a>(&'a self, node: &'a Node) -> &'a str {
+        match self {
+            Self::Catalog(request) | Self::Stream { request, .. } => &request.account,
+            Self::Usage(account) => account,
+            // An account could otherwise make its surveys time out behind its other calls.
+            Self::Survey(_) | Self::Holdings(..) => "",
+            Self::EndRestore { group, .. }
+            | Self::SaveConsumers { group, .. }
+            | Self::Describe(group)
+            | Self::CheckUpdate(group)
+            | Self::AwaitRemoval(group) => {
+                let assignment = node.hosted(*group).or_else(|| node.catalog().get(*group));
+                assignment.map_or("", |assignment| assignment.namespace.as_str())
+            }
+        }
     }
 }
 

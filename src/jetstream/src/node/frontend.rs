@@ -7,6 +7,9 @@
 //! The requests that name one stream form a queue and keep their order. A queue waits while its
 //! stream is being changed or its leader is unknown. A change waits for the requests before it,
 //! which it would otherwise overtake on its way through the metadata leader.
+//!
+//! A small request can have a large response, so a request is sent only with a permit for the
+//! response that it is expected to have. Until then it waits in its queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -24,13 +27,17 @@ use super::context::{Context, HOLD};
 use super::envelope::{Forwarded, Method, Outcome};
 use super::operations::{Route, is_idempotent, route_of};
 use super::{admin, rescue, view};
-use crate::api::Request;
+use crate::api::{PAGE_BYTES, Request};
 use crate::bus::{self, API_ID, Destination, MessageBus};
 use crate::error::{NOT_CLUSTERED, STREAM_OFFLINE, TOO_MANY_REQUESTS, UNAVAILABLE};
+use crate::json;
 use crate::quotas::{Permit, Resource};
 
 /// Forwarded requests per account that await their responses, each of which can be large.
 const IN_FLIGHT_MAX: usize = 128;
+/// The expected size of a response whose size the catalog cannot predict: a consumer's info, or a
+/// page of names.
+const UNKNOWN_RESPONSE_BYTES: usize = 1 << 20;
 /// The memory of a routed request beside its message.
 const OVERHEAD_BYTES: usize = 512;
 /// How long a request waits for a leader after the catalog has committed it.
@@ -59,6 +66,8 @@ struct Tenant {
 struct RequestQueue {
     waiting: VecDeque<Routed>,
     in_flight: usize,
+    /// Covers the responses to the requests in flight.
+    responses: Option<Permit>,
     /// It is in `ready`.
     is_ready: bool,
     /// A request in flight must finish before the next one starts.
@@ -74,6 +83,8 @@ struct Routed {
     op: JsOp,
     stream: Box<str>,
     arrived_at: Time,
+    /// The expected size of its response.
+    response_bytes: usize,
     is_blocking: bool,
     /// It no longer counts as in flight, and no longer blocks its queue.
     is_released: bool,
@@ -114,6 +125,7 @@ impl Frontend {
             return ctx.respond(&message, Err(TOO_MANY_REQUESTS), bus);
         }
         let permit = quotas.charge(account, Resource::ForwardedBytes, size);
+        let response_bytes = response_size(op, &message, &stream, ctx, bus);
         let payload = std::mem::take(&mut message.body).into();
         let routed = Routed {
             message,
@@ -121,6 +133,7 @@ impl Frontend {
             op,
             stream,
             arrived_at: ctx.now,
+            response_bytes,
             is_blocking: false,
             is_released: false,
             _permit: permit,
@@ -171,11 +184,16 @@ impl Frontend {
     fn advance(&mut self, account: AccountId, ctx: &mut Context) {
         let Some(tenant) = self.tenants.get_mut(&account) else { return };
         while tenant.in_flight < IN_FLIGHT_MAX
+            && ctx.streams.core.quotas.allows(account, Resource::ResponseBytes, 1)
             && let Some(name) = tenant.ready.pop_front()
         {
             let queue = tenant.queues.get_mut(&name).expect("a ready queue exists");
             queue.is_ready = false;
             let mut routed = queue.waiting.pop_front().expect("a ready queue has a request");
+            let responses = queue.responses.get_or_insert_with(|| {
+                ctx.streams.core.quotas.charge(account, Resource::ResponseBytes, 0)
+            });
+            responses.resize(responses.amount() + routed.response_bytes);
             self.last_id += 1;
             let since = if queue.is_failing { routed.arrived_at } else { ctx.now };
             routed.start(self.last_id, since + HOLD, ctx);
@@ -255,6 +273,9 @@ impl Frontend {
         tenant.in_flight -= 1;
         let queue = tenant.queues.get_mut(&routed.stream).expect("it has a request in flight");
         queue.in_flight -= 1;
+        if let Some(responses) = &mut queue.responses {
+            responses.resize(responses.amount() - routed.response_bytes);
+        }
         if routed.is_blocking {
             (queue.is_blocked, queue.is_failing) = (false, has_failed);
         }
@@ -282,8 +303,11 @@ impl Tenant {
         let would_overtake =
             queue.in_flight > 0 && !name.is_empty() && route_of(next.op) == Route::Catalog;
         // A stream that does not respond must leave some of the account's requests to the others.
-        let has_its_share =
-            queue.in_flight > 0 && queue.in_flight + self.in_flight >= IN_FLIGHT_MAX;
+        let has_its_bytes = queue.responses.as_ref().is_some_and(|responses| {
+            responses.amount() + responses.account_total() >= Resource::ResponseBytes.limit()
+        });
+        let has_its_share = queue.in_flight > 0
+            && (has_its_bytes || queue.in_flight + self.in_flight >= IN_FLIGHT_MAX);
         if !queue.is_ready && !queue.is_blocked && !would_overtake && !has_its_share {
             queue.is_ready = true;
             self.ready.push_back(name);
@@ -331,6 +355,39 @@ impl Routed {
         };
         ctx.with_calls(|calls, network| calls.start(call, network));
     }
+}
+
+/// Estimates the size of the response to a request, in bytes.
+fn response_size(
+    op: JsOp,
+    message: &Delivered,
+    stream: &str,
+    ctx: &Context,
+    bus: &dyn MessageBus,
+) -> usize {
+    let account = message.account;
+    let info = || find(account, stream, ctx).map_or(0, |group| ctx.index.info_bytes(group));
+    let body = &message.body[message.header_len as usize..];
+    let bytes = match op {
+        JsOp::StreamList => {
+            let streams = ctx.index.account(ctx.account_name(account));
+            streams.map_or(0, |streams| streams.info_bytes).min(PAGE_BYTES)
+        }
+        JsOp::StreamInfo if json::is_empty(body.trim_ascii()) => info(),
+        // The body may ask for subjects or deleted messages.
+        JsOp::StreamInfo => info() + PAGE_BYTES,
+        JsOp::StreamSnapshot => info(),
+        JsOp::ConsumerList => PAGE_BYTES,
+        // The message is encoded in Base64.
+        JsOp::MessageGet => bus.max_payload() as usize / 3 * 4,
+        JsOp::ConsumerInfo | JsOp::ConsumerReset | JsOp::ConsumerNames | JsOp::StreamNames => {
+            UNKNOWN_RESPONSE_BYTES
+        }
+        // Other responses repeat at most the request.
+        _ => json::escaped_len(body),
+    };
+    // One stream that does not respond must not take the whole quota.
+    bytes.min(Resource::ResponseBytes.limit() / 4)
 }
 
 fn find(account: AccountId, name: &str, ctx: &Context) -> Option<GroupId> {

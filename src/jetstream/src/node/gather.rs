@@ -1,8 +1,9 @@
 //! Responses of the metadata leader that need the replies of other shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use base::ids::AccountId;
 use bytes::Bytes;
 use replication::{Address, GroupId};
 use routing::router::Delivered;
@@ -11,10 +12,11 @@ use super::calls::{Finished, Owner, Target};
 use super::context::{Context, HOLD};
 use super::envelope::{Method, Outcome};
 use super::listing::{self, Listed};
-use super::usage;
+use super::{surveys, usage};
 use crate::api::{Page, success};
 use crate::bus::MessageBus;
 use crate::error::UNAVAILABLE;
+use crate::quotas::{Permit, Resource};
 use crate::stream::config::StreamConfig;
 
 /// The timeout of a standalone server, whose shards always reply.
@@ -27,7 +29,7 @@ pub(super) enum Query {
     List(Page, Vec<(GroupId, String)>),
     /// The info of one stream.
     Info(GroupId),
-    /// Whether a stream's consumers permit an update.
+    /// Whether a stream's consumers, and its account's storage limit, permit an update.
     CheckUpdate(GroupId, Box<StreamConfig>),
     /// Finds a stream's leader, so that a scale-down can keep it. A failure is ignored.
     Locate(GroupId),
@@ -40,12 +42,15 @@ struct Gather {
     query: Query,
     replies: Vec<Listed>,
     outstanding: usize,
+    _permit: Permit,
 }
 
 /// The gathers in progress. The window of each forwarding server bounds their number.
 #[derive(Default)]
 pub(super) struct Gathers {
     active: BTreeMap<u64, Gather>,
+    /// Lists that wait until their account has room for the infos. Other replies are small.
+    waiting: BTreeMap<AccountId, VecDeque<(Delivered, Query)>>,
     last_id: u64,
 }
 
@@ -57,12 +62,43 @@ impl Gathers {
         ctx: &mut Context,
         bus: &mut dyn MessageBus,
     ) {
+        if matches!(query, Query::List(..)) {
+            let account = message.account;
+            self.waiting.entry(account).or_default().push_back((message, query));
+            self.start_waiting(account, ctx, bus);
+        } else {
+            self.send(message, query, ctx, bus);
+        }
+    }
+
+    /// Starts the lists of an account while it has quota. The last one may overshoot.
+    fn start_waiting(&mut self, account: AccountId, ctx: &mut Context, bus: &mut dyn MessageBus) {
+        while ctx.streams.core.quotas.allows(account, Resource::GatherBytes, 1) {
+            let next = self.waiting.get_mut(&account).and_then(VecDeque::pop_front);
+            let Some((message, query)) = next else {
+                self.waiting.remove(&account);
+                return;
+            };
+            self.send(message, query, ctx, bus);
+        }
+    }
+
+    fn send(
+        &mut self,
+        message: Delivered,
+        query: Query,
+        ctx: &mut Context,
+        bus: &mut dyn MessageBus,
+    ) {
         let (calls, payload) = query.calls(&message, ctx);
+        let bytes = query.reply_bytes(ctx);
+        let permit = ctx.streams.core.quotas.charge(message.account, Resource::GatherBytes, bytes);
         let gather = Gather {
             message,
             query,
             replies: vec![Listed::Missing; calls.len()],
             outstanding: calls.len(),
+            _permit: permit,
         };
         if calls.is_empty() {
             gather.finish(ctx, bus);
@@ -91,11 +127,28 @@ impl Gathers {
             Outcome::Proceed(..) | Outcome::Unavailable => Listed::Missing,
         };
         gather.outstanding -= 1;
-        if gather.outstanding > 0 { None } else { self.active.remove(&id)?.finish(ctx, bus) }
+        if gather.outstanding > 0 {
+            return None;
+        }
+        let account = gather.message.account;
+        let approved = self.active.remove(&id)?.finish(ctx, bus);
+        self.start_waiting(account, ctx, bus);
+        approved
     }
 }
 
 impl Query {
+    /// The expected size of the stream infos among the replies.
+    fn reply_bytes(&self, ctx: &Context) -> usize {
+        match self {
+            Self::List(_, streams) => {
+                streams.iter().map(|(group, _)| ctx.index.info_bytes(*group)).sum()
+            }
+            Self::Info(group) | Self::Locate(group) => ctx.index.info_bytes(*group),
+            Self::Usage | Self::CheckUpdate(..) | Self::Removal(..) => 0,
+        }
+    }
+
     fn calls(&self, message: &Delivered, ctx: &Context) -> (Vec<(Target, Method)>, Bytes) {
         let describe = |group| (Target::Leader(group), Method::Describe(group));
         let calls = match self {
@@ -110,7 +163,10 @@ impl Query {
             Self::Info(group) | Self::Locate(group) => vec![describe(*group)],
             Self::CheckUpdate(group, config) => {
                 let payload = serde_json::to_vec(config).unwrap_or_default().into();
-                return (vec![(Target::Leader(*group), Method::CheckUpdate(*group))], payload);
+                let mut calls = vec![(Target::Leader(*group), Method::CheckUpdate(*group))];
+                let growing = surveys::growing_pool(message.account, *group, config, ctx);
+                calls.extend(growing.into_iter().flat_map(|(pool, _)| surveys::calls(pool, ctx)));
+                return (calls, payload);
             }
             Self::Removal(group, shards) => {
                 let online = online_shards(ctx);
@@ -130,9 +186,13 @@ impl Gather {
             (Query::List(page, streams), _) => listing::encode(page, streams, replies),
             (Query::Removal(..), _) => success(),
             (Query::Info(_), Some(Listed::Found(info))) => Ok(info.to_vec()),
-            (Query::CheckUpdate(..), Some(Listed::Empty)) | (Query::Locate(_), _) => {
-                return Some(message);
+            (Query::CheckUpdate(group, config), Some(Listed::Empty)) => {
+                match surveys::check_scaling(message.account, group, &config, &replies[1..], ctx) {
+                    Ok(()) => return Some(message),
+                    Err(error) => Err(error),
+                }
             }
+            (Query::Locate(_), _) => return Some(message),
             (Query::CheckUpdate(..), Some(Listed::Found(error))) => {
                 Err(serde_json::from_slice(error).unwrap_or(UNAVAILABLE))
             }

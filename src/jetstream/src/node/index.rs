@@ -6,8 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use replication::{Assignment, Catalog, GroupId};
 
 use crate::error::ApiError;
+use crate::json;
 use crate::ledger::{REPLICAS_MAX, replicas};
 use crate::quotas::metadata_size;
+use crate::stream::config::StreamConfig;
 use crate::stream::filters::Budget;
 use crate::stream::table::Definition;
 
@@ -20,6 +22,7 @@ pub(super) struct Index {
 struct Entry {
     definition: Definition,
     metadata_bytes: usize,
+    info_bytes: usize,
 }
 
 /// The streams of one account.
@@ -31,6 +34,8 @@ pub(super) struct AccountIndex {
     /// Indexed by replica count.
     pub(super) tiers: [Tier; REPLICAS_MAX + 1],
     pub(super) metadata_bytes: usize,
+    /// The sum of their [`Index::info_bytes`].
+    pub(super) info_bytes: usize,
     /// Streams that are being restored.
     pub(super) restores: usize,
 }
@@ -54,6 +59,17 @@ pub(super) fn encode(definition: &Definition) -> Vec<u8> {
     serde_json::to_vec(definition).expect("a definition has only string keys")
 }
 
+/// Estimates the size of a stream's encoded info.
+fn info_size(config: &StreamConfig) -> usize {
+    /// The state, the replicas and the timestamps.
+    const FIXED: usize = 1024;
+    let mut text = Vec::new();
+    json::write(&mut text, config);
+    // The info repeats most of these, beside their progress.
+    json::write(&mut text, &(&config.mirror, &config.sources));
+    FIXED + text.len()
+}
+
 impl Index {
     pub(super) fn get(&self, group: GroupId) -> Option<&Definition> {
         self.entries.get(&group).map(|entry| &entry.definition)
@@ -61,6 +77,11 @@ impl Index {
 
     pub(super) fn metadata_bytes(&self, group: GroupId) -> usize {
         self.entries.get(&group).map_or(0, |entry| entry.metadata_bytes)
+    }
+
+    /// About how large a stream's info is, without its subjects and deleted messages.
+    pub(super) fn info_bytes(&self, group: GroupId) -> usize {
+        self.entries.get(&group).map_or(0, |entry| entry.info_bytes)
     }
 
     pub(super) fn account(&self, name: &str) -> Option<&AccountIndex> {
@@ -80,7 +101,8 @@ impl Index {
         }
         if let Some(definition) = definition {
             let metadata_bytes = metadata_size(&definition.config) + definition.consumers.len();
-            let entry = Entry { definition, metadata_bytes };
+            let info_bytes = info_size(&definition.config);
+            let entry = Entry { definition, metadata_bytes, info_bytes };
             self.accounts
                 .entry(entry.definition.account.clone())
                 .or_default()
@@ -99,6 +121,7 @@ impl AccountIndex {
         tier.streams += 1;
         tier.reserved[config.storage as usize] += u128::from(config.reserved());
         self.metadata_bytes += entry.metadata_bytes;
+        self.info_bytes += entry.info_bytes;
         self.restores += usize::from(entry.definition.is_restoring);
     }
 
@@ -114,6 +137,7 @@ impl AccountIndex {
         tier.streams -= 1;
         tier.reserved[config.storage as usize] -= u128::from(config.reserved());
         self.metadata_bytes -= entry.metadata_bytes;
+        self.info_bytes -= entry.info_bytes;
         self.restores -= usize::from(entry.definition.is_restoring);
     }
 

@@ -35,8 +35,10 @@ pub(super) fn names(request: Request<'_>, ctx: &Context) -> ApiResult {
     json_response(&Names { page, streams: Some(names).filter(|names| !names.is_empty()) })
 }
 
+/// Cuts the page by the sizes that the catalog predicts, so that no info is fetched in vain.
 pub(super) fn list(request: Request<'_>, ctx: &Context) -> Result<Query, ApiError> {
-    let (page, streams) = select(request, INFOS_PER_PAGE, ctx)?;
+    let (mut page, streams) = select(request, INFOS_PER_PAGE, ctx)?;
+    let streams = page.fill(streams.into_iter(), |(_, group)| ctx.index.info_bytes(*group));
     Ok(Query::List(page, streams.into_iter().map(|(name, group)| (group, name.into())).collect()))
 }
 

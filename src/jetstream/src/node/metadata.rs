@@ -19,7 +19,7 @@ use super::definitions::{self, Request, api_error};
 use super::envelope::{Caller, Outcome};
 use super::gather::{Gathers, Query};
 use super::operations::{Parsed, Route, route_of};
-use super::{admin, listing};
+use super::{admin, listing, surveys};
 use crate::api::{ApiResult, success};
 use crate::bus::MessageBus;
 use crate::error::{ApiError, NOT_EMPTY, STREAM_NOT_FOUND};
@@ -217,7 +217,8 @@ fn decide(request: Request<'_>, is_checked: bool, ctx: &mut Context) -> Result<D
         JsOp::StreamUpdate => {
             let (group, new) = definitions::check_update(request, ctx)?;
             let old = ctx.index.get(group).map(|it| &it.config.consumer_limits);
-            if !is_checked && old != Some(&new.config.consumer_limits) {
+            let grows = surveys::growing_pool(request.account, group, &new.config, ctx).is_some();
+            if !is_checked && (grows || old != Some(&new.config.consumer_limits)) {
                 return Ok(Decision::Gather(Query::CheckUpdate(group, Box::new(new.config))));
             }
             let is_smaller = |old: &Definition| new.config.num_replicas < old.config.num_replicas;

@@ -8,8 +8,10 @@
 //! | `replicas` | starts and stops streams, and serves their requests | all |
 //! | `gets` | admits direct gets while a replica is current | all |
 //! | `calls`, `responses`, `transport` | requests and replies between shards and servers | all |
+//! | `scheduler`, `window` | which account sends to a server next, and how much | all |
 //! | `extension` | whether a leaf node joins its hub's JetStream, and for which accounts | all |
 //! | `missing_accounts` | loads accounts from an on-demand resolver | all |
+//! | `surveys` | what an account stores on all servers, for the leases of its limits | all |
 //! | `usage`, `view`, `report`, `metrics`, `alerts` | accounting and monitoring | all |
 
 mod admin;
@@ -34,7 +36,9 @@ mod replicas;
 mod report;
 mod rescue;
 mod responses;
+mod scheduler;
 mod subscriptions;
+mod surveys;
 mod transport;
 mod usage;
 mod view;
@@ -392,6 +396,7 @@ impl JetStream {
     pub fn end_turn(&mut self, bus: &mut dyn MessageBus) {
         let Self { ctx, handlers, .. } = self;
         ctx.with_streams(bus, |streams, bus| streams.end_turn(bus));
+        surveys::request(ctx);
         handlers.dispatch(ctx, bus);
         ctx.node.end_turn(ctx.now);
         self.needs_turn = handlers.dispatch(ctx, bus);
@@ -484,6 +489,7 @@ impl JetStream {
             ctx.streams.next_deadline(),
             ctx.alerts.next_deadline(),
             ctx.gets.next_deadline(),
+            ctx.streams.core.ledger.leases.next_deadline(ctx.now.nanos()).map(Time::from_nanos),
             ctx.calls.next_deadline(),
             ctx.responses.next_deadline(),
             ctx.transport.next_deadline(),

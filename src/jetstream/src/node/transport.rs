@@ -2,9 +2,11 @@
 //! of the system account to other servers.
 //!
 //! Routes buffer without limit and may belong to other shards, so flow control is end to end: a
-//! server acknowledges the frames that it has received.
+//! server acknowledges the frames that it has received. Calls and replies share that window with
+//! the frames, and follow them in each turn.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use auth::permissions::Principal;
 use base::ids::{AccountId, ShardId, SubscriptionId};
@@ -14,12 +16,17 @@ use replication::{Address, Destination, Frame, Node, NodeId};
 use ring::Time;
 
 use super::envelope::{Caller, Envelope, Head, Outcome};
+use super::scheduler::{FRAGMENT, Packet, Reassembly, Scheduler};
 use super::window::Window;
 use crate::bus::{self, GROUP_ID, MessageBus};
 
 /// The first byte of a packet.
 const FRAME: u8 = 1;
 const ENVELOPE: u8 = 2;
+
+/// The calls and replies for a server are dropped when its window has been full for this long. The
+/// server is probably gone, and must not get requests that have long failed when it returns.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What one shard sends to others.
 pub(super) struct Transport {
@@ -34,9 +41,13 @@ pub(super) struct Transport {
     pub(super) received: VecDeque<Envelope>,
     /// Packets for other shards of this server.
     pub(super) local: Vec<(ShardId, Bytes)>,
+    /// Envelopes without a payload for other servers, which do not wait for the window.
     remote: Vec<(Address, Envelope)>,
-    /// The calls of other servers that have no reply yet.
-    unanswered: BTreeSet<Caller>,
+    /// The calls of other servers whose replies have not left yet, with their accounts' names.
+    unanswered: BTreeMap<Caller, Box<str>>,
+    /// The id of the last packet that was queued. It starts with the boot id and the shard.
+    last_packet: u128,
+    reassembly: Reassembly,
     frames: Vec<Frame>,
     flows: BTreeMap<NodeId, Flow>,
     buffer: Vec<u8>,
@@ -48,6 +59,9 @@ struct Flow {
     window: Window,
     /// The shard that the last frame went to.
     shard: u32,
+    scheduler: Scheduler,
+    /// Since when packets have waited for a full window.
+    stalled_since: Option<Time>,
 }
 
 impl Transport {
@@ -61,7 +75,9 @@ impl Transport {
             received: VecDeque::new(),
             local: Vec::new(),
             remote: Vec::new(),
-            unanswered: BTreeSet::new(),
+            unanswered: BTreeMap::new(),
+            last_packet: (u128::from(boot_id) << 64) | (u128::from(shard) << 48),
+            reassembly: Reassembly::default(),
             frames: Vec::new(),
             flows: BTreeMap::new(),
             buffer: Vec::new(),
@@ -84,7 +100,7 @@ impl Transport {
     }
 
     fn subject_of(&self, to: Address) -> String {
-        format!("{}.{:x}.{}", self.prefix, to.node.0, to.shard)
+        subject_of(&self.prefix, to)
     }
 
     /// Whether a subject is that of this server's own broadcasts.
@@ -97,6 +113,33 @@ impl Transport {
         caller.address == self.address
     }
 
+    /// Sends a call, or what must follow it, in the turn of the named account.
+    pub(super) fn send_for(&mut self, account: &str, to: Address, head: Head, payload: Bytes) {
+        if to.node == self.address.node {
+            self.send(to, head, payload);
+        } else {
+            self.enqueue(account, to, &Envelope { head, payload }, None);
+        }
+    }
+
+    fn enqueue(
+        &mut self,
+        account: &str,
+        to: Address,
+        envelope: &Envelope,
+        answers: Option<Caller>,
+    ) {
+        let mut bytes = vec![ENVELOPE];
+        envelope.encode(&mut bytes);
+        self.last_packet = self.last_packet.wrapping_add(1);
+        let packet = Packet { id: self.last_packet, shard: to.shard, answers, bytes };
+        let is_queued = self.flows.entry(to.node).or_default().scheduler.push(account, packet);
+        if !is_queued && let Some(caller) = answers {
+            self.unanswered.remove(&caller);
+        }
+    }
+
+    /// Sends an envelope at once. One for another server must be small.
     pub(super) fn send(&mut self, to: Address, head: Head, payload: Bytes) {
         let envelope = Envelope { head, payload };
         if to == self.address {
@@ -110,22 +153,27 @@ impl Transport {
         }
     }
 
-    /// Records a call, which must end with a [`reply`](Self::reply).
-    pub(super) fn on_call(&mut self, caller: Caller) {
+    /// Records a call for the named account, which must end with a [`reply`](Self::reply).
+    pub(super) fn on_call(&mut self, caller: Caller, account: &str) {
         if caller.address.node != self.address.node {
-            self.unanswered.insert(caller);
+            self.unanswered.insert(caller, account.into());
         }
     }
 
     pub(super) fn on_inquiry(&mut self, caller: Caller, attempt: u32) {
-        if !self.unanswered.contains(&caller) {
+        if !self.unanswered.contains_key(&caller) {
             self.send(caller.address, Head::Lost(caller.id, attempt), Bytes::new());
         }
     }
 
     pub(super) fn reply(&mut self, to: Caller, outcome: Outcome, payload: Bytes) {
-        self.unanswered.remove(&to);
-        self.send(to.address, Head::Reply(to.id, outcome), payload);
+        let head = Head::Reply(to.id, outcome);
+        if to.address.node == self.address.node {
+            return self.send(to.address, head, payload);
+        }
+        // The call stays unanswered until the reply has left, or an inquiry would report it lost.
+        let account = self.unanswered.get(&to).cloned().unwrap_or_default();
+        self.enqueue(&account, to.address, &Envelope { head, payload }, Some(to));
     }
 
     fn post(&mut self, shard: u32, packet: Vec<u8>) {
@@ -139,6 +187,12 @@ impl Transport {
         match packet.first() {
             Some(&FRAME) => node.handle_frame(now, packet.slice(1..)),
             Some(&ENVELOPE) => self.received.extend(Envelope::parse(&packet.slice(1..))),
+            Some(&FRAGMENT) => {
+                let whole = self.reassembly.add(now, &packet[1..]);
+                if let Some(whole) = whole.filter(|whole| whole.first() == Some(&ENVELOPE)) {
+                    self.received.extend(Envelope::parse(&whole.slice(1..)));
+                }
+            }
             Some(_) | None => {}
         }
     }
@@ -157,11 +211,39 @@ impl Transport {
         frames.drain(..).for_each(|frame| self.send_frame(&frame, bus));
         self.local.extend(envelopes);
         self.frames = frames;
+        self.send_queued(now, bus);
+        self.reassembly.expire(now);
         self.probe(now, node);
         for (to, envelope) in std::mem::take(&mut self.remote) {
             let mut packet = vec![ENVELOPE];
             envelope.encode(&mut packet);
             publish(bus, &self.subject_of(to), &mut packet);
+        }
+    }
+
+    /// Sends calls and replies to the servers whose windows are open. They have a turn's credit of
+    /// their own, so that continuous replication cannot starve them.
+    fn send_queued(&mut self, now: Time, bus: &mut dyn MessageBus) {
+        let Self { prefix, flows, unanswered, .. } = self;
+        for (node, flow) in flows.iter_mut().filter(|(_, flow)| !flow.scheduler.is_empty()) {
+            let Flow { window, scheduler, stalled_since, .. } = flow;
+            let credit = window.credit();
+            if credit > 0 {
+                *stalled_since = None;
+                scheduler.send(credit, |shard, mut packet, answers| {
+                    window.on_sent(packet.len() as u64);
+                    let to = Address { node: *node, shard };
+                    publish(bus, &subject_of(prefix, to), &mut packet);
+                    if let Some(caller) = answers {
+                        unanswered.remove(&caller);
+                    }
+                });
+            } else if now >= *stalled_since.get_or_insert(now) + STALL_TIMEOUT {
+                *stalled_since = None;
+                for caller in scheduler.drain().into_iter().filter_map(|packet| packet.answers) {
+                    unanswered.remove(&caller);
+                }
+            }
         }
     }
 
@@ -183,9 +265,9 @@ impl Transport {
     }
 
     fn probe(&mut self, now: Time, node: &mut Node) {
-        self.flows.retain(|id, Flow { window, shard }| {
+        self.flows.retain(|id, Flow { window, shard, scheduler, .. }| {
             let is_retry = window.retry_at().is_some_and(|at| at <= now);
-            if is_retry && node.server_name(*id).is_none() {
+            if is_retry && scheduler.is_empty() && node.server_name(*id).is_none() {
                 node.set_credit(*id, Window::default().credit());
                 return false;
             }
@@ -206,15 +288,27 @@ impl Transport {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.received.is_empty() && self.local.is_empty() && self.remote.is_empty()
+        let must_wait = |flow: &Flow| flow.scheduler.is_empty() || flow.window.credit() == 0;
+        self.received.is_empty()
+            && self.local.is_empty()
+            && self.remote.is_empty()
+            && self.flows.values().all(must_wait)
     }
 }
 
 #[cfg(test)]
 impl Transport {
     pub(super) fn take_remote(&mut self) -> Vec<Head> {
-        self.remote.drain(..).map(|(_, envelope)| envelope.head).collect()
+        let packets = self.flows.values_mut().flat_map(|flow| flow.scheduler.drain());
+        let queued =
+            packets.filter_map(|packet| Envelope::parse(&Bytes::from(packet.bytes).slice(1..)));
+        let direct = self.remote.drain(..).map(|(_, envelope)| envelope);
+        queued.chain(direct).map(|envelope| envelope.head).collect()
     }
+}
+
+fn subject_of(prefix: &str, to: Address) -> String {
+    format!("{prefix}.{:x}.{}", to.node.0, to.shard)
 }
 
 fn publish(bus: &mut dyn MessageBus, subject: &str, packet: &mut Vec<u8>) {

@@ -203,6 +203,9 @@ fn exchange(ctx: &mut Context) {
             }
         }
     }
+    let shards: u64 = ctx.node.catalog().servers().map(|server| u64::from(server.shards)).sum();
+    // The catalog of a new cluster does not have all its servers yet.
+    ctx.streams.core.ledger.set_cluster_shards(shards.max(3 * u64::from(ctx.shards)));
     let (ledger, mut report) = (&ctx.streams.core.ledger, Vec::new());
     for (id, account) in ctx.streams.core.accounts.iter().filter(|(id, _)| ledger.is_limited(*id)) {
         let hash = SipHasher13::new().hash(account.name.as_bytes());

@@ -15,6 +15,7 @@ pub(super) mod features;
 pub(super) mod filters;
 pub(crate) mod get_flow;
 pub(super) mod headers;
+mod last_id;
 pub(super) mod matching;
 pub(super) mod messages;
 pub(super) mod prefetch;

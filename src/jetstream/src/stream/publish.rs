@@ -15,6 +15,7 @@ use super::headers::{
     PublishHeaders, Ttl, extend_headers, line, number, strip_request_info, ttl, with_header,
     write_origin_headers,
 };
+use super::last_id;
 use super::messages::{Incoming, NEVER, message_size};
 use super::table::Key;
 use crate::bus::Destination;
@@ -400,10 +401,10 @@ impl Stream {
     }
 
     fn check_last_id(&self, headers: &PublishHeaders<'_>) -> Result<(), ApiError> {
-        if headers.last_msg_id.is_none_or(|id| id == &*self.last_msg_id) {
+        if headers.last_msg_id.is_none_or(|id| last_id::matches(&self.last_msg_id, id)) {
             return Ok(());
         }
-        let last = String::from_utf8_lossy(&self.last_msg_id);
+        let last = last_id::display(&self.last_msg_id);
         Err(ApiError::new(400, 10070, format!("wrong last msg ID: {last}")))
     }
 
@@ -416,6 +417,7 @@ impl Stream {
     }
 
     pub(crate) fn set_last_msg_id(&mut self, id: Box<[u8]>) {
+        let id = last_id::compact(id);
         // Even for empty slices, `memcmp` issues a masked load. At the dangling address of an
         // empty box, that takes a microcode assist of over 100 ns.
         if id.len() != self.last_msg_id.len() || !id.is_empty() && id != self.last_msg_id {

@@ -1,0 +1,339 @@
+//! Leases: what one shard of a cluster may add to an account's storage without asking the others.
+//!
+//! A lease is at most the shard's *share*, and all shares together are a sixth of the limit. The
+//! shard renews it with a [`Survey`] of what the account stores on all shards, and gets no more
+//! than was free then. The last survey to start has seen everything but the leases that were
+//! outstanding, so the account exceeds its limit by the shares at most. A publish that its lease
+//! does not cover waits for a renewal, and is rejected only if the limit has no room for it.
+//!
+//! A message that is large for a share needs a *claim*, which the shard announces before its survey
+//! and which other surveys count as stored. Of two concurrent surveys at least one sees the other's
+//! claim. If they do not both fit, the shards try again after random pauses.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base::ids::AccountId;
+use routing::router::Delivered;
+use serde::{Deserialize, Serialize};
+
+use super::bus::{SNAPSHOTS, STREAMS, UPSTREAMS};
+use super::core::Core;
+use super::quotas::Resource;
+use super::stream::Stream;
+use super::stream::messages::message_size;
+use super::streams::Streams;
+
+/// The limit divided by the sum of all shares.
+const LIMIT_PER_SHARES: u64 = 6;
+/// How long a survey rejects messages and a granted claim lasts, in nanoseconds.
+const SURVEY_LIFETIME: u64 = 50_000_000;
+
+/// The streams that count towards one storage limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Pool {
+    pub(crate) account: AccountId,
+    /// The replica count of the streams, or 0 if the account has no tiers.
+    pub(crate) tier: usize,
+    pub(crate) is_durable: bool,
+}
+
+/// The limit of a pool.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Terms {
+    pub(crate) pool: Pool,
+    pub(crate) max: u64,
+    /// The number of shards in the cluster, which is not 0.
+    pub(crate) shards: u64,
+}
+
+/// What the shards of a cluster hold of a pool, in bytes that count towards its limit.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Survey {
+    pub(crate) stored: u64,
+    /// The claims of the shards other than the one that has asked.
+    pub(crate) claimed: u64,
+}
+
+/// The leases of one shard. Times are monotonic, in nanoseconds.
+#[derive(Debug, Default)]
+pub(crate) struct Leases {
+    leases: BTreeMap<Pool, Lease>,
+    /// The leases that need a renewal or have an expiry.
+    active: BTreeSet<Pool>,
+}
+
+#[derive(Debug, Default)]
+struct Lease {
+    max: u64,
+    share: u64,
+    /// What the shard may still add. Only a granted claim raises it above `share`.
+    left: u64,
+    /// What the shard has added since its last survey began, which that survey may have missed.
+    growth: u64,
+    /// The largest amount that waits for a renewal, or 0 if none is needed.
+    wanted: u64,
+    /// What the limit has room for according to a recent survey.
+    free: Option<u64>,
+    /// When that survey, its claim and a pause end.
+    expires_at: Option<u64>,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Idle,
+    Surveying {
+        wanted: u64,
+        since: u64,
+    },
+    /// The claims of other shards have left too little.
+    Pausing,
+}
+
+impl Pool {
+    /// How often the bytes of a stream with this replica count are counted.
+    pub(crate) const fn weight(self, replicas: usize) -> u64 {
+        if self.tier == 0 { replicas as u64 } else { (self.tier == replicas) as u64 }
+    }
+}
+
+impl Lease {
+    /// The claim of the survey in progress.
+    const fn pending_claim(&self) -> u64 {
+        match self.phase {
+            Phase::Surveying { wanted, .. } if wanted > self.share / 2 => wanted,
+            Phase::Surveying { .. } | Phase::Idle | Phase::Pausing => 0,
+        }
+    }
+
+    const fn needs_survey(&self) -> bool {
+        self.wanted > 0 && matches!(self.phase, Phase::Idle)
+    }
+}
+
+impl Leases {
+    /// A shard starts with its full share.
+    fn of(&mut self, terms: Terms) -> &mut Lease {
+        let share = terms.max / LIMIT_PER_SHARES / terms.shards;
+        let new = || Lease { max: terms.max, share, left: share, ..Lease::default() };
+        let lease = self.leases.entry(terms.pool).or_insert_with(new);
+        if lease.max != terms.max || lease.share != share {
+            lease.max = terms.max;
+            lease.share = share;
+            lease.left = lease.left.min(share);
+            lease.free = None;
+        }
+        lease
+    }
+
+    /// Whether the shard may add `bytes` without a renewal.
+    pub(crate) fn covers(&mut self, terms: Terms, bytes: u64) -> bool {
+        bytes <= self.of(terms).left
+    }
+
+    /// Whether a recent survey has found no room for `bytes`.
+    pub(crate) fn denies(&self, pool: Pool, bytes: u64) -> bool {
+        self.leases.get(&pool).and_then(|lease| lease.free).is_some_and(|free| bytes > free)
+    }
+
+    /// Asks for a renewal that covers `bytes`.
+    pub(crate) fn request(&mut self, terms: Terms, bytes: u64) {
+        let lease = self.of(terms);
+        lease.wanted = lease.wanted.max(bytes);
+        self.active.insert(terms.pool);
+    }
+
+    /// Records a stored message. One that could not wait may overdraw the lease.
+    pub(crate) fn spend(&mut self, terms: Terms, bytes: u64) {
+        let lease = self.of(terms);
+        let is_overdrawn = bytes > lease.left;
+        lease.left = lease.left.saturating_sub(bytes);
+        lease.growth = lease.growth.saturating_add(bytes);
+        lease.free = lease.free.map(|free| free.saturating_sub(bytes));
+        // An early renewal spares a steady publisher the wait.
+        if is_overdrawn || lease.growth > lease.share / 2 {
+            self.request(terms, 1);
+        }
+    }
+
+    /// Records a removed message, so that a stream of constant size needs no renewals.
+    pub(crate) fn refund(&mut self, terms: Terms, bytes: u64) {
+        let lease = self.of(terms);
+        lease.left = lease.left.saturating_add(bytes).min(lease.share).max(lease.left);
+        lease.growth = lease.growth.saturating_sub(bytes);
+        lease.free = lease.free.map(|free| free.saturating_add(bytes));
+    }
+
+    /// Makes the next message that exceeds the lease wait for a new survey, instead of failing.
+    pub(crate) fn forget_survey(&mut self, pool: Pool) {
+        if let Some(lease) = self.leases.get_mut(&pool) {
+            lease.free = None;
+        }
+    }
+
+    /// What the shard may add beyond its share, or is asking for.
+    pub(crate) fn claim(&self, pool: Pool) -> u64 {
+        let claim = |lease: &Lease| lease.pending_claim() + lease.left.saturating_sub(lease.share);
+        self.leases.get(&pool).map_or(0, claim)
+    }
+
+    /// Expires surveys, and returns the pools that need a new one. Each of those must be
+    /// [renewed](Self::renew). Call it after the streams that were waiting have run.
+    pub(crate) fn poll(&mut self, now: u64) -> Vec<Pool> {
+        let mut due = Vec::new();
+        self.active.retain(|pool| {
+            let Some(lease) = self.leases.get_mut(pool) else { return false };
+            if lease.expires_at.take_if(|expires_at| *expires_at <= now).is_some() {
+                lease.free = None;
+                lease.left = lease.left.min(lease.share);
+                if lease.phase == Phase::Pausing {
+                    lease.phase = Phase::Idle;
+                }
+            }
+            if lease.needs_survey() {
+                lease.phase = Phase::Surveying { wanted: lease.wanted, since: now };
+                lease.growth = 0;
+                due.push(*pool);
+            }
+            lease.expires_at.is_some()
+        });
+        due
+    }
+
+    /// Applies a survey. The account's waiting streams must then ask again.
+    pub(crate) fn renew(&mut self, pool: Pool, survey: Survey, now: u64, random: u64) {
+        let Some(lease) = self.leases.get_mut(&pool) else { return };
+        let Phase::Surveying { wanted, since } = lease.phase else { return };
+        let free = lease.max.saturating_sub(survey.stored);
+        let unclaimed = free.saturating_sub(survey.claimed);
+        let is_contended = wanted <= free && wanted > unclaimed;
+        let claim = if wanted <= unclaimed { lease.pending_claim() } else { 0 };
+        lease.left = (lease.share + claim).min(unclaimed).saturating_sub(lease.growth);
+        lease.free = Some(free);
+        lease.wanted = 0;
+        if is_contended {
+            // The pauses must be longer than a survey, or the claims would keep overlapping.
+            let pause = random % (SURVEY_LIFETIME + 4 * now.saturating_sub(since));
+            lease.phase = Phase::Pausing;
+            lease.expires_at = Some(now + pause);
+        } else {
+            lease.phase = Phase::Idle;
+            lease.expires_at = Some(now + SURVEY_LIFETIME);
+        }
+        self.active.insert(pool);
+    }
+
+    /// When to [`poll`](Self::poll) next.
+    pub(crate) fn next_deadline(&self, now: u64) -> Option<u64> {
+        let leases = self.active.iter().filter_map(|pool| self.leases.get(pool));
+        leases.filter_map(|lease| lease.needs_survey().then_some(now).or(lease.expires_at)).min()
+    }
+}
+
+impl Stream {
+    /// Whether a message must wait until the shard's lease is renewed, which this requests.
+    pub(crate) fn awaits_lease(&self, core: &mut Core, message: &Delivered) -> bool {
+        if !matches!(message.subscription, STREAMS..SNAPSHOTS | UPSTREAMS..) {
+            return false;
+        }
+        let Some(terms) = core.ledger.lease_terms(self.account, &self.config) else { return false };
+        let block = &message.body[..message.header_len as usize];
+        let len = message.body.len().saturating_sub(2);
+        let mut bytes = message_size(self.config.storage, message.subject.len(), block.len(), len);
+        let staged = core.quotas.used(self.account, Resource::StagedBytes);
+        if staged > 0 && memchr::memmem::find(block, b"Nats-Batch-Commit").is_some() {
+            // Its batch is among the staged ones.
+            bytes += staged as u64;
+        }
+        core.ledger.awaits_lease(terms, &self.config, bytes)
+    }
+}
+
+impl Streams {
+    /// Resumes the streams that wait for a lease of this account.
+    pub(crate) fn on_lease_renewed(&mut self, account: AccountId) {
+        for slot in &self.core.busy {
+            let stream = &mut self.streams[*slot as usize];
+            if stream.account == account {
+                stream.tasks.is_waiting = false;
+            }
+        }
+        // The first stream may use up the lease, so they take turns at being first.
+        if !self.core.busy.is_empty() {
+            self.core.busy.rotate_left(1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAX: u64 = 1_000_000;
+    const SHARDS: usize = 6;
+    const POOL: Pool = Pool { account: AccountId::GLOBAL, tier: 0, is_durable: true };
+    const TERMS: Terms = Terms { pool: POOL, max: MAX, shards: SHARDS as u64 };
+
+    #[derive(Default)]
+    struct Shard {
+        leases: Leases,
+        stored: u64,
+        /// The survey in progress, and how many shards have replied to it.
+        survey: Option<(Survey, usize)>,
+        /// The size of the message that is next.
+        next: Option<u64>,
+    }
+
+    /// Interleaves the publishes and surveys of all shards at random. Returns what is stored.
+    fn fill(seed: u64, message_bytes_max: u64) -> u64 {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let mut shards: [Shard; SHARDS] = Default::default();
+        for step in 0..10_000 {
+            let now = step * 1_000_000;
+            let own = random.usize(..SHARDS);
+            let total: u64 = shards.iter().map(|shard| shard.stored).sum();
+            match shards[own].survey.filter(|_| random.bool()) {
+                Some((survey, SHARDS)) => {
+                    shards[own].survey = None;
+                    shards[own].leases.renew(POOL, survey, now, random.u64(..));
+                }
+                Some((mut survey, other)) => {
+                    survey.stored += shards[other].stored;
+                    if other != own {
+                        survey.claimed += shards[other].leases.claim(POOL);
+                    }
+                    shards[own].survey = Some((survey, other + 1));
+                }
+                None => {}
+            }
+            let shard = &mut shards[own];
+            let bytes = *shard.next.get_or_insert_with(|| random.u64(1..=message_bytes_max));
+            if shard.leases.denies(POOL, bytes) {
+                assert!(total + bytes > MAX, "rejected at {total}");
+                shard.next = None;
+            } else if shard.leases.covers(TERMS, bytes) {
+                shard.leases.spend(TERMS, bytes);
+                shard.stored += bytes;
+                shard.next = None;
+            } else {
+                shard.leases.request(TERMS, bytes);
+            }
+            if !shard.leases.poll(now).is_empty() {
+                shard.survey = Some((Survey::default(), 0));
+            }
+        }
+        shards.iter().map(|shard| shard.stored).sum()
+    }
+
+    #[test]
+    fn concurrent_shards_fill_a_limit_and_exceed_it_by_their_shares_at_most() {
+        for seed in 0..5 {
+            for message_bytes_max in [2000, 40_000, 400_000] {
+                let stored = fill(seed, message_bytes_max);
+                let bounds = MAX - message_bytes_max..=MAX + MAX / LIMIT_PER_SHARES;
+                assert!(bounds.contains(&stored), "seed {seed}: {stored} bytes");
+            }
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Surveys of what an account stores in a cluster, with which shards renew their
+//! [leases](crate::lease).
+//!
+//! A shard asks the first shard of its server, which has the catalog and asks every shard with a
+//! replica of the account's streams. The metadata leader takes no part. Replies are merged by
+//! stream, so that each counts once, also while its leader changes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::ids::AccountId;
+use bytes::Bytes;
+use replication::{Address, GroupId};
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+
+use super::calls::{Owner, Target};
+use super::context::Context;
+use super::envelope::{Caller, Method, Outcome};
+use super::listing::Listed;
+use crate::error::{ApiError, MEMORY_MAX, STORAGE_MAX};
+use crate::lease::{Pool, Survey};
+use crate::ledger::replicas;
+use crate::stream::config::StreamConfig;
+use crate::stream::messages::stored_bytes;
+
+/// How long a survey waits for a shard. The streams that only this shard has are then left out.
+const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a shard waits for the first shard.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A [`Pool`] as other servers know it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct PoolName {
+    account: String,
+    tier: usize,
+    is_durable: bool,
+}
+
+/// What one shard holds of a pool.
+#[derive(Default, Serialize, Deserialize)]
+struct Holdings {
+    claim: u64,
+    /// Whether the shard leads each stream, and the bytes of its replica.
+    replicas: Vec<(GroupId, bool, u64)>,
+}
+
+/// The size of each stream: that of its leader, or else that of its largest replica.
+#[derive(Default)]
+struct Sizes(BTreeMap<GroupId, (bool, u64)>);
+
+struct Active {
+    caller: Caller,
+    pool: Pool,
+    sizes: Sizes,
+    claimed: u64,
+    outstanding: usize,
+}
+
+/// The surveys that the first shard is taking. Each shard asks for one per pool at a time.
+#[derive(Default)]
+pub(super) struct Surveys {
+    active: BTreeMap<u64, Active>,
+    last_id: u64,
+}
+
+impl PoolName {
+    fn new(pool: Pool, ctx: &Context) -> Self {
+        let account = ctx.account_name(pool.account).into();
+        Self { account, tier: pool.tier, is_durable: pool.is_durable }
+    }
+
+    fn find(&self, ctx: &Context) -> Option<Pool> {
+        let account = ctx.streams.core.accounts.find(self.account.as_bytes())?;
+        Some(Pool { account, tier: self.tier, is_durable: self.is_durable })
+    }
+}
+
+impl Sizes {
+    /// Merges a shard's reply, and returns its claim.
+    fn add(&mut self, reply: &[u8]) -> u64 {
+        let holdings: Holdings = serde_json::from_slice(reply).unwrap_or_default();
+        for (group, is_leader, bytes) in holdings.replicas {
+            let size = self.0.entry(group).or_default();
+            *size = (is_leader, bytes).max(*size);
+        }
+        holdings.claim
+    }
+
+    /// What the streams count towards a pool, with the replica counts that the catalog has now.
+    fn total(&self, pool: Pool, ctx: &Context) -> u64 {
+        let weighted = self.0.iter().filter_map(|(group, (_, bytes))| {
+            let assignment = ctx.node.catalog().get(*group)?;
+            Some(bytes.saturating_mul(pool.weight(assignment.spec.replicas)))
+        });
+        weighted.fold(0, u64::saturating_add)
+    }
+}
+
+impl Surveys {
+    pub(super) fn start(
+        &mut self,
+        caller: Caller,
+        name: &PoolName,
+        ctx: &mut Context,
+    ) -> Result<(), Outcome> {
+        let pool = name.find(ctx).ok_or(Outcome::Unavailable)?;
+        let calls = calls(pool, ctx);
+        if calls.is_empty() {
+            return Err(Outcome::Unavailable);
+        }
+        self.last_id += 1;
+        let active =
+            Active { caller, pool, sizes: Sizes::default(), claimed: 0, outstanding: calls.len() };
+        self.active.insert(self.last_id, active);
+        for (target, method) in calls {
+            let is_caller = target == Target::Shard(caller.address);
+            let owner = Owner::Survey { id: self.last_id, is_caller };
+            ctx.query(target, method, Bytes::new(), owner, SHARD_TIMEOUT);
+        }
+        Ok(())
+    }
+
+    /// Records a shard's reply, which is empty if the call has failed.
+    pub(super) fn on_reply(&mut self, id: u64, is_caller: bool, reply: &[u8], ctx: &mut Context) {
+        let Some(active) = self.active.get_mut(&id) else { return };
+        let claim = active.sizes.add(reply);
+        if !is_caller {
+            active.claimed = active.claimed.saturating_add(claim);
+        }
+        active.outstanding -= 1;
+        if active.outstanding == 0
+            && let Some(Active { caller, pool, sizes, claimed, .. }) = self.active.remove(&id)
+        {
+            let survey = Survey { stored: sizes.total(pool, ctx), claimed };
+            let payload = serde_json::to_vec(&survey).unwrap_or_default();
+            ctx.transport.reply(caller, Outcome::Done(0), payload.into());
+        }
+    }
+}
+
+/// The calls that ask the online shards for their replicas of the pool's account and storage type.
+pub(super) fn calls(pool: Pool, ctx: &Context) -> Vec<(Target, Method)> {
+    let name = PoolName::new(pool, ctx);
+    let mut shards: BTreeMap<Address, Vec<GroupId>> = BTreeMap::new();
+    for assignment in ctx.node.catalog().list(&name.account) {
+        ctx.streams.core.charge(1);
+        if assignment.spec.durable != pool.is_durable {
+            continue;
+        }
+        for node in assignment.replicas.iter().map(|replica| replica.member.node) {
+            if (node == ctx.address().node || ctx.node.is_online(node))
+                && let Some(shard) = ctx.node.shard_of(assignment.group, node)
+            {
+                shards.entry(Address { node, shard }).or_default().push(assignment.group);
+            }
+        }
+    }
+    let call = |(address, groups)| (Target::Shard(address), Method::Holdings(name.clone(), groups));
+    shards.into_iter().map(call).collect()
+}
+
+/// This shard's reply to a survey.
+pub(super) fn holdings(name: &PoolName, groups: &[GroupId], ctx: &Context) -> Bytes {
+    let core = &ctx.streams.core;
+    core.charge(groups.len());
+    let replica = |&group: &GroupId| {
+        if let Some(stream) = ctx.streams.stream(group.0).filter(|stream| !stream.is_reader) {
+            return Some((group, true, stream.charged_bytes));
+        }
+        let storage = super::report::storage_of(ctx.node.hosted(group)?);
+        Some((group, false, stored_bytes(&ctx.node.partition(group)?.totals(), storage)))
+    };
+    let holdings = Holdings {
+        claim: name.find(ctx).map_or(0, |pool| core.ledger.leases.claim(pool)),
+        replicas: groups.iter().filter_map(replica).collect(),
+    };
+    serde_json::to_vec(&holdings).unwrap_or_default().into()
+}
+
+/// Asks for the surveys that this shard's leases need.
+pub(super) fn request(ctx: &mut Context) {
+    for pool in ctx.streams.core.ledger.leases.poll(ctx.now.nanos()) {
+        let first = Target::Shard(Address { node: ctx.address().node, shard: 0 });
+        let method = Method::Survey(PoolName::new(pool, ctx));
+        ctx.query(first, method, Bytes::new(), Owner::Lease(pool), SURVEY_TIMEOUT);
+    }
+}
+
+/// Renews a lease. Without a survey, only the servers' periodic reports enforce the limit.
+pub(super) fn renew(pool: Pool, reply: &[u8], ctx: &mut Context) {
+    let survey: Survey = serde_json::from_slice(reply).unwrap_or_default();
+    let Address { node, shard } = ctx.address();
+    let now = ctx.now.nanos();
+    let random = SipHasher13::new_with_keys(node.0, shard.into()).hash(&now.to_le_bytes());
+    ctx.streams.core.ledger.leases.renew(pool, survey, now, random);
+    ctx.streams.on_lease_renewed(pool.account);
+}
+
+/// The pool towards which a stream's messages would count more after an update, if that has a limit.
+pub(super) fn growing_pool(
+    account: AccountId,
+    group: GroupId,
+    new: &StreamConfig,
+    ctx: &Context,
+) -> Option<(Pool, u64)> {
+    let (pool, max) = ctx.streams.core.ledger.pool_of(account, new)?;
+    let before = ctx.node.catalog().get(group)?.spec.replicas;
+    (pool.weight(replicas(new)) > pool.weight(before)).then_some((pool, max))
+}
+
+/// Checks a stream's new replica count against its account's limit, given the replies to [`calls`].
+/// The catalog includes uncommitted updates, so concurrent ones cannot use the same free bytes.
+pub(super) fn check_scaling(
+    account: AccountId,
+    group: GroupId,
+    new: &StreamConfig,
+    replies: &[Listed],
+    ctx: &Context,
+) -> Result<(), ApiError> {
+    let Some((pool, max)) = growing_pool(account, group, new, ctx) else { return Ok(()) };
+    let mut sizes = Sizes::default();
+    for reply in replies {
+        if let Listed::Found(holdings) = reply {
+            sizes.add(holdings);
+        }
+    }
+    let own = sizes.0.remove(&group).map_or(0, |(_, bytes)| bytes);
+    let wanted = own.saturating_mul(pool.weight(replicas(new)));
+    if own == 0 || sizes.total(pool, ctx).saturating_add(wanted) <= max {
+        return Ok(());
+    }
+    Err(if pool.is_durable { STORAGE_MAX } else { MEMORY_MAX })
+}
