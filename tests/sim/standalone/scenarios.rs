@@ -387,7 +387,7 @@ fn the_largest_backlog_pays_for_the_memory_limit() {
 fn received_input_is_executed_after_a_reset() {
     for (window, is_written_to) in [(4 << 10, false), (4 << 10, true), (256 << 10, true)] {
         let world = SimOptions { window, ..SimOptions::default() };
-        let config = Config { world, max_pending: 256 << 10, ..Config::default() };
+        let config = Config { world, max_pending: 1 << 20, ..Config::default() };
         let mut scenario = Scenario::new(&config, 3);
         let sub = scenario.subscribe(0, "s");
         scenario.subscribe(1, "publisher");

@@ -6,7 +6,8 @@ use ring::Time;
 
 use crate::outbound::{Admission, Cargo, Link, PendingWatermarks};
 
-/// The maximum number of lagging recipients that are recorded at a time.
+/// The maximum numbers of recipients that are recorded at a time.
+const HEALTHY_MAX: usize = 4;
 const LAGGING_MAX: usize = 16;
 
 /// The recipients that the current publisher has reached.
@@ -14,8 +15,8 @@ const LAGGING_MAX: usize = 16;
 pub struct RecipientLoad {
     /// When this turn began.
     pub now: Time,
-    /// The last recipient that [keeps up](crate::outbound::Lag::keeps_up).
-    pub healthy: Option<(ConnSlot, AccountId)>,
+    /// The first few recipients that [keep up](crate::outbound::Lag::keeps_up).
+    pub healthy: Vec<(ConnSlot, AccountId)>,
     /// Some of the other recipients, including the one with the largest backlog.
     pub lagging: Vec<(ConnSlot, AccountId)>,
     /// That backlog, in bytes.
@@ -46,7 +47,7 @@ impl RecipientLoad {
 
     /// Forgets the recipients, once they have been recorded elsewhere.
     pub fn clear_recipients(&mut self) {
-        self.healthy = None;
+        self.healthy.clear();
         self.lagging.clear();
         self.largest = 0;
         self.has_room = false;
@@ -56,16 +57,16 @@ impl RecipientLoad {
     /// Whether any recipient was reached.
     #[must_use]
     pub const fn has_recipients(&self) -> bool {
-        self.healthy.is_some() || !self.lagging.is_empty() || self.has_stored
+        !self.healthy.is_empty() || !self.lagging.is_empty() || self.has_stored
     }
 
     /// Records a delivery. `is_slow` is the result of [`Link::is_slow`].
     #[inline]
     pub(super) fn note(&mut self, slot: ConnSlot, link: &Link, account: AccountId, is_slow: bool) {
-        if !is_slow && link.lag.keeps_up(self.now) {
-            self.healthy = Some((slot, account));
-        } else {
+        if is_slow || !link.lag.keeps_up(self.now) {
             self.note_lagging(slot, link, account, is_slow);
+        } else if self.healthy.len() < HEALTHY_MAX && !self.healthy.contains(&(slot, account)) {
+            self.healthy.push((slot, account));
         }
     }
 
@@ -129,6 +130,6 @@ impl RecipientLoad {
     /// Whether there were recipients, and all of them are slow at the moment.
     #[must_use]
     pub const fn all_slow(&self) -> bool {
-        self.healthy.is_none() && !self.has_room && !self.lagging.is_empty()
+        self.healthy.is_empty() && !self.has_room && !self.lagging.is_empty()
     }
 }

@@ -39,7 +39,6 @@ use ring::{Time, Token};
 use super::TICK;
 use super::feed::Feeds;
 use super::full_routes::FullRoutes;
-use super::pacing::Pacing;
 use super::queues::Queues;
 use crate::jetstream::inbox::PublisherId;
 
@@ -211,7 +210,7 @@ impl Backpressure {
             Some(PauseReason::SlowRecipients) => {
                 let feed = self.feeds.entry(PublisherId { shard: queues.mail.shard, token });
                 let Some(fill) = feed.assess(queues) else {
-                    feed.pacing = Pacing::default();
+                    feed.pacing.on_healthy(queues.now);
                     return true;
                 };
                 let marks = conn::watermarks::marks(&queues.options.outbound);

@@ -16,9 +16,9 @@ use super::queues::{Health, Queues};
 use crate::jetstream::inbox::PublisherId;
 
 /// How long a recipient is remembered after its last message. That also bounds a pause.
-const RECENT: Duration = Duration::from_secs(5);
+pub(super) const RECENT: Duration = Duration::from_secs(5);
 /// The recipients remembered per publisher. One that keeps up decides, so a few of those suffice.
-const HEALTHY_MAX: usize = 4;
+const HEALTHY_MAX: usize = 6;
 const LAGGING_MAX: usize = 16;
 
 /// A recipient of a publisher.
@@ -97,7 +97,7 @@ impl Feed {
         for &(slot, account) in &load.lagging {
             self.record_lagging(Fed { token: links.token(slot), account, expires_at });
         }
-        if let Some((slot, account)) = load.healthy {
+        for &(slot, account) in &load.healthy {
             let token = links.token(slot);
             let known =
                 self.healthy.iter_mut().min_by_key(|fed| (fed.token != token, fed.expires_at));

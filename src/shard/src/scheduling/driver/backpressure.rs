@@ -13,7 +13,6 @@ use crate::Engine;
 use crate::jetstream::inbox::PublisherId;
 use crate::pipeline::NO_PUBLISHER;
 use crate::scheduling::backpressure::{RESUMES_PER_TURN, sent};
-use crate::scheduling::pacing::Pacing;
 use crate::scheduling::queues::Queues;
 
 /// Borrows the [`Queues`] of an engine, leaving its other fields available.
@@ -86,7 +85,7 @@ impl Engine {
             Some(Protocol::Gateway) | None => false,
         };
         match fill {
-            None => feed.pacing = Pacing::default(),
+            None => feed.pacing.on_healthy(self.now),
             Some(fill) if may_pause && !publisher.is_paused() => {
                 if feed.pacing.pauses(fill, sent(publisher), &self.router.marks, self.now) {
                     if feed.has_low_bandwidth(&queues)
