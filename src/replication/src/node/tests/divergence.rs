@@ -36,6 +36,12 @@ fn the_writes_that_a_rolled_back_majority_lacks_are_reported_and_kept() {
         cluster.model.next_value = next_value;
         cluster.start_all();
         cluster.fill(group);
+        // Server 1 may still take itself for the metadata leader, with server 0 offline.
+        cluster.wait(|cluster| {
+            let leader = cluster.metadata_leader().filter(|leader| *leader != 1);
+            let leader = leader.filter(|leader| cluster.node(*leader).is_online(cluster.id(0)));
+            leader.ok_or_else(|| "the majority has no metadata leader".into())
+        });
         // These streams get the ids that the forgotten one had. The model knows streams by their
         // ids, so they get no writes, which server 1 would apply to the forgotten stream.
         for name in ["A", "B"] {
