@@ -279,8 +279,11 @@ impl Stream {
     fn charge_uncommitted(&mut self, core: &Core) {
         let mut uncommitted = self.messages.uncommitted_bytes();
         if self.has_failed(core) {
-            // The account must not be blocked for ever.
-            self.commits.outbox.clear();
+            // The account must not be blocked for ever. Responses that wait only for a read barrier
+            // stay, so that a member of a cluster still serves reads.
+            if self.messages.ticket() > self.visible_ticket() {
+                self.commits.outbox.clear();
+            }
             self.commits.erasures.clear();
             self.commits.erasure_marks.clear();
             uncommitted = 0;
