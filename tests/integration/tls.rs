@@ -152,7 +152,7 @@ fn tls_can_be_optional(kind: Kind) {
 
 fn handshake_first_starts_tls_before_info(kind: Kind) {
     let ca = Authority::new();
-    let broker = start(&ca, kind, "handshake_first: true, timeout: 0.5", "");
+    let broker = start(&ca, kind, "handshake_first: true, timeout: 15", "");
     broker.await_log(
         "Clients that are not using \"TLS Handshake First\" option will fail to connect",
     );
@@ -160,6 +160,8 @@ fn handshake_first_starts_tls_before_info(kind: Kind) {
     let info = line(&mut stream).unwrap();
     assert!(info.contains("\"tls_required\":true"), "{info}");
     assert_eq!(hello(&mut stream, "").unwrap(), "PONG\r\n");
+    // Only this server has a short timeout, which a handshake on a busy host could miss.
+    let broker = start(&ca, kind, "handshake_first: true, timeout: 0.5", "");
     assert_eq!(rest(connect(&broker)), "", "nothing comes in clear");
 }
 
