@@ -211,7 +211,9 @@ fn run_beside_slow_recipients(seed: u64) -> Counters {
 fn a_recipient_that_keeps_up_does_not_wait_for_one_that_lags() {
     let seeds = range("SEED");
     let mut sum = Counters::default();
-    for seed in seeds.clone().unwrap_or_else(|| 0..scaled(30, 400)) {
+    // With this seed, a route in a shard's first slot must not displace a subscriber that keeps up.
+    let regression = seeds.is_none().then_some(136);
+    for seed in seeds.clone().unwrap_or_else(|| 0..scaled(30, 400)).chain(regression) {
         let _hint = replay_hint("a_recipient_that_keeps_up_does_not_wait_for_one_that_lags", seed);
         sum.merge(&run_beside_slow_recipients(seed));
     }

@@ -29,12 +29,6 @@ struct Fed {
     expires_at: Time,
 }
 
-impl Default for Fed {
-    fn default() -> Self {
-        Self { token: Token::new(0, 0), account: AccountId::GLOBAL, expires_at: Time::ZERO }
-    }
-}
-
 /// The other shards that a publisher has posted to, in two periods of half of [`RECENT`].
 #[derive(Default)]
 struct Reached {
@@ -72,7 +66,7 @@ pub(super) struct Feed {
     /// The generation of the publisher's token.
     generation: u32,
     /// Recipients that kept up at their last message.
-    healthy: [Fed; HEALTHY_MAX],
+    healthy: [Option<Fed>; HEALTHY_MAX],
     /// Recipients that lagged at their last message.
     lagging: Vec<Fed>,
     /// Until this time a stream counts as a recipient that keeps up.
@@ -99,9 +93,12 @@ impl Feed {
         }
         for &(slot, account) in &load.healthy {
             let token = links.token(slot);
-            let known =
-                self.healthy.iter_mut().min_by_key(|fed| (fed.token != token, fed.expires_at));
-            *known.expect("the array is not empty") = Fed { token, account, expires_at };
+            // The recipient's own place, or else a free one, or else the oldest.
+            let place = self.healthy.iter_mut().min_by_key(|place| match &**place {
+                Some(fed) => (fed.token != token, Some(fed.expires_at)),
+                None => (true, None),
+            });
+            *place.expect("the array is not empty") = Some(Fed { token, account, expires_at });
         }
         if load.has_stored {
             self.stores_until = expires_at;
@@ -114,8 +111,8 @@ impl Feed {
 
     fn record_lagging(&mut self, new: Fed) {
         // The place is kept free for a recipient that really keeps up.
-        for fed in self.healthy.iter_mut().filter(|fed| fed.token == new.token) {
-            *fed = Fed::default();
+        for place in &mut self.healthy {
+            *place = place.filter(|fed| fed.token != new.token);
         }
         let is_same = |fed: &Fed| fed.token == new.token && fed.account == new.account;
         // The list is in the order of the last messages, so the first entry is the one to forget.
@@ -145,7 +142,8 @@ impl Feed {
             return None;
         }
         let mut largest = self.reports.iter().map(|(_, fill)| *fill).max();
-        for fed in self.healthy.iter().chain(&self.lagging).filter(|fed| now < fed.expires_at) {
+        let recipients = self.healthy.iter().flatten().chain(&self.lagging);
+        for fed in recipients.filter(|fed| now < fed.expires_at) {
             let fill = match queues.health(fed.token, fed.account) {
                 Health::KeepsUp => return None,
                 Health::Lags(fill) => fill,
