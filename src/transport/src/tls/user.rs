@@ -7,7 +7,7 @@
 //! 3. the exact text that Go writes for the subject, with and then without the domain components.
 //!    That text omits other attributes, such as `emailAddress`.
 //!
-//! In the second step nats-server knows only the attributes in [`KNOWN`]. Here a user name may list
+//! In the second step nats-server knows only the attributes in `KNOWN`. Here a user name may list
 //! any, to tell apart certificates that differ only in those.
 
 use std::borrow::Cow;
